@@ -6,8 +6,8 @@ use std::{env, fs};
 
 const ADMIN: &str = ".atm.admin.v1";
 
-/// Every enum field of the public API: message, field, the message's Rust module, and enum.
-/// prost stores an enum as an `i32`, so serde would otherwise write its number.
+/// The enum fields of the public API, as (message, field, Rust module of the message, enum type).
+/// prost stores an enum as an `i32`, so serde would otherwise write the number instead of the name.
 const ENUM_FIELDS: [(&str, &str, &str, &str); 4] = [
     ("AtmStatus", "role", "atm_status", "Role"),
     ("Conflict", "claimant", "conflict", "Claimant"),
@@ -33,9 +33,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut builder = tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
-        // This variant is ten times as large as the others.
+        // Box this variant because it is ten times as large as the others.
         .boxed(".atm.admin.v1.TraceResponse.event.frame")
-        // The JSON form of the public API; see src/json.rs.
+        // Derive the JSON form of the public API; see src/json.rs.
         .type_attribute(ADMIN, "#[derive(serde::Serialize, serde::Deserialize)]")
         .message_attribute(ADMIN, "#[serde(default, deny_unknown_fields)]")
         .enum_attribute(ADMIN, r#"#[serde(rename_all = "kebab-case")]"#)

@@ -1,7 +1,8 @@
 //! The JSON form of the public API, which the console and `atmctl` share.
 //!
-//! Fields have their names from `admin.proto` and are always present. Enum values are lower-case
-//! names such as `drain-all`, and bytes are hexadecimal digits. `build.rs` attaches these helpers.
+//! Fields are named as in `admin.proto` and are always present. Enum values are lower-case names
+//! such as `drain-all`, and bytes are hexadecimal digits. `build.rs` attaches these helpers to the
+//! generated types.
 
 use std::marker::PhantomData;
 
@@ -11,7 +12,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub(crate) struct ByName<E>(PhantomData<E>);
 
 impl<E> ByName<E> {
-    /// Writes `unknown` for a value that only a later release defines.
+    /// Serializes the enum value by name. A value that this release does not know is written as
+    /// `unknown`.
     pub(crate) fn serialize<S: Serializer>(number: &i32, serializer: S) -> Result<S::Ok, S::Error>
     where
         E: TryFrom<i32> + Default + Serialize,

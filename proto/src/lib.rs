@@ -1,7 +1,7 @@
-//! The gRPC contracts between processes, generated from the `.proto` files in `atm/`.
+//! The gRPC APIs between processes, generated from the `.proto` files in `atm/`.
 //!
-//! No contract imports another, so a change to an internal one cannot affect the public API.
-//! The `node` crate converts these types to and from its own.
+//! No API imports another, so a change to an internal one cannot affect the public API. The `node`
+//! crate converts these types to and from its own.
 
 mod json;
 mod status;

@@ -1,4 +1,4 @@
-//! Look-ups in the cluster status, for clients of the API.
+//! Helper methods that let API clients query the cluster status.
 
 use crate::admin::v1::atm_status::Role;
 use crate::admin::v1::{
@@ -33,8 +33,8 @@ impl ServerStatus {
 }
 
 impl FailoverTimeline {
-    /// Converts an instant of this timeline to Unix time in nanoseconds. The result lies in the
-    /// future if the instant is the end of a wait that is still running.
+    /// Converts a boot-time timestamp from this timeline to Unix time in nanoseconds. The result is
+    /// in the future for the end of a wait that has not finished yet.
     pub fn unix_ns(&self, instant: u64) -> u64 {
         (self.now_unix_ns + instant).saturating_sub(self.now_ns)
     }

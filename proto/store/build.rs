@@ -1,4 +1,4 @@
-//! Compiles the stored form without a protoc on the machine.
+//! Compiles the `.proto` files of the storage format with protox, so the build needs no `protoc`.
 
 use std::error::Error;
 

@@ -29,7 +29,7 @@ pub enum BuiltInAgent {
 }
 
 impl BuiltInAgent {
-    /// The program name of each agent.
+    /// Maps each agent program's name to its agent.
     pub const PROGRAMS: [(&'static str, Self); 8] = [
         ("smtpAgent", Self::Smtp),
         ("popAgent", Self::Pop),
@@ -90,9 +90,9 @@ impl BuiltInAgent {
 /// The transport protocol of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Transport {
-    /// Socket type 1 on the command line.
+    /// TCP, which is socket type 1 on the command line.
     Tcp,
-    /// Socket type 2 on the command line.
+    /// UDP, which is socket type 2 on the command line.
     Udp,
 }
 

@@ -13,8 +13,8 @@ use crate::failure::{Cause, CheckFailure, CurrentStep, Step};
 use crate::options::Options;
 use crate::tls;
 
-/// The maximum line length. IMAP capability lists need more than the 512 bytes that SMTP and POP3
-/// allow.
+/// The maximum length of a response line, in bytes. IMAP capability lists need more than the 512
+/// bytes that SMTP and POP3 allow.
 pub const LINE_BYTES_MAX: usize = 8192;
 
 /// The maximum number of lines per check. The longest real reply, an FTP feature list, has a few
@@ -124,7 +124,8 @@ impl<'p> CheckSession<'p> {
         })
     }
 
-    /// Sends the quit command for a check that depends on the reply to it.
+    /// Sends the quit command as part of the check itself, so that `close` does not send it again.
+    /// The caller reads the reply.
     pub(crate) async fn send_quit(
         &mut self,
         step: &Step,

@@ -113,7 +113,7 @@ pub enum Cause {
     /// The server sent an unexpected response, stored here quoted and escaped.
     #[error("the answer was {0}")]
     Response(String),
-    /// The server closed the connection. Holds any partial line or message.
+    /// The server closed the connection. Holds any incomplete line or message that it had sent.
     #[error("the server closed the connection{}", after(.0))]
     Closed(Vec<u8>),
     #[error(transparent)]

@@ -9,7 +9,7 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-/// The maximum length of a user name or password.
+/// The maximum length of a user name or password, in bytes.
 const BYTES_MAX: usize = 255;
 
 /// A user name and password.

@@ -50,8 +50,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns the default options for `agent` on `port`, with implicit TLS on the TCP ports
-    /// assigned to it.
+    /// Returns the default options for `agent`. Implicit TLS is enabled if `port` is the protocol's
+    /// well-known TLS port.
     ///
     /// The original configuration format has no agent options, so `tcp:993 imapAgent` could never
     /// pass without this default.
@@ -106,7 +106,8 @@ pub struct Statuses(Vec<Range>);
 /// An inclusive range of status codes.
 type Range = (u16, u16);
 
-/// Limits the list so that an error message that quotes it fits on one line.
+/// The maximum number of entries in a status list, so that an error message can quote the list on
+/// one line.
 const STATUSES_MAX: usize = 16;
 
 impl Statuses {

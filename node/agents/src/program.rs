@@ -57,9 +57,9 @@ impl ProgramLimits {
 /// A program's standard output and standard error, interleaved as written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Output {
-    /// The start of the output.
+    /// The output, truncated to `ProgramLimits::output_bytes`.
     pub bytes: Vec<u8>,
-    /// The number of bytes discarded.
+    /// The number of output bytes that were discarded because of the limit.
     pub dropped: u64,
 }
 
@@ -171,8 +171,8 @@ struct Running {
 }
 
 impl Running {
-    /// Starts the program from a new thread. The thread can drop privileges before the program
-    /// inherits them, and can block on a file server or directory service.
+    /// Starts the program from a new thread, so that dropping privileges and blocking on a file
+    /// server or directory service affect only that thread.
     async fn start(
         program: &Path,
         rights: &Privileges,
@@ -186,7 +186,8 @@ impl Running {
         starter.spawn(move || {
             let _entered = runtime.enter();
             let command = owners::check(&program).and_then(|()| rights.command(&program, time));
-            // If the caller has gone, the send fails and dropping the value kills the program.
+            // If the caller was cancelled, the send fails and drops the `Running`, which kills the
+            // program.
             let _ = sender.send(command.and_then(|command| Self::spawn(command, &call)));
         })?;
         started.await.map_err(io::Error::other)?
@@ -317,8 +318,8 @@ impl Group {
 
     fn kill(&self) {
         if let Some(pid) = self.pid() {
-            // This fails only if the processes have exited or changed user, and neither case has a
-            // remedy.
+            // The kill fails only if the processes have already exited or changed user. Nothing can
+            // be done in either case.
             let _ended_already = kill_process_group(pid, Signal::KILL);
         }
     }

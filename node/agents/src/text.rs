@@ -1,6 +1,7 @@
 //! Sanitizes text from a server for use in one-line errors and logs.
 
-/// Long enough for an error message, and short enough that a hostile server cannot flood the log.
+/// The maximum number of bytes to quote. This is enough for an error message, but keeps a hostile
+/// server from flooding the log.
 const QUOTE_BYTES_MAX: usize = 200;
 
 /// Quotes `bytes`, truncated to 200 bytes, and escapes everything except printable ASCII.

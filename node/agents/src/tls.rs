@@ -131,7 +131,8 @@ impl ServerCertVerifier for AcceptAnyCertificate {
         Ok(HandshakeSignatureValid::assertion())
     }
 
-    /// Offers every scheme, because a server aborts the handshake if none matches its key.
+    /// Offers every signature scheme, because a server aborts the handshake if no scheme matches
+    /// its key.
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         vec![
             SignatureScheme::ECDSA_NISTP256_SHA256,

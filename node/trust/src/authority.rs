@@ -17,7 +17,8 @@ use crate::file::{self, Issued, KeyError};
 use crate::identity::{Identity, Role};
 use crate::verifier::Verifier;
 
-/// The CA cannot be renewed, only replaced, so its lifetime should exceed that of the hosts.
+/// The validity period of a new CA. A CA cannot be renewed, only replaced, so it should outlive the
+/// hosts.
 const CA_LIFETIME: Duration = Duration::from_hours(20 * 365 * 24);
 
 /// The DNS name in every ATM's certificate.
@@ -81,7 +82,7 @@ impl Authority {
         file::write(path, &format!("{}{}", self.certificates, self.key))
     }
 
-    /// Adds `other` to the CAs trusted by certificates issued from now on.
+    /// Adds `other` to the trusted CAs that are included in every key file issued from now on.
     #[must_use]
     pub fn also_trust(mut self, other: &Self) -> Self {
         self.certificates.push_str(&other.certificates);
@@ -125,8 +126,8 @@ impl Authority {
     /// which stays valid until it expires or is revoked.
     ///
     /// # Errors
-    /// Fails without changing the file unless a trusted CA issued the old certificate. Otherwise a
-    /// self-signed certificate could be renewed into a real `admin` one.
+    /// Fails without changing the file unless a trusted CA issued the old certificate. Without this
+    /// check, renewal could turn a self-signed `admin` certificate into a valid one.
     pub fn renew(&self, path: &Path, valid: Duration) -> Result<Issued, KeyError> {
         let certificate = CertificateDer::from_pem_slice(file::read_any(path)?.as_bytes())?;
         let old = Issued::parse(&certificate)?;

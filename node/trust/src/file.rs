@@ -18,8 +18,8 @@ use crate::identity::{BadIdentity, Identity, SCHEME};
 /// The read limit for a key file, far above the size of any real certificate chain.
 const BYTES_MAX: u64 = 256 * 1024;
 
-/// Warnings start this long before a key expires, or in the last third of its lifetime if that is
-/// shorter.
+/// How long before a certificate expires to start warning. For a short-lived certificate, warnings
+/// cover only the last third of its lifetime.
 const WARNING: Duration = Duration::from_hours(30 * 24);
 
 /// An error from loading, creating or using keys.
@@ -31,7 +31,7 @@ pub enum KeyError {
     /// The file is accessible to its group or to other users.
     #[error("others can read {file}: chmod 600 {file}", file = .0.display())]
     Open(PathBuf),
-    /// The file lacks the named item.
+    /// The file lacks a required item, such as the certificate or the private key.
     #[error("it has no {0}")]
     Missing(&'static str),
     /// The file is not valid PEM.
@@ -113,7 +113,7 @@ pub(crate) fn write(path: &Path, text: &(impl AsRef<[u8]> + ?Sized)) -> Result<(
     })
 }
 
-/// Atomically replaces a file with one of mode 0600 and the same owner.
+/// Atomically replaces a file. The new file has mode 0600 and keeps the old file's owner.
 pub(crate) fn replace(path: &Path, text: &str) -> Result<(), KeyError> {
     let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let new = path.with_added_extension(std::process::id().to_string());
@@ -163,8 +163,8 @@ impl Issued {
         Ok(issued)
     }
 
-    /// Returns the reason if the certificate is not valid at `now`. The text completes a sentence
-    /// that starts with "the key".
+    /// Returns the reason that the certificate is invalid at `now`, or `None` if it is valid. The
+    /// text completes a sentence that starts with "the key".
     pub fn invalid_at(&self, now: SystemTime) -> Option<String> {
         let [from, until] = [self.not_before, self.not_after].map(format_rfc3339_seconds);
         if now < self.not_before {

@@ -51,7 +51,7 @@ pub enum BadIdentity {
 
 pub(crate) const SCHEME: &str = "atm://";
 
-/// The longest host name (RFC 1035, section 2.3.4).
+/// The maximum length of a host name, in bytes (RFC 1035, section 2.3.4).
 const NAME_MAX: usize = 253;
 
 impl Identity {
@@ -69,7 +69,8 @@ impl Identity {
         &self.name
     }
 
-    /// Compares the owner's name with `name`, ignoring case as for host names.
+    /// Returns true if the owner's name equals `name`. Like host names, the two are compared
+    /// without regard to case.
     pub fn is_named(&self, name: &str) -> bool {
         self.name.eq_ignore_ascii_case(name)
     }

@@ -27,7 +27,8 @@ use crate::file::{self, Issued, KeyError};
 use crate::identity::{Identity, Role};
 use crate::verifier::Verifier;
 
-/// The lifetime of a certificate that a host issues to itself. The host renews it halfway through.
+/// The lifetime of a certificate that a host issues to itself. The host renews the certificate when
+/// half of this time has passed.
 const SELF_ISSUED_LIFETIME: Duration = Duration::from_hours(90 * 24);
 
 /// The ALPN identifier of HTTP/2 (RFC 7301).
@@ -196,7 +197,8 @@ impl Keys {
         }
         let left = self.own.not_after.duration_since(now).unwrap_or_default();
         let whole = self.own.not_after.duration_since(self.own.not_before);
-        // The clock may have been ahead when the certificate was issued.
+        // Also renew a certificate that is not valid yet: the clock may have been ahead when it was
+        // issued.
         left < whole.unwrap_or_default() / 2 || now < self.own.not_before
     }
 }

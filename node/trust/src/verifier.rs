@@ -74,8 +74,8 @@ fn verify_ignoring_dates<T>(
         })) => *not_before,
         Ok(_) | Err(_) => return verified,
     };
-    // If the certificate itself is in date, an intermediate CA is not. No later check covers that,
-    // so fail now.
+    // If the leaf certificate is within its validity period, the error concerns an intermediate CA.
+    // No later check covers intermediates, so fail now.
     let at = |time: UnixTime| SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs());
     if who.role != Role::Peer && issued.invalid_at(at(now)).is_none() {
         return verified;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Maximum number of ATMs. Every ATM votes, and seven already tolerate three failures.
 pub const ATMS_MAX: usize = 7;
-/// Maximum number of VIPs. Each needs a gratuitous ARP per interval, and a failover must announce
+/// Maximum number of VIPs. Each VIP needs a periodic gratuitous ARP, and a failover must announce
 /// all of them.
 pub const VIRTUAL_ADDRESSES_MAX: usize = 256;
 /// Maximum number of full-NAT source addresses. The active ATM answers ARP for each of them, as it
@@ -17,9 +17,9 @@ pub const VIRTUAL_SERVICES_MAX: usize = 65_535;
 /// all its protocols needs nine.
 pub const PORT_RANGES_MAX: usize = 16;
 
-/// Default of `CheckServerFrequency` and `CheckPortFrequency`.
+/// Default value for `CheckServerFrequency` and `CheckPortFrequency`.
 pub const CHECK_FREQUENCY_DEFAULT: Duration = Duration::from_secs(30);
-/// Default of `CheckServerTimeout` and `CheckPortTimeout`.
+/// Default value for `CheckServerTimeout` and `CheckPortTimeout`.
 pub const CHECK_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// Minimum interval between health checks. A check may start a process on every ATM, so more than
 /// ten per second would be a significant load.
@@ -30,62 +30,63 @@ pub const CHECK_TIMEOUT_MIN: Duration = Duration::from_millis(10);
 /// pointless.
 pub const CHECK_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Default of `rise=` and `fall=`. TurboLinux Cluster Server had neither option.
+/// Default value for `rise=` and `fall=`. TurboLinux Cluster Server had neither option.
 pub const RISE_FALL_DEFAULT: u32 = 1;
-/// Maximum of `rise=` and `fall=`. A hundred checks take ten seconds at the shortest interval; for
-/// a longer delay, increase the interval.
+/// Maximum value for `rise=` and `fall=`. A hundred checks take ten seconds at the shortest
+/// interval; for a longer delay, increase the interval.
 pub const RISE_FALL_MAX: u32 = 100;
 
-/// Default of `SendArpDelay`.
+/// Default value for `SendArpDelay`.
 pub const SEND_ARP_DELAY_DEFAULT: Duration = Duration::from_secs(20);
-/// Minimum of `SendArpDelay`. More than ten announcements per second for each VIP would flood the
-/// network.
+/// Minimum value for `SendArpDelay`. More than ten announcements per second for each VIP would
+/// flood the network.
 pub const SEND_ARP_DELAY_MIN: Duration = Duration::from_millis(100);
-/// Maximum of `SendArpDelay`. Switches forget a MAC address within an hour.
+/// Maximum value for `SendArpDelay`. Switches forget a MAC address within an hour.
 pub const SEND_ARP_DELAY_MAX: Duration = Duration::from_secs(3600);
 
-/// Default of `HeartBeatDelay`.
+/// Default value for `HeartBeatDelay`.
 pub const HEARTBEAT_DELAY_DEFAULT: Duration = Duration::from_secs(1);
-/// Minimum of `HeartBeatDelay`. Below this, scheduling and disk jitter on a busy host would look
-/// like a failure.
+/// Minimum value for `HeartBeatDelay`. Below this, scheduling and disk jitter on a busy host would
+/// look like a failure.
 pub const HEARTBEAT_DELAY_MIN: Duration = Duration::from_millis(10);
-/// Maximum of `HeartBeatDelay`. Even with only two lost heartbeats allowed, a failover then takes
-/// two minutes.
+/// Maximum value for `HeartBeatDelay`. Even with only two lost heartbeats allowed, a failover then
+/// takes two minutes.
 pub const HEARTBEAT_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// Default of `MaxLostHeartbeats`.
+/// Default value for `MaxLostHeartbeats`.
 pub const MAX_LOST_HEARTBEATS_DEFAULT: u32 = 3;
-/// Minimum of `MaxLostHeartbeats`. A single lost packet must not cause a failover.
+/// Minimum value for `MaxLostHeartbeats`. A single lost packet must not cause a failover.
 pub const MAX_LOST_HEARTBEATS_MIN: u32 = 2;
-/// Maximum of `MaxLostHeartbeats`. A higher value would in effect disable failure detection.
+/// Maximum value for `MaxLostHeartbeats`. A higher value would in effect disable failure detection.
 pub const MAX_LOST_HEARTBEATS_MAX: u32 = 100;
 
-/// Default of `NumConnections`, which limits both the connection table and the sticky table. A full
-/// table takes about 50 MB.
+/// Default value for `NumConnections`, which limits both the connection table and the sticky table.
+/// A full table takes about 50 MB.
 pub const NUM_CONNECTIONS_DEFAULT: u32 = 250_000;
-/// Maximum of `NumConnections`. A full table takes several hundred megabytes on every ATM.
+/// Maximum value for `NumConnections`. A full table takes several hundred megabytes on every ATM.
 pub const NUM_CONNECTIONS_MAX: u32 = 4_000_000;
-/// Default of `NumServers`.
+/// Default value for `NumServers`.
 pub const NUM_SERVERS_DEFAULT: u32 = 1_000;
-/// Maximum of `NumServers`. Server IDs are 16 bits wide.
+/// Maximum value for `NumServers`. Server IDs are 16 bits wide.
 pub const NUM_SERVERS_MAX: u32 = 65_535;
-/// Default of `NumServices`.
+/// Default value for `NumServices`.
 pub const NUM_SERVICES_DEFAULT: u32 = 100;
-/// Maximum of `NumServices`. Each service needs at least one virtual service ID, and those are 16
-/// bits wide.
+/// Maximum value for `NumServices`. Each service needs at least one virtual service ID, and those
+/// are 16 bits wide.
 pub const NUM_SERVICES_MAX: u32 = 65_535;
 
-/// Default of `ConnectionTimeout`.
+/// Default value for `ConnectionTimeout`.
 pub const CONNECTION_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
-/// Minimum of `ConnectionTimeout`. A shorter timeout would expire busy connections between two
-/// packets.
+/// Minimum value for `ConnectionTimeout`. A shorter timeout would expire busy connections between
+/// two packets.
 pub const CONNECTION_TIMEOUT_MIN: Duration = Duration::from_millis(100);
-/// Maximum of `ConnectionTimeout`. No protocol leaves a connection idle for more than a week.
+/// Maximum value for `ConnectionTimeout`. No protocol leaves a connection idle for more than a
+/// week.
 pub const CONNECTION_TIMEOUT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Default of `persist=` for a sticky service.
+/// Default value for `persist=` for a sticky service.
 pub const PERSIST_DEFAULT: Duration = Duration::from_secs(300);
-/// Minimum of `persist=`. A shorter time would have no noticeable effect.
+/// Minimum value for `persist=`. A shorter time would have no noticeable effect.
 pub const PERSIST_MIN: Duration = Duration::from_secs(1);
-/// Maximum of `persist=`: one week.
+/// Maximum value for `persist=`: one week.
 pub const PERSIST_MAX: Duration = Duration::from_secs(7 * 24 * 3600);

@@ -258,8 +258,8 @@ impl<'a> Checker<'a> {
         singles
     }
 
-    /// Returns the argument of `directive` if the line is present. Reports an error unless it has
-    /// exactly one argument.
+    /// Returns the argument of `directive`, or `None` if the directive is absent. Reports an error
+    /// unless the line has exactly one argument.
     fn single_argument(
         &mut self,
         singles: &Singles<'_, 'a>,

@@ -112,7 +112,8 @@ codes! {
     OnlyWitnesses = "only-witnesses",
     /// The cluster has two ATMs and no witness, so it cannot survive a failure.
     TwoAtms = "two-atms",
-    /// A `nat` server without `source=`, or an `Outbound` line, has no `Gateway`.
+    /// The `NAT` block lacks the `Gateway` that is required by an `Outbound` line or by a `nat`
+    /// server without `source=`.
     NatWithoutGateway = "nat-without-gateway",
     /// The address on an `Outbound` line is not a VIP.
     OutboundFrom = "outbound-from",
@@ -149,8 +150,8 @@ codes! {
     AddressConflict = "address-conflict",
     /// Two services use the same protocol and port on one VIP.
     ServiceOverlap = "service-overlap",
-    /// A server's IP version differs from that of its source address, or from that of a VIP while
-    /// its method is not `tunnel`.
+    /// A server's address family differs from that of its source address, or a server that does not
+    /// use `tunnel` serves a VIP of the other family.
     MixedFamilies = "mixed-families",
     /// An ATM is not in the same network as the first ATM.
     OutsideNetwork = "outside-network",

@@ -2,54 +2,56 @@
 
 use std::fmt;
 
-/// The kind of a cluster event.
+/// The kind of an entry in the cluster's event log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EventKind {
-    /// A server stopped replying to pings.
+    /// A server stopped responding to ping.
     ServerDown,
-    /// A server replies to pings again.
+    /// A server that was down responds to ping again.
     ServerUp,
-    /// A service failed its health checks.
+    /// A service on a server started failing its health checks.
     ServiceDown,
-    /// A service passes its health checks again.
+    /// A service that was down passes its health checks again.
     ServiceUp,
-    /// An operator set the admin state of a server or service.
+    /// An operator changed the admin state or weight of a server or service.
     AdminStateSet,
-    /// An admin state was cleared because its server or service left the configuration.
+    /// An admin state was discarded because its server or service was removed from the
+    /// configuration.
     AdminStateCleared,
-    /// A script started.
+    /// An `Up` or `Down` script was started.
     ScriptStarted,
-    /// A script ended.
+    /// An `Up` or `Down` script finished.
     ScriptEnded,
-    /// A script runs again because it is unknown whether it ran before the failover.
+    /// A script was started again after a failover, because the outcome of its earlier run is
+    /// unknown.
     ScriptRestarted,
-    /// A script was not run because too many others are queued.
+    /// A script was skipped because too many scripts are already pending.
     ScriptRefused,
     /// An ATM became active.
     Active,
-    /// An operator blocked clients.
+    /// An operator blocked a client address or network.
     ClientsBlocked,
-    /// An operator lifted a client block, or it expired.
+    /// A client block expired or was lifted by an operator.
     ClientsUnblocked,
-    /// A configuration version took effect.
+    /// A new configuration version took effect.
     ConfigApplied,
-    /// The active ATM switches over to another.
+    /// The active ATM is switching over to another ATM.
     Switchover,
-    /// The data directory of an ATM was given up.
+    /// An operator declared an ATM's data directory lost.
     AtmForgotten,
-    /// An ATM became a voter.
+    /// An ATM joined the cluster as a voter.
     AtmJoined,
-    /// An ATM left the group.
+    /// An ATM was removed from the cluster.
     AtmLeft,
-    /// An operator enabled or disabled an ATM.
+    /// An operator allowed or forbade an ATM to become active.
     AtmStateSet,
-    /// An administrator revoked a key.
+    /// An administrator revoked a certificate.
     KeyRevoked,
-    /// An operator removed the bindings of sticky clients.
+    /// An operator unbound sticky clients from their servers.
     ClientsForgotten,
-    /// An administrator confirmed a version in time.
+    /// An administrator confirmed a configuration version before its deadline.
     ConfigConfirmed,
-    /// A version was reverted because it was not confirmed in time.
+    /// A configuration version was reverted because it was not confirmed in time.
     ConfigReverted,
 }
 
@@ -80,7 +82,7 @@ impl EventKind {
         Self::ConfigReverted,
     ];
 
-    /// Returns the kind's name in kebab-case. Names are stable, so scripts may depend on them.
+    /// Returns the event kind's kebab-case name. The name is stable, so scripts may depend on it.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

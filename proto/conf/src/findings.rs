@@ -14,8 +14,8 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    /// Maximum number of errors, and of warnings, to keep. A malicious 1 MiB file could produce
-    /// half a million.
+    /// Maximum number of findings to keep per severity. A malicious 1 MiB file could produce half a
+    /// million.
     const KEPT_OF_EACH_SEVERITY_MAX: usize = 200;
 
     pub(super) fn push(&mut self, finding: Finding<Range<usize>>) {
@@ -37,8 +37,8 @@ impl Findings {
         self.errors > 0
     }
 
-    /// Returns true if further errors will only be counted, so callers can skip computing
-    /// suggestions.
+    /// Returns true if the error limit has been reached. Further errors are counted but not kept,
+    /// so callers can skip computing suggestions.
     pub(super) fn is_full_of_errors(&self) -> bool {
         self.errors >= Self::KEPT_OF_EACH_SEVERITY_MAX
     }

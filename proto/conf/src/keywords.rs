@@ -195,7 +195,7 @@ impl Directive {
     }
 
     /// Returns true if the directive may be repeated in its block. `Subnet` and `Gateway` may
-    /// appear once per IP version.
+    /// appear once per address family.
     pub(super) const fn repeats(self) -> bool {
         matches!(
             self,

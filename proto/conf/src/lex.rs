@@ -13,7 +13,8 @@ use super::findings::Findings;
 /// Maximum file size in bytes. The file must fit into a Raft log entry. A file with 4,000 servers
 /// takes about a quarter of this.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
-/// Maximum line length in bytes. An `AddServer` line with a hundred services takes about 2,000.
+/// Maximum line length in bytes. An `AddServer` line with a hundred services takes about 2,000
+/// bytes.
 pub const LINE_BYTES_MAX: usize = 4096;
 
 /// The byte order mark, which some editors put at the start of a UTF-8 file. It is ignored.
@@ -127,8 +128,8 @@ fn line<'a>(text: &'a str, start: usize, findings: &mut Findings) -> TokenLine<'
     words
 }
 
-/// Returns true for separators. Control characters count as separators, so that one does not also
-/// invalidate the word around it.
+/// Returns true if `character` separates tokens. Control characters are treated as separators, so
+/// that a stray one does not cause a second error for the surrounding word.
 fn is_blank(character: char) -> bool {
     character == ' ' || character.is_control()
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::types::PrefixLength;
 
-/// The contents of the `NAT` block: at most one subnet and one gateway per IP version.
+/// The contents of the `NAT` block: at most one subnet and one gateway per address family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Nat {
     /// The private IPv4 network, from `Subnet <network> <mask>`.
@@ -31,13 +31,13 @@ pub struct Outbound {
 }
 
 impl Nat {
-    /// Returns the gateways, at most one per IP version.
+    /// Returns the gateways, at most one per address family.
     pub fn gateways(&self) -> impl Iterator<Item = IpAddr> {
         let v4 = self.gateway.map(IpAddr::V4);
         v4.into_iter().chain(self.gateway6.map(IpAddr::V6))
     }
 
-    /// Returns the gateway that has the same IP version as `server`.
+    /// Returns the gateway in the same address family as `server`.
     #[must_use]
     pub fn gateway_of(&self, server: IpAddr) -> Option<IpAddr> {
         self.gateways()

@@ -23,8 +23,8 @@ impl ForwardingMethod {
 }
 
 impl Config {
-    /// Returns the effective forwarding method for the server at `address` that is configured with
-    /// `method`. `hosts` has the addresses of host names.
+    /// Returns the effective forwarding method for the server at `address`, given its configured
+    /// `method`. `hosts` maps host names to addresses.
     ///
     /// All code that forwards to a server or sets one up must use this, so that both sides agree.
     #[must_use]
@@ -37,7 +37,8 @@ impl Config {
         let mut atms = self.atm_pool.atms.iter();
         let is_atm = atms.any(|atm| atm.host.address(hosts) == Some(address));
         if is_atm {
-            // Keep `nat` in versions that were committed before it became an error for ATMs.
+            // Fall back to the configured method: older configuration versions were allowed to use
+            // `nat` for an ATM.
             method.towards_atm().unwrap_or(method)
         } else {
             method

@@ -23,7 +23,7 @@ impl ParsedStatement<'_> {
     }
 }
 
-/// A block and its statements. The `End` line may have been missing.
+/// A block and its statements. Blocks that lack their `End` line are included too.
 #[derive(Clone, Debug)]
 pub(super) struct ParsedBlock<'a> {
     pub(super) kind: BlockKind,
@@ -185,8 +185,8 @@ impl<'a> TreeBuilder<'a, '_> {
             self.findings.push(finding);
             return;
         }
-        // Prefer to suggest a keyword that is valid here, even if another one is spelled more
-        // similarly.
+        // Prefer to suggest a keyword that is valid in the current block, even if another keyword
+        // is a closer match.
         let here = self.open.as_ref().map(|block| block.kind);
         let fitting = keywords::keywords().filter(|name| match keywords::find(name) {
             Some(Keyword::Directive(directive)) => directive.home() == here,

@@ -3,52 +3,56 @@
 
 use std::ops::Range;
 
-/// Identifies a part of a [`Config`](super::Config) by its indices.
+/// Identifies a part of a [`Config`](super::Config). The fields of a variant are indices into the
+/// configuration's lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConfigPath {
     /// The file as a whole.
     File,
     /// The `NAT` block.
     Nat,
-    /// The line `nat.outbound[.0]`.
+    /// An `Outbound` line, by its index in `nat.outbound`.
     Outbound(usize),
-    /// The name of `user_checks[.0]`.
+    /// The name of a `UserCheck` block, by its index in `user_checks`.
     UserCheck(usize),
-    /// The name of `services[.0]`.
+    /// A service's name, by its index in `services`.
     Service(usize),
-    /// The agent of `services[.0]`.
+    /// A service's agent, by its index in `services`.
     ServiceAgent(usize),
-    /// The `tls=` option of `services[.0]`.
+    /// A service's `tls=` option, by its index in `services`.
     ServiceTls(usize),
-    /// The `fallback=` option of `services[.0]`.
+    /// A service's `fallback=` option, by its index in `services`.
     ServiceFallback(usize),
-    /// The `per-packet` flag of `services[.0]`.
+    /// A service's `per-packet` flag, by its index in `services`.
     ServicePerPacket(usize),
-    /// The name of `servers[.0]`.
+    /// A server's name, by its index in `servers`.
     Server(usize),
-    /// The host of `servers[.0]`.
+    /// A server's host, by its index in `servers`.
     ServerHost(usize),
-    /// The forwarding method of `servers[.0]`.
+    /// A server's forwarding method, by its index in `servers`.
     ServerMethod(usize),
-    /// The source address of `servers[.0]`.
+    /// A server's `source=` address, by its index in `servers`.
     ServerSource(usize),
-    /// The name of `server_pools[.0]`.
+    /// A server pool's name, by its index in `server_pools`.
     ServerPool(usize),
-    /// The server name in `server_pools[.0].servers[.1]`.
+    /// The server name on an `AddServer` line. Holds the pool index and the server's index within
+    /// the pool.
     AddServer(usize, usize),
-    /// The offer `server_pools[.0].servers[.1].offers[.2]`.
+    /// A `<service>/<weight>` pair on an `AddServer` line. Holds the pool, server and offer
+    /// indices.
     Offer(usize, usize, usize),
     /// The name of the ATM pool.
     AtmPool,
-    /// The host of `atm_pool.atms[.0]`.
+    /// An ATM's host, by its index in `atm_pool.atms`.
     Atm(usize),
-    /// The host of `virtual_hosts[.0]`.
+    /// A virtual host's name or address, by its index in `virtual_hosts`.
     VirtualHost(usize),
-    /// The VIP `virtual_hosts[.0].addresses[.1]`.
+    /// The VIP on an `Address` line. Holds the virtual host index and the address index.
     Address(usize, usize),
-    /// The ATM pool's name in `virtual_hosts[.0]`.
+    /// The pool name on an `AddAtmPool` line. Holds the virtual host index.
     AddAtmPool(usize),
-    /// The pool name `virtual_hosts[.0].server_pools[.1]`.
+    /// The pool name on an `AddServerPool` line. Holds the virtual host index and the index into
+    /// its `server_pools`.
     AddServerPool(usize, usize),
 }
 

@@ -90,7 +90,7 @@ impl From<u16> for Ports {
     }
 }
 
-/// Uses the syntax of the configuration file, such as `20,21,30000-30100`.
+/// Formats the ports in configuration file syntax, such as `20,21,30000-30100`.
 impl fmt::Display for Ports {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, (first, last)) in self.0.iter().enumerate() {

@@ -12,7 +12,7 @@ use super::types::{
 use super::values::print_duration;
 
 /// Returns the canonical text of `config`. If `config` came from [`check`](super::check), parsing
-/// the text yields it again.
+/// the text yields an equal configuration.
 #[must_use]
 pub fn print(config: &Config) -> String {
     let mut text = String::new();

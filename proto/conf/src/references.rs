@@ -48,8 +48,8 @@ pub(super) fn check(config: &Config, report: &mut FindingSink<'_>) {
 }
 
 struct DeclaredNames<'c> {
-    /// Limits the number of spelling suggestions. Each is expensive, and a malicious file can have
-    /// an unknown name on every line.
+    /// The remaining budget of spelling suggestions. Suggestions are expensive to compute, and a
+    /// malicious file can have an unknown name on every line.
     suggestions_left: Cell<usize>,
     agents: BTreeSet<&'c str>,
     services: BTreeSet<&'c str>,
@@ -136,7 +136,7 @@ fn check_built_in_agent(i: usize, service: &Service, report: &mut FindingSink<'_
         );
         return;
     }
-    // For these agents, `tls=` was already reported as having no effect.
+    // `connect` and `none` have already caused a warning that `tls=` has no effect.
     if matches!(agent, Agent::Connect | Agent::None) {
         return;
     }
@@ -327,7 +327,7 @@ fn virtual_hosts(config: &Config, names: &DeclaredNames<'_>, report: &mut Findin
 }
 
 /// Checks that the servers on `Outbound` lines exist, and that each has at most one outbound
-/// address per IP version.
+/// address per address family.
 fn outbound(config: &Config, names: &DeclaredNames<'_>, report: &mut FindingSink<'_>) {
     let lines = config.nat.iter().flat_map(|nat| &nat.outbound).enumerate();
     let mut given = BTreeMap::new();
@@ -366,7 +366,7 @@ fn nat(config: &Config, report: &mut FindingSink<'_>) {
             );
         }
     }
-    // Whether a gateway has the right IP version is checked later, once names are resolved.
+    // The gateway's address family is checked later, once host names are resolved.
     let mut gateways = config.nat.iter().flat_map(Nat::gateways);
     if gateways.next().is_some() {
         return;

@@ -19,7 +19,7 @@ use super::types::{Config, ForwardingMethod, HostAddr, Protocol};
 use super::values;
 use view::{HostKey, Offered, ResolvedView};
 
-/// A problem that is located by the part of the configuration at fault, not by a file position.
+/// A configuration problem whose location is a `ConfigPath` rather than a position in the file.
 pub type Problem = Finding<ConfigPath>;
 
 impl Config {
@@ -36,7 +36,8 @@ impl Config {
         let text = print(self);
         let checked = check(CANONICAL_FILE_NAME, &text);
         if checked.config.is_none() {
-            // Only a `Config` that was constructed in code can be invalid here.
+            // The canonical text can be invalid only if the `Config` was built in code rather than
+            // parsed.
             return checked.diagnostics;
         }
         checked.check_resolved(CANONICAL_FILE_NAME, &text, hosts)
@@ -114,7 +115,7 @@ fn unresolved(config: &Config, hosts: &Hosts, report: &mut ProblemSink<'_>) {
     }
 }
 
-/// Applies the rules for literal addresses to the addresses that host names resolve to.
+/// Checks that each host name resolves to an address that would also be accepted as a literal.
 fn unusable(config: &Config, hosts: &Hosts, report: &mut ProblemSink<'_>) {
     for (host, subject) in hosts_of(config) {
         let Some((name, address)) = host.name().and_then(|name| Some((name, hosts.get(name)?)))
@@ -234,8 +235,8 @@ fn virtual_addresses(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) -> b
 }
 
 fn overlaps(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
-    // Port ranges in use, keyed by their last port. They never overlap, so one lookup finds a
-    // conflict.
+    // The port ranges in use, keyed by their last port. The stored ranges never overlap, so a
+    // single lookup finds any conflict.
     let mut taken: BTreeMap<(HostKey<'_>, Protocol, u16), (u16, usize, &Offered)> = BTreeMap::new();
     let mut virtual_services = 0;
     for (h, vips) in view.vips.iter().enumerate() {

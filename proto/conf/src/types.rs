@@ -176,7 +176,7 @@ pub enum Agent {
     Http,
     /// Opens a TCP connection.
     Connect,
-    /// Performs no check, so the service is always up.
+    /// Performs no check, so the service is always considered up.
     None,
     /// The name of a `UserCheck` block, or one of the [`KNOWN_PROGRAMS`](Self::KNOWN_PROGRAMS).
     User(String),
@@ -437,7 +437,7 @@ pub struct Service {
     pub agent: Agent,
     /// `check-port=`: the port to health-check, which need not be one of the service's ports.
     pub check_port: Option<u16>,
-    /// `sticky`: a client's new connections go to the server of its latest connection.
+    /// `sticky`: a client's new connections go to the same server as its previous connection.
     pub sticky: bool,
     pub scheduler: Scheduler,
     pub replication: Replication,
@@ -454,8 +454,8 @@ pub struct Service {
     pub max_per_client: Option<u32>,
     /// `reject=silent`: drop packets of unknown connections without sending a reply.
     pub silent: bool,
-    /// `tls=`: the TLS mode of the health check. By default, the checked port's well-known protocol
-    /// decides.
+    /// `tls=`: the TLS mode of the health check. By default, TLS is used if the checked port is the
+    /// protocol's well-known TLS port.
     pub tls: Option<CheckTls>,
     /// `per-packet`: schedule each datagram separately, without tracking connections.
     pub per_packet: bool,
@@ -598,7 +598,7 @@ impl ServerPool {
 /// A line of the form `AddAtm <host> [witness]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddAtm {
-    /// The ATM's host. Its text also serves as the ATM's name.
+    /// The ATM's host name or address, which also serves as the ATM's name.
     pub host: HostAddr,
     /// Whether the ATM only votes and never forwards traffic.
     pub witness: bool,
@@ -608,7 +608,7 @@ pub struct AddAtm {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AtmPool {
     pub name: String,
-    /// The one to seven ATMs, in order of promotion.
+    /// The cluster's ATMs (one to seven), in order of promotion.
     pub atms: Vec<AddAtm>,
     /// `SendArpDelay`: the interval between gratuitous ARPs. Defaults to 20 s.
     pub send_arp_delay: Duration,
@@ -648,7 +648,8 @@ impl AtmPool {
 /// A `VirtualHost` block, which connects VIPs to server pools.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VirtualHost {
-    /// The block's argument. Its address is the VIP unless the block has `Address` lines.
+    /// The name or address on the `VirtualHost` line. It provides the VIP unless the block has
+    /// `Address` lines.
     pub host: HostAddr,
     /// `reject=silent`: drop rejected packets without sending a reply, on all ports of this virtual
     /// host.

@@ -241,8 +241,8 @@ pub(super) fn duration(
     Ok(value)
 }
 
-/// Formats a duration in its shortest exact form, truncated to milliseconds. Bare seconds, the
-/// TurboLinux syntax, win a tie.
+/// Formats a duration in its shortest exact form, truncated to milliseconds. If two forms are
+/// equally short, prefers seconds without a unit, which is the TurboLinux syntax.
 pub(super) fn print_duration(duration: Duration) -> String {
     let milliseconds = duration.as_millis();
     [("", 1_000), ("m", 60_000), ("h", 3_600_000), ("ms", 1)]
@@ -354,8 +354,8 @@ const HOST_BYTES_MAX: usize = 253;
 /// Maximum length of one label in a host name (RFC 1035 §2.3.4).
 const LABEL_BYTES_MAX: usize = 63;
 
-/// Returns true if the last label is numeric. No top-level domain is (RFC 1123 §2.1), so
-/// `10.1.0.300` is a mistyped address and not a name.
+/// Returns true if the last label is numeric. Top-level domains are never numeric (RFC 1123 §2.1),
+/// so `10.1.0.300` is a mistyped address and not a name.
 fn looks_like_ipv4(word: &str) -> bool {
     word.rsplit('.')
         .next()
@@ -455,7 +455,7 @@ pub(super) fn server_name(word: &str) -> Result<(), ValueError> {
 
 /// Validates a list of HTTP status codes and classes, such as `2xx,401`.
 pub(super) fn statuses(word: &str) -> Result<(), ValueError> {
-    /// The agents accept no more than this many statuses.
+    /// The maximum number of status codes and classes that the agents accept.
     const STATUSES_MAX: usize = 16;
     let is_status = |status: &str| match status.as_bytes() {
         [b'1'..=b'5', b'x' | b'X', b'x' | b'X'] => true,

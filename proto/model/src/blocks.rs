@@ -14,14 +14,14 @@ use crate::state::State;
 /// client among 4096 takes 12 comparisons per packet.
 pub const BLOCKS_MAX: usize = 4096;
 
-/// The expiry time and origin of a block on a client network.
+/// A temporary block on a client network: when it expires and who requested it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
     /// Expiry time, in Unix milliseconds.
     pub until_ms: u64,
-    /// The ATM that received the request.
+    /// The requesting user (or the ATM's name if there is none), with an optional comment.
     pub by: String,
-    /// Time of the request, in Unix milliseconds by that ATM's wall clock.
+    /// Time of the request, in Unix milliseconds on the receiving ATM's wall clock.
     pub at_ms: u64,
 }
 

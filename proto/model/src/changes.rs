@@ -73,8 +73,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks that the binding has a source port exactly if the server needs one, and that the port
-    /// is free.
+    /// Checks that the binding has a source port if and only if the server uses full NAT, and that
+    /// the port is free.
     fn check_source_port(
         &self,
         server: &ServerEntry,
@@ -111,8 +111,8 @@ impl State {
     /// Returns the five-tuple that the server sees for a full-NAT connection.
     ///
     /// Returns `None` without full NAT, and for outbound connections, whose allocated port is part
-    /// of their key. The result is stable while the connection lives, because a server or service
-    /// ID keeps its meaning until then.
+    /// of their key. The result is stable for the life of the connection, because server and
+    /// service IDs are not reused while connections refer to them.
     fn server_tuple(&self, key: &ConnectionKey, binding: Binding) -> Option<ServerTuple> {
         let server = self.servers.get(&binding.server)?;
         let service = self.services.get(&key.service)?;
@@ -128,8 +128,8 @@ impl State {
         })
     }
 
-    /// Ties a sticky client to the server of its newest connection. Returns the client if it could
-    /// not be tied.
+    /// Binds a sticky client to the server of its newest connection. Fails with the client's key if
+    /// the sticky table is full or the server no longer offers the service.
     fn stick(&mut self, key: ConnectionKey, binding: Binding) -> Result<(), StickyKey> {
         let Some(client) = self.sticky_rules.key(key.service, key.client) else {
             return Ok(());

@@ -18,8 +18,8 @@ use crate::state::{ConfigVersion, MemberEntry};
 use crate::stored::{MalformedRecord, Stored};
 use conf::Config;
 
-/// Maximum number of changes in one log entry. That is 56 KiB of records, small enough that an
-/// entry never delays a heartbeat noticeably.
+/// Maximum number of changes in one log entry. A full batch has 56 KiB of records, small enough
+/// that an entry never delays a heartbeat noticeably.
 pub const BATCH_CHANGES_MAX: usize = 2048;
 
 /// A change to the replicated state. A duplicate command is either idempotent, or refused because
@@ -65,11 +65,11 @@ pub enum Control {
         version: ConfigNumber,
         /// The operator who confirmed the version, or `None` to revert it after the timeout.
         confirmed_by: Option<String>,
-        /// Unix time in milliseconds, by the proposer's wall clock.
+        /// Unix time in milliseconds, from the proposer's wall clock.
         at_ms: u64,
     },
-    /// Wraps a command so that it is refused if an operator has changed anything since the event
-    /// with this number.
+    /// Wraps a command with an expected revision (an event number). The command is refused if an
+    /// operator has changed anything since that event.
     AtRevision(u64, Box<Self>),
     /// Makes the leader of `term` the owner of the VIPs, in a new epoch.
     BeginEpoch {
@@ -92,9 +92,9 @@ pub enum Control {
         /// The ATM's name in `AtmPool`.
         name: String,
         enabled: bool,
-        /// The ATM that received the request.
+        /// The requesting user (or the ATM's name if there is none), with an optional comment.
         by: String,
-        /// Unix time in milliseconds, by the proposer's wall clock.
+        /// Unix time in milliseconds, from the proposer's wall clock.
         at_ms: u64,
     },
     /// Records a health verdict, which the active ATM derived from the checks of all ATMs.
@@ -103,18 +103,18 @@ pub enum Control {
         epoch: Epoch,
         target: CheckTarget,
         healthy: bool,
-        /// Unix time in milliseconds, by the proposer's wall clock.
+        /// Unix time in milliseconds, from the proposer's wall clock.
         at_ms: u64,
-        /// A human-readable result of one of the checks.
+        /// A human-readable description of the check result that led to the verdict.
         reason: String,
     },
     /// Sets the admin state or weight of a server, or of one of its services.
     SetAdminState {
         key: OverrideKey,
         action: AdminState,
-        /// The ATM that received the request.
+        /// The requesting user (or the ATM's name if there is none), with an optional comment.
         by: String,
-        /// Unix time in milliseconds, by the proposer's wall clock.
+        /// Unix time in milliseconds, from the proposer's wall clock.
         at_ms: u64,
     },
     /// Records that the active ATM has started or finished an `Up` or `Down` script.
@@ -124,7 +124,7 @@ pub enum Control {
         /// The ID of the script run.
         run: u64,
         step: ScriptStep,
-        /// Unix time in milliseconds, by the proposer's wall clock.
+        /// Unix time in milliseconds, from the proposer's wall clock.
         at_ms: u64,
     },
     /// Blocks all clients in a network.
@@ -132,14 +132,14 @@ pub enum Control {
     /// Unblocks all clients in a network.
     Unblock {
         clients: Prefix,
-        /// The ATM that received the request.
+        /// The requesting user (or the ATM's name if there is none), with an optional comment.
         by: String,
-        /// Unix time in milliseconds, by the proposer's wall clock.
+        /// Unix time in milliseconds, from the proposer's wall clock.
         at_ms: u64,
     },
     /// Removes the blocks that have expired by `at_ms`.
     EndBlocks {
-        /// Unix time in milliseconds, by the active ATM's wall clock.
+        /// Unix time in milliseconds, from the active ATM's wall clock.
         at_ms: u64,
     },
     /// Revokes a certificate.
@@ -150,7 +150,7 @@ pub enum Control {
     },
     /// Adds an entry to the event log, and changes nothing else.
     Note {
-        /// Unix time in milliseconds, by the proposer's wall clock.
+        /// Unix time in milliseconds, from the proposer's wall clock.
         at_ms: u64,
         kind: EventKind,
         /// A human-readable description of the event.
@@ -170,7 +170,7 @@ pub enum Response {
     EpochBegun {
         epoch: Epoch,
         /// Duration of the longest lease that an earlier owner may still hold. Zero if no earlier
-        /// lease can be running.
+        /// lease can still be valid.
         longest_older_lease: Duration,
     },
     EpochEnded,
@@ -184,12 +184,12 @@ pub enum Response {
     Connections {
         /// The applied changes, in the order in which every ATM's dataplane must replay them.
         ///
-        /// An `Open` on a sticky service also ties the client to that server. If this fails, the
+        /// An `Open` on a sticky service also binds the client to that server. If this fails, the
         /// state machine inserts an `Unstick` after the `Open` and increments `not_stuck`.
         accepted: Vec<ConnectionChange>,
         refused: Vec<(ConnectionKey, Refusal)>,
-        /// Number of accepted connections whose client could not be tied to the server, because the
-        /// sticky table is full (`NumConnections`) or the server no longer offers the service.
+        /// Number of accepted connections for which no sticky entry was created, because the sticky
+        /// table is full (`NumConnections`) or the server no longer offers the service.
         not_stuck: u32,
     },
     /// The command was refused, and the state is unchanged.
@@ -225,7 +225,7 @@ pub enum Refusal {
     /// All server IDs or all virtual service IDs are in use.
     #[error("no ID is free for another {0}")]
     NoNumber(&'static str),
-    /// The table holds `NumConnections` connections already.
+    /// The connection table has reached the `NumConnections` limit.
     #[error("the connection table is full")]
     TableFull,
     /// The record refers to an unknown server, virtual service or port.

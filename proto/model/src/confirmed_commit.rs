@@ -12,7 +12,7 @@ use conf::Config;
 /// A pending confirmed commit: the deadline, and the version to revert to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfirmedCommit {
-    /// The deadline, in Unix milliseconds by the wall clock of the ATM that proposed the version.
+    /// The deadline, in Unix milliseconds on the proposing ATM's wall clock.
     pub until_ms: u64,
     /// The latest version that was confirmed, or that needed no confirmation.
     pub reverts_to: ConfigNumber,

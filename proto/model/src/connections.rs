@@ -23,7 +23,7 @@ pub struct ConnectionKey {
 }
 
 impl ConnectionKey {
-    /// Returns the key's position in the table's iteration order, which is the same on every ATM.
+    /// Returns a sort key that matches the table's iteration order, which is the same on every ATM.
     pub fn rank(self) -> impl Ord {
         (crate::sharded::shard(&self), self)
     }
@@ -50,8 +50,8 @@ impl From<ServerId> for Binding {
 /// A sync record: one change to the replicated connection table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionChange {
-    /// Binds a new connection to a server. On a sticky service, this also ties the client to that
-    /// server.
+    /// Binds a new connection to a server. On a sticky service, this also makes the client stick to
+    /// that server.
     Open(ConnectionKey, Binding),
     /// Removes a connection that was closed, reset, or idle for longer than `ConnectionTimeout`.
     Close(ConnectionKey),
@@ -71,7 +71,8 @@ pub struct BadRecord(pub u8);
 const OPEN: u8 = 1;
 const CLOSE: u8 = 2;
 const UNSTICK: u8 = 3;
-/// A sticky table entry. Appears only in snapshots, because in the log it is implied by `OPEN`.
+/// The record kind for a sticky table entry. It appears only in snapshots, because in the log an
+/// `OPEN` record implies the entry.
 const STICK: u8 = 4;
 
 impl ConnectionChange {

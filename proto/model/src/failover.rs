@@ -24,18 +24,18 @@ use claim::{Claim, ClaimStep, CommittedEpoch, RETRY_DELAY, YIELD_DELAY};
 pub use switchover::{CATCH_UP_TIMEOUT, SuccessorCandidate, SwitchedOver, SwitchoverError};
 use switchover::{StepProgress, SwitchoverState, SwitchoverStep};
 
-/// Timestamps of the phases of this ATM's latest attempt to become active, by its boot-time clock.
-/// A phase that has not been reached is `Instant::BOOT`.
+/// Timestamps of the phases of this ATM's latest attempt to become active, on its boot-time clock.
+/// A phase that has not been reached has the value `Instant::BOOT`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Timeline {
     pub epoch: Epoch,
-    /// Arrival of the last message from the previous leader.
+    /// Time at which the last message from the previous leader arrived.
     pub last_heard: Instant,
     /// Time at which this ATM won the election.
     pub leader: Instant,
     /// Time at which `BeginEpoch` was committed and applied.
     pub begun: Instant,
-    /// Time at which the dataplane had the service table and all connections.
+    /// Time at which the dataplane finished loading the service table and all connections.
     pub table: Instant,
     /// Time by which all older leases have expired.
     pub wait_until: Instant,
@@ -49,7 +49,7 @@ pub struct Observation {
     /// The term in which this process is the Raft leader with a committed vote, or `None` if it is
     /// not the leader.
     pub leading: Option<Term>,
-    /// Whether a sync of the Raft log is taking too long.
+    /// Whether flushing the Raft log to disk is taking too long.
     pub disk_stalled: bool,
     /// Whether the replicated state has a configuration.
     pub configured: bool,
@@ -74,8 +74,8 @@ pub enum Action {
     ProposeConfig,
     /// Propose this command, and report [`ActionResult::Proposed`].
     Propose(Control),
-    /// Wait until the dataplane has all applied entries (the catch-up barrier), and report
-    /// [`ActionResult::BarrierPassed`].
+    /// Wait until the dataplane has processed all applied log entries (the catch-up barrier), and
+    /// report [`ActionResult::BarrierPassed`].
     Barrier,
     /// Call [`LeaseRules::wait_until`](crate::lease::LeaseRules::wait_until) to learn when older
     /// leases expire, and report [`ActionResult::LeaseWait`].
@@ -127,7 +127,8 @@ pub enum ActionResult {
     Proposed(Result<Response, String>),
     /// Holds `true` if the dataplane has caught up, and `false` if it has shut down.
     BarrierPassed(bool),
-    /// The time by which older leases expire, or `None` if this process has lost the term.
+    /// The time by which all older leases expire, or `None` if this process is no longer the leader
+    /// of the term.
     LeaseWait(Option<Instant>),
     /// The dataplane will send no more packets in this epoch.
     Stopped,
@@ -153,7 +154,8 @@ pub struct Failover {
 #[derive(Debug)]
 enum Stage {
     Backup,
-    /// The claim was abandoned. Idle once, so that the next attempt does not start in a busy loop.
+    /// The attempt to become active was abandoned. The next step returns `Idle`, so that retries do
+    /// not form a busy loop.
     GaveUp,
     Claiming(Claim),
     Active(OwnedEpoch),
@@ -161,7 +163,7 @@ enum Stage {
     Stalled(OwnedEpoch, StepProgress),
     SwitchingOver(SwitchoverState),
     /// A switchover has finished and its result must be reported. If it failed before forwarding
-    /// stopped, the given epoch then continues.
+    /// stopped, the second field holds the epoch in which this ATM remains active.
     Responding(Result<SwitchedOver, SwitchoverError>, Option<OwnedEpoch>),
 }
 
@@ -194,8 +196,8 @@ impl Failover {
         self.timeline.last_heard = at.unwrap_or_default();
     }
 
-    /// Returns this ATM's epoch if it is active and no switchover is in progress. The lease may
-    /// have expired even so.
+    /// Returns this ATM's epoch if it is active and no switchover is in progress. This does not
+    /// check whether the lease is still valid.
     pub fn active(&self) -> Option<Epoch> {
         match &self.stage {
             Stage::Active(owned) => Some(owned.epoch),
@@ -333,7 +335,8 @@ impl Failover {
             }
             Err(error) => {
                 if matches!(self.stage, Stage::Stalled(..)) {
-                    // Forwarding has already stopped. The next claim will wait for the disk.
+                    // Forwarding has already stopped. The next attempt to become active will wait
+                    // for the disk to recover.
                     self.stage = Stage::GaveUp;
                 }
                 Err(error)

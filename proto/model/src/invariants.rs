@@ -16,12 +16,12 @@ pub enum Violation {
     /// The per-server counts of connections or sticky clients do not add up to the size of their
     /// table.
     Miscounted,
-    /// A connection of this server lacks a source port, or has one that it should not. Only
-    /// full-NAT and outbound connections have one.
+    /// A connection to this server has a missing or unexpected source port. Only full-NAT and
+    /// outbound connections have a source port.
     SourcePorts(ServerId),
     /// Two connections share a five-tuple on the server side.
     SourcePortTwice,
-    /// Sticky clients of this service are tied to a server that the sticky rules do not allow.
+    /// Sticky clients of this service are bound to a server that the sticky rules do not allow.
     Sticky(VirtualServiceId, ServerId),
     /// The current configuration version is not the newest one in the history.
     CurrentNotNewest,

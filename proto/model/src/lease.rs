@@ -43,22 +43,24 @@ pub struct Lease {
     pub until: Instant,
 }
 
-/// The lease state of one process. It computes the process's own lease, the age to report with each
-/// vote, and the lease wait after an election.
+/// The lease state of one process. It computes the process's own lease, how long to wait for older
+/// leases after an election, and the age reported with each vote (the time since this process last
+/// supported a lease).
 #[derive(Clone, Debug)]
 pub struct LeaseRules {
     me: NodeId,
     voters: Voters,
-    /// Start time of this process, which stands in for any lease that it supported before a
-    /// restart. Input (c) to a vote's age in ADR-0001.
+    /// Start time of this process. Any lease that it supported before a restart is assumed to have
+    /// been supported until this time. This is input (c) to the vote age in ADR-0001.
     started: Instant,
-    /// Arrival time of the latest append from any leader, taken before Raft processed it. Input (a)
-    /// to a vote's age in ADR-0001.
+    /// Arrival time of the latest append request from any leader, recorded before Raft processed
+    /// it. This is input (a) to the vote age in ADR-0001.
     last_append: Option<Instant>,
-    /// Send time of the latest heartbeat round that extended this process's own lease. Input (b) to
-    /// a vote's age in ADR-0001.
+    /// Send time of the latest heartbeat round that extended this process's own lease. This is
+    /// input (b) to the vote age in ADR-0001.
     last_extended: Option<Instant>,
-    /// Leases of terms lower than this one are never extended again.
+    /// The highest term in which this process has voted. Leases of lower terms are never extended
+    /// again.
     fence: Term,
     campaign: Option<Campaign>,
     leading: Option<Leading>,
@@ -156,8 +158,8 @@ impl LeaseRules {
         });
     }
 
-    /// Records a vote for this process in `term`. `age` is the age that the voter reported, and
-    /// `now` is the arrival time of the response.
+    /// Records a vote for this process in `term`. `age` is the time since the voter last supported
+    /// a lease, and `now` is the arrival time of the response.
     pub fn grant_received(&mut self, term: Term, from: NodeId, age: Duration, now: Instant) {
         self.campaign_started(term);
         if let Some(campaign) = self
@@ -206,8 +208,8 @@ impl LeaseRules {
     /// `longest` is the duration of the longest lease that an earlier owner may hold. It is zero if
     /// the previous epoch was ended cleanly, or if there was none.
     ///
-    /// If ages are known for less than a quorum (for example, the votes were counted before a
-    /// restart), the full wait is measured from the election.
+    /// If fewer than a quorum of voters reported an age (for example, because the votes were
+    /// counted before a restart), the full wait is measured from the election.
     pub fn wait_until(&self, term: Term, longest: Duration) -> Option<Instant> {
         let leading = self
             .leading

@@ -17,8 +17,8 @@ impl Level {
     /// Returns the newest level that this build can read and write.
     #[must_use]
     pub fn newest() -> Self {
-        // Upgrade tests need two versions, so a build with planted bugs can pretend to be the next
-        // one.
+        // Upgrade tests need two releases, so a test build (feature `planted`) can pretend to be
+        // the next release.
         #[cfg(feature = "planted")]
         if crate::planted::is_next_version() {
             return Self(Self::FIRST.0 + 1);

@@ -25,8 +25,8 @@ pub struct PeerAddr {
 }
 
 impl PeerAddr {
-    /// Returns true if both refer to the same host, which may have changed either its name or its
-    /// address.
+    /// Returns true if `self` and `other` refer to the same host. A match of either the name or the
+    /// address suffices, since one of them may have changed.
     fn is_same_host(&self, other: &Self) -> bool {
         self.name == other.name || self.address == other.address
     }
@@ -59,7 +59,8 @@ pub struct MembershipView {
     pub members: BTreeMap<NodeId, MemberStatus>,
     /// The voters: one set, or two during a membership change.
     pub voters: Vec<BTreeSet<NodeId>>,
-    /// Names of the ATMs that have asked to join, and whose data directories belong to no member.
+    /// Names of the ATMs that have requested to join with a data directory that belongs to no
+    /// member.
     pub waiting: BTreeSet<String>,
 }
 
@@ -139,8 +140,8 @@ impl MembershipView {
             .copied()
             .chain(learning.iter().map(|(_, member)| &member.peer_addr))
             .collect();
-        // A host that has moved cannot join until its old membership is gone. Move one host at a
-        // time: while one is rejoining, the next keeps its vote.
+        // A host whose name or address has changed cannot rejoin until its old member is removed.
+        // Remove one such member at a time, so that the others keep their votes while it rejoins.
         let is_known = |peer_addr: &PeerAddr| {
             let mut members = self.members.values();
             members.any(|member| peer_addr.is_same_host(&member.peer_addr))

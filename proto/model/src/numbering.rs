@@ -14,8 +14,8 @@ pub(crate) trait Numbered: Clone {
     fn is_same(&self, other: &Self) -> bool;
     fn is_configured(&self) -> bool;
     fn retire(&mut self);
-    /// Copies from the previous version's entry whatever live connections still need. `_in_use` is
-    /// true if that entry has connections.
+    /// Copies the data that live connections still need from the previous version's entry.
+    /// `_in_use` is true if that entry has connections.
     fn inherit(&mut self, _before: &Self, _in_use: bool) {}
 }
 
@@ -35,7 +35,8 @@ impl Numbered for ServerEntry {
 
 impl Numbered for ServiceEntry {
     const WHAT: &'static str = "virtual service";
-    /// A service keeps its identity when its ports change, as long as one port stays.
+    /// A service keeps its identity when its ports change, as long as the old and new sets share a
+    /// port.
     fn is_same(&self, other: &Self) -> bool {
         (self.vip, self.protocol, self.is_outbound())
             == (other.vip, other.protocol, other.is_outbound())

@@ -10,7 +10,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// A bug that can be planted.
+/// A deliberate bug that a mutation test can enable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Bug {
@@ -20,8 +20,8 @@ pub enum Bug {
     ClaimBeforeApply,
     /// A new leader does not wait for older leases to expire.
     NoLeaseWait,
-    /// A voter records an append only after acknowledging it. A vote in between overstates the time
-    /// since the voter last heard from a leader.
+    /// A voter records the arrival of an append only after acknowledging it. A vote cast in between
+    /// then overstates the time since the voter last heard from a leader.
     LateStamp,
     /// Votes and log entries are acknowledged before they are synced.
     LogNotSynced,
@@ -49,7 +49,6 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// All bugs, in declaration order.
     pub const ALL: [Self; 15] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
@@ -138,18 +137,19 @@ mod enabled {
         static HERE: Cell<Option<Bug>> = const { Cell::new(None) };
     }
 
-    /// Returns whether `bug` is planted in this process or on this thread.
+    /// Returns true if a mutation test has enabled `bug` in this process or on this thread.
     #[must_use]
     pub fn is(bug: Bug) -> bool {
         EVERYWHERE.load(Ordering::Relaxed) == bug as u8 || HERE.get() == Some(bug)
     }
 
-    /// Plants `bug` in the whole process, replacing any earlier one. `None` removes it.
+    /// Enables `bug` in the whole process for a mutation test, replacing any earlier bug. `None`
+    /// disables it.
     pub fn plant(bug: Option<Bug>) {
         EVERYWHERE.store(bug.map_or(0, |bug| bug as u8), Ordering::Relaxed);
     }
 
-    /// Plants `bug` on this thread until the guard is dropped.
+    /// Enables `bug` on this thread for a mutation test, until the guard is dropped.
     #[must_use]
     pub fn on_this_thread(bug: Bug) -> Planted {
         HERE.set(Some(bug));
@@ -167,7 +167,7 @@ mod enabled {
         NEXT_VERSION.load(Ordering::Relaxed)
     }
 
-    /// A guard that removes the bug from this thread when dropped.
+    /// A guard that disables this thread's deliberate bug when dropped.
     #[derive(Debug)]
     pub struct Planted(());
 

@@ -19,7 +19,7 @@ pub struct RevokedKey {
     pub until_ms: u64,
     /// The administrator who revoked the certificate.
     pub by: String,
-    /// Time of the revocation, in Unix milliseconds by the ATM's wall clock.
+    /// Time of the revocation, in Unix milliseconds on the proposing ATM's wall clock.
     pub at_ms: u64,
 }
 
@@ -30,7 +30,7 @@ impl State {
     }
 
     /// Revokes a certificate permanently. Expired entries are dropped only when the list is full,
-    /// so that a clock that is ahead does not make them valid again.
+    /// so that a fast clock cannot lift a revocation early.
     pub(crate) fn revoke(&mut self, serial: String, key: RevokedKey) -> Result<Response, Refusal> {
         if self.revoked.contains_key(&serial) {
             return Ok(Response::Changed(false));

@@ -5,8 +5,9 @@
 
 use std::sync::Arc;
 
-/// Number of shards; must be a power of two. With a million entries, a shard holds about 250 and is
-/// cheap to copy. The first write after a clone also updates one reference count per shard.
+/// Number of shards; must be a power of two. With a million entries, a shard holds about 250
+/// entries and is cheap to copy. The first write after a clone also updates one reference count per
+/// shard.
 const SHARDS: usize = 4096;
 
 /// A key with a portable hash that selects its shard. [`std::hash::Hash`] is unsuitable, because
@@ -77,7 +78,7 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
 
     /// Removes a key, and returns its value.
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
-        // Look up the key first, to avoid copying a shared shard if it is absent.
+        // Look up the key first, to avoid copying a shared shard when the key is absent.
         let at = shard(key);
         let (leaf, place) = self.shards[at].find(key).ok()?;
         let shards = Arc::make_mut(&mut self.shards);
@@ -127,8 +128,8 @@ impl<K: PartialEq, V: PartialEq> PartialEq for Shard<K, V> {
 }
 
 impl<K: Copy + Ord, V: Copy> Shard<K, V> {
-    /// Returns the leaf index and offset of `key`, or as an error the position where it would be
-    /// inserted.
+    /// Returns `Ok` with the leaf index and offset of `key`, or `Err` with the position where it
+    /// would be inserted.
     fn find(&self, key: &K) -> Result<(usize, usize), (usize, usize)> {
         let later = self.0.get(1..).ok_or((0, 0))?;
         let leaf = later.partition_point(|(first, _)| first <= key);
@@ -178,7 +179,7 @@ impl<K: Copy + Ord, V: Copy> Shard<K, V> {
 
 pub(crate) fn shard<K: ShardKey>(key: &K) -> usize {
     let Fnv(hash) = key.feed(Fnv(0x811c_9dc5));
-    // Mix in the upper half, because FNV's low bits alone distribute addresses poorly.
+    // Mix in the upper 16 bits, because FNV's low bits alone distribute addresses poorly.
     (hash ^ (hash >> 16)) as usize & (SHARDS - 1)
 }
 

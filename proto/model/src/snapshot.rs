@@ -22,7 +22,7 @@ pub enum BadSnapshot {
     /// The snapshot was written by a newer version of atmd.
     #[error("the snapshot cannot be read: {0}")]
     Level(#[from] UnknownLevel),
-    /// The protobuf head is malformed.
+    /// The protobuf message at the start of the snapshot is malformed.
     #[error("the snapshot cannot be read: {0}")]
     Head(#[from] MalformedRecord),
     /// A connection or sticky client record is malformed.

@@ -24,8 +24,8 @@ use crate::sticky::{StickyKey, StickyRule, StickyRules, StickyTable};
 use crate::version::{offers, wanted_servers, wanted_services};
 use conf::{Config, ForwardingMethod, HostAddr, Ports, Protocol, Service};
 
-/// Number of configuration versions kept for `config show --version`. At a few KiB each, they add
-/// little to a snapshot.
+/// Number of configuration versions kept for `config show --version`. Each takes a few KiB, so the
+/// history adds little to a snapshot.
 pub const VERSIONS_MAX: usize = 64;
 
 /// The state that Raft replicates to all ATMs.
@@ -52,10 +52,12 @@ pub struct State {
     pub(crate) blocks: BTreeMap<Prefix, Block>,
     pub(crate) revoked: BTreeMap<String, RevokedKey>,
     pub(crate) connections: ConnectionTable,
-    /// An index derived from `connections`. It is not stored in snapshots.
+    /// The five-tuples that full NAT uses. This index is derived from `connections` and is not
+    /// stored in snapshots.
     pub(crate) source_ports: SourcePorts,
     pub(crate) sticky: StickyTable,
-    /// Rules derived from the current configuration and its IDs. They are not stored in snapshots.
+    /// The sticky settings of each virtual service. They are derived from the current configuration
+    /// and are not stored in snapshots.
     pub(crate) sticky_rules: StickyRules,
 }
 
@@ -67,9 +69,10 @@ pub struct ConfigVersion {
     pub source: String,
     /// The resolved addresses of the host names in the file.
     pub hosts: BTreeMap<String, IpAddr>,
-    /// The ATM that proposed the version, and the operator's comment.
+    /// The requesting user (or the ATM's name if there is none), with an optional comment.
     pub by: String,
-    /// Time of the proposal, in Unix milliseconds by that ATM's wall clock. Zero if unknown.
+    /// Time of the proposal, in Unix milliseconds on the proposing ATM's wall clock. Zero if
+    /// unknown.
     pub at_ms: u64,
 }
 
@@ -79,7 +82,8 @@ pub struct MemberEntry {
     /// The start count stored in the member's data directory. An outdated copy of the directory has
     /// a lower count.
     pub starts: u64,
-    /// A random token for this start. It exposes a copied directory whose start count is equal.
+    /// A random token that identifies this start of atmd. It detects a copied data directory that
+    /// has the same start count.
     pub start: String,
     /// The member's atmd version.
     pub software: String,
@@ -154,7 +158,7 @@ impl Current {
         found.into_iter().collect()
     }
 
-    /// Returns the effective forwarding method for the server at `address` that is configured with
+    /// Returns the effective forwarding method for the server at `address`, given its configured
     /// `method`.
     pub fn reached_by(&self, method: ForwardingMethod, address: IpAddr) -> ForwardingMethod {
         self.config.reached_by(method, address, &self.hosts)
@@ -389,8 +393,8 @@ impl State {
 
     /// Returns true if the leader may let this ATM's log lag behind.
     ///
-    /// Only an up-to-date log can win an election, so an ATM that may become active must not fall
-    /// behind one that may not.
+    /// Only an ATM with an up-to-date log can win an election, so an ATM that is eligible to become
+    /// active must not fall behind a witness or a disabled ATM.
     pub fn may_lag(&self, name: &str) -> bool {
         let mut atms = self.current.iter().flat_map(|it| &it.config.atm_pool.atms);
         (self.disabled_atms.is_empty() && !atms.any(|atm| atm.witness))

@@ -1,8 +1,8 @@
 //! Sticky sessions, which send a client's new connections to the server of its previous one.
 //!
-//! Each `Open` record ties the client to that connection's server. The tie lasts until `persist=`
-//! has elapsed since the client's last connection, or until the server or service is removed. Only
-//! the expiry needs a sync record of its own
+//! Each `Open` record binds the client to that connection's server. The binding lasts until
+//! `persist=` has elapsed since the client's last connection, or until the server or service is
+//! removed. Only the expiry needs a sync record of its own
 //! ([`Unstick`](crate::connections::ConnectionChange::Unstick)).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ pub struct StickyKey {
 }
 
 impl StickyKey {
-    /// Returns the key's position in the table's iteration order, which is the same on every ATM.
+    /// Returns a sort key that matches the table's iteration order, which is the same on every ATM.
     pub fn rank(self) -> impl Ord {
         (crate::sharded::shard(&self), self)
     }
@@ -120,8 +120,8 @@ impl StickyRules {
             .is_some_and(|rule| rule.servers.contains(&server))
     }
 
-    /// Returns true if entries created under the rules `before` are still valid: the service is
-    /// still sticky with the same mask, and the server still offers it.
+    /// Returns true if sticky entries that were created under the previous rules (`before`) remain
+    /// valid: `service` is still sticky with the same mask, and `server` still offers it.
     #[must_use]
     pub fn keeps(&self, before: &Self, service: VirtualServiceId, server: ServerId) -> bool {
         let mask = |rules: &Self| rules.get(service).map(|rule| rule.mask);
@@ -147,7 +147,7 @@ impl StickyTable {
         self.len() == 0
     }
 
-    /// Returns the server that a client is tied to.
+    /// Returns the server that a sticky client is bound to.
     pub fn get(&self, key: &StickyKey) -> Option<ServerId> {
         self.servers.get(key)
     }
@@ -168,7 +168,7 @@ impl StickyTable {
         &self.counts
     }
 
-    /// Ties a client to `server`, replacing any previous entry.
+    /// Binds a sticky client to `server`, replacing any previous entry.
     pub(crate) fn set(&mut self, key: StickyKey, server: ServerId) {
         if let Some(old) = self.servers.insert(key, server) {
             count_down(&mut self.counts, (key.service, old));

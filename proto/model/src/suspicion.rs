@@ -6,7 +6,7 @@
 //! that quorum only the voter with the longest log campaigns, which avoids split votes.
 //!
 //! Safety does not depend on this module: Raft and the lease are correct no matter which voter
-//! campaigns, or when. The detector only makes failovers faster and needless ones rarer.
+//! campaigns, or when. The detector only speeds up failovers and avoids unnecessary ones.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,8 +16,8 @@ use crate::Instant;
 use crate::ids::NodeId;
 use crate::lease::{Term, Voters};
 
-/// Minimum interval between two elections that one voter starts on suspicion. This limits the
-/// disruption from a flapping leader. Raft's own election timeout is not affected.
+/// Minimum interval between the elections that one voter starts because it suspects the leader.
+/// This limits the disruption from a flapping leader. Raft's own election timeout is not affected.
 pub const CAMPAIGN_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The position of the last entry in a voter's log. A more up-to-date log compares greater.
@@ -95,7 +95,7 @@ impl FailureDetector {
         }
     }
 
-    /// Returns true if this voter should start an election now. After that, it returns false for
+    /// Returns true if this voter should start an election now. Returns true at most once per
     /// [`CAMPAIGN_INTERVAL_MIN`].
     pub fn try_campaign(&mut self, now: Instant) -> bool {
         let due = self

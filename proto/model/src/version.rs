@@ -44,7 +44,7 @@ impl Control {
     }
 
     /// Parses and validates a configuration file, and returns the command that applies it. `hosts`
-    /// has the addresses of the file's host names.
+    /// maps the file's host names to addresses.
     ///
     /// # Errors
     ///
@@ -98,7 +98,7 @@ fn server_entry(current: &Current, server: &conf::Server) -> Option<ServerEntry>
 const OUTBOUND_PORTS: RangeInclusive<u16> = 1024..=u16::MAX;
 
 /// Creates one TCP and one UDP service for each `Outbound` address, covering the ports that no
-/// other service uses. The outside hosts count as the clients of these services.
+/// other service uses. The remote hosts are treated as the clients of these services.
 fn outbound_services(current: &Current, services: &[ServiceEntry]) -> Vec<ServiceEntry> {
     let lines = current.config.nat.iter().flat_map(|nat| &nat.outbound);
     let from: BTreeSet<IpAddr> = lines.map(|line| line.from).collect();

@@ -61,8 +61,8 @@ pub(super) fn check(program: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the components of a path in reverse order. For an absolute path the last one is `/`, and
-/// pushing it onto a `PathBuf` restarts at the root.
+/// Returns the components of a path in reverse order. For an absolute path the last component is
+/// `/`, which resets a `PathBuf` to the root when pushed.
 fn reversed_components(path: &Path) -> Vec<OsString> {
     let parts = path.components().rev();
     let parts = parts.filter(|part| *part != Component::CurDir);

@@ -20,11 +20,13 @@ const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 /// root. Otherwise the program runs as this process's user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Privileges {
-    /// For health checks: the user and its primary group only, with no capabilities and no way to
-    /// gain any. A check that runs as root keeps this process's capabilities.
+    /// Runs the program with only the user's UID and primary group, with no capabilities and no way
+    /// to gain any. Used for health checks. A check that runs as root keeps this process's
+    /// capabilities.
     Restricted(String),
-    /// For scripts, which may need to restart services: the user's full privileges. Under systemd
-    /// the script runs in its own unit, outside this process's sandbox.
+    /// Runs the program with the user's full privileges. Used for scripts, which may need to
+    /// restart services. Under systemd the script runs in its own unit, outside this process's
+    /// sandbox.
     Full(String),
 }
 
@@ -78,8 +80,8 @@ fn find_user(name: &str) -> io::Result<User> {
 
 /// Stops programs started by this thread from inheriting or gaining capabilities.
 fn drop_privileges() -> io::Result<()> {
-    // Leave the bounding set alone. With an empty one, the kernel refuses to run programs that have
-    // file capabilities, such as ping.
+    // Leave the capability bounding set unchanged. If it were empty, the kernel would refuse to run
+    // programs that have file capabilities, such as ping.
     set_no_new_privs(true)?;
     // Clearing the inheritable set also clears the ambient set, which gives a non-root daemon its
     // capabilities.
@@ -109,13 +111,14 @@ fn systemd_run() -> Option<PathBuf> {
 }
 
 /// Builds a command that runs `program` in a transient systemd unit and forwards its output and
-/// exit status. All processes of the unit end with it.
+/// exit status. Any remaining processes are killed when the unit stops.
 fn unit(systemd_run: &Path, user: &str, program: &Path, time: Duration) -> Command {
     let mut command = Command::new(systemd_run);
     command
         .args(["--quiet", "--collect", "--wait", "--pipe"])
         .arg(format!("--uid={user}"))
-        // The caller stops waiting at the same time limit, and only systemd can kill the unit.
+        // The caller cannot kill the unit when it times out, so systemd must enforce the same time
+        // limit.
         .arg(format!("--property=RuntimeMaxSec={}ms", time.as_millis()))
         .arg("--property=KillSignal=SIGKILL")
         // Allows the unit to start while the host is shutting down.

@@ -19,14 +19,15 @@ const QUERY: Step = Step::new(
 
 /// The retransmission interval for UDP queries. Resolvers also wait a second or more.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum number of times a query is sent. After that the agent only waits.
+/// The maximum number of times a query is sent. The agent then keeps waiting for a response without
+/// retransmitting.
 const SENDS_MAX: u32 = 10;
-/// The number of unrelated datagrams to ignore. A few may be late responses to an earlier user of
-/// the port, but more suggest an attack.
+/// The maximum number of unrelated datagrams to ignore. A few may be late responses to an earlier
+/// user of the port, but more suggest an attack.
 const STRAY_MAX: u32 = 64;
 
-/// The receive buffer size. A server may not send more unless the client asks for it (RFC 1035
-/// §4.2.1, RFC 6891 §6.2.5). Longer datagrams are truncated.
+/// The receive buffer size, in bytes. A server may not send a larger response unless the client
+/// requests it (RFC 1035 §4.2.1, RFC 6891 §6.2.5). Longer datagrams are truncated.
 const DATAGRAM_BYTES_MAX: usize = 4096;
 
 /// Validates and parses a DNS name.

@@ -11,7 +11,7 @@ use crate::failure::{Cause, CheckFailure, Step};
 use crate::options::{Options, Tls};
 use crate::text::quoted;
 
-/// The server does not respond to an unbind request (RFC 4511 §4.3).
+/// The LDAP unbind request, to which the server does not respond (RFC 4511 §4.3).
 pub(super) const QUIT_COMMAND: QuitCommand = QuitCommand {
     // SEQUENCE { messageID 3, [APPLICATION 2] NULL }
     command: &[0x30, 0x05, 0x02, 0x01, 0x03, 0x42, 0x00],
@@ -27,7 +27,7 @@ const START_TLS_OID: &[u8] = b"1.3.6.1.4.1.1466.20037";
 const SUCCESS: u32 = 0;
 /// Result codes of a working directory that refuses anonymous clients: strongerAuthRequired,
 /// confidentialityRequired, inappropriateAuthentication, insufficientAccessRights and
-/// unwillingToPerform. OpenLDAP returns the last with `require authc`.
+/// unwillingToPerform. OpenLDAP returns unwillingToPerform if `require authc` is set.
 const AUTH_REQUIRED: [u32; 5] = [8, 13, 48, 50, 53];
 /// The generic operationsError code. Active Directory, and OpenLDAP with `require bind`, also
 /// return it to demand a bind.
@@ -97,7 +97,7 @@ async fn exchange(
         };
         let message = message(&bytes).ok_or_else(unexpected)?;
         match (message.id, message.operation) {
-            // Notice of disconnection (RFC 4511 §4.4.1).
+            // The server sent a Notice of Disconnection (RFC 4511 §4.4.1).
             (0, EXTENDED_RESPONSE) => {
                 let outcome = outcome(message.content).ok_or_else(unexpected)?;
                 return Err(outcome.failed(step));
@@ -125,7 +125,8 @@ async fn receive(connection: &mut CheckSession<'_>, step: &Step) -> Result<Vec<u
 }
 
 enum Measured {
-    /// The total length of the message, which may not have fully arrived.
+    /// The length is known. Holds the total message size in bytes; part of the message may not have
+    /// arrived yet.
     Complete(usize),
     Incomplete,
     Invalid,
@@ -227,7 +228,7 @@ fn element(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     (first == tag).then_some(parts)
 }
 
-/// Decodes an INTEGER or ENUMERATED value. LDAP does not use negative ones.
+/// Decodes a non-negative INTEGER or ENUMERATED value. LDAP does not use negative values.
 fn unsigned(content: &[u8]) -> Option<u32> {
     match content {
         [..=0x7f] | [..=0x7f, _] | [..=0x7f, _, _] | [..=0x7f, _, _, _] => {

@@ -24,7 +24,7 @@ use crate::options::{Options, Tls};
 
 const TRANSPORT: Step = Step::new("transport", "one that the agent speaks");
 
-/// For protocols that end a session by closing the connection.
+/// An empty quit command, for protocols that end a session by closing the connection.
 const CLOSE: QuitCommand = QuitCommand {
     command: b"",
     last_line: None,

@@ -9,8 +9,8 @@ use crate::failure::{CheckFailure, Step};
 pub(super) enum Form {
     /// In SMTP every line starts with the code, followed by a hyphen on all but the last line.
     EachLineMarked,
-    /// In FTP the first line has the code and a hyphen, and the last has the code without one. The
-    /// lines between are free text.
+    /// In FTP the first line starts with the code and a hyphen, and the last line with the code and
+    /// no hyphen. The lines in between are free text.
     FreeBetween,
     /// In NNTP a reply is a single line.
     OneLine,

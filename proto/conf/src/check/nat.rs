@@ -1,4 +1,4 @@
-//! Validates the `NAT` block, which allows one `Subnet` and one `Gateway` per IP version.
+//! Validates the `NAT` block, which allows one `Subnet` and one `Gateway` per address family.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -13,14 +13,14 @@ use super::super::parse::{ParsedBlock, ParsedStatement};
 use super::super::values::{self, ValueError};
 use super::Checker;
 
-/// The span of the first line seen for each directive and IP version.
+/// The span of the first line seen for each combination of directive and address family.
 type FirstLines = BTreeMap<(Directive, &'static str), Range<usize>>;
 
 impl<'a> Checker<'a> {
     pub(super) fn nat(&mut self, block: &ParsedBlock<'a>, first: &mut Option<Range<usize>>) {
         self.no_block_argument(block);
         let mut nat = Nat::default();
-        // If a directive is repeated for one IP version, the first line wins.
+        // If a directive is repeated for the same address family, the first line wins.
         let mut given = FirstLines::new();
         let mut places = Vec::new();
         for statement in &block.statements {
@@ -90,8 +90,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Returns true for the first line of a directive and IP version, and reports later ones as
-    /// duplicates.
+    /// Returns true if `line` is the first use of its directive for the family of `address`.
+    /// Otherwise reports the line as a duplicate.
     fn is_first(
         &mut self,
         line: &ParsedStatement<'a>,

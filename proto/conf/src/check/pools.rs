@@ -26,7 +26,7 @@ struct PoolBuilder<'a> {
     places: PoolSpans,
     /// Maps each server's name to its index in the pool.
     servers: BTreeMap<&'a str, usize>,
-    /// The span of each offer, keyed by server name and service name.
+    /// The span of each `<service>/<weight>` token, keyed by server name and service name.
     offers: BTreeMap<(&'a str, &'a str), Range<usize>>,
 }
 
@@ -92,7 +92,8 @@ impl<'a> Checker<'a> {
             CHECK_FREQUENCY_MIN..=CHECK_MAX,
             frequency,
         );
-        // The defaults are consistent, so a conflict means that at least one directive is present.
+        // The default timeout is below the default interval, so a conflict implies that at least
+        // one directive is present.
         let line = directives
             .iter()
             .find_map(|directive| singles.get(directive));

@@ -40,12 +40,13 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     }
 }
 
-/// Checks that each `Outbound` address is a VIP and has a gateway of the same IP version.
+/// Checks that each `Outbound` address is a VIP and has a gateway in the same address family.
 fn outbound(view: &ResolvedView<'_>, nat: &Nat, report: &mut ProblemSink<'_>) {
     for (i, line) in nat.outbound.iter().enumerate() {
         let from = line.from;
         let mut vips = view.vips.iter().flatten();
-        // An unresolved VIP might still turn out to be this address.
+        // Report no error while any VIP is unresolved, since it might resolve to the `Outbound`
+        // address.
         if !vips.any(|(place, _)| place.address().is_none_or(|vip| vip == from)) {
             let message = format!("{from} is not a virtual address");
             report(
@@ -65,7 +66,8 @@ fn outbound(view: &ResolvedView<'_>, nat: &Nat, report: &mut ProblemSink<'_>) {
     }
 }
 
-/// Returns the subnet of the same IP version as `address`, if `address` lies outside it.
+/// Returns the NAT subnet for the family of `address`, formatted as text, if `address` lies outside
+/// that subnet.
 fn outside(nat: &Nat, address: IpAddr) -> Option<String> {
     match address {
         IpAddr::V4(address) => {

@@ -17,8 +17,8 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
             continue;
         };
         let (subject, atm) = (ConfigPath::ServerMethod(i), ConfigPath::Atm(*atm));
-        // Leave the address out of the message, so that it is recognized as a duplicate when the
-        // check runs again with resolved names.
+        // Leave the address out of the message, so that the finding is recognized as a duplicate
+        // when the check runs again with resolved names.
         let name = &server.name;
         match server.method.towards_atm() {
             Some(same) if same == server.method => {}

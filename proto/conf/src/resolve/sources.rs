@@ -1,5 +1,5 @@
 //! Checks the source addresses for full NAT. Each must be otherwise unused and match its server's
-//! IP version, and their number is limited.
+//! address family, and there must not be too many of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,8 +55,8 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     }
 }
 
-/// Maps each address to the server, ATM or virtual host that has it. If several do, the last one in
-/// that order wins.
+/// Maps each address to the server, ATM or virtual host that uses it. If an address is shared,
+/// virtual hosts take precedence over ATMs, and ATMs over servers.
 fn owners<'c>(view: &ResolvedView<'c>) -> BTreeMap<HostKey<'c>, (ConfigPath, &'static str)> {
     let servers = view.servers.iter().enumerate();
     let servers = servers.filter_map(|(i, place)| {

@@ -8,7 +8,7 @@ use super::super::places::ConfigPath;
 use super::super::types::{Config, ForwardingMethod, HostAddr, Service};
 use super::Hosts;
 
-/// Identifies a host by its address, or by its name if that is unresolved.
+/// Identifies a host by its address, or by its name if the name is unresolved.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum HostKey<'c> {
     Address(IpAddr),
@@ -42,12 +42,12 @@ pub(super) struct ResolvedView<'c> {
     pub(super) vips: Vec<Vec<(HostKey<'c>, ConfigPath)>>,
     /// The indices of each virtual host's server pools. Undefined pools are omitted.
     pub(super) pools: Vec<BTreeSet<usize>>,
-    /// The offers of each server pool.
+    /// The (server, service) pairs that each server pool offers.
     pub(super) offers: Vec<Vec<Offered>>,
 }
 
-/// An offer of a service by a server, as indices into the configuration, with the locations to
-/// report.
+/// A service that a server offers. Holds their indices in the configuration, and the locations to
+/// use in diagnostics.
 #[derive(Clone, Copy)]
 pub(super) struct Offered {
     pub(super) server: usize,

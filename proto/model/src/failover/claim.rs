@@ -1,4 +1,4 @@
-//! The claim: the steps from winning an election to holding the lease.
+//! The steps by which an ATM claims the VIPs, from winning an election to holding the lease.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use crate::lease::Term;
 /// failover: a new leader rejects proposals until it has stored its own vote.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(2);
 
-/// How long the disk must stall during a claim before each attempt to find a successor. Most stalls
-/// end sooner.
+/// How long a newly elected ATM tolerates a stalled disk before each attempt to find a successor.
+/// Most stalls end sooner.
 pub(super) const YIELD_DELAY: Duration = Duration::from_millis(100);
 
 /// Delay before retrying a proposal that the state machine refused. An immediate retry would be
@@ -26,13 +26,13 @@ pub(super) struct Claim {
     pub(super) step: ClaimStep,
     /// The earliest time at which a failed step may be retried.
     pub(super) retry_at: Instant,
-    /// Set only by the planted bug `ClaimBeforeApply`, which claims a guessed epoch before the real
-    /// one.
+    /// True if the epoch was guessed instead of committed. Only mutation tests set this, through
+    /// the planted bug `ClaimBeforeApply`.
     pub(super) guessed: bool,
     /// Time at which the disk stall was first seen. Reset by each attempt to find a successor.
     pub(super) stalled_since: Option<Instant>,
-    /// Set when the disk stalls and this ATM looks for a successor. Holds the latest epoch seen by
-    /// then.
+    /// The latest epoch known when a disk stall made this ATM look for a successor, or `None` if it
+    /// is not looking for one.
     pub(super) yield_after: Option<Epoch>,
 }
 
@@ -67,8 +67,8 @@ impl Claim {
         }
     }
 
-    /// Implements the planted bug `ClaimBeforeApply`: skips `BeginEpoch` and the catch-up barrier,
-    /// and goes straight to the lease wait.
+    /// Skips `BeginEpoch` and the catch-up barrier, and goes straight to the lease wait. This
+    /// implements `ClaimBeforeApply`, a bug planted for mutation tests.
     pub(super) fn guess_epoch(&mut self, epoch: Epoch, longest: Duration) {
         self.step = ClaimStep::Query(CommittedEpoch { epoch, longest });
         self.guessed = true;

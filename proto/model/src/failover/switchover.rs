@@ -11,8 +11,8 @@ use crate::ids::{Epoch, NodeId};
 /// meanwhile.
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time allowed, after forwarding has stopped, for the successor to receive the last log entries.
-/// It is short because no ATM forwards meanwhile.
+/// Time allowed for the successor to receive the last log entries after forwarding has stopped. The
+/// timeout is short because no ATM forwards traffic during this wait.
 const LAST_ENTRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time allowed between stopping forwarding and the start of the successor's epoch. After that the

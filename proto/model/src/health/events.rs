@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 
 pub use conf::EventKind;
 
-/// The number of events kept. It covers a day at one event per 90 s, and adds 100 kB to a snapshot.
+/// The number of events kept. This covers a day at one event per 90 s, and adds 100 kB to a
+/// snapshot.
 pub const EVENTS_MAX: usize = 1_000;
 
-/// The maximum length of an event's text or a verdict's reason: about one and a half screen lines.
+/// The maximum length of an event's text or a verdict's reason, in bytes.
 pub const TEXT_BYTES_MAX: usize = 240;
 
 /// An entry in the event log.
@@ -15,7 +16,8 @@ pub const TEXT_BYTES_MAX: usize = 240;
 pub struct ClusterEvent {
     /// The sequence number, which starts at 1 and has no gaps.
     pub number: u64,
-    /// Milliseconds since 1970 on the proposing ATM's wall clock, or 0 if unknown.
+    /// The time of the event in Unix milliseconds on the proposing ATM's wall clock, or 0 if
+    /// unknown.
     pub at_ms: u64,
     pub kind: EventKind,
     /// The server's name, or empty if the event is not about a server.
@@ -23,8 +25,8 @@ pub struct ClusterEvent {
     /// The service's name, or empty if the event is not about a single service.
     pub service: String,
     /// Details for operators, at most [`TEXT_BYTES_MAX`] bytes. The text is part of the replicated
-    /// state, so changing the wording that `apply` produces needs a new format level after a
-    /// release (P4).
+    /// state, which must be identical on all ATMs (P4). Changing the wording of a released version
+    /// therefore requires a new format level.
     pub text: String,
 }
 

@@ -1,11 +1,11 @@
 //! Turns each ATM's check results into reports, and all reports into verdicts. Does no IO.
 //!
-//! - A target is down if more than half of the ATMs with fresh reports say so, and up if more than
-//!   half say that. Otherwise it keeps its state.
+//! - A target is marked down if more than half of the ATMs with fresh reports see it as down, and
+//!   up if more than half see it as up. Otherwise it keeps its state.
 //! - An ATM that reports but has no result for the target yet counts as an abstention.
 //! - An ATM that sees every target down, while another sees some up, has probably lost its own link
-//!   to the servers. It is marked as suspected and its votes are ignored. This holds even for a
-//!   majority, because only the active ATM or a successor has to reach the servers.
+//!   to the servers. It is marked as suspected and its votes are ignored. This applies even if most
+//!   ATMs are suspected, because only the active ATM or a successor has to reach the servers.
 //! - A newly active ATM waits for reports from a majority, or for [`GRACE`], so that its own view
 //!   alone does not overturn earlier verdicts.
 
@@ -18,13 +18,16 @@ use crate::Instant;
 use crate::ids::NodeId;
 use crate::server::AGENT_GONE_REASON;
 
-/// An ATM reports at this interval, and also whenever one of its results changes.
+/// The interval between an ATM's health reports. An ATM also reports whenever one of its results
+/// changes.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The time that a newly active ATM waits for a majority of reports: two intervals plus a margin.
+/// How long a newly active ATM waits for reports from a majority of the ATMs: two report intervals
+/// plus a margin.
 pub const GRACE: Duration = Duration::from_secs(5);
 
-/// An ATM with results for fewer targets is never suspected of seeing everything down.
+/// The minimum number of targets that an ATM must report as down before it is suspected of having
+/// lost its link.
 const EVERYTHING_MIN: usize = 2;
 
 /// Applies the rise and fall thresholds to one ATM's consecutive results for one target.
@@ -64,7 +67,7 @@ impl Streak {
 /// The reason why an ATM reports a target as down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DownReason {
-    /// The check failed with this diagnostic, which is only shown and never interpreted.
+    /// The check failed. The diagnostic text is for display only and is never parsed.
     CheckFailed(String),
     /// The server agent has disappeared, and nothing else decapsulates the server's packets.
     AgentGone,
@@ -107,7 +110,7 @@ impl Majority {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckReport {
     pub target: CheckTarget,
-    /// `None` if the target passes its checks.
+    /// The reason that the target is down, or `None` if it passes its checks.
     pub down: Option<DownReason>,
     /// The time since the last check ended.
     pub age: Duration,
@@ -118,7 +121,7 @@ struct CheckObservation {
     down: Option<DownReason>,
     /// The time of the last check.
     at: Instant,
-    /// The time of the first check in the current run of equal results.
+    /// The time of the first check since the target last changed between up and down.
     since: Instant,
 }
 
@@ -144,7 +147,7 @@ pub struct Judgement {
     pub suspected: BTreeSet<NodeId>,
     /// The suspected ATMs that have certainly lost their link: each failed a check that another ATM
     /// passed both earlier and later. The remaining suspects may just be the first to notice that
-    /// all servers are down, or the last to notice that one is back.
+    /// all servers are down, or the last to notice that a server has recovered.
     pub cut_off: BTreeSet<NodeId>,
     /// Targets for which no ATM has a result, although there has been enough time to check them.
     pub unchecked: BTreeSet<CheckTarget>,
@@ -179,9 +182,11 @@ impl Judge {
         self.atms.insert(atm, check.collect());
     }
 
-    /// Judges `targets`, which maps each target to the time for which a check stays fresh. A result
-    /// is used for two [`REPORT_INTERVAL`]s beyond that, because reports are periodic and one may
-    /// be lost. `atms` is the number of ATMs in the group.
+    /// Computes verdicts from the current reports. `targets` maps each target to how long its
+    /// results stay fresh, and `atms` is the number of ATMs in the cluster.
+    ///
+    /// A result is accepted for two more [`REPORT_INTERVAL`]s, because reports are periodic and one
+    /// may be lost.
     #[must_use]
     pub fn judge(
         &self,
@@ -252,7 +257,8 @@ impl Judge {
 }
 
 /// Finds the ATMs that see every target down while another ATM sees one of those targets up.
-/// Targets that no ATM reaches prove nothing, and may be all that a new ATM has checked so far.
+/// Targets that are down for all ATMs are not evidence, because a new ATM may have checked only
+/// those so far.
 fn find_suspects(
     fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &CheckObservation>>,
 ) -> BTreeSet<NodeId> {

@@ -47,10 +47,10 @@ impl CheckTarget {
     }
 }
 
-/// The start and the cause of a target's current outage.
+/// The start time and the cause of a target's current outage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outage {
-    /// The time of the verdict in milliseconds since 1970 on the proposer's clock, or 0 if unknown.
+    /// The time of the verdict in Unix milliseconds on the proposer's wall clock, or 0 if unknown.
     pub since_ms: u64,
     /// The reason as text for operators, at most [`TEXT_BYTES_MAX`] bytes. It is never parsed.
     pub reason: String,

@@ -34,13 +34,13 @@ pub enum Mode {
 /// The stored admin state of a server or service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Override {
-    /// `None` inherits the server's mode, which defaults to enabled.
+    /// The mode override. `None` inherits the server's mode, which defaults to enabled.
     pub mode: Option<Mode>,
-    /// Replaces the configured weight.
+    /// The weight to use instead of the configured one.
     pub weight: Option<u16>,
     /// The author of the change, with an optional comment.
     pub by: String,
-    /// The time of the change in milliseconds since 1970.
+    /// The time of the change, in Unix milliseconds.
     pub at_ms: u64,
 }
 

@@ -14,7 +14,8 @@ use crate::ids::{Epoch, NodeId, ServerId};
 use crate::state::State;
 use conf::{Agent, Program, Protocol};
 
-/// Limits the pending and running scripts. Each may be a process that restarts a service.
+/// The maximum number of pending and running scripts. Each may be a process that restarts a
+/// service.
 pub const RUNS_MAX: usize = 256;
 
 /// One run of a script.
@@ -29,9 +30,9 @@ pub struct ScriptRun {
     pub address: IpAddr,
     /// The checked port, passed as the second argument.
     pub port: u16,
-    /// Passed as the third argument: 1 for TCP, 2 for UDP.
+    /// The transport protocol, passed as the third argument: 1 for TCP, 2 for UDP.
     pub protocol: Protocol,
-    /// The latest start of this run, or `None` while it is pending.
+    /// The ATM and epoch that last started this run, or `None` while it is pending.
     pub begun: Option<Begun>,
 }
 
@@ -47,7 +48,7 @@ pub struct Begun {
 pub enum ScriptStep {
     /// The ATM is about to start the script.
     Begin,
-    /// The script has ended. The text describes how.
+    /// The script has ended. Holds a description of the outcome.
     End(String),
 }
 
@@ -66,7 +67,7 @@ impl State {
         server.is_some_and(|(id, _)| self.fails(*id, &run.service) == run.up)
     }
 
-    /// Applies a step of a script run. Refuses it unless `epoch` is current.
+    /// Records the start or end of a script run. Fails unless `epoch` is current.
     pub(crate) fn script(
         &mut self,
         epoch: Epoch,
@@ -110,7 +111,7 @@ impl State {
         Ok(Response::Noted(true))
     }
 
-    /// Queues the script for a change of a service's health, if its `UserCheck` block has one.
+    /// Queues the service's `Up` or `Down` script, if its `UserCheck` block defines one.
     pub(crate) fn want_script(&mut self, server: ServerId, service: &str, up: bool, at_ms: u64) {
         debug_assert_ne!(service, HOST);
         let Some((run, about)) = self.script_for(server, service, up) else {

@@ -12,11 +12,11 @@ use conf::{Agent, AgentOptions, CheckTls, ForwardingMethod, Program, Protocol, S
 /// The kind of check for a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Check {
-    /// ICMP echo.
+    /// An ICMP echo request to the server.
     Ping,
     /// A protocol-level check of a service.
     Agent {
-        /// Never [`Agent::None`].
+        /// The agent that runs the check. This is never [`Agent::None`].
         agent: Agent,
         /// The `Check` program of the agent's `UserCheck` block, if there is one.
         program: Option<Program>,
@@ -34,7 +34,7 @@ pub struct CheckSpec {
     pub check: Check,
     /// The server's own address.
     pub address: IpAddr,
-    /// The VIP to check at. `None` means the server's own address.
+    /// The VIP to send the check to. `None` means the server's own address.
     pub vip: Option<IpAddr>,
     pub method: ForwardingMethod,
     /// The time from the start of one check to the start of the next.
@@ -47,7 +47,8 @@ pub struct CheckSpec {
 }
 
 impl CheckSpec {
-    /// Returns how long a result stays fresh: enough to miss one check and let the next time out.
+    /// Returns how long a check result stays fresh. The period allows for one missed check plus a
+    /// timeout of the next.
     #[must_use]
     pub fn fresh_for(&self) -> Duration {
         self.frequency * 2 + self.timeout
@@ -62,7 +63,8 @@ impl State {
         servers.flat_map(|id| self.targets_of(*id)).collect()
     }
 
-    /// Returns one server's targets. A server in several pools uses the settings of the first.
+    /// Returns one server's check targets. A server in several pools uses the settings of the first
+    /// pool.
     pub(crate) fn targets_of(&self, id: ServerId) -> BTreeMap<CheckTarget, CheckSpec> {
         let mut found = BTreeMap::new();
         let known = self.servers.get(&id).filter(|known| known.configured);
@@ -75,7 +77,8 @@ impl State {
             let servers = &pool.servers;
             servers.iter().any(|added| added.server == known.name)
         };
-        // A fallback server need not be in a pool. It then uses the pool that it stands in for.
+        // A fallback server need not be in a pool. If it is in none, it uses the settings of the
+        // first pool that offers one of its services.
         let offers = |pool: &&ServerPool| {
             let mut offers = pool.servers.iter().flat_map(|added| &added.offers);
             offers.any(|offer| services.contains(&offer.service))
@@ -116,7 +119,7 @@ impl State {
                 }
                 Agent::Http | Agent::Connect | Agent::None => None,
             };
-            // A NAT server does not have the VIPs.
+            // The VIPs are not configured on a NAT server, so it is checked at its own address.
             let is_at_vips = config.is_checked_at_vips(service) && method != ForwardingMethod::Nat;
             let vips = match is_at_vips {
                 true => current.vips_of(&known.name, &service.name),

@@ -1,4 +1,4 @@
-//! Applies health verdicts, and decides from them and the admin states which servers get new
+//! Applies health verdicts, and combines them with the admin states to decide which servers get new
 //! connections.
 
 use std::collections::BTreeSet;
@@ -33,15 +33,16 @@ impl State {
         self.down.contains(target)
     }
 
-    /// Returns the first failing target of a service, or of the server for [`HOST`], with its
-    /// outage.
+    /// Returns the first failing check target of `service` on `server`, and its outage. Pass
+    /// [`HOST`] to query the server itself.
     pub fn outage(&self, server: ServerId, service: &str) -> Option<(&CheckTarget, Outage)> {
         let target = self.failures(server, service).next()?;
         let outage = self.health.outages.get(target).cloned();
         Some((target, outage.unwrap_or_default()))
     }
 
-    /// Scans all targets that are down. There are usually few, and this avoids an allocation.
+    /// Returns the failing check targets of `service` on `server`. A linear scan avoids an
+    /// allocation, and usually few targets are down.
     fn failures(&self, server: ServerId, service: &str) -> impl Iterator<Item = &CheckTarget> {
         let down = self.down.iter();
         down.filter(move |down| down.server == server && down.service == service)
@@ -53,8 +54,8 @@ impl State {
         !self.fails(server, HOST) && !self.fails(server, service)
     }
 
-    /// Returns true if a service, or the server for [`HOST`], fails at every address it is checked
-    /// at.
+    /// Returns true if `service` fails its checks at every checked address. Pass [`HOST`] to query
+    /// the server itself.
     pub(crate) fn fails(&self, server: ServerId, service: &str) -> bool {
         let mut vips = 0;
         for failure in self.failures(server, service) {
@@ -225,8 +226,8 @@ impl State {
             .collect()
     }
 
-    /// Applies a verdict, records an event and queues scripts. Refuses it unless `epoch` is
-    /// current.
+    /// Applies a health verdict, records an event and queues any `Up` or `Down` scripts. Fails
+    /// unless `epoch` is current.
     pub(crate) fn verdict(
         &mut self,
         epoch: Epoch,

@@ -1,8 +1,8 @@
 //! Selects the plan that a server follows, among the plans that the ATMs send it.
 //!
-//! Invariants: within one cluster, the server never returns to an older version, nor to a larger
-//! plan of the same version. It switches to another cluster only if more of the connected ATMs
-//! belong to that cluster than to the current one.
+//! Invariants: within one cluster, the server never returns to an older configuration version, nor
+//! to an earlier (larger) plan for the same version. It switches to another cluster only if more of
+//! the connected ATMs belong to that cluster than to the current one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,8 +20,8 @@ pub struct NodePlan {
     pub group: Vec<u8>,
     /// The configuration version, or 0 if the plan comes from a local file.
     pub version: ConfigNumber,
-    /// The host's server role, or `None` if it is not a server in this version. The role shrinks as
-    /// connections from earlier versions drain.
+    /// The host's server setup, or `None` if it is not a server in this version. VIPs and the
+    /// tunnel are dropped from it as connections from earlier versions drain.
     pub part: Option<ServerPart>,
     /// Names and addresses of the configured ATMs, followed by ATMs that are leaving the cluster
     /// but may still be active. Within one version, this list only shrinks.
@@ -88,8 +88,8 @@ impl PlanSelector {
             let received = self.received.values();
             received.filter(|plan| plan.group == group).count()
         };
-        // The current cluster wins a tie. A tie between two others is broken by the order of the
-        // ATMs' addresses, not by arrival.
+        // The current cluster wins a tie. A tie between two other clusters is broken by ATM
+        // address, so the order in which plans arrive does not matter.
         let mut group = self.current.group.as_slice();
         for plan in self.received.values() {
             if votes(&plan.group) > votes(group) {

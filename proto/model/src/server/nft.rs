@@ -15,15 +15,16 @@ pub struct ServerRules<'a> {
     pub vips: &'a [IpAddr],
     /// The limits to which the advertised MSS is clamped.
     pub mss: Mss,
-    /// Set if the kernel decapsulates. The table then makes the checks that user-space
-    /// decapsulation would make.
+    /// The filter for tunnel packets, set only if the kernel decapsulates. It enforces the same
+    /// checks as user-space decapsulation.
     pub kernel_tunnel: Option<TunnelFilter<'a>>,
 }
 
 /// Restricts the senders that the kernel's tunnel devices accept.
 #[derive(Clone, Copy, Debug)]
 pub struct TunnelFilter<'a> {
-    /// The allowed senders, all in the tunnel's outer IP version. An empty list allows any sender.
+    /// The allowed senders, all in the address family of the outer header. An empty list allows any
+    /// sender.
     pub atms: &'a [IpAddr],
     /// The tunnel devices that belong to the server role.
     pub devices: Devices,
@@ -72,8 +73,8 @@ pub fn ruleset(rules: &ServerRules<'_>) -> String {
     let mut text = format!("table {TABLE}\ndelete table {TABLE}\ntable {TABLE} {{\n");
     text += &set("vips", "ipv4_addr", &v4);
     text += &set("vips6", "ipv6_addr", &v6);
-    // Clamp on the server, because its SYN-ACK advertises the MSS and bypasses the ATM. So does the
-    // SYN of an FTP data connection from the VIP.
+    // Clamp the MSS on the server, because the packets that advertise it bypass the ATM: SYN-ACKs,
+    // and the SYN of an FTP data connection from the VIP.
     text += "  chain output {\n    type filter hook output priority mangle; policy accept;\n";
     text += &clamp("ip saddr @vips", rules.mss.v4);
     if let Some(mss) = rules.mss.v6 {

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-/// Maximum number of VIPs on one server. Each costs a comparison per packet, and a line in a
-/// journal that is rewritten in full.
+/// Maximum number of VIPs on one server. Each VIP adds a comparison per packet, and a line to the
+/// server agent's journal, which is always rewritten in full.
 pub const VIPS_MAX: usize = 1024;
 
 /// Name of the device that delivers decapsulated packets, whether atmd or the kernel decapsulates
@@ -39,8 +39,8 @@ pub const TUNNEL_IPV6: [(&str, i32); 4] = [
 /// 8200 §8.3).
 const HEADERS_V4: u32 = 40;
 const HEADERS_V6: u32 = 60;
-/// The smallest useful MSS; smaller segments would be mostly headers. Every host accepts 536 bytes
-/// (RFC 9293 §3.7.1), but a tunnel may not have room for that.
+/// The smallest useful MSS, in bytes; smaller segments would be mostly headers. Every host accepts
+/// an MSS of 536 (RFC 9293 §3.7.1), but a tunnel may not have room for segments that large.
 const MSS_MIN: u32 = 88;
 /// Minimum MTUs for an IPv4 tunnel (RFC 791 §3.1) and for an IPv6 link (RFC 8200 §5). The kernel
 /// disables IPv6 on an interface with a smaller MTU.
@@ -66,7 +66,7 @@ pub fn mss(mtu: u32, address: IpAddr, ipv6: bool) -> Result<Mss, u32> {
     }
     let fitting = |headers| {
         let mss = mtu.checked_sub(overhead(address) + headers)?;
-        // The MSS option has 16 bits. Only `lo` has a larger MTU.
+        // Cap the result at 16 bits, the width of the MSS option. Only `lo` has an MTU that large.
         (mss >= MSS_MIN).then_some(mss.min(u32::from(u16::MAX)))
     };
     Ok(Mss {

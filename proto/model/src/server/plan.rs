@@ -1,5 +1,5 @@
-//! Derives a host's server role from a configuration. Servers apply this to their local file, ATMs
-//! to the replicated version, and `atmctl` to the file it is given.
+//! Derives a host's server role from a configuration. Servers use their local file as input, ATMs
+//! use the replicated version, and `atmctl` uses the file that it is given.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -143,8 +143,8 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
 }
 
 impl ServerPart {
-    /// Extends `part` with whatever the draining connections of the host identified by `names`
-    /// still need.
+    /// Extends `part` with the VIPs and tunnel that a host's draining connections still need. If
+    /// `part` is `None`, `names` identifies the host.
     #[must_use]
     pub fn with_draining(
         part: Option<Self>,
@@ -204,8 +204,8 @@ fn is_served_by(file: &Resolved<'_>, host: &VirtualHost, servers: &[&str]) -> bo
         })
 }
 
-/// Returns the name of each service that has a fallback server, and the name of that server. A
-/// fallback need not be in a pool.
+/// Returns a (service name, server name) pair for each service that has a fallback server. A
+/// fallback server need not be in a pool.
 fn fallbacks(config: &Config) -> impl Iterator<Item = (&str, &str)> {
     let services = config.services.iter();
     services.filter_map(|service| Some((service.name.as_str(), service.fallback.as_deref()?)))
@@ -214,11 +214,11 @@ fn fallbacks(config: &Config) -> impl Iterator<Item = (&str, &str)> {
 /// Returns the ATM addresses from which a server at `address` should accept tunnel packets.
 ///
 /// `known` lists all addresses of each ATM. The configuration has only one per ATM, but a host name
-/// may resolve to more. Only addresses in the server's IP version are returned.
+/// may resolve to more. Only addresses in the server's address family are returned.
 ///
 /// # Errors
-/// Returns the name of an ATM that has no known address in that IP version. The caller must then
-/// accept any sender, or it would drop that ATM's packets after a failover.
+/// Returns the name of an ATM that has no known address in that family. The caller must then accept
+/// any sender, or it would drop that ATM's packets after a failover.
 pub fn senders(known: &[(String, Vec<IpAddr>)], address: IpAddr) -> Result<Vec<IpAddr>, String> {
     let mut senders = Vec::new();
     for (atm, addresses) in known {
@@ -238,7 +238,7 @@ pub fn senders(known: &[(String, Vec<IpAddr>)], address: IpAddr) -> Result<Vec<I
     Ok(senders)
 }
 
-/// Returns true if both addresses have the same IP version.
+/// Returns true if both addresses are in the same address family.
 #[must_use]
 pub fn same_version(one: IpAddr, other: IpAddr) -> bool {
     one.is_ipv4() == other.is_ipv4()

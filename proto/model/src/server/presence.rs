@@ -2,8 +2,8 @@
 //!
 //! A health check may probe a server's own address, while clients use a VIP. If the agent
 //! decapsulates in user space and then dies, the server passes such checks but serves no client.
-//! Agents therefore report whether the server depends on them. Health checks alone decide for a
-//! server that has no agent or whose kernel decapsulates.
+//! Agents therefore report whether the server depends on them. If a server has no agent, or its
+//! kernel decapsulates, only the health checks determine whether it is up.
 //!
 //! Invariant: a server is never reported as gone while its agent is connected, or if its agent
 //! never connected.

@@ -1,7 +1,7 @@
 //! Generates a shell script that sets up the server role, for servers that do not run `atmd`.
 //!
-//! Invariant: the script uses the same order as the daemon. VIPs are added last and removed first,
-//! so the host never answers ARP for them.
+//! Invariant: the script performs its steps in the same order as the daemon. VIPs are added last
+//! and removed first, so the host never answers ARP for them.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -69,8 +69,8 @@ impl SetupScript<'_> {
         for vip in &self.part.vips {
             _ = match vip {
                 IpAddr::V4(vip) => writeln!(text, "ip addr replace {vip}/32 dev lo"),
-                // Skip duplicate address detection, since the ATM owns the VIP. Mark it deprecated
-                // so that the host never picks it as a source address.
+                // Skip duplicate address detection, since the ATM owns the VIP. Mark the VIP as
+                // deprecated so that the host never picks it as a source address.
                 IpAddr::V6(vip) => writeln!(
                     text,
                     "ip addr replace {vip}/128 dev lo nodad preferred_lft 0"
@@ -181,8 +181,8 @@ impl SetupScript<'_> {
             }
         }
         let filters = if self.part.method == Method::Tunnel {
-            // Save `all` first, so that the undo script restores its filter before it relaxes any
-            // interface's.
+            // Save the `rp_filter` value for `all` first, so that the undo script restores it
+            // before relaxing the filter on individual interfaces.
             keys.push("net/ipv4/conf/all/rp_filter".to_owned());
             "\n    sysctl -a -r '^net\\.ipv4\\.conf\\..*\\.rp_filter$' 2> /dev/null"
         } else {
