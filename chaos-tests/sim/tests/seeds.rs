@@ -31,6 +31,17 @@ fn promises_hold_in_many_seeds() {
     check_seeds(32);
 }
 
+/// The schedule replaces a member and then crashes the leader. The leader restarts with the new
+/// member in its log but not in its applied state, and the two need each other for a majority.
+#[test]
+fn a_restarted_atm_accepts_a_member_that_only_its_log_lists() {
+    let schedule = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/unapplied_member.json");
+    let mut program = Command::new(env!("CARGO_BIN_EXE_sim"));
+    program.args(["run", "--seed", "22", "--schedule", schedule]);
+    let output = program.output().expect("it is built");
+    assert!(output.status.success(), "{output:?}");
+}
+
 /// Runs the first `seeds` seeds, and checks that they caused failovers and carried traffic.
 fn check_seeds(seeds: u64) {
     let (mut ownerships, mut connections) = (0, 0);

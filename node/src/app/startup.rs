@@ -180,7 +180,7 @@ impl Startup {
             state_machine: shared.state_machine.clone(),
             keyring: shared.keyring.clone(),
             readiness: Arc::clone(readiness),
-            peer_hint: Arc::clone(&self.local.peer_hint),
+            local: Arc::clone(&self.local),
             budgets: Budgets::default(),
         });
         if !access.trusted.is_empty() {

@@ -1,7 +1,7 @@
 //! This ATM's identity towards its peers, and its handling of Hello requests.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -209,6 +209,22 @@ impl LocalNode {
             let wanted = self.entry();
             part.state_machine
                 .read(|state| state.members().get(&node) == Some(&wanted))
+        })
+    }
+
+    /// Returns true if the latest membership in this ATM's log has another member at `address`.
+    ///
+    /// Raft uses that membership before it is applied. After a restart, this ATM may need to hear
+    /// from such a member to learn that the entry is committed.
+    pub(crate) fn has_peer_in_log(&self, address: IpAddr) -> bool {
+        self.participation.get().is_some_and(|part| {
+            let metrics = part.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let mut members = metrics.membership_config.nodes();
+            members.any(|(_, atm)| {
+                let at = atm.address.parse::<SocketAddr>();
+                atm.name != self.name && at.is_ok_and(|at| at.ip() == address)
+            })
         })
     }
 

@@ -28,6 +28,7 @@ use tonic::server::NamedService;
 use tracing::info;
 use trust::Role;
 
+use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::raft::StateMachine;
 use crate::cluster::readiness::Readiness;
 use crate::cluster_file::ClusterFile;
@@ -115,8 +116,8 @@ pub(crate) struct Access {
     pub(crate) file: ClusterFile,
     /// The replicated state, which lists the ATMs once a configuration is committed.
     pub(crate) state_machine: StateMachine,
-    /// Additional member addresses to accept while this ATM's log is behind.
-    pub(crate) peer_hint: Arc<PeerHint>,
+    /// This ATM, which knows of members that the replicated state does not list yet.
+    pub(crate) local: Arc<LocalNode>,
     /// The cluster keys, which determine whether untrusted hosts need a certificate.
     pub(crate) keyring: Keyring,
     /// Receives refusals, so that operators can see them.
@@ -253,7 +254,9 @@ impl Access {
         let is_known = || match needed {
             Role::Peer => {
                 self.is_atm(address, &self.name)
+                    || self.local.has_peer_in_log(address)
                     || self
+                        .local
                         .peer_hint
                         .has(address, self.state_machine.read_at(|_, applied| applied))
             }
