@@ -1,8 +1,8 @@
 //! Calls the cluster: chooses the endpoint, applies the timeout and classifies errors.
 //!
-//! Every call has a timeout; for a followed stream it covers only the start. A change is sent to
-//! the next endpoint only if the previous attempt cannot have had any effect. Each move to another
-//! endpoint is reported on stderr.
+//! Every call has a timeout. For a long-running stream, the timeout covers only opening it. A
+//! request that changes the cluster is retried at the next endpoint only if the previous attempt
+//! cannot have had any effect. Each retry is reported on stderr.
 
 use std::error::Error;
 use std::io;
@@ -27,14 +27,15 @@ use crate::output;
 /// The time limit for connecting, including name resolution. A running ATM accepts at once.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The default for `--timeout` if a command only reads.
+/// The default `--timeout` for read-only commands.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The default for `--timeout` if a command changes the cluster. A switchover, for example, first
-/// waits for the successor to catch up.
+/// The default `--timeout` for commands that change the cluster. These can be slow: a switchover,
+/// for example, first waits for the successor to catch up.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The largest accepted response. The status of 1000 servers with 100 services each is about 4 MiB.
+/// The maximum response size in bytes. The status of 1000 servers with 100 services each takes
+/// about 4 MiB.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// Determines whether a call may be retried at another endpoint.
@@ -49,7 +50,7 @@ enum CallKind {
 /// A client connected to one ATM. Its calls carry a deadline, so the ATM knows when to give up.
 pub(crate) type Admin = AdminServiceClient<InterceptedService<Channel, Deadline>>;
 
-/// Sets the gRPC timeout of each request, unless it is `None`.
+/// An interceptor that sets the gRPC timeout on each request. `None` means no timeout.
 #[derive(Clone, Debug)]
 pub(crate) struct Deadline(Option<Duration>);
 
@@ -62,7 +63,7 @@ impl Interceptor for Deadline {
     }
 }
 
-/// Makes a call that only reads. Tries the endpoints in order until one responds.
+/// Makes a read-only call. Tries the endpoints in order until one responds.
 pub(crate) async fn read<T>(
     global: &Global,
     call: impl AsyncFn(Admin) -> Result<T, Status>,
@@ -70,7 +71,7 @@ pub(crate) async fn read<T>(
     read_within(global, READ_TIMEOUT, call).await
 }
 
-/// Like [`read`], with another default for `--timeout`.
+/// Makes a read-only call like [`read`], but with a custom default for `--timeout`.
 pub(crate) async fn read_within<T>(
     global: &Global,
     timeout_default: Duration,
@@ -114,9 +115,9 @@ pub(crate) async fn follow<T>(
     try_endpoints(global, CallKind::Read, timeout, Deadline(None), call).await
 }
 
-/// Converts the error that ended a running stream.
+/// Converts the gRPC status that ended a running stream into a `CliError`.
 pub(crate) fn broken(endpoint: &Endpoint, status: &Status) -> CliError {
-    // A running stream has no deadline, so the timeout is never reported.
+    // A running stream has no deadline, so the zero timeout never appears in a message.
     let (class, why) = classify(status, Duration::ZERO);
     failure(endpoint, CallKind::Read, class, why)
 }
@@ -155,10 +156,10 @@ async fn try_endpoints<T>(
     Err(CliError::Refused("no endpoint was given".to_owned()))
 }
 
-/// Loads the file given with `--key`, if any.
+/// Loads the key file given with `--key`, if any.
 fn keys(global: &Global) -> Result<Option<Keys>, CliError> {
     let read = |path: &PathBuf| {
-        // If the file is the certificate authority, its holder gets the admin role.
+        // A user who holds the certificate authority's key gets the admin role.
         Keys::read(path, Role::Admin, "authority")
             .map_err(|error| CliError::Usage(format!("--key: {}", error.in_file(path))))
     };
@@ -243,8 +244,8 @@ async fn connect(
     }
 }
 
-/// Returns whether the connector timed out internally. It divides its timeout among all addresses
-/// of a host name.
+/// Returns whether `error` is a timeout inside the connector, which divides its time limit among
+/// all addresses of a host name.
 fn is_elapsed(error: &(dyn Error + 'static)) -> bool {
     std::iter::successors(Some(error), |error| (*error).source()).any(|error| {
         error.is::<tokio::time::error::Elapsed>()
@@ -279,7 +280,7 @@ fn classify(status: &Status, timeout: Duration) -> (StatusClass, String) {
         Code::Cancelled | Code::DeadlineExceeded if status.message() == EXPIRED => {
             (StatusClass::NoResponse, timeout_message(timeout))
         }
-        // `tonic` reports this when the peer speaks HTTP/2 but not gRPC.
+        // `tonic` reports a missing `grpc-status` header when the peer speaks HTTP/2 but not gRPC.
         _ if status.message().starts_with("grpc-status header missing") => {
             (StatusClass::NoResponse, "it does not speak gRPC".to_owned())
         }

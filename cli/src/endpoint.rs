@@ -9,8 +9,8 @@ use std::str::FromStr;
 pub(crate) enum Endpoint {
     /// The path of a local ATM's Unix socket.
     Socket(String),
-    /// `HOST:PORT` as a valid URI authority (RFC 3986 §3.2), with IPv6 addresses in brackets. The
-    /// port is never 0.
+    /// A `HOST:PORT` pair that is a valid URI authority (RFC 3986 §3.2), with IPv6 addresses in
+    /// brackets. The port is never 0.
     Host(String),
 }
 
@@ -84,8 +84,8 @@ impl FromStr for Endpoint {
     }
 }
 
-/// Accepts letters, digits, hyphens and dots (RFC 1123 §2.1), and also underscores, which are
-/// common in internal names.
+/// Returns whether `host` is a valid host name. Letters, digits, hyphens and dots are allowed (RFC
+/// 1123 §2.1), and so are underscores, which are common in internal names.
 fn is_host_name(host: &str) -> bool {
     /// The maximum length of a domain name (RFC 1035 §2.3.4).
     const HOST_BYTES_MAX: usize = 253;

@@ -9,7 +9,7 @@ use dataplane_replay::CaptureError;
 use crate::endpoint::Endpoint;
 use crate::output;
 
-/// Why a command failed. Each variant calls for a different remedy.
+/// An error that ends a command. Each variant calls for a different remedy.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CliError {
     /// The cluster rejected the request, and nothing was changed.

@@ -26,13 +26,14 @@ pub(crate) struct ConfigFile {
     diagnostics: Vec<Diagnostic>,
 }
 
-/// Reads and checks `path`; `-` is stdin.
+/// Reads and validates the configuration file at `path`, or stdin if `path` is `-`.
 pub(crate) fn check(path: &Path) -> Result<ConfigFile, CliError> {
     Ok(check_by_itself(path)?.0)
 }
 
-/// Reads and checks `path`, resolving host names from `hosts`. Also returns the entries that were
-/// used. A name that is missing from `hosts` is reported as an error.
+/// Reads and validates the configuration file at `path`, resolving host names from `hosts`. Also
+/// returns the entries of `hosts` that were used. A name that is missing from `hosts` is reported
+/// as an error.
 pub(crate) fn check_with_hosts(
     path: &Path,
     hosts: &BTreeMap<String, IpAddr>,
@@ -174,12 +175,12 @@ fn word_at(source: &str, line: usize, column: usize) -> Option<Range<usize>> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct ConfigProblem {
     pub(crate) severity: Severity,
-    /// A stable name, such as `service-not-offered`.
+    /// A stable identifier for the kind of problem, such as `service-not-offered`.
     pub(crate) code: String,
     pub(crate) file: String,
-    /// Starts at 1. `None` if the problem has no position in the file.
+    /// The 1-based line number, or `None` if the problem has no location in the file.
     pub(crate) line: Option<u64>,
-    /// Starts at 1, and counts characters.
+    /// The 1-based column number, counted in characters.
     pub(crate) column: Option<u64>,
     pub(crate) message: String,
     pub(crate) hint: Option<String>,

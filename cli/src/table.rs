@@ -16,7 +16,7 @@ pub(crate) enum Column {
     Right(&'static str),
 }
 
-/// A cell's text, and the tone that determines its colour.
+/// A table cell: its text and the `Tone` that determines its colour.
 pub(crate) struct Cell {
     text: String,
     tone: Tone,

@@ -1,4 +1,4 @@
-//! Clocks. The engine reads them once per batch or send, never per frame.
+//! Monotonic and wall clocks. The engine reads them once per batch or send, never per frame.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,11 +8,12 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 
 /// The clocks of one host.
 pub trait Clock: fmt::Debug + Send + Sync {
-    /// Returns the monotonic time that all timeouts use. It advances during suspend and never
-    /// steps.
+    /// Returns the monotonic time that all timeouts use. This clock advances during suspend and
+    /// never jumps.
     fn now(&self) -> Instant;
 
-    /// Returns the wall-clock time since 1970. It can step, so use it only for display.
+    /// Returns the wall-clock time since the Unix epoch. This clock can jump, so use it only for
+    /// display.
     fn since_1970(&self) -> Duration;
 }
 
@@ -35,8 +36,8 @@ pub fn boottime() -> Instant {
     Instant::from_nanos(nanos(clock_gettime(ClockId::Boottime)))
 }
 
-/// Reads `CLOCK_REALTIME`, which the kernel's packet timestamps use. It can step, so use it only to
-/// measure how long a frame was queued.
+/// Reads `CLOCK_REALTIME` in nanoseconds. The kernel's packet timestamps use this clock. It can
+/// jump, so use it only to measure how long a frame was queued.
 pub(crate) fn realtime_nanos() -> u64 {
     nanos(clock_gettime(ClockId::Realtime))
 }

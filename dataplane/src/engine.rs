@@ -1,8 +1,9 @@
 //! The packet engine: one thread that owns an ATM's ports and its forwarder.
 //!
-//! Each batch receives frames, reads the clock and the lease, applies the node's requests, and lets
-//! the core decide each frame. It then checks the lease again and sends. Requests are acknowledged
-//! after the send, so their effects have been sent or discarded by then.
+//! In each batch, the engine receives frames, reads the clock and the lease, applies the node's
+//! requests, and passes each frame to the core for a verdict. It then checks the lease again and
+//! sends the resulting frames. Requests are acknowledged last, so any frames that they caused have
+//! been sent or discarded by then.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -39,16 +40,17 @@ use crate::wake;
 const CONTROL_PER_BATCH_MAX: usize = 64;
 /// Limits the packets taken from the hairpin device per batch.
 const OWN_PER_BATCH_MAX: usize = 64;
-/// The longest sleep. This is only a safety net against a missed wake-up.
+/// The maximum time that the engine sleeps. This is only a safety net against a missed wake-up.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// The first delay before a failed port is reopened. It doubles up to [`REOPEN_MAX`].
+/// The initial delay before a failed port is reopened. The delay doubles after each failure, up to
+/// [`REOPEN_MAX`].
 const REOPEN_MIN: Duration = Duration::from_millis(20);
 const REOPEN_MAX: Duration = Duration::from_secs(1);
 
 /// The engine probes the other ATMs on an interface that has received nothing for this long. Must
 /// be less than [`WAIT_MAX`].
 const QUIET: Duration = Duration::from_millis(900);
-/// An interface is reported as deaf after this many unanswered probes.
+/// An interface is reported as deaf (unable to receive) after this many unanswered probes.
 const PROBES_MAX: u8 = 3;
 
 /// A function that inspects the forwarder between two batches.
@@ -79,7 +81,7 @@ pub struct EngineSnapshot {
     pub ifaces: Vec<IfaceCounters>,
     /// The size of the connection table, including pending connections.
     pub connections: usize,
-    /// The number of connections that wait for their sync record to be committed.
+    /// The number of connections waiting for their sync record to be committed.
     pub pending: usize,
     /// The connection counts of each virtual service and server.
     pub loads: BTreeMap<(VirtualServiceId, ServerId), Load>,
@@ -115,14 +117,15 @@ pub enum EngineExit {
 
 pub(crate) struct Engine {
     pub(crate) forwarder: Forwarder,
-    /// Indexed by interface.
+    /// The packet ports, indexed by interface ID.
     pub(crate) ports: Vec<OpenPort>,
     /// The source of packets that this host itself sends to a VIP.
     pub(crate) hairpin_tun: Option<HairpinTun>,
     pub(crate) tx_queue: TxQueue,
     pub(crate) offload: Arc<KernelOffload>,
     pub(crate) control: mpsc::Receiver<EngineRequest>,
-    /// A snapshot that is still being installed. Further requests wait until it is complete.
+    /// A snapshot of the connection table that is still being installed. Further requests wait
+    /// until the installation is complete.
     pub(crate) replacement: Option<Replacement>,
     pub(crate) waker: Arc<OwnedFd>,
     pub(crate) stats: Arc<Stats>,
@@ -132,7 +135,7 @@ pub(crate) struct Engine {
 
 /// The receiving side of one interface.
 pub(crate) struct OpenPort {
-    /// `None` while the port has failed and waits to be reopened.
+    /// The port's receiver, or `None` while a failed port is waiting to be reopened.
     pub(crate) receiver: Option<Receiver>,
     /// The number of frames in the current batch.
     pub(crate) frames: usize,
@@ -151,14 +154,15 @@ pub(crate) struct Opener {
     pub(crate) expected: Interface,
     wait: Duration,
     next: Instant,
-    /// The summed counters of earlier ports on this interface.
+    /// The accumulated receive counters of this interface's previous, closed ports.
     before: ReceiveCounters,
 }
 
-/// The result of receiving, which starts a batch.
+/// The result of the receive step that starts each batch.
 pub(crate) struct RxBatch {
     frames: usize,
-    /// The time before receiving. Only a planted bug uses it.
+    /// The time just before the frames were received. It is set only when mutation tests enable the
+    /// planted bug `StaleFramesAfterPause`.
     stale: Option<Instant>,
 }
 
@@ -207,7 +211,8 @@ impl Engine {
         RxBatch { frames, stale }
     }
 
-    /// Completes a batch: applies requests, decides the frames and sends the results.
+    /// Completes a batch: applies pending requests, passes the received frames to the core, and
+    /// sends its output.
     pub(crate) fn batch(
         &mut self,
         arrived: &RxBatch,
@@ -273,8 +278,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Writes this batch's flow entries to the kernel. Call it after sending, so that offloaded
-    /// packets cannot overtake the batch.
+    /// Writes this batch's flow entries to the kernel. Must be called after sending, so that
+    /// packets on the fast path cannot overtake those in the batch.
     fn update_flow_entries(&mut self) {
         let Some(kernel) = self.offload.fast_path() else {
             return;
@@ -292,7 +297,8 @@ impl Engine {
         (0..self.ports.len()).filter_map(|at| u8::try_from(at).ok().map(IfaceId))
     }
 
-    /// Detects interfaces that have a carrier but receive nothing, as behind a hung switch.
+    /// Detects interfaces that have a carrier but receive nothing, for example because a switch has
+    /// hung.
     fn watch_ifaces(&mut self, now: Instant) {
         let mut deaf = None;
         for (iface, port) in (0..).map(IfaceId).zip(&mut self.ports) {
@@ -358,7 +364,8 @@ impl Engine {
             let all = [Some(waker), hairpin_tun]
                 .into_iter()
                 .chain(sockets.clone());
-            // Fill the slot of a missing descriptor with one that requests no events.
+            // Where a descriptor is missing, poll a placeholder that requests no events, so that
+            // the indices stay aligned.
             let all = all.map(|fd| match fd {
                 Some(fd) => PollFd::from_borrowed_fd(fd, PollFlags::IN),
                 None => PollFd::from_borrowed_fd(waker, PollFlags::empty()),
@@ -440,7 +447,8 @@ impl Engine {
                 EngineRequest::Snapshot(wanted) => responses.snapshots.push(wanted),
                 EngineRequest::Read(read) => read(&self.forwarder, now),
                 EngineRequest::Trace(trace, begun) => {
-                    // If the caller is gone, it has dropped its end of the trace as well.
+                    // A failed send needs no cleanup: the caller has also dropped its end of the
+                    // trace.
                     let _gone = begun.send(self.traces.begin(trace));
                 }
                 EngineRequest::Shutdown => {
@@ -451,7 +459,8 @@ impl Engine {
         }
     }
 
-    /// Adopts an interface's new MAC address and MTU. The MTU cannot exceed its value at the start.
+    /// Applies an interface's new MAC address and MTU. The MTU is capped at the value it had when
+    /// the engine started.
     fn adopt(&mut self, iface: IfaceId, mac: MacAddr, mtu: u32) {
         let Some(port) = self.ports.get(usize::from(iface.0)) else {
             return;
@@ -537,7 +546,7 @@ impl Engine {
 enum Reopen {
     /// The interface is missing or down, or the kernel refused the socket.
     Later,
-    /// The interface has changed too much to be used.
+    /// The interface's IPv4 address has changed, so the engine can no longer use it.
     Never(String),
 }
 
@@ -585,12 +594,12 @@ impl Opener {
         if let Some(what) = difference(&self.expected, &found.interface) {
             return Err(Reopen::Never(what));
         }
-        // Binding to an interface that is down would succeed, and fail at the first poll.
+        // Binding to an interface that is down would succeed, but the first poll would fail.
         if !found.link.up {
             return Err(Reopen::Later);
         }
         if let Some(kernel) = &offload.kernel {
-            // A recreated interface has lost the egress gate.
+            // Attach the egress gate again, because an interface loses it when it is recreated.
             kernel
                 .attach_gate(Some(iface.0), &self.name)
                 .map_err(|_refused| Reopen::Later)?;
@@ -602,9 +611,9 @@ impl Opener {
     }
 }
 
-/// Describes a change that the forwarder cannot adopt. Changes of the IPv6 addresses, the MAC
-/// address and the MTU are fine, and arrive as [`EngineRequest::Link`]. The prefix length comes
-/// from the forwarding table.
+/// Describes an interface change that the forwarder cannot handle, if there is one. Changes to the
+/// IPv6 addresses, MAC address or MTU are harmless and arrive as [`EngineRequest::Link`]. The
+/// prefix length is ignored, because it comes from the forwarding table.
 fn difference(expected: &Interface, found: &Interface) -> Option<String> {
     let (address, now) = (expected.address, found.address);
     // Servers accept tunnel packets only from the addresses that this ATM has announced.

@@ -22,7 +22,7 @@ pub enum SyncEvent {
 #[derive(Debug)]
 pub struct SyncEvents {
     queue: mpsc::Receiver<SyncEvent>,
-    /// Gets one permit for each event.
+    /// A semaphore that gains one permit per queued event, so that the reader can wait for a batch.
     permits: Arc<Semaphore>,
     sender: mpsc::WeakSender<SyncEvent>,
 }
@@ -52,7 +52,8 @@ impl SyncEvents {
         self.queue.recv().await
     }
 
-    /// Waits until at least `count` events are queued. This consumes none, so it is cancel-safe.
+    /// Waits until at least `count` events are queued. This method consumes no events, so it is
+    /// cancel-safe.
     pub async fn wait_for(&mut self, count: u16) {
         loop {
             self.permits.forget_permits(usize::MAX);

@@ -5,9 +5,9 @@
 //! Without the rules, a host with `ip_forward=1` or with a VIP on `lo` would send resets, redirects
 //! or ICMP errors to clients, or forward replies untranslated.
 //!
-//! ARP passes, and so do neighbour solicitations, which go to a multicast address (RFC 4291
-//! §2.7.1). A unicast solicitation to the VIP (RFC 4861 §7.3.3) is dropped after the engine has
-//! seen it.
+//! The rules let ARP through, and also neighbour solicitations, which go to a multicast address
+//! (RFC 4291 §2.7.1). A unicast solicitation to a VIP (RFC 4861 §7.3.3) is dropped after the engine
+//! has seen it.
 //!
 //! The rules outlive a crash, because the kernel must not reply in the forwarder's place. An
 //! orderly shutdown removes them. The node installs the text that this module generates.
@@ -19,7 +19,7 @@ use conf::{Ports, Protocol};
 
 use crate::local::probe_path::PROBE_PORTS;
 
-/// The traffic to hide from the kernel. The order of the lists and duplicates do not matter.
+/// The traffic to hide from the kernel. The lists may be unordered and contain duplicates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FirewallSpec {
     /// Packets to these addresses are dropped.
@@ -40,8 +40,8 @@ pub struct FirewallSpec {
 pub struct NatServer {
     pub address: IpAddr,
     pub protocol: Protocol,
-    /// The source ports of its replies. Later fragments have no port and pass, but the client
-    /// discards them because of their unknown source address.
+    /// The source ports of the server's replies. Non-initial fragments carry no port and so pass
+    /// the firewall, but the client discards them because it does not know their source address.
     pub ports: Ports,
     /// The source address of this host's health checks. Replies to it still reach the kernel.
     pub checked_from: Option<IpAddr>,

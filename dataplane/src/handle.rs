@@ -29,17 +29,18 @@ use crate::trace::{self, Trace, TraceError, TraceFilter, Traces};
 use crate::tx_queue::TxQueue;
 use crate::wake;
 
-/// The length of the request queue. The engine takes up to 64 requests per batch, so this is a few
-/// milliseconds of work. The node waits while the queue is full.
+/// The capacity of the request queue. The engine handles up to 64 requests per batch, so a full
+/// queue is a few milliseconds of work. The node waits while the queue is full.
 const CONTROL_MAX: usize = 256;
-/// The length of the event queue: 100 ms at 160,000 new connections a second. While it is full, the
-/// core drops and counts new connections, and the client's TCP retries.
+/// The capacity of the event queue, enough for 100 ms at 160,000 new connections per second. While
+/// the queue is full, the core drops and counts new connections, and TCP clients retransmit.
 const EVENTS_MAX: usize = 16_384;
 
 /// The settings of an engine.
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
-    /// 1 to 256 interfaces. The index of each is its [`IfaceId`].
+    /// The interfaces to forward on, from 1 to 256 of them. An interface's index in this list is
+    /// its [`IfaceId`].
     pub ifaces: Vec<IfaceConfig>,
     pub port: PortKind,
     pub offload: OffloadMode,
@@ -49,7 +50,7 @@ pub struct EngineConfig {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IfaceConfig {
     pub interface: String,
-    /// The IPv4 address that the ATM uses. `None` selects the interface's first one.
+    /// The IPv4 address that the ATM uses, or `None` for the interface's first IPv4 address.
     pub address: Option<Ipv4Addr>,
 }
 
@@ -203,8 +204,8 @@ impl Stepper {
         }
     }
 
-    /// Completes the current batch, or runs a whole one. Returns `false` once the engine has
-    /// stopped.
+    /// Completes the current batch, or runs a whole batch if none has been started. Returns `false`
+    /// once the engine has stopped.
     pub fn step(&mut self) -> bool {
         self.receive();
         let Some(arrived) = self.arrived.take() else {
@@ -336,8 +337,8 @@ fn assemble(
 }
 
 impl Handle {
-    /// Returns the interfaces as they were at the start. Their IPv6 addresses may have changed
-    /// since.
+    /// Returns the interfaces as they were when the engine started. Their IPv6 addresses may have
+    /// changed since.
     pub fn interfaces(&self) -> &[Interface] {
         &self.shared.interfaces
     }
@@ -347,14 +348,14 @@ impl Handle {
         Some(self.shared.offload.kernel.as_ref()?.dropped())
     }
 
-    /// Returns how many frames the fast path took but could not send, or `None` without a fast
-    /// path.
+    /// Returns the number of frames that the fast path claimed but could not send, or `None` if the
+    /// fast path is disabled.
     pub fn offload_lost(&self) -> Option<u64> {
         Some(self.shared.offload.fast_path()?.lost())
     }
 
-    /// Explains why the kernel offloads less than configured. The text continues a sentence that
-    /// starts with the ATM's name.
+    /// Explains why less traffic is offloaded to the kernel than configured, if that is the case.
+    /// The text is meant to follow the ATM's name in a sentence.
     pub fn offload_lack(&self) -> Option<String> {
         self.shared.offload.lack()
     }
@@ -364,8 +365,8 @@ impl Handle {
         &self.shared.stats
     }
 
-    /// Replaces the forwarding table between two batches. Like every request, this waits while 256
-    /// others are queued.
+    /// Replaces the forwarding table between two batches. Like every request, this call waits if
+    /// 256 requests are already queued.
     pub async fn install(&self, table: ForwardingTable) -> Result<(), Gone> {
         self.send(EngineRequest::Install(Box::new(table))).await
     }
@@ -376,7 +377,8 @@ impl Handle {
         self.send(EngineRequest::Link(iface, link)).await
     }
 
-    /// Sets the other ATMs on an interface's network, and which of them is active.
+    /// Tells the engine which other ATMs are on an interface's network, and which of them is
+    /// active.
     pub async fn set_other_atms(&self, iface: IfaceId, others: OtherAtms) -> Result<(), Gone> {
         self.send(EngineRequest::OtherAtms(iface, Box::new(others)))
             .await
@@ -443,8 +445,8 @@ impl Handle {
         .await
     }
 
-    /// Traces the decisions on frames that match `filter`, until the trace is dropped. The engine
-    /// never waits for the reader: a slow reader misses decisions, and learns how many.
+    /// Traces the verdicts on frames that match `filter`, until the trace is dropped. The engine
+    /// never waits for the reader. A slow reader misses verdicts, and is told how many it missed.
     pub async fn trace(&self, filter: TraceFilter) -> Result<Trace, TraceError> {
         let (new, trace) = trace::new(filter, Arc::clone(&self.shared.waker));
         self.request(|begun| EngineRequest::Trace(new, begun))

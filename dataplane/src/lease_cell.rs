@@ -1,7 +1,7 @@
 //! Shares the lease between the node and the engine in two atomic words, so that fencing needs no
 //! message.
 //!
-//! Invariant: a reader sees a deadline only together with its own epoch. Readers never block.
+//! Invariant: a reader never sees a deadline paired with the wrong epoch. Readers never block.
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,26 +15,30 @@ use model::ids::Epoch;
 /// The deadline that means "no lease".
 const NONE: u64 = 0;
 
-/// How often a reader retries if a grant interferes. Grants are an election apart, so even one
-/// retry is rare. After the last attempt the result is "no lease", which is safe.
+/// The maximum number of attempts to read the lease while grants keep changing it. Each grant
+/// follows an election, so even one retry is rare. If all attempts fail, the reader safely reports
+/// that there is no lease.
 const READS_MAX: usize = 4;
 
 /// A lease shared between the node, which writes it, and the engine, which checks it on every
 /// batch.
 ///
 /// # Why a torn read can only shorten a lease
-/// A grant of a newer epoch stores `until = 0`, then the epoch, then the new deadline; each store
-/// is a release and each load an acquire. A reader loads epoch, deadline, epoch:
-/// - it sees deadline 0: no lease, whatever the epochs are;
-/// - it sees the old deadline and twice the old epoch: the lease as it was before the grant;
-/// - it sees the new deadline: that load acquired everything stored before it, so its second load
-///   of the epoch gives the new one (or a later one). The reader answers only when both loads
-///   agree, and epochs grow, so the epoch it names is the deadline's own;
-/// - it sees the old deadline and the new epoch first: impossible, since loading the new epoch
-///   acquired `until = 0`.
+/// A grant for a newer epoch stores `until = 0`, then the epoch, then the new deadline. All stores
+/// use release ordering and all loads use acquire ordering. A reader loads the epoch, the deadline,
+/// and the epoch again. There are four cases:
+/// - The deadline is 0. There is no lease, regardless of the epochs.
+/// - The deadline is the old one, and both loads return the old epoch. This is the lease as it was
+///   before the grant.
+/// - The deadline is the new one. Loading it made all earlier stores visible, so the second load
+///   returns the new epoch or a later one. The reader returns a lease only if both epochs are
+///   equal, and epochs only increase, so the epoch belongs to the deadline.
+/// - The deadline is the old one, but the first load returned the new epoch. This cannot happen,
+///   because loading the new epoch made `until = 0` visible.
 ///
-/// So what comes out is a pair that was granted, or nothing. Writers exclude one another with a
-/// mutex that no reader takes: an extension belongs to the epoch that was checked.
+/// A read therefore returns either an epoch and deadline that were granted together, or no lease.
+/// Writers hold a mutex, which readers never take, so an extension always applies to the epoch that
+/// the writer checked.
 #[derive(Debug, Default)]
 pub struct LeaseCell {
     epoch: AtomicU64,
@@ -51,7 +55,7 @@ pub struct LeaseCell {
 struct IsRevoked(bool);
 
 impl Default for IsRevoked {
-    /// Before the first grant there is nothing to extend.
+    /// A new cell starts out revoked, because there is no lease to extend before the first grant.
     fn default() -> Self {
         Self(true)
     }
@@ -98,7 +102,8 @@ impl LeaseCell {
         allowed
     }
 
-    /// Ends the current lease for good. The engine notices before its next send.
+    /// Revokes the current lease, so that it can never be extended. The engine notices before its
+    /// next send.
     pub fn revoke(&self) {
         let mut revoked = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         revoked.0 = true;
@@ -130,7 +135,7 @@ impl LeaseCell {
     /// Copies the current deadline and all future ones to the kernel's egress gate.
     pub(crate) fn attach_gate(&self, gate: Arc<Kernel>) {
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
-        // A cell serves one engine, and that has one gate.
+        // The gate is set only once, because a cell serves one engine and an engine has one gate.
         let _first = self.gate.set(gate);
         self.update_gate(self.until.load(Ordering::Relaxed));
     }
@@ -143,7 +148,8 @@ impl LeaseCell {
         }
     }
 
-    /// Sets the engine that a grant wakes. Returns `false` if the cell already has an engine.
+    /// Registers the eventfd that wakes the engine after a grant. Returns `false` if another engine
+    /// is already registered.
     pub(crate) fn attach(&self, waker: Arc<OwnedFd>) -> bool {
         self.waker.set(waker).is_ok()
     }

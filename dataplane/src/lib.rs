@@ -2,9 +2,10 @@
 //! node's handle on that engine.
 //!
 //! This crate moves bytes, reads clocks and checks the lease. `dataplane-core` makes every
-//! forwarding decision. Never imports: openraft, tonic.
+//! forwarding decision. This crate must not depend on openraft or tonic.
 
-// Writing to stderr can block. In the daemon only `node/src/telemetry.rs` does it, without waiting.
+// Printing can block the engine. In the daemon, only `node/src/telemetry.rs` writes to stderr, and
+// it never makes the caller wait.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 mod clock;

@@ -19,8 +19,8 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
 use crate::network::Network;
 
-/// The most groups that are joined. Each takes about 64 bytes of a socket's option memory, which is
-/// 20 KiB on older kernels (`net.core.optmem_max`).
+/// The maximum number of multicast groups to join. Each takes about 64 bytes of the socket's option
+/// memory, which older kernels limit to 20 KiB (`net.core.optmem_max`).
 const GROUPS_MAX: usize = 256;
 
 /// A failure to join the groups of some IPv6 VIPs. All other groups are still joined.
@@ -59,7 +59,7 @@ pub struct SolicitedNodes {
 
 #[derive(Debug)]
 struct Joined {
-    /// The socket is unbound, so it receives nothing itself.
+    /// The socket that holds the group memberships. It is unbound, so it receives no packets.
     socket: OwnedFd,
     /// The interface's index. A recreated interface has a new index and has lost its groups.
     index: u32,
@@ -67,7 +67,7 @@ struct Joined {
 }
 
 impl SolicitedNodes {
-    /// Names an interface in the calling thread's network namespace. No group is joined yet.
+    /// Creates an empty membership for `interface` in the calling thread's network namespace.
     pub fn new(interface: &str) -> Self {
         Self {
             interface: interface.to_owned(),
@@ -88,7 +88,7 @@ impl SolicitedNodes {
         let joined = self.on_interface()?;
         let superfluous: Vec<Ipv6Addr> = joined.groups.difference(&wanted).copied().collect();
         for group in superfluous {
-            // This fails only if the group has been left already.
+            // Leaving a group fails only if the socket is no longer a member.
             let _left = set_ipv6_drop_membership(&joined.socket, &group, joined.index);
             joined.groups.remove(&group);
         }

@@ -13,28 +13,30 @@ use tracing::info;
 use crate::handle::EngineConfig;
 use crate::port::Receiver;
 
-/// The most flow entries in the kernel. The map takes 64 MiB up front, plus 192 bytes per entry.
+/// The maximum number of flow entries in the kernel. At this size the map takes 64 MiB up front,
+/// plus 192 bytes per entry.
 const ENTRIES_MAX: u32 = 1 << 22;
 
 /// Selects where the packets of established connections are forwarded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OffloadMode {
-    /// In the kernel at the tc ingress hook, if possible.
+    /// Forward in the kernel at the tc ingress hook, if possible.
     #[default]
     Auto,
-    /// In the interface's driver if possible, and otherwise like `Auto`.
+    /// Forward in the network driver (XDP) if possible, and otherwise behave like `Auto`.
     Xdp,
-    /// In the engine only.
+    /// Forward only in user space.
     Off,
 }
 
 /// The BPF programs of one engine.
 #[derive(Debug, Default)]
 pub(crate) struct KernelOffload {
-    /// `None` if BPF is unavailable. Then only the engine checks the lease.
+    /// The loaded BPF programs, or `None` if BPF is unavailable. Without them, the lease is checked
+    /// only in user space.
     pub(crate) kernel: Option<Arc<Kernel>>,
     mode: OffloadMode,
-    /// A description of the first thing that the kernel refused.
+    /// A description of the first BPF setup step that failed, for the operator.
     lack: Mutex<Option<String>>,
 }
 

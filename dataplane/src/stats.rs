@@ -13,7 +13,7 @@ pub struct Stats {
     first_transmit: AtomicU64,
     last_transmit: AtomicU64,
     first_gratuitous_arp: AtomicU64,
-    /// The interface's index plus one, or 0 for none.
+    /// The ID of an interface that has stopped receiving, plus one, or 0 if there is none.
     deaf_iface: AtomicU64,
     counts: [AtomicU64; Count::ALL.len()],
 }
@@ -31,7 +31,7 @@ pub enum Count {
     SendBufferFull,
     /// The kernel found the frame longer than the device's MTU (`EMSGSIZE`).
     FrameTooLong,
-    /// The frame exceeded the interface's MTU, and was not offered to the kernel.
+    /// The frame exceeded the interface's MTU, and was not passed to the kernel.
     FrameBeyondMtu,
     /// The kernel refused the frame for any other reason.
     SendFailed,

@@ -24,21 +24,23 @@ use crate::local::local_delivery::LocalDelivery;
 use crate::port::{Outbox, Push, Sender};
 use crate::stats::{Count, Stats};
 
-/// The core's [`Sink`].
+/// The transmit queue, which collects the core's output as its [`Sink`].
 pub(crate) struct TxQueue {
-    /// Indexed by interface.
+    /// The sending side of each interface, indexed by interface ID.
     ports: Vec<TxPort>,
     /// The kernel's egress gate, if BPF is available.
     pub(crate) gate: Option<Arc<Kernel>>,
-    /// Opened once this host is a server or uses the VIPs itself.
+    /// The path to this host's own network stack. It is opened once the host acts as a server or
+    /// connects to the VIPs itself.
     local_delivery: Option<LocalDelivery>,
     /// Whether frames to our own MAC address are delivered locally. A switch would not send them
     /// back.
     hairpin: bool,
     lease: Arc<LeaseCell>,
-    /// The epoch in which this batch was decided, or `None` if no lease was held.
+    /// The epoch of the lease under which this batch was processed, or `None` if no lease was held.
     authorised: Option<Epoch>,
-    /// The latest epoch given up by [`relinquish`](Self::relinquish). Earlier ones are barred, too.
+    /// The latest epoch given up by [`relinquish`](Self::relinquish). Leases for this and all
+    /// earlier epochs are ignored.
     relinquished: Option<Epoch>,
     staged: Staged,
     /// Set when an announcement was discarded, so that the engine repeats it.
@@ -65,12 +67,12 @@ struct TxPort {
 /// The kinds of frames that are queued on any interface.
 #[derive(Clone, Copy, Debug, Default)]
 struct Staged {
-    /// A client's packet to a server.
+    /// Whether a client's packet to a server is queued.
     forwarded: bool,
-    /// A gratuitous ARP or an unsolicited neighbour advertisement.
+    /// Whether a gratuitous ARP or an unsolicited neighbour advertisement is queued.
     gratuitous: bool,
-    /// A frame that requires the lease. Only address resolution requests and frames relayed to
-    /// another ATM do not.
+    /// Whether any queued frame requires the lease. All frames do, except address resolution
+    /// requests and frames relayed to another ATM.
     permit: bool,
 }
 
@@ -98,7 +100,8 @@ impl TxQueue {
         }
     }
 
-    /// Adds the next interface. `frame_len_max` is its longest frame in bytes.
+    /// Adds an interface, which gets the next interface ID. `frame_len_max` is its maximum frame
+    /// length in bytes.
     pub(crate) fn add(&mut self, mac: MacAddr, frame_len_max: usize, sender: Sender) {
         self.ports.push(TxPort {
             sender: Some(sender),
@@ -131,8 +134,8 @@ impl TxQueue {
         self.ports.get_mut(usize::from(iface.0))?.fault.take()
     }
 
-    /// Opens local delivery unless it is open already. On failure, packets for this host are
-    /// dropped and counted, and the next forwarding table tries again.
+    /// Opens local delivery unless it is already open. On failure, packets for this host are
+    /// dropped and counted. The engine retries when it installs the next forwarding table.
     pub(crate) fn open_local_delivery(&mut self) {
         if self.local_delivery.is_some() {
             return;
@@ -202,7 +205,8 @@ impl TxQueue {
             };
             match sender.send(&port.outbox, next) {
                 Ok(sent) => {
-                    // Always make progress, even if a port should report zero frames.
+                    // Advance by at least one frame, so that the loop ends even if a port reports
+                    // that it sent none.
                     next += sent.max(1);
                     port.sent += sent as u64;
                     self.stats.add(Count::Sent, sent);
@@ -216,7 +220,8 @@ impl TxQueue {
                     }
                 }
                 Err(error) => match Errno::from_io_error(&error) {
-                    // The error concerns only the first frame of the send, so skip it and go on.
+                    // These errors affect only the first frame of the call, so skip that frame and
+                    // continue.
                     Some(Errno::NOBUFS) => {
                         self.stats.add(Count::NoBuffers, 1);
                         next += 1;
@@ -276,8 +281,8 @@ impl TxQueue {
         }
     }
 
-    /// Marks the socket for the egress gate only while a lease is held. A backup's ARP requests and
-    /// relayed frames must pass without one.
+    /// Sets the socket's mark for the egress gate while a lease is held, and clears it otherwise. A
+    /// backup has no lease, but its ARP requests and relayed frames must still pass the gate.
     fn mark(&self, port: &mut TxPort) {
         let permit = self.authorised.is_some();
         let Some(sender) = port.sender.as_ref() else {

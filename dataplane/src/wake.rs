@@ -13,7 +13,8 @@ pub(crate) fn waker() -> Result<Arc<OwnedFd>> {
     )?))
 }
 
-/// Ends the engine's current or next wait. A failure means that a wake-up is already pending.
+/// Wakes the engine from its current or next sleep. Write errors are ignored, because they mean
+/// that a wake-up is already pending.
 pub(crate) fn notify(waker: &impl AsFd) {
     let _full = write(waker, &1_u64.to_ne_bytes());
 }

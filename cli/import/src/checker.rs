@@ -1,4 +1,4 @@
-//! Translates the checker of a `real_server`.
+//! Translates the health checker of a keepalived `real_server` block.
 
 use crate::service::find_method;
 use crate::statement::{Statement, inherit, millis, number, parse_name, parse_path, parse_switch};
@@ -18,9 +18,9 @@ pub(crate) struct HealthCheck {
 #[derive(Clone, PartialEq)]
 pub(crate) enum CheckAgent {
     BuiltIn(&'static str),
-    /// The arguments of a `Check` line.
+    /// An external check program, given as the arguments of a `Check` line.
     Program(String),
-    /// The operator has to write a program.
+    /// The check cannot be translated, so the operator has to write a check program.
     Missing,
 }
 
@@ -76,7 +76,8 @@ pub(crate) fn translate(
             .get("connect_port", number(1, 65535))
             .or(own)
             .unwrap_or(port.into());
-        // A TODO comment already asks the operator to move such a server to the service's port.
+        // If a NAT server listens on a different port, a TODO comment in the output already asks
+        // the operator to move it to the service's port, so `check-port` is not needed.
         let moves = port != 0 && own == Some(checked) && find_method(service, real) == "nat";
         if checked != u32::from(port) && !moves {
             options.push(format!("check-port={checked}"));
@@ -161,7 +162,8 @@ fn translate_url([checker, real, service]: [&Statement; 3]) -> Vec<String> {
         .collect()
 }
 
-/// Turns `200-301` into `2xx`, `300` and `301`.
+/// Parses an HTTP status or a range of statuses. For example, `200-301` becomes `2xx`, `300` and
+/// `301`.
 fn parse_statuses(word: &str) -> Option<Vec<String>> {
     let (first, last) = word.split_once('-').unwrap_or((word, word));
     let mut next = number(100, 599)(first)?;

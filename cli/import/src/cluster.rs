@@ -35,7 +35,8 @@ pub(crate) fn translate(root: &Statement) -> Result<Imported, Error> {
         farm.add(root, service)?;
     }
     let floating = find_floating(&instances)?;
-    // Name the pool after the instance, so that notify scripts keep getting the same name.
+    // Name the ATM pool after the first VRRP instance, so that notify scripts still receive the
+    // same name.
     let pool = instances
         .first()
         .and_then(|first| parse_name(first.word(1)));
@@ -124,7 +125,8 @@ fn write_notify(root: &Statement) -> String {
 
 fn write_atms(pool: &str, instances: &[&Statement], farm: &Farm) -> String {
     let (mut atms, mut settings) = (Vec::<IpAddr>::new(), String::new());
-    // Use only the first instance, since others may list the same hosts under other addresses.
+    // Use only the first VRRP instance, since the others may list the same hosts under different
+    // addresses.
     if let [first, others @ ..] = instances {
         atms.extend(first.get("unicast_src_ip|mcast_src_ip", |word| {
             word.parse::<IpAddr>().ok()

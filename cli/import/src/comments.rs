@@ -6,8 +6,8 @@ use crate::statement::Statement;
 
 pub(crate) const TODO: &str = "# TODO:";
 const COLUMNS: usize = 100;
-/// The maximum length of a quoted statement, in characters. It keeps the line within the limit of
-/// 4096 bytes.
+/// The maximum length of a quoted statement, in characters. This keeps the comment within the
+/// 4096-byte line limit of `clusterserver.conf`.
 const QUOTE_MAX: usize = 500;
 
 /// Reasons for leaving out a statement, keyed by keyword prefixes. The first match wins.
@@ -80,8 +80,8 @@ pub(crate) fn todo_comment(request: &str) -> String {
     format!("  {TODO} {request}\n")
 }
 
-/// Appends all statements that have a remark or an unused word, grouped by reason. Returns their
-/// number.
+/// Appends comments that quote every statement with a remark or an untranslated word, grouped by
+/// reason. Returns the number of such statements.
 pub(crate) fn append_differences(root: &Statement, text: &mut String) -> usize {
     let mut quotes: BTreeMap<String, String> = BTreeMap::new();
     let (mut pending, mut count): (Vec<&Statement>, _) = (root.block.iter().rev().collect(), 0);
@@ -133,8 +133,8 @@ fn find_reason(keyword: &str) -> &'static str {
     )
 }
 
-/// Quotes a statement in a comment. Passwords and nested blocks are omitted, because any viewer can
-/// read the configuration.
+/// Quotes a statement in a comment. Nested blocks and passwords are omitted, because anyone with
+/// the viewer role can read the configuration.
 fn quote(statement: &Statement) -> String {
     let secret = statement
         .words

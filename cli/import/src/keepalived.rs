@@ -9,7 +9,7 @@ use crate::{BYTES_MAX, Error};
 
 /// The nesting limit for includes, blocks and parameters. Real files need about five levels.
 const DEPTH_MAX: usize = 16;
-/// The limit on included files, which allows one file per server.
+/// The maximum number of included files. It is high enough for one file per server.
 const FILES_MAX: usize = 4096;
 const INCLUDES: [&str; 6] = [
     "include", "includer", "includem", "includew", "includeb", "includea",

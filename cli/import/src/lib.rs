@@ -16,8 +16,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// The limit on total input size, after expanding includes and parameters. A valid result is at
-/// most 1 MiB.
+/// The maximum input size in bytes, after expanding includes and parameters. This is generous,
+/// since a valid `clusterserver.conf` is at most 1 MiB.
 const BYTES_MAX: usize = 4 << 20;
 
 /// A translated configuration.
@@ -39,7 +39,7 @@ pub enum Error {
     /// A line is invalid, or includes a file that cannot be read.
     #[error("{place}: {why}")]
     Line {
-        /// The position, as `FILE:LINE`.
+        /// The location of the error, as `FILE:LINE`.
         place: String,
         why: String,
     },
@@ -54,12 +54,12 @@ impl Error {
     }
 }
 
-/// Translates a `keepalived.conf` and the files that it includes. `-` is stdin.
+/// Translates a `keepalived.conf` and the files that it includes. Reads stdin if `file` is `-`.
 pub fn from_keepalived(file: &Path) -> Result<Imported, Error> {
     cluster::translate(&keepalived::parse(file, &read(file)?)?)
 }
 
-/// Translates the output of `ipvsadm -Sn`. `-` is stdin.
+/// Translates the output of `ipvsadm -Sn`. Reads stdin if `file` is `-`.
 pub fn from_ipvsadm(file: &Path) -> Result<Imported, Error> {
     cluster::translate(&ipvsadm::parse(file, &read(file)?)?)
 }

@@ -8,12 +8,12 @@ use crate::checker::{self, CheckAgent, HealthCheck};
 use crate::comments::todo_comment;
 use crate::statement::{Statement, format_millis, inherit, number, parse_switch};
 
-/// The most addresses that a configuration may have.
+/// The maximum number of virtual addresses in a configuration, and thus in an address range.
 const ADDRESSES_MAX: u128 = 256;
-/// The most lines in a `virtual_server_group`. Each line can expand to 256 addresses.
+/// The maximum number of lines in a `virtual_server_group`. Each line can expand to 256 addresses.
 const GROUP_MAX: usize = 4096;
-/// The most `AddServer` lines that fit in a configuration of 1 MiB. Groups can multiply their
-/// number.
+/// The maximum number of `AddServer` lines that fit in a 1 MiB configuration. A small input can
+/// exceed this, because a `virtual_server_group` repeats the servers for each of its ports.
 const OFFERS_MAX: usize = 50_000;
 
 /// The services translated so far. The strings are sections of the output file.
@@ -45,7 +45,7 @@ pub(crate) enum VirtualHostKey {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum PortKey {
-    /// 0 means all ports.
+    /// A port number, where 0 means all ports.
     Number(u16),
     Mark(u32),
 }
@@ -321,7 +321,8 @@ fn find_hosts(
     Ok(found)
 }
 
-/// Expands `10.0.0.1`, `10.0.0.1-9`, `10.0.0.1-10.0.0.9` and `10.0.0.8/29`, and the same in IPv6.
+/// Expands an IPv4 or IPv6 address range into its addresses. The accepted forms are `10.0.0.1`,
+/// `10.0.0.1-9`, `10.0.0.1-10.0.0.9` and `10.0.0.8/29`.
 fn expand_range(line: &Statement, word: &str) -> Result<Vec<IpAddr>, Error> {
     let (start, end) = word.split_once(['-', '/']).unwrap_or((word, word));
     let address = line.parse_address(start)?;

@@ -10,7 +10,7 @@ use crate::Error;
 /// A keyword with its arguments and its block.
 #[derive(Default)]
 pub(crate) struct Statement {
-    /// The position, as `FILE:LINE`.
+    /// The statement's location in the input, as `FILE:LINE`.
     pub(crate) place: String,
     /// The original text, for quoting in comments.
     pub(crate) text: String,
@@ -42,7 +42,8 @@ impl Statement {
         self.word(index)
     }
 
-    /// Records how the result differs from this statement. The remark becomes a comment.
+    /// Records how the translation differs from this statement. The remark becomes a comment in the
+    /// output file.
     pub(crate) fn remark(&self, why: &'static str) {
         self.remarks.borrow_mut().insert(why);
     }
@@ -53,7 +54,8 @@ impl Statement {
         self.block.iter().filter(matches).collect()
     }
 
-    /// Like `list`, and marks the first `words` words of each as used.
+    /// Returns the child statements that start with one of the `keywords`, and marks the first
+    /// `words` words of each as used.
     pub(crate) fn enter(&self, keywords: &str, words: usize) -> Vec<&Self> {
         let found = self.list(keywords);
         for inner in &found {
@@ -108,7 +110,7 @@ pub(crate) fn inherit<T>(
         .fold(None, |inner, scope| inner.or(scope.get(keywords, &parse)))
 }
 
-/// Returns a parser of whole numbers within bounds.
+/// Returns a parser that accepts integers from `min` to `max`, inclusive.
 pub(crate) fn number(min: u32, max: u32) -> impl Fn(&str) -> Option<u32> {
     move |word| {
         word.parse()

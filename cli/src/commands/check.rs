@@ -70,8 +70,8 @@ pub(super) async fn run(global: &Global) -> Result<(), CliError> {
     }
 }
 
-/// Fetches the status. If an ATM lags, fetches it again so that in-flight entries are not counted
-/// as lag.
+/// Fetches the cluster status. If an ATM is behind on the Raft log, fetches the status again so
+/// that entries still in flight are not counted as lag.
 async fn fetch_status(global: &Global) -> Result<GetStatusResponse, CliError> {
     let first = status::fetch(global).await?;
     let behind = first.atms.iter().filter(|atm| atm.lag > 0);

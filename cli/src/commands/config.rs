@@ -18,17 +18,18 @@ use crate::offline::{self, ConfigProblem};
 use crate::output::{self, printable};
 use crate::table::{Column, Table};
 
-/// How long `config apply` follows a membership change.
+/// The maximum time that `config apply` waits for a membership change to finish.
 const MEMBERSHIP_WAIT_MAX: Duration = Duration::from_secs(60);
 const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Appears in the status when a membership change cannot proceed without the operator.
+/// The text that appears in the cluster status when a membership change needs operator action.
 const NEEDS_OPERATOR: &str = "start its atmd";
 
 /// The JSON output of `config apply`.
 #[derive(Debug, Serialize)]
 struct ApplyResult {
-    /// `None` if the configuration was rejected, or if a dry run would have changed it.
+    /// The configuration version, or `None` if the configuration was rejected or if a dry run found
+    /// changes.
     version: Option<u64>,
     /// The log index of the commit, or `None` if nothing was committed.
     index: Option<u64>,
@@ -59,8 +60,8 @@ pub(super) async fn run(global: &Global, command: &ConfigCommand) -> Result<(), 
                 expected_version: expect_version.unwrap_or_default(),
                 comment: comment.text(),
                 dry_run: *dry_run,
-                // Round `0s` up so that it is rejected as too short; 0 would mean "no
-                // confirmation".
+                // Round `0s` up to 1 ms so that it is rejected as too short. A value of 0 would
+                // mean that no confirmation is required.
                 confirm_within_ms: confirm_within.map_or(0, |time| {
                     u64::try_from(time.as_millis().max(1)).unwrap_or(u64::MAX)
                 }),
@@ -135,7 +136,7 @@ async fn export(global: &Global) -> Result<(), CliError> {
     }))
 }
 
-/// Compares a version with its predecessor, with another version, or with a file.
+/// Compares a configuration version with its predecessor, another version or a file.
 async fn diff(global: &Global, what: &[String], local: bool) -> Result<(), CliError> {
     let number = |text: &String| text.parse().ok().filter(|version| *version > 0);
     let (version, other) = match what {
@@ -357,9 +358,9 @@ async fn follow_members(global: &Global, version: u64) -> Result<(), CliError> {
     let end = Instant::now() + MEMBERSHIP_WAIT_MAX;
     let (mut shown, mut last_response) = (String::new(), Instant::now());
     loop {
-        // The leader checks the membership only periodically.
+        // Pause first, because the leader checks for membership changes only periodically.
         tokio::time::sleep(MEMBERSHIP_POLL_INTERVAL).await;
-        // The call fails during an election.
+        // Ignore errors, because the status request fails during a leader election.
         let status = super::status::fetch(global).await.ok();
         let status = status.filter(|status| status.config_version >= version);
         let change = status.map(|status| status.membership_change);
@@ -391,7 +392,7 @@ async fn follow_members(global: &Global, version: u64) -> Result<(), CliError> {
     }
 }
 
-/// Extracts the configuration errors from a rejection, if it has any.
+/// Extracts the configuration errors from a gRPC error status, if it contains any.
 fn errors_in_file(status: &Status) -> Option<Vec<FieldViolation>> {
     let details = status.get_details_bad_request()?;
     Some(details.field_violations)

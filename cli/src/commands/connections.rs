@@ -102,7 +102,8 @@ fn table(found: &v1::ListConnectionsResponse) -> Table<8> {
         Column::Right("AGE"),
     ]);
     for connection in &found.connections {
-        // Without a state, the active ATM was not asked and the times are unknown.
+        // An empty state means that the active ATM was not queried, so the idle time and age are
+        // unknown.
         let time = |ms| match connection.state.is_empty() {
             true => "-".to_owned(),
             false => format_age(ms),

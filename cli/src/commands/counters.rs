@@ -83,8 +83,8 @@ async fn watch(global: &Global, filter: &CountersArgs) -> Result<(), CliError> {
     }
 }
 
-/// Returns the counters that `--watch` follows: the filtered rows, or else all totals except
-/// maxima.
+/// Returns the counters that `--watch` displays. With a service or server filter, these are the
+/// matching rows. Otherwise they are all totals, except those that record a maximum.
 fn series(counters: &v1::GetCountersResponse, filter: &CountersArgs) -> BTreeMap<String, u64> {
     if filter.service.is_none() && filter.server.is_none() {
         let all = counters.counters.iter();

@@ -53,7 +53,7 @@ async fn open_stream(
     Ok(admin.list_events(request).await?.into_inner())
 }
 
-/// Reads the stream to its end. Without `follow`, it has only a few pages.
+/// Collects all pages of the event stream. Without `--follow`, there are only a few.
 async fn collect(
     admin: Admin,
     arguments: &EventsArgs,

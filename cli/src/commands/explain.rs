@@ -151,7 +151,7 @@ fn open(path: &Path) -> Result<Box<dyn Read>, CliError> {
 
 /// Counts the frames that the ATM would send, and writes them to the `--write` file.
 struct OutputCapture {
-    /// `None` without `--write`.
+    /// The output file, or `None` if `--write` was not given.
     path: Option<PathBuf>,
     file: Option<File>,
     writer: Option<CaptureWriter<BufWriter<File>>>,
@@ -237,7 +237,7 @@ struct FramePrinter {
     /// Frame counts by verdict name.
     totals: BTreeMap<&'static str, u64>,
     emitted: u64,
-    /// Empty if there is a single capture without an interface name.
+    /// The interface name of each capture. Empty if there is a single, unnamed capture.
     interfaces: Vec<String>,
     destinations: BTreeMap<IfaceId, Destinations>,
 }
@@ -247,7 +247,7 @@ struct FramePrinter {
 struct Destinations {
     /// Whether any frame was addressed to the ATM's MAC address.
     addressed: bool,
-    /// The first other MAC address that received a frame meant for the ATM.
+    /// The first MAC address other than the ATM's that was sent a frame meant for the ATM.
     elsewhere: Option<MacAddr>,
 }
 
@@ -401,8 +401,8 @@ fn interface_columns(ingress: &str, egress: &str) -> String {
     format!("{ingress:<8}  {egress:<8}  ")
 }
 
-/// Formats a row with fixed column widths, because a capture may not fit in memory. A long cell
-/// shifts the following ones to the right.
+/// Formats a row. Column widths are fixed, because a capture may be too large to buffer and
+/// measure. An overlong cell shifts the remaining cells to the right.
 fn row(
     index: &str,
     time: &str,

@@ -186,7 +186,7 @@ struct RevocationJson {
 #[derive(Serialize)]
 struct CertificateJson {
     file: String,
-    /// `authority` for a CA certificate.
+    /// The holder's role, or `authority` for a CA certificate.
     role: String,
     name: String,
     serial: String,

@@ -89,7 +89,8 @@ fn setup(global: &Global, arguments: &ServerSetup) -> Result<(), CliError> {
             part.name
         )));
     }
-    // Only one address per ATM is known here. atmd itself may resolve more from the ATM's name.
+    // Offline, only one address is known for each ATM. A running atmd may resolve the ATM's name to
+    // further addresses.
     let atms = file.atms().into_iter();
     let known: Vec<_> = atms.map(|(atm, at)| (atm, vec![at])).collect();
     let accepted = match part.method {

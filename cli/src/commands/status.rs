@@ -150,7 +150,7 @@ fn atms(status: &v1::GetStatusResponse) -> Table<6> {
     table
 }
 
-/// Lists the interfaces of each ATM that has more than one.
+/// Builds the interface table. ATMs with only one interface are omitted.
 fn interfaces(status: &v1::GetStatusResponse) -> Table<4> {
     let mut table = Table::new([
         Column::Left("ATM"),
@@ -278,8 +278,8 @@ fn down(status: &v1::GetStatusResponse) -> Table<4> {
     table
 }
 
-/// Yields the server's own value, then each service's value with the service name. Values that are
-/// `None` are skipped.
+/// Yields `whole`, which applies to the entire server, and then `field` of each of its services,
+/// paired with the service name. Values that are `None` are skipped.
 fn server_and_services<'s, T: 's>(
     server: &'s v1::ServerStatus,
     whole: &'s Option<T>,

@@ -1,8 +1,9 @@
 // The kernel's part of the packet path: the egress gate (ADR-0006) and the fast path (ADR-0022).
 // `make bpf` compiles this file.
 //
-// The fast path is only a cache. A flow entry records what the core did with one packet, and the
-// same is done with every plain packet of that flow. All other packets go to user space unchanged.
+// The fast path is only a cache. A flow entry records how the user-space core forwarded one packet,
+// and the fast path forwards the flow's other ordinary packets the same way. All remaining packets
+// go to user space unchanged.
 //
 // Packets are accessed only through helpers, and little is kept on the stack. Without CAP_PERFMON,
 // the verifier refuses pointer comparisons and adds a barrier after each store to the stack.
@@ -41,10 +42,10 @@ HELPER(long, xdp_adjust_head, void *, int);
 #define DONT_FRAGMENT 0x4000
 #define OUTER_TTL 64
 #define SEGMENT_MIN 48
-// These match dataplane/src/port/vlan.rs.
+// These constants must match those in dataplane/src/port/vlan.rs.
 #define VLAN_ID_MASK 0x0fff
 #define OTHER_VLAN_LEN 12
-// After a lost packet, user space forwards everything for this long.
+// After the fast path loses a packet, it leaves all forwarding to user space for this long (10 s).
 #define PAUSE_NS 10000000000ull
 
 // `SharedField` in shared.rs must match this layout.
@@ -53,12 +54,12 @@ struct shared {
 	__u64 interfaces[256];
 };
 
-// An IPv4 address takes the first word of its field, and the others are zero.
+// An IPv4 address occupies the first 32-bit word of its array. The other three words are zero.
 struct addresses {
 	__u32 source[4], destination[4];
 };
 
-// dataplane/core/src/fast_path.rs must match the layout of the key and of the flow entry.
+// The layouts of `key` and `flow_entry` must match dataplane/core/src/fast_path.rs.
 struct key {
 	struct addresses addresses;
 	__u32 ports;
@@ -104,7 +105,8 @@ struct work {
 	struct key key;
 	struct flow_entry entry;
 	struct headers in, out;
-	// The length of the frame that the filter has claimed, or 0 once tc has sent it.
+	// The length of the frame that the socket filter claimed for the fast path, or 0 once the tc
+	// program has sent it.
 	__u32 taken;
 	__u32 interface_in, interface_out, ip_len;
 };
@@ -141,8 +143,9 @@ INLINE __u16 checksum(const struct iphdr *ip)
 	return ~fold((__u64)word[0] + word[1] + word[2] + word[3] + word[4]);
 }
 
-// The map reuses a deleted entry's memory at once, even while a program reads it. So a copy is
-// valid only if its seal, a hash of the key and the contents, matches.
+// Returns whether the copied flow entry is consistent, by verifying its seal (a hash of the key and
+// the contents). The map reuses a deleted entry's memory immediately, even while a program is
+// reading it.
 INLINE bool is_sealed(const struct work *work)
 {
 	const __u64 *key = (const void *)&work->key, *entry = (const void *)&work->entry;
@@ -153,7 +156,7 @@ INLINE bool is_sealed(const struct work *work)
 	return seal == work->entry.seal;
 }
 
-// Returns the length of the transport header, or 0 if user space has to see the packet.
+// Returns the length of the transport header, or 0 if user space must handle the packet.
 INLINE __u32 parse_transport(struct work *work, const union transport *header, __u32 len)
 {
 	work->key.ports = header->ports;
@@ -165,8 +168,8 @@ INLINE __u32 parse_transport(struct work *work, const union transport *header, _
 	return tcp->doff >= 5 && tcp->doff * 4u <= len ? tcp->doff * 4 : 0;
 }
 
-// Fills in the key. Returns the length of the IP and transport headers, or 0 if user space has to
-// see the packet.
+// Parses the packet's headers into the flow key. Returns the combined length of the IP and
+// transport headers, or 0 if user space must handle the packet.
 INLINE __u32 parse(struct work *work)
 {
 	struct key *key = &work->key;
@@ -200,16 +203,16 @@ INLINE bool is_same_address(const __u16 *one, const __u16 *other)
 	return !((one[0] ^ other[0]) | (one[1] ^ other[1]) | (one[2] ^ other[2]));
 }
 
-// Returns whether the fast path forwards this frame of `len` bytes. `segment` is its GSO size, or
-// 0.
+// Returns whether the fast path can forward this frame of `len` bytes. `segment` is the GSO segment
+// size, or 0 if this is not a GSO frame.
 INLINE bool decide(struct work *work, void *frame, long (*load)(void *, __u32, void *, __u32),
 		   __u32 len, __u32 segment)
 {
-	// Load as many of the IP and transport headers as the frame can hold.
+	// Load as many bytes of the IP and transport headers as the frame's length allows.
 	if (load(frame, 0, work->in.link, len >= 74 ? 74 : len >= 62 ? 62 : len >= 54 ? 54 : 42))
 		return false;
 	__u32 headers = parse(work), end = ETH_HLEN + work->ip_len;
-	// Only the padding of a short frame may follow the packet.
+	// Bytes after the IP packet are allowed only as padding up to the minimum Ethernet frame size.
 	if (!headers || end > len || (end < len && len > ETH_ZLEN))
 		return false;
 	struct flow_entry *found = map_lookup_elem(&atm_rules, &work->key), *entry = &work->entry;
@@ -222,7 +225,8 @@ INLINE bool decide(struct work *work, void *frame, long (*load)(void *, __u32, v
 	    !is_same_address(work->in.link, entry->link_in) ||
 	    (entry->checks_sender && !is_same_address(work->in.link + 3, entry->link_in + 3)))
 		return false;
-	// Leave merged UDP to user space: a server would read it from its tunnel as one datagram.
+	// Leave UDP GSO frames to user space, because the server would decapsulate one as a single large
+	// datagram.
 	if (segment && (work->key.protocol != IPPROTO_TCP || segment < SEGMENT_MIN))
 		return false;
 	if ((segment ? headers + segment : work->ip_len) > entry->mtu ||
@@ -297,7 +301,7 @@ INLINE __u16 translate(struct work *work, bool is_ipv6)
 	return fold(change);
 }
 
-// Counts a lost packet. The next one may be lost as well, so user space takes over for a while.
+// Counts a lost packet and pauses the fast path, because the next packet might be lost as well.
 INLINE void lose(void)
 {
 	struct shared *shared = only(&atm_shared);
@@ -329,7 +333,8 @@ INLINE bool tc_nat(struct __sk_buff *skb, struct work *work, __u32 size)
 	__u32 field = ETH_HLEN + size +
 		      (is_udp ? offsetof(struct udphdr, check) : offsetof(struct tcphdr, check));
 	__u64 flags = is_udp ? BPF_F_MARK_MANGLED_0 : 0;
-	// Use the helper, because only the kernel knows whether the checksum is finished.
+	// Use l4_csum_replace, because only the kernel knows whether the checksum is complete or
+	// offloaded.
 	if (l4_csum_replace(skb, field, 0, translate(work, size == 40), flags | BPF_F_PSEUDO_HDR) ||
 	    skb_store_bytes(skb, ETH_HLEN, &work->out.v6, size, BPF_F_RECOMPUTE_CSUM))
 		return true;
@@ -365,7 +370,8 @@ INLINE bool take(struct __sk_buff *skb)
 	struct work *work = only(&atm_work);
 	if (!work)
 		return false;
-	// The previous frame was never sent: `atm_forward` was detached, or another program took it.
+	// If `taken` is still set, the previously claimed frame was never sent: `atm_forward` was
+	// detached, or another tc program consumed the frame.
 	if (work->taken)
 		lose();
 	work->taken = 0;
@@ -396,13 +402,14 @@ INLINE int send_taken(struct __sk_buff *skb)
 	return redirect(work->interface_out, 0);
 }
 
-// The packet socket's filter, which makes the only decision about a frame. It runs before tc, on
-// the same CPU.
+// The packet socket's filter. It alone decides whether a frame takes the fast path or goes to user
+// space. It runs before the tc ingress hook, on the same CPU.
 SEC("socket") int atm_filter(struct __sk_buff *skb)
 {
 	if (take(skb))
 		return 0;
-	// The pnet port sees no VLAN tags, so it recognizes frames of other VLANs by this length.
+	// The pnet port cannot see VLAN tags, so truncate frames from other VLANs to a length that it
+	// recognizes.
 	return skb->vlan_present && skb->vlan_tci & VLAN_ID_MASK ? OTHER_VLAN_LEN : skb->len;
 }
 
@@ -412,15 +419,16 @@ SEC("classifier") int atm_forward(struct __sk_buff *skb)
 	return send_taken(skb);
 }
 
-// Combines the filter and the sender for BPF_PROG_TEST_RUN, which gives a socket filter no Ethernet
-// header.
+// Runs the logic of both `atm_filter` and `atm_forward`, for tests. BPF_PROG_TEST_RUN cannot test
+// the socket filter directly, because it omits the Ethernet header.
 SEC("classifier") int atm_rehearse(struct __sk_buff *skb)
 {
 	take(skb);
 	return send_taken(skb);
 }
 
-// Runs in the driver. XDP frames bypass the egress gate, so this is their last check of the lease.
+// Runs in the network driver. Frames sent by XDP bypass the egress gate, so the lease is not
+// checked again after this program.
 SEC("xdp") int atm_xdp(struct xdp_md *xdp)
 {
 	struct work *work = only(&atm_work);
@@ -429,7 +437,8 @@ SEC("xdp") int atm_xdp(struct xdp_md *xdp)
 	work->interface_in = xdp->ingress_ifindex;
 	if (!decide(work, xdp, xdp_load_bytes, xdp_get_buff_len(xdp), 0))
 		return XDP_PASS;
-	// Leave other interfaces to tc, because some drivers silently drop redirected frames.
+	// Leave frames for a different egress interface to tc, because some drivers silently drop frames
+	// that XDP redirects.
 	if (work->interface_out != work->interface_in)
 		return XDP_PASS;
 	bool failed = false;

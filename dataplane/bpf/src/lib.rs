@@ -29,7 +29,8 @@ use shared::{SharedField, SharedPage};
 /// The `SO_MARK` of frames that need the lease. The egress gate lets all other frames pass.
 pub const TX_MARK: u32 = 0x4154_4d01;
 
-/// The tc filter priority before Linux 6.6. It is early, but avoids the commonly used 1.
+/// The priority of our tc filters on kernels before Linux 6.6. It makes them run early, but avoids
+/// the commonly used priority 1.
 const PRIORITY: u16 = 7;
 
 /// The bytes of a `struct key` in atm.bpf.c.
@@ -38,7 +39,7 @@ pub type FlowKeyBytes = [u8; 40];
 /// The bytes of a `struct flow_entry` in atm.bpf.c.
 pub type FlowEntryBytes = [u8; 96];
 
-/// The programs and maps of one ATM. Dropping it detaches them.
+/// The BPF programs and maps of one ATM. Dropping this value detaches the programs.
 pub struct Kernel {
     programs: Mutex<Programs>,
     entries: Mutex<HashMap<MapData, FlowKeyBytes, FlowEntryBytes>>,
@@ -50,13 +51,14 @@ pub struct Kernel {
 
 struct Programs {
     object: Ebpf,
-    /// Keyed by program name and interface. `None` stands for the loopback interface.
+    /// The attached programs, keyed by program name and interface ID. `None` stands for the
+    /// loopback interface.
     links: BTreeMap<(&'static str, Option<u8>), Box<dyn Any + Send>>,
 }
 
 impl Kernel {
-    /// Loads the object with maps of these sizes. The egress gate drops all marked frames until a
-    /// deadline is set.
+    /// Loads the BPF object, with room for `entries_max` flow entries and `counters_max` counters.
+    /// The egress gate drops all marked frames until a deadline is set.
     pub fn load(entries_max: u32, counters_max: u32) -> io::Result<Self> {
         let mut object = EbpfLoader::new()
             .btf(None)
@@ -117,12 +119,14 @@ impl Kernel {
         Ok(())
     }
 
-    /// Sets the kernel's index for an interface. Index 0 disables the fast path there.
+    /// Sets the kernel's interface index for `iface`. An index of 0 disables the fast path on that
+    /// interface.
     pub fn set_interface(&self, iface: u8, index: u32) {
         self.store(SharedField::Interface(iface), index.into());
     }
 
-    /// Sets the lease's deadline. With 0, no marked frame passes.
+    /// Sets the lease deadline, in nanoseconds of CLOCK_BOOTTIME. A deadline of 0 blocks all marked
+    /// frames.
     pub fn set_deadline(&self, nanos: u64) {
         // The programs read the machine's clock, regardless of this process's time namespace.
         let machine = nanos.saturating_add_signed(self.ahead.saturating_neg());
@@ -156,7 +160,7 @@ impl Kernel {
         (machine != 0).then(|| machine.saturating_add_signed(self.ahead))
     }
 
-    /// Returns how many frames the flow entries with this counter have forwarded.
+    /// Returns the number of frames forwarded by the flow entries that share `counter`.
     pub fn forwarded(&self, counter: u32) -> u64 {
         let by_cpu = self.counters.get(&counter, 0);
         by_cpu.map_or(0, |frames| frames.iter().sum())
@@ -169,14 +173,15 @@ impl Kernel {
             .load(Ordering::Relaxed)
     }
 
-    /// Returns how many frames the fast path took but could not send. It pauses for 10 s after each
-    /// loss.
+    /// Returns the number of frames that the fast path claimed but could not send. The fast path
+    /// pauses for 10 s after each loss.
     pub fn lost(&self) -> u64 {
         self.shared.field(SharedField::Lost).load(Ordering::Relaxed)
     }
 
-    /// Runs the fast path on a frame from interface 1, and sends nothing (BPF_PROG_TEST_RUN).
-    /// Returns what tc and what XDP would send.
+    /// Dry-runs the fast path on a frame as if it had arrived on interface index 1
+    /// (BPF_PROG_TEST_RUN). Returns the frames that the tc and XDP programs would send, in that
+    /// order.
     pub fn rehearse(&self, frame: &[u8]) -> io::Result<[Option<Vec<u8>>; 2]> {
         const TC_ACT_REDIRECT: u32 = 7;
         const XDP_TX: u32 = 3;
@@ -210,7 +215,7 @@ impl fmt::Debug for Kernel {
 }
 
 impl Programs {
-    /// Returns a program, which is loaded when it is first needed.
+    /// Returns the named program, and loads it into the kernel on first use.
     fn get<'a, P>(
         &'a mut self,
         name: &str,
@@ -250,8 +255,9 @@ impl Programs {
             TcAttachOptions::TcxOrder(LinkOrder::first())
         } else {
             let _there_is_one = tc::qdisc_add_clsact(interface);
-            // The filter of a killed process stays attached, and its gate would stay closed. Remove
-            // it by handle, because aya cannot name programs without CAP_PERFMON.
+            // A killed process leaves its tc filter attached, and that stale gate would drop our
+            // frames. Remove the filter by handle, because aya cannot look up programs by name
+            // without CAP_PERFMON.
             remove(hook);
             TcAttachOptions::Netlink(NlOptions {
                 priority: PRIORITY,
@@ -262,7 +268,8 @@ impl Programs {
         let link = program
             .attach_with_options(interface, hook, options)
             .map_err(flatten_error)?;
-        // An `ingress` qdisc accepts egress filters, but runs them at the ingress.
+        // An `ingress` qdisc accepts egress filters but runs them on incoming frames, which would
+        // disable the gate.
         if !has_tcx && is_gate && remove(TcAttachType::Ingress) {
             let why = format!("{interface} has the qdisc `ingress`: replace it with `clsact`");
             return Err(io::Error::other(why));
@@ -288,8 +295,8 @@ fn flatten_error(error: impl Error + 'static) -> io::Error {
     io::Error::other(lines[lines.len().saturating_sub(7)..].join("; "))
 }
 
-/// Lists the clock offsets of this process (time_namespaces(7)). The file is missing if the kernel
-/// has no time namespaces.
+/// The file that lists this process's clock offsets (time_namespaces(7)). It is missing if the
+/// kernel does not support time namespaces.
 const TIME_NAMESPACE: &str = "/proc/self/timens_offsets";
 
 /// Parses the offset of CLOCK_BOOTTIME in nanoseconds. Each line has a clock name, seconds and

@@ -1,4 +1,5 @@
-//! A memory-mapped page that the process shares with the BPF programs, without system calls.
+//! A memory-mapped page through which this process and the BPF programs share state without system
+//! calls.
 #![expect(unsafe_code, reason = "aya cannot map an array into memory")]
 
 use std::io;
@@ -8,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
-/// A mappable array map occupies whole pages.
+/// The size of the mapping in bytes. A memory-mappable array map occupies whole pages.
 const PAGE: usize = 4096;
 
 /// A field of `struct shared`.
@@ -28,14 +29,14 @@ pub(crate) struct SharedPage {
     base: NonNull<AtomicU64>,
 }
 
-// SAFETY: the page is only reached through atomics, and mapped until this value is dropped.
+// SAFETY: the page is accessed only through atomics, and stays mapped until this value is dropped.
 unsafe impl Send for SharedPage {}
 // SAFETY: all access is through atomics.
 unsafe impl Sync for SharedPage {}
 
 impl SharedPage {
     pub(crate) fn new(map: impl AsFd) -> io::Result<Self> {
-        // SAFETY: no address is asked for, so no existing mapping is touched.
+        // SAFETY: the kernel chooses the address, so no existing mapping is affected.
         let base = unsafe {
             mmap(
                 std::ptr::null_mut(),
@@ -60,16 +61,16 @@ impl SharedPage {
             SharedField::Lost => 4,
             SharedField::Interface(iface) => 6 + usize::from(iface),
         };
-        // SAFETY: the mapping is a page, page aligned, lives as long as `self`, and `index` is
-        // below 512.
+        // SAFETY: the mapping is one aligned page that lives as long as `self`, and `index` is less
+        // than 512, the number of `u64` values in a page.
         unsafe { self.base.add(index).as_ref() }
     }
 }
 
 impl Drop for SharedPage {
     fn drop(&mut self) {
-        // SAFETY: the mapping made in `new`, which nothing else unmaps; every reference borrows
-        // `self`.
+        // SAFETY: `new` created this mapping, and nothing else unmaps it. Every reference into it
+        // borrows `self`, so none is left.
         let unmapped = unsafe { munmap(self.base.as_ptr().cast(), PAGE) };
         debug_assert!(unmapped.is_ok());
     }

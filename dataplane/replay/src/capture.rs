@@ -1,6 +1,6 @@
-//! Reads and writes captures with the crate `pcap-file`: classic pcap in both byte orders, with
-//! microseconds or nanoseconds, and pcapng. This module adds frame numbers, limits, and errors that
-//! say where the file is wrong.
+//! Reads and writes packet captures with the `pcap-file` crate. Both pcapng and classic pcap are
+//! supported, the latter in either byte order and with microsecond or nanosecond timestamps. This
+//! module adds frame numbers, size limits, and errors that locate the damage in a file.
 //!
 //! Memory use is bounded by that crate's 8 MB buffer and by the number of interfaces, even for a
 //! malicious file.
@@ -19,11 +19,12 @@ use pcap_file::pcapng::blocks::{ENHANCED_PACKET_BLOCK, PACKET_BLOCK, SIMPLE_PACK
 use pcap_file::pcapng::{Block, PcapNgReadError, PcapNgReader};
 use pcap_file::{DataLink, Endianness};
 
-/// The longest frame in bytes, the same as MAXIMUM_SNAPLEN in libpcap and Wireshark.
+/// The maximum frame length in bytes, equal to MAXIMUM_SNAPLEN in libpcap and Wireshark.
 const FRAME_BYTES_MAX: u32 = 262_144;
-/// The latest timestamp in nanoseconds. The sum of two timestamps still fits into 64 bits.
+/// The maximum timestamp in nanoseconds, chosen so that the sum of two timestamps fits in 64 bits.
 const TIME_MAX: u64 = u64::MAX / 2;
-/// The most interfaces in a section. A merged capture has one for each file.
+/// The maximum number of interfaces in a pcapng section. A merged capture has one interface per
+/// input file.
 const INTERFACES_MAX: usize = 4096;
 /// The lengths of the file header and of each record header in classic pcap (draft-ietf-opsawg-pcap
 /// §4, §5).
@@ -52,7 +53,8 @@ pub enum CaptureError {
     /// A record or block is inconsistent.
     #[error("packet {packet} at offset {offset}: {what}: the file is damaged here or before")]
     Damaged {
-        /// The damaged packet, or the one that would have come next.
+        /// The number of the damaged packet, or of the next packet if the damage lies between
+        /// packets.
         packet: u64,
         offset: u64,
         what: String,
@@ -132,8 +134,8 @@ impl<R: Read> Read for Input<R> {
 struct Position {
     packet: u64,
     offset: u64,
-    /// Whether the input has really ended. `pcap-file` also reports an early end if a length
-    /// exceeds its buffer.
+    /// Whether the input has reached end of file. This distinguishes a truncated file from a record
+    /// too long for the buffer of `pcap-file`, which reports the same error for both.
     ended: Rc<Cell<bool>>,
 }
 
@@ -166,12 +168,14 @@ impl<R: Read> Capture<R> {
                 let reader = PcapReader::new(input).map_err(|error| position.classic(error))?;
                 let header = reader.header();
                 let (major, minor) = (header.version_major, header.version_minor);
-                // Versions before 2.4 swapped the two lengths of a record.
+                // Format versions before 2.4 swapped a record's captured length and original
+                // length.
                 if (major, minor) != (2, 4) {
                     let what = format!("version {major}.{minor} of the format is not known");
                     return Err(position.damaged(what));
                 }
-                // The upper half may flag a trailing frame checksum, which the core ignores anyway.
+                // Mask off the upper 16 bits of the link type. They may indicate a trailing frame
+                // checksum, which the core ignores anyway.
                 position.ethernet(u32::from(header.datalink) & 0xffff)?;
                 if header.ts_resolution == PcapTsResolution::NanoSecond {
                     resolution = Resolution::Nanos;
@@ -219,7 +223,8 @@ impl<R: Read> Capture<R> {
         Ok(Some(Captured {
             index,
             time: self.time,
-            // Some writers pad frames, and then report less than they captured.
+            // Some capture tools pad frames, and then report an original length shorter than the
+            // captured data.
             length: length.max(u32::try_from(bytes.len()).unwrap_or(u32::MAX)),
         }))
     }
@@ -241,8 +246,8 @@ fn record<R: Read>(
     let Some(record) = reader.next_raw_packet() else {
         return Ok(None);
     };
-    // Use the raw record, because the checked one rejects records that exceed the snap length or
-    // the original length. Real captures contain those.
+    // Read raw records, because `pcap-file` otherwise rejects records that exceed the snap length
+    // or the original length. Real captures contain such records.
     let record = record.map_err(|error| position.classic(error))?;
     position.take(&record.data, bytes)?;
     position.offset += RECORD_HEADER + u64::from(record.incl_len);

@@ -1,5 +1,6 @@
-//! Simulates everything around one forwarder. The lease is held, every server is healthy, sync
-//! records commit at once, every neighbour replies, and the capture provides the clock.
+//! Runs one forwarder in a simulated environment. The lease is always valid, every server is
+//! healthy, sync records commit immediately, every neighbour replies, and the capture's timestamps
+//! drive the clock.
 
 use std::io;
 use std::net::IpAddr;
@@ -22,19 +23,21 @@ use crate::network::SimulatedHosts;
 use crate::setup::{self, Setup, SetupError};
 use crate::vlan;
 
-/// The ATM gets its table this long before the first frame, so that it can resolve all next hops.
-/// It resolves 6,400 a second, and a table has at most 65,535.
+/// The forwarding table is installed this long before the first frame, so that the ATM can resolve
+/// all next hops. The ATM resolves 6,400 next hops per second, and a table has at most 65,535.
 const TABLE_BEFORE: Duration = Duration::from_secs(15);
 /// The ATM becomes active this long before the first frame. Its announcements take half a second.
 const ACTIVE_BEFORE: Duration = Duration::from_secs(1);
-/// The most timers between two frames that fire at their exact times: seven minutes' worth at the
-/// shortest `SendArpDelay`. In a longer gap, the rest fire at its end.
+/// The maximum number of timers that fire at their exact times between two frames. This covers
+/// seven minutes at the shortest `SendArpDelay`. In a longer gap, the remaining timers fire just
+/// before the next frame.
 const TIMEOUTS_MAX: usize = 4096;
-/// Limits the rounds of follow-up work after one call of the core. Address resolution needs one
-/// round, and a sync record up to two.
+/// The maximum number of rounds of follow-up work after one call into the core. Address resolution
+/// needs one round, and a sync record up to two.
 const ROUNDS_MAX: usize = 8;
 
-/// Receives each sent frame, with the time of its cause in nanoseconds since 1970.
+/// A callback that receives each frame the ATM sends, and the time of the event that caused it, in
+/// nanoseconds since the Unix epoch.
 pub type Emit<'a> = dyn FnMut(u64, &[u8]) -> io::Result<()> + 'a;
 
 /// The result of replaying one frame.
@@ -45,7 +48,7 @@ pub struct Explained<'a> {
     pub server: Option<&'a str>,
     /// The number of frames sent because of this one.
     pub emitted: u64,
-    /// The interface on which the first of them was sent.
+    /// The interface on which the first resulting frame was sent.
     pub out: Option<IfaceId>,
 }
 
@@ -64,11 +67,12 @@ impl Explained<'_> {
 /// The decision on a replayed frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The core decided at once.
+    /// The core reached a verdict immediately.
     Decided(Verdict),
     /// The frame was held until its sync record was committed, and then sent.
     Recorded,
-    /// Like `Recorded`, but the ATM is itself the server, so the packet was delivered locally.
+    /// The frame was held until its sync record was committed, and then delivered locally because
+    /// the ATM itself is the server.
     RecordedHere,
     /// The frame was held, and then dropped.
     HeldDropped(DropReason),
@@ -162,8 +166,8 @@ impl Replay {
         self.own[usize::from(iface.0)]
     }
 
-    /// Returns whether a packet would normally go to the ATM. That is so if it is for a VIP, or
-    /// comes from a server on an interface other than the first.
+    /// Returns whether a packet would normally be sent to the ATM: either it is addressed to a VIP,
+    /// or it comes from a server and arrived on an interface other than the first.
     pub fn should_get(&self, iface: IfaceId, packet: &Summary) -> bool {
         let is_server = |address| {
             let mut servers = self.state.servers().values();
@@ -265,7 +269,7 @@ impl Replay {
             epoch: self.epoch,
             until: Instant::from_nanos(u64::MAX),
         };
-        // The output is discarded, so this cannot fail.
+        // `pass` cannot fail here, because the `unseen` callback discards every frame.
         let _ = self.pass(ready, active, &mut unseen);
         let mut sink = ReplaySink::new(0, &mut unseen);
         self.forwarder.set_lease(Some(held), active, &mut sink);
@@ -293,7 +297,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Replies to the core's address resolution and commits its sync records, until none are left.
+    /// Answers the core's address resolution requests and commits its sync records, until none are
+    /// left.
     fn settle(&mut self, now: Instant, sink: &mut ReplaySink<'_, '_>) {
         for _ in 0..ROUNDS_MAX {
             let changes = std::mem::take(&mut sink.changes);
@@ -333,7 +338,8 @@ impl Replay {
         }
     }
 
-    /// Returns the reason why a held frame was dropped since the counters were `before`.
+    /// Returns why a held frame was dropped, by comparing the drop counters with their earlier
+    /// values in `before`.
     fn held_dropped_since(&self, before: &[u64; Verdict::COUNT]) -> Option<DropReason> {
         let now = self.forwarder.counters().all_held_dropped();
         Verdict::ALL.into_iter().find_map(|verdict| match verdict {
@@ -352,7 +358,8 @@ impl Replay {
     }
 }
 
-/// Wraps a captured frame. Captures do not record offloads, so it is assumed to be finished.
+/// Wraps captured bytes in a `Frame`. Captures carry no offload metadata, so the frame is assumed
+/// to need neither a checksum nor segmentation.
 fn whole(bytes: &mut [u8]) -> Frame<'_> {
     Frame {
         bytes,
@@ -360,12 +367,13 @@ fn whole(bytes: &mut [u8]) -> Frame<'_> {
     }
 }
 
-/// Converts a capture time to the core's clock, which is shifted to leave room for the start-up.
+/// Converts a capture timestamp to the core's clock, which runs `TABLE_BEFORE` ahead to leave time
+/// for start-up.
 fn instant(time: u64) -> Instant {
     Instant::from_nanos(time) + TABLE_BEFORE
 }
 
-/// The inverse of [`instant`].
+/// Converts a time on the core's clock back to a capture timestamp.
 fn time(instant: Instant) -> u64 {
     instant.saturating_sub(TABLE_BEFORE).as_nanos()
 }
@@ -377,12 +385,12 @@ struct ReplaySink<'e, 'f> {
     emitted: u64,
     /// The interface of the first frame that was sent.
     out: Option<IfaceId>,
-    /// The number of packets delivered locally, which are not emitted.
+    /// The number of packets delivered to the local stack. These are not passed to `emit`.
     delivered: u64,
     failed: Option<io::Error>,
     changes: Vec<ConnectionChange>,
-    /// Address resolution requests. The simulated neighbours reply to them, and they are not
-    /// emitted.
+    /// Pending ARP requests and neighbour solicitations. The simulated neighbours answer them, and
+    /// they are not passed to `emit`.
     requests: Vec<(IfaceId, Vec<u8>)>,
 }
 

@@ -20,7 +20,7 @@ struct Ahead<R: Read> {
 }
 
 impl<R: Read> Captures<R> {
-    /// Takes the captures in the order of their interfaces.
+    /// Creates a merged reader. `captures` must be ordered by interface ID.
     pub fn new(captures: Vec<Capture<R>>) -> Self {
         let ahead = |capture| Ahead {
             capture,
@@ -42,8 +42,8 @@ impl<R: Read> Captures<R> {
         }
     }
 
-    /// Reads the earliest remaining frame into `bytes`, and returns it with its interface. On a
-    /// tie, the lower interface comes first. Returns `None` at the end.
+    /// Reads the earliest remaining frame into `bytes`, and returns it with its interface. Ties go
+    /// to the lower interface ID. Returns `None` once all captures are exhausted.
     ///
     /// # Errors
     ///

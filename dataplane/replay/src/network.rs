@@ -16,13 +16,14 @@ pub(crate) struct SimulatedHosts {
 }
 
 impl SimulatedHosts {
-    /// Hosts that are not in `given` get a generated address; see [`mac`](Self::mac).
+    /// Creates the simulated hosts. A host that is not in `given` gets a generated MAC address; see
+    /// [`mac`](Self::mac).
     pub(crate) const fn new(given: BTreeMap<IpAddr, MacAddr>) -> Self {
         Self { given }
     }
 
-    /// Returns a host's MAC address. By default, that is 02:00 and the last four bytes of its IP
-    /// address.
+    /// Returns a host's MAC address. The default is 02:00 followed by the last four bytes of the
+    /// host's IP address.
     pub(crate) fn mac(&self, host: IpAddr) -> MacAddr {
         if let Some(mac) = self.given.get(&host) {
             return *mac;

@@ -22,10 +22,11 @@ const MTU: u16 = 1500;
 const PREFIX_LEN: u8 = 24;
 const PREFIX_LEN6: u8 = 64;
 
-/// The most interfaces of an ATM, as in `atmd.toml`.
+/// The maximum number of interfaces per ATM, the same limit as in `atmd.toml`.
 const INTERFACES_MAX: usize = 16;
 
-/// The lease time in the recorded ownership. The replay never waits for it.
+/// The lease duration recorded when the simulated ATM becomes active. The replay never waits for
+/// the lease to expire.
 const LEASE: Duration = Duration::from_secs(1);
 
 /// The settings of the simulated ATM.
@@ -35,11 +36,12 @@ pub struct Setup {
     pub source: String,
     /// The addresses of the host names in the configuration.
     pub hosts: BTreeMap<String, IpAddr>,
-    /// The names of the ATM's interfaces. If this is empty, it has one unnamed interface. Addresses
-    /// outside all their networks are reached through the first.
+    /// The names of the ATM's interfaces. An empty list means a single unnamed interface. Addresses
+    /// outside every interface's network are reached through the first interface.
     pub interfaces: Vec<String>,
-    /// The ATM's addresses, at most one per IP version and interface. The first interface defaults
-    /// to the first `AddAtm`. An interface's first address determines its MAC address.
+    /// The ATM's addresses, at most one per address family on each interface. The first interface
+    /// defaults to the address in the first `AddAtm` line. An interface's first address determines
+    /// its MAC address.
     pub own: Vec<OwnAddress>,
     /// MAC addresses of hosts, including the ATM itself. Any other host has 02:00 followed by the
     /// last four bytes of its IP address.
@@ -53,10 +55,11 @@ pub struct Setup {
 /// One of the ATM's own addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OwnAddress {
-    /// `None` means the first interface.
+    /// The name of the interface, or `None` for the first interface.
     pub interface: Option<String>,
     pub address: IpAddr,
-    /// Defaults to `NetworkMask` or else 24 for IPv4, and to 64 for IPv6.
+    /// The prefix length in bits. For IPv4 it defaults to `NetworkMask`, or to 24 if that is not
+    /// set. For IPv6 it defaults to 64.
     pub prefix_len: Option<u8>,
 }
 
@@ -74,7 +77,7 @@ impl From<IpAddr> for OwnAddress {
 /// An error in the settings of the simulated ATM.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    /// The line and message of the first error in the configuration.
+    /// The configuration is invalid. Holds the line number and message of the first error.
     #[error("line {0}: {1}")]
     Invalid(usize, String),
     /// A cluster would refuse this configuration.
@@ -87,7 +90,7 @@ pub enum SetupError {
     /// An interface other than the first has no address.
     #[error("the ATM's address on {0} is not known: give it with --own {0}=IP/PREFIX")]
     NoOwnOn(String),
-    /// An address names an interface that has no capture.
+    /// An address was given for an interface that has no capture.
     #[error(
         "{0}={1}: there is no capture of {0}: correct the name, or add the capture with --pcap {0}=FILE"
     )]

@@ -8,8 +8,8 @@ use dataplane_wire::ethernet::{OUTER_VLAN, VLAN, VLAN_ID_MASK};
 const ADDRESSES: usize = 12;
 const TAG: usize = 4;
 
-/// Returns the frame as the interface would receive it, or `None` if it belongs to another VLAN.
-/// With `vlan`, the interface is a VLAN interface such as `eth0.5`. Without it, the interface gets
+/// Returns the frame as the interface would receive it, or `None` if it belongs to another VLAN. If
+/// `vlan` is set, the interface is a VLAN interface such as `eth0.5`. Otherwise it receives
 /// untagged and priority-tagged frames.
 pub(crate) fn received(frame: &mut [u8], vlan: Option<u16>) -> Option<&mut [u8]> {
     let Some((kind, tag)) = tag(frame) else {

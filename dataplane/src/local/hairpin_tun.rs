@@ -1,8 +1,9 @@
 //! The TUN device through which an active ATM's own host reaches the VIPs (ADR-0017).
 //!
-//! A switch never sends a frame back to the port it came from, so a route leads these packets into
-//! the device instead. The device has a carrier only while this ATM is active. Without one, the
-//! kernel skips the route and sends the packets over the network to the active ATM.
+//! A switch never sends a frame back out of the port it arrived on, so the host routes its packets
+//! for the VIPs into this device instead. The device has a carrier only while this ATM is active.
+//! Without a carrier, the kernel skips the route and sends the packets over the network to the
+//! active ATM.
 
 use std::fs;
 use std::io::{self, Read};
@@ -19,7 +20,8 @@ use crate::port::{ETHERNET_OVERHEAD, VNET_HDR_LEN};
 
 /// The name of the TUN device.
 pub(crate) const DEVICE: &str = "atmvip0";
-/// The most packets to discard on activation: twice the device's `txqueuelen`.
+/// The maximum number of stale packets to discard when the ATM becomes active. This is twice the
+/// device's `txqueuelen`.
 const QUEUED_MAX: usize = 1000;
 
 #[derive(Debug)]
@@ -42,7 +44,7 @@ impl HairpinTun {
             // The device needs no link-local address.
             .and_then(|()| configure("ipv6", "addr_gen_mode"));
         match configured6 {
-            // This kernel has no IPv6.
+            // The IPv6 settings are missing if the kernel has no IPv6 support.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             other => other?,
         }
@@ -97,7 +99,8 @@ impl HairpinTun {
         header.write(link);
         Some(Frame {
             bytes,
-            // The device offers no offloads, so the packet is finished.
+            // The TUN device advertises no offloads, so the packet needs neither a checksum nor
+            // segmentation.
             offload: Offload::default(),
         })
     }
@@ -110,6 +113,7 @@ impl HairpinTun {
 
 fn configure(family: &str, key: &str) -> io::Result<()> {
     let settings = Path::new("/proc/sys/net").join(family).join("conf");
-    // Write no newline: for some keys, Linux 6.1 accepts one byte and rejects the rest.
+    // Omit the trailing newline, because for some keys Linux 6.1 accepts one byte and rejects the
+    // rest.
     fs::write(settings.join(DEVICE).join(key), "1")
 }

@@ -16,13 +16,13 @@ use tracing::info;
 
 use crate::port::{self, Outbox};
 
-/// The length of the longest outer header, which is IPv6's.
+/// The maximum length of a tunnel's outer IP header, in bytes (an IPv6 header).
 const OUTER_LEN_MAX: usize = 40;
 
 /// The queued packets for the local stack, and the sockets that send them.
 #[derive(Debug)]
 pub(crate) struct LocalDelivery {
-    /// Holds IP packets without an Ethernet header.
+    /// The queued IP packets, which have no Ethernet header.
     pub(crate) outbox: Outbox,
     v4: Result<OwnedFd, io::Error>,
     v6: Result<OwnedFd, io::Error>,
@@ -30,8 +30,11 @@ pub(crate) struct LocalDelivery {
 
 impl LocalDelivery {
     /// Opens the sockets in the calling thread's network namespace, and attaches `gate` to the
-    /// loopback interface if possible. If one IP version is unavailable, this is logged and its
-    /// packets fail. `frame_len_max` is the longest frame of any interface.
+    /// loopback interface if possible. `frame_len_max` is the maximum frame length on any
+    /// interface, in bytes.
+    ///
+    /// If one address family is unavailable, that is logged and its packets cannot be sent. Fails
+    /// if both are unavailable.
     pub(crate) fn open(frame_len_max: usize, gate: Option<&Kernel>) -> io::Result<Self> {
         let v4 = socket(AddressFamily::INET);
         let v6 = socket(AddressFamily::INET6);

@@ -6,8 +6,8 @@
 //! to. A thread rewrites those packets to the VIP, sends them to the server, and translates the
 //! replies back.
 //!
-//! This needs no lease and no sync record, because the packets have this host's own address as
-//! their source, like those of any client.
+//! Health checks need neither a lease nor a sync record, because their source is this host's own
+//! address, so they look like traffic from any other client.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
@@ -36,11 +36,12 @@ use crate::port::{VNET_HDR_LEN, probe_replies};
 /// The name of the TUN device.
 const DEVICE: &str = "atmchk0";
 
-/// Packets of this size fit into a tunnel on any path that carries IPv6 (RFC 8200, section 5).
+/// The MTU of the TUN device. Packets of this size fit into a tunnel on any path that carries IPv6
+/// (RFC 8200, section 5).
 const MTU: u16 = 1280;
 
-/// The alias networks, which are reserved for benchmarks and never routed (RFC 2544, RFC 5180).
-/// This host has the first address of each.
+/// This host's address and prefix length in each alias network. The networks are reserved for
+/// benchmarking and are never routed (RFC 2544, RFC 5180).
 const HOST4: (Ipv4Addr, u8) = (Ipv4Addr::new(198, 18, 0, 1), 15);
 const HOST6: (Ipv6Addr, u8) = (Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 1), 48);
 
@@ -57,10 +58,11 @@ const FLOW_TIME: Duration = Duration::from_secs(60);
 /// checks a second to one port of one VIP.
 const IDLE_TIME: Duration = Duration::from_secs(5);
 
-/// How often an idle thread checks whether its `ProbePath` still exists.
+/// The interval at which the idle forwarding thread checks whether its `ProbePath` still exists.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How long neighbours' MAC addresses are cached. A miss rereads them after `NEIGHBOURS_PAUSE`.
+/// How long neighbours' MAC addresses are cached. After a cache miss, the neighbour table is read
+/// again sooner, once `NEIGHBOURS_PAUSE` has passed.
 const NEIGHBOURS_TIME: Duration = Duration::from_secs(2);
 const NEIGHBOURS_PAUSE: Duration = Duration::from_millis(200);
 
@@ -68,7 +70,8 @@ const NEIGHBOURS_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug)]
 pub struct ProbePath(Arc<Mutex<ProbeTargets>>);
 
-/// All targets. A target's index determines its alias address.
+/// The health check targets, each a server and a VIP. A target's index determines its alias
+/// address.
 #[derive(Debug, Default)]
 struct ProbeTargets {
     numbers: HashMap<ProbeTarget, usize>,
@@ -92,7 +95,7 @@ impl ProbePath {
     ///
     /// # Errors
     ///
-    /// Fails without CAP_NET_ADMIN, CAP_NET_RAW or /dev/net/tun, or if another process has the
+    /// Fails without CAP_NET_ADMIN, CAP_NET_RAW or /dev/net/tun, or if another process owns the
     /// device.
     pub fn open(ifaces: &[IfaceEntry]) -> io::Result<Self> {
         let found = Network::read()?;
@@ -122,13 +125,14 @@ impl ProbePath {
         Ok(Self(targets))
     }
 
-    /// Returns `false` once forwarding has stopped, because another program deleted the device.
+    /// Returns whether health checks are still being forwarded. Forwarding stops if another program
+    /// deletes the TUN device.
     pub fn is_open(&self) -> bool {
         !self.0.lock().unwrap_or_else(PoisonError::into_inner).ended
     }
 
-    /// Returns the alias address that reaches `vip` through `server`, in the VIP's IP version.
-    /// Returns `None` if the aliases or the source ports have run out.
+    /// Returns the alias address that reaches `vip` through `server`. The alias has the same
+    /// address family as the VIP. Returns `None` if the aliases or the source ports are exhausted.
     pub fn through(&self, server: IpAddr, vip: IpAddr, method: ForwardingMethod) -> Option<IpAddr> {
         let target = ProbeTarget {
             server,
@@ -136,7 +140,8 @@ impl ProbePath {
             method,
         };
         let mut targets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // A check that finds no port would fail, and blame a healthy server.
+        // Without a free source port, the check would fail and a healthy server would be marked
+        // down.
         if targets
             .exhausted_at
             .is_some_and(|at| at.elapsed() < FLOW_TIME)
@@ -226,7 +231,7 @@ impl ProbeForwarder {
         }
     }
 
-    /// Forwards one packet of a check to its server. Returns `false` if none was waiting.
+    /// Forwards one health check packet to its server. Returns `false` if no packet was waiting.
     fn forward_request(&mut self, buffer: &mut [u8], targets: &Mutex<ProbeTargets>) -> bool {
         let Ok(length) = self.tun.read(buffer) else {
             return false;
@@ -271,7 +276,7 @@ impl ProbeForwarder {
         true
     }
 
-    /// Passes one reply back to its check. Returns `false` if none was waiting.
+    /// Passes one reply packet back to the health check. Returns `false` if no packet was waiting.
     fn forward_reply(&mut self, at: usize, buffer: &mut [u8]) -> bool {
         let Ok((length, _)) = recv(&self.ports[at].packets, &mut *buffer, RecvFlags::DONTWAIT)
         else {
@@ -291,7 +296,7 @@ impl ProbeForwarder {
         let Some(length) = length else {
             return true;
         };
-        // The device expects a virtio-net header. All zeroes means that the packet is finished.
+        // The TUN device expects a virtio-net header. An all-zero header requests no offloads.
         let begin = ETHERNET_LEN - VNET_HDR_LEN;
         buffer[begin..ETHERNET_LEN].fill(0);
         if let Err(error) = self.tun.write(&buffer[begin..ETHERNET_LEN + length]) {
@@ -333,7 +338,8 @@ impl ProbePort {
             return self.tunnels.send(target, packet);
         }
         let Some(destination) = self.neighbour(target.server) else {
-            // Make the kernel resolve the address. The check will retransmit its packet.
+            // Send an empty datagram so that the kernel resolves the server's MAC address. The
+            // health check will retransmit its packet.
             let port_of_discard = SocketAddr::new(target.server, 9);
             let any = match target.server {
                 IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -375,7 +381,7 @@ impl ProbePort {
     }
 }
 
-/// Raw tunnel sockets, indexed by outer and then inner IP version.
+/// Raw tunnel sockets, indexed first by the outer and then by the inner address family.
 struct Tunnels([[Option<OwnedFd>; 2]; 2]);
 
 impl Tunnels {
@@ -390,7 +396,8 @@ impl Tunnels {
             for (inner, protocol) in [ipproto::IPIP, ipproto::IPV6].into_iter().enumerate() {
                 let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
                 let socket = socket_with(family, SocketType::RAW, flags, Some(protocol))?;
-                // The socket gets a copy of every incoming tunnel packet, and is never read.
+                // Minimize the receive buffer, because the socket gets a copy of every incoming
+                // tunnel packet and is never read.
                 sockopt::set_socket_recv_buffer_size(&socket, 0)?;
                 bind(&socket, &SocketAddr::new(*address, 0))?;
                 sockets[usize::from(address.is_ipv6())][inner].get_or_insert(socket);
@@ -424,16 +431,17 @@ impl Tunnels {
 /// port.
 #[derive(Default)]
 struct ProbeFlows {
-    /// Keyed by protocol, the VIP with its port, and our source port.
+    /// The active flows, keyed by protocol, VIP socket address and translated source port.
     flows: HashMap<(Protocol, SocketAddr, u16), ProbeFlow>,
-    /// Our source port for each connection, keyed as the check sees it.
+    /// The translated source port of each health check connection, keyed by its untranslated
+    /// 5-tuple.
     ports: HashMap<FiveTuple, u16>,
     next: u16,
     swept: Option<Instant>,
 }
 
 struct ProbeFlow {
-    /// The connection as the check sees it.
+    /// The untranslated 5-tuple, as the health check sees it.
     ends: FiveTuple,
     used: Instant,
 }
@@ -450,7 +458,7 @@ impl ProbeFlows {
             let port = PROBE_PORTS.start() + self.next;
             self.next = (self.next + 1) % (PROBE_PORTS.end() - PROBE_PORTS.start() + 1);
             let key = (ends.protocol, vip, port);
-            // Ports are tried round-robin, so this one was assigned longest ago.
+            // Ports are tried round-robin, so this is the least recently assigned port.
             match self.flows.get(&key) {
                 Some(flow) if now - flow.used < IDLE_TIME => continue,
                 Some(over) => drop(self.ports.remove(&over.ends)),
@@ -463,7 +471,8 @@ impl ProbeFlows {
         None
     }
 
-    /// Returns the check's own socket address and its alias destination for a reply.
+    /// Finds the health check that a reply belongs to. Returns the check's local socket address and
+    /// the alias address that it connected to.
     fn check(&mut self, reply: FiveTuple, now: Instant) -> Option<(SocketAddr, SocketAddr)> {
         let key = (reply.protocol, reply.source, reply.destination.port());
         let flow = self.flows.get_mut(&key)?;

@@ -19,7 +19,8 @@ use std::os::unix::fs::OpenOptionsExt;
 pub struct Tun(File);
 
 impl Tun {
-    /// Creates the device in the calling thread's network namespace. Fails if `name` exists.
+    /// Creates the device in the calling thread's network namespace. Fails if a device called
+    /// `name` already exists.
     pub fn create(name: &str) -> io::Result<Self> {
         let nonblocking = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
         let mut options = OpenOptions::new();
@@ -40,8 +41,8 @@ impl Tun {
         request.ifr_ifru.ifru_flags = u16::try_from(flags)
             .map_err(io::Error::other)?
             .cast_signed();
-        // SAFETY: TUNSETIFF reads and writes one `ifreq`, and `request` is one, borrowed mutably
-        // for the call.
+        // SAFETY: TUNSETIFF reads and writes a single `ifreq`. `request` has that type and is
+        // mutably borrowed for the call.
         check_result(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })?;
         Ok(Self(file))
     }
@@ -50,7 +51,7 @@ impl Tun {
     /// of a device that has no carrier.
     pub(crate) fn set_carrier(&self, has_carrier: bool) -> io::Result<()> {
         let has_carrier = c_int::from(has_carrier);
-        // SAFETY: TUNSETCARRIER reads one `int`, which lives here.
+        // SAFETY: TUNSETCARRIER reads a single `int`, and `has_carrier` outlives the call.
         check_result(unsafe {
             libc::ioctl(
                 self.0.as_raw_fd(),

@@ -47,7 +47,7 @@ pub fn add_vip(link: u32, vip: IpAddr) -> io::Result<bool> {
     if vip.is_ipv6() {
         message.header.flags |= AddressHeaderFlags::Nodad;
         let mut lifetime = CacheInfo::default();
-        // The maximum means "forever".
+        // A lifetime of `u32::MAX` means that the address never expires.
         lifetime.ifa_valid = u32::MAX;
         message
             .attributes
@@ -69,7 +69,7 @@ pub fn add_tunnel(name: &str, kind: KernelTunnel) -> io::Result<bool> {
     let message = match kind {
         KernelTunnel::Ipip(local) => LinkIpIp::new(name).local(local).build(),
         KernelTunnel::Sit(local) => LinkSit::new(name).local(local).build(),
-        // The sender is this host itself if it is also the active ATM.
+        // Accept packets from a local address, because this host may also be the active ATM.
         KernelTunnel::Ip6tnl(local) => LinkIp6Tnl::new(name)
             .local(local)
             .set_flag(Ip6TunnelFlags::AllowLocalRemote, true)
@@ -98,7 +98,8 @@ pub fn set_down(name: &str) -> io::Result<()> {
     apply(SetLink(LinkUnspec::new_with_name(name).down().build()), 0)
 }
 
-/// Uses a host prefix, so that no other address of the VIP's subnet becomes local.
+/// Builds the netlink message for a VIP. The prefix is /32 or /128, so that no other address in the
+/// VIP's subnet becomes local.
 fn vip_message(link: u32, vip: IpAddr) -> AddressMessage {
     address_message(link, vip, if vip.is_ipv4() { 32 } else { 128 })
 }
@@ -114,7 +115,7 @@ fn address_message(link: u32, address: IpAddr, prefix_len: u8) -> AddressMessage
     message
 }
 
-/// Maps success to `true`, and the error number `harmless` to `false`.
+/// Returns `true` on success and `false` if the errno is `harmless`. Other errors are passed on.
 fn unless(harmless: i32, result: io::Result<()>) -> io::Result<bool> {
     match result {
         Err(error) if error.raw_os_error() == Some(harmless) => Ok(false),

@@ -1,9 +1,10 @@
 //! Routes this host's own packets for a VIP to the active ATM, even if the host has the VIP itself
 //! (ADR-0017).
 //!
-//! The kernel consults the table `local` first, which holds a server's VIPs. We put a policy rule
-//! in front of it. That rule sends locally generated packets (`iif lo`) to a table of ours, which
-//! has one route per VIP. Packets from other hosts do not match the rule.
+//! The kernel consults the `local` routing table first, and on a server that table contains the
+//! VIPs. This module inserts a policy rule ahead of it, which directs locally generated packets
+//! (`iif lo`) to a separate table with one route per VIP. Packets from other hosts do not match the
+//! rule.
 //!
 //! Invariant: a rule for the table `local` exists at every moment, even after a crash.
 
@@ -25,8 +26,8 @@ use super::table::masked;
 use super::{Link, Network, all_routes, apply, dump, family, routes};
 use crate::local::hairpin_tun;
 
-/// The destination of this host's packets to VIPs. Both kinds may be installed at once. The first
-/// one with a usable route wins.
+/// The destination for packets that this host sends to a VIP. Both sets of routes may be installed
+/// at once, in which case the first set with a usable route applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HairpinRoutes {
     /// This host's own packet engine, while it is active.
@@ -48,7 +49,7 @@ struct VipRoute {
     /// The link's index.
     link: u32,
     router: Option<IpAddr>,
-    /// The address that new connections have.
+    /// The source address for new connections.
     source: IpAddr,
 }
 
@@ -61,7 +62,7 @@ enum PolicyRule {
 }
 
 impl HairpinRoutes {
-    /// Returns the number of its routing table.
+    /// Returns the ID of the kernel routing table that holds these routes.
     pub const fn table(self) -> u32 {
         match self {
             Self::Engine => 7412,
@@ -129,11 +130,11 @@ impl HairpinRoutes {
         Ok(changed)
     }
 
-    /// Updates the policy rules of one IP version. Returns whether anything changed.
+    /// Updates the policy rules for one address family. Returns whether anything changed.
     fn update_rules(self, ipv6: bool, is_wanted: bool) -> io::Result<bool> {
         let found = match rules(ipv6) {
             Ok(found) => found,
-            // This kernel has no IPv6.
+            // Listing IPv6 rules fails if the kernel has no IPv6 support.
             Err(_) if ipv6 && !is_wanted => return Ok(false),
             Err(error) => return Err(error),
         };
@@ -144,7 +145,7 @@ impl HairpinRoutes {
             ));
         };
         let here = found.iter().filter(|(at, step, _)| {
-            // Leave alone any further rule for the table `local` at another priority.
+            // Ignore additional rules for the `local` table at other priorities.
             *step != PolicyRule::Local || at == priority
         });
         let steps: Vec<PolicyRule> = here.clone().map(|(_, step, _)| *step).collect();
@@ -152,9 +153,9 @@ impl HairpinRoutes {
         if steps == wanted {
             return Ok(false);
         }
-        // The kernel appends a rule after others of the same priority, and deletes the first of
-        // several equal rules. So add the new rules, which end with `local`, before deleting the
-        // old ones.
+        // The kernel appends a new rule after those of the same priority, and deletes the first of
+        // several identical rules. Add the new rules, which end with the `local` rule, before
+        // deleting the old ones, so that a `local` rule always exists.
         for step in wanted {
             apply(
                 RouteNetlinkMessage::NewRule(step.message(ipv6, *priority)),
@@ -185,8 +186,9 @@ impl HairpinRoutes {
         ours.chain([PolicyRule::Local]).collect()
     }
 
-    /// Returns the protocols to match. The engine's rules name protocols so that the reverse path
-    /// filter, which looks up routes without one, still accepts a server's reply from the network.
+    /// Returns the IP protocols that the policy rules match. The `Engine` rules list explicit
+    /// protocols so that they do not affect the reverse path filter, whose route lookups have no
+    /// protocol. Otherwise the filter would reject servers' replies from the network.
     fn protocols(self, ipv6: bool) -> Vec<Option<IpProtocol>> {
         let icmp = if ipv6 {
             IpProtocol::Other(libc::IPPROTO_ICMPV6)
@@ -231,7 +233,8 @@ impl VipRoute {
         })
     }
 
-    /// Parses a route if it is in `table`, which holds only our routes.
+    /// Parses a route message. Returns `None` unless the route is in `table`, which only this
+    /// module writes to.
     fn from_message(message: &RouteMessage, table: u32) -> Option<Self> {
         let fields = RouteAttributes::from_message(message);
         if fields.table != table {
@@ -281,10 +284,10 @@ fn route_address(address: IpAddr) -> RouteAddress {
     }
 }
 
-/// Returns whether any policy rule leads to a table other than the kernel's three and ours. The
-/// engine ignores such rules, and uses only the table `main`.
+/// Returns whether any policy rule refers to a routing table other than `local`, `main`, `default`
+/// and the hairpin tables. The engine ignores such rules and uses only `main`.
 pub fn has_policies() -> io::Result<bool> {
-    // The table `default` (linux/rtnetlink.h).
+    // The ID of the `default` routing table (linux/rtnetlink.h).
     const LAST_TABLE: u32 = 253;
     let ours = [HairpinRoutes::Engine, HairpinRoutes::Network].map(HairpinRoutes::table);
     let mut any = false;
@@ -304,7 +307,7 @@ pub fn has_policies() -> io::Result<bool> {
     Ok(any)
 }
 
-/// Returns a rule's table. Numbers above 255 are stored in a separate attribute.
+/// Returns the ID of a rule's routing table. IDs above 255 are stored in a separate attribute.
 fn table_of(rule: &RuleMessage) -> u32 {
     let further = rule.attributes.iter().find_map(|attribute| {
         if let RuleAttribute::Table(table) = attribute {
@@ -371,7 +374,8 @@ impl PolicyRule {
         message.header.action = RuleAction::ToTable;
         message.attributes = vec![
             RuleAttribute::Priority(priority),
-            // systemd-networkd deletes rules with any other protocol when it starts.
+            // Label the rule as the kernel's, because systemd-networkd deletes all other rules when
+            // it starts.
             RuleAttribute::Protocol(RouteProtocol::Kernel),
         ];
         let table = match self {

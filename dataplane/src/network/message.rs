@@ -11,8 +11,8 @@ use rtnetlink::packet_route::route::{
 use super::table::{Route, RouteAction};
 use dataplane_core::{Hop, IfaceId};
 
-/// Parses a route of the main table. Returns `None` unless it leaves through one of the links in
-/// `ifaces`, or rejects its prefix on all links.
+/// Parses a route from the main table. Returns `None` unless the route uses one of the links in
+/// `ifaces` or is a reject route, such as `blackhole`.
 pub(super) fn route(message: &RouteMessage, ifaces: &[u32]) -> Option<Route> {
     let RouteHeader {
         address_family,
@@ -36,7 +36,8 @@ pub(super) fn route(message: &RouteMessage, ifaces: &[u32]) -> Option<Route> {
     } else {
         return None;
     };
-    // A `throw` route continues in tables that are normally empty, so treat it as a rejection.
+    // A `throw` route continues the lookup in tables that are normally empty, so treat it as a
+    // reject route.
     let refusing = [
         RouteType::BlackHole,
         RouteType::Unreachable,
@@ -93,7 +94,7 @@ pub(super) struct RouteAttributes<'a> {
 impl<'a> RouteAttributes<'a> {
     pub(super) fn from_message(message: &'a RouteMessage) -> Self {
         let mut fields = Self {
-            // A table number above 255 is stored in a separate attribute.
+            // A table ID above 255 is stored in a separate attribute, which overrides this value.
             table: message.header.table.into(),
             ..Self::default()
         };
@@ -128,8 +129,8 @@ impl<'a> RouteAttributes<'a> {
         }
     }
 
-    /// Returns `None` if the route is dead or uses another interface, so that the next route
-    /// applies.
+    /// Returns the route's action. Returns `None` if the route is dead or uses a link that is not
+    /// in `ifaces`, so that the next matching route applies.
     fn action(&self, dead: bool, ifaces: &[u32]) -> Option<RouteAction> {
         if self.hops.is_empty() {
             return self.one(dead, self.out_link?, ifaces);

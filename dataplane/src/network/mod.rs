@@ -1,8 +1,7 @@
 //! The netlink client, which reads and changes this host's links, addresses and routes
 //! (rtnetlink(7)). Every request blocks, and applies to the calling thread's network namespace.
 //!
-//! Each request is for all objects of a kind, in the calling thread's network namespace. Only this
-//! module makes such requests.
+//! A read normally dumps all objects of one kind. Only this module makes such requests.
 
 mod change;
 mod hairpin_routes;
@@ -48,9 +47,10 @@ use table::{ROUTES_MAX, RouteAction, TableFull};
 /// The receive buffer size: twice the kernel's largest datagram (`max_recvmsg_len` in
 /// net/netlink/af_netlink.c).
 const RESPONSE_MAX: usize = 65_536;
-/// The kernel responds at once, so this only guards against hanging forever.
+/// The timeout for a netlink response. The kernel responds immediately, so this only guards against
+/// hanging forever.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a dump is attempted if the data keeps changing during it.
+/// The maximum number of attempts at a netlink dump that concurrent changes keep interrupting.
 const TRIES_MAX: usize = 3;
 
 /// The links of this host, and their addresses.
@@ -68,7 +68,7 @@ pub struct Link {
     /// The kernel's interface index.
     pub index: u32,
     pub name: String,
-    /// `None` if this is not an Ethernet interface.
+    /// The MAC address, or `None` if this is not an Ethernet interface.
     pub mac: Option<MacAddr>,
     /// The largest IP packet, in bytes.
     pub mtu: u32,
@@ -94,7 +94,7 @@ pub struct Address {
 /// The properties of an interface that may change while the engine uses it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkState {
-    /// `None` if the MAC address is unknown.
+    /// The MAC address, or `None` if it is unknown.
     pub mac: Option<MacAddr>,
     /// The largest IP packet, in bytes.
     pub mtu: u32,
@@ -111,7 +111,7 @@ pub struct Addresses6 {
 }
 
 impl Network {
-    /// Reads links and addresses as they are now.
+    /// Reads the current links and addresses from the kernel.
     pub fn read() -> io::Result<Self> {
         let links = RouteNetlinkMessage::GetLink(LinkMessage::default());
         let addresses = RouteNetlinkMessage::GetAddress(AddressMessage::default());
@@ -150,10 +150,10 @@ impl Network {
         own
     }
 
-    /// Chooses the IPv6 addresses that a link sends from. `preferred` wins if the link has it.
-    /// Otherwise a permanent address wins over one with a lifetime, a global one over a unique
-    /// local one, and then the lowest, so the choice is the same every time. Temporary and
-    /// deprecated addresses never win, nor do those that failed duplicate address detection.
+    /// Chooses a link's IPv6 source addresses. `preferred` is used if the link has it. Otherwise
+    /// the choice is deterministic: permanent addresses rank above those with a lifetime, then
+    /// global above unique local addresses, then lower above higher ones. Temporary and deprecated
+    /// addresses are skipped, as are those that failed duplicate address detection.
     pub fn addresses6(&self, link: &Link, preferred: Option<Ipv6Addr>) -> Addresses6 {
         let usable: Vec<(Ipv6Addr, AddressHeaderFlags)> = self
             .addresses_of(link.index)
@@ -190,8 +190,10 @@ impl Network {
 }
 
 /// Reads the IPv4 and IPv6 routes for the links with these indexes. A full table takes about 100
-/// ms. With `few`, only connected networks and default routes are read, which is the fallback for
-/// hosts with too many routes.
+/// ms. If `few` is set, only connected networks and default routes are kept, which is the fallback
+/// for hosts with too many routes.
+///
+/// Fails if there are more than 65,536 prefixes.
 pub fn routes(ifaces: &[u32], few: bool) -> io::Result<RouteTable> {
     dump(all_routes(), |routes: &mut RouteTable, message| {
         let RouteNetlinkMessage::NewRoute(message) = message else {
@@ -225,7 +227,7 @@ pub fn default_routers(v6: bool) -> io::Result<Vec<IpAddr>> {
 
 /// Returns the source address that the kernel would use to reach `to`. Nothing is sent.
 pub fn source_towards(to: IpAddr) -> io::Result<IpAddr> {
-    /// Any port would do.
+    /// The port is arbitrary, because no packet is sent.
     const DISCARD: u16 = 9;
     let any: IpAddr = match to {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -249,7 +251,8 @@ fn dump<T: Default>(
     loop {
         let (found, consistent) = read_dump(&send_request(request.clone(), NLM_F_DUMP)?, &take)?;
         tries += 1;
-        // If the data keeps changing, the notification of the last change triggers another dump.
+        // An inconsistent last attempt is acceptable, because the kernel's change notification will
+        // trigger another dump.
         if consistent || tries == TRIES_MAX {
             return Ok(found);
         }
@@ -280,8 +283,8 @@ fn exchange(
     Ok(response.payload)
 }
 
-/// Returns whether the kernel delivers packets for an IPv6 address to this host. It installs the
-/// route only some milliseconds after it has acknowledged a new address.
+/// Returns whether the kernel delivers packets for an IPv6 address to this host. The kernel
+/// installs the local route a few milliseconds after it acknowledges a new address.
 pub fn is_local(address: Ipv6Addr) -> bool {
     let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128);
     // The kernel responds with an error if there is no route at all.
@@ -342,8 +345,8 @@ fn send_request(request: RouteNetlinkMessage, flags: u16) -> io::Result<OwnedFd>
     Ok(socket)
 }
 
-/// Reads the response to a dump. The flag is `false` if the data changed meanwhile, so that parts
-/// may be missing (`NLM_F_DUMP_INTR`).
+/// Reads the response to a dump request. The returned flag is `false` if the data changed during
+/// the dump, in which case entries may be missing (`NLM_F_DUMP_INTR`).
 fn read_dump<T: Default>(
     socket: &OwnedFd,
     take: impl Fn(&mut T, RouteNetlinkMessage) -> io::Result<()>,
@@ -363,7 +366,8 @@ fn read_dump<T: Default>(
             let message = match NetlinkMessage::<RouteNetlinkMessage>::deserialize(message) {
                 Ok(message) => message,
                 Err(error) => {
-                    // A message of an unknown kind must not hide the others.
+                    // Skip a message that cannot be parsed, so that the remaining messages are
+                    // still read.
                     debug!(%error, "cannot parse a netlink message");
                     continue;
                 }
@@ -424,8 +428,8 @@ fn carried_by(about: &LinkInfo) -> Option<u32> {
 
 impl Address {
     fn from_message(message: &AddressMessage) -> Option<Self> {
-        // If `Local` is present, `Address` is the peer's. IPv6 addresses without a peer lack
-        // `Local`.
+        // If the `Local` attribute is present, `Address` holds the peer's address. An IPv6 address
+        // without a peer has only the `Address` attribute.
         let (mut local, mut any) = (None, None);
         for attribute in &message.attributes {
             if let AddressAttribute::Local(address) = attribute {

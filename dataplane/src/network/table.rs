@@ -6,25 +6,25 @@ use std::net::IpAddr;
 
 use dataplane_core::{Hop, IfaceId};
 
-/// The most prefixes in the table. This many take 6 MB and 100 ms to read. A host with more is
-/// carrying Internet routes, which do not lead to servers.
+/// The maximum number of prefixes in the table. A full table takes 6 MB of memory and 100 ms to
+/// read. A host with more prefixes is carrying Internet routes, which do not lead to servers.
 pub(super) const ROUTES_MAX: usize = 65_536;
 
-/// The action of a route.
+/// The action for packets that match a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RouteAction {
-    /// Send them directly to their destination on this interface.
+    /// Send packets directly to their destination on this interface.
     OnLink(IfaceId),
-    /// Send them to this router.
+    /// Send packets to this router.
     Via(Hop),
-    /// Drop them, because the route rejects them or needs a feature that the engine lacks.
+    /// Drop packets, because the route rejects them or needs a feature that the engine lacks.
     Nowhere,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Route {
     pub(super) prefix: IpAddr,
-    /// 0..=32 for IPv4, 0..=128 for IPv6.
+    /// The prefix length in bits: up to 32 for IPv4, and up to 128 for IPv6.
     pub(super) prefix_len: u8,
     /// The route with the lowest metric wins.
     pub(super) metric: u32,

@@ -102,7 +102,7 @@ pub(crate) fn find(
         prefix_len,
         address6: ours6.address,
         link_local: ours6.link_local,
-        // An IPv4 packet cannot be longer, even if the device's MTU is.
+        // Cap the MTU at 65,535 bytes, the maximum length of an IPv4 packet.
         mtu: u16::try_from(link.mtu).unwrap_or(u16::MAX),
     };
     Ok(ResolvedInterface { interface, link })

@@ -24,8 +24,8 @@ pub use interface::InterfaceError;
 pub(crate) use interface::{ResolvedInterface, find};
 pub(crate) use outbox::{Outbox, Push, VNET_HDR_LEN};
 
-/// The most frames in one batch. 64 frames of 1514 bytes fit into the L2 cache and take about 200
-/// microseconds, so the lease is checked at least that often under full load.
+/// The maximum number of frames per batch. 64 frames of 1514 bytes fit into the L2 cache and take
+/// about 200 microseconds to process, so the lease is checked at least that often under full load.
 const BATCH_FRAMES_MAX: usize = 64;
 /// The length of an Ethernet header with one VLAN tag.
 pub(crate) const ETHERNET_OVERHEAD: usize = 14 + 4;
@@ -68,7 +68,8 @@ impl fmt::Display for PortKind {
     }
 }
 
-/// Counts frames that were lost or ignored before they reached the core. Never reset.
+/// Counters for frames that were lost or ignored before they reached the core. They are never
+/// reset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReceiveCounters {
     /// The socket's queue was full, because the engine was too slow or stopped.
@@ -100,8 +101,8 @@ impl ReceiveCounters {
     }
 }
 
-/// The receiving half of a port. For each batch, call `fill`, then `frame` with each index below
-/// its result, and then `release`.
+/// The receiving half of a port. For each batch, call `fill` to get the number of frames, then
+/// `frame` for each index, and finally `release`.
 pub(crate) enum Receiver {
     Ring(ring::RingReceiver),
     Pnet(pnet::PnetReceiver),
@@ -147,7 +148,7 @@ pub(crate) fn enlarge_send_buffer(socket: &impl AsFd) -> io::Result<()> {
 }
 
 impl Receiver {
-    /// Receives up to [`BATCH_FRAMES_MAX`] frames without blocking, and returns their number.
+    /// Receives up to [`BATCH_FRAMES_MAX`] frames without blocking, and returns how many arrived.
     pub(crate) fn fill(&mut self) -> io::Result<usize> {
         match self {
             Self::Ring(port) => Ok(port.fill()),
@@ -166,7 +167,7 @@ impl Receiver {
         }
     }
 
-    /// Ends the batch.
+    /// Ends the batch and returns its buffers to the kernel.
     pub(crate) fn release(&mut self) {
         match self {
             Self::Ring(port) => port.release(),

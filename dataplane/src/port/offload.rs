@@ -5,16 +5,16 @@ use dataplane_wire::tcp;
 
 use super::outbox::VNET_HDR_LEN;
 
-/// `VIRTIO_NET_HDR_F_NEEDS_CSUM`
+/// The flag for a checksum that is not yet complete (`VIRTIO_NET_HDR_F_NEEDS_CSUM`).
 const NEEDS_CSUM: u8 = 1;
-/// `VIRTIO_NET_HDR_GSO_TCPV4`
+/// The GSO type for TCP over IPv4 (`VIRTIO_NET_HDR_GSO_TCPV4`).
 const GSO_TCPV4: u8 = 1;
-/// `VIRTIO_NET_HDR_GSO_TCPV6`
+/// The GSO type for TCP over IPv6 (`VIRTIO_NET_HDR_GSO_TCPV6`).
 const GSO_TCPV6: u8 = 4;
 /// `VIRTIO_NET_HDR_GSO_ECN`, a flag in the type field. We can ignore it, because segments inherit
 /// the frame's ECN bits.
 const GSO_ECN: u8 = 0x80;
-/// `VIRTIO_NET_HDR_GSO_UDP_L4`
+/// The GSO type for UDP segmentation (`VIRTIO_NET_HDR_GSO_UDP_L4`).
 const GSO_UDP_L4: u8 = 5;
 
 /// Parses a virtio-net header (VIRTIO 1.2 §5.1.6). AF_PACKET uses host byte order.

@@ -23,7 +23,8 @@ pub(crate) enum Push {
 
 #[derive(Debug)]
 pub(crate) struct Outbox {
-    /// The frames back to back, each after its virtio-net header. This never reallocates.
+    /// The frames, stored back to back, each preceded by its virtio-net header. This buffer is
+    /// never reallocated.
     bytes: Vec<u8>,
     frame_len_max: usize,
     /// The end offset of each slot in `bytes`.
@@ -40,7 +41,7 @@ impl Outbox {
         }
     }
 
-    /// Stores a finished frame that is given in two parts.
+    /// Stores the concatenation of `head` and `body` as one frame that needs no offloads.
     pub(crate) fn push(&mut self, head: &[u8], body: &[u8]) -> Push {
         if head.len() + body.len() > self.frame_len_max {
             return Push::TooLong;

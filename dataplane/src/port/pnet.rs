@@ -17,15 +17,16 @@ use super::{FRAME_LEN_MAX, ReceiveCounters, offload, socket, vlan};
 use crate::clock;
 use crate::network::Link;
 
-/// Room for about 30 GSO frames or 2,700 small ones, which is 20 ms of work. With a larger buffer,
-/// frames would exceed the core's age limit under overload and be dropped: 16 MiB halved the
-/// throughput.
+/// The size of the socket's receive buffer. It holds about 30 GSO frames or 2,700 small ones, which
+/// is 20 ms of work. With a larger buffer, frames would exceed the core's age limit under overload
+/// and be dropped. A 16 MiB buffer halved the throughput.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 
 pub(crate) struct PnetReceiver {
     channel: Box<dyn DataLinkReceiver>,
     socket: Arc<OwnedFd>,
-    /// A copy of the current frame with its virtio-net header. pnet lends frames read-only.
+    /// A writable copy of the current frame and its virtio-net header, because pnet returns
+    /// read-only slices.
     frame: Box<[u8]>,
     len: usize,
     taken_at: u64,
@@ -48,7 +49,8 @@ pub(crate) fn open(link: &Link) -> io::Result<(PnetReceiver, PnetSender)> {
         read_buffer_size: VNET_HDR_LEN + FRAME_LEN_MAX,
         read_timeout: Some(Duration::ZERO),
         write_timeout: Some(Duration::ZERO),
-        // Frames for a VIP are addressed to our own MAC address.
+        // Promiscuous mode is not needed, because frames for a VIP are sent to this interface's MAC
+        // address.
         promiscuous: false,
         ..Config::default()
     };
@@ -73,7 +75,7 @@ pub(crate) fn open(link: &Link) -> io::Result<(PnetReceiver, PnetSender)> {
         stamp: None,
         counters: ReceiveCounters::default(),
     };
-    // The first request turns timestamps on, so that the first frame already has one.
+    // The first timestamp query enables timestamping, so make it before any frame is read.
     let _none_yet = socket::last_stamp(&receiver.fd());
     let channel = sender;
     Ok((receiver, PnetSender { channel, socket }))

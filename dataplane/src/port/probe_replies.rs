@@ -19,8 +19,8 @@ const ALL: u32 = 1 << 18;
 /// The offset of the IP header in a frame.
 const IP: u32 = 14;
 
-/// Opens a socket for the frames that arrive on an interface for one of the `own` addresses, at
-/// `first_port` or above. The socket can also send raw frames.
+/// Opens a socket that receives an interface's frames for one of the `own` addresses, if their
+/// destination port is `first_port` or higher. The socket can also send raw frames.
 pub(crate) fn open(interface_index: u32, own: &[IpAddr], first_port: u16) -> io::Result<OwnedFd> {
     let socket = socket::open(RECEIVE_BUFFER_BYTES)?;
     socket::set_filter(&socket, &mut filter(own, first_port)?)?;
@@ -28,7 +28,8 @@ pub(crate) fn open(interface_index: u32, own: &[IpAddr], first_port: u16) -> io:
     Ok(socket)
 }
 
-/// Builds one block of tests for each address. A failed test jumps to the next block.
+/// Builds a classic BPF filter with one block of tests per address. A failed test jumps to the next
+/// block.
 fn filter(own: &[IpAddr], first_port: u16) -> io::Result<Vec<libc::sock_filter>> {
     let mut program = Vec::new();
     for address in own {
@@ -46,7 +47,8 @@ fn filter(own: &[IpAddr], first_port: u16) -> io::Result<Vec<libc::sock_filter>>
         for (at, word) in (destination_at..).step_by(4).zip(words) {
             tests.push((BPF_LD | BPF_W | BPF_ABS, at, BPF_JEQ, word));
         }
-        // TCP and UDP both start with the ports. The reader discards other protocols.
+        // TCP and UDP headers both start with the port numbers, so the filter ignores the protocol.
+        // Other protocols are discarded in user space.
         let port = (
             BPF_LD | BPF_H | BPF_IND,
             IP + 2,
@@ -58,7 +60,7 @@ fn filter(own: &[IpAddr], first_port: u16) -> io::Result<Vec<libc::sock_filter>>
             IpAddr::V4(_) => (BPF_LDX | BPF_B | BPF_MSH, IP),
             IpAddr::V6(_) => (BPF_LDX | BPF_W | libc::BPF_IMM, 40),
         };
-        // Each test takes two instructions. Loading the index and returning take one each.
+        // Each test takes two instructions. Loading the index register and returning take one each.
         let mut left = u8::try_from(2 * tests.len() + 4).map_err(io::Error::other)?;
         for (load, at, test, value) in tests {
             left -= 2;

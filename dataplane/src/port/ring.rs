@@ -1,9 +1,9 @@
 //! The `ring` port: a TPACKET_V2 receive ring with virtio-net headers, and `sendmmsg`.
 //!
-//! V2 delivers each frame at once, whereas V3 hands over blocks on a timer (ADR-0004). A slot holds
-//! one frame of the MTU. With `PACKET_COPY_THRESH`, the kernel also queues a longer frame (GSO or
-//! GRO, up to 64 KiB) on the socket and flags its slot. This keeps the ring small without
-//! truncating frames.
+//! TPACKET_V2 delivers each frame immediately, whereas V3 delivers blocks of frames on a timer
+//! (ADR-0004). A slot holds one MTU-sized frame. With `PACKET_COPY_THRESH`, the kernel puts a
+//! longer frame (GSO or GRO, up to 64 KiB) on the socket's queue and flags its slot. This keeps the
+//! ring small without truncating frames.
 //!
 //! Invariant: slots are taken and released in ring order, and a borrowed frame always lies in a
 //! slot that user space owns.
@@ -31,14 +31,15 @@ use crate::clock;
 /// The ring's size: 4096 slots of 2 KiB, or 11 ms at this port's top rate of 365,000 frames a
 /// second.
 const RING_BYTES: usize = 8 << 20;
-/// The kernel's unit of allocation. It must be a multiple of the page size and of every slot size.
+/// The size of a ring block, the unit in which the kernel allocates the ring. It must be a multiple
+/// of the page size and of every slot size.
 const BLOCK_BYTES: usize = 256 << 10;
 /// The socket buffer for frames that exceed a slot: about 250 frames of 64 KiB, or 30 ms of work.
 const LONG_FRAMES_BYTES: usize = 8 << 20;
 /// The bytes before the frame in a slot: `tpacket2_hdr`, `sockaddr_ll`, the virtio-net header and
 /// padding (packet_mmap.rst).
 const SLOT_HEADERS: usize = 128;
-/// The most frames in one `sendmmsg` call.
+/// The maximum number of frames per `sendmmsg` call.
 const SEND_FRAMES_MAX: usize = BATCH_FRAMES_MAX;
 
 #[derive(Debug)]
@@ -63,7 +64,7 @@ pub(crate) struct RingSender {
     socket: Arc<OwnedFd>,
 }
 
-/// Opens both halves on one socket.
+/// Opens a ring port. The receiver and the sender share one socket.
 pub(crate) fn open(interface_index: u32, mtu: u16) -> io::Result<(RingReceiver, RingSender)> {
     let fd = socket::open(LONG_FRAMES_BYTES)?;
     let version = tpacket_version()?;
@@ -124,7 +125,8 @@ impl RingReceiver {
         }
         let at = self.offset(index);
         let header = self.header(at);
-        // A step of the wall clock makes this too long or zero, but only for one batch.
+        // If the wall clock jumps, the queueing time comes out too long or zero, but only for one
+        // batch.
         let stamp = u64::from(header.tp_sec) * 1_000_000_000 + u64::from(header.tp_nsec);
         let waited = Duration::from_nanos(self.taken_at.saturating_sub(stamp));
         if header.tp_status & libc::TP_STATUS_COPY != 0 {
@@ -137,15 +139,16 @@ impl RingReceiver {
         let len = usize::try_from(header.tp_snaplen).ok()?;
         if header.tp_snaplen < header.tp_len || start < VNET_HDR_LEN || start + len > self.slot_len
         {
-            // The queue for long frames was full, so the slot has only the beginning.
+            // The socket's queue for long frames was full, so only the truncated copy in the slot
+            // exists.
             self.counters.truncated += 1;
             return None;
         }
-        // SAFETY: `at` is the start of slot `head + index`, the slot is `slot_len` bytes inside the
-        // mapping and `start + len <= slot_len`. The slot's status is TP_STATUS_USER (checked with
-        // acquire in `fill`), so the kernel leaves it alone until `release`, which needs
-        // `&mut self` and so ends this borrow. No other reference into the slot's data lives:
-        // `header` is a copy.
+        // SAFETY: `at` is the start of slot `head + index`, whose `slot_len` bytes lie inside the
+        // mapping, and `start + len <= slot_len`. `fill` saw TP_STATUS_USER with acquire ordering,
+        // so the kernel does not touch the slot until `release`, which takes `&mut self` and thus
+        // ends this borrow. No other reference into the slot's data exists, because `header` is a
+        // copy.
         let slot = unsafe {
             std::slice::from_raw_parts_mut(self.ring.base.as_ptr().add(at), self.slot_len)
         };
@@ -213,8 +216,9 @@ impl RingReceiver {
         ))
     }
 
-    /// Returns `false` and counts the frame if it belongs to another VLAN. The kernel has moved the
-    /// tag into the slot header. VLAN 0 only carries a priority.
+    /// Returns whether the frame belongs to this interface's VLAN, and counts it if not. The kernel
+    /// has moved the VLAN tag into the slot header. A tag with VLAN ID 0 only carries a priority,
+    /// and is accepted.
     fn is_ours(&mut self, header: &libc::tpacket2_hdr) -> bool {
         let tagged =
             header.tp_status & libc::TP_STATUS_VLAN_VALID != 0 && header.tp_vlan_tci & 0x0fff != 0;
@@ -236,8 +240,8 @@ impl RingReceiver {
     }
 
     fn header(&self, at: usize) -> libc::tpacket2_hdr {
-        // SAFETY: as in `status`; a slot begins with a `tpacket2_hdr`, and all bit patterns are
-        // values of it. The slot is ours.
+        // SAFETY: `at` is the aligned start of a slot inside the mapping, and user space owns that
+        // slot. A slot begins with a `tpacket2_hdr`, for which any bit pattern is valid.
         unsafe {
             self.ring
                 .base
@@ -257,8 +261,8 @@ impl RingSender {
     /// Sends up to [`SEND_FRAMES_MAX`] frames starting at `from`. Returns how many were sent.
     pub(crate) fn send(&self, outbox: &Outbox, from: usize) -> io::Result<usize> {
         let count = (outbox.len() - from).min(SEND_FRAMES_MAX);
-        // SAFETY: `iovec` and `mmsghdr` are C structures of integers and pointers; all zeroes is a
-        // value of them.
+        // SAFETY: `iovec` and `mmsghdr` are C structs of integers and pointers, so all zeroes is a
+        // valid value.
         let (mut parts, mut messages): (
             [libc::iovec; SEND_FRAMES_MAX],
             [libc::mmsghdr; SEND_FRAMES_MAX],
@@ -287,18 +291,18 @@ impl RingSender {
     }
 }
 
-/// The ring's memory.
+/// The memory mapping of the receive ring.
 #[derive(Debug)]
 struct Mapping {
     base: NonNull<u8>,
 }
 
-// SAFETY: the memory belongs to this value alone (the kernel aside) and is not tied to a thread.
+// SAFETY: only this value and the kernel access the memory, and it is not tied to a thread.
 unsafe impl Send for Mapping {}
 
 impl Mapping {
     fn new(fd: &OwnedFd) -> io::Result<Self> {
-        // SAFETY: no address is asked for, so no existing mapping is touched.
+        // SAFETY: the kernel chooses the address, so no existing mapping is affected.
         let base = unsafe {
             mmap(
                 std::ptr::null_mut(),
@@ -317,8 +321,8 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: the range was mapped in `new` with this length, and nothing borrows from it any
-        // more: every borrow is of the `RingReceiver`.
+        // SAFETY: `new` mapped this range with the same length. Every reference into it borrows the
+        // `RingReceiver`, so none is left.
         let _still_mapped = unsafe { munmap(self.base.as_ptr().cast(), RING_BYTES) };
     }
 }

@@ -23,10 +23,10 @@ pub(super) fn open(receive_buffer_bytes: usize) -> io::Result<OwnedFd> {
         SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
         None,
     )?;
-    // Otherwise two ports on one interface would forward each other's frames.
+    // Ignore outgoing frames, or two ports on the same interface would forward each other's frames.
     set_option(&socket, libc::PACKET_IGNORE_OUTGOING, &1_i32)?;
-    // SO_RCVBUFFORCE needs CAP_NET_ADMIN in the initial user namespace. The plain option is capped
-    // by the host's limit.
+    // SO_RCVBUFFORCE needs CAP_NET_ADMIN in the initial user namespace. Fall back to SO_RCVBUF,
+    // which is capped at `net.core.rmem_max`.
     if rustix::net::sockopt::set_socket_recv_buffer_size_force(&socket, receive_buffer_bytes)
         .is_err()
     {
@@ -44,9 +44,9 @@ pub(super) fn enlarge_send_buffer(socket: &impl AsFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Binds to one interface and starts to receive every protocol.
+/// Binds the socket to an interface, after which it receives frames of all protocols.
 pub(super) fn bind(socket: &impl AsFd, interface_index: u32) -> io::Result<()> {
-    // SAFETY: `sockaddr_ll` is a C structure of integers, for which all zeroes is a value.
+    // SAFETY: `sockaddr_ll` is a C struct of integers, so all zeroes is a valid value.
     let mut address: libc::sockaddr_ll = unsafe { zeroed() };
     address.sll_family = u16::try_from(libc::AF_PACKET).map_err(io::Error::other)?;
     address.sll_protocol = u16::try_from(libc::ETH_P_ALL)
@@ -88,7 +88,8 @@ pub(super) fn set_filter(
     set_option_at(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
 }
 
-/// Sets an option of level `SOL_PACKET`. `T` is the C structure that packet(7) names for it.
+/// Sets a `SOL_PACKET` socket option. `T` must be the C type that packet(7) specifies for the
+/// option.
 pub(super) fn set_option<T: Copy>(socket: &impl AsFd, option: c_int, value: &T) -> io::Result<()> {
     set_option_at(socket, libc::SOL_PACKET, option, value)
 }
@@ -126,8 +127,7 @@ pub(super) fn take_drops(socket: &impl AsFd) -> u64 {
     let Ok(mut length) = length_of::<libc::tpacket_stats>() else {
         return 0;
     };
-    // SAFETY: the kernel writes at most `length` bytes, the size of the live structure behind the
-    // pointer.
+    // SAFETY: the kernel writes at most `length` bytes, which is the size of `stats`.
     let result = unsafe {
         libc::getsockopt(
             socket.as_fd().as_raw_fd(),
@@ -147,14 +147,14 @@ pub(super) fn take_drops(socket: &impl AsFd) -> u64 {
 /// Returns when the most recently read frame arrived, in nanoseconds of `CLOCK_REALTIME`
 /// (`SIOCGSTAMPNS`, socket(7)). The first call turns timestamps on and returns `None`.
 pub(super) fn last_stamp(socket: &impl AsFd) -> Option<u64> {
-    /// From asm-generic/sockios.h. Of the 64-bit Linux targets, only SPARC and MIPS differ.
+    /// The ioctl number from asm-generic/sockios.h. Among 64-bit Linux targets, only SPARC and MIPS
+    /// differ.
     const SIOCGSTAMPNS: libc::Ioctl = 0x8907;
     let mut stamp = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: this request writes one `timespec`, the size of the live structure behind the
-    // pointer.
+    // SAFETY: this ioctl writes a single `timespec`, and `stamp` has that type.
     let result = unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), SIOCGSTAMPNS, &raw mut stamp) };
     if result != 0 || stamp.tv_sec <= 0 {
         return None;

@@ -8,8 +8,8 @@ use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, 
 
 use super::socket;
 
-/// The length of a frame of another VLAN after filtering. No real frame is this short. The fast
-/// path's filter in atm.bpf.c replaces ours, and uses the same length.
+/// The length in bytes to which the filter truncates frames from other VLANs. No real frame is this
+/// short. The fast path's filter in atm.bpf.c replaces this filter, and uses the same length.
 pub(super) const CUT_LEN: u32 = 12;
 /// A filter result that keeps the whole frame.
 const ALL: u32 = 1 << 18;

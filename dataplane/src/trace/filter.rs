@@ -12,7 +12,8 @@ pub struct TraceFilter {
     pub vip: IpAddr,
     /// If set, only frames from or to this network match.
     pub client: Option<Prefix>,
-    /// The VIP's services. Their frames match even without the VIP, as a NAT server's replies do.
+    /// The VIP's services. Their frames match even if neither address is the VIP, as in a NAT
+    /// server's replies.
     pub services: Vec<VirtualServiceId>,
     /// If set, only frames of `services` match. That excludes frames dropped before their service
     /// was known.

@@ -1,8 +1,8 @@
 //! Streams the engine's decisions to `atmctl trace`. Each trace has a filter and a bounded queue.
 //!
-//! Invariant: the engine never waits for a reader. If a queue is full, the decision is counted
-//! instead, and the reader learns how many are missing at that point. Without a trace, a frame
-//! costs one branch.
+//! Invariant: the engine never waits for a reader. If a queue is full, the decision is dropped and
+//! counted, and the reader is told how many are missing at that point. When no trace is running,
+//! the overhead is one branch per frame.
 
 mod filter;
 
@@ -19,7 +19,7 @@ use tokio::sync::mpsc::error::TrySendError;
 pub use self::filter::TraceFilter;
 use crate::wake;
 
-/// The most traces at a time. Each one costs a comparison for every frame.
+/// The maximum number of concurrent traces. Each trace adds a filter check for every frame.
 pub const TRACES_MAX: usize = 4;
 
 /// The length of a trace's queue: 160 KiB, or 100 ms at 10,000 frames a second.
@@ -35,7 +35,7 @@ pub enum TraceError {
     /// [`TRACES_MAX`] traces are running already.
     #[error("this ATM already has {TRACES_MAX} traces: end one of them")]
     TooMany,
-    /// See [`Handle::closed`](crate::Handle::closed).
+    /// The engine has stopped. [`Handle::closed`](crate::Handle::closed) returns the reason.
     #[error("the packet engine has ended")]
     Gone,
 }
@@ -51,9 +51,9 @@ pub enum Traced {
 /// The core's decision on one frame.
 #[derive(Clone, Debug)]
 pub struct Decision {
-    /// The start of the frame's batch, on the boot-time clock.
+    /// The time at which the engine started the frame's batch, on `CLOCK_BOOTTIME`.
     pub at: Instant,
-    /// The verdict. For [`Verdict::Held`], the final outcome is not traced.
+    /// The core's immediate verdict. For [`Verdict::Held`], the final outcome is not traced.
     pub verdict: Verdict,
     /// The frame's service and server, if known.
     pub labels: FlowLabels,
@@ -95,12 +95,14 @@ pub struct Trace {
     decisions: mpsc::Receiver<Decision>,
     /// The number of lost decisions that have not been reported yet.
     missed: Arc<AtomicU64>,
-    /// A decision held back while the gap before it is reported.
+    /// The next decision, held back until the reader has been told about the lost decisions before
+    /// it.
     next: Option<Decision>,
     waker: Arc<OwnedFd>,
 }
 
-/// Creates both sides of a trace. `waker` is the engine's.
+/// Creates the engine's side and the reader's side of a trace. `waker` is the eventfd that wakes
+/// the engine.
 pub(crate) fn new(filter: TraceFilter, waker: Arc<OwnedFd>) -> (TraceSender, Trace) {
     let (sender, receiver) = mpsc::channel(DECISIONS_MAX);
     let missed = Arc::new(AtomicU64::new(0));
@@ -175,15 +177,15 @@ impl TraceSender {
             Err(TrySendError::Full(())) => {
                 self.missed.fetch_add(1, Ordering::Relaxed);
             }
-            // The next batch removes this trace.
+            // The reader is gone, so the engine will remove this trace in the next batch.
             Err(TrySendError::Closed(())) => {}
         }
     }
 }
 
 impl Trace {
-    /// Returns the next decision or gap, or `None` once the engine has stopped. This is
-    /// cancel-safe.
+    /// Returns the next decision or a count of lost decisions, or `None` once the engine has
+    /// stopped. This method is cancel-safe.
     pub async fn next(&mut self) -> Option<Traced> {
         if let Some(decision) = self.next.take() {
             return Some(Traced::Decision(Box::new(decision)));
