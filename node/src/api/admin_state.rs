@@ -1,4 +1,4 @@
-//! Sets the admin state of a server: enable, drain, disable or weight.
+//! Enables, drains or disables a server, or overrides its weight.
 
 use model::command::{Control, Response as Outcome};
 use model::health::{AdminState, HOST, OverrideKey};

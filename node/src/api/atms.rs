@@ -118,7 +118,7 @@ pub(super) async fn forget_atm(
             "{name} is running with its data directory; stop it first"
         )));
     }
-    // Once the member is a non-voter, an ATM with a new data directory may replace it.
+    // Demote the member to a non-voter, so that an ATM with a new data directory may replace it.
     let left: BTreeSet<u64> = voters.iter().copied().filter(|id| *id != member).collect();
     if left != voters {
         let precondition = Precondition::LastMembershipLogId {
@@ -163,8 +163,8 @@ pub(super) async fn set_atm_state(
     };
     let is_active = name == node.local.name && node.is_active();
     if !request.enabled && is_active {
-        // The operator probably restarts this ATM next, so switch over before responding. The
-        // self-check may have started a switchover already.
+        // The operator will probably restart this ATM next, so switch over before responding. The
+        // self-check may already have started a switchover.
         let _done = failover(node, switchovers, v1::FailoverRequest::default()).await;
     }
     Ok(v1::SetAtmStateResponse {

@@ -1,4 +1,4 @@
-//! The audit log. The ATM that receives a request for a change writes one line about it.
+//! The audit log. Each change request is logged once, by the ATM that first receives it.
 
 use std::fmt::Debug;
 
@@ -14,7 +14,7 @@ const TEXT_MAX: usize = 500;
 /// A request in progress. Dropping it writes the audit line, so a caller cannot avoid the audit log
 /// by disconnecting.
 pub(super) struct Audit {
-    /// The caller. `None` if another ATM relayed the request, because that ATM writes the line.
+    /// The caller's name. `None` for a relayed request, which the relaying ATM logs instead.
     who: Option<String>,
     request: String,
     outcome: (&'static str, String),
@@ -25,7 +25,7 @@ impl Audit {
         Self::begin_as(request, request.get_ref())
     }
 
-    /// Starts auditing a request, but logs `shown` in place of its message.
+    /// Starts auditing a request, logging `shown` instead of the request's message.
     pub(super) fn begin_as<T>(request: &Request<T>, shown: &impl Debug) -> Self {
         let who = access::who().unwrap_or_else(|| "a reload".to_owned());
         Self {

@@ -53,7 +53,7 @@ pub(super) async fn block_clients(
     })
 }
 
-/// Removes sticky clients, using the same sync records as when they expire.
+/// Removes sticky clients by committing the same sync records that their expiry would produce.
 pub(super) async fn forget_clients(
     node: &Node,
     request: v1::ForgetClientsRequest,
@@ -89,8 +89,8 @@ pub(super) async fn forget_clients(
     })
 }
 
-/// Finds the sticky clients in a network. If `mask=` groups clients into a larger network, that
-/// entry matches too.
+/// Finds the sticky entries for the clients in a network. An entry for an enclosing network, which
+/// results from `mask=`, also matches.
 fn sticky_clients(state: &State, clients: Prefix, service: &str) -> Result<Vec<StickyKey>, Status> {
     let named = |id: &VirtualServiceId| {
         let entry = state.services().get(id);

@@ -1,4 +1,4 @@
-//! The steps that all changes share: name the author, check the revision, and commit.
+//! The steps common to all changes: identifying the author, checking the revision, and committing.
 
 use model::command::{Command, Control, Refusal, Response as Outcome};
 use openraft::ReadPolicy;
@@ -8,10 +8,11 @@ use super::errors;
 use super::relay::{CHANGE_TIMEOUT, READ_TIMEOUT};
 use crate::cluster::{Node, ProposeError};
 
-/// The maximum length of an operator's comment. It leaves room for the rest of an event's text.
+/// The maximum length of an operator's comment, in bytes. It leaves room for the rest of the event
+/// log message.
 const COMMENT_BYTES_MAX: usize = 200;
 
-/// Each command has its own kind of response, so only a bug causes this error.
+/// The error message for a response of the wrong kind for its command, which indicates a bug.
 const UNEXPECTED_RESPONSE: &str = "unexpected response from the state machine";
 
 /// Commits a change, and returns its outcome and log index. `late` is the error message on timeout.
@@ -23,7 +24,8 @@ pub(super) async fn commit(
     commit_command(node, &Command::Control(control), late).await
 }
 
-/// Like [`commit`], but for any command.
+/// Commits any command, and returns its outcome and log index. `late` is the error message on
+/// timeout.
 pub(super) async fn commit_command(
     node: &Node,
     command: &Command,

@@ -97,7 +97,8 @@ pub(super) async fn apply_config(
     if let Some((number, source, hosts)) = &current
         && *source == file.source
         && *hosts == file.hosts
-        // Reapplying an unconfirmed version confirms it or extends its deadline.
+        // Do not skip an identical version that is unconfirmed: reapplying it confirms it or
+        // extends its deadline.
         && node.read(|state| state.confirmed_commit().is_none())
         && expected.is_none_or(|expected| expected == *number)
     {

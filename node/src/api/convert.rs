@@ -38,7 +38,7 @@ pub(super) fn general_warning(code: &str, message: String) -> v1::Warning {
     }
 }
 
-/// Converts an address conflict from its form in the Peer service.
+/// Converts an address conflict from the Peer service's message type to the Admin service's.
 pub(super) fn conflict(reported: peer::Conflict) -> v1::Conflict {
     use peer::conflict::Claimant;
     let claimant = match reported.claimant() {
@@ -107,7 +107,7 @@ fn known_or_empty(state: &State, what: &str, name: &str, known: bool) -> Result<
     )))
 }
 
-/// Maps the dataplane's numeric service and server ids to their names.
+/// Maps the dataplane's numeric service and server IDs to their names.
 pub(super) struct NameTable {
     services: BTreeMap<VirtualServiceId, (String, SocketAddr)>,
     servers: BTreeMap<ServerId, String>,
@@ -139,7 +139,7 @@ impl NameTable {
 }
 
 /// Looks up the name for an ID. Falls back to the numeric ID, because the dataplane may briefly use
-/// one that has been removed from the state.
+/// an ID that has been removed from the replicated state.
 fn name<'a, I: Copy + Display>(id: Option<I>, known: impl Fn(I) -> Option<&'a String>) -> String {
     id.map_or_else(String::new, |id| {
         known(id).map_or_else(|| format!("number {id}"), Clone::clone)

@@ -10,7 +10,8 @@ use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::replicator::ReplicatorCounters;
 
-/// Returns all counters. The request filters only those that are kept per service and server.
+/// Returns all counters. The request's filter applies only to the per-service and per-server
+/// counters.
 pub(crate) async fn counters(
     node: &Node,
     dataplane: &Dataplane,

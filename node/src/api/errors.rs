@@ -9,10 +9,12 @@ use tonic_types::{ErrorDetails, FieldViolation, StatusExt};
 /// The suggested retry delay, long enough for a quorum of ATMs to elect a new leader.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Details are sent in a header, where base64 adds a third. Many clients reject headers over 8 KiB.
+/// The size limit for the violations in an error's details. Details are sent in a base64-encoded
+/// header, which makes them a third larger, and many clients reject headers over 8 KiB.
 const VIOLATIONS_BYTES_MAX: usize = 4096;
 
-/// Messages are truncated to this length, because they may quote a whole line of the file.
+/// Error messages are truncated to this many bytes, because they may quote a whole line of the
+/// configuration file.
 const TEXT_BYTES_MAX: usize = 400;
 
 /// Builds an error that tells the client that nothing was changed and a retry is safe.

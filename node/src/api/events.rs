@@ -12,15 +12,15 @@ use tonic::Status;
 use crate::cluster::Node;
 use crate::cluster::raft::StateWatch;
 
-/// Limits the clients that follow events. Each costs a connection and a task that every event
-/// wakes.
+/// The maximum number of clients that may follow the event log. Each uses a connection and a task
+/// that wakes on every event.
 const EVENT_FOLLOWERS_MAX: usize = 64;
 
 /// The response stream of `ListEvents`.
 pub(super) type EventPages =
     Pin<Box<dyn Stream<Item = Result<v1::ListEventsResponse, Status>> + Send>>;
 
-/// Streams the events whose number is greater than `request.after`.
+/// Streams the events whose sequence number is greater than `request.after`.
 pub(super) fn events(
     node: &Arc<Node>,
     followers: &EventFollowers,
@@ -66,7 +66,7 @@ struct EventReader {
     state_watches: tokio::sync::watch::Receiver<StateWatch>,
     after: u64,
     first: bool,
-    /// Present only if the client follows new events.
+    /// The client's slot under the follower limit. `None` if the client does not follow new events.
     permit: Option<OwnedSemaphorePermit>,
 }
 

@@ -22,7 +22,7 @@ use crate::forwarding::dataplane::{Dataplane, ServerRoute};
 use crate::health::HealthView;
 use crate::real_server::plans::Servers;
 
-/// The time between the two counter samples that give the current frame rate.
+/// The interval between the two counter samples from which the frame rate is computed.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Lists every fact that decides whether a server gets new connections.
@@ -147,7 +147,8 @@ fn is_checked(state: &State, name: &str) -> bool {
     services.any(|service| service.agent != Agent::None)
 }
 
-/// Describes an admin state that restricts new connections. Returns `None` for any other.
+/// Describes a disabled or draining admin state. Returns `None` if the admin state does not
+/// restrict new connections.
 fn admin_state_fact(service: &str, admin_state: Option<&v1::AdminState>) -> Option<v1::ServerFact> {
     let admin_state = admin_state?;
     let (effect, what) = match admin_state.mode.as_str() {

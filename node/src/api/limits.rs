@@ -21,7 +21,7 @@ pub(super) type LimitUsage = watch::Sender<Vec<v1::Limit>>;
 const INTERVAL: Duration = Duration::from_secs(2);
 const WARN_PERCENT: u64 = 80;
 
-/// SNAT can use ports 1024 to 65535 for each port of a server.
+/// The number of source ports (1024 to 65535) available to SNAT for each server port.
 const SOURCE_PORTS: u64 = 64_512;
 
 fn needs_restart(node: &Node) -> Option<String> {
@@ -35,7 +35,7 @@ fn needs_restart(node: &Node) -> Option<String> {
     })
 }
 
-/// Updates the published usage and its notices periodically. Never returns.
+/// Periodically publishes the resource usage and updates the related notices. Never returns.
 pub(crate) async fn watch_limits(
     node: Arc<Node>,
     dataplane: Arc<Dataplane>,

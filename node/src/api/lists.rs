@@ -18,7 +18,8 @@ use super::{clients, convert, errors};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 
-/// Entries per message. Looking up this many connections blocks the dataplane for about 50 us.
+/// The number of entries per response message. Looking up this many connections blocks the
+/// dataplane for about 50 microseconds.
 const PAGE: usize = 1000;
 
 /// The response stream of a list request.
@@ -115,8 +116,8 @@ pub(super) fn list_connections(
     Ok(stream::iter([Ok(first)]).chain(pages).boxed())
 }
 
-/// Asks the dataplane for the state of these connections. A backup sees no packets and returns
-/// none.
+/// Queries the dataplane for the state of the given connections. Returns an empty list on a backup,
+/// which sees no packets.
 async fn progress(
     node: &Node,
     dataplane: &Dataplane,

@@ -1,4 +1,4 @@
-//! The Admin service, through which operators and programs manage the cluster at any ATM.
+//! The Admin service, which lets operators and programs manage the cluster through any ATM.
 
 mod admin_state;
 mod atms;

@@ -18,7 +18,7 @@ use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::rpc::access::{self, RELAYED};
 use crate::cluster::rpc::channels;
 
-/// The timeout for a read at the leader.
+/// The timeout for a read request that is relayed to the leader.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout for committing a change or completing a switchover.
@@ -110,13 +110,14 @@ async fn explain_no_quorum(node: &Node, status: Status) -> Status {
         return status;
     };
     match status.get_details_retry_info() {
-        // Retry information means that nothing was changed, so preserve it.
+        // Preserve the retry information, which tells the client that nothing was changed.
         Some(_) => errors::try_again(why),
         None => Status::new(status.code(), why),
     }
 }
 
-/// Returns an error message if the voters have no quorum without the unreachable ATMs in `silent`.
+/// Returns an error message if the reachable voters do not form a quorum. `silent` names the
+/// unreachable ATMs.
 pub(super) fn no_majority<'a>(
     node: &Node,
     silent: impl Iterator<Item = &'a str>,

@@ -157,7 +157,7 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<v1::ApplyConfigResponse>, Status> {
         let api = self.api()?;
         let there = |mut client: Client, request| async move { client.apply_config(request).await };
-        // Keep the file out of the audit log. The version history already has it.
+        // Keep the configuration text out of the audit log. The version history already stores it.
         let shown = v1::ApplyConfigRequest {
             source: format!("{} bytes", request.get_ref().source.len()),
             ..request.get_ref().clone()

@@ -22,7 +22,7 @@ use crate::real_server::plans::Servers;
 use crate::vip::conflicts::Conflicts;
 use crate::vip::failover::Timeline;
 
-/// Everything that contributes to `atmctl status`.
+/// The data sources for `atmctl status`.
 pub(crate) struct StatusSources {
     pub(crate) node: Arc<Node>,
     pub(crate) dataplane: Arc<Dataplane>,
@@ -110,7 +110,8 @@ impl StatusSources {
                 .iter()
                 .find(|(name, _, _)| *name == atm.name)
                 .and_then(|(_, _, hello)| hello.as_ref())
-                // An ATM with a new data directory has the same name, but is not this member.
+                // Match on the node ID, because an ATM with a new data directory keeps its name but
+                // is a different member.
                 .filter(|hello| hello.node == node);
             let reachable = mine || hello.is_some();
             let applied_index = if mine {
@@ -256,7 +257,7 @@ impl StatusSources {
     }
 }
 
-/// Returns a notice that names the ATMs whose old software blocks a newer format level.
+/// Returns a notice that lists the ATMs whose old software prevents an upgrade of the format level.
 fn held_back(state: &State, members: &[(u64, Atm)]) -> Option<String> {
     let newest = state.members().values().map(|member| member.reads).max()?;
     if newest <= state.level() {

@@ -49,7 +49,7 @@ pub(super) async fn trace(
     Ok(replies.boxed())
 }
 
-/// Reads a trace and resolves its ids to names.
+/// Reads a trace and resolves its service and server IDs to names.
 struct TraceReader {
     trace: Trace,
     /// The configuration version that `names` was built from.
@@ -63,7 +63,8 @@ impl TraceReader {
         Some(match self.trace.next().await? {
             Traced::Missed(missed) => Event::Missed(missed),
             Traced::Decision(decision) => {
-                // Rebuild the names only when the version changes. Doing it per frame is too slow.
+                // Rebuild the name table only when the configuration version changes. Rebuilding it
+                // for every frame would be too slow.
                 if self.node.state_machine.watch().borrow().config != self.version {
                     let (state, _) = self.node.state_machine.state();
                     self.version = state.config_number();
@@ -75,7 +76,7 @@ impl TraceReader {
     }
 }
 
-/// Builds the dataplane's filter from a request, resolving service names to their current ids.
+/// Builds the dataplane's filter from a request, resolving service names to their current IDs.
 fn filter(state: &State, request: &v1::TraceRequest) -> Result<TraceFilter, Status> {
     let vip: IpAddr = request.vip.parse().map_err(|_| {
         errors::invalid_field("vip", &format!("{:?} is not an IP address", request.vip))

@@ -44,7 +44,8 @@ impl TrafficHistory {
         }
     }
 
-    /// Records or copies samples until the engine stops.
+    /// Records samples while active and copies them from the leader otherwise, until the engine
+    /// stops.
     pub(super) async fn record(self: Arc<Self>, dataplane: Arc<Dataplane>) {
         let (mut before, mut leader) = (None, None);
         while let Ok(now) = dataplane.engine().snapshot().await {

@@ -29,20 +29,20 @@ use crate::settings::{PortSetting, Settings};
 use crate::vip::conflicts::Conflicts;
 use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
 
-/// Limits the connections that wait for their sync record to commit. Each holds one frame. This
-/// covers 250 ms at 40,000 new connections per second.
+/// The maximum number of connections that may wait for their sync record to commit. Each buffers
+/// one frame. The limit covers 250 ms at 40,000 new connections per second.
 const PENDING_MAX: usize = 10_000;
 
 /// The capacity of the queue of switchover requests.
 const SWITCHOVERS_MAX: usize = 4;
 
-/// Each step of a graceful shutdown is abandoned after this time. The lease has expired by then.
+/// The timeout for each step of a graceful shutdown. It is long enough for the lease to expire.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// All resources of an ATM, opened in advance so that errors occur before anything starts.
 pub(crate) struct Prepared {
     pub(crate) shared: Resources,
-    /// The Peer port and the local Admin socket.
+    /// The listeners for the Peer port and the local Admin socket.
     pub(crate) listeners: [Box<dyn Listener>; 2],
     pub(crate) data: DataDir,
     pub(crate) events: dataplane::SyncEvents,
@@ -254,7 +254,8 @@ impl AtmRole {
         }
     }
 
-    /// Returns a channel that triggers a reload of the file. One queued request covers any number.
+    /// Returns a channel that triggers a reload of the configuration file. Requests made while one
+    /// is already queued can be dropped.
     pub(crate) fn reloads(&self) -> mpsc::Sender<()> {
         self.reloads.clone()
     }

@@ -24,9 +24,9 @@ pub struct Failure(pub(crate) ExitReason);
 pub(crate) enum ExitReason {
     Settings(SettingsError),
     ClusterFile(ClusterFileError),
-    /// The configuration names this host neither as an ATM nor as a server.
+    /// The configuration lists this host neither as an ATM nor as a server.
     NoPart,
-    /// The configuration does not name this host, which has no IP address yet.
+    /// The configuration does not list this host, and the host has no IP address yet.
     NoAddress,
     /// `--recover` found no saved state.
     NothingToRecover(String),

@@ -14,14 +14,15 @@ use crate::cluster::Node;
 use crate::cluster::peer::identity::{self, DataDir};
 use crate::host::{self, Host, LogLimits};
 
-/// The log limit grows with the connection table, because large snapshots are slow to write.
+/// The allowed log size per connection, in bytes. The limit grows with the connection table because
+/// large snapshots are slow to write.
 const LOG_BYTES_PER_CONNECTION: u64 = 8;
 
 /// The log may grow by this factor while a follower needs a snapshot. Otherwise a busy leader would
 /// purge the entries after the snapshot before the follower has installed it.
 const CATCH_UP_FACTOR: u64 = 8;
 
-/// Runs the maintenance until shutdown.
+/// Runs the periodic maintenance until shutdown.
 pub(crate) async fn run_housekeeping(
     node: Arc<Node>,
     data: Arc<Mutex<DataDir>>,

@@ -51,7 +51,8 @@ async fn supervise_child() -> io::Result<u8> {
     for (number, mut arriving) in passed_on {
         passing.spawn(async move {
             while arriving.recv().await.is_some() {
-                // The child may have exited already, in which case we exit next.
+                // Ignore errors: if the child has already exited, this process is about to exit
+                // too.
                 let _ended = kill_process(child, number);
             }
         });

@@ -41,8 +41,8 @@ pub struct App {
 }
 
 impl App {
-    /// Validates both configuration files without changing anything. Returns lines for the operator
-    /// that name this host's roles.
+    /// Validates both configuration files without changing anything. Returns a description of this
+    /// host's roles for the operator.
     pub async fn check(settings: &Settings, host: &dyn Host) -> Result<Vec<String>, Failure> {
         let file = ClusterFile::load(&settings.cluster_config).await?;
         let part = file.part(&own_names(host, settings.name.as_deref()));
@@ -79,8 +79,9 @@ impl App {
         Ok(recover::recover(settings, name, host).await?)
     }
 
-    /// Undoes the changes that a killed server agent left on this host, and returns a line for
-    /// each. An ATM's firewall rules stay, because they keep the host from answering for the VIPs.
+    /// Undoes the changes that a killed server agent left on this host, and returns one line of
+    /// output per change. An ATM's firewall rules are kept, because they stop the host from
+    /// answering for the VIPs.
     pub async fn clean_up(settings: &Settings) -> Result<Vec<String>, Failure> {
         let mut done = role::clean_up(&settings.data_dir).await?;
         if done.is_empty() {
@@ -89,14 +90,14 @@ impl App {
         Ok(done)
     }
 
-    /// Starts every role that the configuration gives to `host`.
+    /// Starts every role that the configuration assigns to `host`.
     pub async fn start(settings: Settings, host: Arc<dyn Host>) -> Result<Self, Failure> {
         let own = own_names(&*host, settings.name.as_deref());
         let file = configuration(&settings, &own).await;
         let part = file
             .as_ref()
             .map_or(Part::default(), |file| file.part(&own));
-        // A server that has received a plan from the ATMs before needs no file.
+        // A server with a cached plan from the ATMs does not need a configuration file.
         let is_named = part.atm.is_some() || part.server.is_some();
         let follows = !is_named && ServerAgent::has_cached_plan(&settings, &*host);
         let file = match file {
@@ -162,7 +163,7 @@ impl App {
         });
     }
 
-    /// Returns a view of the ATM, if this host is one.
+    /// Returns a handle for inspecting the ATM role, or `None` if this host is not an ATM.
     pub fn atm(&self) -> Option<AtmView> {
         self.atm.as_ref().map(AtmRole::view)
     }

@@ -1,7 +1,8 @@
 //! Runs the programs of the `Notify` directives.
 //!
-//! Invariants: the daemon never blocks on a program. Each program runs once at a time, role changes
-//! take priority over events, and the last role that a program receives is the current one.
+//! Invariants: the daemon never blocks on a program. At most one instance of each program runs at a
+//! time, role changes take priority over events, and the last role that a program receives is the
+//! current one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -25,11 +26,13 @@ use crate::cluster::Node;
 /// The lease is polled at this interval, because its expiry wakes no task.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RUN_MAX: Duration = Duration::from_mins(1);
-/// At shutdown, the time allowed for running programs, and again for the `STOP` call.
+/// The time allowed at shutdown for running programs to finish. The `STOP` call gets the same time
+/// again.
 const STOP_MAX: Duration = Duration::from_secs(2);
 /// The maximum number of queued calls per program.
 const WAITING_MAX: usize = 256;
-/// A backup reports only events younger than this, because it may be replaying the log.
+/// The maximum age of an event that a backup reports, in milliseconds. Older events may come from
+/// replaying the log.
 const RECENT_MS: u64 = 5000;
 
 const EVENT: &str = "EVENT";
@@ -39,7 +42,7 @@ type ProgramKey = (String, String);
 
 #[derive(Default)]
 struct CallQueue {
-    /// The last role that was queued.
+    /// The role most recently queued for this program.
     state: &'static str,
     waiting: VecDeque<(&'static str, Call)>,
     is_running: bool,
@@ -52,9 +55,10 @@ struct Notifier {
     config: Arc<Config>,
     queues: BTreeMap<ProgramKey, CallQueue>,
     running: JoinSet<(ProgramKey, ProgramExit)>,
-    /// The number of the last event that was processed.
+    /// The sequence number of the last processed event.
     last_event: u64,
-    /// Events before this time are replays from the log, and were reported when they happened.
+    /// The start time in Unix milliseconds. Earlier events are replayed from the log and have
+    /// already been reported.
     started_ms: u64,
     /// True if this ATM owns the latest epoch.
     is_reporter: bool,
@@ -95,7 +99,7 @@ pub(super) async fn notify(
 }
 
 impl Notifier {
-    /// Returns this ATM's role as a keepalived state name and as a phrase for people.
+    /// Returns this ATM's role as a keepalived state name and as a human-readable description.
     fn state(&self) -> (&'static str, String) {
         match self.node.fault() {
             _ if self.node.is_active() => ("MASTER", "is active".to_owned()),
@@ -153,8 +157,8 @@ impl Notifier {
         for (path, _) in before.keys() {
             self.node.local.readiness.notice(path, [].into());
         }
-        // Remember removed programs that still run, so that re-adding one cannot run it twice at
-        // once.
+        // Keep tracking removed programs that are still running, so that re-adding one cannot start
+        // a second instance.
         let running = before.into_iter().filter(|(_, queue)| queue.is_running);
         self.queues.extend(running.map(|(program, _)| {
             (
@@ -168,7 +172,8 @@ impl Notifier {
         self.start();
     }
 
-    /// Catches up with the state, and returns the new events that this ATM must report.
+    /// Refreshes the configuration and epoch from the replicated state, and returns the new events
+    /// that this ATM must report.
     fn new_events(&mut self) -> Vec<ClusterEvent> {
         // A stale configuration may name a program that must no longer run.
         if !self.node.has_caught_up() {

@@ -45,9 +45,9 @@ pub(crate) async fn run(
 /// The result of comparing the file with the current version, ignoring comments and layout.
 enum FileState {
     Unchanged,
-    /// Holds the text of the file.
+    /// The file differs from the current version. Contains the file's text.
     Changed(String),
-    /// Holds the rendered error messages.
+    /// The file is invalid. Contains the formatted error messages.
     Invalid(String),
     Unreadable(io::Error),
 }

@@ -53,7 +53,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 const REVOCATION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The channels on which the process commands a running ATM.
+/// The channels through which the daemon sends commands to a running ATM.
 pub(super) struct Commands {
     pub(super) switchovers: (
         mpsc::Sender<SwitchoverRequest>,
@@ -62,7 +62,7 @@ pub(super) struct Commands {
     pub(super) reloads: mpsc::Receiver<()>,
 }
 
-/// The ATMs with which this one bootstraps a new group, by node id. Empty if the group exists.
+/// The founding members of a new group, keyed by node ID. Empty if the group already exists.
 type Founders = BTreeMap<u64, Atm>;
 
 /// Finds the group, starts Raft and all subsystems, and runs until `stop` or a fatal error.
@@ -83,12 +83,13 @@ pub(super) async fn run_atm(
         () = stop.cancelled() => return Ok(()),
         found = atm.find_group(&mut data) => found?,
     };
-    // Both must be on disk before the first vote, and before the group learns of this start.
+    // The membership must be on disk before the first vote, and the start count before the group
+    // learns of this start.
     data.set_member(member.clone())?;
     data.note_start()?;
     let (node, pause) = atm.start_raft(&member, &founders).await?;
     let data = Arc::new(Mutex::new(data));
-    // The order of shutdown is: Raft, then the tasks, then the notifier.
+    // Raft is shut down first, then the tasks, and the notifier last.
     let mut notifier = JoinSet::new();
     let stop_notifier = stop.child_token();
     let api = atm.spawn_subsystems(&node, pause, events, commands, &data);
@@ -120,10 +121,10 @@ pub(super) async fn run_atm(
     outcome
 }
 
-/// The parts of an ATM that exist before it has joined a group.
+/// The components of an ATM that are created before it joins a group.
 struct Startup {
     shared: Resources,
-    /// The ATMs of the configuration that the process started with.
+    /// The ATMs listed in the startup configuration.
     atms: Vec<PeerAddr>,
     local: Arc<LocalNode>,
     peers: Peers,
@@ -233,7 +234,7 @@ impl Startup {
         }
     }
 
-    /// Returns to the group that the data directory names, or else joins or bootstraps one.
+    /// Rejoins the group recorded in the data directory, or else joins or bootstraps a group.
     async fn find_group(&self, data: &mut DataDir) -> Result<(Member, Founders), ExitReason> {
         let (local, peers, shared) = (&self.local, &self.peers, &self.shared);
         let found = if let Some(member) = data.member().cloned() {
@@ -483,8 +484,8 @@ impl Founding for Founder {
     }
 }
 
-/// Converts a bootstrap error. If the data directory has become useless, this also retires it, so
-/// that the next start uses a new one.
+/// Converts a bootstrap error to an exit reason. If the data directory can no longer be used, also
+/// marks it so that the next start creates a new identity.
 fn give_up(data: &mut DataDir, error: BootstrapError) -> ExitReason {
     let noted = match error {
         BootstrapError::Left => data.note_group().and_then(|()| data.give_up()),

@@ -33,7 +33,7 @@ pub struct RaftRole {
 /// A member of the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupMember {
-    /// The Raft node id.
+    /// The Raft node ID.
     pub node: u64,
     pub name: String,
     /// The random identifier of the member's data directory.
@@ -61,7 +61,7 @@ impl AtmView {
         self.events.clone()
     }
 
-    /// Returns the lease that the dataplane sees. It may have expired.
+    /// Returns the dataplane's current lease, which may have expired.
     pub fn lease(&self) -> Option<Lease> {
         self.lease.read()
     }
@@ -129,14 +129,14 @@ impl AtmView {
             named.filter(|_| metrics.state == ServerState::Leader)
         };
         if let Some(target) = target {
-            // The first poll queues the request. The caller observes the result as a change of
-            // leader.
+            // Polling the future once queues the request. The caller sees the result as a leader
+            // change.
             let _ = raft.trigger().transfer_leader(target).now_or_never();
         }
     }
 
-    /// Makes a follower start an election that its leader does not expect, as a leadership transfer
-    /// that arrives late would. The simulator uses this to attack the lease rules.
+    /// Forces a follower to start an election without its leader's knowledge, as a delayed
+    /// leadership transfer would. The simulator uses this to test the lease rules.
     pub async fn force_election(&self) {
         let Some((raft, _)) = self.consensus.get() else {
             return;
@@ -144,7 +144,7 @@ impl AtmView {
         let metrics = raft.metrics().borrow_watched().clone();
         if metrics.state == ServerState::Follower && metrics.current_leader.is_some() {
             let request = TransferLeaderRequest::new(metrics.vote, metrics.id, None);
-            // The outcome is visible in the role.
+            // Ignore the result, because the caller observes the outcome through the Raft role.
             let _ = raft.handle_transfer_leader(request).await;
         }
     }

@@ -24,7 +24,8 @@ pub(crate) struct LeaseKeeper {
     longest_silence: Arc<AtomicU64>,
     /// The log index of the entry that defines the voters. Written only under the `rules` lock.
     voters_at: Arc<AtomicU64>,
-    /// For each follower, the send time of the last round that it acknowledged with a synced log.
+    /// For each follower, the send time of the last append that it acknowledged with its log synced
+    /// to disk.
     synced: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
 }
 
@@ -83,8 +84,8 @@ impl LeaseKeeper {
         Duration::from_nanos(self.longest_silence.load(Ordering::Relaxed))
     }
 
-    /// Records a granted vote and returns the age to send with it. Must be called before the
-    /// response is sent.
+    /// Records a granted vote, and returns the lease age to include in the vote response. Must be
+    /// called before the response is sent.
     pub(crate) fn vote_granted(&self, term: Term) -> Duration {
         let mut rules = self.rules();
         rules.vote_granted(term, self.clock.now())
@@ -100,7 +101,7 @@ impl LeaseKeeper {
         self.rules().campaign_started(term);
     }
 
-    /// Records a vote for this process that has just arrived.
+    /// Records that this process has just received a vote from `from`.
     pub(crate) fn grant_received(&self, term: Term, from: NodeId, age: Duration) {
         self.rules()
             .grant_received(term, from, age, self.clock.now());
@@ -124,15 +125,15 @@ impl LeaseKeeper {
         self.publish(&mut rules);
     }
 
-    /// Records that a follower acknowledged a round without bypassing a pending disk sync.
+    /// Records that a follower acknowledged an append with no disk sync pending.
     pub(crate) fn round_synced(&self, from: NodeId, sent: Instant) {
         let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
         let last = synced.entry(from).or_insert(sent);
         *last = sent.max(*last);
     }
 
-    /// Returns true if the follower acknowledged, with a synced log, a round sent less than
-    /// `within` ago.
+    /// Returns true if the follower has acknowledged an append sent less than `within` ago, with
+    /// its log synced to disk.
     pub(crate) fn has_synced_ack(&self, from: NodeId, within: Duration) -> bool {
         let synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
         synced

@@ -1,8 +1,8 @@
 //! Executes the membership changes that [`model::members`] plans. The leader moves the Raft group
 //! towards the current configuration, one step at a time.
 //!
-//! Invariant: two leaders cannot both change the same membership, because each step names the
-//! membership entry that it replaces.
+//! Invariant: two leaders cannot both change the same membership, because each step is conditional
+//! on the log ID of the membership entry that it replaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -84,7 +84,7 @@ impl Members {
         }
     }
 
-    /// Updates the peer list to the configured ATMs plus any members that have yet to leave.
+    /// Sets the peer list to the configured ATMs plus any members whose removal is pending.
     fn update_peers(&self) {
         let wanted = self
             .node
@@ -99,8 +99,8 @@ impl Members {
         let peers = known
             .into_iter()
             .filter(|peer_addr| peer_addr.name != self.node.local.name);
-        // Keep the peers from the configuration file until the state has a configuration or another
-        // member.
+        // Keep the peers from the configuration file until the replicated state contains a
+        // configuration or another member.
         let peers: Vec<PeerAddr> = peers
             .map(|peer_addr| PeerAddr {
                 address: self

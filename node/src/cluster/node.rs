@@ -21,7 +21,7 @@ use crate::cluster::raft::{LogStore, Raft, StateMachine, WhyElected};
 use crate::cluster::rpc::channels::Channels;
 use crate::timing::{Timing, unix_ms};
 
-/// An event that takes longer to commit is given up. Nothing depends on it.
+/// The timeout for committing an entry to the event log. A lost entry is harmless.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This ATM as a member of its Raft group. It is built once, when Raft has started.
@@ -43,7 +43,7 @@ pub(crate) struct Node {
     pub(crate) timing: Timing,
     /// The capacity of the connection table. It is fixed until the process restarts.
     pub(crate) connections_max: usize,
-    /// True if the process started as a witness, and so has no packet port.
+    /// True if the process started as a witness and therefore has no packet port.
     pub(crate) is_portless: bool,
     pub(crate) clock: Arc<dyn Clock>,
     /// Cancelled when the process shuts down.
@@ -59,7 +59,7 @@ pub(crate) enum ProposeError {
     /// Raft has stopped or rejected the write.
     #[error("{0}")]
     Raft(String),
-    /// The command may still be committed later.
+    /// The commit timed out. The command may still be committed later.
     #[error("no quorum within {0:?}")]
     Timeout(Duration),
 }
@@ -75,13 +75,14 @@ impl Node {
         !self.lease.left().is_zero()
     }
 
-    /// Returns true once the state records the current start of this ATM. Before that, the state
-    /// may be arbitrarily old.
+    /// Returns true once the local replica contains this ATM's registration for the current run.
+    /// Until then, the replica may be arbitrarily stale.
     pub(crate) fn has_caught_up(&self) -> bool {
         self.local.is_registered()
     }
 
-    /// Returns why this ATM cannot serve clients. A witness or a disabled ATM has no fault.
+    /// Returns why this ATM cannot serve clients. Returns `None` if it is healthy, a witness or
+    /// disabled.
     pub(crate) fn fault(&self) -> Option<String> {
         let bar = self.read(|state| state.ineligibility(&self.local.name));
         let fault = self.local.readiness.fault();

@@ -9,10 +9,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-/// How long a refused caller stays in the notices.
+/// How long a refused caller is listed in the operator notices.
 const REFUSED_FOR: Duration = Duration::from_mins(10);
 
-/// The most refused callers to remember. An attacker could try from any number of addresses.
+/// The maximum number of refused callers to remember. An attacker could use any number of
+/// addresses.
 const REFUSED_MAX: usize = 16;
 
 /// A requirement that an ATM must meet to serve clients.

@@ -1,8 +1,9 @@
 //! Group commit: decides how many sync records a log entry waits for (ADR-0025).
 //!
-//! An entry costs as much as a hundred records. Under load, one entry per second therefore waits a
-//! whole [`WINDOW`] to measure the rate, and the others wait for half as many records as arrived in
-//! that window. Clients that open connections one after another are thus never all blocked at once.
+//! The overhead of a log entry equals the cost of a hundred records. Under load, one probe entry
+//! per second waits a full [`WINDOW`] to measure the arrival rate. The other entries wait for half
+//! as many records as the probe collected, so clients that open connections sequentially are never
+//! all blocked at once.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use tokio::time::Instant;
 /// The maximum time that an entry waits for more records.
 pub(super) const WINDOW: Duration = Duration::from_millis(10);
 
-/// The batch size of a measuring entry. At half this size, an entry's overhead is already small.
+/// The target batch size of a probe entry, which measures the arrival rate. Even at half this size,
+/// the per-entry overhead is small.
 const PROBE_RECORDS: u16 = 96;
 
 /// Batching starts at this many new connections per [`PERIOD`].
@@ -39,8 +41,8 @@ impl Batcher {
         self.wanted
     }
 
-    /// Adapts the batch size after an entry with `records` records, of which `opened` open a
-    /// connection.
+    /// Adjusts the batch size after a log entry is written. `records` is the entry's record count,
+    /// and `opened` is how many of those are new connections.
     pub(super) fn note(&mut self, records: usize, opened: usize, now: Instant) {
         let came = u16::try_from(records).map_or(self.wanted, |came| came.min(self.wanted));
         let was_probe = self.wanted == PROBE_RECORDS;

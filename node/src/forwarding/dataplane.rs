@@ -33,9 +33,10 @@ pub(crate) struct Dataplane {
     interfaces: Vec<String>,
     inputs: Mutex<TableInputs>,
     firewall: Box<dyn HostFirewall>,
-    /// Held until the firewall is updated. When both are needed, lock `inputs` first.
+    /// The lock is held for the whole firewall update. To take both locks, lock `inputs` first.
     firewall_inputs: Mutex<FirewallInputs>,
-    /// Has its own lock, so that a failover never waits for a firewall update.
+    /// Information about the other ATMs. It has its own lock, so that a failover never waits for a
+    /// firewall update.
     others: Mutex<OtherAtmsState>,
     routes: std::sync::Mutex<Option<Box<dyn Routes>>>,
 }
@@ -52,7 +53,7 @@ struct TableInputs {
     unknown_interfaces: BTreeSet<String>,
 }
 
-/// The two sources of the firewall rules.
+/// The inputs from which the firewall rules are built.
 #[derive(Default)]
 struct FirewallInputs {
     /// The rules derived from the forwarding table.
@@ -66,7 +67,7 @@ struct FirewallInputs {
 struct OtherAtmsState {
     /// The replicated state, this host's addresses, and the route lookup.
     last: Option<(State, Vec<IpAddr>, NextHop)>,
-    /// The latest ownership, which may be newer than the one in `last`.
+    /// The latest VIP ownership, which may be newer than the one in `last`.
     ownership: Option<Ownership>,
     last_sent: BTreeMap<IfaceId, OtherAtms>,
 }
@@ -76,7 +77,7 @@ struct AppliedState {
     state: State,
     index: u64,
     nat_servers: Vec<NatServer>,
-    /// True if any service is checked through its VIP.
+    /// True if any service's health check is sent to its VIP.
     probes: bool,
 }
 
@@ -204,13 +205,13 @@ impl Dataplane {
             .collect()
     }
 
-    /// Returns the name of an interface that receives nothing.
+    /// Returns the name of an interface that is not receiving any traffic, if there is one.
     pub(crate) fn silent_interface(&self) -> Option<&String> {
         let IfaceId(iface) = self.handle.stats().deaf_iface()?;
         self.interfaces.get(usize::from(iface))
     }
 
-    /// Returns an address that the packet path sends from, and that this host no longer has.
+    /// Returns a source address that the engine uses but that is no longer assigned to this host.
     pub(crate) async fn lost_address(&self) -> Option<IpAddr> {
         let inputs = self.inputs.lock().await;
         let own = &inputs.view.as_ref()?.own;
@@ -443,8 +444,9 @@ struct Sizes {
     servers: usize,
 }
 
-/// Returns the source addresses that servers use for outbound connections through this ATM: their
-/// own, and the VIPs if a tunnel or DSR server is among them.
+/// Returns the source addresses that SNAT servers use for outbound connections through this ATM.
+/// These are the servers' own addresses, plus the VIPs if any of the servers uses tunnelling or
+/// DSR.
 fn snat_sources(table: &ForwardingTable) -> Vec<IpAddr> {
     let servers = table.servers.iter();
     let calling = servers.filter(|server| table.snat_servers.contains(&server.id));

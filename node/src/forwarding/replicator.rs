@@ -16,7 +16,8 @@ use tracing::debug;
 use super::batcher::{Batcher, WINDOW};
 use crate::cluster::Node;
 
-/// A later commit is useless, because the engine has dropped the held packet by then.
+/// The timeout for committing an entry. Waiting longer is pointless, because the engine has dropped
+/// the buffered packet by then.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Replication counters since the process started.
@@ -28,7 +29,8 @@ pub(crate) struct ReplicatorCounters {
     pub(crate) committed: AtomicU64,
     /// Connections whose client could not be made sticky, because the sticky table was full.
     pub(crate) not_stuck: AtomicU64,
-    /// Changes refused because of no lease, no quorum, a stale epoch or a full table.
+    /// Connection changes refused because the lease or quorum was lost, the epoch was stale, or the
+    /// table was full.
     pub(crate) refused: AtomicU64,
 }
 
@@ -96,7 +98,8 @@ impl Replicator {
                 refused,
                 not_stuck,
             }) => {
-                // `accepted` includes `not_stuck` changes that the state machine added itself.
+                // Subtract the `not_stuck` changes that the state machine itself added to
+                // `accepted`.
                 let not_stuck = u64::from(not_stuck);
                 let committed = (accepted.len() as u64).saturating_sub(not_stuck);
                 self.counters

@@ -14,7 +14,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-/// The engine keeps a conflict for at least a minute, so polling misses none.
+/// The polling interval. The engine keeps a conflict for at least a minute, so none is missed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The current conflicts. Clones share the list.
@@ -83,7 +83,8 @@ impl Conflicts {
     }
 }
 
-/// Includes the start time, so a conflict that ends and recurs between two polls counts as new.
+/// Returns the key that identifies a conflict. It includes the start time, so a conflict that ends
+/// and recurs between two polls is treated as new.
 fn key(conflict: &Conflict) -> (IpAddr, MacAddr, Instant) {
     (conflict.vip, conflict.mac, conflict.first)
 }

@@ -27,7 +27,8 @@ use crate::cluster::raft::{RoleMetrics, voters};
 use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
 
-/// A proposal that times out is retried while this ATM is still the leader.
+/// The timeout for a Raft proposal. After a timeout, the proposal is retried as long as this ATM is
+/// the leader.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time allowed for a leadership transfer. It is short because no ATM serves the VIPs
@@ -44,7 +45,7 @@ pub(crate) struct SwitchoverRequest {
     /// The successor. `None` picks the most up-to-date ATM, with ties broken by configuration
     /// order.
     pub(crate) to: Option<String>,
-    /// The reason, for the event log.
+    /// The reason for the switchover, which is written to the event log.
     pub(crate) why: String,
     pub(crate) respond_to: Responder,
 }
@@ -52,7 +53,7 @@ pub(crate) struct SwitchoverRequest {
 struct FailoverDriver {
     node: Arc<Node>,
     dataplane: Arc<Dataplane>,
-    /// Committed as the first configuration if the group has none.
+    /// The configuration file. It is committed as the first version if the group has none.
     file: ClusterFile,
     requests: mpsc::Receiver<SwitchoverRequest>,
     /// The timestamps of the latest failover, which the API reads.
@@ -79,7 +80,7 @@ pub(crate) async fn run(
 
 /// The mutable state of the driver's loop.
 struct DriverState {
-    /// The last time that this ATM tried to give up a leadership that it must not use.
+    /// The last time that this ATM tried to step down because it is not allowed to become active.
     stepped_down_at: Option<Instant>,
     rules: Rules,
     metrics: RoleMetrics,
@@ -90,7 +91,7 @@ struct DriverState {
     why: String,
     /// True once the expiry of the lease has been logged.
     is_fenced: bool,
-    /// True once a disk stall without a successor has been logged.
+    /// True once this ATM has logged that its disk is stalled and no successor is available.
     is_stuck: bool,
 }
 
@@ -134,7 +135,7 @@ impl FailoverDriver {
         }
     }
 
-    /// Logs the loss and the return of the quorum. This polls, because lease expiry wakes no task.
+    /// Logs when the quorum is lost or regained. This polls, because lease expiry wakes no task.
     fn log_quorum_change(&self, run: &mut DriverState) {
         let is_fenced = run.rules.active().is_some() && !self.node.is_active();
         if is_fenced && !run.is_fenced {
@@ -158,7 +159,8 @@ impl FailoverDriver {
             (state.current().is_some(), latest)
         });
         let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
-        // A barred ATM never becomes active. If it already is, it needs to lead for the switchover.
+        // An ineligible ATM must not become active. If it is already active, it must keep leading
+        // to complete the switchover.
         let may_lead = is_active || self.bar().is_none();
         Observation {
             leading: (leads && may_lead).then_some(metrics.vote.leader_id().term),
@@ -250,7 +252,8 @@ impl FailoverDriver {
                     StopReason::Requested => info!("releasing the lease for a switchover"),
                 }
                 self.node.lease.ownership_ended();
-                // Ignore errors, because a stopped engine sends nothing either.
+                // Ignore errors: they mean that the engine has stopped, so it sends no packets
+                // anyway.
                 let _ = self.dataplane.engine().relinquish().await;
                 Some(ActionResult::Stopped)
             }
@@ -410,8 +413,8 @@ impl FailoverDriver {
         }
     }
 
-    /// Starts a switchover. Only an ATM that responds after the request can be the successor,
-    /// because an earlier heartbeat may come from one that has just died.
+    /// Starts a switchover. The successor must have responded after the request was made, because
+    /// an earlier response may come from an ATM that has since died.
     async fn switchover(&self, run: &mut DriverState, request: SwitchoverRequest) {
         let asked = tokio::time::Instant::now();
         let answers = async {
@@ -421,7 +424,7 @@ impl FailoverDriver {
                 tokio::time::sleep(self.node.timing.heartbeat / 4).await;
             }
         };
-        // Go on without the ATMs that have not responded in time.
+        // Proceed without the ATMs that have not responded in time.
         let _ = tokio::time::timeout(self.node.timing.detection, answers).await;
         let group = self.group(asked.elapsed());
         let begun = run
@@ -506,8 +509,9 @@ impl FailoverDriver {
             .collect()
     }
 
-    /// Waits until a member has the whole log, and returns false at the deadline. While this ATM
-    /// forwards, the log keeps growing, so the entries that exist now are enough.
+    /// Waits until a member has replicated the log, and returns false at the deadline. The log
+    /// keeps growing while this ATM forwards traffic, so only the entries that exist now are
+    /// awaited.
     async fn wait_for_log(&self, member: u64, deadline: Instant) -> bool {
         let mut metrics = self.node.raft.metrics();
         let enough = self
@@ -536,7 +540,8 @@ impl FailoverDriver {
         tokio::time::timeout(left, caught_up).await.unwrap_or(false)
     }
 
-    /// Waits for an ownership newer than `epoch`. Returns `None` at the deadline.
+    /// Waits for an ATM to own the VIPs in an epoch later than `epoch`. Returns `None` at the
+    /// deadline.
     async fn later_ownership(&self, epoch: Epoch, deadline: Instant) -> Option<(Epoch, String)> {
         let mut state_watches = self.node.state_machine.watch();
         let taken = state_watches.wait_for(|state_watch| {

@@ -45,7 +45,7 @@ const FILES: [(&str, &str, &str); 3] = [
     ),
 ];
 
-/// Limits on the request body. The larger one fits a configuration of 1 MiB.
+/// Size limits for a request body, in bytes. The larger limit fits a 1 MiB configuration.
 const BODY_BYTES_MAX: usize = 4 << 10;
 const CONFIG_BYTES_MAX: usize = 2 << 20;
 

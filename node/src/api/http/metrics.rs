@@ -126,7 +126,7 @@ impl Scrape {
                 status.idle_connections,
             );
         }
-        // An ATM that is waiting to join has no node id yet.
+        // An ATM that is waiting to join has no node ID yet.
         for atm in status.atms.iter().filter(|atm| atm.node != 0) {
             self.add("atm_member_reachable", &[("atm", &atm.name)], atm.reachable);
             self.add("atm_member_lag_entries", &[("atm", &atm.name)], atm.lag);

@@ -27,10 +27,10 @@ use crate::settings::Settings;
 use server::{HttpResponse, Request};
 
 const METRICS_PORT: u16 = 9410;
-/// The port that the console of TurboLinux Cluster Server used.
+/// The default console port, the same as in TurboLinux Cluster Server.
 const CONSOLE_PORT: u16 = 910;
 
-/// The interval for retrying a port and for updating the gRPC health status.
+/// The interval between attempts to open a port, and between updates of the gRPC health status.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The engine is considered hung if it takes longer than this to respond.
@@ -44,12 +44,12 @@ pub(crate) struct Web {
     pub(crate) admin: AdminService,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) health: HealthReporter,
-    /// Serializes scrapes, and holds the earliest start of the next one.
+    /// Serializes metrics scrapes, and holds the earliest time at which the next scrape may start.
     pub(crate) scraping: Mutex<Option<Instant>>,
 }
 
 impl Web {
-    /// Serves both ports. Never returns.
+    /// Serves the metrics port and the console port. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         tokio::join!(
             self.serve_metrics(),
@@ -153,7 +153,8 @@ impl Web {
         }
     }
 
-    /// The liveness probe. It fails only if a restart would help, so not when other ATMs are lost.
+    /// The liveness probe. It fails only if a restart would help, so losing other ATMs does not
+    /// fail it.
     async fn liveness(&self) -> Result<(), String> {
         let Ok(api) = self.admin.api() else {
             return Ok(());
@@ -164,7 +165,8 @@ impl Web {
         }
     }
 
-    /// An ATM is ready if it is active or follows a leader, has caught up, and has no fault.
+    /// The readiness probe. An ATM is ready if it is active or follows a leader, has caught up, and
+    /// has no fault.
     fn readiness(&self) -> Result<(), String> {
         let api = self
             .admin

@@ -34,13 +34,15 @@ const REFUSALS_AT_ONCE: u64 = 128;
 /// The pause before each response on a connection.
 const RESPONSE_PAUSE: Duration = Duration::from_millis(50);
 
-/// After a call or a scrape, the server rests for four times its duration, within these bounds.
+/// Bounds on the pause after a console call or a metrics scrape. The pause is four times as long as
+/// the request took.
 const REST_MIN: Duration = Duration::from_millis(20);
 const REST_MAX: Duration = Duration::from_millis(200);
 
 /// The timeout for a TLS handshake, a request's headers, or its body.
 pub(super) const READ_MAX: Duration = Duration::from_secs(10);
-/// A connection accepts requests for this long, and has as long again to finish its last response.
+/// How long a connection accepts requests. It then gets the same time again to finish its last
+/// response.
 const LIFE: Duration = Duration::from_mins(1);
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
@@ -110,7 +112,8 @@ pub(super) async fn serve<F: Future<Output = HttpResponse>>(
     }
 }
 
-/// Runs `work` once no other user of `turn` is running or resting.
+/// Runs `work` while holding the `turn` lock, after the pause that follows the previous request has
+/// elapsed.
 pub(super) async fn serialize<T>(
     turn: &Mutex<Option<Instant>>,
     work: impl Future<Output = T>,

@@ -27,7 +27,7 @@ pub(super) struct SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    /// Receives a snapshot, then waits until the previous one is installed.
+    /// Receives a snapshot, then waits until the previous snapshot has been installed.
     ///
     /// Cancels any transfer in progress, because its sender has either restarted it or is no longer
     /// the leader.

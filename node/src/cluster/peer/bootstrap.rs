@@ -27,15 +27,15 @@ const ROUND: Duration = Duration::from_millis(100);
 /// The interval at which an unchanged "waiting" message is logged again.
 const PROGRESS: Duration = Duration::from_secs(60);
 
-/// How long the founder waits for the remaining ATMs once a majority is present. They can join
-/// later.
+/// How long the founder waits for the remaining ATMs once a majority is present. ATMs that arrive
+/// later join the running group.
 const LATECOMERS: Duration = Duration::from_secs(1);
 
 /// A new group is abandoned if a majority has not joined within this time.
 const GIVE_UP: Duration = Duration::from_secs(10);
 
-/// The extra delay per position in `AtmPool` before an ATM founds the group in place of the first
-/// one.
+/// How long an ATM waits, for each ATM listed before it in `AtmPool`, before it founds the group
+/// itself.
 const STAND_IN: Duration = Duration::from_secs(2);
 
 /// After this long without an append, the leader is presumed gone and a member asks its peers
@@ -88,7 +88,7 @@ pub(crate) trait Founding {
     fn random(&self) -> u64;
 }
 
-/// The way in which this ATM enters a group.
+/// How this ATM enters a group: as a member of an existing one, or as the founder.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum GroupEntry {
     /// This ATM is a member of an existing group.
@@ -99,7 +99,7 @@ pub(crate) enum GroupEntry {
 
 impl LocalNode {
     /// Asks the peers once whether this member may rejoin after a restart. Unreachable peers do not
-    /// block it.
+    /// prevent it from rejoining.
     pub(crate) async fn check_return(
         &self,
         member: &Member,
@@ -141,8 +141,8 @@ impl LocalNode {
             if reply.leader == 0 {
                 return Ok(());
             }
-            // If this ATM has promised nothing, two groups were founded at once and its own never
-            // started.
+            // If no other ATM depends on this log, two groups were founded concurrently and this
+            // ATM's group never started.
             return Err(if store.has_promised_nothing(member.node) {
                 BootstrapError::NeverStarted
             } else {
@@ -239,7 +239,8 @@ impl LocalNode {
                 if since.elapsed() >= late + STAND_IN * rank {
                     match host.find_vip_owner().await {
                         None => return Ok(self.found(atms, &founders, || host.random())),
-                        // The VIP may belong to an older group whose ATMs are not in the file.
+                        // The VIP may belong to an older group whose ATMs are not in the
+                        // configuration file.
                         Some(who) => missing.push(who),
                     }
                 }
@@ -348,8 +349,8 @@ fn is_unknown(
     !is_known && unaware > replies.len().div_ceil(2)
 }
 
-/// Initializes Raft once a majority of all ATMs has joined the new group, which two groups cannot
-/// both achieve. Fails if no majority joins in time.
+/// Initializes Raft once a majority of all ATMs has joined the new group. At most one group can
+/// reach that majority. Fails if no majority joins in time.
 pub(crate) async fn found(
     local_node: &LocalNode,
     peers: &Peers,

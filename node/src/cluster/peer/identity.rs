@@ -31,9 +31,11 @@ impl Drop for DataDir {
 struct StoredIdentity {
     format: u32,
     name: String,
-    /// A random ID created with the directory, which distinguishes it from a lost predecessor.
+    /// A random ID generated when the directory is created. It distinguishes the directory from an
+    /// earlier one that was lost.
     incarnation: String,
-    /// The number of starts as a member. A lower count than the group's reveals an old copy.
+    /// How many times this ATM has started as a member. If the group has recorded a higher count,
+    /// this directory is an outdated copy.
     #[serde(default)]
     starts: u64,
     /// True if this member was removed. The next start then creates a new identity.
@@ -102,11 +104,12 @@ impl StoredIdentity {
     }
 }
 
-/// The subdirectory that keeps the log and snapshot of the most recent former membership.
+/// The subdirectory to which the log and snapshot are moved after this ATM leaves a group. Only the
+/// most recent ones are kept.
 const FORMER: &str = "former";
 
-/// Moves the log and snapshot to the `former` subdirectory. An interrupted run is repeated at the
-/// next start.
+/// Moves the log and snapshot to the `former` subdirectory. If interrupted, the move is repeated at
+/// the next start.
 fn move_away(directory: &Path) -> io::Result<()> {
     let former = directory.join(FORMER);
     let had = ["log", "snapshot"].map(|name| (directory.join(name), former.join(name)));
@@ -258,7 +261,7 @@ impl DataDir {
         &self.path
     }
 
-    /// Returns the random ID that the directory got when it was created.
+    /// Returns the random ID that was generated when the directory was created.
     pub(crate) fn incarnation(&self) -> &str {
         &self.identity.incarnation
     }

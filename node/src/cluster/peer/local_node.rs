@@ -1,4 +1,4 @@
-//! This ATM's identity towards its peers, and its handling of Hello requests.
+//! The identity that this ATM presents to its peers, and the handler for Hello requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -26,11 +26,11 @@ use crate::cluster_file::peer_addrs;
 
 const SOFTWARE: &str = env!("CARGO_PKG_VERSION");
 
-/// A join request expires after this time. A waiting ATM repeats it several times within that
+/// How long a join request stays valid. A waiting ATM repeats its request several times within this
 /// period.
 const WAITS_FOR: Duration = Duration::from_secs(3);
 
-/// The most pending join requests, which is several times the largest group size.
+/// The maximum number of pending join requests. It is several times the maximum group size.
 const WAITING_MAX: usize = 64;
 
 /// Handles Hello requests.
@@ -65,7 +65,7 @@ pub(crate) struct LocalNode {
     participation: OnceLock<Participation>,
 }
 
-/// Identifies one start of an ATM with a given data directory.
+/// Identifies one run of the daemon with a given data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Start {
     /// The start count, beginning at 1.
@@ -79,7 +79,7 @@ pub(crate) struct Start {
 pub(crate) enum HelloPurpose {
     /// Only queries the peer's status.
     Query,
-    /// Asks to join the group or, for a member, to register this start.
+    /// Asks to join the group. An existing member uses this to register its restart.
     Join,
     /// Asks whether a member whose log ends at this index may rejoin.
     Rejoin(u64),
@@ -190,7 +190,7 @@ impl LocalNode {
         }
     }
 
-    /// Returns the member entry that registers this start with the group.
+    /// Returns the member entry with which this ATM registers at startup.
     pub(crate) fn entry(&self) -> MemberEntry {
         MemberEntry {
             starts: self.start.number,
@@ -202,7 +202,7 @@ impl LocalNode {
         }
     }
 
-    /// Returns true if the local replica of the state records this start.
+    /// Returns true if the local replica contains this ATM's registration for the current run.
     pub(crate) fn is_registered(&self) -> bool {
         self.participation.get().is_some_and(|part| {
             let node = NodeId(part.member.node);
@@ -228,7 +228,7 @@ impl LocalNode {
         })
     }
 
-    /// Commits the registration of this start. This succeeds only on the leader.
+    /// Commits this ATM's registration for the current run. This succeeds only on the leader.
     pub(crate) async fn register(&self) {
         if let Some(part) = self.participation.get() {
             // A follower fails here, and registers through a Hello request to the leader instead.
@@ -438,8 +438,8 @@ impl HelloHandler for LocalNode {
                 let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
                 waiting.retain(|_, (_, at)| at.elapsed() < WAITS_FOR);
                 let is_full = waiting.len() >= WAITING_MAX;
-                // The first data directory to ask under a name keeps its place until its request
-                // expires.
+                // If several data directories ask to join under one name, the first has priority
+                // until its request expires.
                 match waiting.get_mut(&request.name) {
                     Some(known) if known.0 != asked.0 => {}
                     Some(known) => *known = asked,
@@ -460,8 +460,8 @@ impl HelloHandler for LocalNode {
                     name: request.name,
                     ifaces: request.interfaces.into_iter().map(iface_from).collect(),
                 };
-                // A member that receives no appends keeps asking. Skip duplicates, so that the log
-                // does not grow.
+                // A member that receives no appends keeps repeating its registration. Skip
+                // duplicates so that the log does not grow.
                 let known = part
                     .state_machine
                     .read(|state| state.members().get(&node) == Some(&member));

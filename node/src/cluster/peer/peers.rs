@@ -1,5 +1,5 @@
-//! Clients for the other ATMs: those in the current configuration, and members that have yet to
-//! leave.
+//! Clients for the other ATMs: those in the current configuration, and members whose removal is
+//! pending.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -15,7 +15,8 @@ use tracing::warn;
 use crate::cluster::peer::local_node::{HelloPurpose, LocalNode};
 use crate::cluster::rpc::channels::{Channels, peer_client};
 
-/// A peer that does not respond to a Hello request within this time is absent for that round.
+/// The timeout for a Hello request. A peer that misses it is treated as absent until the next
+/// request.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A client for another ATM's Peer service.
@@ -39,7 +40,6 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    /// Creates an empty list.
     pub(crate) fn new(channels: Channels) -> Self {
         let list = Arc::new(Mutex::new(Arc::from([])));
         Self { channels, list }
@@ -113,7 +113,7 @@ impl Peers {
         join_all(answers).await
     }
 
-    /// Returns a client for the other known address of an ATM that is moving.
+    /// Returns a client for the alternative address of an ATM whose address is changing.
     fn elsewhere(&self, other: &PeerClient) -> Option<PeerClient> {
         let address = self.channels.elsewhere(&other.name, &other.address)?;
         let client = peer_client(self.channels.to_peer(&address).ok()?);

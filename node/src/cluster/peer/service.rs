@@ -29,14 +29,14 @@ use crate::cluster::raft::{APPEND_TIMEOUT, LogStore, Raft, StateMachine, Suspici
 use crate::cluster::rpc::access::Unauthorized;
 use crate::host::{Caller, ConnectionInfo};
 
-/// How long a heartbeat waits for a disk sync. At the shortest interval, a heartbeat times out
-/// after 8 ms.
+/// How long a heartbeat waits for a disk sync to finish. This must stay below the shortest
+/// heartbeat timeout, which is 8 ms.
 const SYNC_WAIT: Duration = Duration::from_millis(2);
 
-/// The size limit of a Hello request, part of which is written to the log.
+/// The size limit of a Hello request, in bytes. Part of the request is written to the Raft log.
 const HELLO_BYTES_MAX: usize = 64 * 1024;
 
-/// The size limit of a program list, which names each program of a configuration once.
+/// The size limit of a program list, in bytes. The list names each configured program once.
 const PROGRAMS_BYTES_MAX: usize = 1024 * 1024;
 
 /// The size limit of a health report, enough for the status and failure reason of 65,535 servers.
@@ -80,8 +80,8 @@ impl Consensus {
         Ok(())
     }
 
-    /// Rejects a message whose sender is a different member than the certificate names. Unknown
-    /// node IDs are accepted, because an ATM that lags does not know every member.
+    /// Rejects a message if its sender's node ID belongs to an ATM other than the one in the
+    /// certificate. Unknown node IDs are accepted, because a lagging ATM may not know every member.
     fn check_sender(&self, from: &Caller, node: u64) -> Result<(), Status> {
         if !matches!(from, Caller::Certified(..)) {
             return Ok(());
@@ -92,8 +92,9 @@ impl Consensus {
             .map_or(Ok(()), |atm| check_name(from, &atm.name))
     }
 
-    /// Completes when a heartbeat, whose arrival is already recorded, may be acknowledged without
-    /// openraft. openraft does not respond during a sync. ADR-0001 explains why this is safe.
+    /// Waits until a heartbeat may be acknowledged without going through openraft, which does not
+    /// respond during a disk sync. The heartbeat's arrival must already be recorded. ADR-0001
+    /// explains why this is safe.
     async fn may_overtake_sync(&self, leader: Vote) {
         loop {
             tokio::time::sleep(SYNC_WAIT).await;
@@ -189,7 +190,8 @@ impl peer_service_server::PeerService for PeerService {
         };
         let consensus = self.consensus(&first.group, first.target)?;
         let lease = consensus.lease.clone();
-        // The planted bug records an append's arrival only when it is answered.
+        // For mutation tests, `Bug::LateStamp` delays recording an append's arrival until the
+        // response is sent.
         let late = planted::is(Bug::LateStamp).then(|| lease.clone());
         let stamps = late.is_none();
         let mut appends = Appends::to(&consensus.raft);
@@ -317,8 +319,8 @@ impl peer_service_server::PeerService for PeerService {
             })
         };
         let own = check(&meta)?;
-        // Send a stale leader the current vote now, so that it cannot cancel another leader's
-        // transfer.
+        // Reject a stale leader at once with the current vote, so that it cannot cancel another
+        // leader's snapshot transfer.
         if own.leader_id().term > vote.leader_id().term {
             return answer(&own);
         }
@@ -436,7 +438,7 @@ fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     Ok(ConnectionInfo::find(request.extensions())?.caller.clone())
 }
 
-/// Rejects a caller whose certificate has a different name.
+/// Rejects a caller whose certificate was not issued to `name`.
 fn check_name(from: &Caller, name: &str) -> Result<(), Status> {
     match from {
         Caller::Certified(who, ..) if !who.is_named(name) => {

@@ -19,15 +19,16 @@ use tokio::time::{Instant, timeout_at};
 use super::log_store::command_len;
 use super::{Entry, LogId, TypeConfig};
 
-/// The longest delay before a follower receives committed entries. Entries that are further apart
-/// than this are not delayed.
+/// The maximum delay before a follower receives committed entries. Entries that arrive at longer
+/// intervals than this are sent immediately.
 const DELAY_MAX: Duration = Duration::from_millis(25);
 
-/// How long an entry is withheld from a lazy follower while the others commit it. If one of them
-/// fails, one entry is delayed by this much and the lazy follower takes its place.
+/// How long an entry is withheld from a lazy follower while the other followers commit it. If one
+/// of those fails, a single entry is delayed by this much, and the lazy follower then replaces it
+/// in the quorum.
 const COMMIT_WAIT: Duration = Duration::from_millis(5);
 
-/// Held entries are sent immediately once they reach this many bytes.
+/// Buffered entries are sent immediately once their total size reaches this many bytes.
 const HELD_BYTES_MAX: usize = 64 * 1024;
 
 type Append = AppendEntriesRequest<TypeConfig>;
@@ -58,15 +59,16 @@ pub(super) fn coalesced(
 
 #[derive(Default)]
 struct AppendCoalescer {
-    /// The pending appends merged into one, and the arrival time of the first.
+    /// The buffered appends merged into one, and the time at which the first of them arrived.
     held: Option<(Append, Instant)>,
     held_bytes: usize,
     due: Option<Instant>,
     is_lazy: bool,
-    /// The last entry that was sent before its commit.
+    /// The last entry that was sent to the follower while still uncommitted.
     racing: Option<LogId>,
     last_entry_at: Option<Instant>,
-    /// No append is delayed until the commit of this entry has been sent to the follower.
+    /// An urgent entry. Appends are sent without delay until the follower has been told that it is
+    /// committed.
     urgent: Option<LogId>,
 }
 
@@ -110,14 +112,15 @@ impl AppendCoalescer {
         self.urgent
             .take_if(|entry| Some(*entry) <= append.leader_commit);
         if let Some(entry) = uncommitted(&append) {
-            // This follower may now complete the quorum, in which case another one becomes lazy.
+            // This follower may now be part of the quorum, in which case another follower becomes
+            // lazy.
             (self.racing, self.is_lazy) = (Some(entry), false);
         }
         Some(append)
     }
 }
 
-/// Returns the last entry of an append, unless that is committed.
+/// Returns the last entry of an append, or `None` if there is no uncommitted entry.
 fn uncommitted(append: &Append) -> Option<LogId> {
     let last = append.entries.last().map(RaftEntry::log_id);
     last.filter(|_| last > append.leader_commit)

@@ -34,11 +34,11 @@ use crate::host::{Change, Host, LogDisk, Space};
 /// that the disk is stuck. Callers then wait.
 const QUEUE_MAX: usize = 4096;
 
-/// The most appends per sync. A larger batch would only delay its first append.
+/// The maximum number of appends per disk sync. A larger batch would only delay its first append.
 const GROUP_MAX: usize = 256;
 
-/// The most command bytes per message, unless a single entry is larger. Even a slow link and disk
-/// handle this much well within the append timeout.
+/// The maximum total size of the commands in one message, unless a single entry is larger. Even a
+/// slow link and disk handle this much well within the append timeout.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// The memory overhead of an entry in bytes, excluding its command.
@@ -72,9 +72,9 @@ pub(crate) struct LogStore {
 struct LogShared {
     memory: Mutex<LogCache>,
     clock: Arc<dyn Clock>,
-    /// The start of the current write in nanoseconds since boot, or 0 if the writer is idle.
+    /// The start time of the current write in nanoseconds since boot, or 0 if the writer is idle.
     busy_since: AtomicU64,
-    /// Bytes appended since a snapshot was last due.
+    /// The number of bytes appended since `snapshot_due` last returned true.
     appended: AtomicU64,
     /// The lease keeper, which must learn of new voters before any other component.
     lease: OnceLock<LeaseKeeper>,
@@ -98,9 +98,9 @@ impl LogCache {
 enum Job {
     Append(Vec<(u64, Vec<u8>)>, IOFlushed<TypeConfig>),
     Vote(Vec<u8>, oneshot::Sender<io::Result<()>>),
-    /// Removes entries from this index on.
+    /// Removes the entry at this index and all later entries.
     Truncate(u64, oneshot::Sender<io::Result<()>>),
-    /// Removes entries up to and including this one.
+    /// Removes all entries up to and including the given log ID.
     Purge(v1::LogId, u64, oneshot::Sender<io::Result<()>>),
 }
 
@@ -426,7 +426,8 @@ impl Disk {
                 .map(u64::from_be_bytes)
                 .map_err(|_| LoadError::Damaged("a log key has the wrong length".into()))?;
             if expected.is_some_and(|expected| index < expected) {
-                // A crash between writing the purge mark and removing the entries left this behind.
+                // Skip entries left behind by a crash between writing the purge mark and deleting
+                // them.
                 continue;
             }
             if expected.is_some_and(|expected| index != expected) {

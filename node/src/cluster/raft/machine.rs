@@ -44,7 +44,7 @@ pub(crate) trait Applied: Send + Sync + 'static {
     fn connections(&self, changes: Vec<ConnectionChange>) -> BoxFuture<'_, ()>;
     /// Called when an input of the forwarding table has changed.
     fn table(&self, state: &State, index: u64) -> BoxFuture<'_, ()>;
-    /// Called when an ownership begins or ends.
+    /// Called when an ATM's ownership of the VIPs begins or ends.
     fn ownership(&self, state: &State) -> BoxFuture<'_, ()>;
     /// Called at startup, and when a snapshot replaces the whole state.
     fn replaced(&self, state: &State, index: u64) -> BoxFuture<'_, ()>;
@@ -319,7 +319,8 @@ impl StateMachine {
                     .map(|ownership| ownership.name.as_str());
                 trace!(target: "lease", epoch = epoch.0, atm, index = id.index(), now_ns, "begun");
             }
-            // A registration may change a member's interface addresses, which the table contains.
+            // A registration may change a member's interface addresses, which are part of the
+            // forwarding table.
             let ifaces = matches!(response, Response::Registered) && core.state.current().is_some();
             let changed =
                 ifaces || matches!(response, Response::Applied(_) | Response::Changed(true));
@@ -408,8 +409,8 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
         let _writing = self.shared.writing.lock().await;
         let (state_machine, path) = (self.clone(), self.shared.snapshot_path.clone());
         blocking(&*self.shared.host, move || {
-            // Each shard that changes while this clone exists is copied, so drop it before the
-            // sync.
+            // The state is copy-on-write, so every shard modified while this clone exists is
+            // copied. Drop the clone before the slow disk sync.
             let core = state_machine.core().clone();
             let meta = SnapshotMeta {
                 last_log_id: core.applied,
@@ -418,7 +419,8 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
             snapshot_file::write_parts(&path, &meta, move |write| core.state.encode_to(write))?;
             Ok(Snapshot {
                 meta,
-                // openraft takes the bytes from `get_current_snapshot`.
+                // Leave the image empty, because openraft reads the data through
+                // `get_current_snapshot`.
                 snapshot: SnapshotImage::own(Bytes::new()),
             })
         })

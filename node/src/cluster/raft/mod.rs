@@ -1,5 +1,5 @@
-//! The openraft integration: log storage, state machine and network. It confines the openraft API,
-//! which changes between releases.
+//! The openraft integration: log storage, state machine and network. It isolates the rest of the
+//! code from the openraft API, which changes between releases.
 //!
 //! Invariant: only this module names openraft's storage and network traits, entries and votes.
 //! Elsewhere, `timing` builds the openraft configuration, and other modules read metrics and
@@ -80,7 +80,7 @@ pub(crate) struct Atm {
     pub(crate) name: String,
     /// The `host:port` of the ATM's Peer service.
     pub(crate) address: String,
-    /// The random ID of the ATM's data directory. A new directory makes a new member.
+    /// The random ID of the ATM's data directory. An ATM with a new directory is a new member.
     pub(crate) incarnation: String,
 }
 

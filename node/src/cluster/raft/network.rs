@@ -49,8 +49,8 @@ pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// considered faulty.
 pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// The retry interval for an unreachable peer. A returning ATM is reached within one or two
-/// heartbeats.
+/// The retry interval for an unreachable peer. It is short enough to reach a restarted ATM within
+/// one or two heartbeats.
 const BACKOFF: Duration = Duration::from_millis(50);
 
 /// Creates openraft's connections to the other ATMs.
@@ -85,8 +85,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Returns the switch that pauses heartbeats. It has an effect only while its `run` task is
-    /// running.
+    /// Returns the flag that pauses heartbeats. It has an effect only while the
+    /// `HeartbeatPause::run` task is running.
     pub(crate) fn pause(&self) -> HeartbeatPause {
         self.pause.clone()
     }
@@ -132,7 +132,7 @@ pub(crate) struct PeerConnection {
     tried: Option<String>,
 }
 
-/// The rounds that await a response, oldest first.
+/// The appends that await a response, oldest first.
 type Sent = Arc<Mutex<VecDeque<Round>>>;
 
 /// An append that has been sent but not yet acknowledged.
@@ -145,7 +145,7 @@ struct Round {
 
 impl PeerConnection {
     /// Returns the current client, or creates one. After a failure it tries the peer's other
-    /// address, because a moving ATM may be at its original or its newly configured one.
+    /// address, because an ATM whose address is changing may be at either the old or the new one.
     fn client(&mut self) -> Result<PeerServiceClient<Channel>, RPCError<TypeConfig>> {
         if let Some((_, client)) = &self.client {
             return Ok(client.clone());
@@ -423,7 +423,8 @@ fn answers<'s>(
         let message = loop {
             match tokio::time::timeout(APPEND_TIMEOUT, replies.message()).await {
                 Ok(message) => break message,
-                // A timeout is an error only if a round has been waiting that long.
+                // Ignore the timeout unless the oldest pending append has waited for all of
+                // `APPEND_TIMEOUT`.
                 Err(_)
                     if oldest(&sent)
                         .is_none_or(|at| link.from.now().saturating_since(at) < APPEND_TIMEOUT) => {

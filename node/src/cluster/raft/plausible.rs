@@ -24,7 +24,7 @@ use tracing::warn;
 use super::codec::MalformedMessage;
 use super::{Entry, LogId, Membership, Metrics, Raft, SnapshotMeta, TypeConfig, Vote};
 
-/// The most terms that an ATM can have missed, equal to one per second for 136 years.
+/// The maximum number of terms that an ATM can have missed: one election per second for 136 years.
 const TERMS_MISSED_MAX: u64 = 1 << 32;
 
 /// The largest plausible node ID. IDs are assigned sequentially.
@@ -57,8 +57,8 @@ pub(crate) enum Implausible {
     /// The message names a sender other than the one in the certificate.
     #[error("the sender does not match its certificate")]
     Impostor,
-    /// The candidate's log ends at the local commit index, but that log does not list it as a
-    /// member.
+    /// The candidate's log ends at the local commit index, but the membership at that index does
+    /// not include the candidate.
     #[error("node {0} is not a member of the group")]
     NotMember(u64),
     /// A candidate sent a message that only a leader may send, or the reverse.
@@ -70,7 +70,7 @@ pub(crate) enum Implausible {
     /// An entry has a later term than its sender.
     #[error("term {term} is inconsistent with {at}")]
     Future { at: At, term: u64 },
-    /// No log can contain both entries.
+    /// The two entries cannot both be in the same log.
     #[error("{at} contradicts {sure}")]
     Contradiction {
         /// The entry that the message refers to.
@@ -120,8 +120,8 @@ pub(crate) fn vote(known: &Known, request: &VoteRequest<TypeConfig>) -> Result<(
         return Ok(());
     };
     check_not_future(last, &request.vote)?;
-    // A log that ends at our commit index has the same members as ours. A longer log may have
-    // others.
+    // A candidate whose log ends at our commit index has the same membership as we do. A longer log
+    // may contain membership changes.
     let node = request.vote.leader_id().voted_for;
     let members = [&known.membership_config, &known.committed_membership_config];
     if Some(last) == known.local_committed
@@ -166,7 +166,8 @@ pub(crate) fn snapshot(known: &Known, vote: &Vote, meta: &SnapshotMeta) -> Resul
     contradicts_nothing(last, committed_before(known, vote))
 }
 
-/// Checks that the snapshot's ownership did not begin in a later term than its last entry.
+/// Checks that the VIP ownership in a snapshot did not begin in a later term than the snapshot's
+/// last entry.
 pub(super) fn state(meta: &SnapshotMeta, state: &State) -> Result<(), Implausible> {
     let begun = state.ownership().map_or(0, |ownership| ownership.term);
     match meta.last_log_id {
@@ -276,7 +277,7 @@ pub(crate) fn acknowledgement(
     }
 }
 
-/// Checks that `vote` belongs to another ATM, has a plausible term, and is committed exactly if
+/// Checks that `vote` belongs to another ATM, has a plausible term, and is committed if and only if
 /// `leads` is true.
 fn sender(known: &Known, vote: &Vote, leads: bool) -> Result<(), Implausible> {
     let node = vote.leader_id().voted_for;

@@ -45,13 +45,13 @@ const RESEND_MAX: Duration = Duration::from_millis(100);
 const RETRY_MIN: Duration = Duration::from_millis(2);
 const RETRY_MAX: Duration = Duration::from_millis(500);
 
-/// A connection that ends sooner than this is retried with exponential backoff.
+/// If a watch connection lasts less than this, reconnection attempts use exponential backoff.
 const HELD_MIN: Duration = Duration::from_secs(1);
 
-/// The longest sleep when there is no deadline.
+/// The maximum time that the monitor sleeps when no deadline is pending.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// The reason why this ATM started an election, which becomes the reason for the failover.
+/// The reason why this ATM started an election. It is reported as the cause of the failover.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WhyElected(Arc<Mutex<String>>);
 

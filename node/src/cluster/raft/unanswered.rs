@@ -57,7 +57,8 @@ impl HeartbeatPause {
                     continue;
                 }
                 self.0.store(true, Ordering::Relaxed);
-                // If the suspicions are lost, openraft's own election can take this long.
+                // Pause long enough for openraft's own election timeout to fire, in case the
+                // followers' suspicion messages are lost.
                 let _ = timeout(2 * timing.election_max, metrics.wait_until(has_news)).await;
                 self.0.store(false, Ordering::Relaxed);
                 resumed = TypeConfig::now();

@@ -47,7 +47,7 @@ pub(crate) struct Channels {
 }
 
 /// The possible addresses of one ATM. The configuration often lists a new address before the ATM
-/// moves there.
+/// starts using it.
 #[derive(Default)]
 struct KnownAddresses {
     /// The configured address, followed by the address that the ATM had when it joined.

@@ -1,7 +1,7 @@
 //! Limits the memory used by each caller's open calls.
 //!
-//! tonic limits the size of a message, but not the number of messages in flight. It reserves the
-//! length that a message announces and then waits indefinitely for the data. Each caller has a
+//! tonic limits the size of a message, but not the number of messages in flight. It allocates the
+//! length given in a message's prefix and then waits indefinitely for the data. Each caller has a
 //! separate budget, so one caller cannot starve another.
 
 use std::collections::BTreeMap;
@@ -110,7 +110,8 @@ impl Charge {
     }
 }
 
-/// Charges for the longest message of a request, because tonic's buffer never shrinks.
+/// A request body that charges the caller's budget for its longest message, because tonic's buffer
+/// never shrinks.
 struct Meter {
     budget: Arc<Semaphore>,
     message_max: usize,

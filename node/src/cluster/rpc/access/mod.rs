@@ -44,7 +44,8 @@ pub(crate) const RELAYED: &str = "atm-relayed";
 /// The length limit of a caller description, in characters. It fits a name, a role and an address.
 const WHO_MAX: usize = 160;
 
-/// The most refusals written to the audit log per second. The counter includes all refusals.
+/// The maximum number of refused calls written to the audit log per second. The counter of refused
+/// calls is not rate-limited.
 const AUDITED_MAX: u32 = 20;
 
 static REFUSED: AtomicU64 = AtomicU64::new(0);
@@ -65,7 +66,8 @@ fn may_audit_refusal() -> bool {
 }
 
 fn audit_refusal(path: &str, caller: &Caller, status: &Status) {
-    // Hosts without a key could flood the log, so they appear only in the notices.
+    // Hosts without a key could flood the audit log, so their refusals appear only in the operator
+    // notices.
     if matches!(caller, Caller::Certified(..))
         && needed(path) >= Some(Role::Operator)
         && may_audit_refusal()
@@ -84,8 +86,8 @@ fn count_refusal() {
 #[derive(Clone, Debug)]
 pub(crate) struct Unauthorized(pub(crate) String);
 
-/// The member addresses at some log index, as reported by another member. They let an ATM that was
-/// offline accept a leader that joined in the meantime.
+/// The addresses of all members as of a log index, reported by another member. They let an ATM that
+/// was offline accept a leader that joined in the meantime.
 #[derive(Default)]
 pub(crate) struct PeerHint(Mutex<(u64, Vec<SocketAddr>)>);
 
@@ -108,15 +110,15 @@ impl PeerHint {
 
 /// The state that an ATM needs to authorize its callers.
 pub(crate) struct Access {
-    /// This ATM's name in AtmPool.
+    /// This ATM's name in `AtmPool`.
     pub(crate) name: String,
-    /// The networks that `atmd.toml` trusts with every call.
+    /// The networks that `atmd.toml` allows to make any call.
     pub(crate) trusted: Vec<Prefix>,
     /// The configuration file, which lists the ATMs until a configuration is committed.
     pub(crate) file: ClusterFile,
     /// The replicated state, which lists the ATMs once a configuration is committed.
     pub(crate) state_machine: StateMachine,
-    /// This ATM, which knows of members that the replicated state does not list yet.
+    /// The local node, which may know of members that the replicated state does not list yet.
     pub(crate) local: Arc<LocalNode>,
     /// The cluster keys, which determine whether untrusted hosts need a certificate.
     pub(crate) keyring: Keyring,
@@ -147,7 +149,7 @@ impl Access {
         let mut limits = CallLimits::for_call(path, needed);
         let payer = match (&relayed_for, &visit.caller) {
             (Some(person), _) => person.clone(),
-            // A key has one budget, regardless of how many addresses use it.
+            // All callers that use the same key share one budget, regardless of their addresses.
             (None, Caller::Certified(who, ..)) => {
                 limits = limits.with_surcharge(path);
                 who.to_string()
@@ -205,8 +207,8 @@ impl Access {
                     && let Some(why) = issued.invalid_at(SystemTime::now())
                 {
                     let why = self.refuse(*address, format!("the key of {caller} {why}"));
-                    // Let the Plan service refuse the call, so that it learns that the agent is
-                    // running.
+                    // Pass the call on for the Plan service to refuse, so that the service still
+                    // learns that the server agent is running.
                     if who.role == Role::Server && needed == Role::Server {
                         return Ok(Some(Unauthorized(why)));
                     }
@@ -293,7 +295,8 @@ impl Access {
         }
     }
 
-    /// Returns true if `address` is a Peer or interface address of any ATM other than `but`.
+    /// Returns true if `address` is a Peer or interface address of any ATM except the one named
+    /// `but`.
     fn is_atm(&self, address: IpAddr, but: &str) -> bool {
         let is_other = |name: &str| name != but;
         let members = self.state_machine.members().into_values();

@@ -1,7 +1,7 @@
 //! Console sessions: single-use login tickets, and the tokens that browsers get in exchange.
 //!
 //! A session stores its caller rather than a role. Every call is authorized again, so a session
-//! stops working when the key that opened it does.
+//! stops working when the key that opened it becomes invalid.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -18,9 +18,10 @@ use crate::host::{Caller, Keyring};
 const TICKET_LIFE: Duration = Duration::from_mins(5);
 const TOKEN_LIFE: Duration = Duration::from_hours(12);
 
-/// The most tickets and tokens per caller. A new one evicts that caller's oldest.
+/// The maximum number of tickets and tokens per caller. At the limit, a new one evicts the caller's
+/// oldest.
 const EACH_MAX: usize = 32;
-/// The most tickets and tokens of all callers together.
+/// The maximum number of tickets and tokens across all callers.
 const ALL_MAX: usize = 4096;
 
 /// The tickets and tokens of one ATM's console.
@@ -41,8 +42,8 @@ pub(crate) struct Session {
     pub(crate) turn: Arc<tokio::sync::Mutex<Option<Instant>>>,
     /// The SHA-256 of the secret. Comparing digests leaks nothing about the secret through timing.
     digest: [u8; 32],
-    /// The ATM's keys when the session began. New keys end the session, because their authority may
-    /// not know the caller.
+    /// The ATM's keys when the session began. Replacing them ends the session, because the new
+    /// certificate authority may not recognize the caller.
     keys: Option<Arc<Keys>>,
     is_ticket: bool,
     until: Instant,
