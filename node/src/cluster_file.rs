@@ -177,8 +177,8 @@ impl ClusterFile {
         atms.any(|atm| atm.witness && atm.host.to_string() == name)
     }
 
-    /// Returns the roles of the host that has these names. A host that matches one role by name
-    /// also gets the other role if that entry uses any of its addresses.
+    /// Returns the roles of the host identified by `own`. A host that matches as an ATM is also a
+    /// server if a `Server` line uses any of its addresses, and vice versa.
     pub(crate) fn part(&self, own: &Names) -> Part {
         let atms = || self.config.atm_pool.atms.iter().map(|atm| &atm.host);
         let has = |host: &conf::HostAddr| {

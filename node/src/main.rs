@@ -42,8 +42,8 @@ fn main() -> ExitCode {
 }
 
 fn try_main(args: &Args) -> Result<(), Failure> {
-    // Whatever the inherited umask is, other users must not modify our files or connect to a new
-    // socket.
+    // Tighten the inherited umask, so that other users cannot modify our files or connect to a
+    // newly created socket.
     let others = Mode::WGRP | Mode::WOTH;
     umask(umask(others) | others);
     let mut settings = Settings::load(&args.config)?;

@@ -19,11 +19,11 @@ pub const DEFAULT_PATH: &str = "/etc/clusterserver/atmd.toml";
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// This host's name under `AtmPool` or `Servers`. If unset, the host name and local addresses
-    /// are tried.
+    /// This host's name under `AtmPool` or `Servers`. If unset, the host is matched by its host
+    /// name and local addresses.
     pub name: Option<String>,
-    /// The network interfaces that face clients and servers. Among ATMs, only a witness may have
-    /// none. A single one can be written as `interface = "eth0"`.
+    /// The network interfaces that face clients and servers. An ATM needs at least one unless it is
+    /// a witness. A single interface can be written as `interface = "eth0"`.
     #[serde(default, alias = "interface", deserialize_with = "one_or_more")]
     pub interfaces: Vec<String>,
     /// The path of clusterserver.conf. Once the ATM belongs to a cluster, the replicated version
@@ -251,6 +251,10 @@ pub enum SettingsError {
 
 impl Settings {
     /// Reads and validates a settings file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read or parsed, or if a value is invalid.
     pub fn load(path: &Path) -> Result<Self, SettingsError> {
         let text = std::fs::read_to_string(path).map_err(|source| SettingsError::Read {
             path: path.to_owned(),

@@ -18,7 +18,8 @@ use tracing_subscriber::EnvFilter;
 
 use crate::settings::{LogFormat, Settings};
 
-/// The queue capacity, about a megabyte. Larger than the burst of lines from a startup or failover.
+/// The capacity of the log queue in lines, about a megabyte in total. It holds the burst of lines
+/// from a startup or failover.
 const LINES_MAX: usize = 4096;
 
 /// How long an exiting process waits for its log to be written.
@@ -52,8 +53,8 @@ pub(crate) fn recent() -> String {
 
 /// Initializes logging. Calls after the first have no effect.
 pub fn init(settings: &Settings) {
-    // The filter was validated with the settings. The audit log stays on unless the filter names
-    // it.
+    // The filter was validated when the settings were loaded. The audit log stays enabled unless
+    // the filter overrides the `audit` target.
     let filter = EnvFilter::try_new(format!("audit=info,{}", settings.log))
         .unwrap_or_else(|_| EnvFilter::new("info"));
     let log = tracing_subscriber::fmt()

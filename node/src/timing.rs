@@ -16,7 +16,8 @@ const ALLOWANCE_MAX: Duration = Duration::from_millis(50);
 const HEAD_START_MIN: Duration = Duration::from_millis(20);
 const HEAD_START_MAX: Duration = Duration::from_millis(100);
 
-/// openraft's tick period as a fraction of the heartbeat interval (`Config::tick_interval`).
+/// openraft's tick period as a fraction (numerator, denominator) of the heartbeat interval. See
+/// `Config::tick_interval`.
 const TICK: (u32, u32) = (13, 64);
 
 /// The lower bound on the disk stall timeout. A sync on a shared disk sometimes takes 100 to 200
@@ -35,7 +36,7 @@ pub(crate) struct Timing {
     election_min: Duration,
     /// openraft's `election_timeout_max`, and how long a voter refuses votes after an append.
     pub(crate) election_max: Duration,
-    /// How long a lease lasts after each acknowledged round.
+    /// The duration of the lease after each acknowledged heartbeat round.
     pub(crate) lease: Duration,
 }
 
@@ -57,8 +58,9 @@ impl Timing {
             detection,
             election_min,
             election_max,
-            // The lease wait, L x (1 + e)/(1 - e), ends before the earliest election, because 0.9 x
-            // 1.105 < 1. A failover after a crash therefore never waits for the old lease.
+            // With lease duration L and clock drift bound e, a new leader waits L x (1 + e)/(1 - e)
+            // for the old lease to expire. Since 0.9 x 1.105 < 1, that wait ends before the
+            // earliest election, so it never delays a failover after a crash.
             lease: lost * 9 / 10,
         }
     }
@@ -79,28 +81,30 @@ impl Timing {
         };
         openraft::Config {
             cluster_name: "atm".into(),
-            // openraft sends on the first tick after the interval. Shorten it so that heartbeats
-            // are at most HeartBeatDelay apart.
+            // openraft sends a heartbeat on the first tick after the interval elapses. Shorten the
+            // interval so that heartbeats are at most HeartBeatDelay apart.
             heartbeat_interval: millis(self.heartbeat * TICK.1 / (TICK.0 + TICK.1)),
             election_timeout_min: millis(self.election_min),
             election_timeout_max: millis(self.election_max),
-            // The default of 200 ms is far too short for a million connections.
+            // The default of 200 ms is far too short for a snapshot with a million connections.
             install_snapshot_timeout: 30_000,
             // We trigger snapshots by log size, because entries vary a thousandfold in size.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: log.entries,
             purge_batch_size: 256,
-            // An ATM that was cut off must not depose a healthy one when it returns.
+            // Pre-vote stops an ATM that was partitioned from deposing a healthy leader when it
+            // returns.
             enable_pre_vote: Some(true),
             // A restarted leader has lost its lease state, so it must win a new election.
             enable_leader_restore: Some(false),
-            // `HeartbeatPause` does this job, and waits for MaxLostHeartbeats first.
+            // Disabled because `HeartbeatPause` handles quorum loss, after waiting for
+            // MaxLostHeartbeats.
             quorum_loss_probe_interval: None,
             // A leader that is being removed switches over first. openraft must not transfer
             // leadership on its own.
             removed_leader_step_down: openraft::StepDownPolicy::Never,
-            // A follower whose log has shrunk is refused at startup. The leader must keep running
-            // even if it meets one.
+            // A follower that has lost log entries is rejected at startup, but the leader must keep
+            // running even if it encounters one.
             allow_log_reversion: Some(true),
             ..openraft::Config::default()
         }

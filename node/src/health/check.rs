@@ -19,20 +19,21 @@ use super::error::{CheckError, Reason};
 use super::ping::Pinger;
 use crate::host;
 
-/// Limits concurrent built-in checks, separately for responsive and for slow targets. Checking
-/// 10,000 services every 30 s starts 333 checks per second, and a dead one takes its whole timeout.
+/// The maximum number of concurrent built-in checks in each of the two pools, for responsive and
+/// for slow targets. Checking 10,000 services every 30 s starts 333 checks per second, and the
+/// check of a dead service lasts until its timeout.
 const CHECKS_MAX: usize = 4096;
 
-/// Each of the two groups may use at most an eighth of the process's file descriptors.
+/// Each pool of built-in checks may use at most an eighth of the process's file descriptors.
 const DESCRIPTORS_PART: usize = 8;
 
-/// Limits concurrent external check programs in each group. Each one is a process.
+/// The maximum number of external check programs that each pool runs at once.
 const PROGRAMS_MAX: usize = 32;
 
 /// The delay before retrying a probe path that could not be opened.
 const REOPEN_AFTER: Duration = Duration::from_secs(10);
 
-/// A probe path through which no server replies is recreated once it is this old.
+/// The minimum age at which a probe path is recreated if no server replies through it.
 const RECREATE_AFTER: Duration = Duration::from_secs(60);
 
 /// The resources that all checks of this ATM share.
@@ -47,7 +48,8 @@ pub(super) struct Checks {
     path: Arc<Mutex<ProbePathState>>,
 }
 
-/// The state of the probe path, which sends checks to a server's VIP the way clients' packets go.
+/// The state of the probe path, which delivers checks to a server's VIP by the same forwarding
+/// method as client traffic.
 #[derive(Default)]
 struct ProbePathState {
     open: Option<ProbePath>,
@@ -79,8 +81,8 @@ impl CheckSlots {
         }
     }
 
-    /// Runs `work` when a slot is free. `is_slow` selects the pool, and is then set to whether the
-    /// work took all of `time`.
+    /// Runs `work` when a slot is free. `is_slow` selects the pool on entry. On return, it is true
+    /// if `work` ran for at least `time`.
     async fn within<T>(
         &self,
         time: Duration,
@@ -96,7 +98,8 @@ impl CheckSlots {
     }
 }
 
-/// Groups the paths that tend to fail together: the same forwarding method and IP version.
+/// Returns the forwarding method and whether the VIP is IPv4. Paths that have both in common tend
+/// to fail together.
 fn kind(spec: &CheckSpec, vip: IpAddr) -> (&'static str, bool) {
     (spec.method.as_str(), vip.is_ipv4())
 }
@@ -106,7 +109,8 @@ fn kind(spec: &CheckSpec, vip: IpAddr) -> (&'static str, bool) {
 pub(super) struct History {
     /// True if the last check timed out.
     is_slow: bool,
-    /// The start of the current run of checks that got no reply at the VIP but passed otherwise.
+    /// The start of the current series of checks that got no reply at the VIP but passed at the
+    /// server's own address.
     fails_since: Option<Instant>,
 }
 
@@ -149,8 +153,9 @@ impl Checks {
             history.fails_since = None;
             return Err(error);
         }
-        // A second check at the server's own address tells a dead server from a broken path. It
-        // starts at half the timeout, so a silent server costs one timeout, not two.
+        // A second check, at the server's own address, distinguishes a dead server from a broken
+        // probe path. It starts halfway through the timeout, so that both checks finish within one
+        // timeout.
         let mut is_slow_there = *is_slow;
         let own = self.ask(spec, None, time / 2, &mut is_slow_there);
         let mut asked = pin!(self.ask(spec, Some((vip, at)), time, is_slow));
@@ -189,7 +194,8 @@ impl Checks {
         path.worked.insert(kind(spec, vip), Instant::now());
     }
 
-    /// Judges a server that replies at its own address but has not replied at the VIP `since` then.
+    /// Decides the result for a server that replies at its own address, but has been silent at the
+    /// VIP from the time `since`.
     ///
     /// The check fails only if another server has replied over the same kind of path in that time.
     /// Otherwise this ATM's probe path is probably broken, for example by a firewall or a network
@@ -226,7 +232,8 @@ impl Checks {
         path.lacking.retain(|vip, _| vips.contains(vip));
     }
 
-    /// Returns the local address that leads to `vip` on this server, or `None` if there is no path.
+    /// Returns the probe address that reaches `vip` on the server in `spec`, or `None` if the probe
+    /// path is unavailable.
     fn probe_address(&self, spec: &CheckSpec, vip: IpAddr) -> Option<IpAddr> {
         let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
         let found = self.open_probe_address(&mut path, spec, vip);
@@ -271,14 +278,15 @@ impl Checks {
         at.ok_or_else(|| "there are too many checks at once".to_owned())
     }
 
-    /// Returns why this ATM checks servers at their own addresses instead of at a VIP, if it does.
+    /// Returns the error, if any, that forces this ATM to check servers at their own addresses
+    /// instead of at a VIP.
     pub(super) fn probe_path_error(&self) -> Option<String> {
         let path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
         path.lacking.values().next().cloned()
     }
 
-    /// Makes one attempt. `vip` holds a VIP and its probe address. Without it, the server's own
-    /// address is used.
+    /// Sends a single check. `vip` holds a VIP and its probe address. If it is `None`, the check
+    /// goes to the server's own address.
     async fn ask(
         &self,
         spec: &CheckSpec,
@@ -287,7 +295,7 @@ impl Checks {
         is_slow: &mut bool,
     ) -> Result<(), CheckError> {
         let (port, protocol) = match &spec.check {
-            // Pings need no slot, because they all share one socket.
+            // Pings need no concurrency slot, because they share their sockets.
             Check::Ping => return self.pinger.ping(spec.address, time).await,
             Check::Agent { port, protocol, .. } => (*port, *protocol),
         };
@@ -370,7 +378,8 @@ fn login(check: &Check) -> Option<&str> {
     }
 }
 
-/// Chooses a built-in check if the agent's name or program refers to one, or else the program.
+/// Returns the built-in check that the agent's name or program path refers to. If there is none,
+/// returns the external program.
 fn runner(check: &Check) -> Runner<'_> {
     let Check::Agent {
         agent,

@@ -14,7 +14,8 @@ pub(super) enum CheckError {
     Local(Reason),
 }
 
-/// The cause of a [`CheckError`]. Its strings are diagnostics of the kernel, an agent or a program.
+/// The cause of a [`CheckError`]. The strings are error messages from the kernel, a built-in check
+/// or an external program.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(super) enum Reason {
     #[error("not permitted to ping (needs CAP_NET_RAW)")]

@@ -45,36 +45,40 @@ use throttle::Throttle;
 /// The capacity of the queue of incoming reports: two from each ATM.
 pub(crate) const REPORTS_MAX: usize = 2 * ATMS_MAX;
 
-/// A slow report is abandoned, because the next one repeats everything.
+/// The timeout for sending a health report. Abandoning one is safe, because every report contains
+/// all results.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A proposal that times out is repeated if it still applies.
+/// The timeout for committing a proposal. A proposal that times out is retried if still needed.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay before repeating a refused proposal. It avoids a busy loop without delaying verdicts
 /// much.
 const REFUSED_PAUSE: Duration = Duration::from_millis(100);
 
-/// Limits concurrent proposals. A thousand simultaneous failures need only a few round trips.
+/// The maximum number of proposals in flight. At this limit, a thousand simultaneous failures are
+/// committed in a few round trips.
 const PROPOSALS_MAX: usize = 64;
 
-/// Shares the health details that are not replicated with the API.
+/// A shared handle through which the API reads health details that are not replicated.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HealthView(Arc<Mutex<HealthDetails>>);
 
-/// The active ATM's conclusions beyond the verdicts themselves.
+/// Health details that the active ATM derives from the reports but does not replicate.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HealthDetails {
     suspected: BTreeSet<NodeId>,
-    /// The latest majority for each target that is down, and the time (ms since 1970) when its
-    /// reason last changed, or 0. The replicated state only has the first reason.
+    /// The latest majority result for each target that is down, and the Unix time in milliseconds
+    /// when the failure reason last changed (0 if it never did). The replicated state keeps only
+    /// the initial reason.
     pub(crate) reasons: BTreeMap<CheckTarget, (Majority, u64)>,
     /// Targets for which no ATM has a result.
     pub(crate) unchecked: BTreeSet<CheckTarget>,
 }
 
 impl HealthView {
-    /// Returns the ATMs that see every target down while others do not. Empty on a backup.
+    /// Returns the ATMs that report every target as down while other ATMs do not. The set is empty
+    /// on a backup ATM.
     pub(crate) fn suspected(&self) -> BTreeSet<NodeId> {
         self.lock().suspected.clone()
     }
@@ -83,7 +87,8 @@ impl HealthView {
         self.lock().clone()
     }
 
-    /// Records the targets that are down. A different count of votes is not a change of reason.
+    /// Records the failure reason of each target that is down. The timestamp is updated when the
+    /// reason changes, but not when only the vote count does.
     fn note_reasons(&self, verdicts: &BTreeMap<CheckTarget, Majority>, at_ms: u64) {
         let reasons = &mut self.lock().reasons;
         let down = verdicts.iter().filter(|(_, latest)| latest.down.is_some());
@@ -140,16 +145,18 @@ struct HealthTask {
     scripts: Scripts,
     /// Every check target, with the time for which a result stays fresh.
     fresh_for: BTreeMap<CheckTarget, Duration>,
-    /// The time since which no server has responded to this ATM.
+    /// The start of the current period in which no server has responded to this ATM.
     isolated_since: Option<tokio::time::Instant>,
     /// True if no server has responded for a long time, or servers respond only to other ATMs.
     is_isolated: bool,
     version: Option<ConfigNumber>,
-    /// The number of the latest event. Every change to the script runs adds an event.
+    /// The sequence number of the latest cluster event. Used to detect changes to the script runs,
+    /// since each change adds an event.
     events: u64,
     /// True if the script runs need to be examined again.
     scripts_are_due: bool,
-    /// Present while this ATM holds the lease.
+    /// The active period and the judge that tallies health reports. `Some` only while this ATM
+    /// holds the lease.
     judging: Option<(ActivePeriod, Judge)>,
     announced: Option<Epoch>,
     /// Verdicts from the last judgement that wait for a free proposal slot.
@@ -159,7 +166,8 @@ struct HealthTask {
     /// The report that is being sent to the leader.
     reporting: Option<BoxFuture<'static, ()>>,
     report: Throttle,
-    /// Requested after each report, finished proposal and timer tick.
+    /// Throttles the recomputation of verdicts, which is requested after each report, finished
+    /// proposal and timer tick.
     judgement: Throttle,
 }
 
@@ -264,7 +272,7 @@ impl HealthTask {
         self.fresh_for = fresh
             .map(|(target, spec)| (target, spec.fresh_for()))
             .collect();
-        // Server ids may differ in the new version.
+        // Discard queued verdicts, because server IDs may differ in the new configuration.
         self.unproposed.clear();
         self.report.request();
         self.judgement.request();
@@ -300,16 +308,17 @@ impl HealthTask {
         self.propose_verdicts(ownership);
     }
 
-    /// Publishes whether this ATM reaches any server, and one notice per reason why it cannot run a
-    /// check.
+    /// Updates this ATM's readiness according to whether it can reach any server. Also publishes a
+    /// notice for each error that prevents it from running checks.
     fn publish_readiness(&mut self) {
         let now = tokio::time::Instant::now();
         if !self.prober.sees_all_down() {
             (self.isolated_since, self.is_isolated) = (None, false);
         }
         let since = *self.isolated_since.get_or_insert(now);
-        // If the servers really are down, the other ATMs find out within this time. The active ATM
-        // waits twice as long, so that it does not switch over to an ATM that has yet to notice.
+        // Wait before declaring this ATM isolated: if the servers really are down, the other ATMs
+        // find out within `patience`. The active ATM waits twice as long, so that it does not
+        // switch over to an ATM that has yet to notice.
         let mut patience = self.fresh_for.values().max().copied().unwrap_or_default();
         if self.judging.is_some() {
             patience *= 2;
@@ -434,7 +443,8 @@ impl HealthTask {
         }
     }
 
-    /// Starts judging when this ATM acquires the lease, and stops when it loses it.
+    /// Starts judging health reports when this ATM acquires the lease, and stops when the lease is
+    /// lost.
     fn follow_lease(&mut self) {
         let lease = self.node.lease.current();
         let now = self.node.clock.now();
@@ -512,7 +522,8 @@ impl HealthTask {
         arrived.scripts.retain(|status| live.contains(&status.run));
         self.scripts.receive(arrived.from, arrived.scripts);
         self.scripts_are_due = true;
-        // Server ids may differ between versions, so wait for a report about the current one.
+        // Server IDs may differ between configuration versions, so ignore check results for any
+        // other version.
         if Some(arrived.version) == self.version {
             let is_checked = |report: &CheckReport| self.fresh_for.contains_key(&report.target);
             arrived.reports.retain(is_checked);
@@ -532,8 +543,8 @@ impl HealthTask {
             let outcome =
                 outcome.inspect_err(|error| debug!(%error, "health proposal not committed"));
             let response = outcome.ok().map(|(response, _)| response);
-            // A leader in a switchover, or a state whose epoch has ended, refuses at once while the
-            // lease is still valid. Pause to avoid a busy loop.
+            // Proposals are refused immediately during a switchover or after the epoch has ended,
+            // even though the lease is still valid. Pause to avoid a busy loop.
             if matches!(response, None | Some(Response::Refused(_))) {
                 tokio::time::sleep(REFUSED_PAUSE).await;
             }

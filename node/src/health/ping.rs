@@ -10,7 +10,7 @@ use tracing::warn;
 
 use super::error::{CheckError, Reason};
 
-/// About the size of the payload of ping(8).
+/// The echo request payload, about as long as the one that ping(8) sends.
 const PAYLOAD: &[u8] = b"cluster router health check; an answer is all it asks";
 
 /// Sends pings. Clones share the sockets and the sequence numbers.
@@ -26,9 +26,9 @@ impl Pinger {
         let Some(client) = self.socket(address) else {
             return Err(CheckError::Local(Reason::PingNotPermitted));
         };
-        // Each ping gets its own sequence number, so a late reply is not mistaken for the next one,
-        // and two `Server` lines may share an address. Numbers repeat only long after their
-        // timeout.
+        // Each ping gets its own sequence number, so a late reply cannot match a later ping, even
+        // if two `Server` lines share an address. A number is reused only long after its ping has
+        // timed out.
         let sequence = PingSequence(self.next.fetch_add(1, Ordering::Relaxed));
         let identifier = PingIdentifier(u16::try_from(std::process::id() & 0xffff).unwrap_or(0));
         let mut pinger = client.pinger(address, identifier).await;

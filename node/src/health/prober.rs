@@ -23,7 +23,8 @@ const RESULTS_MAX: usize = 256;
 
 pub(super) struct CheckResult {
     target: CheckTarget,
-    /// The specification that was used. The result is discarded if it has changed since.
+    /// The check specification that produced this result. The result is discarded if the target's
+    /// specification has since changed.
     spec: CheckSpec,
     outcome: Result<(), CheckError>,
 }
@@ -31,7 +32,7 @@ pub(super) struct CheckResult {
 /// Owns the check tasks and their results.
 pub(super) struct Prober {
     checks: Checks,
-    /// This ATM's node id. It seeds the check schedule, so that ATMs do not check at the same time.
+    /// This ATM's node ID, which seeds the check schedule so that the ATMs' checks are staggered.
     me: u64,
     tasks: JoinSet<()>,
     running: BTreeMap<CheckTarget, (CheckSpec, AbortHandle)>,
@@ -107,7 +108,7 @@ impl Prober {
         }
     }
 
-    /// Records a result. Returns true if this ATM's opinion of the target has changed.
+    /// Records a check result. Returns true if it changes whether this ATM considers the target up.
     pub(super) fn note(&mut self, result: CheckResult) -> bool {
         let CheckResult {
             target,
@@ -149,7 +150,8 @@ impl Prober {
         statuses.peek().is_some() && !statuses.any(|is_up| is_up)
     }
 
-    /// Returns why this ATM checks servers at their own addresses instead of at a VIP, if it does.
+    /// Returns the error, if any, that forces this ATM to check servers at their own addresses
+    /// instead of at a VIP.
     pub(super) fn probe_path_error(&self) -> Option<String> {
         self.checks.probe_path_error()
     }

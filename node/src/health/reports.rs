@@ -13,13 +13,13 @@ use super::scripts::ScriptStatus;
 /// A health report from another ATM.
 pub(super) struct PeerReport {
     pub(crate) from: NodeId,
-    /// The configuration version that the server ids refer to.
+    /// The configuration version that the server IDs refer to.
     pub(crate) version: ConfigNumber,
     pub(crate) reports: Vec<CheckReport>,
     pub(crate) scripts: Vec<ScriptStatus>,
 }
 
-/// Builds the request for the node with the id `leader`.
+/// Encodes a health report as a gRPC request addressed to the node `leader`.
 pub(super) fn to_wire(
     (group, leader, from): (Bytes, u64, u64),
     version: ConfigNumber,

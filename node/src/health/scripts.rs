@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use super::check::agent_target;
 
-/// Long enough for a script to restart a service and wait for it.
+/// The timeout for a script, long enough to restart a service and wait for it to come up.
 const TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Limits concurrent scripts, because each may start something expensive.
@@ -28,14 +28,14 @@ const RUNNING_MAX: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ScriptStatus {
     pub(crate) run: u64,
-    /// A description of the exit, or `None` while the script runs.
+    /// A description of how the script exited, or `None` while it is still running.
     pub(crate) ended: Option<String>,
 }
 
 #[derive(Default)]
 pub(super) struct Scripts {
     tasks: JoinSet<String>,
-    /// Maps each task to its run number.
+    /// Maps each task to the ID of its script run.
     running: BTreeMap<task::Id, u64>,
     /// The runs that this process started, with their exit description once they have ended.
     mine: BTreeMap<u64, Option<String>>,
@@ -90,8 +90,9 @@ impl Scripts {
             .retain(|run, ended| ended.is_none() || live.contains(run));
     }
 
-    /// Returns the steps to propose. At most [`RUNNING_MAX`] scripts run at once, and those of one
-    /// service run in order. A run that becomes obsolete before it starts is skipped.
+    /// Returns the script steps to propose. At most [`RUNNING_MAX`] scripts run at once, and the
+    /// scripts for each service run in order. A run that becomes obsolete before it starts is
+    /// skipped.
     pub(super) fn next(
         &mut self,
         runs: &BTreeMap<u64, ScriptRun>,
@@ -140,13 +141,14 @@ impl Scripts {
             return Some(Next::Begin);
         };
         if begun.node == ownership.me {
-            // This ATM has no record of its own run: it restarted, or the commit came too late.
+            // The log assigns the run to this ATM, which has no record of starting it. Either the
+            // daemon restarted, or the proposal was committed after it timed out.
             return Some(Next::Begin);
         }
         match self.peers.get(&begun.node) {
             Some(statuses) => match statuses.get(&number) {
                 Some(status) => told(status),
-                // That ATM has restarted, or never started the script.
+                // The ATM that was assigned the run has restarted, or never started the script.
                 None => Some(Next::Begin),
             },
             None => (now >= ownership.since + GRACE).then_some(Next::Begin),

@@ -16,16 +16,19 @@ use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::Dataplane;
 use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
 
-/// Short enough to detect a lost link about as fast as a dead ATM.
+/// The interval between self-checks, short enough to detect a lost link about as quickly as a dead
+/// ATM.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The pause after a switchover attempt. It also limits flapping between two ATMs with bad links.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// An address may be missing for this many checks, because network managers remove it briefly.
+/// The number of consecutive self-checks that tolerate a missing address, because network managers
+/// sometimes remove addresses briefly.
 const CHECKS_WITHOUT_ADDRESS: u32 = 6;
 
-/// A slower write means that the disk hangs. The other ATMs can commit without this one meanwhile.
+/// The disk is considered hung if a write takes longer than this. The other ATMs can keep
+/// committing in the meantime.
 const WRITE_MAX: Duration = Duration::from_secs(3);
 
 struct SelfCheck {

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Lets one report cover many simultaneous failures, yet is short compared with a check interval.
+/// The minimum interval between runs. It is long enough for one report to cover many simultaneous
+/// failures, but short compared with a check interval.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts requested work at most once per [`MIN_INTERVAL`].

@@ -35,8 +35,9 @@ const NEEDED: [CapabilitySet; 10] = [
 /// Permanently drops all capabilities except [`NEEDED`]. Call this before starting any thread,
 /// because capabilities are per thread and are inherited when a thread starts.
 pub(crate) fn drop_capabilities() {
-    // Programs run as root get the whole bounding set. Shrink it only if scripts run in their own
-    // units, since they may need any capability to restart services.
+    // Child programs that run as root get the whole bounding set, and scripts may need any
+    // capability to restart services. So shrink the bounding set only if scripts run in their own
+    // systemd units.
     if let Err(error) = drop_others(scripts_have_units()) {
         print_line(format_args!(
             "atmd: cannot drop unneeded capabilities: {error}"

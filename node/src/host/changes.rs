@@ -7,8 +7,8 @@ use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, bind, socket_with};
 use tokio::net::UnixDatagram;
 
-/// Large enough for a burst of notifications, such as from loading 50,000 addresses into an
-/// nftables set.
+/// The socket's receive buffer size. It holds a burst of notifications, such as from loading 50,000
+/// addresses into an nftables set.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 
 /// Opens a netlink socket subscribed to the multicast `groups` in this thread's network namespace.

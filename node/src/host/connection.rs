@@ -29,7 +29,8 @@ pub struct RpcConnection<S> {
     probation: Option<(End, usize)>,
     /// Completes when the connection must be closed. `None` once that has happened.
     end: Option<End>,
-    /// The rate limiter charged for bytes read, and a timer to wait for it.
+    /// The rate limiter that is charged for bytes read, and the timer that delays reads while the
+    /// limit is exceeded.
     rate_limit: Option<(Arc<RateLimiter>, Pin<Box<Sleep>>)>,
     _slot: Box<dyn Any + Send + Sync>,
 }
@@ -65,8 +66,8 @@ impl<S> RpcConnection<S> {
         self
     }
 
-    /// Limits the read rate. The limit is lifted on admission, unless a certificate shows that the
-    /// caller is not an ATM.
+    /// Limits the read rate. The limit is lifted once the caller is authorized, unless its
+    /// certificate shows that it is not an ATM.
     pub(super) fn rate_limited(mut self, rate_limit: Arc<RateLimiter>) -> Self {
         self.rate_limit = Some((rate_limit, Box::pin(sleep(Duration::ZERO))));
         self

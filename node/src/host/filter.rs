@@ -26,10 +26,10 @@ use super::changes::subscribe;
 
 /// The delay before retrying a failed write.
 const RETRY: Duration = Duration::from_secs(1);
-/// Comfortably larger than the kernel's largest notification (`NLMSG_GOODSIZE`,
+/// The read buffer size, well above the kernel's largest notification (`NLMSG_GOODSIZE`,
 /// net/netfilter/nf_tables_api.c).
 const DATAGRAM_MAX: usize = 65_536;
-/// The maximum number of datagrams read in one pass. More than the socket's buffer can hold.
+/// The maximum number of datagrams read in one pass. It exceeds the socket buffer's capacity.
 const DATAGRAMS_MAX: usize = 16_384;
 
 /// The bit mask of the nftables multicast group (`NFNLGRP_NFTABLES` in
@@ -84,8 +84,8 @@ struct TableState {
 }
 
 impl NftTable {
-    /// Creates a handle for the table `name`, which includes the family. `held` stays open until
-    /// every `nft` process that changes the table has exited.
+    /// Creates a handle for the table `name`, written as `FAMILY NAME`. The file `held` stays open
+    /// until every `nft` process that changes the table has exited.
     pub(crate) fn new(name: &str, held: Option<File>) -> Self {
         Self(Arc::new(TableInner {
             name: name.to_owned(),
@@ -172,8 +172,8 @@ impl TableInner {
                 "another process may have changed this nftables table (nft flush ruleset?): restoring it"
             );
         }
-        // If the notification of our own write was lost, later changes cannot be distinguished from
-        // it. The table must then be written again, after a delay.
+        // If the notification for our last write was lost, we cannot tell our write from another
+        // process's change. In that case, ask the caller to retry after a delay.
         let reported = state.reports.expected.is_none();
         self.write(state).is_ok() && reported
     }
@@ -243,7 +243,7 @@ impl TableInner {
 
     /// Runs a transaction and returns the PID of the `nft` process.
     fn change(&self, transaction: &str) -> Result<u32, FilterError> {
-        // A transaction prints nothing, so stdout is free to carry the held file.
+        // `nft -f` prints nothing, so pass the held file as its stdout to make it inherit the file.
         let stdout = match &self.held {
             Some(held) => held.try_clone()?.into(),
             None => Stdio::null(),
@@ -274,8 +274,9 @@ impl Reports {
                 self.changes_table |= is_about(message.payload(), table);
             } else if std::mem::take(&mut self.changes_table) {
                 // The sender's port ID is its PID, or a negative number if that ID was taken
-                // (netlink(7)). Only the first transaction with our PID is ours. If ours got
-                // another ID, it is treated as foreign and the table is rewritten.
+                // (netlink(7)). Only the first transaction with the expected PID is ours. If our
+                // `nft` was assigned a different port ID, its transaction looks like another
+                // process's and the table is rewritten.
                 let by = message.port_number();
                 self.ours_is_last = self.expected.take_if(|expected| *expected == by).is_some();
             }
@@ -305,7 +306,8 @@ fn nft(arguments: &[&str], input: &str, stdout: Stdio) -> Result<(u32, String), 
         other => other?,
     };
     let process = child.id();
-    // nft may refuse before it has read everything. Then its message matters, not the broken pipe.
+    // `nft` may exit with an error before reading all its input. In that case, report its error
+    // message rather than the broken pipe.
     let mut stdin = child.stdin.take();
     let written = stdin
         .as_mut()

@@ -1,8 +1,8 @@
 //! Configures the kernel's network stack for the VIPs.
 //!
-//! An nftables table stops the kernel from answering for them. Multicast memberships make the
-//! interfaces receive neighbour solicitations for them. Hairpin routes send this host's own traffic
-//! for a VIP to the engine while this ATM is active.
+//! An nftables table stops the kernel from answering for the VIPs, and multicast memberships let
+//! the interfaces receive neighbour solicitations for them. Hairpin routes send this host's own
+//! traffic for a VIP to the engine while this ATM is active.
 
 use std::error::Error;
 use std::io;

@@ -15,7 +15,8 @@ use super::changes::subscribe;
 
 /// The delay after a change, which lets a burst of changes be handled together.
 const SETTLE: Duration = Duration::from_millis(50);
-/// The delay is at least this multiple of the time that the last repair took.
+/// The delay between repairs is at least this multiple of the last repair's duration, which bounds
+/// CPU use.
 const REST: u32 = 4;
 /// The delay before retrying a failed repair.
 const RETRY: Duration = Duration::from_secs(10);

@@ -87,8 +87,8 @@ impl Keyring {
         self.0.renewed.notified()
     }
 
-    /// Returns true if peers must use TLS, which is so if this process had keys at startup. This
-    /// lets a running cluster roll out its first keys one host at a time.
+    /// Returns true if peers must use TLS. TLS is required only if this process had keys at
+    /// startup, so that a running cluster can roll out its first keys one host at a time.
     pub(crate) fn requires_tls(&self) -> bool {
         self.0.requires_tls
     }

@@ -44,14 +44,14 @@ const DESCRIPTORS_PART: usize = 8;
 /// The connection limit per address. Another ATM needs ten, and a monitoring host may need many.
 const SLOTS_PER_ADDRESS_MAX: usize = 256;
 
-/// A quarter of an address's connections may be on probation.
+/// At most a quarter of the per-address connection limit may be used by connections on probation.
 const PROBATION_PART: usize = 4;
 
-/// The read limit during probation. It covers a request's headers, and the introductions that a new
-/// ATM sends while it waits to join.
+/// The number of bytes that a client may send before it is authorized. This is enough for a
+/// request's headers, and for the introductions that a new ATM sends while it waits to join.
 const PROBATION_BYTES: usize = 16 * 1024;
 
-/// A connection is closed unless it is admitted within this time.
+/// The time that a new connection has to authenticate before it is closed.
 const PROBATION: Duration = Duration::from_secs(5);
 
 /// The first byte of a TLS connection (RFC 8446, section 5.1). Plain HTTP/2 starts with a letter.
@@ -91,8 +91,8 @@ pub(super) struct PeerListener {
     handshakes: JoinSet<Result<AcceptedConnection, String>>,
     /// Tasks that hold the slot of an unknown client until its probation ends.
     probations: JoinSet<()>,
-    /// The admission and eviction tokens of each known host's connections on probation, oldest
-    /// first.
+    /// The connections from each known host that are still on probation, oldest first. Each entry
+    /// holds the tokens that signal admission and eviction.
     unproven: HashMap<IpAddr, VecDeque<[CancellationToken; 2]>>,
     last_warning: Option<Instant>,
 }

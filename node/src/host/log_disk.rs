@@ -8,7 +8,8 @@ use std::path::Path;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use futures_util::future::BoxFuture;
 
-/// The log has its own copy in memory, so the database needs only small buffers.
+/// The size of the database's cache and memtables. They can be small because the log is also kept
+/// in memory.
 const BUFFER_BYTES: u64 = 2 << 20;
 
 /// The key-value store that holds the Raft log.
@@ -31,7 +32,7 @@ pub type Records<'d> = Box<dyn Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>> +
 pub enum Space {
     /// Log entries, keyed by big-endian index.
     Log,
-    /// The Raft vote and the purge position, keyed by name.
+    /// The Raft vote and the last purged log ID, keyed by name.
     Meta,
 }
 

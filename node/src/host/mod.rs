@@ -47,8 +47,8 @@ pub use log_disk::{Change, LogDisk, Records, Space};
 pub use routing::{IfaceView, View};
 pub use static_network::StaticNetwork;
 
-/// Twice the file descriptors needed for 16,000 connections and 8,000 checks. The limit is capped
-/// because child programs inherit it, and some are slow to close a million descriptors.
+/// The cap on the file descriptor limit, over twice what 16,000 connections and 8,000 checks need.
+/// Child programs inherit the limit, and some are slow to close a million descriptors.
 const DESCRIPTORS_MAX: usize = 65_536;
 
 /// The operating system services that an ATM uses.
@@ -70,8 +70,8 @@ pub trait Host: Send + Sync {
     /// the source address, which defaults to the kernel's choice.
     fn connect(&self, endpoint: &Endpoint, from: Option<IpAddr>, keyring: &Keyring) -> Channel;
 
-    /// Listens on a TCP address for clients that `rules` allow. RpcConnection slots are reserved
-    /// for `known`, which lists the ATMs and then the servers.
+    /// Listens on a TCP address for clients that `rules` allow. Connection slots are reserved for
+    /// the addresses in `known`, which is `[atms, servers]`.
     fn listen<'a>(
         &'a self,
         address: SocketAddr,
@@ -164,7 +164,7 @@ pub trait HostFirewall: Send + Sync {
     /// Restores the rules whenever another process changes them. Never returns.
     fn keep(&self) -> BoxFuture<'_, ()>;
 
-    /// Removes the rules.
+    /// Removes the firewall rules and hairpin routes.
     fn remove(&self) -> BoxFuture<'_, ()>;
 }
 
@@ -173,13 +173,13 @@ pub trait HostFirewall: Send + Sync {
 pub struct LogLimits {
     /// The log size in bytes that triggers a snapshot.
     pub bytes: u64,
-    /// The number of entries kept after a snapshot, within `bytes`, so that a lagging ATM can catch
-    /// up.
+    /// The maximum number of entries kept after a snapshot, so that a lagging ATM can catch up.
+    /// Their total size is also limited by `bytes`.
     pub entries: u64,
 }
 
 impl Default for LogLimits {
-    /// The default holds about one second of a very busy cluster's log.
+    /// Returns limits that hold about one second of a very busy cluster's log.
     fn default() -> Self {
         Self {
             bytes: 4 * 1024 * 1024,

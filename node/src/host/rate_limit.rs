@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// These costs allow each address 100 connections or 250 kB per second.
+/// The costs of a connection and of a byte, which limit each client address to 100 connections or
+/// 250 kB per second.
 pub(super) const CONNECTION: Duration = Duration::from_millis(10);
 pub(super) const BYTE: Duration = Duration::from_micros(4);
 

@@ -19,7 +19,7 @@ use super::{
     Host, HostFirewall, IfaceView, Listener, LogDisk, LogLimits, Routes, StaticNetwork, View,
 };
 
-/// The engine's polling interval. On a witness it only applies table updates.
+/// The packet engine's polling interval. On a witness, the engine only applies table updates.
 const ENGINE_STEP: Duration = Duration::from_millis(20);
 
 /// Wraps a host so that it opens no network interface and installs no firewall rules.

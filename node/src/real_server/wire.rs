@@ -7,19 +7,22 @@ use model::server::{Method, Names, NodePlan, ServerPart, VIPS_MAX};
 use proto::server::v1;
 use v1::server_config::Method as Wire;
 
-/// Most host names accepted in a report. A host normally has two: the full name and the short one.
+/// The maximum number of host names in a report. A host normally has two, its full name and its
+/// short name.
 const HOST_NAMES_MAX: usize = 4;
 
-/// Most addresses accepted in a report. This exceeds the interfaces and VIPs of any one host.
+/// The maximum number of addresses in a report, more than any host has on its interfaces, including
+/// VIPs.
 const ADDRESSES_MAX: usize = 4096;
 
-/// Most source addresses accepted from an ATM: one per IP version, plus room for later releases.
+/// The maximum number of source addresses accepted from an ATM. An ATM sends one per address
+/// family, and the rest is headroom for later releases.
 const SENDS_FROM_MAX: usize = 8;
 
-/// Most ATMs accepted in a plan.
+/// The maximum number of ATMs in a plan.
 const ATMS_MAX: usize = conf::ATMS_MAX;
 
-/// An invalid message of the Plan service.
+/// An error from decoding a message of the Plan service.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum InvalidMessage {
     /// A field does not contain an IP address.

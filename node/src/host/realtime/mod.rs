@@ -1,6 +1,6 @@
 //! Implements the `realtime` and `lock_memory` settings of atmd.toml.
 //!
-//! Only threads whose delay would look like a failure to peers or clients get real-time priority.
+//! A thread gets real-time priority only if peers or clients would mistake its delay for a failure.
 //! Long jobs such as snapshots, log compaction and child processes keep normal scheduling, so they
 //! cannot starve the host.
 
@@ -20,13 +20,14 @@ use crate::settings::{RealtimePriority, Settings};
 /// The name of tokio's threads. The workers exist from startup and run Raft, the lease, replication
 /// and the API. Blocking threads created after startup keep normal priority.
 const RUNTIME: &str = "atmd-runtime";
-/// The thread that writes and syncs the log.
+/// The name of the thread that writes and syncs the Raft log.
 const LOG_WRITER: &str = "log-writer";
 /// The name prefix of the packet engine threads, one per port.
 const ENGINE_PREFIX: &str = "dp-";
 
-/// The shortest safe heartbeat without real-time scheduling. A normal thread can wait tens of
-/// milliseconds for a busy CPU, and three such heartbeats tolerate a 100 ms delay.
+/// The shortest heartbeat interval that is safe without real-time scheduling. A normal thread can
+/// wait tens of milliseconds for a busy CPU, and allowing three lost heartbeats at this interval
+/// tolerates a 100 ms delay.
 const ORDINARY_HEARTBEAT_MIN: Duration = Duration::from_millis(50);
 
 /// A failure to apply `realtime` or `lock_memory`. The daemon exits with status 77 (EX_NOPERM).
@@ -67,8 +68,8 @@ pub fn runtime() -> io::Result<tokio::runtime::Runtime> {
         .build()
 }
 
-/// Applies the settings. Call this after the threads have started and before changing anything on
-/// the host.
+/// Applies the `realtime` and `lock_memory` settings. Call this after the threads have started and
+/// before changing anything on the host.
 pub(crate) fn apply(settings: &Settings) -> Result<(), RealtimeError> {
     if settings.lock_memory {
         lock_memory().map_err(RealtimeError::Memory)?;
@@ -147,9 +148,9 @@ fn raise(tasks: &Path, priority: RealtimePriority) -> Result<usize, RealtimeErro
     Ok(raised)
 }
 
-/// Returns a thread's real-time priority. Raft ranks above the packet engine, so that a flood drops
-/// frames rather than losing the lease. The log writer ranks with Raft because every commit waits
-/// for it.
+/// Returns the real-time priority for the named thread, if it needs one. Raft runs above the packet
+/// engine, so that a flood causes dropped frames rather than a lost lease. The log writer gets the
+/// same priority as Raft because every commit waits for it.
 fn priority_of(thread: &str, priority: RealtimePriority) -> Option<u8> {
     if thread == RUNTIME || thread == LOG_WRITER {
         Some(priority.get() + 1)

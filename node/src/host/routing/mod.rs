@@ -21,10 +21,11 @@ use tracing::{info, warn};
 use super::Routes;
 use super::changes::subscribe;
 
-/// The delay after a change. Changes come in bursts, for example when a routing daemon starts or a
-/// link comes up.
+/// The delay between a change notification and the next read. Changes come in bursts, for example
+/// when a routing daemon starts or a link comes up.
 const SETTLE: Duration = Duration::from_millis(50);
-/// The delay is at least this multiple of the time that the last read took, which bounds CPU use.
+/// The delay between reads is at least this multiple of the last read's duration, which bounds CPU
+/// use.
 const REST: u32 = 4;
 /// The delay before retrying a failed read.
 const RETRY: Duration = Duration::from_secs(1);
@@ -47,7 +48,7 @@ const GROUPS: [MulticastGroup; 6] = [
 pub struct View {
     /// The interfaces that the dataplane uses.
     pub ifaces: Vec<IfaceView>,
-    /// The routes through those interfaces.
+    /// The routes through the dataplane's interfaces.
     pub routes: Arc<RouteTable>,
     /// The addresses of all interfaces, sorted.
     pub own: Vec<IpAddr>,
@@ -141,7 +142,8 @@ impl RouteMonitor {
 }
 
 impl Routes for RouteMonitor {
-    /// If there are too many routes, falls back to the connected networks and default routes.
+    /// Reads the network state. If the full read fails, for example because there are too many
+    /// routes, reads only the connected and default routes.
     fn read_view(&mut self) -> Option<View> {
         let begun = Instant::now();
         let view = self.scope.read_view(false);

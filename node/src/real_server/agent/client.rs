@@ -40,7 +40,8 @@ pub(super) struct AtmClient {
     pub(super) host: Arc<dyn Host>,
     pub(super) keyring: Keyring,
     pub(super) atm: IpAddr,
-    /// The address in this server's `Server` line. Without TLS, ATMs identify the server by it.
+    /// The address in this server's `Server` line. Without TLS, the ATMs use it to identify the
+    /// server.
     pub(super) own: Option<IpAddr>,
     /// The peer port, which is the same on all ATMs.
     pub(super) port: u16,
@@ -101,8 +102,8 @@ impl AtmClient {
         }
     }
 
-    /// Runs one connection until it breaks. After the first response, `heard` holds whether the ATM
-    /// knows this host.
+    /// Runs one connection until it breaks. Once the ATM responds, `heard` is set to whether the
+    /// ATM recognizes this host.
     async fn session(&self, from: Option<IpAddr>, heard: &mut Option<bool>) -> Result<(), Status> {
         let address = peer_address(self.atm, self.port);
         let channel = Channels::new(Arc::clone(&self.host), self.keyring.clone())
@@ -137,7 +138,8 @@ impl AtmClient {
     }
 }
 
-/// Returns a stream of reports, starting with the current one. Only the first carries the names.
+/// Returns a stream of reports, starting with the current one. Only the first report includes this
+/// host's names.
 fn outgoing(
     reports: watch::Receiver<v1::FollowRequest>,
     names: v1::ServerNames,
@@ -152,7 +154,8 @@ fn outgoing(
     })
 }
 
-/// Returns 75 to 125 % of `time`, so that servers that started together do not stay in step.
+/// Returns a random duration between 75% and 125% of `time`, so that servers that started together
+/// do not stay synchronized.
 pub(super) fn jittered(time: Duration) -> Duration {
     let random = RandomState::new().build_hasher().finish();
     let percent = 75 + u32::try_from(random % 51).unwrap_or(25);

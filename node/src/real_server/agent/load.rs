@@ -6,11 +6,11 @@ use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
-/// Most sockets scanned per IP version, about half a second of CPU time. With more sockets, no
-/// count is reported.
+/// The maximum number of sockets scanned per address family, which takes about half a second of CPU
+/// time. Above this limit, no connection count is reported.
 const SOCKETS_MAX: usize = 400_000;
 
-/// Counting uses at most `1 / COUNTING_SHARE` of one CPU.
+/// Counting connections uses at most `1 / COUNTING_SHARE` of one CPU.
 const COUNTING_SHARE: u32 = 50;
 
 /// Returns the one-minute load average, or `None` if /proc does not provide it.

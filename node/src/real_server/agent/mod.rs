@@ -63,8 +63,8 @@ impl ServerAgent {
         cache(settings, host).load().is_some()
     }
 
-    /// Applies the cached plan, or else the entry for server `name` in `file`, and connects to the
-    /// ATMs.
+    /// Applies the cached plan and connects to the ATMs. If no plan is cached, uses the entry for
+    /// server `name` in `file`.
     ///
     /// Pass `atm_dataplane` if this host is also an ATM. Its host firewall must then cover the VIPs
     /// that this server serves.
@@ -187,8 +187,8 @@ struct AgentTask {
     atm_dataplane: Option<Arc<Dataplane>>,
     cache: PlanCache,
     selector: PlanSelector,
-    /// The ATMs in the local file. The agent also connects to these, because all ATMs of the cached
-    /// plan may have been replaced.
+    /// The ATMs listed in the local configuration file. The agent also connects to these, in case
+    /// every ATM in the cached plan has been replaced.
     file_atms: Vec<(String, IpAddr)>,
     role: Option<ServerRole>,
     /// The cluster ID and version of the last plan that was applied completely.
@@ -278,7 +278,7 @@ impl AgentTask {
 
     /// Connects to the ATMs of the selected plan, then caches and applies that plan.
     async fn apply_plan(&mut self) {
-        // This terminates, because every repetition drops at least one ATM.
+        // The loop terminates because each repetition disconnects at least one ATM.
         while self.connect_atms() {}
         let selected = self.selector.current().clone();
         if selected.version.0 > 0 {
@@ -310,8 +310,8 @@ impl AgentTask {
         self.report().await;
     }
 
-    /// Configures the host for the selected plan. VIPs that remain are only touched if the
-    /// forwarding method or the tunnel changes.
+    /// Configures the host for the selected plan. VIPs that are in both the old and the new plan
+    /// are left alone unless the forwarding method or the tunnel changes.
     async fn change(&mut self) -> Result<(), ServerRoleError> {
         let selected = self.selector.current().clone();
         let standing = self.role.as_ref().map_or(&[][..], ServerRole::vips);
@@ -490,8 +490,8 @@ impl AgentTask {
     }
 }
 
-/// Repairs outside changes to `role`, and returns the first one that needs a restart. Never returns
-/// if there is no role.
+/// Repairs external changes to `role`. Returns the name of the first item that only a restart of
+/// the role can restore. Never returns if `role` is `None`.
 async fn keep(role: Option<&ServerRole>) -> String {
     match role {
         Some(role) => role.keep().await,
@@ -502,8 +502,8 @@ async fn keep(role: Option<&ServerRole>) -> String {
 /// Returns the source addresses from which a server at `address` accepts tunnel packets. An empty
 /// list accepts every source.
 ///
-/// Uses each ATM's configured and reported addresses. If none has the tunnel's IP version, also
-/// resolves the ATM's host name.
+/// The list contains each ATM's configured and reported addresses. If none of them is in the
+/// tunnel's address family, the ATM's host name is resolved as well.
 async fn accepted_sources(
     atms: &[(String, IpAddr)],
     reported_sources: &BTreeMap<IpAddr, Vec<IpAddr>>,

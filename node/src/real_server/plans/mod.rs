@@ -37,12 +37,12 @@ use crate::host::{Caller, ConnectionInfo};
 use crate::real_server::wire;
 use reports::{AgentReport, InForce, notice, to_status};
 
-/// Most agents connected to one ATM: four times the default `NumServers`. Each costs a connection
-/// and a few kB.
+/// The maximum number of server agents connected to one ATM, four times the default `NumServers`.
+/// Each agent uses a connection and a few kB of memory.
 const AGENTS_MAX: usize = 4000;
 
-/// Interval at which the ATM checks whether connections of earlier versions have drained. Keeping
-/// their VIPs and tunnels a little longer is harmless.
+/// The interval between checks for whether connections from earlier configuration versions have
+/// drained. Keeping their VIPs and tunnels a little longer is harmless.
 const DRAIN_CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// Time allowed for an agent to send its first report, which identifies it.
@@ -73,7 +73,7 @@ pub(crate) struct Servers {
 impl PlanService {
     /// Starts accepting agents.
     pub(crate) fn start(&self, servers: Arc<Servers>) {
-        // This is called only once per process.
+        // `set` cannot fail, because `start` is called only once per process.
         let _ = self.servers.set(servers);
     }
 }
@@ -165,7 +165,7 @@ struct AgentSession {
     claimed: Names,
     incoming: Streaming<v1::FollowRequest>,
     versions: watch::Receiver<InForce>,
-    /// The server's address in the current version, or `None` if that version lacks the server.
+    /// The server's address, or `None` if the server is not in the current configuration.
     address: Option<IpAddr>,
     last: AgentReport,
     sent: Option<NodePlan>,
@@ -298,7 +298,8 @@ fn plan(
 }
 
 impl Servers {
-    /// `sends_from` lists the source addresses of this ATM's packets to servers.
+    /// Creates a view with no agents. `sends_from` lists the source addresses of this ATM's packets
+    /// to servers.
     pub(crate) fn new(
         machine: StateMachine,
         group: Bytes,
@@ -326,9 +327,9 @@ impl Servers {
         }
     }
 
-    /// Publishes each new version to the agents' sessions until `stop` is cancelled. One task
-    /// watches the state for all sessions, because the state changes with every log entry while
-    /// versions are rare.
+    /// Publishes each new configuration version to the agents' sessions until `stop` is cancelled.
+    /// A single task watches the state for all sessions, because the state changes with every log
+    /// entry but the configuration rarely does.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let mut state_watches = self.machine.watch();
         let mut tick = tokio::time::interval(DRAIN_CHECK_EVERY);
@@ -347,7 +348,7 @@ impl Servers {
     }
 
     /// Answers an unauthorized host with an empty plan that reveals nothing about the cluster. The
-    /// stream ends at the next version.
+    /// stream ends when the configuration changes.
     ///
     /// A host whose names match a configured server is rejected instead, because an empty plan
     /// would make it drop its VIPs.
@@ -369,7 +370,7 @@ impl Servers {
             ..Default::default()
         };
         let until_changed = stream::once(async move {
-            // This also returns at shutdown.
+            // `changed` also returns at shutdown.
             let _changed = versions.changed().await;
             Err(Status::unavailable("the configuration has changed"))
         });
@@ -377,9 +378,9 @@ impl Servers {
         Ok(Response::new(plans.boxed()))
     }
 
-    /// Leaves the health of a server with an expired certificate to the health checks. Its daemon
-    /// still runs, and certificates issued together expire together, which must not take all
-    /// servers down.
+    /// Stops treating a server as down merely because its agent is disconnected. Used when the
+    /// agent's certificate has expired: the agent is still running, and certificates that expire
+    /// together must not take all servers down.
     fn ignore_absence(&self, names: &Names) {
         if let Some((_, address)) = self.find(names) {
             self.presence().reported(address, false);
@@ -417,7 +418,8 @@ impl Servers {
             .map(|server| server.address)
             .collect();
         self.reports().retain(|address, _| known.contains(address));
-        // Forget a removed server at once, so that it can be added again without a daemon.
+        // Forget a removed server's agent immediately, so that the server can be added again
+        // without running one.
         let configured = state.servers().values().filter(|server| server.configured);
         let configured = configured.map(|server| server.address).collect();
         self.presence().retain(&configured);
@@ -486,8 +488,8 @@ impl Servers {
         Some(self.reports().get(&server)?.key.as_ref()?.not_after)
     }
 
-    /// Returns the tunnel servers whose agent is gone and was needed for decapsulation. They may
-    /// pass health checks, but cannot serve clients.
+    /// Returns the tunnel servers that rely on their agent for decapsulation and have lost it. Such
+    /// servers may pass health checks, but cannot serve clients.
     pub(crate) fn gone(&self) -> BTreeSet<ServerId> {
         let gone = self.presence().gone(self.clock.now());
         let by_tunnel = Arc::clone(&self.version.borrow().by_tunnel);

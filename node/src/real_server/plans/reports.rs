@@ -18,7 +18,7 @@ const STALE_AFTER: Duration = Duration::from_secs(20);
 /// Time that a server has to apply a new version before the status shows a notice.
 const IN_FORCE_WITHIN: Duration = Duration::from_secs(10);
 
-/// Most characters kept of a report's error message.
+/// The maximum length of a report's error message, in characters. Longer ones are truncated.
 const ERROR_MAX: usize = 500;
 const COUNTERS_MAX: usize = 32;
 
@@ -96,8 +96,8 @@ pub(super) fn to_status(latest: &AgentReport, now: Instant) -> admin::ServerRepo
     }
 }
 
-/// Returns a notice if the server has not applied the current version. A stale report causes none,
-/// because the agent may have been stopped on purpose.
+/// Returns a notice if the server has not applied the current configuration version. Stale reports
+/// are ignored, because the agent may have been stopped on purpose.
 pub(super) fn notice(
     name: &str,
     latest: &AgentReport,

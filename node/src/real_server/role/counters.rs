@@ -8,30 +8,33 @@ use super::packet::Discard;
 /// one drop reason.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct TunnelCounters {
-    /// Delivered to this host's network stack.
+    /// Packets delivered to this host's network stack.
     pub delivered: u64,
-    /// Delivered packets whose transport checksum the sender or receive offload left unfinished.
+    /// Delivered packets whose TCP or UDP checksum was left incomplete by checksum offload or
+    /// receive offload.
     pub delivered_partial_checksum: u64,
-    /// Dropped: the outer IP header is malformed.
+    /// Packets dropped because the outer IP header is malformed.
     pub outer_malformed: u64,
-    /// Dropped: the outer source address is not an ATM.
+    /// Packets dropped because the outer source address does not belong to an ATM.
     pub outer_source: u64,
-    /// Dropped: the outer header signals congestion, but the inner packet is not ECN-capable (RFC
-    /// 6040).
+    /// Packets dropped because the outer header signals congestion but the inner packet is not
+    /// ECN-capable (RFC 6040).
     pub outer_congestion: u64,
-    /// Dropped: the inner packet is shorter than an IP header.
+    /// Packets dropped because the inner packet is shorter than an IP header.
     pub inner_truncated: u64,
-    /// Dropped: the inner IP version does not match the outer protocol number.
+    /// Packets dropped because the inner IP version does not match the outer protocol number.
     pub inner_version: u64,
-    /// Dropped: the inner IPv4 header length is below 20 bytes or exceeds the packet.
+    /// Packets dropped because the inner IPv4 header length is below 20 bytes or exceeds the
+    /// packet.
     pub inner_header_length: u64,
-    /// Dropped: the inner length field is smaller than the header or exceeds the packet.
+    /// Packets dropped because the inner length field is smaller than the header or exceeds the
+    /// packet.
     pub inner_total_length: u64,
-    /// Dropped: the inner destination is not a VIP.
+    /// Packets dropped because the inner destination is not a VIP.
     pub inner_destination: u64,
-    /// Dropped: the tunnel device is down or was removed.
+    /// Packets dropped because the tunnel device is down or was removed.
     pub tunnel_refused: u64,
-    /// Dropped by the kernel because the receive buffer was full.
+    /// Packets that the kernel dropped because the receive buffer was full.
     pub receive_buffer_full: u64,
 }
 

@@ -42,10 +42,10 @@ struct RawSocket {
     version: Version,
 }
 
-/// 8 MiB hold 3500 full-sized packets including kernel overhead. That is 40 ms at 1 Gbit/s, longer
-/// than the thread has to wait for a busy CPU.
+/// The receive buffer size of each raw socket. 8 MiB holds 3500 full-sized packets including kernel
+/// overhead, or 40 ms of traffic at 1 Gbit/s, which is longer than the thread waits for a busy CPU.
 const RECEIVE_BUFFER_BYTES: usize = 8 << 20;
-/// Most filter updates that can be queued for the thread.
+/// The maximum number of filter updates that can be queued for the thread.
 const CONTROL_MAX: usize = 16;
 /// Delay after a socket error, so that a persistent error does not occupy a CPU.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(10);
@@ -55,8 +55,8 @@ const VIRTIO_HEADER_LEN: usize = 10;
 const _: () = assert!(VIRTIO_HEADER_LEN <= HEADROOM);
 
 impl Decapsulator {
-    /// Starts writing the packets that `filter` accepts to `tun`. The IP version of `address` is
-    /// the outer IP version.
+    /// Starts a thread that decapsulates the packets accepted by `filter` and writes them to `tun`.
+    /// `address` determines the address family of the outer header.
     pub(super) fn start(
         tun: Tun,
         address: IpAddr,
@@ -286,8 +286,8 @@ fn virtio_header(inner: Inner) -> [u8; VIRTIO_HEADER_LEN] {
     header
 }
 
-/// Exceeding `net.core.rmem_max` needs CAP_NET_ADMIN in the initial user namespace. Without it,
-/// this falls back to that limit.
+/// Sets the receive buffer to [`RECEIVE_BUFFER_BYTES`]. Without CAP_NET_ADMIN in the initial user
+/// namespace, the size is capped at `net.core.rmem_max`.
 fn enlarge_receive_buffer(socket: &OwnedFd) -> io::Result<()> {
     match set_socket_recv_buffer_size_force(socket, RECEIVE_BUFFER_BYTES) {
         Err(rustix::io::Errno::PERM) => {

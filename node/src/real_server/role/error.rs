@@ -70,9 +70,9 @@ pub enum ServerRoleError {
         "{what} already exists, and this atmd did not make it: stop the other atmd, or remove it with `{remedy}`"
     )]
     Occupied {
-        /// The table or link.
+        /// The name of the existing nftables table or link.
         what: String,
-        /// The command that removes it.
+        /// The shell command that removes the table or link.
         remedy: String,
     },
     /// Another process holds the journal lock in the same state directory.
@@ -83,7 +83,7 @@ pub enum ServerRoleError {
         "cannot set {path} ({source}): in a container, mount /proc/sys writable or set it from outside"
     )]
     Sysctl {
-        /// The file below /proc/sys.
+        /// The sysctl's path under /proc/sys.
         path: PathBuf,
         source: io::Error,
     },
@@ -104,7 +104,7 @@ pub enum ServerRoleError {
         "cannot write the journal {path} ({source}): make its directory writable, and free some space"
     )]
     Journal {
-        /// The journal or its lock file.
+        /// The path of the journal or its lock file.
         path: PathBuf,
         source: io::Error,
     },
@@ -119,14 +119,14 @@ pub enum ServerRoleError {
     /// Some changes could not be undone. The journal is kept, and the next start tries again.
     #[error("cannot undo everything that {path} lists ({}): fix that and start atmd again", failures.join("; "))]
     Incomplete {
-        /// The journal.
         path: PathBuf,
         /// One message per change that could not be undone.
         failures: Vec<String>,
     },
 }
 
-/// Converts the error of a netlink request. `action` completes "the kernel refuses to".
+/// Returns a function that converts a netlink error into a [`ServerRoleError`]. `action` is the
+/// verb phrase that follows "the kernel refuses to" in the message.
 pub(super) fn refused(action: String) -> impl FnOnce(io::Error) -> ServerRoleError {
     move |source| {
         if source.kind() == io::ErrorKind::PermissionDenied {
@@ -138,8 +138,8 @@ pub(super) fn refused(action: String) -> impl FnOnce(io::Error) -> ServerRoleErr
 }
 
 impl ServerRoleError {
-    /// Returns whether a different configuration could fix this error, as opposed to a repair of
-    /// the host.
+    /// Returns whether changing the configuration could fix this error. Other errors must be fixed
+    /// on the host.
     #[must_use]
     pub fn is_configuration_error(&self) -> bool {
         match self {

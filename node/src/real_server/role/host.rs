@@ -55,8 +55,8 @@ impl HostNetwork {
         Err(failed()(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Returns the local tunnel endpoint. This is `planned` if the host has that address.
-    /// Otherwise, as behind NAT, it is the interface's first address of the same IP version.
+    /// Returns the local tunnel endpoint, which is `planned` if the host has that address.
+    /// Otherwise, for example behind NAT, it is the interface's first address in the same family.
     pub(super) fn local(&self, planned: IpAddr) -> Option<IpAddr> {
         let addresses = &self.network.addresses;
         if addresses.iter().any(|found| found.address == planned) {

@@ -69,9 +69,11 @@ pub(super) enum LoadedJournal {
 
 const VERSION: u32 = 1;
 const NAME: &str = "server-role.json";
-/// Size limit of the file. A journal with `VIPS_MAX` addresses and 1000 interfaces takes 150 kB.
+/// The maximum size of the journal file. A journal with `VIPS_MAX` addresses and 1000 interfaces
+/// takes 150 kB.
 const BYTES_MAX: u64 = 1 << 20;
-/// Wait up to one second for the lock. One `nft` run takes about 10 ms.
+/// The number of attempts to take the lock, which add up to one second. One `nft` run holds it for
+/// about 10 ms.
 const LOCK_TRIES: u32 = 100;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 

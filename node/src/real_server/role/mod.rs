@@ -15,9 +15,11 @@
 //! routing table (ADR-0017).
 //!
 //! Invariant: every change is recorded in the journal (`server-role.json` in the state directory)
-//! before it is made. [`ServerRole::stop`] and a failed [`start`] use it to restore the host, and
-//! so does the next [`start`] or [`clean_up`] after a kill. The role applies to the calling
-//! thread's network namespace. Never imports: consensus, forwarding.
+//! before it is made. [`ServerRole::stop`] and a failed [`start`] use the journal to restore the
+//! host. If the process is killed, the next [`start`] or [`clean_up`] does so.
+//!
+//! The role applies to the calling thread's network namespace. This module must not depend on the
+//! consensus or forwarding code.
 
 mod counters;
 mod decapsulate;
@@ -55,16 +57,16 @@ use tunnel::TunnelEndpoint;
 /// The desired state of a server host.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The interface towards the ATMs and the clients.
+    /// The interface that faces the ATMs and the clients.
     pub interface: String,
     /// This server's own address and tunnel endpoint. It determines the outer IP version.
     pub address: IpAddr,
-    /// The VIPs of both IP versions, at most [`VIPS_MAX`].
+    /// The IPv4 and IPv6 VIPs, at most [`VIPS_MAX`] in total.
     pub vips: Vec<IpAddr>,
     /// The method by which the ATMs forward to this server.
     pub method: Method,
-    /// Accepted source addresses of tunnel packets, in the IP version of `address`. If empty, every
-    /// source is accepted.
+    /// The source addresses from which tunnel packets are accepted, in the same address family as
+    /// `address`. If empty, every source is accepted.
     pub atms: Vec<IpAddr>,
     /// The gateway through which replies of `nat` services must pass. The role only warns if the
     /// default route differs, and never changes it.
@@ -109,7 +111,7 @@ const LOOPBACK: &str = "lo";
 /// First undoes any changes that a killed process left in the same state directory.
 ///
 /// # Errors
-/// Any [`ServerRoleError`]. The changes made so far are undone.
+/// Can return any [`ServerRoleError`]. On failure, the changes made so far are undone.
 pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
     check_capabilities(plan.method)?;
     let journal_file = JournalFile::lock(&plan.state_dir).await?;
@@ -217,8 +219,8 @@ impl ServerRole {
     /// VIPs that remain. Does nothing for [`Method::Nat`].
     ///
     /// # Errors
-    /// The same as for [`start`]. The host may then have any mix of old and new VIPs. Another call
-    /// continues the update, and [`stop`](Self::stop) removes them all.
+    /// Fails for the same reasons as [`start`], and may leave the host with a mix of old and new
+    /// VIPs. Another call continues the update, and [`stop`](Self::stop) removes them all.
     pub async fn update(
         &mut self,
         vips: Vec<IpAddr>,
@@ -278,9 +280,9 @@ impl ServerRole {
         Ok(())
     }
 
-    /// Repairs outside changes to the VIPs, tunnel, sysctls, nftables table and hairpin routes
-    /// while this future is polled. Returns the name of the first lost item that only a restart can
-    /// restore.
+    /// Repairs external changes to the VIPs, tunnel, sysctls, nftables table and hairpin routes
+    /// while this future is polled. Returns the name of the first item that can only be restored by
+    /// restarting the role.
     pub async fn keep(&self) -> String {
         tokio::select! {
             gone = watch::watch(self) => gone,
@@ -316,7 +318,7 @@ impl ServerRole {
         if journal.hairpin_routes {
             hairpin_routes.put(Vec::new()).await;
         }
-        // Joins a thread that may be in the middle of a batch.
+        // Dropping the tunnel can block, because it joins the decapsulation thread.
         tokio::task::spawn_blocking(move || drop(tunnel))
             .await
             .map_err(|error| ServerRoleError::Decapsulator {

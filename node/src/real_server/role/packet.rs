@@ -1,7 +1,7 @@
 //! Validates tunnel packets before they reach the server's network stack.
 //!
-//! Invariant: an accepted inner packet has the IP version that the outer protocol number announced,
-//! is addressed to a VIP, and fits within the datagram. Never imports: sockets, clocks.
+//! Invariant: an accepted inner packet has the IP version that the outer protocol number indicates,
+//! is addressed to a VIP, and fits within the datagram. This module uses no sockets or clocks.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -11,7 +11,8 @@ use dataplane_wire::{checksum, ipv4, tcp, udp, word};
 /// The ECN field of IPv4's type of service and of IPv6's traffic class (RFC 3168 §5).
 const ECN_MASK: u8 = 0b11;
 
-/// The IP version that the outer protocol number announces: 4 (RFC 2003) or 41 (RFC 4213).
+/// The inner IP version, as indicated by the outer protocol number: 4 for IPv4 (RFC 2003) or 41 for
+/// IPv6 (RFC 4213).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Version {
     V4,
@@ -34,7 +35,7 @@ pub(super) enum Outer {
     V6 { source: Ipv6Addr, traffic_class: u8 },
 }
 
-/// The position of the inner packet in the receive buffer.
+/// The offset and length of the inner packet in the receive buffer, and the fixups that it needs.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Inner {
     pub(super) start: usize,
@@ -46,7 +47,8 @@ pub(super) struct Inner {
 }
 
 /// A checksum that the sender left for its network card to finish. As in the virtio network header,
-/// the sum from `start` to the end of the packet belongs at `start + offset`.
+/// the checksum covers the bytes from `start` to the end of the packet and is stored at
+/// `start + offset`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct PartialChecksum {
     pub(super) start: u16,
@@ -152,8 +154,9 @@ fn parse(version: Version, bytes: &[u8]) -> Result<Peek, Discard> {
 
 /// Detects an unfinished checksum, which holds only the sum of the pseudo-header.
 ///
-/// Packets from the same machine and packets merged by receive offload have one, and a raw socket
-/// does not flag them. Offloads leave fragments and IPv6 extension headers alone.
+/// Such checksums occur in packets from the same machine and in packets merged by receive offload,
+/// and a raw socket does not flag them. Offloads do not apply to fragments or to packets with IPv6
+/// extension headers.
 fn partial_checksum(header: &Peek, packet: &[u8]) -> Option<PartialChecksum> {
     let offset = match header.protocol {
         _ if header.is_fragment() => return None,
@@ -171,7 +174,8 @@ fn partial_checksum(header: &Peek, packet: &[u8]) -> Option<PartialChecksum> {
     (field == pseudo.folded() && pseudo.bytes(segment).finish() != 0).then_some(partial)
 }
 
-/// Sets the ECN codepoint. An IPv4 checksum is updated incrementally, so a wrong one stays wrong.
+/// Sets the ECN codepoint. The IPv4 header checksum is updated incrementally, so an invalid
+/// checksum stays invalid.
 fn set_ecn(packet: &mut [u8], ecn: u8) {
     let Some(header) = packet.first_chunk_mut::<{ ipv4::MIN_HEADER_LEN }>() else {
         return;
@@ -187,7 +191,7 @@ fn set_ecn(packet: &mut [u8], ecn: u8) {
 }
 
 impl Inner {
-    /// Writes the new ECN codepoint, if any, into `packet`, which is the inner packet.
+    /// Writes the new ECN codepoint, if any, into the inner packet.
     pub(super) fn finish(&self, packet: &mut [u8]) {
         if let Some(ecn) = self.ecn {
             set_ecn(packet, ecn);

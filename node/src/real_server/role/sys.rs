@@ -40,7 +40,7 @@ struct Metadata {
 #[derive(Clone, Copy)]
 pub(super) struct OuterIpv6 {
     pub(super) source: Ipv6Addr,
-    /// Zero unless `IPV6_RECVTCLASS` is set on the socket.
+    /// The traffic class, or zero unless `IPV6_RECVTCLASS` is set on the socket.
     pub(super) traffic_class: u8,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct OuterIpv6 {
 pub(super) struct Received<'a> {
     /// [`HEADROOM`] free bytes, then the datagram.
     pub(super) bytes: &'a mut [u8],
-    /// `None` for IPv4, where the outer header is part of `bytes`.
+    /// The outer IPv6 header's fields. `None` for IPv4, where the outer header is part of `bytes`.
     pub(super) outer: Option<OuterIpv6>,
 }
 
@@ -69,7 +69,7 @@ impl Batch {
         }
     }
 
-    /// Reads the queued datagrams without blocking, and returns their number.
+    /// Reads the queued datagrams without blocking, and returns how many were read.
     pub(super) fn receive(&mut self, socket: BorrowedFd<'_>) -> io::Result<usize> {
         let mut parts = [const { mem::MaybeUninit::<libc::iovec>::uninit() }; BATCH];
         for (part, buffer) in parts.iter_mut().zip(&mut self.buffers) {
@@ -90,7 +90,8 @@ impl Batch {
         for (header, ((part, sender), control)) in headers.iter_mut().zip(places) {
             header.msg_hdr.msg_iov = part.as_mut_ptr();
             header.msg_hdr.msg_iovlen = 1;
-            // A `sockaddr_in` is shorter, and has its address family at the same offset.
+            // This buffer also works for IPv4: `sockaddr_in` is shorter and has its address family
+            // at the same offset.
             header.msg_hdr.msg_name = (&raw mut *sender).cast();
             header.msg_hdr.msg_namelen = size_of::<libc::sockaddr_in6>()
                 .try_into()

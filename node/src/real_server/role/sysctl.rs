@@ -16,7 +16,7 @@ use super::{Method, ServerRoleError, TUNNEL_DEVICE};
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Setting {
-    /// An interface, or `all` or `default`.
+    /// An interface name, `all` or `default`.
     pub(super) interface: String,
     pub(super) key: SysctlKey,
     pub(super) before: i32,
@@ -28,10 +28,10 @@ pub(super) struct Setting {
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum SysctlKey {
-    /// With 1, the host only answers ARP requests for addresses of the receiving interface.
+    /// When set to 1, the host only answers ARP requests for addresses of the receiving interface.
     ArpIgnore,
-    /// With 2, the host's ARP requests use the best local address for the target, and never a VIP
-    /// on `lo`.
+    /// When set to 2, the host's ARP requests use the best local address for the target, and never
+    /// a VIP on `lo`.
     ArpAnnounce,
     /// The reverse path filter. It would drop tunnel packets, because the route to the client uses
     /// another interface.
@@ -156,8 +156,8 @@ fn open_reverse_path(mut values: Vec<(String, i32)>) -> Vec<Setting> {
 }
 
 /// Turns off the reverse path filter on the tunnel device and lets it accept local source
-/// addresses. With `ipv6` the device accepts IPv6 packets but has no address. Without it, IPv6 is
-/// disabled on the device.
+/// addresses. If `ipv6` is true, the device accepts IPv6 packets but gets no address. Otherwise
+/// IPv6 is disabled on the device.
 pub(super) fn prepare_tunnel(device: &str, ipv6: bool) -> Result<(), ServerRoleError> {
     write_path(&path(device, SysctlKey::RpFilter), 0)?;
     write_path(&path(device, SysctlKey::AcceptLocal), 1)?;
@@ -198,7 +198,8 @@ pub(super) fn apply(setting: &Setting) -> Result<(), ServerRoleError> {
     write_path(&setting.path(), setting.after)
 }
 
-/// Restores the old value of `setting` if the sysctl still has the new one. Returns whether it did.
+/// Restores the sysctl's original value, unless it no longer has the value that the role set.
+/// Returns true if it was restored.
 pub(super) fn restore(setting: &Setting) -> Result<bool, ServerRoleError> {
     match read(&setting.interface, setting.key) {
         Ok(value) if value == setting.after => {}

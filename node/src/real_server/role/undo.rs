@@ -16,9 +16,9 @@ pub(super) struct Undone {
     pub(super) failures: Vec<String>,
 }
 
-/// Removes the addresses, the tunnel and the table, and then restores the sysctls. In this order
-/// the host never answers ARP for a VIP. Missing items are ignored, and a failure does not stop the
-/// remaining steps.
+/// Removes the addresses, the tunnel and the nftables table, and then restores the sysctls. This
+/// order ensures that the host never answers ARP for a VIP. Missing items are ignored, and a
+/// failure does not stop the remaining steps.
 pub(super) async fn undo(journal: &Journal, table: &NftTable) -> Undone {
     let mut undone = Undone::default();
     undone.links(journal).await;

@@ -21,7 +21,8 @@ const POLL_EVERY: Duration = Duration::from_secs(5);
 /// them.
 const SETTLE: Duration = Duration::from_millis(200);
 
-/// Most netlink notifications discarded at a time. Any further ones trigger another check.
+/// The maximum number of netlink notifications discarded in one pass. Any left over trigger another
+/// check.
 const NOTIFICATIONS_MAX: usize = 16_384;
 
 const GROUPS: [MulticastGroup; 3] = [
@@ -30,7 +31,8 @@ const GROUPS: [MulticastGroup; 3] = [
     MulticastGroup::Ipv6Ifaddr,
 ];
 
-/// Repairs the role whenever a part is missing. Returns the first part that cannot be repaired.
+/// Watches the server setup and restores anything that goes missing. Returns the name of the first
+/// item that cannot be restored in place.
 pub(super) async fn watch(role: &ServerRole) -> String {
     if role.plan.method == Method::Nat {
         // The role makes no changes for NAT.
@@ -75,7 +77,8 @@ fn discard(changes: Option<&UnixDatagram>) {
     }
 }
 
-/// Checks the role once and restores missing parts. Returns a part that needs a restart, if any.
+/// Checks the server setup once and restores anything missing. Returns the name of an item that
+/// requires restarting the role, if any.
 async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
     let host = HostNetwork::read(&role.plan.interface).await?;
     for device in role.tunnel.names() {
