@@ -36,13 +36,13 @@ impl Worker {
         name: &str,
         work: impl FnOnce(&AtomicBool) + Send + 'static,
     ) -> Result<Self, LabError> {
-        let (tell, entered) = mpsc::channel();
+        let (entered_tx, entered) = mpsc::channel();
         let namespace = namespace.to_owned();
         let cannot = || LabError::io(format!("start the thread {name}"));
         let worker = Self::start(name, move |stop| {
             let inside = enter(&namespace);
             let is_inside = inside.is_ok();
-            let _ = tell.send(inside);
+            let _ = entered_tx.send(inside);
             if is_inside {
                 work(stop);
             }

@@ -521,7 +521,7 @@ mod tests {
         let (control, engine) = mpsc::channel(1);
         let (exit_sender, ended) = watch::channel(None);
         let thread = thread::spawn(move || {
-            let (_control, _tell_end): (
+            let (_control, _end_signal): (
                 mpsc::Receiver<EngineRequest>,
                 watch::Sender<Option<EngineExit>>,
             ) = (engine, exit_sender);

@@ -225,7 +225,10 @@ impl Rig {
 
 /// Runs a shell script on a host.
 pub(crate) fn run_script(lab: &Lab, host: &str, script: &str) {
-    lab.host(host).unwrap().said(["sh", "-ec", script]).unwrap();
+    lab.host(host)
+        .unwrap()
+        .capture_stdout(["sh", "-ec", script])
+        .unwrap();
 }
 
 fn build_routes(lab: &Lab, has_xdp: bool) {

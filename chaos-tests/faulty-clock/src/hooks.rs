@@ -76,9 +76,9 @@ fn read(id: clockid_t, out: *mut timespec, fakes: impl Fn(Clock) -> bool) -> c_i
     if let (Some(page), Some(clock)) = (page(), kind(id).filter(|clock| fakes(*clock))) {
         let real = u64::try_from(time.tv_sec).unwrap_or(0) * 1_000_000_000
             + u64::try_from(time.tv_nsec).unwrap_or(0);
-        let said = rules::says(page, clock, real);
-        time.tv_sec = i64::try_from(said / 1_000_000_000).unwrap_or(i64::MAX);
-        time.tv_nsec = i64::try_from(said % 1_000_000_000).unwrap_or(0);
+        let reported = rules::faulty_time(page, clock, real);
+        time.tv_sec = i64::try_from(reported / 1_000_000_000).unwrap_or(i64::MAX);
+        time.tv_nsec = i64::try_from(reported % 1_000_000_000).unwrap_or(0);
     }
     if !out.is_null() {
         // SAFETY: clock_gettime(2) demands a valid place for the answer.

@@ -60,7 +60,7 @@ pub mod word {
     /// Counted by the library: operations since the process started.
     pub const SEEN: usize = 8;
     /// Counted by the library: operations affected by a fault.
-    pub const STRUCK: usize = 9;
+    pub const INJECTED: usize = 9;
     /// Operations that hang at the moment.
     pub const HANGING: usize = 10;
     /// Counted by the library since the fault began; set to 0 by the test.
@@ -105,7 +105,7 @@ pub enum Mode {
 impl Mode {
     /// Converts a number to a mode. Unknown numbers mean `Pass`.
     #[must_use]
-    pub const fn of(number: u64) -> Self {
+    pub const fn from_number(number: u64) -> Self {
         match number {
             1 => Self::Slow,
             2 => Self::Hang,

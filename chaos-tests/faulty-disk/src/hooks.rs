@@ -17,7 +17,7 @@ use crate::rules::{self, Fate, Page};
 use crate::undo;
 
 /// Poll interval of a blocked operation.
-const LOOK_NANOS: u64 = 1_000_000;
+const POLL_NANOS: u64 = 1_000_000;
 
 /// Longest supported path, equal to the kernel's limit.
 const PATH_MAX: usize = 4096;
@@ -97,7 +97,7 @@ fn before(shim: &Shim, class: Class, fate: Fate) -> Option<Instead> {
             let hanging = &shim.page[class.word(word::HANGING)];
             hanging.fetch_add(1, Ordering::AcqRel);
             while rules::hangs(shim.page, class) {
-                sys::sleep(LOOK_NANOS);
+                sys::sleep(POLL_NANOS);
             }
             hanging.fetch_sub(1, Ordering::AcqRel);
             None
@@ -119,10 +119,10 @@ enum Instead {
 /// Handles an operation that cannot be partial, such as a sync or a rename.
 fn whole(
     class: Class,
-    told: Option<(&'static Shim, Fate)>,
+    decision: Option<(&'static Shim, Fate)>,
     real: impl FnOnce() -> c_long,
 ) -> c_int {
-    let instead = told.and_then(|(shim, fate)| before(shim, class, fate));
+    let instead = decision.and_then(|(shim, fate)| before(shim, class, fate));
     match instead {
         None => narrow(real()),
         Some(Instead::Success) => 0,
@@ -136,12 +136,12 @@ fn narrow(result: c_long) -> c_int {
 }
 
 fn synced(file: c_int, real: impl FnOnce() -> c_long) -> c_int {
-    let told = fate_of_file(file, Class::Sync);
-    let undo = told.as_ref().and_then(|(shim, _)| shim.undo);
+    let decision = fate_of_file(file, Class::Sync);
+    let undo = decision.as_ref().and_then(|(shim, _)| shim.undo);
     // Taken before the wait: what is written while a sync hangs is not covered by it.
     let begun = undo.and_then(|directory| Some((directory, undo::begin_sync(directory, file)?)));
-    let lies = matches!(told, Some((_, Fate::Lie)));
-    let result = whole(Class::Sync, told, real);
+    let lies = matches!(decision, Some((_, Fate::Lie)));
+    let result = whole(Class::Sync, decision, real);
     if result == 0
         && !lies
         && let Some((directory, covered)) = begun
@@ -247,8 +247,8 @@ replaced! {
     fn syncfs(file: c_int) -> c_int { synced(file, || sys::call(libc::SYS_syncfs, [file.into(), 0, 0, 0])) }
     /// sync_file_range(2). It promises no durability, so it ends no unsynced write.
     fn sync_file_range(file: c_int, offset: i64, len: i64, flags: c_uint) -> c_int {
-        let told = fate_of_file(file, Class::Sync);
-        whole(Class::Sync, told, || sys::call(libc::SYS_sync_file_range, [file.into(), offset, len, flags.into()]))
+        let decision = fate_of_file(file, Class::Sync);
+        whole(Class::Sync, decision, || sys::call(libc::SYS_sync_file_range, [file.into(), offset, len, flags.into()]))
     }
     /// write(2).
     fn write(file: c_int, buffer: *const c_void, len: size_t) -> ssize_t {
@@ -282,9 +282,9 @@ replaced! {
     }
     /// ftruncate(2).
     fn ftruncate(file: c_int, len: off_t) -> c_int {
-        let told = fate_of_file(file, Class::Change);
-        let undo = told.as_ref().and_then(|(shim, _)| shim.undo);
-        whole(Class::Change, told, || {
+        let decision = fate_of_file(file, Class::Change);
+        let undo = decision.as_ref().and_then(|(shim, _)| shim.undo);
+        whole(Class::Change, decision, || {
             if let Some(directory) = undo {
                 undo::keep_cut(directory, file, sys::unsigned(len));
             }
@@ -295,8 +295,8 @@ replaced! {
     fn ftruncate64(file: c_int, len: off_t) -> c_int { ftruncate(file, len) }
     /// fallocate(2).
     fn fallocate(file: c_int, mode: c_int, offset: off_t, len: off_t) -> c_int {
-        let told = fate_of_file(file, Class::Change);
-        whole(Class::Change, told, || sys::call(libc::SYS_fallocate, [file.into(), mode.into(), offset, len]))
+        let decision = fate_of_file(file, Class::Change);
+        whole(Class::Change, decision, || sys::call(libc::SYS_fallocate, [file.into(), mode.into(), offset, len]))
     }
     /// fallocate(2).
     fn fallocate64(file: c_int, mode: c_int, offset: off_t, len: off_t) -> c_int { fallocate(file, mode, offset, len) }
@@ -331,10 +331,10 @@ replaced! {
 /// instead.
 fn opened(path: *const c_char, flags: c_int, real: impl FnOnce() -> c_long) -> c_int {
     let writes = flags & (libc::O_WRONLY | libc::O_RDWR | libc::O_CREAT | libc::O_TRUNC) != 0;
-    let told = if writes { fate_of_path(path) } else { None };
-    match told {
+    let decision = if writes { fate_of_path(path) } else { None };
+    match decision {
         Some((_, Fate::Lie)) => sys::fail(libc::EIO),
-        told => whole(Class::Change, told, real),
+        decision => whole(Class::Change, decision, real),
     }
 }
 
@@ -410,7 +410,7 @@ pub(crate) mod sys {
         let own = c_long::from(std::process::id());
         call(libc::SYS_kill, [own, libc::SIGKILL.into(), 0, 0]);
         loop {
-            sleep(LOOK_NANOS);
+            sleep(POLL_NANOS);
         }
     }
 

@@ -29,7 +29,7 @@ pub(crate) enum Fate {
 pub(crate) fn fate(page: &Page, class: Class) -> Fate {
     let read = |word| page[class.word(word)].load(Ordering::Acquire);
     let number = page[class.word(word::SEEN)].fetch_add(1, Ordering::Relaxed);
-    let mode = Mode::of(read(word::MODE));
+    let mode = Mode::from_number(read(word::MODE));
     if mode == Mode::Pass {
         return Fate::Pass;
     }
@@ -38,7 +38,7 @@ pub(crate) fn fate(page: &Page, class: Class) -> Fate {
     if turn < skip || (times > 0 && turn - skip >= times) {
         return Fate::Pass;
     }
-    page[class.word(word::STRUCK)].fetch_add(1, Ordering::Relaxed);
+    page[class.word(word::INJECTED)].fetch_add(1, Ordering::Relaxed);
     let errno = i32::try_from(read(word::ERRNO)).unwrap_or(5);
     let keep = read(word::KEEP).min(1000);
     match mode {
@@ -59,7 +59,7 @@ pub(crate) fn fate(page: &Page, class: Class) -> Fate {
 
 /// Whether operations of this class hang still.
 pub(crate) fn hangs(page: &Page, class: Class) -> bool {
-    Mode::of(page[class.word(word::MODE)].load(Ordering::Acquire)) == Mode::Hang
+    Mode::from_number(page[class.word(word::MODE)].load(Ordering::Acquire)) == Mode::Hang
 }
 
 /// Bytes of a write of `len` that are done.
@@ -95,8 +95,8 @@ mod tests {
             assert_eq!(fate(&page, Class::Write), Fate::Pass);
         }
         let seen = page[Class::Write.word(word::SEEN)].load(Ordering::Relaxed);
-        let struck = page[Class::Write.word(word::STRUCK)].load(Ordering::Relaxed);
-        assert_eq!((seen, struck), (3, 0));
+        let injected = page[Class::Write.word(word::INJECTED)].load(Ordering::Relaxed);
+        assert_eq!((seen, injected), (3, 0));
     }
 
     #[test]

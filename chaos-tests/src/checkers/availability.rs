@@ -52,7 +52,7 @@ pub struct Distribution {
 
 impl Distribution {
     /// Summarizes `lengths`, in any order. Returns `None` if there are none.
-    pub fn of(lengths: impl IntoIterator<Item = u64>) -> Option<Self> {
+    pub fn from_samples(lengths: impl IntoIterator<Item = u64>) -> Option<Self> {
         let mut lengths: Vec<_> = lengths.into_iter().collect();
         lengths.sort_unstable();
         let rank = |percent: usize| {
@@ -168,8 +168,9 @@ pub fn outages(history: &History) -> Outages {
             .or_default()
             .push(outage.length_ns());
     }
-    let of =
-        |(fault, lengths): (&str, Vec<u64>)| Some((fault.to_owned(), Distribution::of(lengths)?));
+    let of = |(fault, lengths): (&str, Vec<u64>)| {
+        Some((fault.to_owned(), Distribution::from_samples(lengths)?))
+    };
     found.by_fault = lengths.into_iter().filter_map(of).collect();
     found
 }
@@ -432,16 +433,16 @@ mod tests {
 
     #[test]
     fn percentiles_are_of_the_nearest_rank() {
-        let of = Distribution::of(1..=200).unwrap();
+        let of = Distribution::from_samples(1..=200).unwrap();
         assert_eq!(
             (of.min_ns, of.median_ns, of.p99_ns, of.max_ns),
             (1, 100, 198, 200)
         );
-        let one = Distribution::of([7]).unwrap();
+        let one = Distribution::from_samples([7]).unwrap();
         assert_eq!(
             (one.min_ns, one.median_ns, one.p99_ns, one.max_ns),
             (7, 7, 7, 7)
         );
-        assert_eq!(Distribution::of([]), None);
+        assert_eq!(Distribution::from_samples([]), None);
     }
 }

@@ -51,7 +51,7 @@ pub(super) fn check(events: &[Event], operations: &[Operation<'_>]) -> Verdict {
         return Verdict::nothing(Checker::Connections);
     }
     let mut findings = Findings::default();
-    let killed = struck(events);
+    let killed = kill_times(events);
     let mut by_link: BTreeMap<Link, Vec<usize>> = BTreeMap::new();
     for (at, connection) in connections.iter().enumerate() {
         by_link.entry(connection.link).or_default().push(at);
@@ -170,7 +170,7 @@ fn listed<'a>(operations: &[Operation<'a>]) -> Vec<Table<'a>> {
 }
 
 /// Returns the time and host of each fault. A connection need not survive the loss of its server.
-fn struck(events: &[Event]) -> Vec<(u64, &str)> {
+fn kill_times(events: &[Event]) -> Vec<(u64, &str)> {
     let faults = events.iter().filter_map(|event| {
         if let Op::FaultStart(fault) = &event.op {
             Some((event.t_ns, fault.target.as_str()))

@@ -50,7 +50,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
                     "epoch {epoch} is two ownerships: of {} at index {} and of {} at index {}",
                     first.atm, first.index, this.atm, this.index
                 ),
-                [says(epoch, &first), says(epoch, &this)],
+                [describe_epoch(epoch, &first), describe_epoch(epoch, &this)],
             );
         }
     }
@@ -65,7 +65,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
                     "epoch {later} begins at index {}, not behind epoch {epoch} at index {}",
                     that.index, this.index
                 ),
-                [says(*epoch, this), says(*later, that)],
+                [describe_epoch(*epoch, this), describe_epoch(*later, that)],
             );
         }
     }
@@ -134,7 +134,7 @@ fn held_from(events: &[Event]) -> BTreeMap<(u64, &str), u64> {
     held
 }
 
-fn says(epoch: u64, known: &Known<'_>) -> (u64, String) {
+fn describe_epoch(epoch: u64, known: &Known<'_>) -> (u64, String) {
     let Known {
         atm,
         index,

@@ -39,7 +39,7 @@ impl History {
 /// Returns the outcome and the findings of `checker` for `history`.
 pub(super) fn judged(checker: Checker, history: &History) -> (Outcome, Vec<String>) {
     let verdicts = check_all(&history.build());
-    let verdict = verdicts.of(checker).unwrap().clone();
+    let verdict = verdicts.by_checker(checker).unwrap().clone();
     let findings = verdict.findings.into_iter().map(|finding| finding.what);
     (verdict.outcome, findings.collect())
 }

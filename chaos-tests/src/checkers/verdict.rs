@@ -169,7 +169,7 @@ impl Verdicts {
     }
 
     /// Returns the verdict of `checker`.
-    pub fn of(&self, checker: Checker) -> Option<&Verdict> {
+    pub fn by_checker(&self, checker: Checker) -> Option<&Verdict> {
         self.0.iter().find(|verdict| verdict.checker == checker)
     }
 }

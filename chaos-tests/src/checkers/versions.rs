@@ -134,7 +134,7 @@ fn places(placed: &[Placed<'_>], findings: &mut Findings) {
                 "a change of version {expected} became version {}",
                 this.version
             );
-            findings.add(what, [this.says()]);
+            findings.add(what, [this.describe()]);
         }
         let other = *first.entry(this.version).or_insert(this);
         if other.value != this.value {
@@ -142,7 +142,7 @@ fn places(placed: &[Placed<'_>], findings: &mut Findings) {
                 "version {} has two values: {} and {}",
                 this.version, other.value, this.value
             );
-            findings.add(what, [other.says(), this.says()]);
+            findings.add(what, [other.describe(), this.describe()]);
         }
     }
 }
@@ -176,7 +176,7 @@ fn values(placed: &[Placed<'_>], changes: &BTreeMap<u64, &Operation<'_>>, findin
                     "version {} has the value {}, but {why}",
                     this.version, this.value
                 ),
-                [this.says()],
+                [this.describe()],
             ),
             None => by_version.push((this, made)),
         }
@@ -190,7 +190,7 @@ fn values(placed: &[Placed<'_>], changes: &BTreeMap<u64, &Operation<'_>>, findin
                     "the change to version {newer} is lost: version {} has the value of version {made}",
                     this.version
                 );
-                findings.add(what, [other.says(), this.says()]);
+                findings.add(what, [other.describe(), this.describe()]);
             }
             Some((_, newer)) if newer > made => {}
             Some(_) | None => newest = Some((this, made)),
@@ -220,14 +220,14 @@ fn time(placed: &[Placed<'_>], findings: &mut Findings) {
                 "version {} was {word} after version {} had been seen",
                 this.version, latest.version
             );
-            findings.add(what, [latest.says(), this.says()]);
+            findings.add(what, [latest.describe(), this.describe()]);
         }
     }
 }
 
 impl Placed<'_> {
     /// Describes the operation for a finding.
-    fn says(&self) -> (u64, String) {
+    fn describe(&self) -> (u64, String) {
         let word = if self.changes { "makes" } else { "reads" };
         let end = self.ended_ns.map_or("its end unknown".to_owned(), |at| {
             format!("until {}", seconds(at))

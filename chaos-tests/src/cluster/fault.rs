@@ -41,9 +41,9 @@ impl Cluster {
         let mut early = None;
         for _ in 0..ATTEMPTS_MAX {
             let injected = self.fail_over_once(fault.clone())?;
-            let ownership = injected.status.last_failover;
+            let timeline = injected.status.last_failover;
             let elected_at =
-                ownership.map_or(0, |ownership| ownership.unix_ns(ownership.elected_at_ns));
+                timeline.map_or(0, |timeline| timeline.unix_ns(timeline.elected_at_ns));
             if elected_at > injected.injected_at {
                 return Ok(injected);
             }
@@ -69,7 +69,7 @@ impl Cluster {
             status.epoch > epoch
                 && status
                     .last_failover
-                    .is_some_and(|ownership| ownership.epoch == status.epoch)
+                    .is_some_and(|timeline| timeline.epoch == status.epoch)
                 && status.active.as_ref().is_some_and(|active| *active != name)
         })?;
         let after = self.host_of(status.active.as_deref().unwrap_or_default())?;

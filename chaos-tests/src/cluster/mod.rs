@@ -17,7 +17,7 @@ pub use configuration::{
 };
 pub use error::ClusterError;
 pub use fault::{InjectedFault, SETTLE_MAX};
-pub use running::{Answer, Cluster, on_every_address};
+pub use running::{Cluster, CommandOutput, on_every_address};
 pub use status::{
     Applied, AtmStatus, FailoverTimeline, Problem, Role, ServerReport, ServerService, Status,
 };

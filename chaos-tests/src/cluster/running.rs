@@ -220,11 +220,11 @@ impl Cluster {
     }
 
     /// Runs `atmctl` on `host` with JSON output. A nonzero exit code is not an error.
-    pub fn atmctl(&self, host: &str, args: &[&str]) -> Result<Answer, ClusterError> {
+    pub fn atmctl(&self, host: &str, args: &[&str]) -> Result<CommandOutput, ClusterError> {
         let program = self.atmctl.to_string_lossy();
         let argv = [&[program.as_ref(), "--output", "json"], args].concat();
         let output = self.lab.host(host)?.exec_within(ATMCTL_MAX, argv)?;
-        Ok(Answer {
+        Ok(CommandOutput {
             host: host.to_owned(),
             args: args.join(" "),
             code: output.status.code(),
@@ -290,19 +290,24 @@ impl Cluster {
 
     /// Runs `atmctl config apply` with `text` and the options `further` on `host`. A refusal is not
     /// an error.
-    pub fn apply(&self, host: &str, text: &str, further: &[&str]) -> Result<Answer, ClusterError> {
+    pub fn apply(
+        &self,
+        host: &str,
+        text: &str,
+        further: &[&str],
+    ) -> Result<CommandOutput, ClusterError> {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let file = self.lab.dir().join(format!("applied-{number}.conf"));
         fs::write(&file, text).map_err(LabError::io("write a configuration"))?;
         let path = file.to_string_lossy();
-        let answer = self.atmctl(
+        let response = self.atmctl(
             host,
             &[&["config", "apply", path.as_ref()], further].concat(),
         );
         // A long run would leave thousands of these files.
         let _ = fs::remove_file(&file);
-        answer
+        response
     }
 
     /// Waits for an active ATM, and returns its host and the status.
@@ -353,7 +358,7 @@ pub fn on_every_address(port: u16) -> SocketAddr {
 
 /// The exit code and output of `atmctl`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct CommandOutput {
     host: String,
     args: String,
     pub code: Option<i32>,
@@ -361,7 +366,7 @@ pub struct Answer {
     pub stderr: String,
 }
 
-impl Answer {
+impl CommandOutput {
     /// Parses the output. Fails if the exit code is nonzero.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, ClusterError> {
         if self.code != Some(0) {

@@ -106,10 +106,10 @@ impl Cluster {
             self.atmctl.display()
         );
         for host in self.lab().hosts() {
-            let said = host.exec(["sh", "-c", &ask]);
-            let said = said.map(|output| output.stdout).unwrap_or_default();
+            let printed = host.exec(["sh", "-c", &ask]);
+            let printed = printed.map(|output| output.stdout).unwrap_or_default();
             // The test has failed in any case.
-            let _ = fs::write(host.dir().join("sockets"), said);
+            let _ = fs::write(host.dir().join("sockets"), printed);
         }
     }
 

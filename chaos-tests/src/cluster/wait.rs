@@ -10,17 +10,17 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// Longest pause between polls.
 const PAUSE_MAX: Duration = Duration::from_millis(300);
 
-/// Calls `look` until it returns `Ok`, for at most `limit`. Its last `Err` goes into the timeout
+/// Calls `poll` until it returns `Ok`, for at most `limit`. Its last `Err` goes into the timeout
 /// error.
 pub fn wait_until<T>(
     what: &str,
     limit: Duration,
-    mut look: impl FnMut() -> Result<T, String>,
+    mut poll: impl FnMut() -> Result<T, String>,
 ) -> Result<T, ClusterError> {
     let started = Instant::now();
     loop {
         let begun = Instant::now();
-        match look() {
+        match poll() {
             Ok(value) => return Ok(value),
             Err(last) if started.elapsed() >= limit => {
                 return Err(ClusterError::Late {

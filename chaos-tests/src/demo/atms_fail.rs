@@ -97,8 +97,8 @@ fn failover(
         &[&injected.after],
         SETTLE_MAX,
         |status| {
-            let ownership = status.last_failover.as_ref();
-            ownership.is_some_and(|ownership| ownership.first_arp_at_ns > 0)
+            let timeline = status.last_failover.as_ref();
+            timeline.is_some_and(|timeline| timeline.first_arp_at_ns > 0)
         },
     )?;
     let first = ms(since, observed.first_new);

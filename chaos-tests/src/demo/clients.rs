@@ -166,11 +166,11 @@ fn python_client(lab: &Lab, args: &[&str]) -> Result<String, ClusterError> {
 /// output.
 fn run_client(lab: &Lab, argv: &[&str], word: &str) -> Result<String, ClusterError> {
     let output = lab.host("client")?.exec_within(CLIENT_MAX, argv)?;
-    let said = [&output.stderr[..], &output.stdout[..]].concat();
-    let said = String::from_utf8_lossy(&said);
+    let printed = [&output.stderr[..], &output.stdout[..]].concat();
+    let printed = String::from_utf8_lossy(&printed);
     if output.status.success()
-        && said.contains(word)
-        && let Some(server) = server_named(&said)
+        && printed.contains(word)
+        && let Some(server) = server_named(&printed)
     {
         return Ok(server.to_owned());
     }
@@ -178,7 +178,7 @@ fn run_client(lab: &Lab, argv: &[&str], word: &str) -> Result<String, ClusterErr
     let shown = argv.iter().filter(|word| !word.contains('\n'));
     let shown = shown.copied().collect::<Vec<_>>().join(" ");
     // The last lines of the output explain the failure.
-    let lines: Vec<&str> = said.lines().collect();
+    let lines: Vec<&str> = printed.lines().collect();
     let end = lines[lines.len().saturating_sub(5)..].join(" | ");
     let cannot = LabError::io(format!("run `{shown}`"));
     Err(cannot(io::Error::other(format!("{}: {end}", output.status))).into())

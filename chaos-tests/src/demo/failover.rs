@@ -68,17 +68,17 @@ impl WireTimes {
         ms(self.last_old.unwrap_or(since), self.first_new)
     }
 
-    /// Returns the known milestones, relative to `since`. Without `ownership`, these are only the
+    /// Returns the known milestones, relative to `since`. Without `timeline`, these are only the
     /// captured ones.
     pub(super) fn milestones(
         &self,
-        ownership: Option<&FailoverTimeline>,
+        timeline: Option<&FailoverTimeline>,
         since: u64,
     ) -> Vec<Milestone> {
         let atm = |name, instant: fn(&FailoverTimeline) -> u64| {
             // Zero means that the phase has not happened yet.
-            let known = ownership.filter(|ownership| instant(ownership) > 0);
-            let at = known.map(|ownership| ownership.unix_ns(instant(ownership)));
+            let known = timeline.filter(|timeline| instant(timeline) > 0);
+            let at = known.map(|timeline| timeline.unix_ns(instant(timeline)));
             (name, "atm", at)
         };
         let all = [

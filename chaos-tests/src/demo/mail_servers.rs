@@ -226,7 +226,7 @@ impl<'a> MailServers<'a> {
             }
             Loss::Daemon(daemon) => {
                 let kill = format!("kill -9 $(head -n 1 {})", daemon.pid_file);
-                self.lab.host(&host)?.said(["sh", "-c", &kill])?;
+                self.lab.host(&host)?.capture_stdout(["sh", "-c", &kill])?;
             }
         }
         Ok(())
@@ -248,7 +248,7 @@ impl<'a> MailServers<'a> {
             }
             Loss::Daemon(daemon) => {
                 let start = daemon.start();
-                self.lab.host(&host)?.said(["sh", "-c", &start])?;
+                self.lab.host(&host)?.capture_stdout(["sh", "-c", &start])?;
             }
         }
         self.await_greetings(name, services)
@@ -291,9 +291,9 @@ impl<'a> MailServers<'a> {
     }
 }
 
-/// Returns the first server name in `said`.
-pub(super) fn server_named(said: &str) -> Option<&str> {
-    let words = said.split_ascii_whitespace();
+/// Returns the first server name in `output`.
+pub(super) fn server_named(output: &str) -> Option<&str> {
+    let words = output.split_ascii_whitespace();
     let mut names = words.filter_map(|word| word.strip_suffix(".my.org"));
     names.find(|name| name.starts_with("serv"))
 }

@@ -37,9 +37,9 @@ impl<'a, T: DeserializeOwned> Program<'a, T> {
     pub(super) fn events(&self) -> Result<Vec<T>, ClusterError> {
         let log = self.lab.host("client")?.log(self.name);
         let cannot = || LabError::io(format!("understand {}", log.display()));
-        let said = fs::read_to_string(&log).map_err(cannot())?;
+        let output = fs::read_to_string(&log).map_err(cannot())?;
         // The last line may be incomplete.
-        let whole = said.rfind('\n').map_or("", |end| &said[..end]);
+        let whole = output.rfind('\n').map_or("", |end| &output[..end]);
         let events: Result<_, serde_json::Error> =
             whole.lines().map(serde_json::from_str).collect();
         Ok(events.map_err(|error| cannot()(error.into()))?)

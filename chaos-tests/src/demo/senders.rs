@@ -31,7 +31,7 @@ const DELIVERED_MAX: Duration = Duration::from_secs(60);
 
 const FLUSH_EVERY: Duration = Duration::from_secs(1);
 
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Senders<'a> {
     lab: &'a Lab,
@@ -54,7 +54,7 @@ impl<'a> Senders<'a> {
         };
         let (begun, before) = (Instant::now(), accepted()?);
         wait_until("mail is accepted", FLOW_MAX, || {
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
             match accepted().map(|now| now - before) {
                 Ok(more) if more >= SENDERS => Ok(()),
                 Ok(more) => Err(format!("{more} mails")),
@@ -77,7 +77,9 @@ impl<'a> Senders<'a> {
             // A killed postfix leaves mails locked until its last child exits, and rescans its
             // queue only every five minutes.
             for host in killed {
-                self.lab.host(host)?.said(["/usr/sbin/postqueue", "-f"])?;
+                self.lab
+                    .host(host)?
+                    .capture_stdout(["/usr/sbin/postqueue", "-f"])?;
             }
             std::thread::sleep(FLUSH_EVERY);
         }
@@ -89,8 +91,8 @@ fn collect(lab: &Lab) -> Result<Vec<Found>, ClusterError> {
     let users: Vec<String> = (1..=SENDERS).map(|n| format!("u{n}")).collect();
     let mut argv = vec![python(), "-c", COLLECT_PY, VIP_NAME];
     argv.extend(users.iter().map(String::as_str));
-    let said = lab.host("client")?.said(argv)?;
-    let found: Result<_, serde_json::Error> = said.lines().map(serde_json::from_str).collect();
+    let output = lab.host("client")?.capture_stdout(argv)?;
+    let found: Result<_, serde_json::Error> = output.lines().map(serde_json::from_str).collect();
     let cannot = LabError::io("understand collect.py");
     Ok(found.map_err(|error| cannot(error.into()))?)
 }

@@ -60,11 +60,11 @@ fn all_servers_serve(rig: &Rig) -> Result<Option<String>, String> {
     for target in rig.targets() {
         let mut met = BTreeSet::new();
         for _ in 0..ROUNDS * servers(rig) {
-            let answer = http(rig, target, |stream| get(stream, "/name"))?;
-            if answer.body != answer.server.as_bytes() {
-                return Err(format!("{answer:?} is not the name of who answered"));
+            let reply = http(rig, target, |stream| get(stream, "/name"))?;
+            if reply.body != reply.server.as_bytes() {
+                return Err(format!("{reply:?} is not the name of who answered"));
             }
-            met.insert(answer.server);
+            met.insert(reply.server);
         }
         all_met(rig, target, &met)?;
     }
@@ -93,14 +93,14 @@ fn bulk(
     for target in rig.targets() {
         let mut met = BTreeSet::new();
         for _ in 0..servers(rig) {
-            let answer = http(rig, target, &transfer)?;
-            if answer.body != expected {
-                let (came, server) = (answer.body.len(), answer.server);
+            let reply = http(rig, target, &transfer)?;
+            if reply.body != expected {
+                let (came, server) = (reply.body.len(), reply.server);
                 return Err(format!(
                     "content changed on its way: {came} bytes of {server}"
                 ));
             }
-            met.insert(answer.server);
+            met.insert(reply.server);
         }
         all_met(rig, target, &met)?;
     }
@@ -198,10 +198,10 @@ fn look_up(rig: &Rig, server: IpAddr) -> Result<(), String> {
         .to_string();
     let (server, count) = (server.to_string(), LOOKUPS.to_string());
     let [v4, v6] = DNS_ADDRESSES;
-    let said = cluster.lab().host("client").map_err(text)?.said([
+    let output = cluster.lab().host("client").map_err(text)?.capture_stdout([
         "unshare", "-m", "sh", "-c", LOOKUPS_SH, "sh", &server, &file, &count, DNS_NAME, v4, v6,
     ]);
-    let found = said.map_err(text)?;
+    let found = output.map_err(text)?;
     if found.trim() == count {
         return Ok(());
     }

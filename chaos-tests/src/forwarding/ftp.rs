@@ -164,9 +164,9 @@ fn exchange(
         if output.status.success() {
             return Ok(output.stdout);
         }
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
         Err(format!(
-            "{} at {target}: {arguments:?}: {said}",
+            "{} at {target}: {arguments:?}: {printed}",
             client.name
         ))
     };

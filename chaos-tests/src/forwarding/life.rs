@@ -87,8 +87,8 @@ fn refusal(rig: &Rig) -> Result<Option<String>, String> {
             client.send(b"?")?;
             client.recv(&mut [0; 1]).map(drop)
         };
-        for answer in inside(rig, || [connect(), ask()])? {
-            match answer {
+        for reply in inside(rig, || [connect(), ask()])? {
+            match reply {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
                 other => return Err(format!("at {target}: {other:?} is no refusal")),
             }

@@ -56,8 +56,10 @@ async fn serve(endpoint: Endpoint, name: Arc<str>) {
                 return;
             };
             while let Ok((mut to, mut from)) = connection.accept_bi().await {
-                let said = from.read_to_end(BYTES).await.unwrap_or_default();
-                let _ = to.write_all(&[name.as_bytes(), b" ", &said].concat()).await;
+                let payload = from.read_to_end(BYTES).await.unwrap_or_default();
+                let _ = to
+                    .write_all(&[name.as_bytes(), b" ", &payload].concat())
+                    .await;
                 let _ = to.finish();
             }
         });
@@ -119,14 +121,14 @@ fn connect(runtime: &Runtime, socket: UdpSocket, to: SocketAddr) -> io::Result<q
 }
 
 async fn exchange(connection: &Connection) -> Result<String, String> {
-    let said = vec![b'.'; BYTES];
+    let payload = vec![b'.'; BYTES];
     let (mut to, mut from) = connection.open_bi().await.map_err(text)?;
-    to.write_all(&said).await.map_err(text)?;
+    to.write_all(&payload).await.map_err(text)?;
     to.finish().map_err(text)?;
-    let answer = from.read_to_end(BYTES + 100).await.map_err(text)?;
-    let name = answer.strip_suffix(&said[..]);
+    let reply = from.read_to_end(BYTES + 100).await.map_err(text)?;
+    let name = reply.strip_suffix(&payload[..]);
     let name = name.and_then(|name| name.strip_suffix(b" "));
-    let name = name.ok_or_else(|| format!("{} bytes came back changed", answer.len()))?;
+    let name = name.ok_or_else(|| format!("{} bytes came back changed", reply.len()))?;
     Ok(String::from_utf8_lossy(name).into_owned())
 }
 

@@ -65,7 +65,11 @@ pub struct Group {
 impl Group {
     /// Makes the group `name` of a lab and moves the process `pid` into it, with all of its
     /// threads.
-    pub fn of(controller: Controller, name: &str, pid: u32) -> Result<Self, InjectorError> {
+    pub fn for_process(
+        controller: Controller,
+        name: &str,
+        pid: u32,
+    ) -> Result<Self, InjectorError> {
         let group = Self::make(controller, name)?;
         group.write("cgroup.procs", &pid.to_string())?;
         Ok(group)

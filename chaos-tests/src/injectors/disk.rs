@@ -260,7 +260,7 @@ impl<'a> Disk<'a> {
                 let log = self.lab.host(&self.host)?.log(HOLDER);
                 return Err(InjectorError::Command {
                     command: script,
-                    said: fs::read_to_string(log).unwrap_or_default(),
+                    diagnostics: fs::read_to_string(log).unwrap_or_default(),
                 });
             }
             thread::sleep(Duration::from_millis(2));
@@ -330,6 +330,6 @@ pub(super) fn run(command: &mut Command) -> Result<(), InjectorError> {
     }
     Err(InjectorError::Command {
         command: line,
-        said: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        diagnostics: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
     })
 }

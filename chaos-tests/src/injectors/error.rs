@@ -19,8 +19,11 @@ pub enum InjectorError {
         #[source]
         source: io::Error,
     },
-    #[error("{command} failed: {said}")]
-    Command { command: String, said: String },
+    #[error("{command} failed: {diagnostics}")]
+    Command {
+        command: String,
+        diagnostics: String,
+    },
     #[error("not within {limit_ms} ms: {what}")]
     Late { what: String, limit_ms: u128 },
 }

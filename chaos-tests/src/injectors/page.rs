@@ -61,7 +61,7 @@ pub struct Count {
     /// Operations of all processes that use this page.
     pub seen: u64,
     /// Operations that a fault affected.
-    pub struck: u64,
+    pub injected: u64,
     /// Operations that are currently blocked.
     pub hanging: u64,
 }
@@ -124,7 +124,7 @@ impl DiskPage {
     pub fn count(&self, class: Class) -> Result<Count, InjectorError> {
         Ok(Count {
             seen: self.0.read(class.word(word::SEEN))?,
-            struck: self.0.read(class.word(word::STRUCK))?,
+            injected: self.0.read(class.word(word::INJECTED))?,
             hanging: self.0.read(class.word(word::HANGING))?,
         })
     }

@@ -402,7 +402,7 @@ fn anchor() -> Result<Option<Identity>, LabError> {
     let child = command.spawn().map_err(LabError::io(
         "start the process that keeps the user namespace",
     ))?;
-    Ok(Identity::of(child.id()))
+    Ok(Identity::from_pid(child.id()))
 }
 
 fn write(path: &Path, text: &str) -> Result<(), LabError> {

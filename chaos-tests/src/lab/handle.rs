@@ -174,8 +174,8 @@ impl Lab {
             None => command.spawn(),
         }
         .map_err(cannot())?;
-        let identity =
-            Identity::of(child.id()).ok_or_else(|| cannot()(io::ErrorKind::NotFound.into()))?;
+        let identity = Identity::from_pid(child.id())
+            .ok_or_else(|| cannot()(io::ErrorKind::NotFound.into()))?;
         lock(&self.children).push(child);
 
         let process = ProcessRecord {

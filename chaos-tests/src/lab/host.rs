@@ -128,7 +128,7 @@ impl<'a> Host<'a> {
     }
 
     /// Runs a command and returns its standard output.
-    pub fn said<S: AsRef<str>>(
+    pub fn capture_stdout<S: AsRef<str>>(
         &self,
         argv: impl IntoIterator<Item = S>,
     ) -> Result<String, LabError> {

@@ -236,11 +236,15 @@ fn ruleset(record: &Record, name: &str, impairments: &[Impairment], there: &str)
             ports(record, &impairment.from),
             ports(record, &impairment.to),
         );
-        if let (Some(from), Some(to), Some(chance)) = (from, to, chance(impairment.effect.drop_ppm))
+        if let (Some(from), Some(to), Some(probability)) =
+            (from, to, probability(impairment.effect.drop_ppm))
         {
             let frames = match_of(record, impairment.frames);
             for frames in frames {
-                let _ = writeln!(text, "  iifname {from} oifname {to} {frames}{chance}drop");
+                let _ = writeln!(
+                    text,
+                    "  iifname {from} oifname {to} {frames}{probability}drop"
+                );
             }
         }
     }
@@ -260,7 +264,7 @@ fn ruleset(record: &Record, name: &str, impairments: &[Impairment], there: &str)
 fn copies(record: &Record, impairments: &[Impairment]) -> Vec<(String, String)> {
     let mut chains: Vec<(String, String)> = Vec::new();
     for impairment in impairments {
-        let Some(chance) = chance(impairment.effect.duplicate_ppm) else {
+        let Some(probability) = probability(impairment.effect.duplicate_ppm) else {
             continue;
         };
         for to in &impairment.to {
@@ -268,7 +272,7 @@ fn copies(record: &Record, impairments: &[Impairment]) -> Vec<(String, String)> 
             for sender in senders.filter_map(|from| record.host(from).ok()) {
                 for frames in match_of(record, impairment.frames) {
                     let rule = format!(
-                        "  ether saddr {mac} {frames}{chance}dup to \"{port}\"\n",
+                        "  ether saddr {mac} {frames}{probability}dup to \"{port}\"\n",
                         mac = format_mac(sender.mac),
                         port = bridge_port(to),
                     );
@@ -308,7 +312,7 @@ fn match_of(record: &Record, frames: Frames) -> Vec<String> {
 }
 
 /// Returns the match for a probability, or `None` if it is zero.
-fn chance(ppm: u32) -> Option<String> {
+fn probability(ppm: u32) -> Option<String> {
     match ppm {
         0 => None,
         PPM.. => Some(String::new()),

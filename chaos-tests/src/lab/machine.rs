@@ -26,7 +26,7 @@ const READY: &str = "machine ready";
 /// Time limit for booting, which takes under a second on an idle computer.
 const START_MAX: Duration = Duration::from_secs(60);
 
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The settings of a machine.
 #[derive(Clone, Debug, Default)]
@@ -74,7 +74,7 @@ impl Lab {
             let path = disk.join(name);
             fs::write(&path, text).map_err(LabError::io(format!("write {}", path.display())))?;
         }
-        let said_before = fs::read(&log).map_or(0, |bytes| bytes.len());
+        let earlier_output = fs::read(&log).map_or(0, |bytes| bytes.len());
         let mut argv: Vec<String> = [
             // The kernel kills the machine when this process exits, and this process when the lab's
             // owner does.
@@ -101,9 +101,9 @@ impl Lab {
         self.spawn(host, MACHINE, &argv, &[])?;
         let by = Instant::now() + START_MAX;
         loop {
-            let said = fs::read(&log).unwrap_or_default();
-            let said = String::from_utf8_lossy(said.get(said_before..).unwrap_or_default());
-            if said.lines().any(|line| line == READY) {
+            let output = fs::read(&log).unwrap_or_default();
+            let output = String::from_utf8_lossy(output.get(earlier_output..).unwrap_or_default());
+            if output.lines().any(|line| line == READY) {
                 return Ok(());
             }
             if self.condition(host, MACHINE)? == Condition::Dead || Instant::now() > by {
@@ -113,7 +113,7 @@ impl Lab {
                     log,
                 });
             }
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 

@@ -214,7 +214,7 @@ pub(crate) fn set_path_mtu(host: &HostRecord, mtu: Option<u16>) -> Result<(), La
     };
     let mut batch = String::new();
     for (interface, address) in [("eth0", host.address), ("eth1", *second)] {
-        let [v4, v6] = Network::of(address).prefixes();
+        let [v4, v6] = Network::containing(address).prefixes();
         let (mut limit, mut locked) = (String::new(), String::new());
         if let Some(mtu) = mtu {
             limit = format!(" mtu {mtu}");

@@ -53,7 +53,7 @@ pub struct Network(pub [u8; 3]);
 
 impl Network {
     /// The network of `address`.
-    pub fn of(address: Ipv4Addr) -> Self {
+    pub fn containing(address: Ipv4Addr) -> Self {
         let [a, b, c, _] = address.octets();
         Self([a, b, c])
     }

@@ -225,7 +225,7 @@ impl Plan {
             .servers
             .map(|servers| out((!only).then_some(servers), cluster.host(SERVER_ROUTER)));
         for host in &mut self.hosts {
-            let network = Network::of(host.address);
+            let network = Network::containing(host.address);
             let place = &mut host.place;
             if place.router {
                 let other = match place.others.first() {
@@ -250,10 +250,13 @@ impl Plan {
             }
         }
         // Each ATM gets an address in the NAT servers' subnet.
-        if let Some(gateway) = addresses.gateway.filter(|g| Network::of(*g) != cluster) {
+        if let Some(gateway) = addresses
+            .gateway
+            .filter(|g| Network::containing(*g) != cluster)
+        {
             let atms = self.hosts.iter_mut().filter(|host| host.atm);
             for (n, atm) in (FIRST_ATM_IN_SUBNET..).zip(atms) {
-                let foot = Network::of(gateway).host(n);
+                let foot = Network::containing(gateway).host(n);
                 if foot == gateway || addresses.elsewhere.contains(&foot) {
                     return Err(PlanError::SharedAddress {
                         address: foot,
@@ -306,7 +309,9 @@ impl Plan {
         let hosts = self.hosts.iter().map(|host| host.address);
         let taken: Vec<Ipv4Addr> = hosts.chain(self.vips.iter().copied()).collect();
         // The first host is an ATM, so its network and routes suit a neighbour.
-        let network = taken.first().map_or(DEFAULT_NETWORK, |a| Network::of(*a));
+        let network = taken
+            .first()
+            .map_or(DEFAULT_NETWORK, |a| Network::containing(*a));
         let routes = self.hosts.first().map(|host| host.place.routes.clone());
         let address = (first..=254)
             .map(|host| network.host(host))

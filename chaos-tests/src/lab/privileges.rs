@@ -139,8 +139,8 @@ fn attempt(flags: &[&str]) -> Result<(), String> {
     match tool("unshare").args(flags).arg("true").output() {
         Ok(Output { status, .. }) if status.success() => Ok(()),
         Ok(output) => {
-            let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-            Err(format!("`unshare {}` says: {said}", flags.join(" ")))
+            let printed = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+            Err(format!("`unshare {}` says: {printed}", flags.join(" ")))
         }
         Err(error) => Err(format!("unshare cannot be run: {error}")),
     }

@@ -34,7 +34,7 @@ pub enum Condition {
 
 impl Identity {
     /// The identity of the process that has `pid` at the moment; `None` if there is none.
-    pub fn of(pid: u32) -> Option<Self> {
+    pub fn from_pid(pid: u32) -> Option<Self> {
         Stat::read(pid).map(|stat| Self {
             pid,
             start: stat.start,
@@ -44,7 +44,7 @@ impl Identity {
     /// The calling process.
     pub fn own() -> Self {
         // This fails only without /proc. A start time of 0 then matches no process.
-        Self::of(std::process::id()).unwrap_or(Self {
+        Self::from_pid(std::process::id()).unwrap_or(Self {
             pid: std::process::id(),
             start: 0,
         })

@@ -102,7 +102,7 @@ mod tests {
         survived("atm1", &[]).unwrap();
         let own = Identity::own();
         let error = survived("atm1", &[own]).unwrap_err();
-        let told = matches!(&error, LabError::Survived { host, pids } if host == "atm1" && *pids == [own.pid]);
-        assert!(told, "{error}");
+        let reported = matches!(&error, LabError::Survived { host, pids } if host == "atm1" && *pids == [own.pid]);
+        assert!(reported, "{error}");
     }
 }

@@ -220,7 +220,7 @@ impl Connection {
                 (FromClient::Hello { token, interval }, None) => {
                     self.hello = Some(Hello { token, interval });
                     self.due = now;
-                    self.say(&FromServer::Welcome {
+                    self.send_line(&FromServer::Welcome {
                         server: name.to_owned(),
                     });
                 }
@@ -228,13 +228,13 @@ impl Connection {
                     if token == hello.token && !self.ending =>
                 {
                     self.seen += 1;
-                    self.say(&FromServer::Seen { number });
+                    self.send_line(&FromServer::Seen { number });
                 }
                 (FromClient::Bye { token, .. }, Some(hello))
                     if token == hello.token && !self.ending =>
                 {
                     self.ending = true;
-                    self.say(&FromServer::End {
+                    self.send_line(&FromServer::End {
                         sent: self.sent,
                         seen: self.seen,
                     });
@@ -264,12 +264,12 @@ impl Connection {
                 number: self.sent,
             };
             self.sent += 1;
-            self.say(&line);
+            self.send_line(&line);
         }
         self.link.flush(epoll).map_err(|_| Over)
     }
 
-    fn say(&mut self, line: &FromServer) {
+    fn send_line(&mut self, line: &FromServer) {
         self.link.push(&line.to_string());
     }
 }

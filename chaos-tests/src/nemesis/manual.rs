@@ -31,7 +31,10 @@ impl Lab {
     /// Heals every fault that [`Self::inject`] applied to the link of `host`.
     pub fn heal_link(&self, host: &str) -> Result<(), LabError> {
         for name in self.impaired()? {
-            if name.split_once('_').is_some_and(|(_, of)| of == host) {
+            if name
+                .split_once('_')
+                .is_some_and(|(_, target_host)| target_host == host)
+            {
                 self.unimpair(&name)?;
             }
         }

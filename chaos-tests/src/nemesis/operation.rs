@@ -112,13 +112,13 @@ fn failover(cluster: &Cluster, injection: &Injection<'_>) -> Result<(), ClusterE
     if let Some(name) = &to {
         args.extend(["--to", name]);
     }
-    let answer = cluster.atmctl(active, &args)?;
-    if answer.code == Some(0) {
+    let response = cluster.atmctl(active, &args)?;
+    if response.code == Some(0) {
         return Ok(());
     }
     Err(ClusterError::Ineffective(format!(
         "failover: {}",
-        answer.stderr.trim()
+        response.stderr.trim()
     )))
 }
 
@@ -154,13 +154,13 @@ fn change_comment(cluster: &Cluster, host: &str, mark: &str) -> Result<(), Clust
     let shown: GetConfigResponse = cluster.atmctl(host, &["config", "show"])?.json()?;
     let text = with_note(&shown.source, "churn", mark);
     let version = shown.version.to_string();
-    let answer = cluster.apply(host, &text, &["--expect-version", &version])?;
-    if answer.code == Some(0) {
+    let response = cluster.apply(host, &text, &["--expect-version", &version])?;
+    if response.code == Some(0) {
         return Ok(());
     }
     Err(ClusterError::Ineffective(format!(
         "config apply: {}",
-        answer.stderr.trim()
+        response.stderr.trim()
     )))
 }
 
@@ -221,11 +221,11 @@ fn empty(directory: &Path) -> io::Result<()> {
 fn forget(cluster: &Cluster, host: &str, written: &str) -> Result<(), ClusterError> {
     let mut stderr = String::from("there is no other ATM");
     for other in cluster.others(host) {
-        let answer = cluster.atmctl(&other, &["atm", "forget", written])?;
-        if answer.code == Some(0) {
+        let response = cluster.atmctl(&other, &["atm", "forget", written])?;
+        if response.code == Some(0) {
             return Ok(());
         }
-        stderr = answer.stderr.trim().to_owned();
+        stderr = response.stderr.trim().to_owned();
     }
     Err(ClusterError::Ineffective(format!(
         "atm forget {written}: {stderr}"

@@ -84,14 +84,14 @@ impl Inject for ResourceFault {
 }
 
 fn limit_cpu(name: &str, pid: u32, thousandths: u32, undo: &mut Undo) -> Result<(), InjectorError> {
-    let group = Group::of(Controller::Cpu, name, pid)?;
+    let group = Group::for_process(Controller::Cpu, name, pid)?;
     group.limit_cpu(thousandths)?;
     release(group, undo);
     Ok(())
 }
 
 fn freeze(name: &str, pid: u32, undo: &mut Undo) -> Result<(), ClusterError> {
-    let group = Group::of(Controller::Freezer, name, pid)?;
+    let group = Group::for_process(Controller::Freezer, name, pid)?;
     // After an error, dropping the group thaws it.
     group.freeze()?;
     release(group, undo);
@@ -147,7 +147,7 @@ fn limit_memory(name: &str, pid: u32, more: u64, undo: &mut Undo) -> Result<(), 
         let number = line.and_then(|rest| rest.split_whitespace().next());
         number.and_then(|n| n.parse::<u64>().ok()).unwrap_or(0)
     };
-    match Group::of(Controller::Memory, name, pid) {
+    match Group::for_process(Controller::Memory, name, pid) {
         Ok(group) => {
             // The cgroup is charged only for memory allocated after the process joined it.
             group.limit_memory(more)?;

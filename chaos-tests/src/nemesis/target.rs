@@ -204,9 +204,9 @@ impl FromStr for Target {
 
     fn from_str(text: &str) -> Result<Self, TargetError> {
         let unknown = || TargetError::Unknown(text.to_owned());
-        let counted = |of: &str| {
+        let counted = |host_name: &str| {
             let number = text
-                .strip_prefix(of)?
+                .strip_prefix(host_name)?
                 .strip_prefix('(')?
                 .strip_suffix(')')?;
             number.parse::<u16>().ok().filter(|n| *n > 0)

@@ -204,10 +204,10 @@ mod tests {
         let ports = [0x9c, 0x40, 0, 25];
         let inner = ip(6, VIP, &ports);
         let other = Ipv4Addr::new(10, 1, 0, 11);
-        let mut answer = gratuitous_arp(A, VIP, true);
-        answer[38..42].copy_from_slice(&CLIENT.octets());
-        let mut question = gratuitous_arp(A, VIP, false);
-        question[38..42].copy_from_slice(&CLIENT.octets());
+        let mut reply = gratuitous_arp(A, VIP, true);
+        reply[38..42].copy_from_slice(&CLIENT.octets());
+        let mut request = gratuitous_arp(A, VIP, false);
+        request[38..42].copy_from_slice(&CLIENT.octets());
         for (name, frame, expected) in [
             (
                 "gratuitous, request form",
@@ -219,10 +219,10 @@ mod tests {
                 gratuitous_arp(A, VIP, true),
                 Some(Kind::GratuitousArp),
             ),
-            ("answer", answer, Some(Kind::ArpReply)),
+            ("answer", reply, Some(Kind::ArpReply)),
             (
                 "question in the VIP's name",
-                question,
+                request,
                 Some(Kind::ArpRequest),
             ),
             ("question about the VIP", arp_request(A, CLIENT, VIP), None),

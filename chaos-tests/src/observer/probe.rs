@@ -30,11 +30,11 @@ impl Prober {
     pub fn start(lab: &Lab, vip: Ipv4Addr, interval: Duration) -> Result<Self, LabError> {
         let port = RawPort::open(lab.host("client")?.namespace(), "eth0")?;
         let [a, b, c, _] = vip.octets();
-        let question = arp_request(PROBER_MAC, Ipv4Addr::new(a, b, c, PROBER_HOST), vip);
+        let request = arp_request(PROBER_MAC, Ipv4Addr::new(a, b, c, PROBER_HOST), vip);
         let ask = move |stop: &AtomicBool| {
             while !stop.load(Ordering::Relaxed) {
                 // A full queue loses one request, and the next follows soon.
-                let _ = port.send(&question);
+                let _ = port.send(&request);
                 thread::sleep(interval);
             }
         };

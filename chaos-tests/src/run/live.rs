@@ -51,7 +51,7 @@ impl Live {
     /// Waits until `until`. Returns `true` early after an interrupt.
     pub(super) fn watch_until(&mut self, until: Instant) -> bool {
         loop {
-            self.look();
+            self.poll();
             if self.interrupt.is_wanted() {
                 return true;
             }
@@ -63,7 +63,7 @@ impl Live {
         }
     }
 
-    fn look(&mut self) {
+    fn poll(&mut self) {
         if self.followed.elapsed() < FOLLOW {
             return;
         }

@@ -22,8 +22,8 @@ pub fn ask_txt(server: SocketAddr, name: &str, id: u16, limit: Duration) -> Resu
         let sent = socket.send(&question);
         match socket.recv(&mut buffer) {
             Ok(length) if buffer.starts_with(&id.to_be_bytes()) => {
-                let answer = &buffer[..length];
-                return string(answer, &question).ok_or_else(|| format!("no TXT in {answer:x?}"));
+                let reply = &buffer[..length];
+                return string(reply, &question).ok_or_else(|| format!("no TXT in {reply:x?}"));
             }
             Ok(_) => last = "an answer to another question".to_owned(),
             Err(error) => last = sent.err().unwrap_or(error).to_string(),
@@ -46,8 +46,8 @@ fn question(name: &str, id: u16) -> Vec<u8> {
 
 /// The first string of the first record behind the repeated question; its name is a pointer to that
 /// one (section 4.1.4).
-fn string(answer: &[u8], question: &[u8]) -> Option<String> {
-    let record = answer.get(question.len()..)?;
+fn string(reply: &[u8], question: &[u8]) -> Option<String> {
+    let record = reply.get(question.len()..)?;
     let data = record.strip_prefix(&[0xc0, 12, 0, 16, 0, 1])?.get(6..)?;
     let (length, rest) = data.split_first()?;
     let string = rest.get(..usize::from(*length))?;

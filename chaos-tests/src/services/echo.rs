@@ -40,9 +40,9 @@ impl EchoServer {
                 let Ok((length, client)) = socket.recv_from(&mut buffer) else {
                     continue;
                 };
-                let answer = [name.as_bytes(), b" ", &buffer[..length]].concat();
+                let reply = [name.as_bytes(), b" ", &buffer[..length]].concat();
                 // The client will retransmit.
-                let _ = socket.send_to(&answer, client);
+                let _ = socket.send_to(&reply, client);
             }
         });
         Ok(Self {
@@ -107,14 +107,14 @@ impl Flow {
     /// if the flow's server changes.
     pub fn exchange(&mut self, length: usize, limit: Duration) -> Result<String, String> {
         self.number += 1;
-        let mut question = format!("{} ", self.number).into_bytes();
-        question.resize(length.clamp(question.len(), ECHO_BYTES_MAX), b'.');
+        let mut request = format!("{} ", self.number).into_bytes();
+        request.resize(length.clamp(request.len(), ECHO_BYTES_MAX), b'.');
         let by = Instant::now() + limit;
         let mut last = String::from("nothing");
         while Instant::now() < by {
             // Sending can fail because of an earlier ICMP error or a missing route.
-            let sent = self.socket.send(&question);
-            match self.answer(&question) {
+            let sent = self.socket.send(&request);
+            match self.reply(&request) {
                 Ok(server) => return self.of_one_server(server),
                 Err(error) => last = sent.err().unwrap_or(error).to_string(),
             }
@@ -122,19 +122,19 @@ impl Flow {
         Err(format!(
             "datagram {} of {} bytes was not answered within {limit:?}; last: {last}",
             self.number,
-            question.len()
+            request.len()
         ))
     }
 
-    /// Returns the server that echoes `question`, skipping replies to earlier datagrams.
-    fn answer(&self, question: &[u8]) -> io::Result<String> {
+    /// Returns the server that echoes `request`, skipping replies to earlier datagrams.
+    fn reply(&self, request: &[u8]) -> io::Result<String> {
         let mut buffer = [0; ECHO_BYTES_MAX + 128];
         let by = Instant::now() + AGAIN_AFTER;
         loop {
             let length = self.socket.recv(&mut buffer)?;
-            let answer = &buffer[..length];
-            let name = answer
-                .strip_suffix(question)
+            let reply = &buffer[..length];
+            let name = reply
+                .strip_suffix(request)
                 .and_then(|name| name.strip_suffix(b" "));
             if let Some(name) = name {
                 return Ok(String::from_utf8_lossy(name).into_owned());

@@ -28,7 +28,7 @@ const PROGRESS_MAX: Duration = Duration::from_secs(10);
 const SILENCE_MAX: Duration = Duration::from_mins(10);
 
 /// Interval for polling the listener and the stop flag.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns reproducible pseudo-random bytes, in which loss, duplication and reordering all show.
 pub fn content(seed: u64, bytes: usize) -> Vec<u8> {
@@ -62,7 +62,7 @@ impl HttpServer {
             while !stop.load(Ordering::SeqCst) {
                 // Back off if no client is waiting or descriptors have run out.
                 let Ok((stream, _)) = listener.accept() else {
-                    thread::sleep(LOOK);
+                    thread::sleep(POLL_INTERVAL);
                     continue;
                 };
                 let name = Arc::clone(&name);
@@ -106,7 +106,7 @@ fn serve(stream: &TcpStream, name: &str) -> io::Result<()> {
     let (request, _, body) = read(stream)?;
     let path = request.split(' ').nth(1).unwrap_or_default();
     let numbers = path.strip_prefix("/content/");
-    let answer = if let Some((seed, bytes)) = numbers.and_then(|both| both.split_once('/')) {
+    let response = if let Some((seed, bytes)) = numbers.and_then(|both| both.split_once('/')) {
         let wrong = |_| io::Error::from(io::ErrorKind::InvalidData);
         content(seed.parse().map_err(wrong)?, bytes.parse().map_err(wrong)?)
     } else if request.starts_with("PUT ") {
@@ -117,7 +117,7 @@ fn serve(stream: &TcpStream, name: &str) -> io::Result<()> {
     write(
         stream,
         &format!("HTTP/1.1 200 OK\r\nServer: {name}"),
-        &answer,
+        &response,
     )
 }
 

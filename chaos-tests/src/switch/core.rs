@@ -29,7 +29,7 @@ pub(super) struct PortId(pub(super) usize);
 pub(super) struct Core {
     macs: MacTable,
     /// From each port to each port, row by row.
-    ways: Vec<Way>,
+    links: Vec<DirectedLink>,
     ports: Vec<Waiting>,
     queue: BinaryHeap<Queued>,
     /// Sequence number that keeps frames with the same due time in order.
@@ -38,7 +38,7 @@ pub(super) struct Core {
 
 /// The path from one port to another.
 #[derive(Debug)]
-struct Way {
+struct DirectedLink {
     effects: Vec<(Frames, Effect)>,
     rng: Pcg64,
     /// Due time of the last frame that was not reordered, in ns.
@@ -66,8 +66,8 @@ impl Core {
         let mut root = Pcg64::seed_from_u64(seed);
         Self {
             macs: MacTable::default(),
-            ways: (0..ports * ports)
-                .map(|_| Way {
+            links: (0..ports * ports)
+                .map(|_| DirectedLink {
                     effects: Vec::new(),
                     rng: Pcg64::from_rng(&mut root),
                     last_due: 0,
@@ -82,8 +82,8 @@ impl Core {
     /// Replaces the effects on all paths. Queued frames are not affected.
     pub(super) fn impair(&mut self, effects: impl Fn(PortId, PortId) -> Vec<(Frames, Effect)>) {
         let ports = self.ports.len();
-        for (index, way) in self.ways.iter_mut().enumerate() {
-            way.effects = effects(PortId(index / ports), PortId(index % ports));
+        for (index, link) in self.links.iter_mut().enumerate() {
+            link.effects = effects(PortId(index / ports), PortId(index % ports));
         }
     }
 
@@ -106,20 +106,20 @@ impl Core {
 
     fn pass(&mut self, from: PortId, to: PortId, frame: &Frame, now: u64) {
         let index = from.0 * self.ports.len() + to.0;
-        let Some(way) = self.ways.get_mut(index) else {
+        let Some(link) = self.links.get_mut(index) else {
             return;
         };
-        let effect = way
+        let effect = link
             .effects
             .iter()
             .filter(|(frames, _)| frame.is_one_of(*frames))
             .fold(Effect::default(), |sum, (_, effect)| sum.and(*effect));
-        if way.rng.random_ratio(effect.drop_ppm.min(PPM), PPM) {
+        if link.rng.random_ratio(effect.drop_ppm.min(PPM), PPM) {
             return;
         }
-        let copies = 1 + u32::from(way.rng.random_ratio(effect.duplicate_ppm.min(PPM), PPM));
+        let copies = 1 + u32::from(link.rng.random_ratio(effect.duplicate_ppm.min(PPM), PPM));
         for _ in 0..copies {
-            let due = way.due(effect, now);
+            let due = link.due(effect, now);
             self.sequence += 1;
             let waiting = &mut self.ports[to.0];
             let bytes = frame.with_header().len();
@@ -155,7 +155,7 @@ impl Core {
     }
 }
 
-impl Way {
+impl DirectedLink {
     fn due(&mut self, effect: Effect, now: u64) -> u64 {
         let ns = |us: u32| u64::from(us) * 1_000;
         let late = ns(effect.delay_us) + self.rng.random_range(0..=ns(effect.jitter_us));

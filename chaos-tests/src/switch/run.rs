@@ -71,14 +71,14 @@ impl Switch {
     pub fn impair(&self, name: &str, impairments: &[Impairment]) {
         let mut all = lock(&self.impairments);
         all.insert(name.to_owned(), impairments.to_vec());
-        self.tell(&all);
+        self.publish(&all);
     }
 
     /// Removes the impairments called `name`.
     pub fn unimpair(&self, name: &str) {
         let mut all = lock(&self.impairments);
         all.remove(name);
-        self.tell(&all);
+        self.publish(&all);
     }
 
     /// Returns the names of the impairments in effect.
@@ -86,8 +86,8 @@ impl Switch {
         lock(&self.impairments).keys().cloned().collect()
     }
 
-    fn tell(&self, all: &BTreeMap<String, Vec<Impairment>>) {
-        let of = |from: PortId, to: PortId| -> Vec<(Frames, Effect)> {
+    fn publish(&self, all: &BTreeMap<String, Vec<Impairment>>) {
+        let effects_between = |from: PortId, to: PortId| -> Vec<(Frames, Effect)> {
             let (Some(from), Some(to)) = (self.hosts.get(from.0), self.hosts.get(to.0)) else {
                 return Vec::new();
             };
@@ -97,7 +97,7 @@ impl Switch {
                 .map(|i| (i.frames, i.effect))
                 .collect()
         };
-        lock(&self.shared.core).impair(of);
+        lock(&self.shared.core).impair(effects_between);
     }
 }
 

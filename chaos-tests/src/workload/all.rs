@@ -233,7 +233,7 @@ impl Workloads {
     }
 
     fn read_all(&self, applied: u64) -> Result<(), String> {
-        let told = self.each(|host, atm| {
+        let results = self.each(|host, atm| {
             let shared = self.shared.clone();
             Box::pin(async move {
                 let process = shared.recorder.process();
@@ -246,7 +246,7 @@ impl Workloads {
                 Ok(())
             })
         });
-        told.map(drop)
+        results.map(drop)
     }
 
     /// Calls each ATM from inside its host. Returns all responses, or the first error.
@@ -254,7 +254,7 @@ impl Workloads {
         &self,
         ask: impl Fn(String, Atm) -> Call<T> + Send + Sync,
     ) -> Result<Vec<T>, String> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for (host, namespace, socket) in &self.hosts {
             let asked = in_namespace(namespace, || {
                 let runtime = runtime().map_err(|error| error.to_string())?;
@@ -263,9 +263,9 @@ impl Workloads {
                     ask(host.clone(), atm).await
                 })
             });
-            answers.push(asked.map_err(|error| error.to_string())??);
+            responses.push(asked.map_err(|error| error.to_string())??);
         }
-        Ok(answers)
+        Ok(responses)
     }
 }
 

@@ -334,12 +334,13 @@ impl Group {
         }
         let report = self.client.finish(FINISH_MAX);
         for one in &opened {
-            let told = report.per_connection.iter().find(|told| {
-                told.token
+            let reported = report.per_connection.iter().find(|reported| {
+                reported
+                    .token
                     .rsplit_once('.')
                     .is_some_and(|(_, number)| number.parse() == Ok(one.number))
             });
-            let flow = flow(one.link, told);
+            let flow = flow(one.link, reported);
             if !flow.alive {
                 self.counts.broken.fetch_add(1, Ordering::Relaxed);
             }
@@ -353,10 +354,10 @@ impl Group {
 }
 
 /// Converts a connection's report into a fact.
-fn flow(connection: Link, told: Option<&ConnectionReport>) -> Flow {
+fn flow(connection: Link, reported: Option<&ConnectionReport>) -> Flow {
     let none = ConnectionReport::default();
-    let known = told.unwrap_or(&none);
-    let ended = match (told, &known.server) {
+    let known = reported.unwrap_or(&none);
+    let ended = match (reported, &known.server) {
         (None, _) => Some("it was opened and is not in the client's report".to_owned()),
         (Some(_), None) => Some(format!(
             "no server ever welcomed it: {}",

@@ -60,9 +60,10 @@ pub(crate) async fn listing(shared: &Shared, host: &str, atm: &Atm, applied: u64
     };
     let op = Op::ConnectionListing(Box::new(asked.clone()));
     shared.recorder.invoke(process, op.clone());
-    let answer = atm.connections().await;
+    let response = atm.connections().await;
     let after = digest(host, atm).await;
-    let (Ok(connections), Ok(true)) = (answer, after.map(|after| after.applied == applied)) else {
+    let (Ok(connections), Ok(true)) = (response, after.map(|after| after.applied == applied))
+    else {
         shared.recorder.fail(process, op);
         return false;
     };
@@ -71,7 +72,7 @@ pub(crate) async fn listing(shared: &Shared, host: &str, atm: &Atm, applied: u64
         let service: SocketAddr = connection.vip.parse().ok()?;
         Some((Link { client, service }, connection.server.clone()))
     });
-    let told = Listing {
+    let reported = Listing {
         applied,
         barrier: true,
         connections: connections.collect(),
@@ -79,7 +80,7 @@ pub(crate) async fn listing(shared: &Shared, host: &str, atm: &Atm, applied: u64
     };
     shared
         .recorder
-        .ok(process, Op::ConnectionListing(Box::new(told)));
+        .ok(process, Op::ConnectionListing(Box::new(reported)));
     true
 }
 

@@ -38,11 +38,11 @@ fn an_unknown_word_is_reported_wherever_it_stands() {
         .replace("$VIP", "10.1.0.100");
     for (at, _) in text.match_indices(['\n', '{']) {
         let changed = format!("{} novelty {}", &text[..at], &text[at..]);
-        let said = match from_keepalived(&write("unknown", &changed)) {
+        let output = match from_keepalived(&write("unknown", &changed)) {
             Ok(imported) => imported.source,
             Err(error) => error.to_string(),
         };
-        assert!(said.contains("novelty"), "{changed}\n{said}");
+        assert!(output.contains("novelty"), "{changed}\n{output}");
     }
 }
 

@@ -423,7 +423,7 @@ mod tests {
 
     #[test]
     fn ages_have_two_units_and_no_blank() {
-        let told = [999, 61_000, 3_720_000, 90_000_000].map(format_age);
-        assert_eq!(told, ["0s", "1m1s", "1h2m", "1d1h"]);
+        let formatted = [999, 61_000, 3_720_000, 90_000_000].map(format_age);
+        assert_eq!(formatted, ["0s", "1m1s", "1h2m", "1d1h"]);
     }
 }

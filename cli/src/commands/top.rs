@@ -23,7 +23,7 @@ use crate::output::printable;
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// The timeout of each poll, which bounds how stale the screen can be. It must exceed the 2 s that
 /// a backup waits for an unresponsive leader.
-const ANSWER_MAX: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const KEYS_EVERY: Duration = Duration::from_millis(50);
 
 type Screen = Result<(v1::GetStatusResponse, v1::GetTrafficResponse), CliError>;
@@ -53,7 +53,7 @@ pub(super) async fn run(global: &Global) -> Result<(), CliError> {
 }
 
 async fn fetch(global: &Global) -> Screen {
-    client::read_within(global, ANSWER_MAX, async |mut admin| {
+    client::read_within(global, RESPONSE_TIMEOUT, async |mut admin| {
         let status = admin.get_status(v1::GetStatusRequest {}).await?;
         let traffic = admin.get_traffic(v1::GetTrafficRequest::default()).await?;
         Ok((status.into_inner(), traffic.into_inner()))

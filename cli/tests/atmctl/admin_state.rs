@@ -20,7 +20,7 @@ fn double(changed: bool) -> Double {
 
 #[test]
 fn sends_and_reports_each_admin_state() {
-    for (arguments, action, service, weight, said) in [
+    for (arguments, action, service, weight, output) in [
         (
             &["drain", "serv1"][..],
             Action::Drain,
@@ -67,7 +67,7 @@ fn sends_and_reports_each_admin_state() {
         let double = double(true);
         let arguments = [&["server"], arguments].concat();
         let outcome = atmctl_against(&double, &arguments).done();
-        assert_eq!(outcome.stdout, said);
+        assert_eq!(outcome.stdout, output);
         let request = v1::SetServerStateRequest {
             server: "serv1".into(),
             service: service.into(),

@@ -30,7 +30,7 @@ fn double(changed: bool, until_unix_ms: u64) -> Double {
 fn clients_are_blocked_and_let_in() {
     const UNTIL: u64 = 1_700_000_000_000;
     let blocked = "203.0.113.0/24 is blocked until 2023-11-14T22:13:20.000Z\n";
-    for (arguments, for_ms, wide, answer, said) in [
+    for (arguments, for_ms, wide, response, output) in [
         (
             &["block", "203.0.113.9/24"][..],
             3_600_000,
@@ -60,10 +60,10 @@ fn clients_are_blocked_and_let_in() {
             "203.0.113.0/24 was not blocked\n",
         ),
     ] {
-        let double = double(answer.0, answer.1);
+        let double = double(response.0, response.1);
         let arguments = [&["client"], arguments].concat();
         let outcome = atmctl_against(&double, &arguments).done();
-        assert_eq!(outcome.stdout, said);
+        assert_eq!(outcome.stdout, output);
         let request = v1::BlockClientsRequest {
             clients: "203.0.113.0/24".into(),
             for_ms,
@@ -109,7 +109,7 @@ BLOCKED         UNTIL                     SINCE                     BY
 
 #[test]
 fn sticky_clients_are_forgotten() {
-    for (forgotten, arguments, service, said) in [
+    for (forgotten, arguments, service, output) in [
         (0, &[][..], "", "no sticky client in 203.0.113.0/24\n"),
         (1, &[], "", "1 sticky client forgotten\n"),
         (
@@ -124,7 +124,7 @@ fn sticky_clients_are_forgotten() {
             ..Script::default()
         });
         let arguments = [&["client", "forget", "203.0.113.9/24"], arguments].concat();
-        assert_eq!(atmctl_against(&double, &arguments).done().stdout, said);
+        assert_eq!(atmctl_against(&double, &arguments).done().stdout, output);
         let request = v1::ForgetClientsRequest {
             expected_revision: 0,
             clients: "203.0.113.0/24".into(),

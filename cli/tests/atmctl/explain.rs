@@ -154,15 +154,15 @@ fn connections_go_to_their_servers_and_every_byte_is_written_at_its_time() {
 
 #[test]
 fn what_is_not_forwarded_is_named() {
-    let stranger = Packet::tcp((CLIENT, 1), (SERV1, 25), SYN, &[]);
+    let unrelated = Packet::tcp((CLIENT, 1), (SERV1, 25), SYN, &[]);
     let ping = Packet::icmp(CLIENT, VIP, 8, 0, [0, 1, 0, 2], b"ping");
-    let question = arp(
+    let arp_request = arp(
         (ROUTER_MAC, MacAddr::BROADCAST),
         1,
         (ROUTER_MAC, Ipv4Addr::new(10, 0, 0, 254)),
         (MacAddr::ZERO, VIP),
     );
-    let answer = arp(
+    let response = arp(
         (mac(ATM), ROUTER_MAC),
         2,
         (mac(ATM), VIP),
@@ -173,8 +173,8 @@ fn what_is_not_forwarded_is_named() {
     let frames = [
         to_atm(&tcp(40_000, 25, ACK, &[])),
         to_atm(&tcp(40_000, 443, SYN, &[])),
-        to_atm(&stranger),
-        question,
+        to_atm(&unrelated),
+        arp_request,
         to_atm(&ping),
         broken,
         vec![1; 5],
@@ -194,7 +194,11 @@ fn what_is_not_forwarded_is_named() {
     );
     assert!(run.lines.iter().all(|line| line["server"].is_null()));
     // The reply is written after two rejections.
-    assert!(run.sent.windows(answer.len()).any(|sent| sent == answer));
+    assert!(
+        run.sent
+            .windows(response.len())
+            .any(|sent| sent == response)
+    );
 }
 
 #[test]
@@ -207,9 +211,12 @@ fn local_delivery_is_reported_and_not_transmitted() {
     let capture = pcap(&at_once(packets.each_ref().map(to_atm)));
     let run = explain(&conf, &capture, &[]);
     let delivered = ("deliver", Some("serv1"), 0);
-    let told = lines(&run);
-    let told: Vec<_> = told.iter().map(|line| (line.1, line.2, line.3)).collect();
-    assert_eq!(told, [delivered; 2]);
+    let printed = lines(&run);
+    let printed: Vec<_> = printed
+        .iter()
+        .map(|line| (line.1, line.2, line.3))
+        .collect();
+    assert_eq!(printed, [delivered; 2]);
     assert_eq!(
         run.lines[0]["reason"],
         "first packet, connection recorded; given to this host's own stack"
@@ -219,9 +226,12 @@ fn local_delivery_is_reported_and_not_transmitted() {
     let to_other = |packet: &Packet| packet.frame(ROUTER_MAC, mac(Ipv4Addr::new(10, 0, 0, 2)));
     let capture = pcap(&at_once(packets.each_ref().map(to_other)));
     let run = explain(&conf, &capture, &["--own", "10.0.0.2"]);
-    let told = lines(&run);
-    let told: Vec<_> = told.iter().map(|line| (line.1, line.2, line.3)).collect();
-    assert_eq!(told, [("transmit", Some("serv1"), 1); 2]);
+    let printed = lines(&run);
+    let printed: Vec<_> = printed
+        .iter()
+        .map(|line| (line.1, line.2, line.3))
+        .collect();
+    assert_eq!(printed, [("transmit", Some("serv1"), 1); 2]);
 }
 
 #[test]
@@ -700,8 +710,8 @@ fn connections_pass_from_one_interface_to_another() {
     let lines = outcome.stdout.lines().map(|line| {
         let line: Value = serde_json::from_str(line).unwrap();
         let word = |name: &str| line[name].as_str().unwrap().to_owned();
-        let way = [word("in_interface"), word("out_interface")].join(" > ");
-        (line["index"].as_u64().unwrap(), word("verdict"), way)
+        let path = [word("in_interface"), word("out_interface")].join(" > ");
+        (line["index"].as_u64().unwrap(), word("verdict"), path)
     });
     let expected = [
         (1, "eth0 > eth1"),
@@ -711,7 +721,7 @@ fn connections_pass_from_one_interface_to_another() {
         (3, "eth0 > eth1"),
         (3, "eth1 > eth0"),
     ];
-    let expected = expected.map(|(index, way)| (index, "transmit".to_owned(), way.to_owned()));
+    let expected = expected.map(|(index, path)| (index, "transmit".to_owned(), path.to_owned()));
     assert_eq!(lines.collect::<Vec<_>>(), expected);
     assert_eq!(sent, pcap(&at_once(went)));
 
@@ -729,9 +739,9 @@ fn connections_pass_from_one_interface_to_another() {
 
 #[test]
 fn an_unknown_mac_address_is_noticed_on_each_interface() {
-    let answer = Packet::tcp((SERVER_BEHIND, 25), (CLIENT, 40_000), SYN | ACK, &[]);
-    let answer = answer.frame(mac(SERVER_BEHIND), MacAddr([0x52, 0x54, 0, 0, 0, 0x99]));
-    let private = pcap(&at_once([answer]));
+    let response = Packet::tcp((SERVER_BEHIND, 25), (CLIENT, 40_000), SYN | ACK, &[]);
+    let response = response.frame(mac(SERVER_BEHIND), MacAddr([0x52, 0x54, 0, 0, 0, 0x99]));
+    let private = pcap(&at_once([response]));
     let (outcome, _) = explain_both(&pcap(&[]), &private, &["--own", "eth1=172.16.0.1"]);
     let outcome = outcome.done();
     assert!(

@@ -92,19 +92,19 @@ fn a_port_that_accepts_and_says_nothing_meets_the_deadline() {
 
 #[test]
 fn a_port_that_speaks_something_else_is_no_atm() {
-    let answers: [&[u8]; 3] = [
+    let responses: [&[u8]; 3] = [
         b"HTTP/1.1 400 Bad Request\r\n\r\n",
         b"220 mail ESMTP\r\n",
         b"",
     ];
-    for answer in answers {
+    for response in responses {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = listener.local_addr().unwrap().to_string();
         let thread = thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
-            let mut heard = [0; 24];
-            stream.read_exact(&mut heard).unwrap();
-            stream.write_all(answer).unwrap();
+            let mut received = [0; 24];
+            stream.read_exact(&mut received).unwrap();
+            stream.write_all(response).unwrap();
         });
         let outcome = atmctl(&["status", "--endpoint", &endpoint]).failed(69);
         assert!(
@@ -175,10 +175,10 @@ fn endpoints_are_tried_in_order_until_one_answers() {
     );
     let endpoints =
         [gone, leaderless.address, answering.address, further.address].map(|at| at.to_string());
-    let [gone, no_leader, answers, _] = &endpoints;
+    let [gone, no_leader, responses, _] = &endpoints;
     let expected = format!(
         "no answer from {gone}: Connection refused (os error 111); trying {no_leader}\n\
-         no answer from {no_leader}: no leader; trying {answers}\n"
+         no answer from {no_leader}: no leader; trying {responses}\n"
     );
 
     let mut arguments = vec!["status"];

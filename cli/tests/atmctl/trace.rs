@@ -31,7 +31,7 @@ fn segment() -> v1::TracedFrame {
     }
 }
 
-fn question() -> v1::TracedFrame {
+fn arp_request_frame() -> v1::TracedFrame {
     v1::TracedFrame {
         at_unix_ns: AT + 1_000_000,
         summary: "arp who-has 10.0.0.100 tell 10.0.0.1".into(),
@@ -51,7 +51,7 @@ fn example() -> Script {
             Event::Started("atm1".into()),
             Event::Frame(Box::new(segment())),
             Event::Missed(12),
-            Event::Frame(Box::new(question())),
+            Event::Frame(Box::new(arp_request_frame())),
         ],
         ..Script::default()
     }

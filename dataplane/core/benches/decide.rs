@@ -49,35 +49,35 @@ const SERVICE: VirtualServiceId = VirtualServiceId(1);
 const SERVERS: u8 = 8;
 
 /// The rows of the table: each client family with each forwarding method.
-const WAYS: [Way; 8] = [
-    way(
+const SCENARIOS: [Scenario; 8] = [
+    scenario(
         "tunnel 4in4",
         Family::V4,
         Family::V4,
         ForwardingMethod::Tunnel,
     ),
-    way(
+    scenario(
         "tunnel 4in6",
         Family::V4,
         Family::V6,
         ForwardingMethod::Tunnel,
     ),
-    way(
+    scenario(
         "tunnel 6in6",
         Family::V6,
         Family::V6,
         ForwardingMethod::Tunnel,
     ),
-    way(
+    scenario(
         "tunnel 6in4",
         Family::V6,
         Family::V4,
         ForwardingMethod::Tunnel,
     ),
-    way("direct 4", Family::V4, Family::V4, ForwardingMethod::Direct),
-    way("direct 6", Family::V6, Family::V6, ForwardingMethod::Direct),
-    way("nat 4", Family::V4, Family::V4, ForwardingMethod::Nat),
-    way("nat 6", Family::V6, Family::V6, ForwardingMethod::Nat),
+    scenario("direct 4", Family::V4, Family::V4, ForwardingMethod::Direct),
+    scenario("direct 6", Family::V6, Family::V6, ForwardingMethod::Direct),
+    scenario("nat 4", Family::V4, Family::V4, ForwardingMethod::Nat),
+    scenario("nat 6", Family::V6, Family::V6, ForwardingMethod::Nat),
 ];
 /// The kinds of frames, in the order in which they are measured.
 const FRAMES: [&str; 3] = ["hit", "miss", "drop"];
@@ -94,7 +94,7 @@ enum Family {
     V6,
 }
 
-struct Way {
+struct Scenario {
     name: &'static str,
     /// The address family of the client and the VIP.
     client: Family,
@@ -102,8 +102,13 @@ struct Way {
     method: ForwardingMethod,
 }
 
-const fn way(name: &'static str, client: Family, server: Family, method: ForwardingMethod) -> Way {
-    Way {
+const fn scenario(
+    name: &'static str,
+    client: Family,
+    server: Family,
+    method: ForwardingMethod,
+) -> Scenario {
+    Scenario {
         name,
         client,
         server,
@@ -139,9 +144,9 @@ fn main() -> ExitCode {
     };
     let (json, only) = (value_of("--json"), value_of("--way"));
     assert!(
-        only.is_none_or(|only| WAYS.iter().any(|way| way.name == only)),
+        only.is_none_or(|only| SCENARIOS.iter().any(|scenario| scenario.name == only)),
         "--way takes one of {:?}",
-        WAYS.map(|way| way.name)
+        SCENARIOS.map(|scenario| scenario.name)
     );
     println!(
         "{:<6}{:<14}{:>12}{:>30}{:>8}",
@@ -150,17 +155,20 @@ fn main() -> ExitCode {
     let mut rows = Vec::new();
     let mut first = None;
     for size in SIZES {
-        for way in WAYS
+        for scenario in SCENARIOS
             .iter()
-            .filter(|way| only.is_none_or(|only| way.name == only))
+            .filter(|scenario| only.is_none_or(|only| scenario.name == only))
         {
-            for (what, samples) in FRAMES.into_iter().zip(measure(way, size)) {
+            for (what, samples) in FRAMES.into_iter().zip(measure(scenario, size)) {
                 let [low, median, high] = [0.1, 0.5, 0.9].map(|part| at(&samples, part));
                 let ratio = median / *first.get_or_insert(median);
                 let shown = format!("{median:.1} ({low:.1}..{high:.1})");
-                println!("{what:<6}{:<14}{size:>12}{shown:>30}{ratio:>8.2}", way.name);
+                println!(
+                    "{what:<6}{:<14}{size:>12}{shown:>30}{ratio:>8.2}",
+                    scenario.name
+                );
                 rows.push(serde_json::json!({
-                    "frame": what, "way": way.name, "connections": size, "unit": "ns per frame",
+                    "frame": what, "way": scenario.name, "connections": size, "unit": "ns per frame",
                     "median": median, "p10": low, "p90": high, "ratio": ratio,
                 }));
             }
@@ -173,8 +181,8 @@ fn main() -> ExitCode {
 }
 
 /// Returns the sorted nanoseconds per frame for hits, misses and drops, measured in turn.
-fn measure(way: &Way, size: u32) -> [Vec<f64>; 3] {
-    let mut bench = Bench::new(way, size, BATCH);
+fn measure(scenario: &Scenario, size: u32) -> [Vec<f64>; 3] {
+    let mut bench = Bench::new(scenario, size, BATCH);
     let mut samples = [const { Vec::new() }; 3];
     for batch in 0..u32::try_from(BATCHES).unwrap() {
         for (samples, sample) in samples.iter_mut().zip(bench.round(batch)) {
@@ -188,7 +196,7 @@ fn measure(way: &Way, size: u32) -> [Vec<f64>; 3] {
 }
 
 struct Bench<'a> {
-    way: &'a Way,
+    scenario: &'a Scenario,
     /// The number of established connections.
     size: u32,
     /// The number of frames of each kind per round.
@@ -201,7 +209,7 @@ struct Bench<'a> {
 
 impl<'a> Bench<'a> {
     /// Creates an active ATM with `size` established connections.
-    fn new(way: &'a Way, size: u32, batch: u32) -> Self {
+    fn new(scenario: &'a Scenario, size: u32, batch: u32) -> Self {
         let connections_max = (size + 4 * batch) as usize;
         let interface = Interface {
             mac: ATM,
@@ -216,7 +224,7 @@ impl<'a> Bench<'a> {
             connections_max,
         };
         let mut bench = Self {
-            way,
+            scenario,
             size,
             batch,
             forwarder: Forwarder::new(interface, limits),
@@ -224,16 +232,18 @@ impl<'a> Bench<'a> {
             frames: Vec::new(),
         };
         let (now, out) = (bench.now, &mut Null);
-        bench.forwarder.install(table(way, connections_max), now);
+        bench
+            .forwarder
+            .install(table(scenario, connections_max), now);
         bench.forwarder.handle_timeout(now, out);
         for server in 0..SERVERS {
-            let _host = bench.receive(&mut server_announcement(way.server, server));
+            let _host = bench.receive(&mut server_announcement(scenario.server, server));
         }
         // A backup treats a committed record as an established connection.
         let records: Vec<_> = (0..size)
             .map(|i| {
                 let server = ServerId(u16::try_from(i % u32::from(SERVERS)).unwrap());
-                ConnectionChange::Open(key(way.client, i), Binding::from(server))
+                ConnectionChange::Open(key(scenario.client, i), Binding::from(server))
             })
             .collect();
         bench.forwarder.commit(&records, now, out);
@@ -244,7 +254,7 @@ impl<'a> Bench<'a> {
         }
         // Warm up, because a connection's first packet after a failover does extra work.
         for i in 0..size {
-            let first = bench.receive(&mut frame(way.client, i, ACK));
+            let first = bench.receive(&mut frame(scenario.client, i, ACK));
             assert_eq!(first, Verdict::Transmit);
         }
         bench
@@ -291,11 +301,15 @@ impl<'a> Bench<'a> {
     fn batch(&mut self, connection: impl Fn(u32) -> u32, flags: u8, expected: Verdict) -> f64 {
         let mut frames = std::mem::take(&mut self.frames);
         frames.clear();
-        frames.extend((0..self.batch).map(|i| frame(self.way.client, connection(i), flags)));
+        frames.extend((0..self.batch).map(|i| frame(self.scenario.client, connection(i), flags)));
         let start = std::time::Instant::now();
         let as_expected = self.decide_all(&mut frames, expected);
         let elapsed = start.elapsed();
-        assert_eq!(as_expected, self.batch, "{} {expected:?}", self.way.name);
+        assert_eq!(
+            as_expected, self.batch,
+            "{} {expected:?}",
+            self.scenario.name
+        );
         self.frames = frames;
         elapsed.as_secs_f64() * 1e9 / f64::from(self.batch)
     }
@@ -315,7 +329,7 @@ impl<'a> Bench<'a> {
     fn forget(&mut self, connection: impl Fn(u32) -> u32) {
         self.lead(false);
         let ends: Vec<_> = (0..self.batch)
-            .map(|i| ConnectionChange::Close(key(self.way.client, connection(i))))
+            .map(|i| ConnectionChange::Close(key(self.scenario.client, connection(i))))
             .collect();
         self.forwarder.commit(&ends, self.now, &mut Null);
         self.lead(true);
@@ -351,19 +365,19 @@ impl Sink for Null {
     }
 }
 
-fn table(way: &Way, connections_max: usize) -> ForwardingTable {
-    let vip = match way.client {
+fn table(scenario: &Scenario, connections_max: usize) -> ForwardingTable {
+    let vip = match scenario.client {
         Family::V4 => VIP4.into(),
         Family::V6 => VIP6.into(),
     };
     let servers = (0..SERVERS).map(|server| {
-        let address = server_address(way.server, server);
+        let address = server_address(scenario.server, server);
         RealServer {
             id: ServerId(server.into()),
             address,
             next_hop: Some(address.into()),
             here: false,
-            method: way.method,
+            method: scenario.method,
             source: None,
         }
     });

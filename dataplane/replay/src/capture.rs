@@ -604,20 +604,23 @@ mod tests {
         section.write_pcapng_block(packet(0, 0)).unwrap();
         let good = section.into_inner();
         let position = format!("packet 1 at offset {begin}: ");
-        let of = |file: &[u8]| read(file).2.map(|error| error.to_string());
+        let read_error = |file: &[u8]| read(file).2.map(|error| error.to_string());
         assert_eq!(
-            of(&good[..begin]),
+            read_error(&good[..begin]),
             None,
             "an interface without packets does no harm"
         );
-        let said = of(&good).unwrap();
+        let message = read_error(&good).unwrap();
         assert!(
-            said.starts_with(&format!("{position}link type 127 (IEEE 802.11)")),
-            "{said}"
+            message.starts_with(&format!("{position}link type 127 (IEEE 802.11)")),
+            "{message}"
         );
         for cut in begin + 1..good.len() {
-            let said = of(&good[..cut]).unwrap();
-            assert_eq!(said, format!("{position}the file ends in the middle of it"));
+            let message = read_error(&good[..cut]).unwrap();
+            assert_eq!(
+                message,
+                format!("{position}the file ends in the middle of it")
+            );
         }
         // The cases are an unknown interface, an impossible block length, too much data, and two
         // block lengths that differ.
@@ -626,9 +629,9 @@ mod tests {
             bad[begin + at] = byte;
             // Pad the file, so that the error is not an early end.
             bad.resize(bad.len() + 64, 0);
-            let said = of(&bad).unwrap();
-            let is_damaged = said.ends_with(": the file is damaged here or before");
-            assert!(said.starts_with(&position) && is_damaged, "{said}");
+            let message = read_error(&bad).unwrap();
+            let is_damaged = message.ends_with(": the file is damaged here or before");
+            assert!(message.starts_with(&position) && is_damaged, "{message}");
         }
     }
 

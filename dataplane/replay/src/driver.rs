@@ -219,7 +219,7 @@ impl Replay {
         let verdict = self
             .forwarder
             .receive(iface, whole(bytes), Duration::ZERO, now, &mut sink);
-        let about = self.forwarder.labels();
+        let labels = self.forwarder.labels();
         if verdict == Verdict::Held {
             // An outbound connection resolves its next hop while its sync record is pending.
             self.forwarder.handle_timeout(now, &mut sink);
@@ -245,7 +245,7 @@ impl Replay {
         };
         Ok(Explained {
             outcome,
-            server: about.server.and_then(|id| self.server(id)),
+            server: labels.server.and_then(|id| self.server(id)),
             emitted,
             out,
         })

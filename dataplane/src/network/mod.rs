@@ -401,8 +401,8 @@ impl From<LinkMessage> for Link {
                 link.name = name;
             } else if let LinkAttribute::Mtu(mtu) = attribute {
                 link.mtu = mtu;
-            } else if let LinkAttribute::LinkInfo(about) = &attribute {
-                link.carried_by = about.iter().find_map(carried_by);
+            } else if let LinkAttribute::LinkInfo(link_info) = &attribute {
+                link.carried_by = link_info.iter().find_map(carried_by);
             } else if let LinkAttribute::Address(mac) = attribute
                 && header.link_layer_type == LinkLayerType::Ether
             {
@@ -413,8 +413,8 @@ impl From<LinkMessage> for Link {
     }
 }
 
-fn carried_by(about: &LinkInfo) -> Option<u32> {
-    let LinkInfo::Data(InfoData::Bond(bond)) = about else {
+fn carried_by(link_info: &LinkInfo) -> Option<u32> {
+    let LinkInfo::Data(InfoData::Bond(bond)) = link_info else {
         return None;
     };
     bond.iter().find_map(|info| {

@@ -101,7 +101,7 @@ impl TooBig {
             // Old IPv4 routers report an MTU of 0 (RFC 1191 §5). IPv6 routers must report the real
             // value (RFC 4443 §3.2).
             (Ip::V4(_), 0) => guessed().unwrap_or(0),
-            (_, told) => told,
+            (_, reported) => reported,
         };
         Some(Self { mtu, quote })
     }

@@ -100,8 +100,8 @@ impl<'p> CheckSession<'p> {
     ) -> Result<(), CheckFailure> {
         self.progress.set(&HANDSHAKE);
         if !self.unread.is_empty() {
-            let said = crate::text::quoted(&self.unread);
-            return Err(HANDSHAKE.failed(Cause::Unencrypted(said)));
+            let quoted_unread = crate::text::quoted(&self.unread);
+            return Err(HANDSHAKE.failed(Cause::Unencrypted(quoted_unread)));
         }
         let stream = self.stream.take().ok_or_else(|| closed_error(&HANDSHAKE))?;
         let encrypted = tls::client(stream, target, options).await;
@@ -114,11 +114,11 @@ impl<'p> CheckSession<'p> {
         let Some(stream) = &mut self.stream else {
             return Err(closed_error(step));
         };
-        let said = match stream.write_all(command).await {
+        let quoted_unread = match stream.write_all(command).await {
             Ok(()) => stream.flush().await,
             Err(error) => Err(error),
         };
-        said.map_err(|error| {
+        quoted_unread.map_err(|error| {
             self.stream = None;
             step.failed(Cause::Io(error))
         })

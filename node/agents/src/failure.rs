@@ -34,8 +34,8 @@ impl Step {
         }
     }
 
-    pub(crate) fn answered(&self, answer: &[u8]) -> CheckFailure {
-        self.failed(Cause::Response(quoted(answer)))
+    pub(crate) fn answered(&self, response: &[u8]) -> CheckFailure {
+        self.failed(Cause::Response(quoted(response)))
     }
 }
 

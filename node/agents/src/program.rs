@@ -103,7 +103,7 @@ impl fmt::Display for ProgramExit {
         };
         match output.bytes.trim_ascii() {
             [] => Ok(()),
-            said => write!(f, ": {}", quoted(said)),
+            program_output => write!(f, ": {}", quoted(program_output)),
         }
     }
 }
@@ -167,7 +167,7 @@ struct Running {
     /// A pidfd that becomes readable when the program exits. Polling it does not reap the process,
     /// so the PID cannot be reused yet.
     ended: AsyncFd<OwnedFd>,
-    said: pipe::Receiver,
+    program_output: pipe::Receiver,
 }
 
 impl Running {
@@ -202,7 +202,7 @@ impl Running {
             input.into()
         };
         let (read, write) = io::pipe()?;
-        let said = pipe::Receiver::from_owned_fd(read.into())?;
+        let program_output = pipe::Receiver::from_owned_fd(read.into())?;
         command
             .args(&call.arguments)
             .env_clear()
@@ -219,7 +219,7 @@ impl Running {
         Ok(Self {
             group,
             ended: watched(pidfd)?,
-            said,
+            program_output,
         })
     }
 
@@ -229,11 +229,11 @@ impl Running {
             biased;
             ended = self.ended.readable() => Some(ended.map(drop)),
             () = tokio::time::sleep(limits.time) => None,
-            never = collect_output(&mut self.said, &mut output, limits.output_bytes) => match never {},
+            never = collect_output(&mut self.program_output, &mut output, limits.output_bytes) => match never {},
         };
         self.group.kill();
         let reaped = tokio::time::timeout(REAP_TIME_MAX, self.group.0.wait()).await;
-        drain(&self.said, &mut output, limits.output_bytes);
+        drain(&self.program_output, &mut output, limits.output_bytes);
         match (ended, reaped) {
             (Some(Err(error)), _) | (_, Ok(Err(error))) => ProgramExit::NotStarted(error),
             (Some(Ok(())), Ok(Ok(status))) => outcome(status, output),
@@ -271,13 +271,13 @@ fn outcome(status: ExitStatus, output: Output) -> ProgramExit {
 /// Collects the program's output. Never returns, because a program can close its output and keep
 /// running.
 async fn collect_output(
-    said: &mut pipe::Receiver,
+    program_output: &mut pipe::Receiver,
     output: &mut Output,
     bytes_max: usize,
 ) -> Infallible {
     let mut chunk = [0; 4096];
     loop {
-        match said.read(&mut chunk).await {
+        match program_output.read(&mut chunk).await {
             Ok(count @ 1..) => output.add(&chunk[..count], bytes_max),
             Ok(0) | Err(_) => std::future::pending().await,
         }
@@ -286,10 +286,10 @@ async fn collect_output(
 
 /// Reads what is left in the pipe, without waiting for other processes that still hold the write
 /// end.
-fn drain(said: &pipe::Receiver, output: &mut Output, bytes_max: usize) {
+fn drain(program_output: &pipe::Receiver, output: &mut Output, bytes_max: usize) {
     let mut chunk = [0; 4096];
     while output.bytes.len() < bytes_max {
-        match said.try_read(&mut chunk) {
+        match program_output.try_read(&mut chunk) {
             Ok(count @ 1..) => output.add(&chunk[..count], bytes_max),
             Ok(0) | Err(_) => return,
         }

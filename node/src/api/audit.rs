@@ -38,13 +38,13 @@ impl Audit {
     /// Records the outcome and passes the response through.
     pub(super) fn end<R: Debug>(
         mut self,
-        answer: Result<Response<R>, Status>,
+        call_result: Result<Response<R>, Status>,
     ) -> Result<Response<R>, Status> {
-        self.outcome = match &answer {
+        self.outcome = match &call_result {
             Ok(response) => ("done", shorten(&format!("{:?}", response.get_ref()))),
             Err(status) => ("failed", shorten(status.message())),
         };
-        answer
+        call_result
     }
 }
 

@@ -144,13 +144,13 @@ pub(super) async fn apply_config(
 async fn risks(node: &Node, before: &[PeerAddr], after: &[PeerAddr]) -> Vec<v1::Warning> {
     let warning = |what| convert::general_warning("members", what);
     let mut found = Vec::new();
-    if let Some(under_way) = node.local.readiness.notices_about("members").first() {
+    if let Some(under_way) = node.local.readiness.notices_for("members").first() {
         found.push(warning(format!(
             "the last change of the members is not over ({under_way}); this one takes its place"
         )));
     }
-    let answers = node.peers.hello(&node.local, HelloPurpose::Query).await;
-    let silent = answers.iter().filter(|(_, answer)| answer.is_err());
+    let responses = node.peers.hello(&node.local, HelloPurpose::Query).await;
+    let silent = responses.iter().filter(|(_, response)| response.is_err());
     let silent: BTreeSet<&str> = silent.map(|(other, _)| other.name.as_str()).collect();
     let stay: Vec<&PeerAddr> = before
         .iter()
@@ -190,8 +190,10 @@ async fn risks(node: &Node, before: &[PeerAddr], after: &[PeerAddr]) -> Vec<v1::
             .filter(|peer_addr| !before.contains(peer_addr))
             .cloned(),
     );
-    let answers = coming.hello(&node.local, HelloPurpose::Query).await;
-    let silent = answers.into_iter().filter(|(_, answer)| answer.is_err());
+    let responses = coming.hello(&node.local, HelloPurpose::Query).await;
+    let silent = responses
+        .into_iter()
+        .filter(|(_, response)| response.is_err());
     found.extend(silent.map(|(other, _)| {
         warning(format!(
             "{} does not answer at {}: is that its name and address? It joins once its atmd runs",

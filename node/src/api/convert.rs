@@ -127,14 +127,14 @@ impl NameTable {
     }
 
     /// Returns the name of a frame's service, or an empty string if it has none.
-    pub(super) fn service(&self, about: FlowLabels) -> String {
+    pub(super) fn service(&self, labels: FlowLabels) -> String {
         let known = |id| self.services.get(&id).map(|(name, _)| name);
-        name(about.service, known)
+        name(labels.service, known)
     }
 
     /// Returns the name of a frame's server, or an empty string if it has none.
-    pub(super) fn server(&self, about: FlowLabels) -> String {
-        name(about.server, |id| self.servers.get(&id))
+    pub(super) fn server(&self, labels: FlowLabels) -> String {
+        name(labels.server, |id| self.servers.get(&id))
     }
 }
 
@@ -197,11 +197,11 @@ pub(super) type Loads = BTreeMap<(VirtualServiceId, ServerId), Load>;
 /// Sums the live and the idle connections of the entries that match a filter.
 pub(super) fn sum<'l>(
     loads: &'l Loads,
-    of: impl Fn(VirtualServiceId, ServerId) -> bool + 'l,
+    matches_filter: impl Fn(VirtualServiceId, ServerId) -> bool + 'l,
 ) -> (u64, u64) {
     let own = loads
         .iter()
-        .filter(|((service, server), _)| of(*service, *server));
+        .filter(|((service, server), _)| matches_filter(*service, *server));
     own.fold((0, 0), |(live, idle), (_, load)| {
         (live + u64::from(load.live), idle + u64::from(load.idle))
     })

@@ -131,12 +131,12 @@ mod tests {
         let status = invalid_config(&found);
         let violations = violations(&status);
         let last = &violations.last().unwrap();
-        let told = violations.len() - 1;
+        let listed = violations.len() - 1;
         assert_eq!(
             (last.field.as_str(), last.description.clone()),
             (
                 "source",
-                format!("errors that are left out here: {}", errors.count() - told)
+                format!("errors that are left out here: {}", errors.count() - listed)
             )
         );
         let headers = status.into_http::<()>().into_parts().0.headers;

@@ -61,8 +61,8 @@ pub(super) async fn explain_server(
     let route = dataplane.route_to(entry.address).await;
     let mac = match route {
         ServerRoute::Via(next_hop) => {
-            let look = engine.read(move |forwarder, _| forwarder.next_hop(next_hop));
-            look.await.map_err(gone)?
+            let lookup = engine.read(move |forwarder, _| forwarder.next_hop(next_hop));
+            lookup.await.map_err(gone)?
         }
         ServerRoute::Local | ServerRoute::Unreachable => None,
     };
@@ -81,7 +81,7 @@ pub(super) async fn explain_server(
     if !request.service.is_empty() {
         names = vec![&request.service];
     }
-    let mut answer = v1::ExplainServerResponse {
+    let mut response = v1::ExplainServerResponse {
         server: name.clone(),
         atm: node.local.name.clone(),
         facts: whole.clone(),
@@ -110,16 +110,16 @@ pub(super) async fn explain_server(
         });
         let all = whole.iter().chain(&facts);
         let conclusion = conclusion(&name, service, is_chosen, all);
-        answer.conclusions.push(conclusion);
-        answer.facts.extend(facts);
+        response.conclusions.push(conclusion);
+        response.facts.extend(facts);
     }
-    if answer.conclusions.is_empty() {
+    if response.conclusions.is_empty() {
         let why = "no AddServer line of a ServerPool that a VirtualHost uses has it";
-        answer
+        response
             .conclusions
             .push(format!("{name} gets no new connections: {why}"));
     }
-    Ok(answer)
+    Ok(response)
 }
 
 fn fact(service: &str, what: &str, effect: Effect, text: impl Into<String>) -> v1::ServerFact {
@@ -284,8 +284,9 @@ impl FrameCounts {
     ) -> Self {
         let is_meant = |row: &&ServiceCount| {
             let entry = |id: VirtualServiceId| state.services().get(&id);
-            let of = row.labels.service.and_then(entry);
-            row.labels.server == Some(server) && of.is_some_and(|entry| entry.name == service)
+            let service_entry = row.labels.service.and_then(entry);
+            row.labels.server == Some(server)
+                && service_entry.is_some_and(|entry| entry.name == service)
         };
         let forwarded = |rows: &[ServiceCount]| -> u64 {
             let rows = rows.iter().filter(is_meant);

@@ -81,7 +81,7 @@ where
     Here: Future<Output = Result<R, Status>>,
 {
     let is_asked = !is_relayed(&request);
-    let answer = match leadership(node) {
+    let response = match leadership(node) {
         Leadership::Other(leader) if is_asked => {
             leader
                 .relay(request.into_inner(), CHANGE_TIMEOUT, there)
@@ -92,9 +92,9 @@ where
             here(request.into_inner()).await.map(Response::new)
         }
     };
-    match answer {
+    match response {
         Err(status) if is_asked => Err(explain_no_quorum(node, status).await),
-        answer => answer,
+        response => response,
     }
 }
 
@@ -104,8 +104,8 @@ async fn explain_no_quorum(node: &Node, status: Status) -> Status {
     if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
         return status;
     }
-    let answers = node.peers.hello(&node.local, HelloPurpose::Query).await;
-    let silent = answers.iter().filter(|(_, answer)| answer.is_err());
+    let responses = node.peers.hello(&node.local, HelloPurpose::Query).await;
+    let silent = responses.iter().filter(|(_, response)| response.is_err());
     let Some(why) = no_majority(node, silent.map(|(other, _)| other.name.as_str())) else {
         return status;
     };
@@ -161,7 +161,7 @@ impl Leader {
                 self.name,
                 broken.message()
             ))),
-            Ok(answer) => answer,
+            Ok(response) => response,
             Err(_) => Err(Status::deadline_exceeded(format!(
                 "the leader, {}, did not answer within {deadline:?}",
                 self.name

@@ -16,7 +16,7 @@ use crate::telemetry;
 
 /// The timeout for another ATM's response. It is long because that ATM first waits for any peers
 /// that it cannot reach.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn own_report(api: &Api) -> v1::AtmReport {
     let kernel = rustix::system::uname()
@@ -59,14 +59,17 @@ async fn report_of(node: &Node, atm: &Atm) -> Result<v1::AtmReport, String> {
         .channels
         .to_peer(&node.channels.reach(&atm.name, &atm.address));
     let mut client = channels::admin_client(channel.map_err(|error| error.to_string())?);
-    let call = client.get_report(relay::relayed_request(v1::GetReportRequest {}, ANSWER_MAX));
-    let answer = timeout(ANSWER_MAX, call)
+    let call = client.get_report(relay::relayed_request(
+        v1::GetReportRequest {},
+        RESPONSE_TIMEOUT,
+    ));
+    let response = timeout(RESPONSE_TIMEOUT, call)
         .await
         .map_err(|_| "no answer in time")?;
-    let mut answer = answer
+    let mut response = response
         .map_err(|status| status.message().to_owned())?
         .into_inner();
-    Ok(answer.atms.pop().ok_or("an empty answer")?)
+    Ok(response.atms.pop().ok_or("an empty answer")?)
 }
 
 /// Hashes the state at one applied index. This is as slow as a snapshot, so it uses its own thread.

@@ -37,18 +37,18 @@ impl StatusSources {
     /// Queries the peers and builds the status. `asked_leader` explains why the request could not
     /// be relayed to the leader, if that was tried.
     pub(super) async fn collect(&self, asked_leader: Option<String>) -> v1::GetStatusResponse {
-        let answers = self
+        let responses = self
             .node
             .peers
             .hello(&self.node.local, HelloPurpose::Query)
             .await;
-        let peers = answers.into_iter();
+        let peers = responses.into_iter();
         let peers: Vec<_> = peers
-            .map(|(other, answer)| (other.name, other.address, answer.ok()))
+            .map(|(other, response)| (other.name, other.address, response.ok()))
             .collect();
         let mut conflicts = self.conflicts.report(&self.node.local.name);
-        let heard = peers.iter().filter_map(|(_, _, hello)| hello.as_ref());
-        conflicts.extend(heard.flat_map(|hello| hello.conflicts.iter().cloned()));
+        let hellos = peers.iter().filter_map(|(_, _, hello)| hello.as_ref());
+        conflicts.extend(hellos.flat_map(|hello| hello.conflicts.iter().cloned()));
         let (state, applied) = self.node.state_machine.state();
         let left = self.node.lease.left();
         let is_active = !left.is_zero();
@@ -85,7 +85,7 @@ impl StatusSources {
         let membership_change = if are_as_wanted {
             String::new()
         } else {
-            let reported = self.node.local.readiness.notices_about("members");
+            let reported = self.node.local.readiness.notices_for("members");
             let reported = reported.into_iter().next();
             reported.unwrap_or_else(|| "the next step is under way".to_owned())
         };

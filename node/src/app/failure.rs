@@ -131,14 +131,14 @@ impl fmt::Display for ExitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let with_causes = |f: &mut fmt::Formatter<'_>, error: &dyn std::error::Error| {
             write!(f, "{error}")?;
-            let mut said = error.to_string();
+            let mut message = error.to_string();
             let mut cause = error.source();
             while let Some(error) = cause {
                 // Errors from toml and tonic already include their cause, so do not repeat it.
                 let text = error.to_string();
-                if !said.contains(&text) {
+                if !message.contains(&text) {
                     write!(f, ": {text}")?;
-                    said.push_str(&text);
+                    message.push_str(&text);
                 }
                 cause = error.source();
             }

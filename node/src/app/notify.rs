@@ -143,8 +143,8 @@ impl Notifier {
                     .iter()
                     .any(|kind| kind == "all" || kind == event.kind.as_str())
                 {
-                    let about = format!("{} {} {}", event.kind, event.server, event.service);
-                    let text = format!("{}: {}", about.trim_end(), event.text);
+                    let label = format!("{} {} {}", event.kind, event.server, event.service);
+                    let text = format!("{}: {}", label.trim_end(), event.text);
                     queue.waiting.push_back(call(EVENT, text, Some(event)));
                 }
             }

@@ -82,7 +82,7 @@ pub(super) async fn recover(
     let peers: Vec<&str> = peers.map(String::as_str).collect();
     let not_asked = "This witness has no interface, so it could not check whether an old ATM still serves the clients.";
     let not_asked = (!can_ask).then(|| not_asked.to_owned());
-    let said = [
+    let report_lines = [
         format!(
             "{name} has made a new group of its own, with all it knew: version {version} of the configuration, the admin states, and \
              {connections} connections (log index {applied})."
@@ -94,7 +94,7 @@ pub(super) async fn recover(
             peers.join(", ")
         ),
     ];
-    Ok(said.into_iter().chain(not_asked).collect())
+    Ok(report_lines.into_iter().chain(not_asked).collect())
 }
 
 /// Probes every VIP on every interface, and returns the first VIP that a host answers for, with
@@ -113,9 +113,9 @@ pub(super) async fn find_vip_owner(
         let mac = host::blocking(&**host, probe).await??;
         Ok::<_, io::Error>(mac.map(|mac| (vip, mac)))
     });
-    let answers = join_all(asked).await.into_iter();
-    let answers: Vec<_> = answers.collect::<Result<_, _>>()?;
-    Ok(answers.into_iter().flatten().next())
+    let responses = join_all(asked).await.into_iter();
+    let responses: Vec<_> = responses.collect::<Result<_, _>>()?;
+    Ok(responses.into_iter().flatten().next())
 }
 
 fn vips(file: &ClusterFile) -> Vec<IpAddr> {

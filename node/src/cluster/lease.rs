@@ -114,8 +114,8 @@ impl LeaseKeeper {
 
     /// Returns the time since the last append, or `None` if none has ever arrived.
     pub(crate) fn silence(&self) -> Option<Duration> {
-        let heard = self.last_append()?;
-        Some(self.clock.now().saturating_since(heard))
+        let last_append_at = self.last_append()?;
+        Some(self.clock.now().saturating_since(last_append_at))
     }
 
     /// Records that a follower acknowledged the round sent at `sent`, which may extend the lease.

@@ -156,7 +156,7 @@ impl Members {
             return None;
         }
         let last = metrics.last_log_index.unwrap_or(0);
-        let heard = |id: &u64| {
+        let has_contact = |id: &u64| {
             let known = metrics.heartbeat.as_ref()?.get(id).copied().flatten()?;
             (known.elapsed() < self.node.timing.election_max
                 && self
@@ -186,7 +186,7 @@ impl Members {
             let is_me = *id == self.node.id.0;
             let member = MemberStatus {
                 peer_addr: peer_addr(atm),
-                reachable: is_me || heard(id).is_some(),
+                reachable: is_me || has_contact(id).is_some(),
                 caught_up: is_me || matched(id).is_some_and(|at| at + LAG_MAX >= last),
             };
             (NodeId(*id), member)
@@ -298,11 +298,12 @@ impl Members {
         let Some(other) = self.node.peers.named(name) else {
             return false;
         };
-        let answer = other.hello(&self.node.local, HelloPurpose::Query).await;
+        let response = other.hello(&self.node.local, HelloPurpose::Query).await;
         // Check the node ID, because an ATM with a new data directory may respond under the same
         // name.
-        answer
-            .is_ok_and(|answer| answer.node == node.0 && answer.applied_index + LAG_MAX >= applied)
+        response.is_ok_and(|response| {
+            response.node == node.0 && response.applied_index + LAG_MAX >= applied
+        })
     }
 
     /// Returns a notice if an unreachable member is asking to join with a new data directory.

@@ -67,14 +67,14 @@ impl Readiness {
     }
 
     /// Replaces the notices on a topic, and logs those that are new.
-    pub(crate) fn notice(&self, about: &str, sentences: BTreeSet<String>) {
+    pub(crate) fn notice(&self, topic: &str, sentences: BTreeSet<String>) {
         let mut state = self.lock();
-        let before = state.notices.remove(about).unwrap_or_default();
+        let before = state.notices.remove(topic).unwrap_or_default();
         for sentence in sentences.difference(&before) {
             warn!("{sentence}");
         }
         if !sentences.is_empty() {
-            state.notices.insert(about.to_owned(), sentences);
+            state.notices.insert(topic.to_owned(), sentences);
         }
     }
 
@@ -93,11 +93,11 @@ impl Readiness {
     }
 
     /// Returns the notices on one topic.
-    pub(crate) fn notices_about(&self, about: &str) -> Vec<String> {
+    pub(crate) fn notices_for(&self, topic: &str) -> Vec<String> {
         let state = self.lock();
         state
             .notices
-            .get(about)
+            .get(topic)
             .into_iter()
             .flatten()
             .cloned()
@@ -138,15 +138,15 @@ mod tests {
     #[test]
     fn notices_stay_until_the_same_source_has_others() {
         let readiness = Readiness::default();
-        let say = |about, what: &[&str]| {
-            readiness.notice(about, what.iter().map(|&what| what.to_owned()).collect());
+        let set_notices = |topic, what: &[&str]| {
+            readiness.notice(topic, what.iter().map(|&what| what.to_owned()).collect());
         };
-        say("file", &["it differs"]);
-        say("checks", &["a", "b"]);
-        say("checks", &["b"]);
+        set_notices("file", &["it differs"]);
+        set_notices("checks", &["a", "b"]);
+        set_notices("checks", &["b"]);
         assert_eq!(readiness.notices(), ["b", "it differs"]);
-        say("checks", &[]);
-        say("file", &[]);
+        set_notices("checks", &[]);
+        set_notices("file", &[]);
         assert!(readiness.notices().is_empty());
     }
 

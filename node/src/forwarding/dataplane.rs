@@ -469,8 +469,8 @@ fn nat_servers(state: &State) -> Vec<NatServer> {
         .filter_map(|(service, server)| {
             let service = state.services().get(&service)?;
             let server = state.servers().get(&server)?;
-            let answers = server.method == ForwardingMethod::Nat && !service.is_outbound();
-            answers.then(|| NatServer {
+            let replies_via_atm = server.method == ForwardingMethod::Nat && !service.is_outbound();
+            replies_via_atm.then(|| NatServer {
                 address: server.address,
                 protocol: service.protocol,
                 ports: service.ports.with(&service.former_ports),

@@ -34,7 +34,7 @@ impl Pinger {
         let mut pinger = client.pinger(address, identifier).await;
         pinger.timeout(timeout);
         match pinger.ping(sequence, PAYLOAD).await {
-            Ok(_answer) => Ok(()),
+            Ok(_reply) => Ok(()),
             Err(SurgeError::Timeout { .. }) => {
                 Err(CheckError::Failed(Reason::PingTimeout(timeout)))
             }

@@ -133,9 +133,9 @@ impl Scripts {
         ownership: ActivePeriod,
         now: Instant,
     ) -> Option<Next> {
-        let told = |ended: &Option<String>| ended.clone().map(Next::End);
+        let describe = |ended: &Option<String>| ended.clone().map(Next::End);
         if let Some(mine) = self.mine.get(&number) {
-            return told(mine);
+            return describe(mine);
         }
         let Some(begun) = run.begun else {
             return Some(Next::Begin);
@@ -147,7 +147,7 @@ impl Scripts {
         }
         match self.peers.get(&begun.node) {
             Some(statuses) => match statuses.get(&number) {
-                Some(status) => told(status),
+                Some(status) => describe(status),
                 // The ATM that was assigned the run has restarted, or never started the script.
                 None => Some(Next::Begin),
             },
@@ -278,10 +278,10 @@ mod tests {
         scripts.spawn(1, async { panic!("on purpose") });
         assert_eq!(next(&mut scripts, &runs, 0), [], "it runs");
         scripts.ended().await;
-        let told = next(&mut scripts, &runs, 0);
+        let describe = next(&mut scripts, &runs, 0);
         assert!(
-            matches!(&told[..], [(1, Next::End(how))] if how.starts_with("result unknown: ")),
-            "{told:?}"
+            matches!(&describe[..], [(1, Next::End(how))] if how.starts_with("result unknown: ")),
+            "{describe:?}"
         );
     }
 

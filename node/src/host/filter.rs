@@ -271,7 +271,7 @@ impl Reports {
         let mut rest = datagram;
         while let Ok(message) = NetlinkBuffer::new_checked(rest) {
             if message.message_type() != NEW_GENERATION {
-                self.changes_table |= is_about(message.payload(), table);
+                self.changes_table |= concerns_table(message.payload(), table);
             } else if std::mem::take(&mut self.changes_table) {
                 // The sender's port ID is its PID, or a negative number if that ID was taken
                 // (netlink(7)). Only the first transaction with the expected PID is ours. If our
@@ -289,7 +289,7 @@ impl Reports {
 }
 
 /// Returns true if a message concerns a table with this name, in any family.
-fn is_about(message: &[u8], table: &[u8]) -> bool {
+fn concerns_table(message: &[u8], table: &[u8]) -> bool {
     let mut attributes = NlasIterator::new(message.get(HEADER_LEN..).unwrap_or_default()).flatten();
     attributes.any(|attribute| {
         attribute.kind() == TABLE && attribute.value().strip_suffix(&[0]) == Some(table)
@@ -323,8 +323,10 @@ fn nft(arguments: &[&str], input: &str, stdout: Stdio) -> Result<(u32, String), 
     }
     let printed = String::from_utf8_lossy(&output.stderr);
     // nft prints the offending line and markers below its message.
-    let said = printed.lines().find(|line| line.contains("rror"));
-    let message = said.or(printed.lines().next()).unwrap_or("no message");
+    let error_line = printed.lines().find(|line| line.contains("rror"));
+    let message = error_line
+        .or(printed.lines().next())
+        .unwrap_or("no message");
     Err(FilterError::Refused(message.trim().to_owned()))
 }
 

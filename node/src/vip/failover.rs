@@ -417,7 +417,7 @@ impl FailoverDriver {
     /// an earlier response may come from an ATM that has since died.
     async fn switchover(&self, run: &mut DriverState, request: SwitchoverRequest) {
         let asked = tokio::time::Instant::now();
-        let answers = async {
+        let responses = async {
             let is_missing =
                 |member: &SuccessorCandidate| member.id != self.node.id && !member.reachable;
             while self.group(asked.elapsed()).iter().any(is_missing) {
@@ -425,7 +425,7 @@ impl FailoverDriver {
             }
         };
         // Proceed without the ATMs that have not responded in time.
-        let _ = tokio::time::timeout(self.node.timing.detection, answers).await;
+        let _ = tokio::time::timeout(self.node.timing.detection, responses).await;
         let group = self.group(asked.elapsed());
         let begun = run
             .rules
@@ -442,25 +442,25 @@ impl FailoverDriver {
         let at_ms = self.node.unix_ms();
         let first = first.proposal(Some(ConfigNumber(0)), &self.node.local.name, at_ms);
         let command = Command::Control(first);
-        let answer = self.propose(&command).await;
-        match &answer {
+        let result = self.propose(&command).await;
+        match &result {
             Ok(Response::Applied(number)) => {
                 info!(version = number.0, "first configuration committed");
             }
             Ok(other) => warn!(?other, "first configuration refused"),
             Err(error) => debug!(error, "first configuration not committed, trying again"),
         }
-        answer
+        result
     }
 
     async fn propose_step(&self, control: Control) -> Result<Response, String> {
-        let answer = self.propose(&Command::Control(control)).await;
-        match &answer {
+        let result = self.propose(&Command::Control(control)).await;
+        match &result {
             Ok(Response::EpochBegun { .. } | Response::EpochEnded) => {}
             Ok(other) => warn!(?other, "ownership refused"),
             Err(error) => debug!(error, "ownership not committed"),
         }
-        answer
+        result
     }
 
     async fn propose(&self, command: &Command) -> Result<Response, String> {
@@ -482,7 +482,7 @@ impl FailoverDriver {
                 .flatten()
                 .map(|log_id| log_id.index())
         };
-        let heard = |id: &u64| {
+        let has_contact = |id: &u64| {
             let acknowledged = metrics
                 .heartbeat
                 .as_ref()
@@ -502,7 +502,7 @@ impl FailoverDriver {
             .map(|(id, atm)| SuccessorCandidate {
                 id: NodeId(*id),
                 name: atm.name.clone(),
-                reachable: heard(id),
+                reachable: has_contact(id),
                 matched: matched(id),
                 ineligible: bar(id, &atm.name),
             })

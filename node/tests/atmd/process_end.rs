@@ -92,7 +92,7 @@ fn a_refused_start_has_its_exit_code_without_a_log() {
 /// nobody waits for ever.
 struct Process {
     child: Child,
-    answers: io::Lines<BufReader<ChildStdout>>,
+    responses: io::Lines<BufReader<ChildStdout>>,
 }
 
 impl Process {
@@ -111,14 +111,14 @@ impl Process {
             .stderr(log)
             .spawn()
             .unwrap();
-        let answers = BufReader::new(child.stdout.take().unwrap()).lines();
-        Self { child, answers }
+        let responses = BufReader::new(child.stdout.take().unwrap()).lines();
+        Self { child, responses }
     }
 
     /// Returns when it is carried out, or the process has ended.
     fn order(&mut self, order: &str) {
         writeln!(self.child.stdin.as_ref().unwrap(), "{order}").unwrap();
-        let _ = self.answers.find(|line| line.as_ref().unwrap() == "done");
+        let _ = self.responses.find(|line| line.as_ref().unwrap() == "done");
     }
 
     fn end(mut self) -> Option<i32> {

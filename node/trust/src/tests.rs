@@ -47,8 +47,8 @@ async fn an_atm_knows_its_callers_and_they_know_an_atm() {
         assert_eq!(call(&atm, &caller).await.is_ok(), role == Role::Peer);
     }
     let other = Authority::create().unwrap();
-    let stranger = keys(&other, Role::Admin, DAY);
-    assert!(call(&stranger, &atm).await.is_err());
+    let foreign_keys = keys(&other, Role::Admin, DAY);
+    assert!(call(&foreign_keys, &atm).await.is_err());
     let false_atm = keys(&other, Role::Peer, DAY);
     assert!(
         call(&keys(&authority, Role::Admin, DAY), &false_atm)
@@ -59,7 +59,7 @@ async fn an_atm_knows_its_callers_and_they_know_an_atm() {
     // During CA rotation, hosts trust the new CA before it is used.
     let both = authority.also_trust(&other);
     assert!(
-        call(&stranger, &keys(&both, Role::Peer, DAY))
+        call(&foreign_keys, &keys(&both, Role::Peer, DAY))
             .await
             .is_err()
     );
@@ -89,9 +89,9 @@ fn a_certificate_warns_a_month_before_it_expires() {
         (now + 366 * DAY, false, Some("expired")),
     ] {
         assert_eq!(issued.invalid_at(at).is_none(), is_valid);
-        let said = issued.warning_at(at);
+        let output = issued.warning_at(at);
         assert_eq!(
-            said.as_ref().and_then(|said| said.split(' ').next()),
+            output.as_ref().and_then(|output| output.split(' ').next()),
             warning
         );
     }

@@ -575,8 +575,11 @@ impl State {
         StickyRules::new(rules.collect())
     }
 
-    fn has_connections(&self, of: impl Fn(&(VirtualServiceId, ServerId)) -> bool) -> bool {
-        self.connections.counts().keys().any(of)
+    fn has_connections(
+        &self,
+        matches_filter: impl Fn(&(VirtualServiceId, ServerId)) -> bool,
+    ) -> bool {
+        self.connections.counts().keys().any(matches_filter)
     }
 
     fn begin_epoch(

@@ -101,8 +101,11 @@ fn draw_row(svg: &mut Svg, middle: f64, contender: &Contender, own: &[&Trial]) {
                 if *ring { "none" } else { fill },
             );
         }
-        if let Some(of) = Distribution::of(values.iter().map(|(ns, _)| *ns)) {
-            let (at, median) = (position(panel, ms(of.median_ns)), ms(of.median_ns));
+        if let Some(distribution) = Distribution::from_samples(values.iter().map(|(ns, _)| *ns)) {
+            let (at, median) = (
+                position(panel, ms(distribution.median_ns)),
+                ms(distribution.median_ns),
+            );
             svg.line((at, middle - 8.0), (at, middle + 8.0), fill, "median");
             let end = (left_edge(panel) + PANEL, middle + 4.0);
             svg.text(end, Anchor::End, fill, &format!("{median:.0}"));

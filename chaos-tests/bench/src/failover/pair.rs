@@ -37,7 +37,7 @@ impl Pair {
             .start()?;
         let (client, mut _servers) = (lab.host("client")?.address().to_string(), Vec::new());
         for host in lab.hosts().iter().filter(|host| host.is_server()) {
-            host.said(["ip", "route", "add", &client, "via", GATEWAY])?;
+            host.capture_stdout(["ip", "route", "add", &client, "via", GATEWAY])?;
             let args = ServerArgs {
                 listen: on_every_address(LINES_PORT),
                 name: host.name().to_owned(),
@@ -67,7 +67,7 @@ impl Pair {
         for (rank, name) in ROUTERS.iter().enumerate() {
             self.lab
                 .host(name)?
-                .said(self.command(rank, "configure")?)?;
+                .capture_stdout(self.command(rank, "configure")?)?;
         }
         let wiretap = Wiretap::start(&self.lab)?;
         for (rank, name) in ROUTERS.iter().enumerate() {

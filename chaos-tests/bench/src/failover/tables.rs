@@ -33,7 +33,7 @@ pub(super) fn format_all(trials: &[Trial]) -> String {
 fn format_row(contender: &Contender, trials: &[&Trial]) -> Option<Vec<String>> {
     let count = |is: fn(&Trial) -> bool| trials.iter().filter(|trial| is(trial)).count();
     let spread = |value: fn(&Trial) -> Option<u64>| {
-        let it = Distribution::of(trials.iter().filter_map(|trial| value(trial)))?;
+        let it = Distribution::from_samples(trials.iter().filter_map(|trial| value(trial)))?;
         Some(
             [it.min_ns, it.median_ns, it.p99_ns]
                 .map(format_ms)
@@ -51,7 +51,7 @@ fn format_row(contender: &Contender, trials: &[&Trial]) -> Option<Vec<String>> {
         let alive: usize = all.clone().map(|it| it.alive).sum();
         // Rounds down, so that 100 % means all.
         let percent = (alive * 100).checked_div(all.clone().map(|it| it.open).sum());
-        let stall = Distribution::of(all.filter_map(|it| Some(it.stall_ms? * MS)));
+        let stall = Distribution::from_samples(all.filter_map(|it| Some(it.stall_ms? * MS)));
         (
             or_dash(percent.map(|it| format!("{it} %"))),
             or_dash(stall.map(|it| format_ms(it.median_ns))),
@@ -89,7 +89,8 @@ fn format_steps(contender: &Contender, trials: &[&Trial]) -> Option<String> {
     .iter()
     .enumerate()
     {
-        let times = Distribution::of(trials.iter().filter_map(|it| Some(it.steps_ns?[step])))?;
+        let times =
+            Distribution::from_samples(trials.iter().filter_map(|it| Some(it.steps_ns?[step])))?;
         steps.push(format!("{name} {}", format_ms(times.median_ns)));
     }
     Some(format!(
@@ -130,7 +131,7 @@ fn check_goals(trials: &[Trial]) -> Vec<Vec<String>> {
         let outages = select(trials, contender, "crash")
             .into_iter()
             .map(|it| it.outage_ns);
-        Some(Distribution::of(outages)?.median_ns / MS)
+        Some(Distribution::from_samples(outages)?.median_ns / MS)
     };
     if let (Some(ours), Some(theirs)) = (crash_ms("atmd-100ms"), crash_ms("keepalived-100ms")) {
         let goal =

@@ -83,7 +83,9 @@ fn first_violation(
             return Err("interrupted".into());
         }
         if let Some(checker) = verdicts.violated().next() {
-            let summary = verdicts.of(checker).map_or("", |verdict| &verdict.summary);
+            let summary = verdicts
+                .by_checker(checker)
+                .map_or("", |verdict| &verdict.summary);
             return Ok(Some(format!("seed {seed}: {}: {summary}", checker.name())));
         }
     }

@@ -59,8 +59,8 @@ impl Addresses {
                 vips.push(*v4);
             }
         }
-        let private = gateway.map(Network::of);
-        let is_private = |address: &&Ipv4Addr| private == Some(Network::of(**address));
+        let private = gateway.map(Network::containing);
+        let is_private = |address: &&Ipv4Addr| private == Some(Network::containing(**address));
         let is_public = |address: &&Ipv4Addr| !is_private(address);
         // With a network of their own, the ATMs are not where the clients are.
         let apart = surroundings.ifaces > 2;
@@ -70,26 +70,26 @@ impl Addresses {
             .chain(servers.iter().filter(is_public))
             .chain(&vips)
             .next();
-        let network = first.map_or(DEFAULT_NETWORK, |first| Network::of(*first));
+        let network = first.map_or(DEFAULT_NETWORK, |first| Network::containing(*first));
         let elsewhere: Vec<Ipv4Addr> = servers
             .iter()
             .copied()
-            .filter(|address| Network::of(*address) != network)
+            .filter(|address| Network::containing(*address) != network)
             .collect();
         let beyond = || elsewhere.iter().filter(is_public);
         let servers_network = match surroundings.server_router {
-            Some(_) => beyond().next().map(|first| Network::of(*first)),
+            Some(_) => beyond().next().map(|first| Network::containing(*first)),
             None => None,
         };
-        let mut strangers = beyond()
-            .filter(|address| Some(Network::of(**address)) != servers_network)
+        let mut unknown_hosts = beyond()
+            .filter(|address| Some(Network::containing(**address)) != servers_network)
             .chain(
                 ours.iter()
                     .filter(|_| !apart)
                     .chain(&vips)
-                    .filter(|a| Network::of(**a) != network),
+                    .filter(|a| Network::containing(**a) != network),
             );
-        if let Some(&other) = strangers.next() {
+        if let Some(&other) = unknown_hosts.next() {
             return Err(PlanError::TwoNetworks {
                 address: first.copied().unwrap_or(other),
                 other,
@@ -101,13 +101,13 @@ impl Addresses {
                 .find(|free| ![Some(network), private, servers_network].contains(&Some(*free))),
             None => None,
         };
-        let gateway_here = gateway.filter(|address| Network::of(*address) == network);
+        let gateway_here = gateway.filter(|address| Network::containing(*address) == network);
         let taken = ours
             .iter()
             .chain(&servers)
             .chain(&vips)
             .chain(&gateway_here)
-            .filter(|address| Network::of(**address) == network)
+            .filter(|address| Network::containing(**address) == network)
             .map(|address| address.octets()[3])
             .collect();
         Ok(Self {
@@ -124,7 +124,7 @@ impl Addresses {
     /// network.
     pub(super) fn gateway_of(&self, network: Network) -> Option<Ipv4Addr> {
         self.gateway
-            .filter(|gateway| Network::of(*gateway) == network && network != self.network)
+            .filter(|gateway| Network::containing(*gateway) == network && network != self.network)
     }
 
     /// Returns the literal address of `host`, the one already assigned to its name, or the next

@@ -48,11 +48,11 @@ fn ctrl_c_tears_everything_down() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let identity = Identity::of(demo.id()).unwrap();
-    let mut said = BufReader::new(demo.stdout.take().unwrap()).lines();
-    let mut began = said.by_ref().map_while(Result::ok);
+    let identity = Identity::from_pid(demo.id()).unwrap();
+    let mut output = BufReader::new(demo.stdout.take().unwrap()).lines();
+    let mut began = output.by_ref().map_while(Result::ok);
     assert!(began.any(|line| line.contains("is active  ok")));
-    let record = of(dir.path()).unwrap();
+    let record = read_record(dir.path()).unwrap();
     assert!(record.processes.iter().any(|p| p.identity.is_alive()));
     assert!(identity.signal(Signal::INT));
     let signalled = Instant::now();
@@ -61,7 +61,10 @@ fn ctrl_c_tears_everything_down() {
     let mut errors = String::new();
     demo.stderr.unwrap().read_to_string(&mut errors).unwrap();
     assert!(errors.contains("interrupted; everything"), "{errors}");
-    assert!(of(dir.path()).is_none(), "the lab is still registered");
+    assert!(
+        read_record(dir.path()).is_none(),
+        "the lab is still registered"
+    );
     assert!(record.processes.iter().all(|p| !p.identity.is_alive()));
     for namespace in record.namespaces() {
         let path = Path::new("/run/netns").join(&namespace);
@@ -69,7 +72,7 @@ fn ctrl_c_tears_everything_down() {
     }
 }
 
-fn of(dir: &Path) -> Option<Record> {
+fn read_record(dir: &Path) -> Option<Record> {
     let mut labs = registered().into_iter();
     labs.find(|record| record.dir == dir.join("lab"))
 }

@@ -138,7 +138,7 @@ impl Rig {
 
     fn on_client(&self, script: &str) -> String {
         let client = self.cluster.lab().host("client").unwrap();
-        client.said(["sh", "-c", script]).unwrap()
+        client.capture_stdout(["sh", "-c", script]).unwrap()
     }
 
     /// Starts counting the TCP resets that the client receives from a VIP.
@@ -192,9 +192,9 @@ impl Rig {
             // With equal weights one round reaches every server, unless a failover restarts the
             // round.
             for _ in 0..4 * SERVERS.len() {
-                let answer = self.http(target, &talk);
-                assert!(right(&answer), "{} at {target}", answer.server);
-                met.insert(answer.server);
+                let reply = self.http(target, &talk);
+                assert!(right(&reply), "{} at {target}", reply.server);
+                met.insert(reply.server);
                 if met.len() == SERVERS.len() {
                     break;
                 }
@@ -205,7 +205,7 @@ impl Rig {
 
     fn all_servers_serve(&self) {
         let name = |stream: &TcpStream| get(stream, "/name").unwrap();
-        self.meet_all(name, |answer| answer.body == answer.server.as_bytes());
+        self.meet_all(name, |reply| reply.body == reply.server.as_bytes());
     }
 
     /// Waits until the server on the faulted host is healthy (`served`) or down.
@@ -225,11 +225,11 @@ impl Rig {
         let up = content(1, BULK_BYTES);
         let expected = digest(&up).into_bytes();
         let send = |stream: &TcpStream| put(stream, &up).unwrap();
-        self.meet_all(send, |answer| answer.body == expected);
+        self.meet_all(send, |reply| reply.body == expected);
         let path = format!("/content/2/{BULK_BYTES}");
         let expected = content(2, BULK_BYTES);
         let fetch = |stream: &TcpStream| get(stream, &path).unwrap();
-        self.meet_all(fetch, |answer| answer.body == expected);
+        self.meet_all(fetch, |reply| reply.body == expected);
     }
 
     fn delivered(&self, host: &str) -> u64 {
@@ -415,7 +415,7 @@ fn a_backups_kernel_does_not_answer_stale_arp_frames() {
     // Reloading a firewall usually starts by flushing the ruleset.
     let on_backup = |argv: &[&str]| {
         let host = cluster.lab().host(&backup).unwrap();
-        host.said(argv).unwrap()
+        host.capture_stdout(argv).unwrap()
     };
     let tables = || on_backup(&["nft", "list", "ruleset"]);
     let before = without_counts(&tables());

@@ -81,7 +81,7 @@ fn uses_every_service(host: &Host<'_>, vip: IpAddr) {
             let opened = TcpStream::connect_timeout(&to, OPEN_MAX);
             opened.map_err(|error| io::Error::new(error.kind(), format!("{to}: {error}")))
         };
-        let answers = on(host, || {
+        let replies = on(host, || {
             let down = get(&open()?, &format!("/content/2/{BULK_BYTES}"))?;
             Ok([get(&open()?, "/name")?, put(&open()?, &up)?, down])
         });
@@ -90,7 +90,7 @@ fn uses_every_service(host: &Host<'_>, vip: IpAddr) {
             digest(&up).into_bytes(),
             content(2, BULK_BYTES),
         ];
-        let right = answers.map(|answer| answer.body) == expected;
+        let right = replies.map(|reply| reply.body) == expected;
         assert!(right, "{} from {to}", host.name());
     }
 }
@@ -128,7 +128,7 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr) {
                 IpAddr::V6(_) => ("-6", "fd00:192:168:7::/64"),
             };
             let route = ["ip", version, "route", "replace", network, "dev", "eth0"];
-            host.said(route).unwrap();
+            host.capture_stdout(route).unwrap();
         }
     }
     let observer = Observer::start(cluster.lab()).unwrap();
@@ -161,7 +161,7 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr) {
     for host in hosts.iter().filter(|host| host.is_atm()) {
         cluster.end(host.name()).unwrap();
         for version in ["-4", "-6"] {
-            let rules = host.said(["ip", version, "rule"]).unwrap();
+            let rules = host.capture_stdout(["ip", version, "rule"]).unwrap();
             let ours = rules.contains("lookup 741");
             assert!(!ours, "{} after its end: {rules}", host.name());
         }
@@ -219,7 +219,8 @@ fn mail_servers_send_mail_to_their_own_virtual_host() {
     let servers = [("serv1", "u1"), ("serv2", "u2"), ("serv3", "u3")];
     let run = |script, server, user| {
         let host = cluster.lab().host(server).unwrap();
-        host.said(["sh", "-c", script, "sh", user]).unwrap()
+        host.capture_stdout(["sh", "-c", script, "sh", user])
+            .unwrap()
     };
     for (server, user) in servers {
         run(SET_UP_SH, server, user);
@@ -233,10 +234,10 @@ fn mail_servers_send_mail_to_their_own_virtual_host() {
         })
         .unwrap();
     for (server, user) in servers {
-        let said = run(SEND_SH, server, user);
+        let output = run(SEND_SH, server, user);
         let sent = |line: &&str| {
             line.contains("relay=mail.my.org[10.1.0.100]:25") && line.contains("status=sent")
         };
-        assert_eq!(said.lines().filter(sent).count(), 6, "{server}: {said}");
+        assert_eq!(output.lines().filter(sent).count(), 6, "{server}: {output}");
     }
 }

@@ -57,7 +57,7 @@ fn ip(lab: &Lab, namespace: &str, commands: &str) -> Result<(), LabError> {
     let host = lab.host("client")?;
     for command in commands.lines() {
         let words = ["ip", "-n", namespace].into_iter();
-        host.said(words.chain(command.split_whitespace()))?;
+        host.capture_stdout(words.chain(command.split_whitespace()))?;
     }
     Ok(())
 }
@@ -104,7 +104,7 @@ fn is_guarded(cluster: &Cluster, atm: &str, interface: &str) -> Result<(), Strin
     let table = firewall_table(interface);
     let list = ["nft", "list", "table"].into_iter();
     let host = cluster.lab().host(atm).unwrap();
-    let rules = host.said(list.chain(table.split(' '))).unwrap();
+    let rules = host.capture_stdout(list.chain(table.split(' '))).unwrap();
     let mut counts = rules.split("packets ").skip(1);
     let has_dropped = counts.any(|count| !count.starts_with("0 "));
     has_dropped.then_some(()).ok_or(rules)
@@ -146,7 +146,8 @@ fn an_interface_of_any_kind_can_be_deleted_and_recreated() {
             lab.set_carrier_of(atm, "eth1", true).unwrap();
         }
         let host = lab.host(atm).unwrap();
-        host.said(["ip", "link", "del", kind.name]).unwrap();
+        host.capture_stdout(["ip", "link", "del", kind.name])
+            .unwrap();
         wait_until("another active ATM", SETTLE_MAX, || {
             let (active, _) = cluster.active().unwrap();
             let why = not_ready(&cluster, atm).unwrap_or_default();

@@ -87,7 +87,7 @@ fn kernel_devices_received_packets(rig: &Rig) -> Result<Option<String>, String> 
         .filter(|host| host.is_server())
     {
         let links = host
-            .said(["ip", "-json", "-details", "-statistics", "link"])
+            .capture_stdout(["ip", "-json", "-details", "-statistics", "link"])
             .unwrap();
         let is_busy_tunnel = |link: &serde_json::Value| {
             matches!(

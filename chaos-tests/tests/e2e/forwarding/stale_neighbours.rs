@@ -15,7 +15,7 @@ fn pin_neighbour(cluster: &Cluster, host: &str, address: IpAddr, at: &str) {
     let mac = format_mac(cluster.lab().host(at).unwrap().mac());
     let pinned = format!("ip neigh replace {address} lladdr {mac} nud permanent dev eth0");
     let host = cluster.lab().host(host).unwrap();
-    host.said(pinned.split(' ')).unwrap();
+    host.capture_stdout(pinned.split(' ')).unwrap();
 }
 
 /// Switches over from `before` and checks that it relays both old and new connections. Returns the
@@ -23,8 +23,8 @@ fn pin_neighbour(cluster: &Cluster, host: &str, address: IpAddr, at: &str) {
 fn switchover_and_talk(cluster: &Cluster, before: &str) -> String {
     let lines = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let answer = cluster.atmctl(before, &["failover"]).unwrap();
-    assert_eq!(answer.code, Some(0), "{answer:?}");
+    let reply = cluster.atmctl(before, &["failover"]).unwrap();
+    assert_eq!(reply.code, Some(0), "{reply:?}");
     let (after, _) = cluster.active().unwrap();
     assert_ne!(before, after);
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
@@ -55,14 +55,14 @@ fn a_client_with_a_stale_entry_goes_on_talking_after_a_failover() {
     observation.assert_single_owner();
 
     let mac = |host: &str| cluster.lab().host(host).unwrap().mac();
-    let said = |host: &str, kind: Kind| {
+    let count_of_kind = |host: &str, kind: Kind| {
         let events = observation.events.iter();
         events
             .filter(|event| event.source == mac(host) && event.kind == kind)
             .count()
     };
-    assert!(said(&before, Kind::Relayed) > 100);
-    assert!(said(&after, Kind::Tunnelled) > 100);
+    assert!(count_of_kind(&before, Kind::Relayed) > 100);
+    assert!(count_of_kind(&after, Kind::Tunnelled) > 100);
 }
 
 #[test]
@@ -120,17 +120,17 @@ fn a_vip_conflict_is_reported_by_every_atm_and_the_vip_is_defended() {
         .unwrap();
 
     wait_until("every ATM tells of it", Duration::from_secs(10), || {
-        let told = conflicts(&cluster, &active);
-        let of_it = told.iter().filter(|conflict| {
+        let reported = conflicts(&cluster, &active);
+        let of_it = reported.iter().filter(|conflict| {
             conflict["mac"] == format_mac(foreign)
                 && conflict["vip"] == cluster.vip().to_string()
                 && conflict["claimant"] == "foreign"
                 && conflict["claims"] == 2
         });
-        if of_it.count() == cluster.atms().len() && told.len() == cluster.atms().len() {
+        if of_it.count() == cluster.atms().len() && reported.len() == cluster.atms().len() {
             Ok(())
         } else {
-            Err(format!("{told:#?}"))
+            Err(format!("{reported:#?}"))
         }
     })
     .unwrap();

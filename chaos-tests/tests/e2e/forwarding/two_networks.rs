@@ -40,17 +40,17 @@ fn single_owner_on_both_sides(networks: usize, fault: Fault) {
 
     drop(prober);
     let observation = observer.stop();
-    let heard = active_periods(&observation.events);
+    let periods = active_periods(&observation.events);
     observation.assert_single_owner();
     // The gateway address must move together with the VIP.
     let new = cluster.lab().host(&injected.after).unwrap().mac();
     let claimed = |address| {
-        heard
+        periods
             .iter()
             .any(|period| (period.vip, period.mac) == (address, new))
     };
     let gateway = cluster.lab().record().gateway.unwrap();
-    assert!(claimed(cluster.vip()) && claimed(gateway), "{heard:#?}");
+    assert!(claimed(cluster.vip()) && claimed(gateway), "{periods:#?}");
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
 }
@@ -118,10 +118,10 @@ fn loses_either_interface(cluster: &Cluster) {
             .unwrap();
     }
     let observation = observer.stop();
-    let heard = active_periods(&observation.events);
+    let periods = active_periods(&observation.events);
     observation.assert_single_owner();
     // The VIP and the gateway address have each moved twice.
-    assert!(heard.len() >= 4, "{heard:#?}");
+    assert!(periods.len() >= 4, "{periods:#?}");
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
 }
@@ -150,8 +150,8 @@ fn an_atm_switches_over_when_its_public_interface_fails_with_carrier_up() {
             &command.replace("SWITCH", &switch).replace("HOST", &active),
         );
         let moved = cluster.wait_for(reason, &cluster.atms(), SETTLE_MAX, |status| {
-            let is_told = status.notices.iter().any(|told| told.contains(reason));
-            is_told && status.active.is_some() && status.active != before.active
+            let is_reported = status.notices.iter().any(|notice| notice.contains(reason));
+            is_reported && status.active.is_some() && status.active != before.active
         });
         moved.unwrap();
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
@@ -164,7 +164,12 @@ fn an_atm_switches_over_when_its_public_interface_fails_with_carrier_up() {
 fn ip(cluster: &Cluster, host: &str, commands: &str) {
     for command in commands.lines() {
         let words = std::iter::once("ip").chain(command.split_whitespace());
-        cluster.lab().host(host).unwrap().said(words).unwrap();
+        cluster
+            .lab()
+            .host(host)
+            .unwrap()
+            .capture_stdout(words)
+            .unwrap();
     }
 }
 
@@ -173,7 +178,7 @@ fn gateway_of(cluster: &Cluster, server: &str) -> String {
     let gateway = cluster.lab().record().gateway.unwrap();
     let host = cluster.lab().host(server).unwrap();
     let known = host
-        .said(["ip", "neigh", "show", &gateway.to_string()])
+        .capture_stdout(["ip", "neigh", "show", &gateway.to_string()])
         .unwrap();
     let mut words = known
         .split_whitespace()
@@ -229,11 +234,11 @@ fn an_interface_may_change_under_a_running_atm() {
     })
     .unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let heard = observer.stop();
+    let periods = observer.stop();
     let own = cluster.lab().host(&active).unwrap().mac();
     let gateway = cluster.lab().record().gateway.unwrap();
     // The ATM's MAC address on the client network did not change.
-    let astray = heard
+    let astray = periods
         .events
         .iter()
         .filter(|event| event.source == own && event.vip == gateway);
@@ -249,12 +254,12 @@ fn an_interface_may_change_under_a_running_atm() {
 /// Sends `what` over the connection in both directions and checks that it arrives.
 fn talk(outside: &TcpStream, inside: &mut TcpStream, what: &str) {
     inside.write_all(what.as_bytes()).unwrap();
-    let mut heard = vec![0; what.len()];
-    (&mut &*outside).read_exact(&mut heard).unwrap();
-    assert_eq!(heard, what.as_bytes());
+    let mut periods = vec![0; what.len()];
+    (&mut &*outside).read_exact(&mut periods).unwrap();
+    assert_eq!(periods, what.as_bytes());
     (&mut &*outside).write_all(what.as_bytes()).unwrap();
-    inside.read_exact(&mut heard).unwrap();
-    assert_eq!(heard, what.as_bytes());
+    inside.read_exact(&mut periods).unwrap();
+    assert_eq!(periods, what.as_bytes());
 }
 
 /// Outbound connections of servers pass through the gateway and use the VIP as their source,

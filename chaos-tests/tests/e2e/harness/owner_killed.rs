@@ -42,7 +42,7 @@ fn nothing_is_left_after_the_owner_is_killed() {
         eventually("the victim's lab", GONE_WAIT, || report.exists()).unwrap();
         let text = fs::read_to_string(&report).unwrap();
         let (lab_dir, child) = text.split_once('\n').unwrap();
-        let child = Identity::of(child.trim().parse().unwrap()).unwrap();
+        let child = Identity::from_pid(child.trim().parse().unwrap()).unwrap();
         let record = Record::read(&PathBuf::from(lab_dir).join("lab.json")).unwrap();
         let leader = record.processes[0].identity;
         assert!(leader.is_alive() && child.is_alive() && record.is_up());
@@ -123,5 +123,5 @@ fn janitor_of(record: &Record, owner: u32) -> Identity {
         let line = String::from_utf8_lossy(&line).into_owned();
         line.contains("lab-janitor") && line.contains(&record.prefix)
     });
-    Identity::of(janitors.next().unwrap()).unwrap()
+    Identity::from_pid(janitors.next().unwrap()).unwrap()
 }

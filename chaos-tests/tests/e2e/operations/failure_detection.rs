@@ -27,12 +27,12 @@ fn a_killed_leader_is_replaced_at_once_and_a_stopped_one_after_the_timeout() {
     let conf = with_heartbeats(3, 1, HEARTBEAT, LOST).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(conf)).unwrap();
     let elected_after = |fault| {
-        let struck = realtime_ns();
+        let injected_at = realtime_ns();
         let injected = cluster.fail_over(fault).unwrap();
         let timeline = injected.status.last_failover.unwrap();
         let elected = timeline.unix_ns(timeline.elected_at_ns);
         cluster.heal(&injected).unwrap();
-        Duration::from_nanos(elected.saturating_sub(struck))
+        Duration::from_nanos(elected.saturating_sub(injected_at))
     };
     let killed = elected_after(Fault::KILL);
     let stopped = elected_after(Fault::STOP);

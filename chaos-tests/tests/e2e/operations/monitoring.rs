@@ -24,20 +24,20 @@ fn run(cluster: &Cluster, host: &str, script: &str) -> String {
     let (atmctl, dir) = (program("atmctl").unwrap(), host.dir());
     let [programs, dir] = [atmctl.parent().unwrap(), &dir].map(|path| path.display());
     let script = format!("cd {dir}; export PATH={programs}:$PATH; {script}; true");
-    host.said(["sh", "-c", &script]).unwrap()
+    host.capture_stdout(["sh", "-c", &script]).unwrap()
 }
 
 /// Waits until a script prints `text`.
 fn expect(cluster: &Cluster, host: &str, script: &str, text: &str) {
-    let look = || {
-        let said = run(cluster, host, script);
-        if said.contains(text) {
+    let poll = || {
+        let output = run(cluster, host, script);
+        if output.contains(text) {
             Ok(())
         } else {
-            Err(said)
+            Err(output)
         }
     };
-    wait_until(text, SETTLE_MAX, look).unwrap();
+    wait_until(text, SETTLE_MAX, poll).unwrap();
 }
 
 #[test]
@@ -77,13 +77,17 @@ fn an_unconfirmed_version_is_reverted_although_its_atm_has_died() {
 fn a_notify_program_hears_of_roles_and_events_while_another_one_hangs() {
     let Some(cluster) = start() else { return };
     let (active, _) = cluster.active().unwrap();
-    let [tell, hang] = ["tell", "hang"].map(|name| cluster.lab().dir().join(name));
-    write_program(&tell, b"#!/bin/sh\necho \"$1 $3 $4 $(cat)\" >>$0.log\n").unwrap();
+    let [notify_script, hang] = ["tell", "hang"].map(|name| cluster.lab().dir().join(name));
+    write_program(
+        &notify_script,
+        b"#!/bin/sh\necho \"$1 $3 $4 $(cat)\" >>$0.log\n",
+    )
+    .unwrap();
     write_program(&hang, b"#!/bin/sh\nsleep 50\n").unwrap();
     let lines = format!(
         "Notify {}\nNotify {} events=admin-state-set\n",
         hang.display(),
-        tell.display()
+        notify_script.display()
     );
     assert_eq!(
         cluster
@@ -92,24 +96,28 @@ fn a_notify_program_hears_of_roles_and_events_while_another_one_hangs() {
             .code,
         Some(0)
     );
-    let is_told = |host: &str, state| {
+    let is_reported = |host: &str, state| {
         let line = format!(
             r#"INSTANCE {state} 100 {{"atm":"{}""#,
             cluster.name_of(host).unwrap()
         );
         expect(&cluster, "client", "cat ../tell.log", &line);
     };
-    is_told(&active, "MASTER");
+    is_reported(&active, "MASTER");
     run(&cluster, &active, "atmctl server disable serv1");
-    is_told(&active, "EVENT");
+    is_reported(&active, "EVENT");
     let injected = cluster.fail_over(Fault::KILL).unwrap();
-    is_told(&injected.after, "MASTER");
+    is_reported(&injected.after, "MASTER");
     cluster.heal(&injected).unwrap();
-    is_told(&active, "BACKUP");
+    is_reported(&active, "BACKUP");
     cluster.end(&active).unwrap();
-    is_told(&active, "STOP");
-    let told = fs::read_to_string(tell.with_extension("log")).unwrap();
-    assert_eq!(told.matches("INSTANCE EVENT").count(), 1, "{told}");
+    is_reported(&active, "STOP");
+    let notifications = fs::read_to_string(notify_script.with_extension("log")).unwrap();
+    assert_eq!(
+        notifications.matches("INSTANCE EVENT").count(),
+        1,
+        "{notifications}"
+    );
 }
 
 #[test]

@@ -16,8 +16,8 @@ fn nothing_committed_is_lost_when_all_atms_are_killed_at_once() {
     let (active, status) = cluster.active().unwrap();
     let second = steady_configuration(3, 3).unwrap();
     let second = format!("# the second version\n{second}");
-    let answer = cluster.apply(&active, &second, &[]).unwrap();
-    let applied: Applied = answer.json().unwrap();
+    let response = cluster.apply(&active, &second, &[]).unwrap();
+    let applied: Applied = response.json().unwrap();
     assert_eq!(applied.version, Some(status.config_version + 1));
     let before = cluster.connections(&active).unwrap();
     assert_eq!(before.len(), 40);
@@ -81,15 +81,15 @@ fn a_restarted_atm_catches_up_without_preempting() {
 
     // The restarted ATM can take over connections that were opened while it was down.
     let name = cluster.name_of(&absent).unwrap();
-    let answer = cluster
+    let response = cluster
         .atmctl(&active, &["failover", "--to", &name])
         .unwrap();
-    let said: serde_json::Value = answer.json().unwrap();
+    let printed: serde_json::Value = response.json().unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let (active, status) = cluster.active().unwrap();
     assert_eq!(active, absent);
-    assert_eq!(said["to"], name, "{answer:?}");
-    assert_eq!(said["epoch"], status.epoch, "{answer:?}");
+    assert_eq!(printed["to"], name, "{response:?}");
+    assert_eq!(printed["epoch"], status.epoch, "{response:?}");
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
 }

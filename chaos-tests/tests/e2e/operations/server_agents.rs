@@ -69,7 +69,12 @@ fn apply(cluster: &Cluster, text: &str) -> u64 {
 }
 
 fn show(cluster: &Cluster, host: &str, argv: &[&str]) -> String {
-    cluster.lab().host(host).unwrap().said(argv).unwrap()
+    cluster
+        .lab()
+        .host(host)
+        .unwrap()
+        .capture_stdout(argv)
+        .unwrap()
 }
 
 fn has_vip(cluster: &Cluster, host: &str, vip: &str) -> bool {
@@ -81,7 +86,7 @@ fn has_vip(cluster: &Cluster, host: &str, vip: &str) -> bool {
 fn until_vip(cluster: &Cluster, host: &str, vip: &str, stands: bool) {
     let what = format!("{vip} on {host}: {stands}");
     let limit = if stands { FOLLOW_MAX } else { GONE_MAX };
-    let looked = wait_until(&what, limit, || {
+    let polled = wait_until(&what, limit, || {
         if has_vip(cluster, host, vip) == stands {
             return Ok(());
         }
@@ -91,7 +96,7 @@ fn until_vip(cluster: &Cluster, host: &str, vip: &str, stands: bool) {
             &["ip", "-o", "addr", "show", "dev", "lo"],
         ))
     });
-    if let Err(error) = looked {
+    if let Err(error) = polled {
         panic!("{error}\n{}", cluster.log(host).unwrap());
     }
 }
@@ -280,8 +285,8 @@ fn a_fallback_that_is_in_no_pool_serves_its_first_client() {
     let (active, _) = cluster.active().unwrap();
     for server in ["serv1", "serv2"] {
         let order = ["server", "disable", server];
-        let answer = cluster.atmctl(&active, &order).unwrap();
-        assert_eq!(answer.code, Some(0), "{}", answer.stderr);
+        let response = cluster.atmctl(&active, &order).unwrap();
+        assert_eq!(response.code, Some(0), "{}", response.stderr);
     }
     let report = cluster.lines(1).unwrap().finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
@@ -347,10 +352,10 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
         config.to_str().unwrap(),
         "--clean-up",
     ];
-    let said = show(&cluster, host, &clean_up);
+    let output = show(&cluster, host, &clean_up);
     assert!(
-        said.contains(&format!("VIP {SECOND} taken off lo")),
-        "{said}"
+        output.contains(&format!("VIP {SECOND} taken off lo")),
+        "{output}"
     );
     assert_eq!(snapshot(&cluster, host), clean);
     assert_eq!(show(&cluster, host, &clean_up), "nothing to clean up\n");

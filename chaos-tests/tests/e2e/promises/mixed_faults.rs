@@ -33,7 +33,7 @@ fn survives(seed: u64, faults: &str) {
         // evidence.
         assert_eq!(verdict.outcome, Outcome::Holds, "{verdict}");
     }
-    let checked = |checker| judgement.verdicts.of(checker).is_some();
+    let checked = |checker| judgement.verdicts.by_checker(checker).is_some();
     assert!(checked(Checker::Versions) && checked(Checker::Connections));
 }
 

@@ -39,25 +39,25 @@ fn single_owner_in(builder: Builder, fault: Fault) {
     drop(prober);
     let observation = observer.stop();
     observation.assert_single_owner();
-    let heard = active_periods(&observation.events);
+    let periods = active_periods(&observation.events);
 
     // The test is only meaningful if both ATMs were active, in this order, and both answered ARP
     // and forwarded packets. An extra failover caused by CPU starvation is acceptable.
     let mac = |host: &str| cluster.lab().host(host).unwrap().mac();
     let speakers = [mac(&injected.before), mac(&injected.after)];
-    let first = |speaker| heard.iter().position(|period| period.mac == speaker);
-    let last = |speaker| heard.iter().rposition(|period| period.mac == speaker);
+    let first = |speaker| periods.iter().position(|period| period.mac == speaker);
+    let last = |speaker| periods.iter().rposition(|period| period.mac == speaker);
     assert!(
         first(speakers[0]).is_some() && first(speakers[0]) < last(speakers[1]),
-        "{heard:#?}"
+        "{periods:#?}"
     );
     for kind in [Kind::ArpReply, Kind::Tunnelled] {
         for speaker in &speakers {
-            let said = observation
+            let was_sent = observation
                 .events
                 .iter()
                 .any(|e| e.source == *speaker && e.kind == kind);
-            assert!(said, "{speaker:?} never said {kind:?}");
+            assert!(was_sent, "{speaker:?} never said {kind:?}");
         }
     }
 }

@@ -34,9 +34,9 @@ fn split_brain_under(fault: Fault) {
     }
     // Poll while the split brain lasts. On timeout the error shows how many frames were seen.
     wait_until("a split brain", SETTLE_MAX, || {
-        let heard = observer.events_from(0);
-        if split_brains(&heard).is_empty() {
-            return Err(format!("a single owner in {} frames", heard.len()));
+        let observed = observer.events_from(0);
+        if split_brains(&observed).is_empty() {
+            return Err(format!("a single owner in {} frames", observed.len()));
         }
         Ok(())
     })

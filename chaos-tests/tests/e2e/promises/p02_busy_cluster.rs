@@ -51,12 +51,12 @@ fn either_backup_may_stop_or_slow_down() {
     }
     nothing_is_lost(steady_configuration(3, 3).unwrap(), |cluster, go_on| {
         wait_until("a check that finds no ATM behind", SETTLE_MAX, || {
-            let said = cluster
+            let output = cluster
                 .atmctl("atm1", &["status", "--check"])
                 .unwrap()
                 .stdout;
-            let is_well = said.contains("is active") && !said.contains("behind");
-            is_well.then_some(()).ok_or(said)
+            let is_well = output.contains("is active") && !output.contains("behind");
+            is_well.then_some(()).ok_or(output)
         })
         .unwrap();
         let nemesis = Nemesis::new(cluster);

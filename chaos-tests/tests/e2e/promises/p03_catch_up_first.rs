@@ -62,17 +62,17 @@ fn barrier_holds_under(fault: Fault) {
 
     // Check on the wire that the ATM sent no frame before its lease began.
     let mac = cluster.lab().host(&injected.after).unwrap().mac();
-    let heard = active_periods(&observation.events);
-    let period = heard.iter().rfind(|period| period.mac == mac).unwrap();
+    let periods = active_periods(&observation.events);
+    let period = periods.iter().rfind(|period| period.mac == mac).unwrap();
     assert!(
         period.first + CLOCKS_AGREE_NS >= claimed,
-        "{} before {claimed}: {heard:#?}",
+        "{} before {claimed}: {periods:#?}",
         period.first
     );
     assert_eq!(
         period.first_claim,
         Some(period.first),
-        "its first frame announces it: {heard:#?}"
+        "its first frame announces it: {periods:#?}"
     );
 
     // The new active ATM knew every existing connection from its first packet on.

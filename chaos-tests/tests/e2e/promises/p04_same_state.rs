@@ -33,12 +33,17 @@ fn replace(cluster: &Cluster, host: &str, daemon: &str, env: &[(String, String)]
 }
 
 /// Waits until the JSON output of `atmctl` on `host` satisfies `holds`.
-fn said(cluster: &Cluster, host: &str, args: &[&str], holds: impl Fn(&Value) -> bool) -> Value {
+fn wait_for_json(
+    cluster: &Cluster,
+    host: &str,
+    args: &[&str],
+    holds: impl Fn(&Value) -> bool,
+) -> Value {
     wait_until(&format!("{args:?} on {host}"), SETTLE_MAX, || {
-        let answer = cluster
+        let response = cluster
             .atmctl(host, args)
             .map_err(|error| error.to_string())?;
-        match answer.json::<Value>() {
+        match response.json::<Value>() {
             Ok(value) if holds(&value) => Ok(value),
             Ok(value) => Err(value.to_string()),
             Err(error) => Err(error.to_string()),
@@ -51,10 +56,10 @@ fn said(cluster: &Cluster, host: &str, args: &[&str], holds: impl Fn(&Value) -> 
 fn digests_agree(cluster: &Cluster) {
     wait_until("one digest", SETTLE_MAX, || {
         let digest = |host: &String| {
-            let answer = cluster
+            let response = cluster
                 .atmctl(host, &["digest"])
                 .map_err(|error| error.to_string())?;
-            let value: Value = answer.json().map_err(|error| error.to_string())?;
+            let value: Value = response.json().map_err(|error| error.to_string())?;
             Ok::<_, String>((value["applied_index"].clone(), value["sha256"].clone()))
         };
         let all = cluster
@@ -108,14 +113,14 @@ fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
     let backups = cluster.others(&active);
     for backup in &backups {
         replace(&cluster, backup, next, &env);
-        said(&cluster, backup, &["status"], |status| {
+        wait_for_json(&cluster, backup, &["status"], |status| {
             let upgraded = status["atms"].as_array().unwrap().iter();
             let upgraded = upgraded.filter(|atm| atm["format_level"] == 2).count();
             upgraded == backups.iter().position(|host| host == backup).unwrap() + 1
         });
     }
     let held_back = cluster.name_of(&active).unwrap();
-    said(&cluster, &backups[0], &["status"], |status| {
+    wait_for_json(&cluster, &backups[0], &["status"], |status| {
         let notices = status["notices"].to_string();
         status["format_level"] == 1 && notices.contains(&format!("{held_back} (atmd "))
     });
@@ -123,7 +128,7 @@ fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
 
     replace(&cluster, &active, next, &env);
     for host in cluster.atms() {
-        said(&cluster, &host, &["status"], |status| {
+        wait_for_json(&cluster, &host, &["status"], |status| {
             status["format_level"] == 2 && !status["notices"].to_string().contains("format level")
         });
     }
@@ -132,7 +137,7 @@ fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
     let second = format!("# second\n{}", steady_configuration(3, 3).unwrap());
     fs::write(&file, second).unwrap();
     let args = ["config", "apply", file.to_str().unwrap()];
-    said(&cluster, &backups[0], &args, |applied| {
+    wait_for_json(&cluster, &backups[0], &args, |applied| {
         applied["version"] == 2
     });
     digests_agree(&cluster);
@@ -149,7 +154,7 @@ fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
     })
     .unwrap();
     start(&cluster, &backups[0], next, &env);
-    said(&cluster, &backups[0], &["status"], |status| {
+    wait_for_json(&cluster, &backups[0], &["status"], |status| {
         status["config_version"] == 2
     });
     digests_agree(&cluster);

@@ -2,7 +2,7 @@
 //! connections stay untouched.
 
 use chaos_tests::cluster::{
-    Answer, Applied, Cluster, SETTLE_MAX, steady_configuration, wait_until,
+    Applied, Cluster, CommandOutput, SETTLE_MAX, steady_configuration, wait_until,
 };
 use chaos_tests::lab::{Lab, ready};
 use proto::admin::v1;
@@ -10,7 +10,7 @@ use proto::admin::v1::admin_service_client::AdminServiceClient;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-fn apply(cluster: &Cluster, host: &str, text: &str, further: &[&str]) -> Answer {
+fn apply(cluster: &Cluster, host: &str, text: &str, further: &[&str]) -> CommandOutput {
     cluster.apply(host, text, further).unwrap()
 }
 
@@ -121,9 +121,9 @@ fn a_rejected_configuration_changes_nothing() {
         format!("{sound}\nNonsense\nServers\n  Server serv9 10.1.0.19 teleport\nEndServers\n");
     let line = |word: &str| broken.lines().position(|l| l.contains(word)).unwrap() as u64 + 1;
     for host in [&active, &backup] {
-        let answer = apply(&cluster, host, &broken, &[]);
-        assert_eq!(answer.code, Some(1), "{answer:?}");
-        let refused: Applied = answer.json_of_any().unwrap();
+        let response = apply(&cluster, host, &broken, &[]);
+        assert_eq!(response.code, Some(1), "{response:?}");
+        let refused: Applied = response.json_of_any().unwrap();
         assert_eq!((refused.version, refused.index), (None, None));
         for word in ["Nonsense", "teleport"] {
             let named = refused
@@ -131,7 +131,7 @@ fn a_rejected_configuration_changes_nothing() {
                 .iter()
                 .any(|p| p.line == Some(line(word)) && p.severity == "error");
             assert!(named, "{word}: {refused:#?}");
-            assert!(answer.stderr.contains(word), "{}", answer.stderr);
+            assert!(response.stderr.contains(word), "{}", response.stderr);
         }
         // A backup relays the leader's error, including its details.
         let status = refusal(&cluster, host, &broken);
@@ -147,21 +147,21 @@ fn a_rejected_configuration_changes_nothing() {
 
     // Only the cluster can detect a host name that does not resolve.
     let unknown = sound.replace("10.1.0.13", "nobody.example.invalid");
-    let answer = apply(&cluster, &active, &unknown, &[]);
-    assert_eq!(answer.code, Some(1), "{answer:?}");
+    let response = apply(&cluster, &active, &unknown, &[]);
+    assert_eq!(response.code, Some(1), "{response:?}");
     assert!(
-        answer.stderr.contains("nobody.example.invalid"),
+        response.stderr.contains("nobody.example.invalid"),
         "{}",
-        answer.stderr
+        response.stderr
     );
 
     // The expected version does not match, as after a concurrent change.
     let commented = format!("# mine\n{sound}");
     let wrong = (status.config_version + 1).to_string();
     for host in [&active, &backup] {
-        let answer = apply(&cluster, host, &commented, &["--expect-version", &wrong]);
-        assert_eq!(answer.code, Some(1), "{answer:?}");
-        assert!(answer.stderr.contains(&wrong), "{}", answer.stderr);
+        let response = apply(&cluster, host, &commented, &["--expect-version", &wrong]);
+        assert_eq!(response.code, Some(1), "{response:?}");
+        assert!(response.stderr.contains(&wrong), "{}", response.stderr);
     }
     for atm in cluster.atms() {
         assert_eq!(shown(&cluster, &atm), before, "{atm}");

@@ -40,8 +40,8 @@ fn names(atms: &[&str]) -> BTreeSet<String> {
 /// Applies a configuration with these ATMs and waits until the membership matches it.
 fn become_these(cluster: &Cluster, atms: &[&str]) -> Status {
     let (active, _) = cluster.active().unwrap();
-    let answer = cluster.apply(&active, &with(atms), &[]).unwrap();
-    assert_eq!(answer.code, Some(0), "{answer:?}");
+    let response = cluster.apply(&active, &with(atms), &[]).unwrap();
+    assert_eq!(response.code, Some(0), "{response:?}");
     let wanted = names(atms);
     let hosts: Vec<String> = wanted
         .iter()
@@ -106,10 +106,12 @@ fn an_atm_that_was_away_follows_a_leader_that_joined_meanwhile() {
     cluster.lab().inject(Fault::CUT, "atm3").unwrap();
     become_these(&cluster, &all);
     wait_until("atm4 active", SETTLE_MAX, || {
-        let answer = cluster
+        let response = cluster
             .atmctl("atm1", &["failover", "--to", "10.1.0.4"])
             .unwrap();
-        (answer.code == Some(0)).then_some(()).ok_or(answer.stderr)
+        (response.code == Some(0))
+            .then_some(())
+            .ok_or(response.stderr)
     })
     .unwrap();
     cluster.lab().heal_link("atm3").unwrap();
@@ -178,17 +180,17 @@ fn the_last_atm_of_three_makes_a_new_group_that_the_others_join() {
         let (atmd, config) = (atmd.to_str().unwrap(), config.to_str().unwrap());
         let argv = [atmd, "--config", config, "--recover", &name];
         let output = host.exec_within(SETTLE_MAX, argv).unwrap();
-        let said = [output.stdout, output.stderr].concat();
+        let printed = [output.stdout, output.stderr].concat();
         (
             output.status.code(),
-            String::from_utf8_lossy(&said).into_owned(),
+            String::from_utf8_lossy(&printed).into_owned(),
         )
     };
     cluster.lab().inject(Fault::KILL, &last).unwrap();
-    let (code, said) = recover();
+    let (code, printed) = recover();
     assert!(
-        code == Some(69) && said.contains("10.1.0.100"),
-        "the others serve: {said}"
+        code == Some(69) && printed.contains("10.1.0.100"),
+        "the others serve: {printed}"
     );
 
     let others = cluster.others(&last);
@@ -197,8 +199,8 @@ fn the_last_atm_of_three_makes_a_new_group_that_the_others_join() {
         let dir = cluster.lab().host(other).unwrap().dir();
         fs::remove_dir_all(dir.join("data")).unwrap();
     }
-    let (code, said) = recover();
-    assert_eq!(code, Some(0), "{said}");
+    let (code, printed) = recover();
+    assert_eq!(code, Some(0), "{printed}");
     cluster.lab().inject(Fault::RESTART, &last).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let events = cluster.atmctl(&last, &["events"]).unwrap().stdout;
@@ -230,8 +232,8 @@ fn removed_atms_serve_until_replaced_and_never_bootstrap_a_second_cluster() {
     // None of the newly configured ATMs exists.
     let (active, before) = cluster.active().unwrap();
     let nobody = with(&["4", "5"]);
-    let answer = cluster.apply(&active, &nobody, &[]).unwrap();
-    assert_eq!(answer.code, Some(0), "{answer:?}");
+    let response = cluster.apply(&active, &nobody, &[]).unwrap();
+    assert_eq!(response.code, Some(0), "{response:?}");
     for _ in 0..3 {
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     }
@@ -275,8 +277,8 @@ fn a_disabled_atm_switches_over_and_stays_a_backup_until_it_is_enabled() {
     let (active, before) = cluster.active().unwrap();
     let name = before.active.clone().unwrap();
     let order = |order: &str, name: &str| {
-        let answer = cluster.atmctl(&active, &["atm", order, name]).unwrap();
-        assert_eq!(answer.code, Some(0), "{answer:?}");
+        let response = cluster.atmctl(&active, &["atm", order, name]).unwrap();
+        assert_eq!(response.code, Some(0), "{response:?}");
     };
     order("disable", &name);
     let is_other = |status: &Status| status.active.as_ref().is_some_and(|now| *now != name);
@@ -294,10 +296,10 @@ fn a_disabled_atm_switches_over_and_stays_a_backup_until_it_is_enabled() {
         "it falls silent in between: {log}"
     );
     let second = after.active.clone().unwrap();
-    let answer = cluster
+    let response = cluster
         .atmctl(&active, &["failover", "--to", &name])
         .unwrap();
-    assert!(answer.stderr.contains("disabled"), "{answer:?}");
+    assert!(response.stderr.contains("disabled"), "{response:?}");
     order("enable", &name);
     order("disable", &second);
     cluster

@@ -28,7 +28,7 @@ struct Bench {
 /// The exit code and output of a daemon.
 struct End {
     code: Option<i32>,
-    said: String,
+    printed: String,
 }
 
 impl Bench {
@@ -73,10 +73,10 @@ impl Bench {
             .unwrap()
             .exec_within(END_MAX, argv)
             .unwrap();
-        let said = [output.stdout, output.stderr].concat();
+        let printed = [output.stdout, output.stderr].concat();
         End {
             code: output.status.code(),
-            said: String::from_utf8_lossy(&said).into_owned(),
+            printed: String::from_utf8_lossy(&printed).into_owned(),
         }
     }
 
@@ -153,15 +153,15 @@ impl Bench {
 impl End {
     /// Asserts that the daemon exited with `code`, printed all of `words`, and did not panic.
     fn is(&self, code: i32, words: &[&str]) {
-        assert_eq!(self.code, Some(code), "{}", self.said);
+        assert_eq!(self.code, Some(code), "{}", self.printed);
         for word in words {
             assert!(
-                self.said.contains(word),
+                self.printed.contains(word),
                 "{word:?} is missing: {}",
-                self.said
+                self.printed
             );
         }
-        assert!(!self.said.contains("panicked"), "{}", self.said);
+        assert!(!self.printed.contains("panicked"), "{}", self.printed);
     }
 }
 
@@ -456,9 +456,9 @@ fn an_atm_with_another_configuration_waits_and_names_the_other() {
             .unwrap()
             .exec([atmctl.to_str().unwrap(), "status"])
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(UNAVAILABLE), "{said}");
-        assert!(said.contains("same configuration"), "{said}");
+        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(UNAVAILABLE), "{printed}");
+        assert!(printed.contains("same configuration"), "{printed}");
     }
     fs::copy(
         bench.file("atm1", "clusterserver.conf"),
@@ -502,13 +502,13 @@ fn atmctl_reports_that_atmd_is_not_running() {
         .unwrap()
         .exec([atmctl.to_str().unwrap(), "status"])
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(UNAVAILABLE), "{said}");
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(UNAVAILABLE), "{printed}");
     for word in [
         "/run/atmd/admin.sock",
         "is atmd running there?",
         "--endpoint",
     ] {
-        assert!(said.contains(word), "{said}");
+        assert!(printed.contains(word), "{printed}");
     }
 }

@@ -25,8 +25,8 @@ fn apply(cluster: &Cluster, host: &str, note: &str) -> u64 {
     let dir = cluster.lab().host(host).unwrap().dir();
     let first = fs::read_to_string(dir.join("clusterserver.conf")).unwrap();
     let text = format!("# {note}\n{first}");
-    let answer = cluster.apply(host, &text, &[]).unwrap();
-    answer.json::<Applied>().unwrap().version.unwrap()
+    let response = cluster.apply(host, &text, &[]).unwrap();
+    response.json::<Applied>().unwrap().version.unwrap()
 }
 
 #[test]
@@ -47,9 +47,9 @@ fn an_active_atm_whose_disk_hangs_is_fenced_and_another_takes_over() {
         )
         .unwrap();
     apply(&cluster, &active, "while the log is stuck");
-    let struck = disk_page(cluster.lab(), &active).unwrap();
+    let injected = disk_page(cluster.lab(), &active).unwrap();
     let hangs = |count: Count| count.hanging > 0;
-    struck
+    injected
         .wait(Class::Log, "its log hangs", SETTLE_MAX, hangs)
         .unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
@@ -62,10 +62,10 @@ fn an_active_atm_whose_disk_hangs_is_fenced_and_another_takes_over() {
     });
     let (slowed, mut undo) = nemesis.inject(Target::Active, slow).unwrap();
     let version = apply(&cluster, &slowed[0], "through a slow disk");
-    let struck = disk_page(cluster.lab(), &slowed[0]).unwrap();
-    struck
+    let injected = disk_page(cluster.lab(), &slowed[0]).unwrap();
+    injected
         .wait(Class::Sync, "a slow sync", SETTLE_MAX, |count| {
-            count.struck > 0
+            count.injected > 0
         })
         .unwrap();
     undo.run(&nemesis).unwrap();
@@ -74,10 +74,10 @@ fn an_active_atm_whose_disk_hangs_is_fenced_and_another_takes_over() {
         (host, status) if host == active => (host, before.epoch.max(status.epoch)),
         (host, status) => (host, status.epoch),
     };
-    let (struck, mut undo) = nemesis
+    let (injected, mut undo) = nemesis
         .inject(Target::Active, Fault::Disk(DiskFault::HangSync))
         .unwrap();
-    assert_eq!(struck, std::slice::from_ref(&active));
+    assert_eq!(injected, std::slice::from_ref(&active));
     // New connections cause disk writes.
     let churn = cluster.churn(20, 3).unwrap();
     let name = cluster.name_of(&active).unwrap();
@@ -137,10 +137,10 @@ fn slow_disks_at_all_backups_cause_no_failover() {
             .inject(Target::BackupMajority, slow.clone())
             .unwrap();
         let text = format!("# {number}\n{}", steady_configuration(3, 3).unwrap());
-        let answer = cluster.apply(&active, &text, &[]).unwrap();
+        let response = cluster.apply(&active, &text, &[]).unwrap();
         undo.run(&nemesis).unwrap();
         let after = cluster.wait_until_whole(SETTLE_MAX).unwrap();
-        let has_stayed = answer.code == Some(0) && after.epoch == before.epoch;
+        let has_stayed = response.code == Some(0) && after.epoch == before.epoch;
         has_stayed
             .then_some(())
             .ok_or(format!("epoch {}", after.epoch))
@@ -162,7 +162,7 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
     let nemesis = Nemesis::new(&cluster);
     let lines = cluster.lines(20).unwrap();
     let (active, before) = cluster.active().unwrap();
-    for (number, fault, said) in [
+    for (number, fault, output) in [
         (
             1,
             DiskFault::Full { left_kib: 0 },
@@ -171,15 +171,15 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
         (2, DiskFault::FailSync, "Input/output error"),
         (3, DiskFault::ReadOnly, "Read-only file system"),
     ] {
-        let (struck, mut undo) = nemesis
+        let (injected, mut undo) = nemesis
             .inject(Target::Backup(1), Fault::Disk(fault))
             .unwrap();
-        let struck = &struck[0];
+        let injected = &injected[0];
         // The other ATMs form a majority, so the change is still committed.
         let version = apply(&cluster, &active, &format!("version of fault {number}"));
         wait_until("it says what is wrong with its disk", SETTLE_MAX, || {
-            let log = cluster.log(struck).unwrap();
-            let written = log.contains(said);
+            let log = cluster.log(injected).unwrap();
+            let written = log.contains(output);
             written.then_some(()).ok_or(log)
         })
         .unwrap();
@@ -223,8 +223,8 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
         let known = cluster.connections(&active).unwrap();
         // Keep the disks busy with writes.
         let churn = cluster.churn(50, 2).unwrap();
-        let (struck, mut undo) = nemesis.inject(on, Fault::Power(fault)).unwrap();
-        for host in &struck {
+        let (injected, mut undo) = nemesis.inject(on, Fault::Power(fault)).unwrap();
+        for host in &injected {
             let condition = cluster.lab().condition(host, ATMD).unwrap();
             assert_eq!(condition, Condition::Dead, "{host}");
         }

@@ -118,9 +118,9 @@ fn a_successor_counts_no_connection_that_has_ended() {
     assert_eq!(states(&active), ["inherited"]);
 
     let explain = || {
-        let answer = cluster.atmctl(&active, &["server", "explain", "serv1", "--service=lines"]);
-        let answer: Value = answer.unwrap().json().unwrap();
-        answer["conclusions"][0].as_str().unwrap().to_owned()
+        let response = cluster.atmctl(&active, &["server", "explain", "serv1", "--service=lines"]);
+        let response: Value = response.unwrap().json().unwrap();
+        response["conclusions"][0].as_str().unwrap().to_owned()
     };
     assert_eq!(explain(), "serv1 gets new connections of lines");
     let disable = ["server", "disable", "serv1", "--comment", "new disk"];
@@ -165,7 +165,7 @@ fn a_server_that_is_unreachable_through_the_vip_is_down() {
         let filter = format!(
             "table inet fw {{ chain in {{ type filter hook input priority 0; ip daddr {vip} drop; }}; }}"
         );
-        host.said(["nft", &filter]).unwrap();
+        host.capture_stdout(["nft", &filter]).unwrap();
         let wait_for = |what: &str, holds: &dyn Fn(&ServerService) -> bool| {
             cluster
                 .wait_for(what, &cluster.atms(), SETTLE_MAX, |status| {
@@ -181,7 +181,8 @@ fn a_server_that_is_unreachable_through_the_vip_is_down() {
             let down = service.down.as_ref();
             down.is_some_and(|down| down.reason.starts_with(&reason))
         });
-        host.said(["nft", "delete table inet fw"]).unwrap();
+        host.capture_stdout(["nft", "delete table inet fw"])
+            .unwrap();
         wait_for("it is up", &|service| service.healthy);
     }
 }
@@ -201,7 +202,7 @@ fn a_server_keeps_its_vip_and_its_tunnel(cluster: &Cluster) {
     let server = cluster.lab().host("serv1").unwrap();
     let vip = format!("{}/32", cluster.vip());
     let strict = "echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter";
-    for (change, question, expected) in [
+    for (change, query, expected) in [
         (
             &["ip", "addr", "del", &vip, "dev", "lo"][..],
             "ip addr show dev lo",
@@ -223,10 +224,10 @@ fn a_server_keeps_its_vip_and_its_tunnel(cluster: &Cluster) {
             "0",
         ),
     ] {
-        server.said(change.iter().copied()).unwrap();
+        server.capture_stdout(change.iter().copied()).unwrap();
         wait_until(&format!("{expected} after {change:?}"), SETTLE_MAX, || {
             let found = server
-                .said(question.split(' '))
+                .capture_stdout(query.split(' '))
                 .map_err(|error| error.to_string())?;
             if found.contains(expected) {
                 Ok(())
@@ -252,10 +253,14 @@ fn a_changed_file_is_taken_in_once(cluster: &Cluster) {
         fs::write(&path, text.replace(from, to)).unwrap();
         host.signal(Signal::HUP).unwrap();
     };
-    let logs = |host: &str, said: &str| {
-        wait_until(&format!("{said:?} on {host}"), SETTLE_MAX, || {
+    let logs = |host: &str, output: &str| {
+        wait_until(&format!("{output:?} on {host}"), SETTLE_MAX, || {
             let log = cluster.log(host).map_err(|error| error.to_string())?;
-            if log.contains(said) { Ok(()) } else { Err(log) }
+            if log.contains(output) {
+                Ok(())
+            } else {
+                Err(log)
+            }
         })
         .unwrap();
     };
@@ -296,7 +301,7 @@ fn the_log_stands_still_while_an_atm_hears_nothing(cluster: &Cluster) {
     cluster.lab().inject(Fault::KILL, &deaf).unwrap();
     let filter =
         "table inet fw { chain in { type filter hook input priority 0; tcp dport 7410 drop; }; }";
-    host.said(["nft", filter]).unwrap();
+    host.capture_stdout(["nft", filter]).unwrap();
     cluster.lab().inject(Fault::RESTART, &deaf).unwrap();
     wait_until("it takes part", SETTLE_MAX, || {
         let log = cluster.log(&deaf).map_err(|error| error.to_string())?;

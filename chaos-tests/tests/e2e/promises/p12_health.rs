@@ -112,9 +112,9 @@ impl Scene {
 
     fn events(&self) -> Vec<Event> {
         let (active, _) = self.cluster.active().unwrap();
-        let answer = self.cluster.atmctl(&active, &["events"]).unwrap();
-        assert_eq!(answer.code, Some(0), "{}", answer.stderr);
-        let lines = answer.stdout.lines();
+        let response = self.cluster.atmctl(&active, &["events"]).unwrap();
+        assert_eq!(response.code, Some(0), "{}", response.stderr);
+        let lines = response.stdout.lines();
         lines
             .map(|line| serde_json::from_str(line).unwrap())
             .collect()
@@ -134,13 +134,15 @@ impl Scene {
         let lines = self.cluster.lines(count).unwrap();
         let report = lines.finish(SETTLE_MAX);
         assert!(report.is_unbroken(), "{report:#?}");
-        let told = report.per_connection.into_iter();
-        told.filter_map(|connection| connection.server).collect()
+        let reported = report.per_connection.into_iter();
+        reported
+            .filter_map(|connection| connection.server)
+            .collect()
     }
 
     fn nft(&self, host: &str, rules: &str) {
         let host = self.cluster.lab().host(host).unwrap();
-        host.said(["nft", rules]).unwrap();
+        host.capture_stdout(["nft", rules]).unwrap();
     }
 
     fn order(&self, arguments: &[&str]) {
@@ -149,8 +151,8 @@ impl Scene {
 
     fn atmctl(&self, arguments: &[&str]) {
         let (active, _) = self.cluster.active().unwrap();
-        let answer = self.cluster.atmctl(&active, arguments).unwrap();
-        assert_eq!(answer.code, Some(0), "{}", answer.stderr);
+        let response = self.cluster.atmctl(&active, arguments).unwrap();
+        assert_eq!(response.code, Some(0), "{}", response.stderr);
     }
 }
 
@@ -163,8 +165,8 @@ fn lines_of<'a>(status: &'a Status, server: &str) -> &'a ServerService {
     status.server(server).unwrap().service(LINES).unwrap()
 }
 
-fn names(of: &[&str]) -> BTreeSet<String> {
-    of.iter().map(|name| (*name).to_owned()).collect()
+fn names(list: &[&str]) -> BTreeSet<String> {
+    list.iter().map(|name| (*name).to_owned()).collect()
 }
 
 #[test]
@@ -248,14 +250,14 @@ fn a_check_that_others_can_change_is_not_run_and_status_says_what_to_do() {
     let check = scene.dir.path().join("check");
     let allow = |mode| fs::set_permissions(&check, fs::Permissions::from_mode(mode)).unwrap();
     let way_out = format!("chmod go-w {}", check.display());
-    let is_told = |status: &Status| {
+    let is_reported = |status: &Status| {
         let mut notices = status.notices.iter();
         notices.any(|notice| notice.contains(&way_out))
     };
     allow(0o777);
-    scene.until("status names the way out", is_told);
+    scene.until("status names the way out", is_reported);
     allow(0o755);
-    scene.until("the check runs again", |status| !is_told(status));
+    scene.until("the check runs again", |status| !is_reported(status));
 }
 
 #[test]
@@ -319,7 +321,10 @@ fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
     assert!(began.elapsed() >= TIME, "{:?}", began.elapsed());
     let kinds: Vec<String> = scene.events().into_iter().map(|event| event.kind).collect();
     for kind in ["clients-blocked", "clients-unblocked"] {
-        assert!(kinds.iter().any(|told| told == kind), "{kind}: {kinds:?}");
+        assert!(
+            kinds.iter().any(|reported| reported == kind),
+            "{kind}: {kinds:?}"
+        );
     }
     scene.cluster.heal(&injected).unwrap();
     assert!(lasting.finish(SETTLE_MAX).is_unbroken());
@@ -381,8 +386,8 @@ fn on_down_reset_sends_clients_to_a_server_that_works() {
     };
     let streams: Vec<TcpStream> = (0..4).map(|_| open()).collect();
     let servers = scene.cluster.connections(&active).unwrap();
-    let of = |stream: &TcpStream| servers[&stream.local_addr().unwrap().to_string()].clone();
-    let servers: BTreeMap<usize, String> = streams.iter().map(of).enumerate().collect();
+    let list = |stream: &TcpStream| servers[&stream.local_addr().unwrap().to_string()].clone();
+    let servers: BTreeMap<usize, String> = streams.iter().map(list).enumerate().collect();
     assert_eq!(
         servers.values().cloned().collect::<BTreeSet<_>>(),
         names(&["serv1", "serv2"])
@@ -392,14 +397,14 @@ fn on_down_reset_sends_clients_to_a_server_that_works() {
         !lines_of(status, "serv1").healthy
     });
     for (mut stream, (_, server)) in streams.into_iter().zip(servers) {
-        let said = stream.write_all(b"x").and_then(|()| {
+        let output = stream.write_all(b"x").and_then(|()| {
             let mut byte = [0];
             stream.read(&mut byte)
         });
-        let reset = said
+        let reset = output
             .as_ref()
             .is_err_and(|error| error.kind() == ErrorKind::ConnectionReset);
-        assert_eq!(reset, server == "serv1", "{server}: {said:?}");
+        assert_eq!(reset, server == "serv1", "{server}: {output:?}");
     }
 }
 

@@ -17,14 +17,14 @@ fn without_tun_the_start_fails_half_way_and_leaves_nothing() {
     let before = lab.snapshot();
     let hidden = "mount -t tmpfs none /dev/net && exec \"$@\"";
     let mut child = role_in_a_child(&lab, &["unshare", "-m", "sh", "-c", hidden, "sh"]);
-    let said = child.first_line();
-    if said == "ready" {
+    let output = child.first_line();
+    if output == "ready" {
         skipped("this kernel has ipip and needs no TUN");
         return;
     }
     assert!(
-        said.contains("modprobe tun") && said.ends_with("(exit code 69)"),
-        "{said}"
+        output.contains("modprobe tun") && output.ends_with("(exit code 69)"),
+        "{output}"
     );
     lab.assert_unchanged(&before, "at the end");
 }

@@ -25,7 +25,7 @@ impl Write for Log {
 }
 
 /// Starts and stops a NAT role, checks that the host is unchanged, and returns the log.
-fn said(lab: &Hosts, gateway: IpAddr) -> String {
+fn nat_report(lab: &Hosts, gateway: IpAddr) -> String {
     let before = lab.snapshot();
     let log = Log::default();
     let writer = log.clone();
@@ -57,13 +57,13 @@ fn said(lab: &Hosts, gateway: IpAddr) -> String {
 #[test]
 fn a_nat_server_keeps_its_host_as_it_is_and_warns_of_another_default_route() {
     let Some(lab) = Hosts::start() else { return };
-    let none = said(&lab, CLIENT);
+    let none = nat_report(&lab, CLIENT);
     assert!(
         none.contains("WARN") && none.contains("has no router in its default route"),
         "{none}"
     );
     lab.server("ip route add default via 10.1.0.99");
-    let other = said(&lab, CLIENT);
+    let other = nat_report(&lab, CLIENT);
     assert!(
         other.contains("has the default route via 10.1.0.99")
             && other.contains("ip route replace default via 10.1.0.200"),
@@ -73,19 +73,19 @@ fn a_nat_server_keeps_its_host_as_it_is_and_warns_of_another_default_route() {
     lab.server("ip route del default");
     lab.server("ip route add default via 10.1.0.99 metric 9");
     lab.server("ip route add default via 10.1.0.200 metric 5");
-    let good = said(&lab, CLIENT);
+    let good = nat_report(&lab, CLIENT);
     assert!(!good.contains("WARN"), "{good}");
     assert!(good.contains("the default route is the Gateway"), "{good}");
 
     // IPv6 has its own default route.
-    let none = said(&lab, CLIENT6);
+    let none = nat_report(&lab, CLIENT6);
     assert!(
         none.contains("has no router in its default route")
             && none.contains("ip -6 route replace default via fd00:10:1::200"),
         "{none}"
     );
     lab.server("ip -6 route add default via fd00:10:1::200");
-    let good = said(&lab, CLIENT6);
+    let good = nat_report(&lab, CLIENT6);
     assert!(!good.contains("WARN"), "{good}");
     assert!(good.contains("the default route is the Gateway"), "{good}");
 }

@@ -55,8 +55,8 @@ fn the_server_answers_no_solicitation_for_a_vip_and_makes_none_with_it() {
                 .set_read_timeout(Some(Duration::from_secs(10)))
                 .unwrap();
             socket.send(b"who").unwrap();
-            let mut answer = [0; 64];
-            assert_eq!(socket.recv(&mut answer).unwrap(), 3);
+            let mut reply = [0; 64];
+            assert_eq!(socket.recv(&mut reply).unwrap(), 3);
         });
         echo.join().unwrap();
         assert_eq!(neighbour(&lab, VIP6), "", "nobody told of the VIP");

@@ -139,7 +139,7 @@ fn datagrams_reach_the_vip_through_each_tunnel() {
                 let (length, peer) = service.recv_from(&mut buffer).unwrap();
                 service.send_to(&buffer[..length], peer).unwrap();
             });
-            let question = vec![0x5a_u8; 1200];
+            let request = vec![0x5a_u8; 1200];
             lab.on("client", || {
                 let _encapsulator = Encapsulator::start(Checksums::Finished, server);
                 let socket = UdpSocket::bind((client(vip), 0)).unwrap();
@@ -147,12 +147,12 @@ fn datagrams_reach_the_vip_through_each_tunnel() {
                     .set_read_timeout(Some(Duration::from_secs(5)))
                     .unwrap();
                 socket.connect((vip, 5353)).unwrap();
-                socket.send(&question).unwrap();
-                let mut answer = [0; 2000];
+                socket.send(&request).unwrap();
+                let mut reply = [0; 2000];
                 let length = socket
-                    .recv(&mut answer)
+                    .recv(&mut reply)
                     .unwrap_or_else(|error| panic!("{vip} in {server}: {error}"));
-                assert!(answer[..length] == question[..], "{vip} in {server}");
+                assert!(reply[..length] == request[..], "{vip} in {server}");
             });
             echo.join().unwrap();
             assert_eq!(role.counters().delivered, 1, "{vip} in {server}");
@@ -269,11 +269,11 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
             role.stop().await.unwrap();
 
             let elsewhere = if server.is_ipv4() { VIP2 } else { VIP6 };
-            let stranger = Plan {
+            let foreign_plan = Plan {
                 atms: vec![elsewhere],
                 ..plan_to(&lab, server)
             };
-            let Some(mut role) = start_or_skip(stranger).await else {
+            let Some(mut role) = start_or_skip(foreign_plan).await else {
                 return;
             };
             lab.on("client", || {

@@ -26,9 +26,9 @@ pub(crate) fn print() {
 /// Returns the time of every call, by kind of work.
 fn run() -> Vec<(&'static str, Vec<Duration>)> {
     let all = RefCell::new(Vec::new());
-    let way = &WAYS[6];
-    let mut bench = Bench::new(way, SIZE, 2048);
-    let (full, forwarder) = (table(way, 2 * SIZE as usize), &mut bench.forwarder);
+    let scenario = &SCENARIOS[6];
+    let mut bench = Bench::new(scenario, SIZE, 2048);
+    let (full, forwarder) = (table(scenario, 2 * SIZE as usize), &mut bench.forwarder);
     let until = bench.now + Duration::from_hours(24);
     let measure =
         |forwarder: &mut Forwarder, name, after, work: &dyn Fn(&mut Forwarder, Instant)| {
@@ -39,7 +39,7 @@ fn run() -> Vec<(&'static str, Vec<Duration>)> {
             }
             all.borrow_mut().push((name, times));
         };
-    let open = |at| ConnectionChange::Open(key(way.client, at), ServerId(0).into());
+    let open = |at| ConnectionChange::Open(key(scenario.client, at), ServerId(0).into());
     let records: Vec<_> = (SIZE..)
         .take(Forwarder::RECORDS_AT_ONCE)
         .map(open)
@@ -80,9 +80,9 @@ fn run() -> Vec<(&'static str, Vec<Duration>)> {
     });
     let client = move |at| StickyKey {
         service: SERVICE,
-        client: key(way.client, 4 * at).client,
+        client: key(scenario.client, 4 * at).client,
     };
-    let (address, now) = (way.client, bench.now + Duration::from_secs(3704));
+    let (address, now) = (scenario.client, bench.now + Duration::from_secs(3704));
     forwarder.set_lease(None, now, &mut Null);
     // Half of the connections are new.
     let connections =

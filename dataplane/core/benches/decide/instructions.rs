@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
-use super::{Bench, FRAMES, WAYS};
+use super::{Bench, FRAMES, SCENARIOS};
 
 /// The number of frames behind each line of the baseline.
 const DECISIONS: u32 = 2048;
@@ -20,8 +20,8 @@ const FILE: &str = concat!(
 
 /// The workload for callgrind, which writes one dump for each call of `Bench::decide_all`.
 pub(crate) fn decide() {
-    for way in &WAYS {
-        let mut bench = Bench::new(way, CONNECTIONS, DECISIONS);
+    for scenario in &SCENARIOS {
+        let mut bench = Bench::new(scenario, CONNECTIONS, DECISIONS);
         // Allocation costs depend on earlier allocations, even on the length of file names. So only
         // the last round counts, when the tables have stopped growing.
         for round in 0..ROUNDS {
@@ -48,9 +48,9 @@ pub(crate) fn compare(renew: bool) -> ExitCode {
         println!("skipped: no valgrind, so instructions are not counted");
         return ExitCode::SUCCESS;
     };
-    let lines = WAYS
+    let lines = SCENARIOS
         .iter()
-        .flat_map(|way| FRAMES.map(|frame| format!("{frame:<6}{:<12}", way.name)));
+        .flat_map(|scenario| FRAMES.map(|frame| format!("{frame:<6}{:<12}", scenario.name)));
     let mut found = format!("{compiler}\n");
     let mut differences = 0;
     for (name, count) in lines.zip(counts) {
@@ -70,7 +70,7 @@ pub(crate) fn compare(renew: bool) -> ExitCode {
     } else {
         println!(
             "each of {} decisions takes as many instructions as before",
-            WAYS.len() * FRAMES.len()
+            SCENARIOS.len() * FRAMES.len()
         );
     }
     ExitCode::SUCCESS
@@ -95,8 +95,8 @@ fn count() -> Option<Vec<f64>> {
         .ok()?;
     assert!(output.status.success(), "{output:?}");
     // callgrind numbers its dumps from 1.
-    let parts = (0..WAYS.len()).flat_map(|way| {
-        let first = (way * ROUNDS + ROUNDS - 1) * FRAMES.len() + 1;
+    let parts = (0..SCENARIOS.len()).flat_map(|scenario| {
+        let first = (scenario * ROUNDS + ROUNDS - 1) * FRAMES.len() + 1;
         first..first + FRAMES.len()
     });
     let counts = parts.map(|part| {

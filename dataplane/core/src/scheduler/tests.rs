@@ -294,10 +294,10 @@ fn check_shares(iterations: usize) {
         .for_each(|(before, after, clients)| {
             // The replicated state never lists a server twice, but the scheduler must cope if it
             // did.
-            let of = |share: &[(u16, u16)]| -> Vec<(ServerId, u16)> {
+            let from_shares = |share: &[(u16, u16)]| -> Vec<(ServerId, u16)> {
                 share.iter().map(|&(id, w)| (ServerId(id), w)).collect()
             };
-            let (before, after) = (of(before), of(after));
+            let (before, after) = (from_shares(before), from_shares(after));
             for kind in ALL {
                 let mut first = Picker::new(kind, &before, None, &mut LookupTables::default());
                 let _ = first.pick(Ipv4Addr::LOCALHOST.into(), 0, |_| 0);

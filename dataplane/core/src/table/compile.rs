@@ -235,7 +235,7 @@ mod tests {
         let own = IpAddr::from([10, 0, 0, 1]);
         let table =
             ForwardingTable::compile(&state(&config), 7, NextHop::default(), |to| to == own);
-        let ways: Vec<_> = table
+        let egresses: Vec<_> = table
             .servers
             .iter()
             .map(|server| {
@@ -245,7 +245,7 @@ mod tests {
             .collect();
         let [other_atm, server] = [[10, 0, 0, 2], [10, 0, 0, 13]].map(IpAddr::from);
         assert_eq!(
-            ways,
+            egresses,
             [
                 (true, ForwardingMethod::Tunnel, None),
                 (false, ForwardingMethod::Tunnel, Some(other_atm)),

@@ -64,8 +64,8 @@ fn tcp_never_panics_and_its_header_lies_in_the_segment() {
         }
         Err(_malformed) => assert!(
             bytes.len() < tcp::MIN_HEADER_LEN || {
-                let said = usize::from(bytes[12] >> 4) * 4;
-                said < tcp::MIN_HEADER_LEN || said > bytes.len()
+                let output = usize::from(bytes[12] >> 4) * 4;
+                output < tcp::MIN_HEADER_LEN || output > bytes.len()
             }
         ),
     });

@@ -36,12 +36,12 @@ fn what_is_written_is_read() {
         (Some((to, ours)), true, 0xe0),
     ] {
         let frame = advertisement(MAC, vip, router, to);
-        let told = Neighbour {
+        let expected = Neighbour {
             kind: Kind::Advertisement,
             source: vip,
             ..asked
         };
-        assert_eq!(read(&frame), Ok(told));
+        assert_eq!(read(&frame), Ok(expected));
         assert_eq!(frame[58], flags);
     }
 }

@@ -150,9 +150,9 @@ mod tests {
             let path = folder.path().join(name);
             chown(&path, SOMEBODY, None).unwrap();
             let expected = format!("{} belongs to user 4711", path.display());
-            let told = complaint(&program);
-            assert!(told.starts_with(&expected), "{told}");
-            assert!(told.ends_with(&format!("chown -h root {}", path.display())));
+            let message = complaint(&program);
+            assert!(message.starts_with(&expected), "{message}");
+            assert!(message.ends_with(&format!("chown -h root {}", path.display())));
             chown(&path, Some(0), None).unwrap();
         }
         // Another user could point their symbolic link at any program before the next run.

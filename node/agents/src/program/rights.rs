@@ -144,8 +144,8 @@ mod tests {
         let command = unit(Path::new("/bin/echo"), "pager", Path::new("/opt/up"), time);
         let mut running = Running::spawn(command, &call).unwrap();
         let ended = running.supervise(&ProgramLimits::within(time)).await;
-        let said = "--quiet --collect --wait --pipe --uid=pager --property=RuntimeMaxSec=60000ms \
+        let output = "--quiet --collect --wait --pipe --uid=pager --property=RuntimeMaxSec=60000ms \
                     --property=KillSignal=SIGKILL --property=DefaultDependencies=no /opt/up 192.0.2.7";
-        assert_eq!(ended.to_string(), format!("exit status 0: \"{said}\""));
+        assert_eq!(ended.to_string(), format!("exit status 0: \"{output}\""));
     }
 }

@@ -43,9 +43,9 @@ pub(super) async fn run_check(
         command(connection, &STARTTLS, "a1").await?;
         connection.encrypt(target, options).await?;
     }
-    let answer = command(connection, &CAPABILITY, "a2").await?;
-    if !answer.listed {
-        return Err(CAPABILITY.answered(&answer.last));
+    let response = command(connection, &CAPABILITY, "a2").await?;
+    if !response.listed {
+        return Err(CAPABILITY.answered(&response.last));
     }
     if let Some(login) = &options.login {
         let words = format!("a3 LOGIN {}\r\n", login.quoted().join(" "));

@@ -117,8 +117,10 @@ async fn receive(connection: &mut CheckSession<'_>, step: &Step) -> Result<Vec<u
             Measured::Complete(length) => return connection.read_exact(step, length).await,
             Measured::Incomplete => connection.read_more(step).await?,
             Measured::Invalid => {
-                let said = quoted(connection.unread());
-                return Err(step.failed(Cause::Response(format!("{said}, not an LDAP message"))));
+                let received = quoted(connection.unread());
+                return Err(
+                    step.failed(Cause::Response(format!("{received}, not an LDAP message")))
+                );
             }
         }
     }
@@ -185,11 +187,11 @@ struct LdapResult {
 impl LdapResult {
     /// Returns true if the directory works but requires authentication.
     fn requires_auth(&self) -> bool {
-        let says_bind = || {
+        let is_bind = || {
             let mut words = self.diagnostics.windows(4);
             words.any(|word| word.eq_ignore_ascii_case(b"bind"))
         };
-        AUTH_REQUIRED.contains(&self.code) || self.code == OPERATIONS_ERROR && says_bind()
+        AUTH_REQUIRED.contains(&self.code) || self.code == OPERATIONS_ERROR && is_bind()
     }
 
     fn failed(&self, step: &Step) -> CheckFailure {

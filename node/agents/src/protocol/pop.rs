@@ -40,8 +40,8 @@ pub(super) async fn run_check(
         }
     }
     connection.send(&CAPA, b"CAPA\r\n").await?;
-    let answer = connection.line(&CAPA).await?;
-    match status(&answer).ok_or_else(|| CAPA.answered(&answer))? {
+    let response = connection.line(&CAPA).await?;
+    match status(&response).ok_or_else(|| CAPA.answered(&response))? {
         Status::Ok => while connection.line(&CAPA).await? != b"." {},
         // A plain RFC 1939 server does not support CAPA, so check its reply to QUIT instead.
         Status::Err => {

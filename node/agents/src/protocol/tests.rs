@@ -51,7 +51,7 @@ const FRAGMENTS: [&[u8]; 26] = [
     &[0xff, 0xff],
 ];
 
-fn said() -> impl Strategy<Value = Vec<u8>> {
+fn server_bytes() -> impl Strategy<Value = Vec<u8>> {
     let fragment = prop_oneof![
         4 => (0..FRAGMENTS.len()).prop_map(|fragment| FRAGMENTS[fragment].to_vec()),
         1 => proptest::collection::vec(any::<u8>(), 0..40),
@@ -101,7 +101,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn no_server_is_too_strange(agent in 0..AGENTS.len(), bytes in said(), piece in 1_usize..64) {
+    fn no_server_is_too_strange(agent in 0..AGENTS.len(), bytes in server_bytes(), piece in 1_usize..64) {
         if let Err(failure) = run_against(AGENTS[agent], &bytes, piece) {
             let sentence = failure.to_string();
             prop_assert!(
@@ -114,7 +114,7 @@ proptest! {
 
     /// The result does not depend on how the response is split into reads.
     #[test]
-    fn pieces_make_no_difference(agent in 0..AGENTS.len(), bytes in said(), piece in 1_usize..64) {
+    fn pieces_make_no_difference(agent in 0..AGENTS.len(), bytes in server_bytes(), piece in 1_usize..64) {
         // Skip DNS, whose query ID differs between runs.
         prop_assume!(AGENTS[agent] != BuiltInAgent::Dns);
         let whole = run_against(AGENTS[agent], &bytes, usize::MAX);
@@ -126,7 +126,7 @@ proptest! {
 /// The fragments can form a successful session in each line-based protocol.
 #[test]
 fn the_fragments_reach_the_end() {
-    for (agent, said) in [
+    for (agent, server_bytes) in [
         (BuiltInAgent::Smtp, "220 x\r\n250-\r\n250 x\r\n"),
         (BuiltInAgent::Pop, "+OK\r\n+OK\r\n.\r\n"),
         (BuiltInAgent::Pop, "+OK\r\n-ERR\r\n+OK\r\n"),
@@ -145,7 +145,7 @@ fn the_fragments_reach_the_end() {
         ),
     ] {
         for piece in [1, 7, 1000] {
-            run_against(agent, said.as_bytes(), piece).unwrap();
+            run_against(agent, server_bytes.as_bytes(), piece).unwrap();
         }
     }
     run_against(BuiltInAgent::Ldap, FRAGMENTS[21], 1).unwrap();

@@ -243,12 +243,12 @@ async fn a_check_is_nobody_and_cannot_become_more() {
     let ProgramExit::Exited { code: 0, output } = &ended else {
         panic!("{ended:?}");
     };
-    let said = String::from_utf8_lossy(&output.bytes);
-    let said: Vec<&str> = said.split_whitespace().collect();
+    let printed = String::from_utf8_lossy(&output.bytes);
+    let printed: Vec<&str> = printed.split_whitespace().collect();
     let none = "0000000000000000";
-    assert_eq!(said[0], "nobody");
+    assert_eq!(printed[0], "nobody");
     assert_eq!(
-        said[2..],
+        printed[2..],
         [
             "CapInh:",
             none,
@@ -261,7 +261,7 @@ async fn a_check_is_nobody_and_cannot_become_more() {
             "NoNewPrivs:",
             "1"
         ],
-        "one group, and nothing else: {said:?}"
+        "one group, and nothing else: {printed:?}"
     );
 }
 
@@ -292,7 +292,7 @@ async fn a_user_that_is_not_there_is_named() {
     for rights in [Privileges::Restricted, Privileges::Full] {
         let rights = rights("no-such-user".to_owned());
         let ended = program::run(&program, &rights, &TARGET, &limits()).await;
-        let told = ended.to_string();
-        assert!(told.contains("no user no-such-user"), "{told}");
+        let message = ended.to_string();
+        assert!(message.contains("no user no-such-user"), "{message}");
     }
 }

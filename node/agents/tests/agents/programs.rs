@@ -36,20 +36,21 @@ fn stderr(output: &Output) -> &str {
 /// The responses that a server sends, one per request.
 type Answers = &'static [&'static [u8]];
 
-/// Starts a loopback server that sends each client `greeting` and then `answers`. Returns its port.
-fn serve(greeting: &'static [u8], answers: Answers) -> u16 {
+/// Starts a loopback server that sends each client `greeting` and then `responses`. Returns its
+/// port.
+fn serve(greeting: &'static [u8], responses: Answers) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
-            let mut answers = answers.iter();
-            let mut heard = [0; 1024];
+            let mut responses = responses.iter();
+            let mut received = [0; 1024];
             // The client may have disconnected.
-            let mut said = stream.write_all(greeting);
-            while said.is_ok() && stream.read(&mut heard).is_ok_and(|count| count > 0) {
-                said = match answers.next() {
-                    Some(answer) => stream.write_all(answer),
+            let mut printed = stream.write_all(greeting);
+            while printed.is_ok() && stream.read(&mut received).is_ok_and(|count| count > 0) {
+                printed = match responses.next() {
+                    Some(response) => stream.write_all(response),
                     None => break,
                 };
             }
@@ -76,8 +77,8 @@ fn healthy_is_0_and_silence() {
         ("nntpAgent", b"200\r\n", &[b"101\r\n.\r\n", b"205\r\n"]),
         ("ldapAgent", b"", &[LDAP]),
     ];
-    for (name, greeting, answers) in cases {
-        let port = serve(greeting, answers).to_string();
+    for (name, greeting, responses) in cases {
+        let port = serve(greeting, responses).to_string();
         for arguments in [
             &["127.0.0.1", &port, "1"][..],
             &["--timeout", "30s", "127.0.0.1", &port, "1"],
@@ -96,14 +97,14 @@ fn healthy_is_0_and_silence() {
 #[test]
 fn under_its_own_name_the_first_argument_names_the_agent() {
     let port = serve(b"220\r\n", &[b"250\r\n", b"221\r\n"]).to_string();
-    for (name, code, said) in [
+    for (name, code, printed) in [
         ("smtpAgent", 0, ""),
         ("popAgent", 1, "expected +OK"),
         ("gopherAgent", 2, "Agents: smtpAgent popAgent"),
     ] {
         let output = run("atm-agent", &[name, "127.0.0.1", &port, "1"]);
         assert_eq!(output.status.code(), Some(code), "{output:?}");
-        assert!(stderr(&output).contains(said), "{output:?}");
+        assert!(stderr(&output).contains(printed), "{output:?}");
     }
 }
 
@@ -206,9 +207,9 @@ fn wrong_usage_is_2_with_a_usage_line() {
                 "{name} {arguments:?}: {output:?}"
             );
             assert!(output.stdout.is_empty(), "{output:?}");
-            let said = stderr(&output);
-            assert!(said.starts_with("error: "), "{said}");
-            assert!(said.contains(&format!("\nUsage: {name} ")), "{said}");
+            let printed = stderr(&output);
+            assert!(printed.starts_with("error: "), "{printed}");
+            assert!(printed.contains(&format!("\nUsage: {name} ")), "{printed}");
         }
     }
 }
@@ -292,10 +293,14 @@ fn serve_https(directory: &Path) -> (u16, PathBuf) {
                 let Ok(mut session) = acceptor.accept(stream).await else {
                     continue;
                 };
-                let mut heard = [0; 1024];
-                if session.read(&mut heard).await.is_ok_and(|count| count > 0) {
-                    let answer = b"HTTP/1.1 200 OK\r\n\r\n";
-                    let _closed_anyway = session.write_all(answer).await;
+                let mut received = [0; 1024];
+                if session
+                    .read(&mut received)
+                    .await
+                    .is_ok_and(|count| count > 0)
+                {
+                    let response = b"HTTP/1.1 200 OK\r\n\r\n";
+                    let _closed_anyway = session.write_all(response).await;
                     let _closed_anyway = session.shutdown().await;
                 }
             }

@@ -73,7 +73,7 @@ impl Web {
             ))
         });
         server::serve(stream, |request| {
-            self.answer(
+            self.respond(
                 request,
                 from,
                 certified.as_ref().map(|caller| (caller, &keys)),
@@ -82,7 +82,7 @@ impl Web {
         .await;
     }
 
-    async fn answer(
+    async fn respond(
         &self,
         request: Request,
         from: IpAddr,
@@ -102,7 +102,7 @@ impl Web {
         let is_foreign = read(header::ORIGIN).is_some_and(|origin| origin != own);
         let token = read(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
         let session = token.and_then(|token| self.sessions.find(token));
-        let answer = match (
+        let respond = match (
             request.method() == Method::POST,
             path.strip_prefix("/api/"),
             session,
@@ -116,7 +116,7 @@ impl Web {
             _ => Err(Status::not_found("there is no such page")),
         };
         let (status, body) =
-            answer.map_or_else(|status| failure(&status), |body| (StatusCode::OK, body));
+            respond.map_or_else(|status| failure(&status), |body| (StatusCode::OK, body));
         server::response(status, "application/json", body)
     }
 
@@ -218,8 +218,8 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<tonic::Request<T>, Status> 
     message.map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-fn print(answer: tonic::Response<impl Serialize>) -> Result<String, Status> {
-    serde_json::to_string(answer.get_ref()).map_err(|error| Status::internal(error.to_string()))
+fn print(respond: tonic::Response<impl Serialize>) -> Result<String, Status> {
+    serde_json::to_string(respond.get_ref()).map_err(|error| Status::internal(error.to_string()))
 }
 
 #[expect(

@@ -262,15 +262,15 @@ impl Scrape {
             let help = HELP
                 .lines()
                 .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-            let about = Opts::new(name, help.unwrap_or_default());
+            let opts = Opts::new(name, help.unwrap_or_default());
             if name.ends_with("_total") {
-                let family = CounterVec::new(about, &labels)?;
+                let family = CounterVec::new(opts, &labels)?;
                 for (labels, value) in series {
                     family.get_metric_with_label_values(&labels)?.inc_by(value);
                 }
                 registry.register(Box::new(family))?;
             } else {
-                let family = GaugeVec::new(about, &labels)?;
+                let family = GaugeVec::new(opts, &labels)?;
                 for (labels, value) in series {
                     family.get_metric_with_label_values(&labels)?.set(value);
                 }

@@ -132,7 +132,7 @@ impl Web {
 
     async fn probe(&self, request: Request) -> HttpResponse {
         let ok = |()| "ok\n".to_owned();
-        let (kind, answer) = match request.uri().path() {
+        let (kind, response) = match request.uri().path() {
             "/metrics" => (
                 prometheus::TEXT_FORMAT,
                 server::serialize(&self.scraping, self.metrics()).await,
@@ -147,7 +147,7 @@ impl Web {
                 );
             }
         };
-        match answer {
+        match response {
             Ok(text) => server::response(StatusCode::OK, kind, text),
             Err(why) => server::response(StatusCode::SERVICE_UNAVAILABLE, server::TEXT, why + "\n"),
         }

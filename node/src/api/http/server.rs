@@ -91,13 +91,13 @@ where
 /// Serves the requests of one connection.
 pub(super) async fn serve<F: Future<Output = HttpResponse>>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
-    answer: impl Fn(Request) -> F,
+    handler: impl Fn(Request) -> F,
 ) {
     let service = service_fn(|request| {
-        let answer = answer(request);
+        let handler = handler(request);
         async {
             sleep(RESPONSE_PAUSE).await;
-            Ok::<_, Infallible>(answer.await)
+            Ok::<_, Infallible>(handler.await)
         }
     });
     let mut http = http1::Builder::new();
@@ -108,7 +108,7 @@ pub(super) async fn serve<F: Future<Output = HttpResponse>>(
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
     if timeout(LIFE, connection.as_mut()).await.is_err() {
         connection.as_mut().graceful_shutdown();
-        let _ends_either_way = timeout(LIFE, connection).await;
+        let _result = timeout(LIFE, connection).await;
     }
 }
 
@@ -131,16 +131,16 @@ pub(super) fn response(
     kind: &'static str,
     body: impl Into<Bytes>,
 ) -> HttpResponse {
-    let mut answer = HttpResponse::new(Full::new(body.into()));
-    *answer.status_mut() = status;
+    let mut handler = HttpResponse::new(Full::new(body.into()));
+    *handler.status_mut() = status;
     let headers = [
         (header::CONTENT_TYPE, kind),
         (header::CACHE_CONTROL, "no-store"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::CONTENT_SECURITY_POLICY, POLICY),
     ];
-    answer
+    handler
         .headers_mut()
         .extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
-    answer
+    handler
 }

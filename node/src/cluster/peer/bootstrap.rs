@@ -299,16 +299,16 @@ impl LocalNode {
         (raft, lease, store): (&Raft, &LeaseKeeper, &LogStore),
     ) -> BootstrapError {
         let mut is_registered = false;
-        let mut heard = tokio::time::Instant::now();
+        let mut last_contact = tokio::time::Instant::now();
         let mut last_append = None;
         loop {
             tokio::time::sleep(ROUND).await;
             let appended = lease.last_append();
             if appended != last_append || raft.is_leader() {
-                (last_append, heard) = (appended, tokio::time::Instant::now());
+                (last_append, last_contact) = (appended, tokio::time::Instant::now());
             }
             is_registered |= self.is_registered();
-            if is_registered && heard.elapsed() < SILENCE {
+            if is_registered && last_contact.elapsed() < SILENCE {
                 continue;
             }
             let purpose = if is_registered {
@@ -329,7 +329,7 @@ impl LocalNode {
                 }
             }
             // The founder stopped before it initialized the group.
-            if heard.elapsed() > GIVE_UP + SILENCE && is_unknown && store.is_empty() {
+            if last_contact.elapsed() > GIVE_UP + SILENCE && is_unknown && store.is_empty() {
                 return BootstrapError::NeverStarted;
             }
         }
@@ -360,11 +360,11 @@ pub(crate) async fn found(
 ) -> Result<(), BootstrapError> {
     let begun = tokio::time::Instant::now();
     loop {
-        let answers = peers
+        let responses = peers
             .hello(local_node, HelloPurpose::Query)
             .await
             .into_iter();
-        let ready = answers.filter(|(_, reply)| {
+        let ready = responses.filter(|(_, reply)| {
             let reply = reply.as_ref();
             reply.is_ok_and(|reply| reply.group == group)
         });

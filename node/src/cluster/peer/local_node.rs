@@ -264,9 +264,9 @@ impl LocalNode {
             let metrics = metrics.borrow_watched();
             metrics.membership_config.voter_ids().collect()
         };
-        let answers = peers.hello(self, HelloPurpose::Query).await.into_iter();
-        let answers = answers.filter_map(|(other, reply)| Some((other, reply.ok()?)));
-        let fit = answers.filter(|(other, reply)| {
+        let responses = peers.hello(self, HelloPurpose::Query).await.into_iter();
+        let responses = responses.filter_map(|(other, reply)| Some((other, reply.ok()?)));
+        let fit = responses.filter(|(other, reply)| {
             voters.contains(&reply.node)
                 && stays(&other.name)
                 && reply.fault.is_empty()

@@ -95,9 +95,9 @@ impl Peers {
     /// Sends `request` to all peers concurrently. If a peer fails, tries its other address.
     pub(crate) async fn ask(&self, request: &v1::HelloRequest) -> HelloResults {
         let peers = self.now();
-        let answers = peers.iter().map(|other| async move {
-            let answer = other.ask(request.clone()).await;
-            let other = match (&answer, self.elsewhere(other)) {
+        let responses = peers.iter().map(|other| async move {
+            let response = other.ask(request.clone()).await;
+            let other = match (&response, self.elsewhere(other)) {
                 (Err(_), Some(elsewhere)) => {
                     let there = elsewhere.ask(request.clone()).await;
                     if self.confirm_address(&elsewhere, &there) {
@@ -107,10 +107,10 @@ impl Peers {
                 }
                 _ => other,
             };
-            self.confirm_address(other, &answer);
-            (other.clone(), answer)
+            self.confirm_address(other, &response);
+            (other.clone(), response)
         });
-        join_all(answers).await
+        join_all(responses).await
     }
 
     /// Returns a client for the alternative address of an ATM whose address is changing.
@@ -129,11 +129,11 @@ impl Peers {
     fn confirm_address(
         &self,
         other: &PeerClient,
-        answer: &Result<v1::HelloResponse, Status>,
+        response: &Result<v1::HelloResponse, Status>,
     ) -> bool {
-        let is_expected = answer
+        let is_expected = response
             .as_ref()
-            .is_ok_and(|answer| answer.name == other.name);
+            .is_ok_and(|response| response.name == other.name);
         if is_expected {
             self.channels.record_response(&other.name, &other.address);
         }
@@ -160,8 +160,8 @@ impl PeerClient {
     pub(crate) async fn missing_programs(&self, paths: Vec<String>) -> Vec<String> {
         let mut client = self.client.clone();
         let asked = client.find_programs(v1::FindProgramsRequest { paths });
-        let answer = within(HELLO_TIMEOUT, asked).await;
-        answer.map_or_else(|_| Vec::new(), |answer| answer.missing)
+        let response = within(HELLO_TIMEOUT, asked).await;
+        response.map_or_else(|_| Vec::new(), |response| response.missing)
     }
 
     /// Sends this ATM's health check results to the peer.

@@ -237,7 +237,7 @@ impl peer_service_server::PeerService for PeerService {
         // The seed is irrelevant, because the task that forwards requests uses no random numbers.
         let mut replies = seeded(0, async { consensus.raft.stream_append(requests) })
             .await
-            .inspect(move |_answered| {
+            .inspect(move |_responded| {
                 if let Some(lease) = &late {
                     lease.append_received();
                 }
@@ -308,7 +308,7 @@ impl peer_service_server::PeerService for PeerService {
         let meta = first.meta.take().ok_or(MalformedMessage::Missing("meta"));
         let meta = meta.and_then(codec::meta_from);
         let meta = meta.map_err(|why| malformed(&from, why))?;
-        let answer = |vote: &_| {
+        let respond = |vote: &_| {
             let vote = Some(codec::vote_to(vote));
             Ok(Response::new(v1::SnapshotResponse { vote }))
         };
@@ -322,7 +322,7 @@ impl peer_service_server::PeerService for PeerService {
         // Reject a stale leader at once with the current vote, so that it cannot cancel another
         // leader's snapshot transfer.
         if own.leader_id().term > vote.leader_id().term {
-            return answer(&own);
+            return respond(&own);
         }
         consensus.lease.append_received();
         let (bytes, turn) = self.snapshots.receive(first, rest).await?;
@@ -336,7 +336,7 @@ impl peer_service_server::PeerService for PeerService {
         check(&snapshot.meta)?;
         let response = consensus.raft.install_full_snapshot(vote, snapshot).await;
         let response = response.map_err(|error| Status::unavailable(error.to_string()))?;
-        answer(&response.vote)
+        respond(&response.vote)
     }
 
     async fn transfer_leader(
@@ -349,8 +349,8 @@ impl peer_service_server::PeerService for PeerService {
         consensus.check_sender(&from, request.from.map_or(0, |vote| vote.node))?;
         let request = codec::transfer_from(request).map_err(|why| malformed(&from, why))?;
         consensus.check(&from, |known| plausible::transfer(known, &request))?;
-        let answer = consensus.raft.handle_transfer_leader(request).await;
-        let refusal = match answer {
+        let respond = consensus.raft.handle_transfer_leader(request).await;
+        let refusal = match respond {
             Ok(Ok(())) => String::new(),
             Ok(Err(error)) => error.to_string(),
             Err(error) => return Err(Status::unavailable(error.to_string())),

@@ -42,7 +42,7 @@ const GROUP: &[u8] = b"a group";
 const FAR: u64 = u64::MAX;
 
 /// A node ID that is not in the group.
-const STRANGER: u64 = 77;
+const NON_MEMBER: u64 = 77;
 
 /// A generous timeout for a loaded machine.
 const SOON: Duration = Duration::from_secs(60);
@@ -101,7 +101,7 @@ async fn only_other_members_report() {
     for (from, expected) in [
         (target.known().other, Ok(())),
         (target.id, Err(Code::FailedPrecondition)),
-        (STRANGER, Err(Code::FailedPrecondition)),
+        (NON_MEMBER, Err(Code::FailedPrecondition)),
     ] {
         let result = target.send(Message::Report(from)).await;
         assert_eq!(result.map_err(|status| status.code()), expected, "{from}");
@@ -364,7 +364,7 @@ fn invalid_messages(known: &Known) -> Vec<(&'static str, Message)> {
     );
     ask(
         "a vote for a stranger",
-        Some(vote(term, STRANGER, false)),
+        Some(vote(term, NON_MEMBER, false)),
         last,
     );
 

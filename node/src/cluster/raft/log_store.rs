@@ -499,7 +499,7 @@ impl Writer {
     async fn run(mut self) {
         while let Some(job) = self.next().await {
             self.begin();
-            self.perform(job).await.answer();
+            self.perform(job).await.respond();
             self.end();
         }
     }
@@ -555,7 +555,7 @@ enum Performed {
 }
 
 impl Performed {
-    fn answer(self) {
+    fn respond(self) {
         match self {
             Self::Appended(callbacks, result) => {
                 let failure = result.err().map(|error| error.to_string());

@@ -207,7 +207,7 @@ impl PeerConnection {
     /// as a vote for the responder. Otherwise openraft would lead with it, either without an
     /// election or without ever committing again.
     fn held(&self, term: u64, vote: Vote) -> Result<Vote, Implausible> {
-        plausible::answer(term, &vote)?;
+        plausible::response(term, &vote)?;
         let held = vote.leader_id();
         if held.term > term && held.voted_for == self.from.me.0 {
             return Ok(Vote::new(held.term, self.to.target));
@@ -223,7 +223,7 @@ impl PeerConnection {
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let response = codec::vote_reply_from(reply).map_err(Implausible::from);
         let response = response.and_then(|response| {
-            plausible::answer(term, &response.vote)?;
+            plausible::response(term, &response.vote)?;
             Ok(response)
         });
         response.map_err(|why| self.reject(&why))
@@ -337,7 +337,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
                     client.append(outgoing),
                 )
                 .await?;
-            Ok(answers(self, replies, sent).boxed())
+            Ok(responses(self, replies, sent).boxed())
         }
         .boxed()
     }
@@ -381,8 +381,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             reply = send => {
-                let answer = codec::vote_from(reply?.vote).map_err(Implausible::from);
-                let held = answer.and_then(|answer| self.held(vote.leader_id().term, answer));
+                let peer_response = codec::vote_from(reply?.vote).map_err(Implausible::from);
+                let held = peer_response.and_then(|peer_response| self.held(vote.leader_id().term, peer_response));
                 let held = held.map_err(|why| self.reject(&why))?;
                 Ok(SnapshotResponse::new(held))
             }
@@ -413,7 +413,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
 
 /// Returns the responses of one append stream, in order. Each acknowledgement reaches the lease
 /// before it reaches openraft.
-fn answers<'s>(
+fn responses<'s>(
     link: &'s PeerConnection,
     replies: tonic::Streaming<v1::AppendResponse>,
     sent: Sent,

@@ -233,30 +233,30 @@ fn append(
     let written = known.log_id_list.last().copied();
     let written = written.filter(|written| term(*written) == request.vote.leader_id().term);
     let mut last = None;
-    let about = |at: LogId| {
+    let check_log_id = |at: LogId| {
         check_not_future(at, &request.vote)?;
         contradicts_nothing(at, request.leader_commit)?;
         contradicts_nothing(at, committed)?;
         contradicts_nothing(at, written)
     };
     if let Some(commit) = request.leader_commit {
-        about(commit)?;
+        check_log_id(commit)?;
     }
     if let Some(before) = request.prev_log_id {
-        about(before)?;
+        check_log_id(before)?;
         last = Some(before);
     }
     for entry in &request.entries {
         let at = entry.log_id();
         follows(last, at)?;
-        about(at)?;
+        check_log_id(at)?;
         last = Some(at);
     }
     Ok(last)
 }
 
 /// Checks the vote in the response to a message of term `own`.
-pub(crate) fn answer(own: u64, vote: &Vote) -> Result<(), Implausible> {
+pub(crate) fn response(own: u64, vote: &Vote) -> Result<(), Implausible> {
     in_reach(own, vote.leader_id().term)
 }
 

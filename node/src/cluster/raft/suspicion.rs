@@ -232,20 +232,20 @@ impl LeaderMonitor {
         resend: Duration,
     ) -> Wake {
         let now = self.node.clock.now();
-        let heard = self
+        let last_contact = self
             .node
             .lease
             .last_append()
             .unwrap_or_default()
             .max(leader.since);
-        let refused = leader.refused.is_some_and(|at| at >= heard);
-        let silence = now.saturating_since(heard);
+        let refused = leader.refused.is_some_and(|at| at >= last_contact);
+        let silence = now.saturating_since(last_contact);
         if !refused && silence < self.node.timing.detection {
             rules.set_own_suspicion(None);
             leader.sent_at = None;
             return Wake {
                 now,
-                until: heard + self.node.timing.detection,
+                until: last_contact + self.node.timing.detection,
                 send_due: false,
             };
         }
@@ -317,7 +317,7 @@ impl LeaderMonitor {
     /// different leader by now.
     async fn start_election(&self, leader: &FollowedLeader, suspecting: Vec<NodeId>) {
         let name = self.node.name_of(leader.id);
-        let heard = self
+        let last_contact = self
             .node
             .lease
             .last_append()
@@ -328,10 +328,15 @@ impl LeaderMonitor {
             .map(|id| self.node.name_of(id))
             .collect();
         let by = by.join(" and ");
-        let why = if leader.refused.is_some_and(|at| at >= heard) {
+        let why = if leader.refused.is_some_and(|at| at >= last_contact) {
             format!("the host of {name} refuses connections to its atmd, say {by}")
         } else {
-            let silent_ms = self.node.clock.now().saturating_since(heard).as_millis();
+            let silent_ms = self
+                .node
+                .clock
+                .now()
+                .saturating_since(last_contact)
+                .as_millis();
             format!("{name} was silent for {silent_ms} ms, say {by}")
         };
         info!(why, "a quorum suspects the leader; starting an election");

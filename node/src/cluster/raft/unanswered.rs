@@ -45,14 +45,14 @@ impl HeartbeatPause {
         let watching = async {
             let mut resumed = TypeConfig::now();
             loop {
-                let before = last_answer(me, &metrics.borrow_watched());
+                let before = last_response(me, &metrics.borrow_watched());
                 let Some((_, sent)) = before else {
                     sleep(timing.heartbeat).await;
                     continue;
                 };
                 let since = sent.map_or_else(TypeConfig::now, |sent| sent.max(resumed));
                 TypeConfig::sleep_until(since + timing.detection).await;
-                let has_news = |now: &RaftMetrics<TypeConfig>| last_answer(me, now) != before;
+                let has_news = |now: &RaftMetrics<TypeConfig>| last_response(me, now) != before;
                 if has_news(&metrics.borrow_watched()) {
                     continue;
                 }
@@ -70,7 +70,7 @@ impl HeartbeatPause {
 
 /// Returns the leader's vote and the send time of the last round that a quorum acknowledged.
 /// Returns `None` if this ATM is not the leader or is the only voter.
-fn last_answer(
+fn last_response(
     me: NodeId,
     metrics: &RaftMetrics<TypeConfig>,
 ) -> Option<(Vote, Option<RaftInstant>)> {

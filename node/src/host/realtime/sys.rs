@@ -16,10 +16,10 @@ pub(super) fn use_round_robin(thread: Pid, priority: u8) -> io::Result<()> {
     };
     let policy = libc::SCHED_RR | libc::SCHED_RESET_ON_FORK;
     // SAFETY: `param` is a valid sched_param that outlives the call, and the kernel only reads it.
-    let answer = unsafe {
+    let result = unsafe {
         libc::sched_setscheduler(thread.as_raw_nonzero().get(), policy, &raw const param)
     };
-    if answer == 0 {
+    if result == 0 {
         Ok(())
     } else {
         Err(io::Error::last_os_error())

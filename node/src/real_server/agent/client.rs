@@ -58,9 +58,9 @@ impl AtmClient {
         let (mut pause, mut logged) = (PAUSE_MIN, String::new());
         let mut from = None;
         loop {
-            let mut heard = None;
+            let mut last_state = None;
             let ended = tokio::select! {
-                ended = self.session(from, &mut heard) => ended,
+                ended = self.session(from, &mut last_state) => ended,
                 () = self.keyring.renewed() => Err(Status::cancelled("this server's certificate was replaced")),
             };
             if self.reports.has_changed().is_err() {
@@ -79,7 +79,7 @@ impl AtmClient {
                 Ok(()) => "the ATM closed the connection".to_owned(),
                 Err(status) => status.message().to_owned(),
             };
-            if let Some(is_known) = heard {
+            if let Some(is_known) = last_state {
                 if is_known {
                     info!(atm = %self.atm, why, "server agent disconnected from ATM");
                 }
@@ -102,9 +102,13 @@ impl AtmClient {
         }
     }
 
-    /// Runs one connection until it breaks. Once the ATM responds, `heard` is set to whether the
-    /// ATM recognizes this host.
-    async fn session(&self, from: Option<IpAddr>, heard: &mut Option<bool>) -> Result<(), Status> {
+    /// Runs one connection until it breaks. Once the ATM responds, `last_state` is set to whether
+    /// the ATM recognizes this host.
+    async fn session(
+        &self,
+        from: Option<IpAddr>,
+        last_state: &mut Option<bool>,
+    ) -> Result<(), Status> {
         let address = peer_address(self.atm, self.port);
         let channel = Channels::new(Arc::clone(&self.host), self.keyring.clone())
             .to_atm(&address, from)
@@ -126,7 +130,7 @@ impl AtmClient {
             let plan = wire::plan_from(plan).map_err(malformed)?;
             // An ATM sends an empty ATM list to an unknown host, and soon disconnects.
             let is_known = !plan.atms.is_empty();
-            if heard.replace(is_known).is_none() && is_known {
+            if last_state.replace(is_known).is_none() && is_known {
                 info!(atm = %self.atm, version = plan.version.0, "server agent connected to ATM");
             }
             let event = AtmEvent::Plan(self.atm, plan, sends_from);

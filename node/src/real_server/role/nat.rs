@@ -58,19 +58,19 @@ mod tests {
             ),
             (&[], "has no router in its default route"),
         ] {
-            let said = warning(found, GATEWAY).unwrap();
-            assert!(said.contains(words), "{said}");
+            let output = warning(found, GATEWAY).unwrap();
+            assert!(output.contains(words), "{output}");
             assert!(
-                said.contains("ip route replace default via 192.168.7.1"),
-                "{said}"
+                output.contains("ip route replace default via 192.168.7.1"),
+                "{output}"
             );
         }
         let gateway6: IpAddr = "fd00::1".parse().unwrap();
         assert_eq!(warning(&[gateway6], gateway6), None);
-        let said = warning(&[], gateway6).unwrap();
+        let output = warning(&[], gateway6).unwrap();
         assert!(
-            said.contains("ip -6 route replace default via fd00::1"),
-            "{said}"
+            output.contains("ip -6 route replace default via fd00::1"),
+            "{output}"
         );
     }
 }

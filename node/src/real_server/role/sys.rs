@@ -171,7 +171,7 @@ pub(super) fn receive_drops(socket: BorrowedFd<'_>) -> io::Result<u32> {
     let mut length = libc::socklen_t::try_from(size_of_val(&info)).unwrap_or(0);
     // SAFETY: the kernel writes at most `length` bytes to `info`, which has that size, and updates
     // `length`.
-    let answer = unsafe {
+    let result = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
             libc::SOL_SOCKET,
@@ -180,7 +180,7 @@ pub(super) fn receive_drops(socket: BorrowedFd<'_>) -> io::Result<u32> {
             &raw mut length,
         )
     };
-    if answer < 0 {
+    if result < 0 {
         Err(io::Error::last_os_error())
     } else {
         Ok(info[SK_MEMINFO_DROPS])

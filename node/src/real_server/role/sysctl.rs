@@ -255,8 +255,9 @@ fn write_path(path: &Path, value: i32) -> Result<(), ServerRoleError> {
 mod tests {
     use super::*;
 
-    fn values(of: &[(&str, i32)]) -> Vec<(String, i32)> {
-        of.iter()
+    fn values(pairs: &[(&str, i32)]) -> Vec<(String, i32)> {
+        pairs
+            .iter()
             .map(|(name, value)| ((*name).to_owned(), *value))
             .collect()
     }

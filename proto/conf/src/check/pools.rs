@@ -102,9 +102,9 @@ impl<'a> Checker<'a> {
             line,
             timeout > frequency && self.findings.errors() == errors,
         ) {
-            let [name, of] = directives.map(Directive::name);
+            let [name, limit_name] = directives.map(Directive::name);
             let (long, short) = (print_duration(*timeout), print_duration(*frequency));
-            let message = format!("`{name}` ({long}) is longer than `{of}` ({short})");
+            let message = format!("`{name}` ({long}) is longer than `{limit_name}` ({short})");
             self.findings.push(
                 Finding::warning(Code::TimeoutExceedsFrequency, line.span(), message)
                     .help("the next check waits for the last one; give the check less time, or check less often"),

@@ -96,9 +96,9 @@ impl Claim {
         timeline: &mut Timeline,
     ) -> bool {
         match (&self.step, result) {
-            (ClaimStep::ConfigInFlight, ActionResult::Proposed(answer)) => {
+            (ClaimStep::ConfigInFlight, ActionResult::Proposed(response)) => {
                 self.step = ClaimStep::Config;
-                self.retry_at = match answer {
+                self.retry_at = match response {
                     Ok(Response::Refused(_)) => now + REFUSAL_DELAY,
                     Ok(_) | Err(_) => now + RETRY_DELAY,
                 };
@@ -116,10 +116,10 @@ impl Claim {
                 self.step = ClaimStep::Barrier(CommittedEpoch { epoch, longest });
                 true
             }
-            (ClaimStep::BeginInFlight, ActionResult::Proposed(answer)) => {
+            (ClaimStep::BeginInFlight, ActionResult::Proposed(response)) => {
                 self.step = ClaimStep::Begin;
                 self.retry_at = now
-                    + if answer.is_ok() {
+                    + if response.is_ok() {
                         REFUSAL_DELAY
                     } else {
                         RETRY_DELAY

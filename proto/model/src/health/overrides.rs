@@ -148,10 +148,10 @@ impl State {
         let changed = self.health.overrides != before;
         if changed {
             let text = format!("{}, by {by}", action.describe());
-            let about = (key.server.as_str(), key.service.as_str());
+            let target = (key.server.as_str(), key.service.as_str());
             self.health
                 .events
-                .add(at_ms, EventKind::AdminStateSet, about, text);
+                .add(at_ms, EventKind::AdminStateSet, target, text);
         }
         Ok(Response::Changed(changed))
     }
@@ -168,11 +168,11 @@ impl State {
             .collect();
         for key in stale {
             self.health.overrides.remove(&key);
-            let about = (key.server.as_str(), key.service.as_str());
+            let target = (key.server.as_str(), key.service.as_str());
             let text = format!("version {number} no longer has it");
             self.health
                 .events
-                .add(0, EventKind::AdminStateCleared, about, text);
+                .add(0, EventKind::AdminStateCleared, target, text);
         }
     }
 

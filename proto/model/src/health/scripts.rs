@@ -102,27 +102,27 @@ impl State {
             }
             ScriptStep::End(how) => (EventKind::ScriptEnded, format!("{what}: {how}")),
         };
-        let about = (run.server.clone(), run.service.clone());
+        let target = (run.server.clone(), run.service.clone());
         if kind == EventKind::ScriptEnded {
             self.health.runs.remove(&number);
         }
-        let about = (about.0.as_str(), about.1.as_str());
-        self.health.events.add(at_ms, kind, about, text);
+        let target = (target.0.as_str(), target.1.as_str());
+        self.health.events.add(at_ms, kind, target, text);
         Ok(Response::Noted(true))
     }
 
     /// Queues the service's `Up` or `Down` script, if its `UserCheck` block defines one.
     pub(crate) fn want_script(&mut self, server: ServerId, service: &str, up: bool, at_ms: u64) {
         debug_assert_ne!(service, HOST);
-        let Some((run, about)) = self.script_for(server, service, up) else {
+        let Some((run, target)) = self.script_for(server, service, up) else {
             return;
         };
         if self.health.runs.len() >= RUNS_MAX {
-            let about = (about.0.as_str(), about.1.as_str());
+            let target = (target.0.as_str(), target.1.as_str());
             let text = format!("{}: {RUNS_MAX} others wait", run.program.path);
             self.health
                 .events
-                .add(at_ms, EventKind::ScriptRefused, about, text);
+                .add(at_ms, EventKind::ScriptRefused, target, text);
             return;
         }
         self.health.next_run += 1;

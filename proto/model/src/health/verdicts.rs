@@ -262,12 +262,12 @@ impl State {
             (_, false) => EventKind::ServiceDown,
         };
         let name = self.servers.get(&server).map_or("", |known| &known.name);
-        let about = (name, service.as_str());
+        let check_target = (name, service.as_str());
         let text = match target.vip {
             Some(vip) if self.vips_of(server, &service).len() > 1 => format!("at {vip}: {reason}"),
             _ => reason.clone(),
         };
-        self.health.events.add(at_ms, kind, about, text);
+        self.health.events.add(at_ms, kind, check_target, text);
         if !healthy {
             let since_ms = at_ms;
             self.health

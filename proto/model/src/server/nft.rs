@@ -104,9 +104,9 @@ pub fn ruleset(rules: &ServerRules<'_>) -> String {
     text + "}\n"
 }
 
-fn clamp(answers: &str, mss: u32) -> String {
+fn clamp(replies: &str, mss: u32) -> String {
     format!(
-        "    {answers} tcp flags & syn == syn tcp option maxseg size > {mss} tcp option maxseg size set {mss}\n"
+        "    {replies} tcp flags & syn == syn tcp option maxseg size > {mss} tcp option maxseg size set {mss}\n"
     )
 }
 
@@ -125,8 +125,11 @@ fn set(name: &str, kind: &str, addresses: &[IpAddr]) -> String {
 mod tests {
     use super::*;
 
-    fn addresses(of: &[&str]) -> Vec<IpAddr> {
-        of.iter().map(|address| address.parse().unwrap()).collect()
+    fn addresses(texts: &[&str]) -> Vec<IpAddr> {
+        texts
+            .iter()
+            .map(|address| address.parse().unwrap())
+            .collect()
     }
 
     fn vips() -> Vec<IpAddr> {

@@ -113,7 +113,7 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
             let offers = offers(current, &service.virtual_host, &service.name);
             let offering = offers.map(|(server, _)| server.name);
             let fallback = fallbacks(&current.config)
-                .find(|(of, _)| *of == service.name)
+                .find(|(listed, _)| *listed == service.name)
                 .map(|(_, server)| server.to_owned());
             Some((*id, offering.chain(fallback).collect()))
         })
@@ -125,7 +125,8 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
         else {
             continue;
         };
-        let is_offered = server.configured && names.is_some_and(|of| of.contains(&server.name));
+        let is_offered =
+            server.configured && names.is_some_and(|listed| listed.contains(&server.name));
         // NAT and outbound connections use the server's own address, so they need no VIP there.
         let by_own_address = server.method == ForwardingMethod::Nat || service.is_outbound();
         if *count == 0 || is_offered || by_own_address {
@@ -304,8 +305,11 @@ EndVirtualHost
         ServerPart::from_config(&Resolved { config, hosts }, name)
     }
 
-    fn addresses(of: &[&str]) -> Vec<IpAddr> {
-        of.iter().map(|address| address.parse().unwrap()).collect()
+    fn addresses(listed: &[&str]) -> Vec<IpAddr> {
+        listed
+            .iter()
+            .map(|address| address.parse().unwrap())
+            .collect()
     }
 
     #[test]
@@ -432,10 +436,10 @@ EndVirtualHost
     fn senders_are_listed_only_where_all_are_known() {
         let v4: IpAddr = "10.1.0.11".parse().unwrap();
         let v6: IpAddr = "2001:db8::11".parse().unwrap();
-        let known = |of: &[&[&str]]| -> Vec<(String, Vec<IpAddr>)> {
-            let named = (1..).zip(of);
+        let known = |listed: &[&[&str]]| -> Vec<(String, Vec<IpAddr>)> {
+            let named = (1..).zip(listed);
             named
-                .map(|(n, of)| (format!("atm{n}"), addresses(of)))
+                .map(|(n, listed)| (format!("atm{n}"), addresses(listed)))
                 .collect()
         };
         let both = known(&[&["10.1.0.1"], &["10.1.0.2", "2001:db8::2"]]);

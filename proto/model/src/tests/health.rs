@@ -172,13 +172,13 @@ fn a_server_serves_the_vips_at_which_it_answers() {
     let both = format!("VirtualHost www.my.org\n  Address {vip4}\n  Address {vip6}\n");
     config(&mut state, &FILE.replace("VirtualHost 10.0.0.100\n", &both));
     begin(&mut state, 1, 1);
-    let of = |vip: &str, name: &str| {
+    let lookup = |vip: &str, name: &str| {
         let mut services = state.services().iter();
         let found = services
             .find(|(_, entry)| entry.vip == vip.parse::<IpAddr>().unwrap() && entry.name == name);
         *found.unwrap().0
     };
-    let (smtp4, smtp6) = (of(vip4, "smtp"), of(vip6, "smtp"));
+    let (smtp4, smtp6) = (lookup(vip4, "smtp"), lookup(vip6, "smtp"));
     let at = |vip: &str| CheckTarget {
         vip: Some(vip.parse().unwrap()),
         ..CheckTarget::new(S1, "smtp")
@@ -358,7 +358,7 @@ fn each_change_of_a_service_runs_its_script_once() {
     );
     verdict(&mut state, S1, "smtp", true);
     let runs: Vec<_> = state.script_runs().values().cloned().collect();
-    let told: Vec<_> = runs
+    let reported: Vec<_> = runs
         .iter()
         .map(|run| {
             (
@@ -371,7 +371,7 @@ fn each_change_of_a_service_runs_its_script_once() {
         .collect();
     let address = || "10.0.0.11".to_owned();
     assert_eq!(
-        told,
+        reported,
         [
             ("/etc/down", false, address(), 25),
             ("/etc/up", true, address(), 25)

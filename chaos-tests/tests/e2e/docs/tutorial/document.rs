@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn slips_of_the_pen_are_told() {
-        for (text, said) in [
+        for (text, printed) in [
             ("```sh\nx\n```\n", "on which host"),
             ("```sh host=a rety=3\nx\n```\n", "what is rety=3"),
             ("```text expect\nx\n```\n", "nothing was run"),
@@ -194,7 +194,7 @@ mod tests {
             ("```text host=a\nx\n```\n", "only shown"),
         ] {
             let error = blocks(text).unwrap_err();
-            assert!(error.contains(said), "{error}");
+            assert!(error.contains(printed), "{error}");
         }
     }
 

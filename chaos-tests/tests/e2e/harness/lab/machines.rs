@@ -8,9 +8,9 @@ use chaos_tests::lab::{
     Host, Identity, LabError, MachineSpec, Privileges, available, ready, skipped,
 };
 
-fn said(host: &Host<'_>, script: &str) -> String {
-    let said = host.said(["sh", "-c", script]).unwrap();
-    said.trim().to_owned()
+fn script_output(host: &Host<'_>, script: &str) -> String {
+    let script_output = host.capture_stdout(["sh", "-c", script]).unwrap();
+    script_output.trim().to_owned()
 }
 
 #[test]
@@ -31,12 +31,12 @@ fn a_machine_is_isolated_and_only_its_disk_survives_a_power_cut() {
     let lab = lab(1).unwrap();
     lab.start_machine("atm1", &spec).unwrap();
     let host = lab.host("atm1").unwrap();
-    assert_eq!(said(&host, "hostname"), "first.my.org");
-    let first = said(&host, "tr '\\0' ' ' < /proc/1/cmdline | cut -d' ' -f1");
+    assert_eq!(script_output(&host, "hostname"), "first.my.org");
+    let first = script_output(&host, "tr '\\0' ' ' < /proc/1/cmdline | cut -d' ' -f1");
     assert_eq!(first, "sh", "its processes are its own");
     // The machine uses its lab host's network and resolves the other hosts by name.
-    assert!(said(&host, "ip -br addr show eth0").contains("10.1.0.1/24"));
-    let other = said(&host, "getent hosts serv1 | cut -d' ' -f1");
+    assert!(script_output(&host, "ip -br addr show eth0").contains("10.1.0.1/24"));
+    let other = script_output(&host, "getent hosts serv1 | cut -d' ' -f1");
     assert_eq!(other, "10.1.0.11");
     // Files that the machine writes are invisible to the real host and to other lab hosts.
     let starts = Path::new("/etc/lab-machine-starts");
@@ -48,14 +48,20 @@ fn a_machine_is_isolated_and_only_its_disk_survives_a_power_cut() {
     // Start a process in a new session, which the lab does not track.
     let sleep = "setsid sleep 600 >/dev/null 2>&1 &";
     let write = "echo kept > /root/kept; echo too > /srv/shared/file";
-    said(&host, &format!("{write}; {sleep}"));
+    script_output(&host, &format!("{write}; {sleep}"));
     let sleeping = sleeper(host.namespace());
     lab.power_off("atm1").unwrap();
     assert!(!sleeping.is_alive());
 
     lab.start_machine("atm1", &spec).unwrap();
-    assert_eq!(said(&host, "cat /root/kept /srv/shared/file"), "kept\ntoo");
-    assert_eq!(said(&host, "cat /etc/lab-machine-starts"), "once\nonce");
+    assert_eq!(
+        script_output(&host, "cat /root/kept /srv/shared/file"),
+        "kept\ntoo"
+    );
+    assert_eq!(
+        script_output(&host, "cat /etc/lab-machine-starts"),
+        "once\nonce"
+    );
 
     let twice = lab.start_machine("atm1", &spec).unwrap_err();
     assert!(matches!(twice, LabError::AlreadyRunning { .. }), "{twice}");
@@ -68,7 +74,7 @@ fn a_machine_is_isolated_and_only_its_disk_survives_a_power_cut() {
     assert!(error.to_string().contains("nothing works here"), "{error}");
 
     // Taking the lab down also stops the machine.
-    said(&host, sleep);
+    script_output(&host, sleep);
     let sleeping = sleeper(host.namespace());
     drop(host);
     lab.down();
@@ -89,7 +95,7 @@ fn sleeper(namespace: &str) -> Identity {
             command == b"sleep\x00600\x00"
         };
         let pids = pids.split_whitespace().filter_map(|pid| pid.parse().ok());
-        let found: Vec<Identity> = pids.filter(sleeps).filter_map(Identity::of).collect();
+        let found: Vec<Identity> = pids.filter(sleeps).filter_map(Identity::from_pid).collect();
         match found[..] {
             [one] => Ok(one),
             _ => Err(format!("{found:?}")),

@@ -71,7 +71,7 @@ fn faults_of_a_link_cut_what_they_name_and_nothing_else() {
         ] {
             let state = || {
                 let carrier = ["cat", "/sys/class/net/eth0/carrier"];
-                let carrier = lab.host("atm1").unwrap().said(carrier).unwrap();
+                let carrier = lab.host("atm1").unwrap().capture_stdout(carrier).unwrap();
                 (lab.status().unwrap().hosts[0].link, carrier)
             };
             // Injecting and healing are idempotent.

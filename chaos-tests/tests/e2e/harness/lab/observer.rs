@@ -146,7 +146,7 @@ fn a_prober_asks_and_its_answers_reach_no_client() {
     // A kernel that has the address replies like an ATM, from the same MAC address.
     let holder = lab.host("atm1").unwrap();
     let take = ["ip", "addr", "add", "10.1.0.100/32", "dev", "eth0"];
-    holder.said(take).unwrap();
+    holder.capture_stdout(take).unwrap();
     let observer = Observer::start(&lab).unwrap();
     let prober = Prober::start(&lab, VIP, Duration::from_millis(5)).unwrap();
     sleep(Duration::from_millis(300));
@@ -154,10 +154,12 @@ fn a_prober_asks_and_its_answers_reach_no_client() {
     let observation = observer.stop();
     observation.assert_single_owner();
     let events = observation.events.iter();
-    let answers = events.filter(|e| e.kind == Kind::ArpReply && e.source == holder.mac());
-    assert!(answers.count() >= 10, "in 300 ms");
+    let replies = events.filter(|e| e.kind == Kind::ArpReply && e.source == holder.mac());
+    assert!(replies.count() >= 10, "in 300 ms");
     let client = lab.host("client").unwrap();
-    let learned = client.said(["ip", "neigh", "show", "10.1.0.100"]).unwrap();
+    let learned = client
+        .capture_stdout(["ip", "neigh", "show", "10.1.0.100"])
+        .unwrap();
     assert_eq!(learned, "", "the client learned from the prober");
 }
 
@@ -177,7 +179,11 @@ fn nothing_is_missed_and_the_clients_own_kernel_does_not_see_the_copies() {
     let ports: BTreeSet<u16> = flows.map(|flow| flow.client_port).collect();
     assert!(ports.into_iter().eq(0..1000), "each frame once");
     let path = format!("/sys/class/net/{OBSERVER_INTERFACE}/statistics/tx_packets");
-    let sent = lab.host("client").unwrap().said(["cat", &path]).unwrap();
+    let sent = lab
+        .host("client")
+        .unwrap()
+        .capture_stdout(["cat", &path])
+        .unwrap();
     assert_eq!(sent, "0\n", "the client answered a copy");
 }
 

@@ -40,7 +40,7 @@ pub(crate) fn pin_neighbours(lab: &Lab) {
             let (address, mac) = (other.address(), format_mac(other.mac()));
             script += &format!("ip neigh replace {address} lladdr {mac} dev eth0 nud permanent\n");
         }
-        host.said(["sh", "-c", &script]).unwrap();
+        host.capture_stdout(["sh", "-c", &script]).unwrap();
     }
 }
 

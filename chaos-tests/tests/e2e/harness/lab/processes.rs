@@ -38,7 +38,7 @@ fn nothing_is_left_after_drop() {
     eventually("the child's pid", GONE_WAIT, || log().ends_with('\n')).unwrap();
     let text = log();
     let child = text.strip_prefix("hello ").unwrap().trim();
-    let child = Identity::of(child.parse().unwrap()).unwrap();
+    let child = Identity::from_pid(child.parse().unwrap()).unwrap();
     lab.kill("atm2", "parent").unwrap();
     assert!(child.is_alive());
     drop(host);
@@ -70,9 +70,9 @@ fn run(dir: &Path, programs: &Path, args: &[&str]) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_lab"));
     command.args([verb, "--dir"]).arg(dir).args(further);
     let output = command.env("ATM_BIN_DIR", programs).output().unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8_lossy(&said).into_owned();
-    (output.status.code().unwrap(), said)
+    let printed = [output.stdout, output.stderr].concat();
+    let printed = String::from_utf8_lossy(&printed).into_owned();
+    (output.status.code().unwrap(), printed)
 }
 
 #[test]
@@ -96,8 +96,8 @@ fn a_lab_that_is_up_runs_and_is_steered_from_outside_until_it_is_taken_down() {
         assert!(running(host), "{host}");
         let host = lab.host(host).unwrap();
         let config = host.dir().join("atmd.toml");
-        let said = fs::read_to_string(host.log(ATMD)).unwrap();
-        assert_eq!(said, format!("--config {}\n", config.display()));
+        let printed = fs::read_to_string(host.log(ATMD)).unwrap();
+        assert_eq!(printed, format!("--config {}\n", config.display()));
     }
     assert_eq!(code(&["fault", "kill", "atm1"]), 0);
     assert!(!running("atm1") && running("atm2"));
@@ -132,19 +132,22 @@ fn a_start_that_fails_says_why_and_leaves_nothing() {
         b"#!/bin/sh\necho the disk is on fire >&2; exit 3\n",
     )
     .unwrap();
-    let (code, said) = run(dir.path(), programs.path(), &["up"]);
-    assert_eq!(code, 1, "{said}");
-    assert!(said.contains("atmd on atm1 ended at once"), "{said}");
-    assert!(said.contains("the disk is on fire"), "{said}");
+    let (code, printed) = run(dir.path(), programs.path(), &["up"]);
+    assert_eq!(code, 1, "{printed}");
+    assert!(printed.contains("atmd on atm1 ended at once"), "{printed}");
+    assert!(printed.contains("the disk is on fire"), "{printed}");
     assert!(!dir.path().join("lab.json").exists());
     assert!(!registered().iter().any(|record| record.dir == dir.path()));
 
     fs::remove_file(daemon).unwrap();
-    let (code, said) = run(dir.path(), programs.path(), &["up"]);
-    assert!(code == 1 && said.contains("error: no atmd in "), "{said}");
+    let (code, printed) = run(dir.path(), programs.path(), &["up"]);
+    assert!(
+        code == 1 && printed.contains("error: no atmd in "),
+        "{printed}"
+    );
     for verb in [&["up", "--no-daemons"][..], &["down"]] {
-        let (code, said) = run(dir.path(), programs.path(), verb);
-        assert_eq!(code, 0, "{said}");
+        let (code, printed) = run(dir.path(), programs.path(), verb);
+        assert_eq!(code, 0, "{printed}");
     }
     let wrong = Lab::builder().conf("Servers\n Server\n").start();
     let wrong = wrong.err().unwrap();

@@ -109,22 +109,25 @@ fn atmd_works_in_the_sandbox_of_its_unit_and_scripts_leave_it() {
         .args([&at("machine.sh"), dir.path(), programs.parent().unwrap()])
         .output()
         .unwrap();
-    let said = fs::read_to_string(at("said")).unwrap();
-    let about = format!("{said}\n{ended:?}");
+    let output = fs::read_to_string(at("said")).unwrap();
+    let context = format!("{output}\n{ended:?}");
     let line = |word: &str| {
-        let mut lines = said.lines();
+        let mut lines = output.lines();
         let found = lines.find(|line| line.contains(word));
-        found.unwrap_or_else(|| panic!("no {word}: {about}"))
+        found.unwrap_or_else(|| panic!("no {word}: {context}"))
     };
-    assert!(line("service-down").contains("check by nobody"), "{about}");
+    assert!(
+        line("service-down").contains("check by nobody"),
+        "{context}"
+    );
     let script = line("script-ended");
-    assert!(script.contains("exit status 7"), "{about}");
+    assert!(script.contains("exit status 7"), "{context}");
     assert!(
         script.contains("down by root in /system.slice/run-"),
-        "{about}"
+        "{context}"
     );
-    assert!(said.contains("inet 10.1.0.100/32"), "{about}");
+    assert!(output.contains("inet 10.1.0.100/32"), "{context}");
     let exposure = line("exposure level").split_whitespace();
     let exposure = exposure.filter_map(|word| word.parse::<f32>().ok()).next();
-    assert!(exposure.is_some_and(|level| level < 4.0), "{about}");
+    assert!(exposure.is_some_and(|level| level < 4.0), "{context}");
 }

@@ -56,19 +56,22 @@ fn every_call_is_made_with_every_kind_of_key() {
     // The foreign certificates trust our ATMs, so the rejection has to come from the ATMs.
     let other = Authority::create().unwrap().also_trust(&authority);
     let mut void = vec![
-        (Some(self_signed(&authority)), Answer::NoConnection),
-        (None, Answer::Denied),
+        (Some(self_signed(&authority)), AccessOutcome::NoConnection),
+        (None, AccessOutcome::Denied),
     ];
     for role in Role::ALL {
         let revoked = key(&authority, role, "revoked", YEAR);
-        let answer = cluster.atmctl(&active, &["pki", "revoke", &revoked.own.serial]);
-        assert_eq!(answer.unwrap().code, Some(0));
-        void.push((Some(revoked), Answer::Invalid));
-        void.push((Some(key(&other, role, "eve", YEAR)), Answer::NoConnection));
+        let response = cluster.atmctl(&active, &["pki", "revoke", &revoked.own.serial]);
+        assert_eq!(response.unwrap().code, Some(0));
+        void.push((Some(revoked), AccessOutcome::Invalid));
+        void.push((
+            Some(key(&other, role, "eve", YEAR)),
+            AccessOutcome::NoConnection,
+        ));
         if role != Role::Peer {
             void.push((
                 Some(key(&authority, role, "late", Duration::ZERO)),
-                Answer::Invalid,
+                AccessOutcome::Invalid,
             ));
         }
     }
@@ -86,13 +89,13 @@ fn every_call_is_made_with_every_kind_of_key() {
         let tried = || {
             with_channel(&cluster, backup, keys.as_ref(), async |channel| {
                 for (path, _) in &calls {
-                    let answer = call(&channel, path, false).await;
+                    let response = call(&channel, path, false).await;
                     // A revocation also closes connections that were just opened with that
                     // certificate.
-                    if answer != *expected && answer == Answer::NoConnection {
+                    if response != *expected && response == AccessOutcome::NoConnection {
                         return Err(format!("{path} with {keys:?}"));
                     }
-                    assert_eq!(answer, *expected, "{path} with {keys:?}");
+                    assert_eq!(response, *expected, "{path} with {keys:?}");
                 }
                 Ok(())
             })
@@ -103,9 +106,9 @@ fn every_call_is_made_with_every_kind_of_key() {
     let valid = key(&authority, Role::Viewer, "vic", YEAR);
     wait_until("a place for a valid key", SETTLE_MAX, || {
         let ask = async |channel| call(&channel, &calls[0].0, false).await;
-        let answer = with_channel(&cluster, backup, Some(&valid), ask);
-        let is_connected = answer != Answer::NoConnection;
-        is_connected.then_some(()).ok_or(format!("{answer:?}"))
+        let response = with_channel(&cluster, backup, Some(&valid), ask);
+        let is_connected = response != AccessOutcome::NoConnection;
+        is_connected.then_some(()).ok_or(format!("{response:?}"))
     })
     .unwrap();
     for role in [
@@ -117,7 +120,7 @@ fn every_call_is_made_with_every_kind_of_key() {
     ] {
         let keys = key(&authority, role, "10.1.0.3", YEAR);
         for (path, allowed) in &calls {
-            let answers = with_channel(&cluster, backup, Some(&keys), async |channel| {
+            let responses = with_channel(&cluster, backup, Some(&keys), async |channel| {
                 [
                     call(&channel, path, false).await,
                     call(&channel, path, true).await,
@@ -130,10 +133,10 @@ fn every_call_is_made_with_every_kind_of_key() {
                 *allowed
             };
             let expected = [allowed, relays].map(|roles| match roles.contains(&role) {
-                true => Answer::Admitted,
-                false => Answer::Denied,
+                true => AccessOutcome::Admitted,
+                false => AccessOutcome::Denied,
             });
-            assert_eq!(answers, expected, "{path} as {role}");
+            assert_eq!(responses, expected, "{path} as {role}");
             if role == Role::Viewer {
                 assert_eq!(digest(), before, "{path}");
             }
@@ -153,10 +156,10 @@ fn an_atm_cannot_impersonate_another() {
     };
     let [first, second] = ["atm1", "atm2"].map(|atm| {
         with_channel(&cluster, atm, Some(&keys), async |channel| {
-            let answer = PeerServiceClient::new(channel)
+            let response = PeerServiceClient::new(channel)
                 .hello(hello("10.1.0.3"))
                 .await;
-            answer.unwrap().into_inner()
+            response.unwrap().into_inner()
         })
     });
     let from = second.node;
@@ -197,12 +200,12 @@ fn an_atm_cannot_impersonate_another() {
     let relay = async |channel| call(&channel, "/atm.admin.v1.AdminService/RevokeKey", true).await;
     assert_eq!(
         with_channel(&cluster, "atm1", Some(&retired), relay),
-        Answer::Denied
+        AccessOutcome::Denied
     );
     for refusal in &refusals {
-        let said = refusal.as_ref().map_or("", tonic::Status::message);
+        let output = refusal.as_ref().map_or("", tonic::Status::message);
         assert!(
-            said.contains("does not match its certificate"),
+            output.contains("does not match its certificate"),
             "{refusals:?}"
         );
     }
@@ -218,8 +221,8 @@ fn without_tls_knowing_the_cluster_id_grants_no_access() {
     let victim = &cluster.others(&active)[0];
     let hello = |from, to, request: peer::HelloRequest| {
         with_channel_from(&cluster, (from, to), None, async |channel| {
-            let answer = PeerServiceClient::new(channel).hello(request).await;
-            answer.unwrap().into_inner()
+            let response = PeerServiceClient::new(channel).hello(request).await;
+            response.unwrap().into_inner()
         })
     };
     let known = hello(&active, victim, peer::HelloRequest::default());
@@ -241,7 +244,10 @@ fn without_tls_knowing_the_cluster_id_grants_no_access() {
     hello("client", &active, forged);
     let apply =
         async |channel| call(&channel, "/atm.admin.v1.AdminService/ApplyConfig", true).await;
-    assert_eq!(with_channel(&cluster, &active, None, apply), Answer::Denied);
+    assert_eq!(
+        with_channel(&cluster, &active, None, apply),
+        AccessOutcome::Denied
+    );
 }
 
 #[test]
@@ -263,8 +269,15 @@ fn a_cluster_gets_a_new_authority_and_outlives_the_key_of_its_server() {
     };
     let (atms, servers) = (cluster.atms(), ["serv1".to_owned()]);
     let wait_for_notice = |words: &str| {
-        let told = |status: &Status| status.notices.iter().any(|told| told.contains(words));
-        cluster.wait_for(words, &atms, SETTLE_MAX, told).unwrap();
+        let has_notice = |status: &Status| {
+            status
+                .notices
+                .iter()
+                .any(|has_notice| has_notice.contains(words))
+        };
+        cluster
+            .wait_for(words, &atms, SETTLE_MAX, has_notice)
+            .unwrap();
     };
     let is_served = || cluster.lines(1).unwrap().finish(SETTLE_MAX).is_unbroken();
 
@@ -284,19 +297,19 @@ fn a_cluster_gets_a_new_authority_and_outlives_the_key_of_its_server() {
     Authority::create().unwrap().write(&path).unwrap();
     let new = || Authority::read(&path).unwrap();
     let (both_new, both_old) = (new().also_trust(&old), old.also_trust(&new()));
-    let is_heard = |authority| {
+    let is_accepted = |authority| {
         let keys = key(authority, Role::Viewer, "vic", YEAR);
         let path = "/atm.admin.v1.AdminService/GetDigest";
         let ask = async |channel| call(&channel, path, false).await;
-        with_channel(&cluster, "atm1", Some(&keys), ask) == Answer::Admitted
+        with_channel(&cluster, "atm1", Some(&keys), ask) == AccessOutcome::Admitted
     };
-    assert_eq!([&both_old, &both_new].map(is_heard), [true, false]);
+    assert_eq!([&both_old, &both_new].map(is_accepted), [true, false]);
     give(&atms, &both_old, YEAR);
     give(&servers, &both_new, YEAR);
     give(&atms, &both_new, YEAR);
-    assert_eq!([&both_old, &both_new].map(is_heard), [true, true]);
+    assert_eq!([&both_old, &both_new].map(is_accepted), [true, true]);
     give(&atms, &new(), YEAR);
-    assert_eq!([&both_old, &both_new].map(is_heard), [false, true]);
+    assert_eq!([&both_old, &both_new].map(is_accepted), [false, true]);
     for atm in &atms {
         cluster.lab().inject(Fault::RESTART, atm).unwrap();
         cluster.wait_until_whole(SETTLE_MAX).unwrap();
@@ -410,7 +423,7 @@ fn calls() -> Vec<(String, &'static [Role])> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answer {
+enum AccessOutcome {
     Admitted,
     Denied,
     Invalid,
@@ -418,7 +431,7 @@ enum Answer {
 }
 
 /// Makes a call with an empty message.
-async fn call(channel: &Channel, path: &str, is_relayed: bool) -> Answer {
+async fn call(channel: &Channel, path: &str, is_relayed: bool) -> AccessOutcome {
     let mut request = Request::new(stream::iter([()]));
     if is_relayed {
         request
@@ -432,11 +445,11 @@ async fn call(channel: &Channel, path: &str, is_relayed: bool) -> Answer {
         .streaming(request, path.parse().unwrap(), codec)
         .await
     {
-        Err(status) if std::error::Error::source(&status).is_some() => Answer::NoConnection,
-        Err(status) if status.code() == Code::PermissionDenied => Answer::Denied,
-        Err(status) if status.code() == Code::Unauthenticated => Answer::Invalid,
+        Err(status) if std::error::Error::source(&status).is_some() => AccessOutcome::NoConnection,
+        Err(status) if status.code() == Code::PermissionDenied => AccessOutcome::Denied,
+        Err(status) if status.code() == Code::Unauthenticated => AccessOutcome::Invalid,
         Err(status) if status.code() == Code::Unimplemented => panic!("{path}: {status}"),
-        Ok(_) | Err(_) => Answer::Admitted,
+        Ok(_) | Err(_) => AccessOutcome::Admitted,
     }
 }
 

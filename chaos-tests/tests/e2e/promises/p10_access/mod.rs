@@ -91,10 +91,14 @@ fn unknown_hosts_and_unprivileged_users_are_refused() {
     let atm = cluster.lab().host(&active).unwrap();
     let client = cluster.lab().host("client").unwrap();
     let evil = "Services\n  UserCheck evil\n    /bin/sh\n  EndUserCheck\nEndServices\n";
-    for (call, answer) in attack(&client, &atm, evil) {
-        assert_eq!(answer.code(), Code::PermissionDenied, "{call}: {answer}");
+    for (call, response) in attack(&client, &atm, evil) {
+        assert_eq!(
+            response.code(),
+            Code::PermissionDenied,
+            "{call}: {response}"
+        );
         let who = client.address().to_string();
-        assert!(answer.message().contains(&who), "{call}: {answer}");
+        assert!(response.message().contains(&who), "{call}: {response}");
     }
 
     // The cluster is unchanged, and its status reports the refused calls.
@@ -121,11 +125,11 @@ fn unknown_hosts_and_unprivileged_users_are_refused() {
             "status",
         ])
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(69), "{said}");
+    let printed = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(69), "{printed}");
     assert!(
-        said.contains("run as root or as a member of the group atm"),
-        "{said}"
+        printed.contains("run as root or as a member of the group atm"),
+        "{printed}"
     );
 }
 
@@ -146,12 +150,12 @@ fn atmd_toml_allows_and_denies_hosts() {
     };
     assert_eq!(ask("client").status.code(), Some(0));
     let denied = ask("serv3");
-    let said = String::from_utf8_lossy(&denied.stderr).into_owned();
-    assert_eq!(denied.status.code(), Some(69), "{said}");
+    let printed = String::from_utf8_lossy(&denied.stderr).into_owned();
+    assert_eq!(denied.status.code(), Some(69), "{printed}");
     let refused = ask("serv1");
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert_eq!(refused.status.code(), Some(1), "{said}");
-    assert!(said.contains("trust = "), "{said}");
+    let printed = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert_eq!(refused.status.code(), Some(1), "{printed}");
+    assert!(printed.contains("trust = "), "{printed}");
     wait_until("its connections are counted", SETTLE_MAX, || {
         let refused = cluster.counter(&active, "connections-refused").unwrap();
         (refused > 0).then_some(()).ok_or(refused.to_string())
@@ -167,8 +171,8 @@ fn with_key(cluster: &Cluster, atm: &str, key: &Path, args: &[&str]) -> (Option<
     argv.extend(["--key", key.to_str().unwrap()]);
     argv.extend(args);
     let output = cluster.lab().host("client").unwrap().exec(argv).unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    (output.status.code(), said)
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    (output.status.code(), printed)
 }
 
 #[test]
@@ -209,8 +213,12 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
     let (active, _) = cluster.active().unwrap();
     let atm = cluster.lab().host(&active).unwrap();
     let other = cluster.lab().host(&cluster.others(&active)[0]).unwrap();
-    for (call, answer) in attack(&other, &atm, "") {
-        assert_eq!(answer.code(), Code::PermissionDenied, "{call}: {answer}");
+    for (call, response) in attack(&other, &atm, "") {
+        assert_eq!(
+            response.code(),
+            Code::PermissionDenied,
+            "{call}: {response}"
+        );
     }
     let reported = cluster.wait_for("reports with keys", &[&active], SETTLE_MAX, |status| {
         status
@@ -224,8 +232,11 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
 
     // Every ATM enforces the role in a user's certificate.
     let key = |role, name| cluster.lab().key_of(&authority, role, name).unwrap();
-    let stranger = Authority::create().unwrap();
-    let stranger = cluster.lab().key_of(&stranger, Role::Admin, "eve").unwrap();
+    let foreign_authority = Authority::create().unwrap();
+    let foreign_authority = cluster
+        .lab()
+        .key_of(&foreign_authority, Role::Admin, "eve")
+        .unwrap();
     let (viewer, operator) = (key(Role::Viewer, "vic"), key(Role::Operator, "olga"));
     let admin = key(Role::Admin, "ada");
     let server = key(Role::Server, "10.1.0.12");
@@ -244,19 +255,19 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         (&viewer, &apply, 1),
         (&operator, &apply, 1),
         (&server, &["status"], 1),
-        (&stranger, &["status"], 69),
+        (&foreign_authority, &["status"], 69),
     ] {
         for atm in cluster.atms() {
-            let (code, said) = with_key(&cluster, &atm, who, args);
-            assert_eq!(code, Some(expected), "{who:?} {args:?}: {said}");
+            let (code, printed) = with_key(&cluster, &atm, who, args);
+            assert_eq!(code, Some(expected), "{who:?} {args:?}: {printed}");
         }
     }
     assert_eq!(digest(&active), before);
     let backup = &cluster.others(&active)[0];
     let blocks = ["client", "block", "192.0.2.1"];
     for (who, args) in [(&operator, &blocks[..]), (&admin, &apply)] {
-        let (code, said) = with_key(&cluster, backup, who, args);
-        assert_eq!(code, Some(0), "{who:?} {args:?}: {said}");
+        let (code, printed) = with_key(&cluster, backup, who, args);
+        assert_eq!(code, Some(0), "{who:?} {args:?}: {printed}");
     }
     // Revoking a certificate also closes its open connections.
     let watching = std::thread::scope(|scope| {
@@ -273,8 +284,8 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
     for atm in cluster.atms() {
         wait_until("the key is of no use", SETTLE_MAX, || {
             match with_key(&cluster, &atm, &viewer, &["status"]) {
-                (Some(1), said) if said.contains("is revoked") => Ok(()),
-                (_, said) => Err(said),
+                (Some(1), printed) if printed.contains("is revoked") => Ok(()),
+                (_, printed) => Err(printed),
             }
         })
         .unwrap();
@@ -312,12 +323,14 @@ fn a_server_whose_routes_choose_another_address_is_heard() {
         "ip address add 10.1.0.77/32 dev eth0; ip route add 10.1.0.0/29 dev eth0 src 10.1.0.77";
     let lab = Lab::builder().conf(steady_configuration(1, 1).unwrap());
     let cluster = Cluster::start_prepared(lab, |lab| {
-        lab.host("serv1")?.said(["sh", "-ec", script]).map(drop)
+        lab.host("serv1")?
+            .capture_stdout(["sh", "-ec", script])
+            .map(drop)
     });
-    let heard = cluster
+    let observed = cluster
         .unwrap()
         .wait_for("its report", &["atm1"], SETTLE_MAX, |status| {
             status.servers[0].report.is_some()
         });
-    heard.unwrap();
+    observed.unwrap();
 }

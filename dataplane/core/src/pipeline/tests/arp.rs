@@ -349,8 +349,8 @@ fn a_neighbour_is_refreshed_by_unicast_and_given_up_after_three_silent_tries() {
 #[test]
 fn a_neighbour_that_replies_is_not_replaced_by_a_claim() {
     let forger = MacAddr([2, 9, 9, 9, 9, 9]);
-    let says = |mac| arp((mac, ATM), 2, (mac, SERVERS[0]), (ATM, ATM_ADDRESS));
-    for answers in [true, false] {
+    let reply_from = |mac| arp((mac, ATM), 2, (mac, SERVERS[0]), (ATM, ATM_ADDRESS));
+    for replies in [true, false] {
         let mut rig = Rig::active();
         let goes_to = |rig: &mut Rig, port| {
             let sent = rig.packet(&tcp(port, UNREPLICATED, SYN, b""));
@@ -360,19 +360,19 @@ fn a_neighbour_that_replies_is_not_replaced_by_a_claim() {
                 .map(|frame| frame[..6].to_vec())
                 .unwrap_or_default()
         };
-        assert_eq!(rig.raw(&says(forger)), Verdict::Host);
+        assert_eq!(rig.raw(&reply_from(forger)), Verdict::Host);
         assert_eq!(goes_to(&mut rig, 1), SERVER_MACS[0].0);
         rig.sleep(Duration::from_millis(100));
         let asked = rig.sent();
         let asked = asked.iter().all(|frame| frame[..6] == SERVER_MACS[0].0);
         assert!(asked, "the known one is asked");
-        if answers {
-            assert_eq!(rig.raw(&says(SERVER_MACS[0])), Verdict::Host);
+        if replies {
+            assert_eq!(rig.raw(&reply_from(SERVER_MACS[0])), Verdict::Host);
         }
         rig.sleep(Duration::from_millis(400));
         rig.sent();
-        let expected = if answers { SERVER_MACS[0] } else { forger };
-        assert_eq!(goes_to(&mut rig, 2), expected.0, "it answers: {answers}");
+        let expected = if replies { SERVER_MACS[0] } else { forger };
+        assert_eq!(goes_to(&mut rig, 2), expected.0, "it answers: {replies}");
     }
 }
 

@@ -176,32 +176,32 @@ fn connections_are_evicted_in_order() {
     rig.forwarder.install(table, rig.now);
     rig.resolve_neighbours();
     rig.lease(1, at(3_600_000));
-    let say = |rig: &mut Rig, port, flags| {
+    let send_segment = |rig: &mut Rig, port, flags| {
         let packet = tcp(port, ASYNC, flags, b"");
         assert_eq!(rig.packet(&packet), Verdict::Transmit, "{port}");
         rig.commit(&[ConnectionChange::Open(key(port, 2), ServerId(0).into())]);
     };
     for port in 1..=4 {
-        say(&mut rig, port, SYN);
-        say(&mut rig, port, ACK);
+        send_segment(&mut rig, port, SYN);
+        send_segment(&mut rig, port, ACK);
         rig.sleep(Duration::from_millis(200));
     }
     // Two connections are idle, one is active, one is closed, and one is half-open.
     rig.sleep(Duration::from_secs(31));
     rig.resolve_neighbours();
-    say(&mut rig, 3, ACK);
-    say(&mut rig, 4, FIN | ACK);
-    say(&mut rig, 5, SYN);
+    send_segment(&mut rig, 3, ACK);
+    send_segment(&mut rig, 4, FIN | ACK);
+    send_segment(&mut rig, 5, SYN);
     rig.sleep(Duration::from_secs(4));
     rig.out.closed.clear();
     for port in 10..=16 {
-        say(&mut rig, port, SYN);
-        say(&mut rig, port, ACK);
+        send_segment(&mut rig, port, SYN);
+        send_segment(&mut rig, port, ACK);
     }
     assert_eq!(rig.out.closed, [], "there is room");
     for port in 17..=20 {
-        say(&mut rig, port, SYN);
-        say(&mut rig, port, ACK);
+        send_segment(&mut rig, port, SYN);
+        send_segment(&mut rig, port, ACK);
     }
     let gone: Vec<_> = rig.out.closed.iter().map(|key| key.port).collect();
     assert_eq!(gone, [5, 4, 1, 2]);
@@ -340,11 +340,12 @@ fn a_handshake_has_time_for_a_second_try() {
             assert_eq!(rig.packet(&packet), Verdict::Transmit);
         }
     }
-    let say = |rig: &mut Rig, port, flags| rig.packet(&tcp(port, UNREPLICATED, flags, b""));
-    assert_eq!(say(&mut rig, 100, SYN), Verdict::Transmit);
+    let send_segment =
+        |rig: &mut Rig, port, flags| rig.packet(&tcp(port, UNREPLICATED, flags, b""));
+    assert_eq!(send_segment(&mut rig, 100, SYN), Verdict::Transmit);
     rig.sleep(Duration::from_secs(3));
-    assert_eq!(say(&mut rig, 101, SYN), Verdict::Transmit);
-    assert_eq!(say(&mut rig, 100, ACK), Verdict::Transmit);
+    assert_eq!(send_segment(&mut rig, 101, SYN), Verdict::Transmit);
+    assert_eq!(send_segment(&mut rig, 100, ACK), Verdict::Transmit);
 }
 
 #[test]

@@ -29,7 +29,7 @@ impl Rig {
     }
 }
 
-const WAYS: usize = 15;
+const VARIANTS: usize = 15;
 
 /// Returns a forwarder with one offloaded connection, and a frame of it.
 fn path(number: usize) -> (Rig, Vec<u8>) {
@@ -79,7 +79,7 @@ proptest! {
 
     #[test]
     fn the_kernel_sends_what_the_core_sends_however_a_frame_is_changed(
-        number in 0..WAYS,
+        number in 0..VARIANTS,
         changes in prop::collection::vec((0..80_usize, any::<u8>()), 0..3),
         len in prop::option::weighted(0.2, 14..90_usize),
         is_sealed: bool,
@@ -198,7 +198,7 @@ fn single_datagrams_do_not_overtake_those_that_come_in_one_frame() {
 
 #[test]
 fn no_flow_entry_outlives_its_connection_or_source_port() {
-    for number in (0..WAYS).filter(|_| KernelOracle::is_there()) {
+    for number in (0..VARIANTS).filter(|_| KernelOracle::is_there()) {
         let (mut rig, frame) = path(number);
         rig.replace(Replacement::new(Default::default(), []));
         rig.forwarder.set_lease(None, rig.now, &mut rig.out);

@@ -155,9 +155,9 @@ fn each_interface_reports_the_mtu_of_the_other() {
     sent(&mut rig);
     let long = tcp(9, NAT, ACK, &[0; 1440]);
     assert_eq!(rig.packet(&long), Verdict::FragmentationNeeded);
-    let told = sent(&mut rig);
-    assert_eq!(told.len(), 1);
-    let (iface, frame) = &told[0];
+    let emitted = sent(&mut rig);
+    assert_eq!(emitted.len(), 1);
+    let (iface, frame) = &emitted[0];
     assert_eq!((*iface, &frame[..6]), (IfaceId::FIRST, &ROUTER.0[..]));
     assert_eq!(frame[40..42], NARROW.to_be_bytes());
     // The interface with the smaller MTU never sends a packet that fits only the larger.
@@ -184,8 +184,8 @@ fn server_addresses_cannot_be_spoofed_from_the_client_network() {
     let asked = Packet::tcp((CLIENT, 9), (SERVER, NAT), ACK, b"data");
     let error = Packet::icmp(SERVER, CLIENT, 3, 4, [0, 0, 5, 0], &asked.bytes()[..28]);
     assert_eq!(rig.packet(&error), Verdict::Host);
-    let told = behind(&mut rig, &error.frame(SERVER_MAC, ATM_BEHIND));
-    assert_eq!(told, Verdict::Transmit);
+    let emitted = behind(&mut rig, &error.frame(SERVER_MAC, ATM_BEHIND));
+    assert_eq!(emitted, Verdict::Transmit);
     sent(&mut rig);
     // The servers' gateway address does not respond to clients.
     for packet in [

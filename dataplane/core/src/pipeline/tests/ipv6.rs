@@ -86,7 +86,7 @@ impl Rig {
             .link_local = Some(LINK_LOCAL);
         rig.forwarder.install(table6(), rig.now);
         rig.tick();
-        let told = neighbour(
+        let advertisement = neighbour(
             (SERVER6_MAC, ATM),
             136,
             0x60,
@@ -94,7 +94,7 @@ impl Rig {
             SERVER6,
             Some(SERVER6_MAC),
         );
-        assert_eq!(rig.raw(&told), Verdict::Host);
+        assert_eq!(rig.raw(&advertisement), Verdict::Host);
         rig.lease(1, at(3_600_000));
         for ms in [20, 100, 500] {
             rig.now = at(ms);
@@ -159,10 +159,13 @@ fn packet_too_big_reports_the_right_mtu() {
             Verdict::Transmit
         );
         rig.sent();
-        let of = |len: u16| tcp6(1, port, ACK, &vec![7; usize::from(len) - 60]);
-        assert_eq!(rig.raw(&of(mtu).frame(ROUTER, ATM)), Verdict::Transmit);
+        let segment_of_len = |len: u16| tcp6(1, port, ACK, &vec![7; usize::from(len) - 60]);
+        assert_eq!(
+            rig.raw(&segment_of_len(mtu).frame(ROUTER, ATM)),
+            Verdict::Transmit
+        );
         rig.sent();
-        let big = of(mtu + 1);
+        let big = segment_of_len(mtu + 1);
         assert_eq!(
             rig.raw(&big.frame(ROUTER, ATM)),
             Verdict::FragmentationNeeded
@@ -416,13 +419,13 @@ fn another_host_that_advertises_the_vip_is_contradicted() {
     );
     assert_eq!(rig.raw(&claim), drop(DropReason::ForeignClaim));
     rig.tick();
-    let said: Vec<_> = rig
+    let emitted: Vec<_> = rig
         .sent()
         .into_iter()
         .filter(|frame| frame[12..14] == [0x86, 0xdd])
         .collect();
-    assert_eq!(said.len(), 1);
-    assert_eq!((&said[0][6..12], said[0][54]), (&ATM.0[..], 136));
+    assert_eq!(emitted.len(), 1);
+    assert_eq!((&emitted[0][6..12], emitted[0][54]), (&ATM.0[..], 136));
     rig.forwarder.set_lease(None, rig.now, &mut rig.out);
     assert_eq!(
         rig.raw(&claim),
@@ -498,11 +501,11 @@ fn the_lease_holder_advertises_the_ipv6_gateway_as_a_router() {
     assert!(rig.sent().is_empty());
     rig.lease(1, at(10_000));
     let everybody = (ATM, MacAddr([0x33, 0x33, 0, 0, 0, 1]));
-    let said = rig.sent();
+    let emitted = rig.sent();
     for (address, flags) in [(VIP6, 0x20), (gateway, 0xa0)] {
         let to = (address, ALL_NODES);
         let announcement = neighbour(everybody, 136, flags, to, address, Some(ATM));
-        assert!(said.contains(&announcement), "{address}");
+        assert!(emitted.contains(&announcement), "{address}");
     }
     assert_eq!(rig.raw(&request), Verdict::Replied);
     let reply = neighbour(

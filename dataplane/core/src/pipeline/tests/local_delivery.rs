@@ -192,9 +192,9 @@ fn fragments_follow_their_first() {
 fn errors_about_what_the_server_sent_come_to_it() {
     let mut rig = Rig::here();
     rig.commit(&[ConnectionChange::Open(key(7, 1), ServerId(0).into())]);
-    let said = Packet::tcp((VIP, QUORUM), (CLIENT, 7), ACK, b"data of the server");
+    let output = Packet::tcp((VIP, QUORUM), (CLIENT, 7), ACK, b"data of the server");
     let router = Ipv4Addr::new(198, 51, 100, 9);
-    let error = Packet::icmp(router, VIP, 3, 4, [0, 0, 5, 0], &said.bytes()[..28]);
+    let error = Packet::icmp(router, VIP, 3, 4, [0, 0, 5, 0], &output.bytes()[..28]);
     assert_eq!(rig.packet(&error), Verdict::Deliver);
     let delivered = rig.delivered();
     assert_eq!(delivered, [to_oneself(&error, &delivered[0])]);
@@ -215,12 +215,12 @@ fn full_sized_packets_fit_and_larger_ones_get_an_error() {
     ] {
         let mut rig = Rig::here();
         assert_eq!(rig.raw(&open), Verdict::Deliver);
-        let of = |len: u16| tcp(1, port, ACK, &vec![7; usize::from(len) - 40]);
-        assert_eq!(rig.packet(&of(MTU)), Verdict::Deliver);
-        let larger = of(MTU + 1);
+        let segment_of_len = |len: u16| tcp(1, port, ACK, &vec![7; usize::from(len) - 40]);
+        assert_eq!(rig.packet(&segment_of_len(MTU)), Verdict::Deliver);
+        let larger = segment_of_len(MTU + 1);
         assert_eq!(rig.packet(&larger), Verdict::FragmentationNeeded);
-        let told = rig.sent();
-        assert_eq!(told[0][40..42], MTU.to_be_bytes(), "RFC 1191 §4");
+        let emitted = rig.sent();
+        assert_eq!(emitted[0][40..42], MTU.to_be_bytes(), "RFC 1191 §4");
         let may_be_cut = larger.with(|p| p.fragment = 0);
         rig.delivered();
         assert_eq!(rig.packet(&may_be_cut), Verdict::Deliver);

@@ -191,8 +191,8 @@ fn after_a_failover_the_client_is_found_by_the_routes() {
             && arp_of(frame).get_target_proto_addr() == GATEWAY),
         "the router is asked for"
     );
-    let told = arp((ROUTER, ATM), 2, (ROUTER, GATEWAY), (ATM, ATM_ADDRESS));
-    assert_eq!(rig.raw(&told), Verdict::Host);
+    let arp_reply = arp((ROUTER, ATM), 2, (ROUTER, GATEWAY), (ATM, ATM_ADDRESS));
+    assert_eq!(rig.raw(&arp_reply), Verdict::Host);
     assert_eq!(rig.raw(&reply), Verdict::Transmit);
     let to_client = Packet::tcp((VIP, NAT), (CLIENT, 9), ACK, b"first word");
     assert_eq!(rig.sent(), [onward(to_client, ROUTER)]);

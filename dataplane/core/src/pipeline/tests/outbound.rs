@@ -307,8 +307,8 @@ fn an_oversized_first_outbound_datagram_gets_an_error() {
         from_server_side(&mut rig, &long),
         Verdict::FragmentationNeeded
     );
-    let told = sent(&mut rig);
-    assert_eq!((told.len(), told[0].0), (1, BACK));
-    assert_eq!(told[0].1[40..42], 1300_u16.to_be_bytes());
+    let emitted = sent(&mut rig);
+    assert_eq!((emitted.len(), emitted[0].0), (1, BACK));
+    assert_eq!(emitted[0].1[40..42], 1300_u16.to_be_bytes());
     assert_eq!(rig.out.opened, []);
 }

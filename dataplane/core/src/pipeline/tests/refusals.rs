@@ -79,7 +79,7 @@ fn refusals_as_a_table() {
 #[test]
 fn there_are_a_thousand_a_second_at_most() {
     let mut rig = Rig::active();
-    let mut told = |packets| {
+    let mut count_refusals = |packets| {
         for port in 1..=packets {
             let refused = rig.packet(&tcp(port, CLOSED, SYN, b""));
             assert_eq!(refused, drop(DropReason::NoService));
@@ -87,7 +87,7 @@ fn there_are_a_thousand_a_second_at_most() {
         rig.now = rig.now + Duration::from_millis(10);
         rig.sent().len()
     };
-    assert_eq!([told(1_500), told(100)], [1_000, 10]);
+    assert_eq!([count_refusals(1_500), count_refusals(100)], [1_000, 10]);
 }
 
 /// A stale-ARP frame arrives from the backup that relayed it, and the rejection must not go back

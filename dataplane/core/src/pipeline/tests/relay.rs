@@ -250,12 +250,12 @@ fn disagreeing_atms_make_no_loop() {
             forwarder.install(table(), at(0));
             let others = [(me + 1) % 3, (me + 2) % 3];
             let active = others[beliefs >> me & 1];
-            let told = OtherAtms {
+            let other_atms = OtherAtms {
                 here: others.map(|other| ADDRESSES[other].into()).to_vec(),
                 elsewhere: false,
                 active: Some(ADDRESSES[active].into()),
             };
-            forwarder.set_other_atms(IfaceId::FIRST, told, at(0));
+            forwarder.set_other_atms(IfaceId::FIRST, other_atms, at(0));
             for other in others {
                 let mut frame = arp(
                     (MACS[other], MacAddr::BROADCAST),
@@ -428,11 +428,12 @@ fn a_claim_is_forgotten_once_its_sender_is_known_as_an_atm() {
 #[test]
 fn a_remote_active_atm_is_not_reported_as_a_conflict() {
     let mut rig = Rig::backup();
-    let told = OtherAtms {
+    let other_atms = OtherAtms {
         elsewhere: true,
         ..OtherAtms::default()
     };
-    rig.forwarder.set_other_atms(IfaceId::FIRST, told, rig.now);
+    rig.forwarder
+        .set_other_atms(IfaceId::FIRST, other_atms, rig.now);
     assert_eq!(rig.raw(&claim(ACTIVE)), Verdict::Host);
     assert_eq!(rig.forwarder.conflicts(), []);
 }
@@ -469,31 +470,39 @@ fn verdicts_for_replies_of_nat_servers() {
     let quoted = Packet::tcp((CLIENT, 9), (SERVERS[2], NAT), ACK, b"").bytes();
     let error = |quote: &[u8]| Packet::icmp(SERVERS[2], CLIENT, 3, 3, [0; 4], quote);
     let new_flow = Packet::tcp((CLIENT, 10), (SERVERS[2], NAT), ACK, b"").bytes();
-    let of = |packet: &Packet| packet.frame(SERVER_MACS[2], ATM);
+    let server_frame = |packet: &Packet| packet.frame(SERVER_MACS[2], ATM);
     let cases = [
-        ("an answer", of(&reply(b"data")), Verdict::Relayed),
+        ("an answer", server_frame(&reply(b"data")), Verdict::Relayed),
         (
             "its last hop but one",
-            of(&reply(b"").with(|p| p.ttl = 1)),
+            server_frame(&reply(b"").with(|p| p.ttl = 1)),
             Verdict::Relayed,
         ),
-        ("an error about one", of(&error(&quoted)), Verdict::Relayed),
+        (
+            "an error about one",
+            server_frame(&error(&quoted)),
+            Verdict::Relayed,
+        ),
         (
             "ahead of its record",
-            of(&Packet::tcp((SERVERS[2], NAT), (CLIENT, 10), ACK, b"")),
+            server_frame(&Packet::tcp((SERVERS[2], NAT), (CLIENT, 10), ACK, b"")),
             Verdict::Relayed,
         ),
         (
             "of no service",
-            of(&Packet::tcp((SERVERS[2], 4711), (CLIENT, 10), ACK, b"")),
+            server_frame(&Packet::tcp((SERVERS[2], 4711), (CLIENT, 10), ACK, b"")),
             Verdict::Host,
         ),
         (
             "to a check",
-            of(&Packet::tcp((SERVERS[2], NAT), (ATM_ADDRESS, 10), ACK, b"")),
+            server_frame(&Packet::tcp((SERVERS[2], NAT), (ATM_ADDRESS, 10), ACK, b"")),
             Verdict::Host,
         ),
-        ("an error about none", of(&error(&new_flow)), Verdict::Host),
+        (
+            "an error about none",
+            server_frame(&error(&new_flow)),
+            Verdict::Host,
+        ),
         (
             "passed on by the active ATM",
             reply(b"").frame(ACTIVE, ATM),
@@ -522,18 +531,18 @@ fn verdicts_for_replies_of_nat_servers() {
         }
     }
     let waited = FRAME_AGE_MAX + Duration::from_millis(1);
-    let late = backup_of_nat().frame(&of(&reply(b"")), Offload::default(), waited);
+    let late = backup_of_nat().frame(&server_frame(&reply(b"")), Offload::default(), waited);
     assert_eq!(late, drop(DropReason::Stale));
     // No ATM is active, or the active one's MAC address is unknown.
     let mut rig = backup_of_nat();
     rig.forwarder
         .set_other_atms(IfaceId::FIRST, others(None), rig.now);
-    assert_eq!(rig.raw(&of(&reply(b""))), silent);
+    assert_eq!(rig.raw(&server_frame(&reply(b""))), silent);
     let mut rig = Rig::backup();
     rig.forwarder
         .set_other_atms(IfaceId::FIRST, others(Some(ACTIVE_ADDRESS)), rig.now);
     rig.commit(&[ConnectionChange::Open(key(9, 5), ServerId(2).into())]);
-    assert_eq!(rig.raw(&of(&reply(b""))), silent);
+    assert_eq!(rig.raw(&server_frame(&reply(b""))), silent);
 }
 
 #[test]

@@ -77,8 +77,8 @@ fn errors_are_translated_with_what_they_quote() {
         // Then, an error from the server about a client's packet.
         let sent = Packet::tcp((CLIENT, 9), (SERVER, NAT), ACK, b"some data of the client");
         let known = Packet::tcp((CLIENT, 9), (VIP, NAT), ACK, b"some data of the client");
-        let about = error(SERVER, CLIENT, &quote(sent)).frame(SERVER_MAC, ATM);
-        assert_eq!(rig.raw(&about), Verdict::Transmit);
+        let icmp_error = error(SERVER, CLIENT, &quote(sent)).frame(SERVER_MAC, ATM);
+        assert_eq!(rig.raw(&icmp_error), Verdict::Transmit);
         assert_eq!(
             rig.sent(),
             [onward(error(VIP, CLIENT, &quote(known)), ROUTER)]
@@ -111,23 +111,23 @@ fn an_error_from_a_router_to_the_server_comes_from_the_vip() {
             tcp(9, FULL, ACK, b"data"),
         ),
     ] {
-        let told = error(to, sent).frame(SERVER_MAC, ATM);
-        assert_eq!(rig.raw(&told), Verdict::Transmit);
+        let error_frame = error(to, sent).frame(SERVER_MAC, ATM);
+        assert_eq!(rig.raw(&error_frame), Verdict::Transmit);
         assert_eq!(rig.sent(), [onward(by(VIP, CLIENT, known), ROUTER)]);
     }
     let unknown = Packet::tcp((SOURCE, 1), (SERVER, FULL), ACK, b"data");
-    let told = error(SOURCE, unknown).frame(SERVER_MAC, ATM);
-    assert_eq!(rig.raw(&told), drop(DropReason::NoService));
+    let error_frame = error(SOURCE, unknown).frame(SERVER_MAC, ATM);
+    assert_eq!(rig.raw(&error_frame), drop(DropReason::NoService));
     let other = Packet::tcp((CLIENT, 9), (SERVERS[0], NAT), ACK, b"data");
-    let told = error(CLIENT, other).frame(SERVER_MAC, ATM);
-    assert_eq!(rig.raw(&told), Verdict::Host);
+    let error_frame = error(CLIENT, other).frame(SERVER_MAC, ATM);
+    assert_eq!(rig.raw(&error_frame), Verdict::Host);
 }
 
 #[test]
 fn the_ttl_ends_here() {
     let mut rig = rig();
     let last_hop = |flags| tcp(9, NAT, flags, b"data").with(|p| p.ttl = 1);
-    let told = |rig: &mut Rig, packet: &Packet| {
+    let error_frame = |rig: &mut Rig, packet: &Packet| {
         assert_eq!(rig.packet(packet), Verdict::TimeExceeded);
         let sent = rig.sent();
         let id = ipv4_of(&sent[0]).get_identification();
@@ -135,11 +135,11 @@ fn the_ttl_ends_here() {
             .with(|p| (p.tos, p.id, p.fragment, p.ttl) = (0xc0, id, 0, 64));
         assert_eq!(sent, [error.frame(ATM, ROUTER)]);
     };
-    told(&mut rig, &last_hop(SYN));
+    error_frame(&mut rig, &last_hop(SYN));
     assert_eq!(rig.forwarder.connections(), 0);
     assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
     rig.sent();
-    told(&mut rig, &last_hop(ACK));
+    error_frame(&mut rig, &last_hop(ACK));
     assert_eq!(rig.packet(&tcp(9, FULL, SYN, b"")), Verdict::Held);
     let (key, binding) = rig.out.opened.pop().unwrap();
     rig.commit(&[ConnectionChange::Open(key, binding)]);
@@ -170,8 +170,8 @@ fn the_ttl_ends_here() {
     // Errors are limited to 100 a second in all.
     let last = from_server((CLIENT, 9), NAT, ACK, b"").with(|p| p.ttl = 1);
     let last = last.frame(SERVER_MAC, ATM);
-    let told = (0..200).filter(|_| rig.raw(&last) == Verdict::TimeExceeded);
-    assert!(told.count() < 100);
+    let error_frame = (0..200).filter(|_| rig.raw(&last) == Verdict::TimeExceeded);
+    assert!(error_frame.count() < 100);
     assert_eq!(rig.raw(&last), drop(DropReason::IcmpLimited));
 }
 
@@ -220,16 +220,20 @@ fn with_mss(mut packet: Packet, before: &[u8], mss: u16) -> Packet {
 #[test]
 fn the_mss_is_clamped_to_what_passes_here() {
     for before in [&[][..], &[1], &[1, 1, 8, 10, 0, 0, 0, 1, 0, 0, 0, 0, 1]] {
-        for (told, passed) in [(8960, 1460), (1460, 1460), (536, 536)] {
+        for (error_frame, passed) in [(8960, 1460), (1460, 1460), (536, 536)] {
             let mut rig = rig();
-            let syn = with_mss(tcp(9, NAT, SYN, b""), before, told);
+            let syn = with_mss(tcp(9, NAT, SYN, b""), before, error_frame);
             assert_eq!(rig.packet(&syn), Verdict::Transmit);
             let to_server = Packet::tcp((CLIENT, 9), (SERVER, NAT), SYN, b"");
             assert_eq!(
                 rig.sent(),
                 [onward(with_mss(to_server, before, passed), SERVER_MAC)]
             );
-            let reply = with_mss(from_server((CLIENT, 9), NAT, SYN | ACK, b""), before, told);
+            let reply = with_mss(
+                from_server((CLIENT, 9), NAT, SYN | ACK, b""),
+                before,
+                error_frame,
+            );
             assert_eq!(rig.raw(&reply.frame(SERVER_MAC, ATM)), Verdict::Transmit);
             let to_client = Packet::tcp((VIP, NAT), (CLIENT, 9), SYN | ACK, b"");
             assert_eq!(
@@ -315,8 +319,9 @@ fn ipv6_by_nat() {
         source: None,
     });
     rig.forwarder.install(table, rig.now);
-    let told = crate::testing::neighbour((mac, ATM), 136, 0x60, (server, vip), server, Some(mac));
-    assert_eq!(rig.raw(&told), Verdict::Host);
+    let error_frame =
+        crate::testing::neighbour((mac, ATM), 136, 0x60, (server, vip), server, Some(mac));
+    assert_eq!(rig.raw(&error_frame), Verdict::Host);
     rig.sent();
     let onward = |packet: Packet6, mac| packet.with(|p| p.hops -= 1).frame(ATM, mac);
     let syn = Packet6::tcp((client, 9), (vip, 80), SYN, b"an odd line");
@@ -325,9 +330,9 @@ fn ipv6_by_nat() {
     assert_eq!(rig.sent(), [onward(to_server, mac)]);
     let last_hop = Packet6::tcp((client, 9), (vip, 80), ACK, b"").with(|p| p.hops = 1);
     assert_eq!(rig.raw(&last_hop.frame(ROUTER, ATM)), Verdict::TimeExceeded);
-    let told = Packet6::icmp(vip, client, 3, 0, [0; 4], &last_hop.bytes())
+    let error_frame = Packet6::icmp(vip, client, 3, 0, [0; 4], &last_hop.bytes())
         .with(|p| (p.class, p.hops) = (0xc0, 64));
-    assert_eq!(rig.sent(), [told.frame(ATM, ROUTER)]);
+    assert_eq!(rig.sent(), [error_frame.frame(ATM, ROUTER)]);
     let reply = Packet6::tcp((server, 80), (client, 9), SYN | ACK, b"");
     assert_eq!(rig.raw(&reply.frame(mac, ATM)), Verdict::Transmit);
     let to_client = Packet6::tcp((vip, 80), (client, 9), SYN | ACK, b"");

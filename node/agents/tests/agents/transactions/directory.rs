@@ -75,7 +75,7 @@ async fn ldap() {
 
 /// The behaviour of the fake DNS server.
 #[derive(Clone, Copy, Debug)]
-enum Answer {
+enum DnsBehaviour {
     /// Echoes the question with this RCODE.
     Rcode(u8),
     /// Sends a response with the wrong ID, then the correct one.
@@ -88,39 +88,48 @@ enum Answer {
 }
 
 /// Returns the datagrams to send in response to `query`.
-fn answers(query: &[u8], answer: Answer) -> Vec<Vec<u8>> {
+fn responses(query: &[u8], response: DnsBehaviour) -> Vec<Vec<u8>> {
     let right = |rcode: u8| {
         let mut right = query.to_vec();
         right[2] |= 0x80;
         right[3] = 0x80 | rcode;
         right
     };
-    match answer {
-        Answer::Rcode(rcode) => vec![right(rcode)],
-        Answer::LateThenRight => {
+    match response {
+        DnsBehaviour::Rcode(rcode) => vec![right(rcode)],
+        DnsBehaviour::LateThenRight => {
             let mut late = right(2);
             late[0] ^= 0xff;
             vec![late, right(0)]
         }
-        Answer::OtherQuestion => {
+        DnsBehaviour::OtherQuestion => {
             let mut other = right(0);
             other[13] ^= 0x01;
             vec![other]
         }
-        Answer::Half => vec![right(0)[..query.len() - 3].to_vec()],
-        Answer::Nothing => Vec::new(),
+        DnsBehaviour::Half => vec![right(0)[..query.len() - 3].to_vec()],
+        DnsBehaviour::Nothing => Vec::new(),
     }
 }
 
-const DNS_CASES: [(Answer, Option<&str>); 8] = [
-    (Answer::Rcode(0), None),
-    (Answer::Rcode(3), None),
-    (Answer::Rcode(1), Some("the answer was FORMERR (RCODE 1)")),
-    (Answer::Rcode(2), Some("the answer was SERVFAIL (RCODE 2)")),
-    (Answer::Rcode(5), Some("the answer was REFUSED (RCODE 5)")),
-    (Answer::Rcode(9), Some("the answer was RCODE 9")),
-    (Answer::Half, Some("not a DNS message")),
-    (Answer::Nothing, Some(SILENCE)),
+const DNS_CASES: [(DnsBehaviour, Option<&str>); 8] = [
+    (DnsBehaviour::Rcode(0), None),
+    (DnsBehaviour::Rcode(3), None),
+    (
+        DnsBehaviour::Rcode(1),
+        Some("the answer was FORMERR (RCODE 1)"),
+    ),
+    (
+        DnsBehaviour::Rcode(2),
+        Some("the answer was SERVFAIL (RCODE 2)"),
+    ),
+    (
+        DnsBehaviour::Rcode(5),
+        Some("the answer was REFUSED (RCODE 5)"),
+    ),
+    (DnsBehaviour::Rcode(9), Some("the answer was RCODE 9")),
+    (DnsBehaviour::Half, Some("not a DNS message")),
+    (DnsBehaviour::Nothing, Some(SILENCE)),
 ];
 
 fn limit(failure: Option<&str>) -> Duration {
@@ -131,7 +140,11 @@ fn limit(failure: Option<&str>) -> Duration {
     }
 }
 
-async fn over_udp(address: SocketAddr, answer: Answer, limit: Duration) -> Result<(), String> {
+async fn over_udp(
+    address: SocketAddr,
+    response: DnsBehaviour,
+    limit: Duration,
+) -> Result<(), String> {
     let server = UdpSocket::bind(address).await.unwrap();
     let target = Target {
         address: address.ip(),
@@ -147,7 +160,7 @@ async fn over_udp(address: SocketAddr, answer: Answer, limit: Duration) -> Resul
         loop {
             let (length, client) = server.recv_from(&mut query).await.unwrap();
             assert!(query[..length].ends_with(b"\x01a\x07example\0\0\x01\0\x01"));
-            for datagram in answers(&query[..length], answer) {
+            for datagram in responses(&query[..length], response) {
                 server.send_to(&datagram, client).await.unwrap();
             }
         }
@@ -161,26 +174,26 @@ async fn over_udp(address: SocketAddr, answer: Answer, limit: Duration) -> Resul
 #[tokio::test]
 async fn dns_over_udp() {
     let address = (Ipv4Addr::LOCALHOST, 0).into();
-    for (answer, failure) in DNS_CASES.into_iter().chain([
-        (Answer::LateThenRight, None),
-        (Answer::OtherQuestion, Some(SILENCE)),
+    for (response, failure) in DNS_CASES.into_iter().chain([
+        (DnsBehaviour::LateThenRight, None),
+        (DnsBehaviour::OtherQuestion, Some(SILENCE)),
     ]) {
-        let outcome = over_udp(address, answer, limit(failure)).await;
-        judge(answer, &outcome, failure);
+        let outcome = over_udp(address, response, limit(failure)).await;
+        judge(response, &outcome, failure);
     }
     let v6 = (Ipv6Addr::LOCALHOST, 0).into();
-    over_udp(v6, Answer::Rcode(0), Duration::from_secs(10))
+    over_udp(v6, DnsBehaviour::Rcode(0), Duration::from_secs(10))
         .await
         .unwrap();
 }
 
-fn judge(answer: Answer, outcome: &Result<(), String>, failure: Option<&str>) {
+fn judge(response: DnsBehaviour, outcome: &Result<(), String>, failure: Option<&str>) {
     match (outcome, failure) {
         (Ok(()), None) => {}
         (Err(sentence), Some(expected)) => {
-            assert!(sentence.contains(expected), "{answer:?}: {sentence}");
+            assert!(sentence.contains(expected), "{response:?}: {sentence}");
         }
-        (outcome, expected) => panic!("{answer:?}: {outcome:?}, not {expected:?}"),
+        (outcome, expected) => panic!("{response:?}: {outcome:?}, not {expected:?}"),
     }
 }
 
@@ -199,7 +212,7 @@ async fn a_lost_question_is_asked_again() {
         let (length, _) = server.recv_from(&mut first).await.unwrap();
         let (_, client) = server.recv_from(&mut second).await.unwrap();
         assert_eq!(first, second);
-        for datagram in answers(&second[..length], Answer::Rcode(0)) {
+        for datagram in responses(&second[..length], DnsBehaviour::Rcode(0)) {
             server.send_to(&datagram, client).await.unwrap();
         }
     };
@@ -250,8 +263,8 @@ fn framed(message: &[u8]) -> Vec<u8> {
 #[tokio::test]
 async fn dns_over_tcp() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    let stray = (Answer::OtherQuestion, Some("to another question"));
-    for (answer, failure) in DNS_CASES.into_iter().chain([stray]) {
+    let stray = (DnsBehaviour::OtherQuestion, Some("to another question"));
+    for (response, failure) in DNS_CASES.into_iter().chain([stray]) {
         let server = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
             .await
             .unwrap();
@@ -264,7 +277,7 @@ async fn dns_over_tcp() {
             let (mut stream, _) = server.accept().await.unwrap();
             let mut query = vec![0; usize::from(stream.read_u16().await.unwrap())];
             stream.read_exact(&mut query).await.unwrap();
-            for message in answers(&query, answer) {
+            for message in responses(&query, response) {
                 stream.write_all(&framed(&message)).await.unwrap();
             }
             assert!(stream.read_u8().await.is_err(), "one question");
@@ -273,7 +286,7 @@ async fn dns_over_tcp() {
         let transaction = check_within(BuiltInAgent::Dns, &target, &options, limit(failure));
         let (outcome, ()) = tokio::join!(transaction, answering);
         judge(
-            answer,
+            response,
             &outcome.map_err(|failure| failure.to_string()),
             failure,
         );

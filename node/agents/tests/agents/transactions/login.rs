@@ -27,24 +27,24 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
         1, 0, 4, 0, 4, 0,
     ];
     let refused = [0x30, 0x0c, 2, 1, 4, 0x61, 7, 0x0a, 1, 49, 4, 0, 4, 0];
-    let smtp = |answer: &str| {
+    let smtp = |response: &str| {
         vec![
             send("220\r\n"),
             recv("EHLO"),
             send("250\r\n"),
             recv("AUTH PLAIN AGNoZWNrAHNlY3JldA=="),
-            send(answer),
+            send(response),
             recv("QUIT"),
         ]
     };
-    let get = |answer: &str| -> Vec<Act> {
+    let get = |response: &str| -> Vec<Act> {
         let lines = ["GET /", "Host", "User-Agent", "Accept"].map(recv);
         let login = recv("Authorization: Basic Y2hlY2s6c2VjcmV0");
         let rest = [
             login,
             recv("Connection"),
             recv(""),
-            send(answer),
+            send(response),
             Act::Close,
         ];
         lines.into_iter().chain(rest).collect()

@@ -141,9 +141,9 @@ async fn by_the_protocols_own_request() {
         let failure = agents::check(agent, &server.target, &options)
             .await
             .unwrap_err();
-        let said = failure.to_string();
-        assert!(said.contains("no request that starts TLS"), "{said}");
-        assert!(said.contains("tls=implicit"), "{said}");
+        let output = failure.to_string();
+        assert!(output.contains("no request that starts TLS"), "{output}");
+        assert!(output.contains("tls=implicit"), "{output}");
     }
 }
 
@@ -205,8 +205,8 @@ async fn a_server_has_what_key_it_likes() {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let said = BufReader::new(running.stdout.take().unwrap()).lines();
-        let accepts = said.map_while(Result::ok);
+        let output = BufReader::new(running.stdout.take().unwrap()).lines();
+        let accepts = output.map_while(Result::ok);
         let port = accepts
             .filter_map(|line| line.strip_prefix("ACCEPT 127.0.0.1:")?.parse().ok())
             .next();

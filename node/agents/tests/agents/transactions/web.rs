@@ -17,8 +17,8 @@ fn request() -> [Act; 6] {
     .map(recv)
 }
 
-fn answering(answer: &str) -> Vec<Act> {
-    [&request()[..], &[send(answer)]].concat()
+fn answering(response: &str) -> Vec<Act> {
+    [&request()[..], &[send(response)]].concat()
 }
 
 #[tokio::test]

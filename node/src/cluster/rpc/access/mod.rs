@@ -386,8 +386,8 @@ where
             Err(status) => return Box::pin(ready(Ok(status.into_http()))),
         };
         let request = request.map(|body| charge.meter(body));
-        let answer = WHO.scope(who, self.service.call(request));
-        Box::pin(async move { Ok(answer.await?.map(|body| charge.keep_with(body))) })
+        let response = WHO.scope(who, self.service.call(request));
+        Box::pin(async move { Ok(response.await?.map(|body| charge.keep_with(body))) })
     }
 }
 

@@ -248,12 +248,12 @@ fn the_outer_header_is_looked_at_first() {
         check(&ipv4(CLIENT, SERVER, 4, &inner)),
         Err(Discard::OuterSource)
     );
-    let stranger = Outer::V6 {
+    let unknown_sender = Outer::V6 {
         source: CLIENT6,
         traffic_class: 0,
     };
     assert_eq!(
-        filter().check(stranger, Version::V4, &inner),
+        filter().check(unknown_sender, Version::V4, &inner),
         Err(Discard::OuterSource)
     );
     // Accepting an ATM's IPv4 address does not accept its IPv6 address.
@@ -276,12 +276,12 @@ fn without_a_list_of_atms_every_sender_is_accepted() {
         anyone.check(Outer::V4, Version::V4, &datagram),
         good(20, 20)
     );
-    let stranger = Outer::V6 {
+    let unknown_sender = Outer::V6 {
         source: CLIENT6,
         traffic_class: 0,
     };
     assert_eq!(
-        anyone.check(stranger, Version::V6, &inside(Version::V6, 59, &[])),
+        anyone.check(unknown_sender, Version::V6, &inside(Version::V6, 59, &[])),
         good(0, 40)
     );
 }

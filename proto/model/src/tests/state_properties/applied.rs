@@ -136,7 +136,7 @@ fn health_is_of_the_server(before: &State, after: &State, command: &Command) -> 
                 (&known.name, known.address, known.method, known.source)
                     == (&entry.name, entry.address, entry.method, entry.source)
             });
-            let failed = [service, HOST].map(|of| before.outage(*id, of).is_some());
+            let failed = [service, HOST].map(|scope| before.outage(*id, scope).is_some());
             prop_assert!(
                 judged || was && failed.contains(&true),
                 "{} of {:?} was never found down",

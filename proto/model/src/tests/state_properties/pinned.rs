@@ -250,14 +250,14 @@ fn a_snapshot_that_gives_a_port_out_twice_is_refused() {
 #[test]
 fn a_client_belongs_to_the_server_of_its_latest_connection() {
     let mut state = state(&text(" sticky mask=24", &ALL, &["10.1.0.100"], 100));
-    let of = |state: &State, address| state.sticky().get(&client(address));
+    let sticky_entry = |state: &State, address| state.sticky().get(&client(address));
     assert_eq!(open(&mut state, key("192.0.2.1", 1), binding(3, 0)), Ok(()));
-    assert_eq!(of(&state, "192.0.2.0"), Some(SERV3));
+    assert_eq!(sticky_entry(&state, "192.0.2.0"), Some(SERV3));
     assert_eq!(
         open(&mut state, key("192.0.2.77", 2), binding(1, 7)),
         Ok(())
     );
-    assert_eq!(of(&state, "192.0.2.0"), Some(ServerId(1)));
+    assert_eq!(sticky_entry(&state, "192.0.2.0"), Some(ServerId(1)));
     // Neither a refused connection nor a close changes the sticky entry.
     assert_eq!(
         open(&mut state, key("192.0.2.78", 2), binding(1, 7)),
@@ -265,7 +265,7 @@ fn a_client_belongs_to_the_server_of_its_latest_connection() {
     );
     close(&mut state, key("192.0.2.77", 2));
     assert_eq!(
-        (of(&state, "192.0.2.0"), state.sticky().len()),
+        (sticky_entry(&state, "192.0.2.0"), state.sticky().len()),
         (Some(ServerId(1)), 1)
     );
     let unstick = ConnectionChange::Unstick(client("192.0.2.0"));
