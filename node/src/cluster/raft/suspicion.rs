@@ -329,7 +329,7 @@ impl LeaderMonitor {
             .collect();
         let by = by.join(" and ");
         let why = if leader.refused.is_some_and(|at| at >= last_contact) {
-            format!("the host of {name} refuses connections to its atmd, say {by}")
+            format!("the host of {name} refuses connections to its atmd, according to {by}")
         } else {
             let silent_ms = self
                 .node
@@ -337,7 +337,7 @@ impl LeaderMonitor {
                 .now()
                 .saturating_since(last_contact)
                 .as_millis();
-            format!("{name} was silent for {silent_ms} ms, say {by}")
+            format!("{name} was silent for {silent_ms} ms, according to {by}")
         };
         info!(why, "a quorum suspects the leader; starting an election");
         self.node.why_elected.set(why);
