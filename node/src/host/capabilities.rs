@@ -26,7 +26,7 @@ const NEEDED: [CapabilitySet; 10] = [
     CapabilitySet::IPC_LOCK,
     // Sets the group of the admin socket.
     CapabilitySet::CHOWN,
-    // Runs external programs as other users, and kills them on timeout.
+    // Needed to run external programs as other users, and to kill them on timeout.
     CapabilitySet::SETUID,
     CapabilitySet::SETGID,
     CapabilitySet::KILL,

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The costs of a connection and of a byte, which limit each client address to 100 connections or
-/// 250 kB per second.
+/// Each connection and each byte is charged against a time budget. These charges limit each client
+/// address to 100 connections or 250 kB per second.
 pub(super) const CONNECTION: Duration = Duration::from_millis(10);
 pub(super) const BYTE: Duration = Duration::from_micros(4);
 

@@ -17,7 +17,8 @@ const ROWS_MAX: usize = 65_536;
 
 /// Frame counts by virtual service, server and verdict.
 ///
-/// A row is allocated for its first frame, and removed together with its service or server.
+/// A row is allocated when its first frame is counted, and removed together with its service or
+/// server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ServiceCounters {
     rows: FxHashMap<Row, u64>,

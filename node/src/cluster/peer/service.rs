@@ -381,7 +381,8 @@ impl peer_service_server::PeerService for PeerService {
             term: request.term,
             log: codec::log_end_from(request.last),
         };
-        // The queue is full only under overload, and the caller resends its suspicion.
+        // Dropping the message is safe: the queue is full only under overload, and the caller sends
+        // it again.
         consensus
             .suspicions
             .try_send(suspicion)

@@ -1,4 +1,5 @@
-//! Merges appends to save messages and disk syncs at high connection rates (ADR-0025).
+//! Merges appends to reduce the number of messages and disk syncs at high connection rates
+//! (ADR-0025).
 //!
 //! A commit needs only a quorum. A follower that responds too late to be part of it becomes a *lazy
 //! follower*: it receives sync records after they are committed, many per append. A new commit
