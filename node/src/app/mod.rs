@@ -92,6 +92,8 @@ impl App {
 
     /// Starts every role that the configuration assigns to `host`.
     pub async fn start(settings: Settings, host: Arc<dyn Host>) -> Result<Self, Failure> {
+        // Read first, so that `own` includes any address that is found here.
+        let has_address = host.addresses().into_iter().any(|at| !is_link_local(at));
         let own = own_names(&*host, settings.name.as_deref());
         let file = configuration(&settings, &own).await;
         let part = file
@@ -107,16 +109,12 @@ impl App {
             }
             file => Some(file?),
         };
+        // Without its address, a host that is ATM and server would take itself for a server only.
+        if !is_named && !has_address {
+            return Err(ExitReason::NoAddress.into());
+        }
         if !is_named && !follows {
-            let has_address = host
-                .addresses()
-                .iter()
-                .any(|address| !is_link_local(*address));
-            return Err(if has_address {
-                ExitReason::NoPart.into()
-            } else {
-                ExitReason::NoAddress.into()
-            });
+            return Err(ExitReason::NoPart.into());
         }
         let prepared = match (&part.atm, &file) {
             (Some(name), Some(file)) => {
