@@ -6,10 +6,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{Stream, stream};
+use futures_util::{Stream, StreamExt as _, stream};
 use model::server::NodePlan;
 use proto::server::v1;
 use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 use tracing::info;
 
@@ -115,7 +116,11 @@ impl AtmClient {
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let mut client = channels::plan_client(channel);
         let names = wire::names_to(&own_names(&*self.host, self.given.as_deref()));
-        let reports = outgoing(self.reports.clone(), names);
+        // The connection's own task sends the reports, and would go on after this future is
+        // dropped.
+        let ended = CancellationToken::new();
+        let _end_on_drop = ended.clone().drop_guard();
+        let reports = outgoing(self.reports.clone(), names).take_until(ended.cancelled_owned());
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.follow(reports));
         let mut plans = response
             .await
