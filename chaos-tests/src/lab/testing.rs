@@ -84,7 +84,7 @@ fn run_inside() {
         "without root, in a user namespace: {}",
         left_out().join("; ")
     );
-    let args = ["--exact", name, "--nocapture"].map(OsString::from);
+    let args = ["--include-ignored", "--exact", name, "--nocapture"].map(OsString::from);
     let passed = user_namespace_command(&args)
         .and_then(|mut command| {
             command

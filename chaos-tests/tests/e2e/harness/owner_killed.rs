@@ -31,6 +31,7 @@ fn nothing_is_left_after_the_owner_is_killed() {
         let report = dir.path().join("report");
         let mut victim = Command::new(std::env::current_exe().unwrap())
             .args([
+                "--include-ignored",
                 "--exact",
                 "harness::owner_killed::nothing_is_left_after_the_owner_is_killed",
                 "--nocapture",
