@@ -206,7 +206,8 @@ fn a_wrong_atmd_toml_is_shown_at_its_place() {
             ["atmd.toml", "colour", "line 8"],
         ),
         (
-            toml.replace("\"ring\"", "\"dpdk\""),
+            toml.replace("\"ring\"", "\"dpdk\"")
+                .replace("\"pnet\"", "\"dpdk\""),
             ["atmd.toml", "dpdk", "line 5"],
         ),
         (
