@@ -200,10 +200,11 @@ fn a_wrong_atmd_toml_is_shown_at_its_place() {
     let Some(bench) = Bench::new(1) else { return };
     let toml = fs::read_to_string(bench.file("atm1", "atmd.toml")).unwrap();
     let write = |text: &str| fs::write(bench.file("atm1", "atmd.toml"), text).unwrap();
+    let added_line = format!("line {}", toml.lines().count() + 1);
     for (changed, words) in [
         (
             format!("{toml}colour = 1\n"),
-            ["atmd.toml", "colour", "line 8"],
+            ["atmd.toml", "colour", added_line.as_str()],
         ),
         (
             toml.replace("\"ring\"", "\"dpdk\"")
