@@ -41,7 +41,7 @@ impl Cluster {
     }
 
     /// Opens `rate` connections a second until it is finished, each of which exchanges `lines`
-    /// lines, two milliseconds apart.
+    /// lines, 20 ms apart.
     pub fn churn(&self, rate: u32, lines: u64) -> Result<Churn, ClusterError> {
         let options = ChurnOptions {
             lines,

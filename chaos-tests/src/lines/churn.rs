@@ -24,8 +24,9 @@ const LATE_MAX: Duration = Duration::from_millis(500);
 const LATENCIES_MAX: usize = 1_000_000;
 /// Interval for polling the stop flag.
 const STOP_CHECK: Duration = Duration::from_millis(50);
-/// Between two lines of the server, in milliseconds.
-const INTERVAL: Duration = Duration::from_millis(2);
+/// Interval between two lines of the server. The server sends whether or not the client keeps up,
+/// so with all connections stalled by a failover, a shorter interval overloads a busy machine.
+const INTERVAL: Duration = Duration::from_millis(20);
 
 /// Options for a [`Churn`].
 #[derive(Clone, Debug)]

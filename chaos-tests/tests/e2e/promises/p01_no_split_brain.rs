@@ -27,7 +27,7 @@ fn single_owner_in(builder: Builder, fault: Fault) {
     let observer = Observer::start(cluster.lab()).unwrap();
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
     let lines = cluster.lines(CONNECTIONS).unwrap();
-    let churn = cluster.churn(100, 10).unwrap();
+    let churn = cluster.churn(100, 2).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
 
     let injected = cluster.fail_over(fault).unwrap();

@@ -9,7 +9,7 @@ use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, Target};
 
 /// New connections per second. Each sends `LINES` lines.
 const OPENINGS: u32 = 600;
-const LINES: u64 = 4;
+const LINES: u64 = 2;
 
 /// Runs `fault` while connections open and close. Its second argument waits for more connections.
 fn nothing_is_lost(configuration: String, fault: impl FnOnce(&Cluster, &dyn Fn())) {

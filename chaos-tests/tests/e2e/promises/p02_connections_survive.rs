@@ -10,10 +10,10 @@ use chaos_tests::nemesis::Fault;
 
 const CONNECTIONS: usize = 60;
 
-/// New connections per second during the fault. Each lasts `LINES` lines, 2 ms apart, so the fault
+/// New connections per second during the fault. Each lasts `LINES` lines, 20 ms apart, so the fault
 /// hits connections at every stage from SYN to FIN.
 const OPENINGS: u32 = 150;
-const LINES: u64 = 150;
+const LINES: u64 = 15;
 
 /// Short connections opened before the fault, and after it.
 const CHURNED: u64 = 100;
