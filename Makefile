@@ -107,17 +107,19 @@ lint: bpf-check contracts deny
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
 
 # The object is committed, so a build needs no clang. Its bytes depend on the version of clang.
+# Of the debug information, it keeps only the BTF types, which describe a map to the loader.
 BPF = dataplane/bpf/src/atm.bpf
 BPF_CC = clang-14 -target bpfel -mcpu=v2 -O2 -ffreestanding -fno-strict-aliasing -Wall -Wextra -Werror \
-  -idirafter /usr/include/$$(gcc -print-multiarch) -c $(BPF).c
+  -idirafter /usr/include/$$(gcc -print-multiarch) -g -fdebug-compilation-dir=. -c $(BPF).c -o - | \
+  llvm-objcopy-14 --strip-debug --remove-section=.BTF.ext --remove-section=.rel.BTF.ext -
 bpf: clang
-	$(BPF_CC) -o $(BPF).o
+	$(BPF_CC) $(BPF).o && chmod -x $(BPF).o
 
 bpf-check: clang
-	$(BPF_CC) -o - | cmp - $(BPF).o || { echo "$(BPF).o is not what clang-14 makes of its source: make bpf"; exit 1; }
+	$(BPF_CC) - | cmp - $(BPF).o || { echo "$(BPF).o is not what clang-14 makes of its source: make bpf"; exit 1; }
 
 clang:
-	$(call install,clang-14:clang-14)
+	$(call install,clang-14:clang-14 llvm-objcopy-14:llvm-14)
 
 # Checks licences and sources of the dependencies, and security advisories if they can be fetched.
 deny:

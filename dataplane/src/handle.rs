@@ -1,5 +1,6 @@
 //! Starts a packet engine, and gives the node a handle to control it.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
@@ -7,7 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use dataplane_core::{
-    Forwarder, ForwardingTable, IfaceId, Interface, Limits, OtherAtms, Progress, Replacement,
+    Forwarder, ForwardingTable, HashSeed, IfaceId, Interface, Limits, OtherAtms, Progress,
+    Replacement,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
@@ -277,7 +279,9 @@ fn assemble(
     let interfaces: Vec<_> = ifaces.iter().map(|(found, _)| found.clone()).collect();
     let mut all = interfaces.iter().cloned();
     let first = all.next().ok_or(StartError::NoInterface)?;
-    let mut forwarder = Forwarder::new(first, config.limits);
+    // No decision depends on the seed, so a simulation need not control it.
+    let seed = HashSeed::new(RandomState::new().hash_one(()));
+    let mut forwarder = Forwarder::new(first, config.limits, &seed);
     all.for_each(|interface| forwarder.add_iface(interface));
     let mut tx_queue = TxQueue::new(
         Arc::clone(&lease),
@@ -366,8 +370,10 @@ impl Handle {
     }
 
     /// Replaces the forwarding table between two batches. Like every request, this call waits if
-    /// 256 requests are already queued.
+    /// 256 requests are already queued. If the table has a new connection limit, the call first
+    /// resizes the fast path's map.
     pub async fn install(&self, table: ForwardingTable) -> Result<(), Gone> {
+        self.shared.offload.resize(table.connections_max).await;
         self.send(EngineRequest::Install(Box::new(table))).await
     }
 

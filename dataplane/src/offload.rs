@@ -2,14 +2,16 @@
 //!
 //! Invariant: the fast path uses an interface only while the egress gate is attached to it.
 
-use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::{io, thread};
 
 use dataplane_bpf::Kernel;
 use dataplane_core::{FastPath, IfaceId};
 use model::planted::{self, Bug};
+use tokio::sync::oneshot;
 use tracing::info;
 
+use crate::clock::boottime;
 use crate::handle::EngineConfig;
 use crate::port::Receiver;
 
@@ -38,6 +40,8 @@ pub(crate) struct KernelOffload {
     mode: OffloadMode,
     /// A description of the first BPF setup step that failed, for the operator.
     lack: Mutex<Option<String>>,
+    /// The reason why the map of flow entries does not have the configured size.
+    wrong_size: Mutex<Option<String>>,
 }
 
 impl KernelOffload {
@@ -48,12 +52,9 @@ impl KernelOffload {
             return offload;
         }
         offload.mode = config.offload;
-        let entries = u32::try_from(2 * config.limits.connections_max).unwrap_or(u32::MAX);
         let loaded = match offload.mode {
             OffloadMode::Off => Kernel::load(0, 0),
-            OffloadMode::Auto | OffloadMode::Xdp => {
-                Kernel::load(entries.min(ENTRIES_MAX), FastPath::COUNTERS_MAX)
-            }
+            OffloadMode::Auto | OffloadMode::Xdp => Kernel::load(0, FastPath::COUNTERS_MAX),
         };
         let guarded = loaded.and_then(|kernel| {
             let mut ifaces = (0..).zip(&config.ifaces);
@@ -77,6 +78,39 @@ impl KernelOffload {
         self.kernel
             .as_deref()
             .filter(|_| self.mode != OffloadMode::Off)
+    }
+
+    /// Sizes the map of flow entries for both directions of `connections` connections. The caller
+    /// must install a table afterwards, which makes the engine create the entries again.
+    pub(crate) async fn resize(&self, connections: usize) {
+        let Some(kernel) = self
+            .kernel
+            .clone()
+            .filter(|_| self.mode != OffloadMode::Off)
+        else {
+            return;
+        };
+        let wanted = u32::try_from(connections.saturating_mul(2)).unwrap_or(u32::MAX);
+        let wanted = wanted.min(ENTRIES_MAX);
+        let resize = async {
+            if kernel.entries_max() == wanted {
+                return Ok(());
+            }
+            // The system calls block, so neither the engine nor the caller's thread makes them.
+            let (done, result) = oneshot::channel();
+            let resize = move || drop(done.send(kernel.resize(wanted, || boottime().as_nanos())));
+            thread::Builder::new()
+                .name("bpf-resize".to_owned())
+                .spawn(resize)?;
+            result.await.map_err(io::Error::other)?
+        };
+        let wrong_size = resize.await.err().map(|error| {
+            format!("cannot size its fast path for `NumConnections {connections}`: {error}")
+        });
+        *self
+            .wrong_size
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = wrong_size;
     }
 
     /// Enables the fast path on an interface whose port has just been opened.
@@ -114,7 +148,9 @@ impl KernelOffload {
         let lost = self.fast_path().is_some_and(|kernel| kernel.lost() > 0);
         let lost =
             lost.then(|| "has lost frames in the kernel: see `send-offload-lost`".to_owned());
+        let wrong_size = self.wrong_size.lock();
         lack.clone()
+            .or(wrong_size.unwrap_or_else(PoisonError::into_inner).clone())
             .or(lost)
             .filter(|_| self.mode != OffloadMode::Off)
     }
@@ -131,14 +167,12 @@ mod tests {
     use std::io::Write as _;
     use std::net::UdpSocket;
     use std::process::Command;
-    use std::thread;
     use std::time::Duration;
 
     use dataplane_bpf::TX_MARK;
     use rustix::thread::{UnshareFlags, unshare_unsafe};
 
     use super::*;
-    use crate::clock::boottime;
     use crate::port::{self, Outbox, PortKind, Push};
 
     #[test]

@@ -118,11 +118,25 @@ struct map {
 SEC("maps") struct map atm_shared = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct shared), 1, BPF_F_MMAPABLE };
 SEC("maps") struct map atm_work = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct work), 1, 0 };
 SEC("maps") struct map atm_counters = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, 8, 1, 0 };
-SEC("maps") struct map atm_rules = { BPF_MAP_TYPE_HASH, sizeof(struct key),
-				     sizeof(struct flow_entry), 1, BPF_F_NO_PREALLOC };
+// The map of flow entries is the only element of this array, so that `Kernel::resize` can replace
+// it. The loader reads the definition of an inner map only from BTF.
+#define NUMBER(name, value) int (*name)[value]
+struct {
+	NUMBER(type, BPF_MAP_TYPE_ARRAY_OF_MAPS);
+	NUMBER(key_size, 4);
+	NUMBER(value_size, 4);
+	NUMBER(max_entries, 1);
+	struct {
+		NUMBER(type, BPF_MAP_TYPE_HASH);
+		NUMBER(key_size, sizeof(struct key));
+		NUMBER(value_size, sizeof(struct flow_entry));
+		NUMBER(max_entries, 1);
+		NUMBER(map_flags, BPF_F_NO_PREALLOC);
+	} *values[];
+} atm_entries SEC(".maps");
 SEC("license") char atm_license[] = "Apache-2.0";
 
-INLINE void *only(struct map *map)
+INLINE void *only(void *map)
 {
 	__u32 first = 0;
 	return map_lookup_elem(map, &first);
@@ -215,7 +229,10 @@ INLINE bool decide(struct work *work, void *frame, long (*load)(void *, __u32, v
 	// Bytes after the IP packet are allowed only as padding up to the minimum Ethernet frame size.
 	if (!headers || end > len || (end < len && len > ETH_ZLEN))
 		return false;
-	struct flow_entry *found = map_lookup_elem(&atm_rules, &work->key), *entry = &work->entry;
+	void *entries = only(&atm_entries);
+	if (!entries)
+		return false;
+	struct flow_entry *found = map_lookup_elem(entries, &work->key), *entry = &work->entry;
 	volatile struct shared *shared = only(&atm_shared);
 	if (!found || !shared)
 		return false;

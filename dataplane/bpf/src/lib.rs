@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
-use aya::maps::{HashMap, Map, MapData, PerCpuArray};
+use aya::maps::{ArrayOfMaps, HashMap, Map, MapData, PerCpuArray};
 use aya::programs::tc::{NlOptions, SchedClassifierLink, TcAttachOptions, TcHandle};
 use aya::programs::{
     Link, LinkOrder, Program, ProgramError, SchedClassifier, SocketFilter, TcAttachType, TestRun,
@@ -39,14 +39,28 @@ pub type FlowKeyBytes = [u8; 40];
 /// The bytes of a `struct flow_entry` in atm.bpf.c.
 pub type FlowEntryBytes = [u8; 96];
 
+/// `BPF_F_NO_PREALLOC`. The flags of the map of flow entries must match those in atm.bpf.c.
+const NO_PREALLOC: u32 = 1;
+
+type EntryMap = HashMap<MapData, FlowKeyBytes, FlowEntryBytes>;
+
 /// The BPF programs and maps of one ATM. Dropping this value detaches the programs.
 pub struct Kernel {
     programs: Mutex<Programs>,
-    entries: Mutex<HashMap<MapData, FlowKeyBytes, FlowEntryBytes>>,
+    /// The array in which the programs find the current map of flow entries.
+    current: Mutex<ArrayOfMaps<MapData, EntryMap>>,
+    entries: Mutex<Entries>,
     counters: PerCpuArray<MapData, u64>,
     shared: SharedPage,
     /// The offset of this process's clock from the kernel's, which is nonzero in a time namespace.
     ahead: i64,
+}
+
+struct Entries {
+    map: EntryMap,
+    max: u32,
+    /// The time at which this map replaced the previous one.
+    since: Option<u64>,
 }
 
 struct Programs {
@@ -62,7 +76,6 @@ impl Kernel {
     pub fn load(entries_max: u32, counters_max: u32) -> io::Result<Self> {
         let mut object = EbpfLoader::new()
             .btf(None)
-            .map_max_entries("atm_rules", entries_max.max(1))
             .map_max_entries("atm_counters", counters_max.max(1))
             .load(aya::include_bytes_aligned!("atm.bpf.o"))
             .map_err(flatten_error)?;
@@ -72,8 +85,19 @@ impl Kernel {
         let shared = SharedPage::new(shared.fd())?;
         let mut map = |name| object.take_map(name).ok_or(io::ErrorKind::NotFound);
         let offsets = std::fs::read_to_string(TIME_NAMESPACE).unwrap_or_default();
+        let mut current: ArrayOfMaps<MapData, EntryMap> =
+            map("atm_entries")?.try_into().map_err(flatten_error)?;
+        let entries = Entries {
+            map: EntryMap::create(entries_max.max(1), NO_PREALLOC).map_err(flatten_error)?,
+            max: entries_max,
+            since: None,
+        };
+        if entries_max > 0 {
+            current.set(0, &entries.map, 0).map_err(flatten_error)?;
+        }
         Ok(Self {
-            entries: Mutex::new(map("atm_rules")?.try_into().map_err(flatten_error)?),
+            current: Mutex::new(current),
+            entries: Mutex::new(entries),
             counters: map("atm_counters")?.try_into().map_err(flatten_error)?,
             programs: Mutex::new(Programs {
                 object,
@@ -82,6 +106,27 @@ impl Kernel {
             shared,
             ahead: boottime_ahead(&offsets),
         })
+    }
+
+    /// Returns the number of flow entries for which there is room.
+    pub fn entries_max(&self) -> u32 {
+        lock(&self.entries).max
+    }
+
+    /// Replaces the map of flow entries with an empty one that has room for `max` entries. The
+    /// caller must then start a new generation, so that the entries are created again.
+    ///
+    /// This blocks for tens of milliseconds, but does not delay other calls. On an error, the old
+    /// map stays in use. `now` reads the clock.
+    pub fn resize(&self, max: u32, now: impl FnOnce() -> u64) -> io::Result<()> {
+        let mut current = lock(&self.current);
+        let map = EntryMap::create(max.max(1), NO_PREALLOC).map_err(flatten_error)?;
+        // The programs switch first, so that every removal reaches the map that they read. The
+        // system call returns when no program uses the old map any more.
+        current.set(0, &map, 0).map_err(flatten_error)?;
+        let since = Some(now());
+        let _old = std::mem::replace(&mut *lock(&self.entries), Entries { map, max, since });
+        Ok(())
     }
 
     /// Attaches the egress gate to an interface in the calling thread's network namespace. Any
@@ -145,7 +190,7 @@ impl Kernel {
 
     /// Adds, replaces or removes a flow entry. Returns `false` if the map is full.
     pub fn set_entry(&self, key: &FlowKeyBytes, entry: Option<&FlowEntryBytes>) -> bool {
-        let mut entries = lock(&self.entries);
+        let entries = &mut lock(&self.entries).map;
         if entry.is_some_and(|entry| entries.insert(key, entry, 0).is_ok()) {
             return true;
         }
@@ -153,9 +198,13 @@ impl Kernel {
         entry.is_none()
     }
 
-    /// Returns when a flow entry last forwarded a packet, if it ever did.
+    /// Returns when a flow entry last forwarded a packet, if it ever did. An entry that is missing
+    /// may have been in use until the last [`resize`](Self::resize), so that time is returned.
     pub fn last_use(&self, key: &FlowKeyBytes) -> Option<u64> {
-        let entry = lock(&self.entries).get(key, 0).ok()?;
+        let entries = lock(&self.entries);
+        let Ok(entry) = entries.map.get(key, 0) else {
+            return entries.since;
+        };
         let machine = u64::from_ne_bytes(*entry.first_chunk()?);
         (machine != 0).then(|| machine.saturating_add_signed(self.ahead))
     }

@@ -29,8 +29,8 @@ use std::time::Duration;
 use conf::{ForwardingMethod, Protocol, Replication, Scheduler};
 use dataplane_core::testing::{ACK, Packet, Packet6, SYN, arp, neighbour};
 use dataplane_core::{
-    Forwarder, ForwardingTable, Frame, IfaceId, Interface, Lease, Limits, MacAddr, NextHop,
-    Offload, RealServer, Sink, Verdict, VirtualService,
+    Forwarder, ForwardingTable, Frame, HashSeed, IfaceId, Interface, Lease, Limits, MacAddr,
+    NextHop, Offload, RealServer, Sink, Verdict, VirtualService,
 };
 use model::Instant;
 use model::connections::{Binding, ConnectionChange, ConnectionKey};
@@ -219,15 +219,12 @@ impl<'a> Bench<'a> {
             link_local: Some(ATM6),
             mtu: 1500,
         };
-        let limits = Limits {
-            pending_max: 1,
-            connections_max,
-        };
+        let limits = Limits { pending_max: 1 };
         let mut bench = Self {
             scenario,
             size,
             batch,
-            forwarder: Forwarder::new(interface, limits),
+            forwarder: Forwarder::new(interface, limits, &HashSeed::new(1)),
             now: Instant::BOOT + Duration::from_secs(1000),
             frames: Vec::new(),
         };

@@ -14,10 +14,10 @@ use dataplane_wire::ipv4;
 use model::Instant;
 use model::connections::Binding;
 use model::ids::Epoch;
-use rustc_hash::FxHashMap;
 
 use crate::conntrack::Flow;
 use crate::conntrack::packed::Interner;
+use crate::hashing::ConfigMap;
 use crate::nat::translate::Translation;
 use crate::rewrite::{Egress, Tunnel};
 use crate::{Counters, FiveTuple, FlowLabels, IfaceId, MacAddr};
@@ -41,7 +41,7 @@ pub struct FastPath {
     changes: Vec<(FlowKey, Option<FlowEntry>)>,
     /// The key of each kernel counter, and the counter's value when it was last read.
     counters: Vec<(CounterKey, u64)>,
-    counter_of: FxHashMap<CounterKey, u32>,
+    counter_of: ConfigMap<CounterKey, u32>,
 }
 
 /// The number of connections per page of `installed`.

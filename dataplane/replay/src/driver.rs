@@ -2,13 +2,14 @@
 //! healthy, sync records commit immediately, every neighbour replies, and the capture's timestamps
 //! drive the clock.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use dataplane_core::{
-    DropReason, Forwarder, ForwardingTable, Frame, IfaceId, Lease, Limits, MacAddr, Offload, Sink,
-    Verdict,
+    DropReason, Forwarder, ForwardingTable, Frame, HashSeed, IfaceId, Lease, Limits, MacAddr,
+    Offload, Sink, Verdict,
 };
 use dataplane_wire::summary::Summary;
 use model::Instant;
@@ -141,13 +142,13 @@ impl Replay {
         let limits = Limits {
             // Held frames are released before the next frame, so few are ever pending.
             pending_max: BATCH_CHANGES_MAX,
-            connections_max: state.connections_max(),
         };
         let own = sides.iter().map(|side| (side.own, side.interface.mac));
         let own = own.collect();
         let mut interfaces = sides.into_iter().map(|side| side.interface);
         let first = interfaces.next().ok_or(SetupError::NoOwn)?;
-        let mut forwarder = Forwarder::new(first, limits);
+        let seed = HashSeed::new(RandomState::new().hash_one(()));
+        let mut forwarder = Forwarder::new(first, limits, &seed);
         interfaces.for_each(|interface| forwarder.add_iface(interface));
         Ok(Self {
             forwarder,

@@ -47,14 +47,6 @@ pub(super) async fn apply_config(
             message.into(),
         ));
     }
-    if file.config.atm_pool.num_connections as usize > node.connections_max {
-        let message =
-            "NumConnections was raised: restart each atmd to make room for more connections";
-        warnings.push(convert::general_warning(
-            "num-connections-after-restart",
-            message.into(),
-        ));
-    }
     let was_witness = |peer_addr: &PeerAddr| {
         let bar = node.read(|state| state.ineligibility(&peer_addr.name));
         bar == Some(Ineligibility::Witness) && !file.has_witness(&peer_addr.name)

@@ -27,12 +27,11 @@ const SOURCE_PORTS: u64 = 64_512;
 fn needs_restart(node: &Node) -> Option<String> {
     let differs = node.read(|state| {
         let timing = Timing::from_pool(&state.current()?.config.atm_pool);
-        Some(timing != node.timing || state.connections_max() > node.connections_max)
+        Some(timing != node.timing)
     })?;
     let atm = &node.local.name;
-    (differs && node.has_caught_up()).then(|| {
-        format!("{atm} still has the heartbeats or NumConnections of its start: restart its atmd")
-    })
+    (differs && node.has_caught_up())
+        .then(|| format!("{atm} still has the heartbeats of its start: restart its atmd"))
 }
 
 /// Periodically publishes the resource usage and updates the related notices. Never returns.
@@ -49,9 +48,7 @@ pub(crate) async fn watch_limits(
         if node.is_active()
             && let Ok(snapshot) = dataplane.engine().snapshot().await
         {
-            limits.extend(
-                node.read(|state| table_limits(state, &snapshot.loads, node.connections_max)),
-            );
+            limits.extend(node.read(|state| table_limits(state, &snapshot.loads)));
         }
         let (disk, data) = (Arc::clone(&host), data.clone());
         if let Ok(Some((used, all))) = host::blocking(&*host, move || disk.disk_usage(&data)).await
@@ -73,7 +70,7 @@ pub(crate) async fn watch_limits(
     }
 }
 
-fn table_limits(state: &State, loads: &Loads, room: usize) -> [v1::Limit; 3] {
+fn table_limits(state: &State, loads: &Loads) -> [v1::Limit; 3] {
     let mut ports = BTreeMap::new();
     for ((service, server), load) in loads {
         if let (Some(service), Some(server)) =
@@ -89,7 +86,7 @@ fn table_limits(state: &State, loads: &Loads, room: usize) -> [v1::Limit; 3] {
             *ports.entry(target).or_insert(0) += u64::from(load.live);
         }
     }
-    let most = state.connections_max().min(room) as u64;
+    let most = state.connections_max() as u64;
     [
         limit(
             "connections",

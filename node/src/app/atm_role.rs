@@ -102,7 +102,6 @@ impl Prepared {
         let cell = Arc::new(LeaseCell::new());
         let limits = Limits {
             pending_max: PENDING_MAX,
-            connections_max: file.config.atm_pool.num_connections as usize,
         };
         let address = own_address(&file, name, &host.addresses());
         let interfaces = settings.interfaces.iter();

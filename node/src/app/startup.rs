@@ -311,7 +311,6 @@ impl Startup {
             lease,
             why_elected: WhyElected::default(),
             timing,
-            connections_max: file.config.atm_pool.num_connections as usize,
             is_portless: file.has_witness(&self.shared.name),
             clock: host.clock(),
             stop: self.stop.clone(),

@@ -41,8 +41,6 @@ pub(crate) struct Node {
     pub(crate) why_elected: WhyElected,
     /// Heartbeat and lease intervals. They are fixed until the process restarts.
     pub(crate) timing: Timing,
-    /// The capacity of the connection table. It is fixed until the process restarts.
-    pub(crate) connections_max: usize,
     /// True if the process started as a witness and therefore has no packet port.
     pub(crate) is_portless: bool,
     pub(crate) clock: Arc<dyn Clock>,

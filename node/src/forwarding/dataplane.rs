@@ -592,10 +592,7 @@ mod tests {
                     offload: dataplane::OffloadMode::Auto,
                     ifaces: vec!["e0".into()],
                     port: PortKind::Ring,
-                    limits: Limits {
-                        pending_max: 10,
-                        connections_max: 10,
-                    },
+                    limits: Limits { pending_max: 10 },
                 };
                 let (handle, _events) =
                     dataplane::start(engine, Arc::new(LeaseCell::new())).unwrap();

@@ -161,10 +161,7 @@ mod tests {
             ifaces: Vec::new(),
             port: PortKind::Ring,
             offload: OffloadMode::Off,
-            limits: Limits {
-                pending_max: 1,
-                connections_max: 50_000,
-            },
+            limits: Limits { pending_max: 1 },
         };
         let host = WitnessHost(Arc::new(Linux));
         let (engine, _events) = host.start_engine(config, Arc::default()).unwrap();

@@ -46,9 +46,12 @@ fn each_packet_is_forwarded_once_while_flow_entries_come_and_go() {
         };
         let (at_client, at_server) = (capture(&lab, "client"), capture(&lab, "serv1"));
         let stream = Stream::start(&lab, Duration::from_micros(100));
-        for _ in 0..100 {
+        for round in 0..100 {
             wait_for_offloading(&router);
-            block_on(router.handle.install(table(Direct))).unwrap();
+            // Every tenth table also replaces the map.
+            let mut table = table(Direct);
+            table.connections_max = [10, 100_000][round / 10 % 2];
+            block_on(router.handle.install(table)).unwrap();
         }
         drop(stream);
         let (mut sent, mut arrived) = (0, 0);
@@ -69,6 +72,22 @@ fn each_packet_is_forwarded_once_while_flow_entries_come_and_go() {
             "the engine forwarded some, too"
         );
     }
+}
+
+#[test]
+fn the_map_follows_the_limit_and_a_lost_entry_counts_as_just_used() {
+    let kernel = match dataplane_bpf::Kernel::load(0, 0) {
+        Ok(kernel) => kernel,
+        Err(error) => return skipped(format_args!("no fast path: {error}")),
+    };
+    for (now, max) in [(1, 4), (2, 200), (3, 2)] {
+        kernel.resize(max, || now).unwrap();
+        assert_eq!(kernel.last_use(&[0; 40]), Some(now));
+        let stored = (0..=u8::MAX).filter(|key| kernel.set_entry(&[*key; 40], Some(&[0; 96])));
+        assert_eq!(stored.count(), max as usize);
+    }
+    assert!(kernel.resize(u32::MAX, || 4).is_err());
+    assert_eq!(kernel.entries_max(), 2);
 }
 
 #[test]

@@ -142,10 +142,7 @@ fn config(interface: &str, port: PortKind, offload: OffloadMode) -> EngineConfig
         ifaces: vec![interface.into()],
         port,
         offload,
-        limits: Limits {
-            pending_max: 1000,
-            connections_max: 10_000,
-        },
+        limits: Limits { pending_max: 1000 },
     }
 }
 

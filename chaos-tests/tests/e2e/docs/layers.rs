@@ -256,6 +256,46 @@ fn pure_crates_forbid_clocks_and_hash_order_by_lint() {
     }
 }
 
+/// A table with a predictable hash function lets clients choose keys that collide (P9).
+#[test]
+fn only_one_module_chooses_hash_functions() {
+    const HASHERS: [&str; 9] = [
+        "foldhash::",
+        "rustc_hash::",
+        "ahash::",
+        "fnv::",
+        "hashbrown::Hash",
+        "hashbrown::{",
+        "BuildHasherDefault",
+        "BuildHasher for",
+        "with_hasher",
+    ];
+    let root = metadata().workspace_root.into_std_path_buf();
+    let mut todo = Vec::from(["cli", "dataplane", "node", "proto"].map(|name| root.join(name)));
+    let mut found = BTreeSet::new();
+    while let Some(path) = todo.pop() {
+        if path.is_dir() {
+            let inside = fs::read_dir(&path).unwrap();
+            todo.extend(inside.map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let text = fs::read_to_string(&path).unwrap();
+            let file = path.strip_prefix(&root).unwrap().display();
+            let used = HASHERS.iter().filter(|hasher| text.contains(**hasher));
+            found.extend(used.map(|hasher| format!("{file}: {hasher}")));
+        }
+    }
+    let allowed = [
+        "dataplane/core/src/conntrack/index.rs: hashbrown::Hash",
+        "dataplane/core/src/hashing.rs: foldhash::",
+        "dataplane/core/src/hashing.rs: rustc_hash::",
+    ];
+    assert_eq!(
+        found,
+        BTreeSet::from(allowed.map(String::from)),
+        "use `HashSeed` or a B-tree for keys from the network, and `ConfigMap` for others"
+    );
+}
+
 fn metadata() -> Metadata {
     // Ignore transitive dependencies that only apply to other platforms.
     let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);

@@ -26,7 +26,7 @@ const GREETING_PORT: u16 = 25;
 /// by the timeout.
 const SILENCE: Duration = Duration::from_secs(3);
 
-fn cluster(places: u32) -> Cluster {
+fn configuration(places: u32) -> String {
     let text = steady_configuration(3, 3).unwrap();
     let mut config = read_configuration("steady", &text).unwrap();
     config.atm_pool.num_connections = places;
@@ -34,7 +34,11 @@ fn cluster(places: u32) -> Cluster {
     for pool in &mut config.server_pools {
         pool.check_port_frequency = Duration::from_secs(1);
     }
-    Cluster::start_with(Lab::builder().conf(conf::print(&config))).unwrap()
+    conf::print(&config)
+}
+
+fn cluster(places: u32) -> Cluster {
+    Cluster::start_with(Lab::builder().conf(configuration(places))).unwrap()
 }
 
 /// Starts a cheap single-threaded server that sends its name to each client and closes.
@@ -126,6 +130,29 @@ fn crowd(places: u32, waiting: usize, count: u64, rate: u32, new: usize) {
         let report = clients.finish(SETTLE_MAX);
         assert!(report.is_unbroken(), "{report:#?}");
     }
+}
+
+#[test]
+fn the_table_follows_its_limit_without_a_restart() {
+    if !ready() {
+        return;
+    }
+    let cluster = cluster(4);
+    let (active, _) = cluster.active().unwrap();
+    let apply = |places| {
+        // With this timeout, no pause of the machine makes a connection evictable.
+        let mut config = read_configuration("limit", &configuration(places)).unwrap();
+        config.atm_pool.connection_timeout = Duration::from_mins(5);
+        let applied = cluster.apply(&active, &conf::print(&config), &[]).unwrap();
+        assert_eq!(applied.code, Some(0), "{applied:?}");
+    };
+    apply(1000);
+    let lines = cluster.lines(50).unwrap();
+    apply(4);
+    cluster.fail_over(Fault::KILL).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, btree_map};
 
 use model::ids::VirtualServiceId;
 
-use super::{Connection, Flow};
+use super::{Connection, Flow, Paged};
 
 /// The number of entries counted in one scan step, which takes about 100 µs.
 const SLICE: u32 = 256;
@@ -52,12 +52,12 @@ impl Clients {
     }
 
     /// Counts the connections in the next slice of the connection table.
-    pub(super) fn scan_some(&mut self, entries: &[Connection]) {
+    pub(super) fn scan_some(&mut self, entries: &Paged<Connection>) {
         self.unused
             .pop_if(|counts| counts.nth(SLICE as usize).is_none());
         let Some(first) = self.next else { return };
         let end = first.saturating_add(SLICE);
-        for (id, entry) in (first..end).zip(entries.iter().skip(first as usize)) {
+        for (id, entry) in (first..end).map_while(|id| Some((id, entries.get(id as usize)?))) {
             if let Some(counts) = self.services.get_mut(&entry.flow.service())
                 && id >= counts.end
                 && entry.state.is_live()

@@ -48,7 +48,7 @@ impl Connections {
         if self.scan.is_inheriting() {
             return None;
         }
-        let max = self.max.min(self.configured_max);
+        let max = self.max;
         for queue in [ExpiryQueue::HalfOpen, ExpiryQueue::Exchange] {
             if self.wheel.len(queue) >= (max / PART).max(1) {
                 return self.wheel.first(queue);
@@ -221,7 +221,7 @@ impl Connections {
     /// Returns whether the limit was lowered below the table's size. Evictable entries then expire
     /// early, because no new connection is admitted until the table fits.
     fn is_too_full(&self) -> bool {
-        let max = self.max.min(self.configured_max);
+        let max = self.max;
         // The limit is 0 until there is a configuration.
         max > 0 && self.len() - self.wheel.len(ExpiryQueue::Leaving) > max
     }

@@ -1,70 +1,120 @@
-//! The hash index from a flow key to its connection.
+//! A hash index from a key to its connection.
 //!
 //! The index stores only entry ids, and compares keys in the entries. For 100,000 connections it
-//! takes half a megabyte and stays in the CPU cache, so a lookup misses the cache only on the
+//! takes less than a megabyte and stays in the CPU cache, so a lookup misses the cache only on the
 //! entry.
 
-use std::hash::BuildHasher;
+use std::hash::Hash;
 
-use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 
-use super::{Connection, Flow};
+use crate::HashSeed;
 
-/// A hash table of connection IDs. No two of its connections have the same flow key.
+/// The number of hash tables, each of which grows on its own. Rehashing reads every entry of one
+/// table: 2,000 at a million connections, which takes about 200 µs.
+const SHARDS: usize = 512;
+
+/// A hash index of connection IDs. `key_of` arguments return the key of an ID in the index.
 #[derive(Debug)]
-pub(super) struct Index(HashTable<u32>);
+pub(super) struct Index {
+    shards: Box<[HashTable<u32>; SHARDS]>,
+    seed: HashSeed,
+}
 
 impl Index {
-    pub(super) fn with_capacity(capacity: usize) -> Self {
-        Self(table_for(capacity))
+    pub(super) fn new(seed: &HashSeed) -> Self {
+        Self {
+            shards: Box::new(std::array::from_fn(|_| HashTable::new())),
+            seed: seed.clone(),
+        }
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    pub(super) fn find(&self, flow: Flow, entries: &[Connection]) -> Option<u32> {
-        self.0
-            .find(hash(flow), |&id| flow_of(id, entries) == Some(flow))
+    #[inline]
+    pub(super) fn find<K: Hash + Eq>(
+        &self,
+        key: &K,
+        key_of: impl Fn(u32) -> Option<K>,
+    ) -> Option<u32> {
+        let hash = self.seed.hash(key);
+        self.shards[shard(hash)]
+            .find(hash, |&id| key_of(id).as_ref() == Some(key))
             .copied()
     }
 
-    /// Indexes `entries[id]` under `flow`, replacing any other entry with that flow.
-    pub(super) fn insert(&mut self, flow: Flow, id: u32, entries: &[Connection]) {
-        self.0
-            .entry(
-                hash(flow),
-                |&id| flow_of(id, entries) == Some(flow),
-                |&id| flow_of(id, entries).map_or(0, hash),
-            )
-            .insert(id);
+    /// Indexes `id` under `key`, which must not be in the index yet.
+    pub(super) fn insert<K: Hash>(&mut self, key: &K, id: u32, key_of: impl Fn(u32) -> Option<K>) {
+        let hash = self.seed.hash(key);
+        let rehash = |id: &u32| key_of(*id).map_or(0, |key| self.seed.hash(&key));
+        self.shards[shard(hash)].insert_unique(hash, id, rehash);
     }
 
-    /// Removes `id` from the index, and returns whether it was present.
-    pub(super) fn remove(&mut self, flow: Flow, id: u32) -> bool {
-        match self.0.find_entry(hash(flow), |&known| known == id) {
-            Ok(known) => {
-                known.remove();
-                true
-            }
-            Err(_absent) => false,
+    /// Removes `id`, which was indexed under `key`.
+    pub(super) fn remove(&mut self, key: &impl Hash, id: u32) {
+        let hash = self.seed.hash(key);
+        if let Ok(known) = self.shards[shard(hash)].find_entry(hash, |&known| known == id) {
+            known.remove();
         }
     }
 }
 
-/// Returns a hash table with 50% spare capacity. Without the margin, tombstones would accumulate
-/// and trigger a rehash, which stalls forwarding.
-pub(super) fn table_for(connections: usize) -> HashTable<u32> {
-    HashTable::with_capacity(connections + connections / 2)
+/// Selects a shard by the middle bits, because `HashTable` uses the lowest and the highest ones.
+const fn shard(hash: u64) -> usize {
+    (hash >> 32) as usize % SHARDS
 }
 
-fn flow_of(id: u32, entries: &[Connection]) -> Option<Flow> {
-    entries.get(id as usize).map(|entry| entry.flow)
-}
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::net::Ipv6Addr;
 
-/// Hashes a flow key with foldhash. FxHash collides on consecutive client addresses, especially in
-/// IPv6.
-fn hash(flow: Flow) -> u64 {
-    FixedState::with_seed(0).hash_one(flow)
+    use model::ids::VirtualServiceId;
+
+    use super::*;
+    use crate::conntrack::Flow;
+
+    /// Indexes and then finds all flows. Returns the most entries that one operation read.
+    fn most_reads(seed: u64, flows: &[Flow]) -> usize {
+        let (mut index, reads) = (Index::new(&HashSeed::new(seed)), Cell::new(0));
+        let key_of = |id: u32| {
+            reads.set(reads.get() + 1);
+            flows.get(id as usize).copied()
+        };
+        let mut most = 0;
+        for (id, flow) in (0..).zip(flows) {
+            index.insert(flow, id, key_of);
+            most = most.max(reads.take());
+        }
+        for (id, flow) in (0..).zip(flows) {
+            assert_eq!(index.find(flow, key_of), Some(id));
+            most = most.max(reads.take());
+        }
+        most
+    }
+
+    /// Returns one flow from each of `count` IPv6 networks, all with the same host part.
+    fn flows(count: u32, host: u64) -> Vec<Flow> {
+        let flow = |network| {
+            let bits = 0x2001_0db8 << 96 | u128::from(network) << 64 | u128::from(host);
+            let client = Ipv6Addr::from_bits(bits).into();
+            Flow::new(client, 40_000, VirtualServiceId(1), 80)
+        };
+        (0..count).map(flow).collect()
+    }
+
+    #[test]
+    fn growing_reads_only_a_small_part_of_the_table_at_once() {
+        let most = most_reads(1, &flows(200_000, 1));
+        assert!(most <= 500, "{most}");
+    }
+
+    /// This host part is a constant of foldhash. It cancels the rest of the address under every
+    /// `FixedState`, whatever its seed.
+    #[test]
+    fn clients_cannot_choose_colliding_addresses() {
+        let chosen = flows(5_000, 0xc0ac_29b7_c97c_50dd);
+        for seed in 1..=10 {
+            let most = most_reads(seed, &chosen);
+            assert!(most <= 60, "{most} with seed {seed}");
+        }
+    }
 }

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 
 use model::ids::{ServerId, VirtualServiceId};
-use rustc_hash::FxHashMap;
 
 use super::entry::FlowState;
+use crate::hashing::ConfigMap;
 
 /// The number of connections that one server has for one virtual service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct Load {
 
 /// The connection counts by service and server. Counts of zero are not stored.
 #[derive(Debug, Default)]
-pub(super) struct LoadTable(FxHashMap<(VirtualServiceId, ServerId), Load>);
+pub(super) struct LoadTable(ConfigMap<(VirtualServiceId, ServerId), Load>);
 
 impl LoadTable {
     pub(super) fn live(&self, service: VirtualServiceId, server: ServerId) -> u32 {
@@ -78,7 +78,7 @@ mod tests {
 
     use super::super::{Connections, Flow, SegmentKind, SyncState};
     use super::*;
-    use crate::{Limits, Offload};
+    use crate::{HashSeed, Limits, Offload};
 
     #[derive(Clone, Copy, Debug)]
     enum Step {
@@ -155,7 +155,8 @@ mod tests {
     proptest! {
            #[test]
            fn counts_match_a_recount(steps in proptest::collection::vec(step(), 1..200)) {
-               let mut connections = Connections::new(&Limits { pending_max: 3, connections_max: 10 });
+               let limits = Limits { pending_max: 3 };
+               let mut connections = Connections::new(&limits, &HashSeed::new(1));
                connections.configure(10, Duration::from_secs(30));
                connections.count_clients((0..3).map(VirtualServiceId));
                connections.scan_some();

@@ -12,6 +12,7 @@ mod held;
 mod index;
 mod loads;
 pub(crate) mod packed;
+mod paged;
 mod reverse;
 mod scan;
 mod sticky;
@@ -26,10 +27,10 @@ use model::Instant;
 use model::connections::{Binding, ConnectionTable};
 use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
-use rustc_hash::FxHashSet;
 
+use crate::hashing::ConfigSet;
 use crate::neighbour::ifaces::L2Peer;
-use crate::{DropReason, FastPath, FlowKey, Limits, Offload};
+use crate::{DropReason, FastPath, FlowKey, HashSeed, Limits, Offload};
 use clients::Clients;
 pub(crate) use entry::{Connection, Flow, SegmentKind, SyncState};
 use entry::{FlowState, GRACE, HOLD_MAX};
@@ -38,15 +39,16 @@ use held::HeldPackets;
 use index::Index;
 pub use loads::Load;
 use loads::LoadTable;
+use paged::Paged;
 use reverse::ReverseIndex;
 pub(crate) use reverse::ReverseKey;
 use scan::TableScan;
 pub(crate) use sticky::Sticky;
 use wheel::{ExpiryQueue, Wheel};
 
-/// The table accepts committed connections up to this multiple of its admission limit. The
-/// replicated state has the same admission limit, but does not count unreplicated connections.
-const COMMITTED_FACTOR: usize = 2;
+/// The limit on all entries. It leaves room for the largest replicated table, in addition to the
+/// connections that this ATM has admitted and not replicated.
+const ENTRIES_MAX: usize = 3 * conf::NUM_CONNECTIONS_MAX as usize;
 
 /// The state and age of a connection, as the active ATM sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,16 +71,16 @@ const fn ticks(now: Instant) -> u32 {
 }
 
 /// The set of (virtual service, server) pairs in which the server offers the service.
-type Offers = FxHashSet<(VirtualServiceId, ServerId)>;
+type Offers = ConfigSet<(VirtualServiceId, ServerId)>;
 
 /// The connection table. An entry's index in `entries` is its id.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    entries: Vec<Connection>,
+    entries: Paged<Connection>,
     /// The creation time of each entry, in [`ticks`]. It is stored separately because forwarding
     /// never reads it.
-    begun: Vec<u32>,
-    free: Vec<u32>,
+    begun: Paged<u32>,
+    free: Paged<u32>,
     by_flow: Index,
     /// The expiry timers. Only the active ATM uses them, because a backup cannot tell which
     /// connections are idle.
@@ -92,10 +94,8 @@ pub(crate) struct Connections {
     pub(crate) fast_path: FastPath,
     /// The most recent timestamp that a caller has passed in.
     latest: Instant,
-    /// The allocated capacity. Admission stops at the lower of this and `configured_max`, which is
-    /// `NumConnections`.
+    /// `NumConnections`. It limits the connections that this ATM admits, but not committed ones.
     max: usize,
-    configured_max: usize,
     timeout: Duration,
     active: bool,
     next_sweep: Instant,
@@ -104,27 +104,24 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    /// Creates an empty table, preallocated for its limit.
-    pub(crate) fn new(limits: &Limits) -> Self {
-        let max = limits
-            .connections_max
-            .min(u32::MAX as usize / (2 * COMMITTED_FACTOR));
+    /// Creates an empty table. It grows with its connections, in steps that do not stall
+    /// forwarding.
+    pub(crate) fn new(limits: &Limits, seed: &HashSeed) -> Self {
         Self {
-            entries: Vec::with_capacity(max),
-            begun: Vec::with_capacity(max),
-            free: Vec::new(),
-            by_flow: Index::with_capacity(max),
-            wheel: Wheel::with_capacity(max),
+            entries: Paged::default(),
+            begun: Paged::default(),
+            free: Paged::default(),
+            by_flow: Index::new(seed),
+            wheel: Wheel::new(),
             held: HeldPackets::new(limits.pending_max),
             pending: 0,
             loads: LoadTable::default(),
             clients: Clients::default(),
-            by_reverse_key: ReverseIndex::with_capacity(max),
-            sticky: Sticky::new(max.saturating_mul(COMMITTED_FACTOR)),
+            by_reverse_key: ReverseIndex::new(seed),
+            sticky: Sticky::new(),
             fast_path: FastPath::default(),
             latest: Instant::BOOT,
-            max,
-            configured_max: 0,
+            max: 0,
             timeout: Duration::ZERO,
             active: false,
             next_sweep: Instant::BOOT,
@@ -135,12 +132,13 @@ impl Connections {
 
     /// Sets the limit and the timeout. Live connections stay, even if they exceed a lower limit.
     pub(crate) const fn configure(&mut self, max: usize, timeout: Duration) {
-        self.configured_max = max;
+        self.max = max;
+        self.sticky.set_max(max.saturating_mul(2));
         self.timeout = timeout;
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.by_flow.len()
+    pub(crate) const fn len(&self) -> usize {
+        self.entries.len() - self.free.len()
     }
 
     /// Returns the number of live connections of a virtual service on a server.
@@ -165,7 +163,7 @@ impl Connections {
     }
 
     pub(crate) fn find(&self, flow: Flow) -> Option<u32> {
-        self.by_flow.find(flow, &self.entries)
+        self.by_flow.find(&flow, |id| Some(self.get(id)?.flow))
     }
 
     pub(crate) fn get(&self, id: u32) -> Option<&Connection> {
@@ -205,11 +203,10 @@ impl Connections {
 
     /// Checks that there is room for a new connection and, if `hold` is set, for its first packet.
     pub(crate) fn admit(&self, hold: bool) -> Result<(), DropReason> {
-        let max = self.max.min(self.configured_max);
         // Exclude connections that are being closed, because their close records precede the new
         // open record in the log.
-        if self.len() >= max + self.wheel.len(ExpiryQueue::Leaving)
-            || self.len() >= self.max.saturating_mul(COMMITTED_FACTOR)
+        if self.len() >= self.max + self.wheel.len(ExpiryQueue::Leaving)
+            || self.len() >= self.max.saturating_mul(2).min(ENTRIES_MAX)
         {
             return Err(DropReason::TableFull);
         }
@@ -283,7 +280,8 @@ impl Connections {
         Some(offload)
     }
 
-    /// Adds a connection from a committed record. Returns `None` if the table is full.
+    /// Adds a connection from a committed record, even beyond `NumConnections`, which may have
+    /// been lowered since. Returns `None` only at [`ENTRIES_MAX`].
     ///
     /// `first_hand` is set on the active ATM, which knows that the connection has seen only its
     /// first packet. A backup assumes that the connection is established.
@@ -295,7 +293,7 @@ impl Connections {
         first_hand: bool,
         now: Instant,
     ) -> Option<u32> {
-        if self.len() >= self.max.saturating_mul(COMMITTED_FACTOR) {
+        if self.len() >= ENTRIES_MAX {
             return None;
         }
         let state = if first_hand {
@@ -379,7 +377,7 @@ impl Connections {
     /// Returns the ids of all connections.
     #[cfg(test)]
     pub(crate) fn ids(&self) -> Vec<u32> {
-        let all = (0..).zip(&self.entries);
+        let all = (0..).zip(self.entries.iter());
         all.filter(|(_, entry)| entry.state != FlowState::Gone)
             .map(|(id, _)| id)
             .collect()
@@ -498,7 +496,7 @@ impl Connections {
         entry.state = FlowState::Gone;
         self.by_reverse_key.remove(id, entry);
         self.fast_path.remove(id, entry.owner());
-        self.by_flow.remove(flow, id);
+        self.by_flow.remove(&flow, id);
         self.count(id, flow, server, before, FlowState::Gone);
         self.wheel.cancel(id);
         self.free.push(id);
@@ -549,10 +547,12 @@ impl Connections {
                 self.entries.push(entry);
                 self.begun.push(ticks(now));
                 u32::try_from(self.entries.len() - 1)
-                    .expect("`new` and `adopt` bound the table below 2^32 entries")
+                    .expect("`admit` and `adopt` bound the table below 2^32 entries")
             }
         };
-        self.by_flow.insert(flow, id, &self.entries);
+        debug_assert_eq!(self.find(flow), None, "a flow has one entry");
+        let flow_of = |id: u32| Some(self.entries.get(id as usize)?.flow);
+        self.by_flow.insert(&flow, id, flow_of);
         self.latest = now;
         self.set_state(id, state, now);
         id

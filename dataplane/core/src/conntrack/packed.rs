@@ -8,9 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 
 use conf::Protocol;
-use rustc_hash::FxHashMap;
 
 use crate::FiveTuple;
+use crate::hashing::ConfigMap;
 
 /// A compact five-tuple: the two ports and the ID of an interned [`Pattern`].
 #[derive(Clone, Copy, Debug)]
@@ -59,7 +59,7 @@ impl Packer {
 pub(crate) struct Interner<T> {
     /// The values and their reference counts. Id 1 is at index 0.
     values: Vec<(T, u32)>,
-    numbers: FxHashMap<T, NonZeroU32>,
+    numbers: ConfigMap<T, NonZeroU32>,
     free: Vec<NonZeroU32>,
 }
 
@@ -67,7 +67,7 @@ impl<T> Default for Interner<T> {
     fn default() -> Self {
         Self {
             values: Vec::new(),
-            numbers: FxHashMap::default(),
+            numbers: ConfigMap::default(),
             free: Vec::new(),
         }
     }

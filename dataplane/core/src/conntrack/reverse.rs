@@ -2,17 +2,14 @@
 //!
 //! Invariant: each five-tuple belongs to at most one connection.
 
-use std::hash::BuildHasher;
+use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
 
 use conf::Protocol;
-use foldhash::fast::FixedState;
-use hashbrown::HashTable;
-use hashbrown::hash_table::Entry::Vacant;
 
-use super::{Connection, index};
-use crate::FiveTuple;
+use super::{Connection, Index, Paged};
 use crate::conntrack::packed::Packer;
+use crate::{FiveTuple, HashSeed};
 
 /// The five-tuple of the packets that a connection's server sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,14 +25,14 @@ pub(crate) struct ReverseKey {
 /// A hash index of the ids of all connections that have a reverse key.
 #[derive(Debug)]
 pub(super) struct ReverseIndex {
-    ids: HashTable<u32>,
+    ids: Index,
     packer: Packer,
 }
 
 impl ReverseIndex {
-    pub(super) fn with_capacity(capacity: usize) -> Self {
+    pub(super) fn new(seed: &HashSeed) -> Self {
         Self {
-            ids: index::table_for(capacity),
+            ids: Index::new(seed),
             packer: Packer::default(),
         }
     }
@@ -45,22 +42,22 @@ impl ReverseIndex {
         unpack(&self.packer, entry)
     }
 
-    pub(super) fn find(&self, peer: &ReverseKey, entries: &[Connection]) -> Option<u32> {
-        let has_it = |id: &u32| self.get(&entries[*id as usize]).as_ref() == Some(peer);
-        self.ids.find(hash(peer), has_it).copied()
+    pub(super) fn find(&self, peer: &ReverseKey, entries: &Paged<Connection>) -> Option<u32> {
+        self.ids.find(peer, |id| self.get(&entries[id as usize]))
     }
 
     /// Gives a reverse key to a connection that has none. Returns `false` if the key is taken.
-    pub(super) fn add(&mut self, peer: ReverseKey, id: u32, entries: &mut [Connection]) -> bool {
-        let read = |id: &u32| unpack(&self.packer, &entries[*id as usize]);
-        let rehash = |id: &u32| read(id).as_ref().map_or(0, hash);
-        let Vacant(place) = self
-            .ids
-            .entry(hash(&peer), |id| read(id) == Some(peer), rehash)
-        else {
+    pub(super) fn add(
+        &mut self,
+        peer: ReverseKey,
+        id: u32,
+        entries: &mut Paged<Connection>,
+    ) -> bool {
+        if self.find(&peer, entries).is_some() {
             return false;
-        };
-        place.insert(id);
+        }
+        let key_of = |id: u32| unpack(&self.packer, &entries[id as usize]);
+        self.ids.insert(&peer, id, key_of);
         let tuple = FiveTuple {
             protocol: peer.protocol,
             source: (peer.server, peer.server_port).into(),
@@ -73,10 +70,8 @@ impl ReverseIndex {
 
     #[inline]
     pub(super) fn remove(&mut self, id: u32, entry: &mut Connection) {
-        if let (Some(peer), Some(packed)) = (self.get(entry), entry.reverse_key.take())
-            && let Ok(known) = self.ids.find_entry(hash(&peer), |known| *known == id)
-        {
-            known.remove();
+        if let (Some(peer), Some(packed)) = (self.get(entry), entry.reverse_key.take()) {
+            self.ids.remove(&peer, id);
             self.packer.release(packed);
         }
     }
@@ -94,15 +89,14 @@ fn unpack(packer: &Packer, entry: &Connection) -> Option<ReverseKey> {
     })
 }
 
-fn hash(peer: &ReverseKey) -> u64 {
-    let bits = |address| match address {
-        IpAddr::V4(v4) => v4.to_bits().into(),
-        IpAddr::V6(v6) => v6.to_bits(),
-    };
-    FixedState::with_seed(0).hash_one((
-        bits(peer.server),
-        bits(peer.peer),
-        peer.server_port,
-        peer.peer_port,
-    ))
+impl Hash for ReverseKey {
+    /// Hashes whole words, which is faster than the derived implementation.
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        let bits = |address| match address {
+            IpAddr::V4(v4) => v4.to_bits().into(),
+            IpAddr::V6(v6) => v6.to_bits(),
+        };
+        (bits(self.server), bits(self.peer)).hash(state);
+        (self.server_port, self.peer_port).hash(state);
+    }
 }

@@ -34,7 +34,8 @@ pub(crate) struct Sticky {
     clients: BTreeMap<StickyKey, StickyClient>,
     /// The time of each client's next expiry check.
     deadlines: BTreeSet<(Instant, StickyKey)>,
-    /// The maximum number of clients.
+    /// The number of clients at which no unreplicated ones are added. The replicated state limits
+    /// the others.
     max: usize,
     ownership_began: Instant,
 }
@@ -66,7 +67,7 @@ pub(crate) struct ExpiredClient {
 }
 
 impl Sticky {
-    pub(super) fn new(max: usize) -> Self {
+    pub(super) fn new() -> Self {
         Self {
             rules: StickyRules::default(),
             revision: 0,
@@ -74,9 +75,13 @@ impl Sticky {
             next: None,
             clients: BTreeMap::new(),
             deadlines: BTreeSet::new(),
-            max,
+            max: 0,
             ownership_began: Instant::BOOT,
         }
+    }
+
+    pub(super) const fn set_max(&mut self, max: usize) {
+        self.max = max;
     }
 
     /// Installs new stickiness rules and discards the assignments that they invalidate, as the
@@ -179,8 +184,9 @@ impl Sticky {
     /// Applies a committed unstick record. An expired client keeps its server if it has opened new
     /// connections since the record was requested.
     pub(crate) fn unstick(&mut self, key: StickyKey) {
+        let has_room = self.clients.len() <= self.max;
         match self.clients.get_mut(&key) {
-            Some(client) if client.live > 0 => {
+            Some(client) if client.live > 0 && has_room => {
                 client.recorded = false;
                 if !std::mem::take(&mut client.leaving) {
                     client.server = None;
@@ -205,7 +211,7 @@ impl Sticky {
     }
 
     fn add(&mut self, key: StickyKey, server: ServerId, recorded: bool, live: u32, now: Instant) {
-        if self.clients.len() < self.max {
+        if recorded || self.clients.len() < self.max {
             let deadline = now.max(self.ownership_began) + self.persist(key);
             let client = StickyClient {
                 server: Some(server),

@@ -7,6 +7,8 @@
 
 use model::Instant;
 
+use super::Paged;
+
 /// The length of one tick. 100 ms is precise enough, because the shortest timeout is 1 s.
 const TICK_NANOS: u64 = 100_000_000;
 /// The number of slots in the wheel, a multiple of 64. They span 102 s, and an entry with a longer
@@ -58,7 +60,7 @@ pub(crate) struct Wheel {
     queues: [QueueEnds; ExpiryQueue::ALL.len()],
     /// A bitmap of the non-empty slots.
     occupied: [u64; SLOTS / 64],
-    links: Vec<WheelLink>,
+    links: Paged<WheelLink>,
     /// The first tick that has not passed. Every scheduled entry is in `current..current + SLOTS`.
     current: u64,
 }
@@ -84,13 +86,12 @@ const UNLINKED: WheelLink = WheelLink {
 };
 
 impl Wheel {
-    /// Creates an empty wheel with room for `capacity` entries.
-    pub(crate) fn with_capacity(capacity: usize) -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             heads: vec![NIL; SLOTS].into(),
             queues: [EMPTY; ExpiryQueue::ALL.len()],
             occupied: [0; SLOTS / 64],
-            links: Vec::with_capacity(capacity),
+            links: Paged::default(),
             current: 0,
         }
     }
@@ -155,8 +156,8 @@ impl Wheel {
 
     fn link(&mut self, id: u32) -> &mut WheelLink {
         let at = id as usize;
-        if at >= self.links.len() {
-            self.links.resize(at + 1, UNLINKED);
+        while at >= self.links.len() {
+            self.links.push(UNLINKED);
         }
         &mut self.links[at]
     }
@@ -272,7 +273,7 @@ mod tests {
 
     #[test]
     fn an_empty_wheel_waits_for_nothing() {
-        let mut wheel = Wheel::with_capacity(0);
+        let mut wheel = Wheel::new();
         assert_eq!(
             (wheel.next(), wheel.pop(Instant::from_nanos(u64::MAX))),
             (None, None)
@@ -281,7 +282,7 @@ mod tests {
 
     #[test]
     fn after_a_long_pause_everything_comes_out_at_once() {
-        let mut wheel = Wheel::with_capacity(8);
+        let mut wheel = Wheel::new();
         for id in 0..8 {
             wheel.schedule(id, Instant::from_nanos(u64::from(id) * SECOND));
         }
@@ -298,7 +299,7 @@ mod tests {
         /// Compares the queues and the wheel with one plain list each.
         #[test]
         fn queues_agree_with_lists(steps in proptest::collection::vec((0_usize..9, 0u32..20), 1..200)) {
-            let mut wheel = Wheel::with_capacity(0);
+            let mut wheel = Wheel::new();
             let mut lists = vec![Vec::new(); ExpiryQueue::ALL.len() + 1];
             for (to, id) in steps {
                 for list in &mut lists {
@@ -334,7 +335,7 @@ mod tests {
         /// pops.
         #[test]
         fn agrees_with_a_list(steps in proptest::collection::vec((0u8..4, 0u32..20, 0u64..90 * SECOND), 1..200)) {
-            let mut wheel = Wheel::with_capacity(0);
+            let mut wheel = Wheel::new();
             let mut model = std::collections::BTreeMap::new();
             let mut now = 0;
             for (kind, id, nanos) in steps {

@@ -7,8 +7,8 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use model::ids::{ServerId, VirtualServiceId};
-use rustc_hash::FxHashMap;
 
+use crate::hashing::ConfigMap;
 use crate::{Event, FlowLabels, ForwardingTable, Verdict};
 
 /// The maximum number of 16-byte rows: enough for 1,000 servers with 8 services and 8 verdicts
@@ -21,7 +21,7 @@ const ROWS_MAX: usize = 65_536;
 /// server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ServiceCounters {
-    rows: FxHashMap<Row, u64>,
+    rows: ConfigMap<Row, u64>,
 }
 
 /// The number of frames with one verdict, for one virtual service and server.

@@ -12,9 +12,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use model::Instant;
-use rustc_hash::FxHashMap;
 
 use crate::counters::{Counters, Event};
+use crate::hashing::ConfigMap;
 use crate::{IfaceId, Interface, MacAddr, Sink, gate};
 
 /// The time between requests for an unresolved address. Replies on a LAN take microseconds, but a
@@ -46,7 +46,7 @@ const ON_DEMAND_IDLE: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct Neighbours {
     all: Vec<NeighbourEntry>,
-    by_address: FxHashMap<IpAddr, usize>,
+    by_address: ConfigMap<IpAddr, usize>,
     on_demand: BTreeMap<IpAddr, (NeighbourEntry, Instant)>,
     /// The earliest `due` of any entry, or the end of the pause after a batch.
     next: Option<Instant>,

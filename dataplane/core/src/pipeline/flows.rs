@@ -16,7 +16,7 @@ use crate::gate::{Gate, TxPermit};
 use crate::nat;
 use crate::routing::{Path, Routing};
 use crate::table::services::ServiceTable;
-use crate::{Counters, DropReason, Event, Limits, Sink};
+use crate::{Counters, DropReason, Event, HashSeed, Limits, Sink};
 
 /// The connection table, together with the packets and fragments held for its connections.
 #[derive(Debug)]
@@ -28,9 +28,9 @@ pub(super) struct FlowTracker {
 }
 
 impl FlowTracker {
-    pub(super) fn new(limits: &Limits) -> Self {
+    pub(super) fn new(limits: &Limits, seed: &HashSeed) -> Self {
         Self {
-            connections: Connections::new(limits),
+            connections: Connections::new(limits, seed),
             fragments: Fragments::new(Bounds::default()),
             scratch: Vec::new(),
         }

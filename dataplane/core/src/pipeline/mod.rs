@@ -51,7 +51,8 @@ use crate::rewrite::{self, PlanError};
 use crate::routing::{Path, Routing};
 use crate::transport::{Segment, protocol};
 use crate::{
-    Counters, DropReason, Event, FlowKey, Frame, IfaceId, Interface, Limits, MacAddr, Sink, Verdict,
+    Counters, DropReason, Event, FlowKey, Frame, HashSeed, IfaceId, Interface, Limits, MacAddr,
+    Sink, Verdict,
 };
 use emitter::{Emitter, Piece};
 use flows::FlowTracker;
@@ -88,11 +89,11 @@ pub struct Forwarder {
 impl Forwarder {
     /// Creates a forwarder with one interface, an empty table and no lease. Until a table is
     /// installed, every frame is left to the host's kernel.
-    pub fn new(interface: Interface, limits: Limits) -> Self {
+    pub fn new(interface: Interface, limits: Limits, seed: &HashSeed) -> Self {
         Self {
             gate: Gate::default(),
             routing: Routing::new(interface),
-            flows: FlowTracker::new(&limits),
+            flows: FlowTracker::new(&limits, seed),
             nat: NatState::default(),
             announcer: Announcer::default(),
             icmp: IcmpResponder::new(),
@@ -136,7 +137,7 @@ impl Forwarder {
     }
 
     /// Returns the number of connections in the table, including pending ones.
-    pub fn connections(&self) -> usize {
+    pub const fn connections(&self) -> usize {
         self.flows.connections.len()
     }
 

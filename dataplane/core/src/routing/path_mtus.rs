@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use dataplane_wire::ipv6;
 use model::Instant;
-use rustc_hash::FxHashMap;
+
+use crate::hashing::ConfigMap;
 
 /// How long a learned path MTU is kept before larger packets are tried again (RFC 1191 §6.3, RFC
 /// 8201 §4).
@@ -19,7 +20,7 @@ const V4_MIN: u16 = 576;
 /// The learned path MTUs, at most one per tunnel server.
 #[derive(Debug, Default)]
 pub(crate) struct PathMtus {
-    by_server: FxHashMap<IpAddr, Learned>,
+    by_server: ConfigMap<IpAddr, Learned>,
     /// No entry expires before this instant.
     next: Option<Instant>,
 }

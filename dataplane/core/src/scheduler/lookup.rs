@@ -11,9 +11,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use model::ids::ServerId;
-use rustc_hash::FxHashMap;
 
 use super::hash;
+use crate::hashing::ConfigMap;
 
 /// The number of slots: the smaller of the two primes in the Maglev paper (§5.3). Shares are
 /// accurate to 1/65537, and even 65,536 servers get one slot each.
@@ -63,7 +63,7 @@ impl Lookup {
 #[derive(Debug, Default)]
 pub(crate) struct LookupTables {
     all: BTreeMap<Arc<Share>, Lookup>,
-    seeds: FxHashMap<ServerId, u64>,
+    seeds: ConfigMap<ServerId, u64>,
 }
 
 impl LookupTables {

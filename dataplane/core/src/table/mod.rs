@@ -58,14 +58,12 @@ impl Interface {
     }
 }
 
-/// The capacity of a forwarder.
+/// The limits of a forwarder that do not depend on the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The number of frames that may wait for sync records. Each adds 2 KiB to a shared byte
     /// budget.
     pub pending_max: usize,
-    /// The number of connections in any state (`NumConnections`).
-    pub connections_max: usize,
 }
 
 /// One version of the forwarding table.

@@ -8,9 +8,9 @@ use conf::{ForwardingMethod, Ports, Protocol, Replication};
 use dataplane_wire::icmp;
 use model::Instant;
 use model::ids::{ServerId, VirtualServiceId};
-use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::conntrack::Flow;
+use crate::hashing::{ConfigMap, ConfigSet};
 use crate::neighbour::ifaces::Ifaces;
 use crate::scheduler::{LookupTables, Picker};
 use crate::table::blocked::Blocklist;
@@ -27,28 +27,28 @@ pub(crate) struct ServiceTable {
     pub(crate) arp_interval: Duration,
     pub(crate) next_hop: NextHop,
     pub(crate) blocked: Blocklist,
-    vip_ifaces: FxHashMap<AddressKey, IfaceId>,
+    vip_ifaces: ConfigMap<AddressKey, IfaceId>,
     gateways: Vec<IpAddr>,
     /// The VIPs with `reject=silent`. Usually empty.
     silent_vips: Vec<IpAddr>,
     services_at: IdIndex,
     /// The source addresses of server packets that pass through the ATM.
-    behind_nat: FxHashSet<AddressKey>,
+    behind_nat: ConfigSet<AddressKey>,
     /// The service ports of each NAT server, by address and protocol.
-    nat_ports: FxHashMap<ServiceKey, Ports>,
+    nat_ports: ConfigMap<ServiceKey, Ports>,
     has_snat_servers: bool,
     /// The addresses of all ATMs.
-    atms: FxHashSet<AddressKey>,
+    atms: ConfigSet<AddressKey>,
     /// The SNAT servers and their outbound services, by server address and protocol.
-    outbound: FxHashMap<ServiceKey, (ServerId, VirtualServiceId)>,
+    outbound: ConfigMap<ServiceKey, (ServerId, VirtualServiceId)>,
     /// The addresses of tunnel servers.
-    tunnel_ends: FxHashSet<AddressKey>,
+    tunnel_ends: ConfigSet<AddressKey>,
     services: Vec<CompiledService>,
-    by_port: FxHashMap<ServiceKey, usize>,
+    by_port: ConfigMap<ServiceKey, usize>,
     /// The longer port ranges as first port, last port and service index. Sorted and disjoint.
     by_range: Vec<(ServiceKey, ServiceKey, usize)>,
     /// The ports that services had in earlier versions, by VIP and protocol.
-    former: FxHashMap<ServiceKey, Vec<(Ports, VirtualServiceId)>>,
+    former: ConfigMap<ServiceKey, Vec<(Ports, VirtualServiceId)>>,
     servers: Vec<CompiledServer>,
     servers_at: IdIndex,
 }
@@ -108,7 +108,7 @@ impl ServiceTable {
             let here = next_hops.filter(|next_hop| next_hop.iface == iface);
             nic.neighbours.install(here.map(|hop| hop.address), now);
         }
-        let before: FxHashMap<VirtualServiceId, &CompiledService> = previous
+        let before: ConfigMap<VirtualServiceId, &CompiledService> = previous
             .services
             .iter()
             .map(|service| (service.id, service))
@@ -145,9 +145,9 @@ impl ServiceTable {
                 ),
             })
             .collect();
-        let mut by_port = FxHashMap::default();
+        let mut by_port = ConfigMap::default();
         let mut by_range = Vec::new();
-        let mut former: FxHashMap<ServiceKey, Vec<_>> = FxHashMap::default();
+        let mut former: ConfigMap<ServiceKey, Vec<_>> = ConfigMap::default();
         for (at, service) in table.services.iter().enumerate() {
             let end = |port| ServiceKey::new(service.vip, service.protocol, port);
             // The replicated state never gives one port to two services.
@@ -171,9 +171,9 @@ impl ServiceTable {
             let servers = servers.filter(move |server| server.method == method);
             servers.map(|server| server.address.into()).collect()
         };
-        let (mut behind_nat, tunnel_ends): (FxHashSet<AddressKey>, _) =
+        let (mut behind_nat, tunnel_ends): (ConfigSet<AddressKey>, _) =
             (by(ForwardingMethod::Nat), by(ForwardingMethod::Tunnel));
-        let mut outbound = FxHashMap::default();
+        let mut outbound = ConfigMap::default();
         for service in table.services.iter().filter(|service| service.outbound) {
             for id in &service.offering {
                 let server = table.servers.iter().find(|server| server.id == *id);
@@ -184,7 +184,7 @@ impl ServiceTable {
                 }
             }
         }
-        let mut nat_ports = FxHashMap::<_, Ports>::default();
+        let mut nat_ports = ConfigMap::<_, Ports>::default();
         for service in table.services.iter().filter(|service| !service.outbound) {
             let places = service
                 .offering

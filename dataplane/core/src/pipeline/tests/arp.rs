@@ -240,13 +240,10 @@ fn a_foreign_claim_is_counted_and_contested_at_most_every_ten_seconds() {
 
 #[test]
 fn next_hops_are_resolved_at_once_also_on_a_backup() {
-    let limits = Limits {
-        pending_max: 1,
-        connections_max: 1,
-    };
+    let limits = Limits { pending_max: 1 };
     let mut rig = Rig {
         oracle: KernelOracle::default(),
-        forwarder: Forwarder::new(interface(), limits),
+        forwarder: Forwarder::new(interface(), limits, &SEED),
         out: Capture::default(),
         now: at(0),
     };

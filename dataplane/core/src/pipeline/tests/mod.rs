@@ -42,8 +42,8 @@ use pnet_packet::ipv4::Ipv4Packet;
 
 use crate::testing::{ACK, Packet, SYN, arp};
 use crate::{
-    Counters, DropReason, Forwarder, ForwardingTable, Frame, IfaceId, Interface, Lease, Limits,
-    MacAddr, NextHop, Offload, RealServer, Replacement, Verdict, VirtualService,
+    Counters, DropReason, Forwarder, ForwardingTable, Frame, HashSeed, IfaceId, Interface, Lease,
+    Limits, MacAddr, NextHop, Offload, RealServer, Replacement, Verdict, VirtualService,
 };
 use capture::Capture;
 use oracle::KernelOracle;
@@ -75,6 +75,7 @@ const NAT: u16 = 22;
 const EMPTY: u16 = 23;
 const UDP: u16 = 5300;
 
+const SEED: HashSeed = HashSeed::new(1);
 const MTU: u16 = 1500;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -186,12 +187,12 @@ struct Rig {
 impl Rig {
     /// Returns a rig with this table, no lease and no resolved neighbours.
     fn with(table: ForwardingTable, pending_max: usize, connections_max: usize) -> Self {
-        let limits = Limits {
-            pending_max,
+        let table = ForwardingTable {
             connections_max,
+            ..table
         };
         let mut rig = Self {
-            forwarder: Forwarder::new(interface(), limits),
+            forwarder: Forwarder::new(interface(), Limits { pending_max }, &SEED),
             out: Capture::default(),
             oracle: KernelOracle::default(),
             now: at(0),
@@ -204,7 +205,6 @@ impl Rig {
     fn without_servers(connections_max: usize) -> Self {
         let table = ForwardingTable {
             servers: vec![],
-            connections_max,
             ..table()
         };
         Self::with(table, 1, connections_max)

@@ -164,19 +164,46 @@ fn a_snapshot_is_right_about_what_it_lists() {
     assert_eq!(to, [SERVERS[1].octets(), SERVERS[1].octets()]);
 }
 
+/// `NumConnections` may have been lowered after these connections were committed.
 #[test]
-fn committed_records_are_bounded_too_and_what_finds_no_room_is_counted() {
-    let mut rig = Rig::backup();
-    let records: Vec<_> = (1..=250).map(open).collect();
-    rig.commit(&records);
-    assert_eq!(rig.forwarder.connections(), 200);
-    assert_eq!(rig.counters().event(Event::RecordIgnored), 50);
-    let v6 = ConnectionKey {
-        client: std::net::Ipv6Addr::LOCALHOST.into(),
-        ..key(1, 1)
-    };
-    rig.commit(&[ConnectionChange::Open(v6, ServerId(0).into())]);
-    assert_eq!(rig.counters().event(Event::RecordIgnored), 51);
+fn committed_connections_are_kept_whatever_the_limit() {
+    let mut rig = Rig::with(table(), 10, 20);
+    rig.resolve_neighbours();
+    let all = (1..=20_000).map(|port| (key(port, 1), ServerId(0).into()));
+    rig.replace(Replacement::new(all.collect(), []));
+    rig.commit(&(20_001..=40_000).map(open).collect::<Vec<_>>());
+    assert_eq!(rig.forwarder.connections(), 40_000);
+    assert_eq!(rig.counters().event(Event::RecordIgnored), 0);
+    rig.lease(1, at(3_600_000));
+    rig.sleep(Duration::from_secs(2));
+    for port in (1..=40_000).step_by(199) {
+        assert_eq!(rig.packet(&tcp(port, QUORUM, ACK, b"")), Verdict::Transmit);
+    }
+    let new = tcp(50_000, QUORUM, SYN, b"");
+    assert_eq!(rig.packet(&new), drop(DropReason::TableFull));
+    assert_eq!(rig.out.closed, []);
+}
+
+#[test]
+fn the_limit_follows_the_configuration_up_and_down() {
+    let mut rig = Rig::with(table(), 10, 4);
+    rig.resolve_neighbours();
+    rig.lease(1, at(3_600_000));
+    let mut next = 1;
+    for (connections_max, admitted) in [(4, 4), (300, 300), (10, 300), (301, 301)] {
+        let table = ForwardingTable {
+            connections_max,
+            ..table()
+        };
+        rig.forwarder.install(table, rig.now);
+        while rig.packet(&tcp(next, UNREPLICATED, SYN, b"")) == Verdict::Transmit {
+            let ack = tcp(next, UNREPLICATED, ACK, b"");
+            assert_eq!(rig.packet(&ack), Verdict::Transmit);
+            next += 1;
+        }
+        assert_eq!(next - 1, admitted);
+        assert_eq!(rig.forwarder.connections(), usize::from(admitted));
+    }
 }
 
 #[test]

@@ -242,11 +242,8 @@ fn disagreeing_atms_make_no_loop() {
                 address: ADDRESSES[me],
                 ..interface()
             };
-            let limits = Limits {
-                pending_max: 1,
-                connections_max: 1,
-            };
-            let mut forwarder = Forwarder::new(interface, limits);
+            let limits = Limits { pending_max: 1 };
+            let mut forwarder = Forwarder::new(interface, limits, &SEED);
             forwarder.install(table(), at(0));
             let others = [(me + 1) % 3, (me + 2) % 3];
             let active = others[beliefs >> me & 1];

@@ -315,3 +315,32 @@ fn the_replicated_state_agrees() {
         );
     }
 }
+
+/// Returns a client in a network of its own.
+fn numbered(number: u8) -> Ipv4Addr {
+    Ipv4Addr::new(198, 18, number, 0)
+}
+
+#[test]
+fn committed_clients_are_kept_whatever_the_limit() {
+    let mut rig = Rig::with(compiled(CONFIG, 2).1, 10, 5);
+    let client = |number| StickyKey {
+        client: numbered(number).into(),
+        ..network()
+    };
+    let all = (0..50).map(move |number| (client(number), ServerId(1)));
+    rig.replace(Replacement::new(Default::default(), all));
+    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 50);
+    // The replicated state refuses further clients, so they must not accumulate here either.
+    for number in 50..100 {
+        let key = ConnectionKey {
+            client: numbered(number).into(),
+            ..key(1, 1)
+        };
+        rig.commit(&[
+            ConnectionChange::Open(key, ServerId(1).into()),
+            ConnectionChange::Unstick(client(number)),
+        ]);
+    }
+    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 50);
+}
