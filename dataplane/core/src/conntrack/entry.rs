@@ -187,6 +187,21 @@ pub(crate) enum SyncState {
     /// The connection's open record has been requested but is not committed yet.
     Requested,
     Committed,
+    /// The connection is committed, but a close record may be in flight. Packets can revive the
+    /// connection meanwhile, so [`FlowState::Leaving`] does not show this.
+    CloseRequested,
+    /// An earlier connection with this key is still committed, and this one is pending.
+    Reopening,
+}
+
+impl SyncState {
+    /// Returns whether the replicated state, as far as this ATM has applied it, has the key.
+    pub(crate) const fn is_recorded(self) -> bool {
+        matches!(
+            self,
+            Self::Committed | Self::CloseRequested | Self::Reopening
+        )
+    }
 }
 
 /// The properties of a packet that drive the state machine.
@@ -251,6 +266,11 @@ impl Connection {
     /// record is committed.
     pub(crate) const fn has_held(&self) -> bool {
         self.held.is_some()
+    }
+
+    /// Returns whether the connection has had only its first packets.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.state == FlowState::first(self.protocol)
     }
 
     pub(crate) fn is_leaving(&self) -> bool {

@@ -210,7 +210,12 @@ impl Connections {
         {
             return Err(DropReason::TableFull);
         }
-        if hold && self.held.is_full() {
+        if hold { self.admit_held() } else { Ok(()) }
+    }
+
+    /// Checks that there is room for another held packet.
+    pub(crate) const fn admit_held(&self) -> Result<(), DropReason> {
+        if self.held.is_full() {
             return Err(DropReason::PendingFull);
         }
         Ok(())
@@ -257,6 +262,34 @@ impl Connections {
             self.remove(id);
         }
         held.map(|()| id)
+    }
+
+    /// Makes an entry pending again, and holds the first packet of the connection that reuses it.
+    pub(crate) fn reopen_held(
+        &mut self,
+        id: u32,
+        (packet, offload): (&[u8], Offload),
+        now: Instant,
+    ) -> Result<(), DropReason> {
+        self.hold(id, packet, offload)?;
+        let entry = &mut self.entries[id as usize];
+        entry.record = if entry.record.is_recorded() {
+            SyncState::Reopening
+        } else {
+            SyncState::Requested
+        };
+        self.set_state(id, FlowState::Pending, now);
+        Ok(())
+    }
+
+    /// Gives up a pending connection. If an earlier connection with its key is still committed, the
+    /// entry stays until that is closed. The caller must have taken the held packets.
+    pub(crate) fn abandon(&mut self, id: u32) {
+        if self.get(id).is_some_and(|entry| entry.record.is_recorded()) {
+            self.leave(id, self.latest);
+        } else {
+            self.remove(id);
+        }
     }
 
     /// Holds another packet of a pending connection.
@@ -309,7 +342,11 @@ impl Connections {
         let Some(entry) = self.entries.get_mut(id as usize) else {
             return;
         };
-        entry.record = SyncState::Committed;
+        entry.record = if entry.is_leaving() || entry.record == SyncState::CloseRequested {
+            SyncState::CloseRequested
+        } else {
+            SyncState::Committed
+        };
         if entry.waits() {
             let first = FlowState::first(entry.protocol);
             self.set_state(id, first, now);
@@ -325,6 +362,16 @@ impl Connections {
                 self.remove(id);
             }
         }
+    }
+
+    /// Returns whether a connection is neither closed nor leaving.
+    pub(crate) fn is_open(&self, id: u32) -> bool {
+        self.get(id).is_some_and(Connection::is_open)
+    }
+
+    /// Returns whether a connection has had only its first packets.
+    pub(crate) fn is_starting(&self, id: u32) -> bool {
+        self.get(id).is_some_and(Connection::is_starting)
     }
 
     /// Returns whether a connection counts towards its server's load and its client's limit.
@@ -472,6 +519,11 @@ impl Connections {
 
     /// Marks a connection as waiting for its close record to be committed.
     pub(crate) fn leave(&mut self, id: u32, now: Instant) {
+        if let Some(entry) = self.entries.get_mut(id as usize)
+            && entry.record.is_recorded()
+        {
+            entry.record = SyncState::CloseRequested;
+        }
         self.set_state(id, FlowState::Leaving, now);
     }
 
@@ -511,8 +563,12 @@ impl Connections {
     /// Removes a replicated connection that is missing from `snapshot`.
     pub(crate) fn remove_unless_in(&mut self, id: u32, snapshot: &ConnectionTable) {
         let entry = &self.entries[id as usize];
-        if entry.record == SyncState::Committed && snapshot.get(&entry.flow.key()).is_none() {
-            self.remove(id);
+        if entry.record.is_recorded() && snapshot.get(&entry.flow.key()).is_none() {
+            if entry.waits() {
+                self.reopened(id);
+            } else {
+                self.remove(id);
+            }
         }
     }
 

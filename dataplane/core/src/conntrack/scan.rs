@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use model::Instant;
 
-use super::entry::{Flow, FlowState, SyncState};
+use super::entry::{Flow, FlowState};
 use super::wheel::ExpiryQueue;
 use super::{Connections, Offers};
 
@@ -93,7 +93,7 @@ impl Connections {
     #[cold]
     fn forget_if_unrecorded(&mut self, id: u32) -> bool {
         let entry = &self.entries[id as usize];
-        let goes = entry.record != SyncState::Committed && !entry.waits();
+        let goes = !entry.record.is_recorded() && !entry.waits();
         if goes {
             self.remove(id);
         }

@@ -147,6 +147,18 @@ impl Sticky {
             .server
     }
 
+    /// Returns whether the other ATMs would send this flow's client to `server` too. This holds
+    /// trivially if the service is not sticky.
+    pub(crate) fn is_recorded(&self, flow: Flow, server: ServerId) -> bool {
+        self.rules
+            .key(flow.service(), flow.client())
+            .is_none_or(|key| {
+                let client = self.clients.get(&key);
+                client.is_some_and(|client| client.recorded && !client.leaving)
+                    && self.server(flow) == Some(server)
+            })
+    }
+
     /// Increments the client's count of open connections.
     pub(super) fn add_connection(&mut self, flow: Flow, now: Instant) {
         self.count(flow, now, |live| live + 1);

@@ -196,7 +196,13 @@ impl Forwarder {
                     .forget_held(&mut self.counters, id, DropReason::RecordRefused);
             }
             (SyncState::Requested, false) => self.flows.connections.forget_record(id),
-            (SyncState::Local | SyncState::Committed, false) => {}
+            (
+                SyncState::Local
+                | SyncState::Committed
+                | SyncState::CloseRequested
+                | SyncState::Reopening,
+                false,
+            ) => {}
         }
     }
 

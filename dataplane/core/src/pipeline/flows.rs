@@ -137,15 +137,19 @@ impl FlowTracker {
         let lives = entry.is_open();
         if entry.waits() {
             // The record closes an older connection with the same key.
-            return;
+            return self.connections.reopened(id);
         }
         if let Ok(mut permit) = gate.permit(now, out) {
             if record == SyncState::Requested {
                 return;
             }
-            if lives && permit.open(flow.key(), binding) {
-                counters.count_event(Event::ConnectionReopened);
-                self.connections.reopened(id);
+            if lives {
+                if permit.open(flow.key(), binding) {
+                    counters.count_event(Event::ConnectionReopened);
+                    self.connections.reopened(id);
+                } else {
+                    self.connections.forget_record(id);
+                }
                 return;
             }
         }

@@ -120,7 +120,7 @@ impl FlowTracker {
         }
     }
 
-    /// Drops all held packets and fragments, and removes all pending connections.
+    /// Drops all held packets and fragments, and gives up all pending connections.
     pub(super) fn drop_held(&mut self, counters: &mut Counters, reason: DropReason) {
         let mut from = 0;
         while let Some((id, next)) = self.connections.pending_from(from) {
@@ -130,14 +130,14 @@ impl FlowTracker {
         self.drop_all_fragments(counters, reason);
     }
 
-    /// Removes a pending connection, and drops its held packets and fragments.
+    /// Gives up a pending connection, and drops its held packets and fragments.
     pub(super) fn forget_held(&mut self, counters: &mut Counters, id: u32, reason: DropReason) {
         let Some(flow) = self.connections.get(id).map(|entry| entry.flow) else {
             return;
         };
         let labels = self.flow_labels(flow);
         self.drop_held_of(counters, id, labels, reason);
-        self.connections.remove(id);
+        self.connections.abandon(id);
         self.drop_fragments(counters, flow, labels, reason);
     }
 

@@ -222,6 +222,13 @@ impl Forwarder {
                 &mut permit,
             );
         }
+        if outbound
+            && piece == Piece::WithHeader
+            && self.flows.connections.is_starting(id)
+            && self.record_reuse(id, true, frame, packet, now, &mut permit)?
+        {
+            return Ok(Verdict::Held);
+        }
         if self.flows.connections.fast_path.is_enabled() && piece == Piece::WithHeader {
             self.offload_flow((id, Direction::ToClient), frame, packet, &path);
         }

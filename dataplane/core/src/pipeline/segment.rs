@@ -6,6 +6,7 @@ use std::ops::Deref;
 use conf::{Protocol, Replication};
 use dataplane_wire::ip::Ip;
 use model::Instant;
+use model::connections::Binding;
 use model::ids::ServerId;
 use model::planted::{self, Bug};
 
@@ -16,6 +17,7 @@ use crate::fast_path::Direction;
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::rewrite::{self, PlanError};
+use crate::table::services::CompiledService;
 use crate::transport::Segment;
 use crate::{DropReason, Event, Sink, Verdict};
 
@@ -78,6 +80,7 @@ impl Forwarder {
         if moves && let Some(moved) = self.reschedule(id, frame, packet, flow, now, permit) {
             return moved;
         }
+        let was_open = self.flows.connections.is_open(id);
         // Refresh the connection even if this packet is later dropped, because the client is alive.
         self.flows.connections.touch(id, segment.kind, now);
         if resets && !segment.resets() {
@@ -96,10 +99,56 @@ impl Forwarder {
                 .icmp
                 .send_time_exceeded(&mut self.routing, packet, frame, now, permit);
         }
+        if self.flows.connections.is_starting(id)
+            && self.record_reuse(id, was_open, frame, packet, now, permit)?
+        {
+            return Ok(Verdict::Held);
+        }
         if self.flows.connections.fast_path.is_enabled() && !moves {
             self.offload_flow((id, Direction::ToServer), frame, packet, path);
         }
         self.transmit(frame, packet, path, Piece::WithHeader, now, permit)
+    }
+
+    /// Gives a connection that begins on an existing entry the same records as a new one: the old
+    /// connection's close record may be in flight, and its sticky client may have expired. Returns
+    /// whether the packet is held. `was_open` is the entry's state before this packet.
+    #[cold]
+    pub(super) fn record_reuse<S: Sink>(
+        &mut self,
+        id: u32,
+        was_open: bool,
+        frame: FrameInfo,
+        packet: &Ip<&mut [u8]>,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<bool, DropReason> {
+        let connections = &mut self.flows.connections;
+        let entry = connections.get(id).ok_or(DropReason::NoConnection)?;
+        let ((flow, binding), record) = (entry.owner(), entry.record);
+        let must_stick = !was_open && !connections.sticky.is_recorded(flow, binding.server);
+        if must_stick {
+            connections
+                .sticky
+                .set(flow, binding.server, false, true, now);
+        } else if record == SyncState::Committed {
+            return Ok(false);
+        }
+        match replication(self.routing.table.service_of(flow.service())?, binding) {
+            Replication::Quorum => {}
+            Replication::Async if must_stick => {
+                let _best_effort = permit.open(flow.key(), binding);
+                return Ok(false);
+            }
+            Replication::Async | Replication::None => return Ok(false),
+        }
+        connections.admit_held()?;
+        if !permit.open(flow.key(), binding) {
+            return Err(DropReason::ReplicatorFull);
+        }
+        self.counters.count_event(Event::ConnectionReopened);
+        connections.reopen_held(id, (packet.bytes(), frame.offload), now)?;
+        Ok(true)
     }
 
     /// Schedules an existing flow again: for a new TCP connection that reuses its ports, or for a
@@ -230,11 +279,6 @@ impl Forwarder {
         }
         let service = self.routing.table.service_of(flow.service())?;
         let protocol = service.protocol;
-        let replication = if planted::is(Bug::ConnectionNotReplicated) {
-            Replication::None
-        } else {
-            service.replication
-        };
         let (binding, displaced) = self.nat.bind(
             &self.routing.table,
             &self.flows.connections,
@@ -242,8 +286,8 @@ impl Forwarder {
             server,
             now,
         )?;
-        // A full NAT port must be unique in the cluster, so the packet always waits for the record.
-        let hold = replication == Replication::Quorum || binding.source_port.is_some();
+        let replication = replication(service, binding);
+        let hold = replication == Replication::Quorum;
         if before.is_none() {
             self.flows.make_room(&mut self.counters, now, permit);
             self.flows.connections.admit(hold)?;
@@ -277,7 +321,7 @@ impl Forwarder {
             self.flows.evict(displaced, now, permit)?;
             self.counters.count_event(Event::ConnectionDisplaced);
         }
-        let recorded = hold || replication != Replication::None;
+        let recorded = replication != Replication::None;
         if recorded && !permit.open(flow.key(), binding) {
             return Err(DropReason::ReplicatorFull);
         }
@@ -337,5 +381,17 @@ impl Forwarder {
         let flow = flow?;
         self.labels.service = Some(flow.service());
         Ok(flow)
+    }
+}
+
+/// Returns how a connection with this binding is replicated.
+fn replication(service: &CompiledService, binding: Binding) -> Replication {
+    if binding.source_port.is_some() {
+        // A NAT port must be unique in the cluster, so the packet always waits for the record.
+        Replication::Quorum
+    } else if planted::is(Bug::ConnectionNotReplicated) {
+        Replication::None
+    } else {
+        service.replication
     }
 }

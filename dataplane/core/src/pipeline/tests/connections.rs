@@ -365,7 +365,7 @@ fn a_half_open_connection_is_given_up_sooner() {
 }
 
 /// Returns a rig whose table has a UDP service.
-fn udp_rig(replication: Replication) -> Rig {
+pub(super) fn udp_rig(replication: Replication) -> Rig {
     let mut table = table();
     table.applied_index = 2;
     table.services.push(VirtualService {
@@ -381,7 +381,7 @@ fn udp_rig(replication: Replication) -> Rig {
     rig
 }
 
-fn datagram(port: u16) -> Packet {
+pub(super) fn datagram(port: u16) -> Packet {
     Packet::udp((CLIENT, port), (VIP, UDP), b"?")
 }
 
@@ -518,25 +518,6 @@ fn a_forged_reset_ends_nothing_while_the_client_goes_on() {
     assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
     rig.sleep(Duration::from_secs(20));
     assert_eq!(rig.out.closed, []);
-}
-
-#[test]
-fn a_port_used_again_after_fin_keeps_its_server_and_lives() {
-    let mut rig = Rig::connected();
-    let fin = tcp(1, QUORUM, FIN | ACK, b"");
-    assert_eq!(rig.packet(&fin), Verdict::Transmit);
-    rig.sleep(Duration::from_secs(242));
-    rig.resolve_neighbours();
-    assert_eq!(rig.out.closed, [key(1, 1)]);
-    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Transmit);
-    rig.commit(&[close(1)]);
-    assert_eq!(
-        rig.out.opened,
-        [(key(1, 1), ServerId(0).into())],
-        "the record is made anew"
-    );
-    assert_eq!(rig.counters().event(Event::ConnectionReopened), 1);
-    assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
 }
 
 /// Checks where a SYN on a used port goes, depending on the old connection's last packet and on its

@@ -25,6 +25,7 @@ mod records;
 mod refusals;
 mod relay;
 mod resets;
+mod reuse;
 mod rewriting;
 mod sticky;
 mod translation;

@@ -312,3 +312,20 @@ fn an_oversized_first_outbound_datagram_gets_an_error() {
     assert_eq!(emitted[0].1[40..42], 1300_u16.to_be_bytes());
     assert_eq!(rig.out.opened, []);
 }
+
+#[test]
+fn a_port_that_is_being_released_waits_for_a_new_record() {
+    let mut rig = with_outbound(active());
+    let syn = out_of(4000, SYN, b"");
+    assert_eq!(from_server_side(&mut rig, &syn), Verdict::Held);
+    resolve_router(&mut rig);
+    rig.record();
+    rig.sleep(Duration::from_secs(18));
+    assert_eq!(rig.out.closed, [key_of(4000)]);
+    resolve_router(&mut rig);
+    assert_eq!(from_server_side(&mut rig, &syn), Verdict::Held);
+    rig.commit(&[ConnectionChange::Close(key_of(4000))]);
+    assert_eq!(sent(&mut rig), []);
+    rig.commit(&[ConnectionChange::Open(key_of(4000), binding(4000))]);
+    assert_eq!(sent(&mut rig).len(), 1);
+}

@@ -344,3 +344,40 @@ fn committed_clients_are_kept_whatever_the_limit() {
     }
     assert_eq!(rig.forwarder.flows.connections.sticky.len(), 50);
 }
+
+/// Returns a rig whose client has expired, while its closed connection from port 1 is still there.
+fn expired_with_a_closed_connection() -> (Rig, ServerId) {
+    let mut rig = rig();
+    let server = open(&mut rig, CLIENT, 1);
+    let fin = tcp(1, QUORUM, FIN | ACK, b"");
+    assert_eq!(rig.packet(&fin), Verdict::Transmit);
+    pass(&mut rig, 62);
+    (rig, server)
+}
+
+#[test]
+fn a_client_that_returns_from_its_old_port_sticks_again() {
+    for is_in_flight in [true, false] {
+        let (mut rig, server) = expired_with_a_closed_connection();
+        let unstick = [ConnectionChange::Unstick(network())];
+        if !is_in_flight {
+            rig.commit(&unstick);
+        }
+        assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
+        assert_eq!(rig.out.opened.last(), Some(&(key(1, 1), server.into())));
+        if is_in_flight {
+            rig.commit(&unstick);
+        }
+        rig.commit(&[ConnectionChange::Open(key(1, 1), server.into())]);
+        assert_eq!(open(&mut rig, CLIENT, 2), server);
+    }
+}
+
+#[test]
+fn a_connection_from_an_old_port_follows_its_client_to_another_server() {
+    let (mut rig, before) = expired_with_a_closed_connection();
+    rig.commit(&[ConnectionChange::Unstick(network())]);
+    let server = open(&mut rig, CLIENT, 2);
+    assert_ne!(server, before, "by turns");
+    assert_eq!(open(&mut rig, CLIENT, 1), server);
+}

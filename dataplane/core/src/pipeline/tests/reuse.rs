@@ -1,0 +1,139 @@
+//! Tests of connections that begin on an entry whose close record is in flight (P2).
+
+use super::connections::{close, datagram, open, udp_rig};
+use super::*;
+use crate::testing::{FIN, RST};
+use crate::{Event, OtherAtms};
+
+/// Advances the clock until the forwarder has requested a close record.
+fn wait_for_close(rig: &mut Rig) -> ConnectionKey {
+    for _ in 0..400 {
+        rig.sleep(Duration::from_secs(1));
+        if let Some(key) = rig.out.closed.pop() {
+            rig.resolve_neighbours();
+            rig.sent();
+            return key;
+        }
+    }
+    panic!("no close record");
+}
+
+/// Returns an active ATM that has requested the close record of the connection from port 1.
+fn leaving() -> Rig {
+    let mut rig = Rig::connected();
+    let fin = tcp(1, QUORUM, FIN | ACK, b"");
+    assert_eq!(rig.packet(&fin), Verdict::Transmit);
+    assert_eq!(wait_for_close(&mut rig), key(1, 1));
+    rig
+}
+
+/// Checks that `first` leaves only after both the close record and a new open record are committed.
+fn check_held(rig: &mut Rig, first: &Packet, key: ConnectionKey) {
+    assert_eq!(rig.packet(first), Verdict::Held);
+    let (opened, binding) = rig.out.opened.pop().unwrap();
+    assert_eq!(opened, key);
+    rig.commit(&[ConnectionChange::Close(key)]);
+    assert_eq!((rig.sent().len(), rig.out.opened.len()), (0, 0));
+    rig.commit(&[ConnectionChange::Open(key, binding)]);
+    assert_eq!(rig.sent().len(), 1);
+    assert_eq!(rig.packet(first), Verdict::Transmit, "it is recorded now");
+    assert_eq!(rig.counters().event(Event::ConnectionReopened), 1);
+}
+
+#[test]
+fn a_syn_waits_for_its_own_record_whatever_came_before_it() {
+    for before in [None, Some(FIN | ACK), Some(RST)] {
+        let mut rig = leaving();
+        if let Some(flags) = before {
+            assert_eq!(rig.packet(&tcp(1, QUORUM, flags, b"")), Verdict::Transmit);
+            rig.sent();
+        }
+        check_held(&mut rig, &tcp(1, QUORUM, SYN, b""), key(1, 1));
+        assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
+    }
+}
+
+#[test]
+fn a_datagram_waits_for_its_own_record() {
+    let mut rig = udp_rig(Replication::Quorum);
+    assert_eq!(rig.packet(&datagram(1)), Verdict::Held);
+    rig.record();
+    let key = wait_for_close(&mut rig);
+    check_held(&mut rig, &datagram(1), key);
+}
+
+#[test]
+fn a_source_port_is_not_used_while_the_cluster_may_consider_it_free() {
+    let mut rig = nat::rig();
+    let syn = tcp(1, nat::FULL, SYN, b"");
+    assert_eq!(rig.packet(&syn), Verdict::Held);
+    rig.record();
+    let key = wait_for_close(&mut rig);
+    check_held(&mut rig, &syn, key);
+}
+
+#[test]
+fn an_async_connection_does_not_wait_and_is_recorded_again() {
+    let mut rig = udp_rig(Replication::Async);
+    assert_eq!(rig.packet(&datagram(1)), Verdict::Transmit);
+    rig.record();
+    let key = wait_for_close(&mut rig);
+    assert_eq!(rig.packet(&datagram(1)), Verdict::Transmit);
+    rig.commit(&[ConnectionChange::Close(key)]);
+    assert_eq!(rig.out.opened, [(key, ServerId(0).into())]);
+}
+
+#[test]
+fn a_revived_connection_outlives_its_close_record_even_if_the_replicator_is_full() {
+    for full in [false, true] {
+        let mut rig = leaving();
+        let data = tcp(1, QUORUM, ACK, b"more");
+        assert_eq!(rig.packet(&data), Verdict::Transmit);
+        rig.out.full = full;
+        rig.commit(&[close(1)]);
+        assert_eq!(rig.out.opened.len(), usize::from(!full));
+        assert_eq!(rig.packet(&data), Verdict::Transmit);
+    }
+}
+
+#[test]
+fn a_syn_that_cannot_be_recorded_is_dropped_and_its_retransmission_waits() {
+    let mut rig = leaving();
+    let syn = tcp(1, QUORUM, SYN, b"");
+    rig.out.full = true;
+    assert_eq!(rig.packet(&syn), drop(DropReason::ReplicatorFull));
+    rig.out.full = false;
+    check_held(&mut rig, &syn, key(1, 1));
+}
+
+/// An entry that is missing only here would never be closed, and would block its port.
+#[test]
+fn the_entry_stays_for_as_long_as_the_old_record_does() {
+    for is_closed in [false, true] {
+        let mut rig = leaving();
+        assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
+        if is_closed {
+            rig.commit(&[close(1)]);
+        }
+        rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+        let others = OtherAtms {
+            here: vec![SERVERS[2].into()],
+            elsewhere: false,
+            active: Some(SERVERS[2].into()),
+        };
+        rig.forwarder
+            .set_other_atms(IfaceId::FIRST, others, rig.now);
+        assert_eq!(rig.forwarder.connections(), usize::from(!is_closed));
+        assert_eq!(rig.forwarder.pending(), 0);
+        rig.commit(&[close(1), open(2)]);
+        assert_eq!(rig.forwarder.connections(), 1);
+    }
+}
+
+#[test]
+fn a_close_record_is_requested_again_if_both_records_are_lost() {
+    let mut rig = leaving();
+    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
+    assert_eq!(wait_for_close(&mut rig), key(1, 1));
+    assert_eq!(rig.counters().held_dropped(DropReason::HoldExpired), 1);
+}
