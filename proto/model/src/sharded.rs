@@ -2,7 +2,11 @@
 //!
 //! Invariant: the iteration order depends only on the keys, so it is the same on every machine
 //! (P4).
+//!
+//! The hash therefore has no secret seed, and clients can choose keys that all fall into one shard.
+//! That gains them little (P9): a shard is a sorted tree, and its leaves are shared separately.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Number of shards; must be a power of two. With a million entries, a shard holds about 250
@@ -37,7 +41,9 @@ pub(crate) struct Sharded<K, V> {
 impl<K, V> Default for Sharded<K, V> {
     fn default() -> Self {
         Self {
-            shards: Arc::new(std::iter::repeat_n(Arc::new(Shard(Vec::new())), SHARDS).collect()),
+            shards: Arc::new(
+                std::iter::repeat_n(Arc::new(Shard(BTreeMap::new())), SHARDS).collect(),
+            ),
             len: 0,
         }
     }
@@ -61,11 +67,14 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
         shards.map(|shard| shard.iter().copied())
     }
 
-    /// Consumes the map and releases each shard after reading it, so that a clone can then modify
-    /// the shard without copying it.
-    pub(crate) fn into_shards(self) -> impl Iterator<Item = Vec<(K, V)>> {
+    /// Consumes the map and releases each leaf after reading it, so that a clone can then modify
+    /// the leaf without copying it.
+    pub(crate) fn into_shards(self) -> impl Iterator<Item = impl Iterator<Item = (K, V)>> {
         let shards = Arc::unwrap_or_clone(self.shards).into_iter();
-        shards.map(|shard| shard.iter().copied().collect())
+        shards.map(|shard| {
+            let leaves = Arc::unwrap_or_clone(shard).0.into_values();
+            leaves.flat_map(Arc::unwrap_or_clone)
+        })
     }
 
     /// Inserts a value, and returns the key's previous value.
@@ -80,10 +89,11 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
         // Look up the key first, to avoid copying a shared shard when the key is absent.
         let at = shard(key);
-        let (leaf, place) = self.shards[at].find(key).ok()?;
+        let value = self.shards[at].get(key)?;
         let shards = Arc::make_mut(&mut self.shards);
         self.len -= 1;
-        Some(Arc::make_mut(&mut shards[at]).remove(leaf, place))
+        Arc::make_mut(&mut shards[at]).remove(key);
+        Some(value)
     }
 
     /// Keeps only the entries for which `keep` returns true. Unchanged shards stay shared.
@@ -92,7 +102,8 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
             if slot.iter().all(|(key, value)| keep(key, *value)) {
                 continue;
             }
-            Arc::make_mut(slot).0.retain_mut(|(_, leaf)| {
+            Arc::make_mut(slot).0.retain(|_, leaf| {
+                let leaf = Arc::make_mut(leaf);
                 let before = leaf.len();
                 leaf.retain(|(key, value)| keep(key, *value));
                 leaf.shrink_to_fit();
@@ -111,13 +122,15 @@ const LEAF_STEP: usize = 8;
 
 /// A sorted list, split into non-empty leaves. A `BTreeMap` would use about 50 % more memory.
 ///
-/// Each leaf is paired with a lower bound for its keys. The bound of the first leaf is ignored.
+/// Each leaf is stored under a lower bound for its keys. `None` is below all keys.
 #[derive(Clone, Debug)]
-struct Shard<K, V>(Vec<(K, Vec<(K, V)>)>);
+struct Shard<K, V>(BTreeMap<Option<K>, Leaf<K, V>>);
+
+type Leaf<K, V> = Arc<Vec<(K, V)>>;
 
 impl<K, V> Shard<K, V> {
     fn iter(&self) -> impl Iterator<Item = &(K, V)> {
-        self.0.iter().flat_map(|(_, leaf)| leaf)
+        self.0.values().flat_map(|leaf| leaf.iter())
     }
 }
 
@@ -128,31 +141,21 @@ impl<K: PartialEq, V: PartialEq> PartialEq for Shard<K, V> {
 }
 
 impl<K: Copy + Ord, V: Copy> Shard<K, V> {
-    /// Returns `Ok` with the leaf index and offset of `key`, or `Err` with the position where it
-    /// would be inserted.
-    fn find(&self, key: &K) -> Result<(usize, usize), (usize, usize)> {
-        let later = self.0.get(1..).ok_or((0, 0))?;
-        let leaf = later.partition_point(|(first, _)| first <= key);
-        match self.0[leaf].1.binary_search_by(|(known, _)| known.cmp(key)) {
-            Ok(place) => Ok((leaf, place)),
-            Err(place) => Err((leaf, place)),
-        }
-    }
-
     fn get(&self, key: &K) -> Option<V> {
-        let (leaf, place) = self.find(key).ok()?;
-        Some(self.0[leaf].1[place].1)
+        let (_, leaf) = self.0.range(..=Some(*key)).next_back()?;
+        Some(leaf[search(leaf, key).ok()?].1)
     }
 
     fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let (at, place) = match self.find(&key) {
-            Ok((at, place)) => return Some(std::mem::replace(&mut self.0[at].1[place].1, value)),
+        let Some((_, leaf)) = self.0.range_mut(..=Some(key)).next_back() else {
+            self.0.insert(None, Arc::new(vec![(key, value)]));
+            return None;
+        };
+        let leaf = Arc::make_mut(leaf);
+        let place = match search(leaf, &key) {
+            Ok(place) => return Some(std::mem::replace(&mut leaf[place].1, value)),
             Err(free) => free,
         };
-        if self.0.is_empty() {
-            self.0.push((key, Vec::new()));
-        }
-        let leaf = &mut self.0[at].1;
         if leaf.len() == leaf.capacity() {
             leaf.reserve_exact(LEAF_STEP);
         }
@@ -160,21 +163,29 @@ impl<K: Copy + Ord, V: Copy> Shard<K, V> {
         if leaf.len() == LEAF_MAX {
             let upper = leaf.split_off(LEAF_MAX / 2);
             leaf.shrink_to_fit();
-            self.0.insert(at + 1, (upper[0].0, upper));
+            self.0.insert(Some(upper[0].0), Arc::new(upper));
         }
         None
     }
 
-    fn remove(&mut self, at: usize, place: usize) -> V {
-        let leaf = &mut self.0[at].1;
-        let (_, value) = leaf.remove(place);
-        if leaf.is_empty() {
-            self.0.remove(at);
-        } else if leaf.capacity() >= leaf.len() + 2 * LEAF_STEP {
-            leaf.shrink_to(leaf.len() + LEAF_STEP);
+    fn remove(&mut self, key: &K) {
+        if let Some((&bound, leaf)) = self.0.range_mut(..=Some(*key)).next_back()
+            && let Ok(place) = search(leaf, key)
+        {
+            let leaf = Arc::make_mut(leaf);
+            leaf.remove(place);
+            if leaf.is_empty() {
+                self.0.remove(&bound);
+            } else if leaf.capacity() >= leaf.len() + 2 * LEAF_STEP {
+                leaf.shrink_to(leaf.len() + LEAF_STEP);
+            }
         }
-        value
     }
+}
+
+/// Returns `Ok` with the index of `key`, or `Err` with the index at which it would be inserted.
+fn search<K: Ord, V>(leaf: &[(K, V)], key: &K) -> Result<usize, usize> {
+    leaf.binary_search_by(|(known, _)| known.cmp(key))
 }
 
 pub(crate) fn shard<K: ShardKey>(key: &K) -> usize {
@@ -185,8 +196,6 @@ pub(crate) fn shard<K: ShardKey>(key: &K) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
     use crate::connections::ConnectionKey;
     use crate::ids::VirtualServiceId;
@@ -231,6 +240,21 @@ mod tests {
             assert_eq!(other.insert(key, value), None);
         }
         assert_eq!(other, shared);
+    }
+
+    #[test]
+    fn a_write_copies_one_leaf_even_if_all_keys_are_in_one_shard() {
+        let mut map = Sharded::default();
+        for key in (0..=u16::MAX).step_by(3).rev() {
+            map.insert(key, ());
+        }
+        let before = map.clone();
+        assert_eq!(map.remove(&30_000), Some(()));
+        let [old, new] = [&before, &map].map(|map| &map.shards[shard(&0_u16)].0);
+        assert!(old.len() > 300 && old.len() == new.len());
+        let leaves = old.values().zip(new.values());
+        assert_eq!(leaves.filter(|(a, b)| !Arc::ptr_eq(a, b)).count(), 1);
+        assert!(before.clone().into_shards().flatten().eq(before.iter()));
     }
 
     #[test]
