@@ -16,7 +16,7 @@ pub struct Load {
     /// when this reaches zero.
     pub live: u32,
     /// Connections that are closed, idle for longer than `ConnectionTimeout`, or inherited at a
-    /// failover with no packet since.
+    /// failover with no packet since. On a backup, these are all connections.
     pub idle: u32,
 }
 

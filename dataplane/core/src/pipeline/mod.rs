@@ -141,9 +141,16 @@ impl Forwarder {
         self.flows.connections.len()
     }
 
-    /// Returns the connection counts by virtual service and server.
+    /// Returns the connection counts by virtual service and server. An ATM that is not active
+    /// cannot tell open connections from closed ones, so it counts all of them as idle.
     pub fn loads(&self) -> BTreeMap<(VirtualServiceId, ServerId), Load> {
-        self.flows.connections.loads()
+        let mut loads = self.flows.connections.loads();
+        if self.gate.lease().is_none() {
+            for load in loads.values_mut() {
+                load.idle += std::mem::take(&mut load.live);
+            }
+        }
+        loads
     }
 
     /// Returns the state and age of a connection, if it exists. For `last_use`, see

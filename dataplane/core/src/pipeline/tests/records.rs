@@ -33,6 +33,15 @@ fn planted_expiry_by_local_clock_is_detected() {
     a_backup_follows_the_records_and_closes_nothing();
 }
 
+/// A closed connection keeps its record for minutes, and only the active ATM has seen it close.
+#[test]
+fn a_backup_does_not_count_records_as_live_connections() {
+    let mut rig = Rig::backup();
+    rig.commit(&[open(1), open(2)]);
+    let loads = rig.forwarder.loads().into_values();
+    assert!(loads.map(|load| (load.live, load.idle)).eq([(0, 2)]));
+}
+
 #[test]
 fn a_backup_has_no_timers() {
     let mut rig = Rig::without_servers(10);
