@@ -509,6 +509,10 @@ mod tests {
             };
             nft(&ruleset(&ServerRules {
                 vips,
+                ports: &model::server::ServicePorts {
+                    tcp: [20..=21, 30_000..=30_100].into_iter().collect(),
+                    udp: 53.into(),
+                },
                 mss,
                 kernel_tunnel,
             }));

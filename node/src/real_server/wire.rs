@@ -2,8 +2,9 @@
 
 use std::net::IpAddr;
 
+use conf::Ports;
 use model::ids::ConfigNumber;
-use model::server::{Method, Names, NodePlan, ServerPart, VIPS_MAX};
+use model::server::{Method, Names, NodePlan, ServerPart, ServicePorts, VIPS_MAX};
 use proto::server::v1;
 use v1::server_config::Method as Wire;
 
@@ -31,6 +32,9 @@ pub(crate) enum InvalidMessage {
     /// The forwarding method is unknown to this version of atmd.
     #[error("server.method: {0} is unknown to this version of atmd")]
     Method(i32),
+    /// A port number exceeds 16 bits.
+    #[error("{field}: {port} is not a port")]
+    Port { field: &'static str, port: u32 },
     /// A list exceeds its limit.
     #[error("{field}: {count} entries exceed the limit of {max}")]
     TooMany {
@@ -92,7 +96,26 @@ fn part_to(part: &ServerPart) -> v1::ServerConfig {
         method: method.into(),
         vips: part.vips.iter().map(IpAddr::to_string).collect(),
         nat_gateway: gateway.unwrap_or_default(),
+        tcp_ports: ports_to(&part.ports.tcp),
+        udp_ports: ports_to(&part.ports.udp),
     }
+}
+
+fn ports_to(ports: &Ports) -> Vec<v1::PortRange> {
+    let ranges = ports.ranges().map(|range| v1::PortRange {
+        first: (*range.start()).into(),
+        last: (*range.end()).into(),
+    });
+    ranges.collect()
+}
+
+fn ports_from(field: &'static str, ranges: &[v1::PortRange]) -> Result<Ports, InvalidMessage> {
+    at_most(field, ranges.len(), u16::MAX.into())?;
+    let port = |port: u32| u16::try_from(port).map_err(|_| InvalidMessage::Port { field, port });
+    let ranges = ranges.iter();
+    ranges
+        .map(|range| Ok(port(range.first)?..=port(range.last)?))
+        .collect()
 }
 
 /// Decodes a plan received from an ATM.
@@ -123,6 +146,10 @@ fn part_from(part: v1::ServerConfig) -> Result<ServerPart, InvalidMessage> {
         name: part.name,
         address: address("server.address", &part.address)?,
         vips: addresses("server.vips", &part.vips, VIPS_MAX)?,
+        ports: ServicePorts {
+            tcp: ports_from("server.tcp_ports", &part.tcp_ports)?,
+            udp: ports_from("server.udp_ports", &part.udp_ports)?,
+        },
         method,
         nat_gateway: gateway.transpose()?,
     })
@@ -166,6 +193,10 @@ mod tests {
                     "10.1.0.100".parse().unwrap(),
                     "2001:db8::100".parse().unwrap(),
                 ],
+                ports: ServicePorts {
+                    tcp: [20..=21, 30_000..=30_100].into_iter().collect(),
+                    udp: 53.into(),
+                },
                 method: Method::Direct,
                 nat_gateway: "192.168.7.1".parse().ok(),
             }),

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use chaos_tests::lab::skipped;
 use node::real_server::role::{
-    Decapsulation, Method, Plan, ServerRole, ServerRoleError, clean_up, start,
+    Decapsulation, Method, Plan, ServerRole, ServerRoleError, ServicePorts, clean_up, start,
 };
 
 use hosts::{CLIENT, EXISTING_VIP, EXISTING_VIP6, Hosts, SERVER, SERVER6, VIP, VIP2, VIP6};
@@ -26,6 +26,10 @@ fn plan_in(state_dir: PathBuf) -> Plan {
         interface: "eth0".to_owned(),
         address: SERVER,
         vips: vec![VIP, EXISTING_VIP, VIP6, EXISTING_VIP6],
+        ports: ServicePorts {
+            tcp: 8080.into(),
+            udp: 5353.into(),
+        },
         method: Method::Tunnel,
         atms: vec![CLIENT],
         nat_gateway: None,
@@ -87,9 +91,12 @@ fn start_sets_everything_up_and_stop_puts_the_host_back() {
             "{table}"
         );
 
-        role.update(vec![VIP2, EXISTING_VIP, EXISTING_VIP6], vec![CLIENT])
-            .await
-            .unwrap();
+        role.update(Plan {
+            vips: vec![VIP2, EXISTING_VIP, EXISTING_VIP6],
+            ..plan(&lab)
+        })
+        .await
+        .unwrap();
         let addresses = lab.server("ip -o addr show dev lo");
         assert!(
             addresses.contains(&format!("{VIP2}/32")) && !addresses.contains(&format!("{VIP}/32")),

@@ -45,7 +45,12 @@ fn nat_report(lab: &Hosts, gateway: IpAddr) -> String {
         .unwrap();
         assert_eq!(role.decapsulation(), Decapsulation::None);
         lab.assert_unchanged(&before, "in the role");
-        role.update(vec![VIP], vec![]).await.unwrap();
+        role.update(Plan {
+            vips: vec![VIP],
+            ..plan(&lab)
+        })
+        .await
+        .unwrap();
         lab.assert_unchanged(&before, "with a VIP that is not for this host");
         role.stop().await.unwrap();
     });

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use chaos_tests::cluster::wait_until;
 use chaos_tests::lab::skipped;
+use dataplane_core::testing::{Packet, Packet6};
 use node::real_server::role::{Decapsulation, Method, Plan, ServerRole};
 use pnet::packet::ip::IpNextHeaderProtocols;
 use pnet::packet::ipv4::MutableIpv4Packet;
@@ -161,6 +162,122 @@ fn datagrams_reach_the_vip_through_each_tunnel() {
     }
 }
 
+/// Builds a datagram from the client's port 4000, whole or as two fragments.
+fn datagram(vip: IpAddr, port: u16, data: &[u8], in_two: bool) -> Vec<Vec<u8>> {
+    // The offset, the More Fragments flag and the bytes of each fragment.
+    let parts = |payload: &[u8]| {
+        [
+            (0, 1, payload[..16].to_vec()),
+            (16, 0, payload[16..].to_vec()),
+        ]
+    };
+    match (client(vip), vip) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => {
+            let whole = Packet::udp((from, 4000), (to, port), data);
+            let part = |(offset, more, payload): (u16, u16, _)| {
+                let fragment = (more << 13) | (offset / 8);
+                Packet {
+                    id: port,
+                    fragment,
+                    payload,
+                    ..whole.clone()
+                }
+                .bytes()
+            };
+            if in_two {
+                parts(&whole.payload).map(part).into()
+            } else {
+                vec![whole.bytes()]
+            }
+        }
+        (IpAddr::V6(from), IpAddr::V6(to)) => {
+            let whole = Packet6::udp((from, 4000), (to, port), data);
+            let part = |(offset, more, payload): (u16, u16, _)| {
+                let extensions = [17 << 8, offset | more, 0, port]
+                    .map(u16::to_be_bytes)
+                    .concat();
+                Packet6 {
+                    next: 44,
+                    extensions,
+                    payload,
+                    ..whole.clone()
+                }
+                .bytes()
+            };
+            if in_two {
+                parts(&whole.payload).map(part).into()
+            } else {
+                vec![whole.bytes()]
+            }
+        }
+        _ => panic!("a packet has one IP version"),
+    }
+}
+
+/// Builds the error that a client sends if nothing listens on its port 4000.
+fn port_unreachable(vip: IpAddr, port: u16) -> Vec<u8> {
+    match (client(vip), vip) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => {
+            let quote = Packet::udp((to, port), (from, 4000), b"").bytes();
+            Packet::icmp(from, to, 3, 3, [0; 4], &quote).bytes()
+        }
+        (IpAddr::V6(from), IpAddr::V6(to)) => {
+            let quote = Packet6::udp((to, port), (from, 4000), b"").bytes();
+            Packet6::icmp(from, to, 1, 4, [0; 4], &quote).bytes()
+        }
+        _ => panic!("a packet has one IP version"),
+    }
+}
+
+#[test]
+fn the_tunnel_reaches_only_the_ports_of_services() {
+    const DATA: &[u8] = &[7; 40];
+    let Some(lab) = Hosts::start() else { return };
+    for (server, vip, _) in COMBINATIONS {
+        lab.on_server(async || {
+            let Some(mut role) = start_or_skip(plan_to(&lab, server)).await else {
+                return;
+            };
+            let what = format!("{vip} in {server}");
+            let send = |packets: Vec<Vec<u8>>| {
+                lab.on("client", || {
+                    let sender = TunnelSender::to(server);
+                    packets.iter().for_each(|packet| sender.send(packet));
+                });
+            };
+            // 8080 is the port of a TCP service only.
+            let [service, private] = [5353, 8080].map(|port| {
+                let socket = UdpSocket::bind((vip, port)).unwrap();
+                socket.connect((client(vip), 4000)).unwrap();
+                let patience = Duration::from_secs(5);
+                socket.set_read_timeout(Some(patience)).unwrap();
+                socket
+            });
+            let mut buffer = [0; 100];
+            for in_two in [false, true] {
+                send(datagram(vip, 8080, &[0; 30], in_two));
+                send(datagram(vip, 5353, DATA, in_two));
+                assert_eq!(service.recv(&mut buffer).unwrap(), DATA.len(), "{what}");
+            }
+            send(vec![port_unreachable(vip, 5353)]);
+            let error = service.recv(&mut buffer).unwrap_err();
+            assert_eq!(
+                error.kind(),
+                std::io::ErrorKind::ConnectionRefused,
+                "{what}"
+            );
+
+            // Once the port belongs to a service, the next datagram is the first to arrive there.
+            let mut more = plan_to(&lab, server);
+            more.ports.udp = more.ports.udp.with(&8080.into());
+            role.update(more).await.unwrap();
+            send(datagram(vip, 8080, DATA, false));
+            assert_eq!(private.recv(&mut buffer).unwrap(), DATA.len(), "{what}");
+            role.stop().await.unwrap();
+        });
+    }
+}
+
 /// Builds an IP header without a payload, for ICMP or ICMPv6.
 fn packet(source: IpAddr, destination: IpAddr) -> Vec<u8> {
     let mut bytes = vec![0; if source.is_ipv4() { 20 } else { 40 }];
@@ -239,9 +356,12 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
                 || role.counters().inner_destination == 4,
                 || format!("{server}: {:?}", role.counters()),
             );
-            role.update(vec![VIP, VIP2, VIP6, EXISTING_VIP], vec![client(server)])
-                .await
-                .unwrap();
+            role.update(Plan {
+                vips: vec![VIP, VIP2, VIP6, EXISTING_VIP],
+                ..plan_to(&lab, server)
+            })
+            .await
+            .unwrap();
             to_new_vips();
             until(
                 || role.counters().delivered == 2,
@@ -295,7 +415,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
                 ..known.clone()
             };
             assert!(!role.can_become(&direct));
-            role.update(known.vips, known.atms).await.unwrap();
+            role.update(known).await.unwrap();
             lab.on("client", || {
                 TunnelSender::to(server).send(&packet(client(VIP), VIP));
             });
@@ -321,7 +441,12 @@ fn an_ipv6_vip_that_comes_later_serves_connections() {
             return;
         };
         if role.decapsulation() == Decapsulation::Process {
-            role.update(vec![VIP, VIP6], vec![CLIENT]).await.unwrap();
+            role.update(Plan {
+                vips: vec![VIP, VIP6],
+                ..plan(&lab)
+            })
+            .await
+            .unwrap();
             let combination = (SERVER, VIP6, 1420);
             tcp(&lab, &role, combination, Checksums::Finished, "later");
         }

@@ -41,7 +41,7 @@ sysctl -w net/ipv6/conf/atmtun1/accept_dad=0
 sysctl -w net/ipv6/conf/atmtun1/accept_ra=0
 sysctl -w net/ipv6/conf/atmtun1/disable_ipv6=0
 
-# Clamp the MSS to fit the tunnel, and accept tunnel packets from ATMs to VIPs only.
+# Clamp the MSS to fit the tunnel, and accept tunnel packets from ATMs to services only.
 nft -f - << 'END'
 table inet atm_server
 delete table inet atm_server
@@ -70,6 +70,17 @@ table inet atm_server {
     ip protocol { 4, 41 } ip saddr != @atms counter name outer_source drop
     iifname { "atmtun0", "atmtun1" } ip daddr != @vips counter name inner_destination drop
     iifname { "atmtun0", "atmtun1" } ip6 daddr != @vips6 counter name inner_destination drop
+  }
+  counter inner_port { }
+  chain ports {
+    type filter hook prerouting priority raw + 1; policy accept;
+    iifname != { "atmtun0", "atmtun1" } accept
+    tcp dport { 80 } accept
+    ip frag-off & 0x1fff != 0 accept
+    frag frag-off != 0 accept
+    icmp type { destination-unreachable, time-exceeded, parameter-problem } accept
+    icmpv6 type < 128 accept
+    counter name inner_port drop
   }
 }
 END

@@ -344,7 +344,7 @@ impl AgentTask {
                 }
                 match self.role.take() {
                     Some(mut role) if role.can_become(&plan) => {
-                        let updated = role.update(plan.vips, plan.atms).await;
+                        let updated = role.update(plan).await;
                         // Keep the role even if the update failed, so it can be retried or stopped.
                         self.role = Some(role);
                         updated?;
@@ -380,6 +380,7 @@ impl AgentTask {
             interface: self.interface.clone(),
             address: part.address,
             vips: part.vips.clone(),
+            ports: part.ports.clone(),
             method: part.method,
             atms,
             nat_gateway: part.nat_gateway,

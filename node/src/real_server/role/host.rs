@@ -137,6 +137,7 @@ impl HostNetwork {
     ) -> Result<(), ServerRoleError> {
         let rules = ServerRules {
             vips: &plan.vips,
+            ports: &plan.ports,
             mss: self.mss(plan)?,
             kernel_tunnel: kernel.map(|devices| TunnelFilter {
                 atms: &plan.atms,
@@ -235,6 +236,7 @@ mod tests {
             address: address.parse().unwrap(),
             vips: vips.iter().map(|vip| vip.parse().unwrap()).collect(),
             method: Method::Tunnel,
+            ports: Default::default(),
             atms: vec![],
             nat_gateway: None,
             state_dir: "state".into(),

@@ -43,7 +43,7 @@ use tracing::{info, warn};
 
 pub use counters::TunnelCounters;
 pub use error::ServerRoleError;
-pub use model::server::{Method, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, VIPS_MAX};
+pub use model::server::{Method, ServicePorts, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, VIPS_MAX};
 
 use crate::host::filter::NftTable;
 use crate::host::hairpin_routes::KeptHairpinRoutes;
@@ -63,6 +63,8 @@ pub struct Plan {
     pub address: IpAddr,
     /// The IPv4 and IPv6 VIPs, at most [`VIPS_MAX`] in total.
     pub vips: Vec<IpAddr>,
+    /// The ports that packets from the tunnel may reach.
+    pub ports: ServicePorts,
     /// The method by which the ATMs forward to this server.
     pub method: Method,
     /// The source addresses from which tunnel packets are accepted, in the same address family as
@@ -215,17 +217,16 @@ impl ServerRole {
         same(&self.plan) == same(plan) && self.tunnel.supports(plan)
     }
 
-    /// Replaces the VIPs and the accepted tunnel sources, without disturbing connections to the
-    /// VIPs that remain. Does nothing for [`Method::Nat`].
+    /// Takes the VIPs, the ports and the accepted tunnel sources from `plan`, without disturbing
+    /// connections to the VIPs that remain. Does nothing for [`Method::Nat`].
     ///
     /// # Errors
     /// Fails for the same reasons as [`start`], and may leave the host with a mix of old and new
     /// VIPs. Another call continues the update, and [`stop`](Self::stop) removes them all.
-    pub async fn update(
-        &mut self,
-        vips: Vec<IpAddr>,
-        atms: Vec<IpAddr>,
-    ) -> Result<(), ServerRoleError> {
+    pub async fn update(&mut self, plan: Plan) -> Result<(), ServerRoleError> {
+        let Plan {
+            vips, ports, atms, ..
+        } = plan;
         if self.plan.method == Method::Nat {
             return Ok(());
         }
@@ -233,6 +234,7 @@ impl ServerRole {
         let added = host.missing(&vips)?;
         let next = Plan {
             vips: vips.clone(),
+            ports,
             atms,
             ..self.plan.clone()
         };

@@ -33,7 +33,9 @@ impl NodePlan {
     /// smaller plan is newer, because [draining](super::draining) requirements only shrink.
     fn rank(&self) -> (ConfigNumber, Reverse<usize>) {
         let asks = self.part.as_ref().map_or(0, |part| {
-            1 + 2 * part.vips.len() + usize::from(part.method == Method::Tunnel)
+            1 + 2 * part.vips.len()
+                + usize::from(part.method == Method::Tunnel)
+                + part.ports.count()
         });
         (self.version, Reverse(asks + self.atms.len()))
     }
@@ -163,6 +165,7 @@ mod tests {
                 name: "serv1".to_owned(),
                 address: atm(11),
                 vips: (0..vips).map(|n| atm(100 + n)).collect(),
+                ports: Default::default(),
                 method,
                 nat_gateway: None,
             }),

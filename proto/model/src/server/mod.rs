@@ -6,6 +6,7 @@ mod names;
 pub mod nft;
 mod numbers;
 mod plan;
+mod ports;
 mod presence;
 mod script;
 
@@ -15,6 +16,7 @@ pub use following::{NodePlan, PlanSelector};
 pub use names::{Names, Resolved};
 pub use numbers::*;
 pub use plan::{Draining, ServerPart, draining, same_version, senders};
+pub use ports::ServicePorts;
 pub use presence::{AGENT_GONE_REASON, AWAY_MAX, Presence};
 pub use script::{SetupScript, SetupScriptError};
 

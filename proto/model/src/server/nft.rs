@@ -1,9 +1,11 @@
-//! Generates a server's nftables table, which clamps the advertised TCP MSS and filters packets for
-//! the kernel's tunnel devices.
+//! Generates a server's nftables table, which clamps the advertised TCP MSS and filters the packets
+//! of the tunnel.
 
 use std::net::IpAddr;
 
-use super::{Mss, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4};
+use conf::Ports;
+
+use super::{Mss, ServicePorts, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4};
 
 /// Family and name of the server's table. No other nftables table is modified.
 pub const TABLE: &str = "inet atm_server";
@@ -13,6 +15,8 @@ pub const TABLE: &str = "inet atm_server";
 pub struct ServerRules<'a> {
     /// The IPv4 and IPv6 VIPs that this server replies from.
     pub vips: &'a [IpAddr],
+    /// The ports that packets from the tunnel may reach, whoever decapsulates them.
+    pub ports: &'a ServicePorts,
     /// The limits to which the advertised MSS is clamped.
     pub mss: Mss,
     /// The filter for tunnel packets, set only if the kernel decapsulates. It enforces the same
@@ -101,7 +105,30 @@ pub fn ruleset(rules: &ServerRules<'_>) -> String {
         }
         text += "  }\n";
     }
-    text + "}\n"
+    text + &port_filter(rules.ports) + "}\n"
+}
+
+/// Returns the chain that lets out of the tunnel only what an ATM would forward, because the outer
+/// source address is easy to forge. Later fragments have no ports, but they are useless without a
+/// first fragment, and the kernel lets none overwrite it (RFC 5722).
+fn port_filter(ports: &ServicePorts) -> String {
+    let mut text = format!(
+        "  counter inner_port {{ }}\n  chain ports {{\n    \
+         type filter hook prerouting priority raw + 1; policy accept;\n    \
+         iifname != {{ \"{TUNNEL_DEVICE}\", \"{TUNNEL_DEVICE_6IN4}\" }} accept\n"
+    );
+    for (protocol, ports) in [("tcp", &ports.tcp), ("udp", &ports.udp)] {
+        if !ports.is_empty() {
+            text += &format!("    {protocol} dport {{ {} }} accept\n", port_list(ports));
+        }
+    }
+    text + "    ip frag-off & 0x1fff != 0 accept\n    frag frag-off != 0 accept\n    \
+            icmp type { destination-unreachable, time-exceeded, parameter-problem } accept\n    \
+            icmpv6 type < 128 accept\n    counter name inner_port drop\n  }\n"
+}
+
+fn port_list(ports: &Ports) -> String {
+    ports.to_string().replace(',', ", ")
 }
 
 fn clamp(replies: &str, mss: u32) -> String {
@@ -136,6 +163,13 @@ mod tests {
         addresses(&["10.1.0.101", "10.1.0.100", "2001:db8::100"])
     }
 
+    fn ports() -> ServicePorts {
+        ServicePorts {
+            tcp: [20..=21, 30_000..=30_100].into_iter().collect(),
+            udp: Ports::default(),
+        }
+    }
+
     const BOTH: Mss = Mss {
         v4: 1440,
         v6: Some(1420),
@@ -144,6 +178,7 @@ mod tests {
     fn guarded(atms: &[&str], devices: Devices) -> String {
         ruleset(&ServerRules {
             vips: &vips(),
+            ports: &ports(),
             mss: BOTH,
             kernel_tunnel: Some(TunnelFilter {
                 atms: &addresses(atms),
@@ -156,20 +191,27 @@ mod tests {
     fn a_tunnel_server_clamps_what_it_announces_in_both_versions() {
         let text = ruleset(&ServerRules {
             vips: &vips(),
+            ports: &ports(),
             mss: BOTH,
             kernel_tunnel: None,
         });
+        let (clamps, filter) = text.split_once("  counter inner_port").unwrap();
+        assert!(
+            filter.contains("tcp dport { 20, 21, 30000-30100 } accept") && !filter.contains("udp"),
+            "{filter}"
+        );
         assert_eq!(
-            text,
+            clamps,
             "table inet atm_server\ndelete table inet atm_server\ntable inet atm_server {\n  set vips {\n    type \
              ipv4_addr\n    elements = { 10.1.0.100, 10.1.0.101 }\n  }\n  set vips6 {\n    type ipv6_addr\n    \
              elements = { 2001:db8::100 }\n  }\n  chain output {\n    type filter hook output priority mangle; policy \
              accept;\n    ip saddr @vips tcp flags & syn == syn tcp option maxseg size > 1440 tcp option \
              maxseg size set 1440\n    ip6 saddr @vips6 tcp flags & syn == syn tcp option maxseg size > 1420 \
-             tcp option maxseg size set 1420\n  }\n}\n"
+             tcp option maxseg size set 1420\n  }\n"
         );
         let only_v4 = ruleset(&ServerRules {
             vips: &vips(),
+            ports: &ports(),
             mss: Mss { v4: 1440, v6: None },
             kernel_tunnel: None,
         });

@@ -6,11 +6,11 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Method, Names, Resolved};
+use super::{Method, Names, Resolved, ServicePorts};
 use crate::ids::VirtualServiceId;
 use crate::state::State;
 use crate::version::offers;
-use conf::{Config, ForwardingMethod, HostAddr, Server, VirtualHost};
+use conf::{Config, ForwardingMethod, HostAddr, Protocol, Server, VirtualHost};
 
 /// The setup that a configuration requires of a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +21,9 @@ pub struct ServerPart {
     pub address: IpAddr,
     /// The VIPs that the server must have on `lo`, sorted.
     pub vips: Vec<IpAddr>,
+    /// The ports that packets from the tunnel may reach: those of the server's services, and those
+    /// at which they are checked through the tunnel.
+    pub ports: ServicePorts,
     pub method: Method,
     /// The gateway that the server must route its replies through, if it is reached by `nat`
     /// without `source=`.
@@ -78,6 +81,7 @@ impl ServerPart {
             name: name.to_owned(),
             address,
             vips,
+            ports: service_ports(file.config, &with_vips),
             method,
             // With full NAT, replies are addressed to the ATM and need no gateway.
             nat_gateway: nat_gateway.filter(|_| {
@@ -96,6 +100,8 @@ pub struct Draining {
     pub names: BTreeSet<String>,
     /// The VIPs that the connections use.
     pub vips: BTreeSet<IpAddr>,
+    /// The ports that the connections may use.
+    pub ports: ServicePorts,
     /// Whether any of the connections uses the tunnel.
     pub tunnel: bool,
 }
@@ -135,17 +141,33 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
         let draining = draining.entry(server.address).or_default();
         draining.names.insert(server.name.clone());
         draining.vips.insert(service.vip);
+        let ports = service.ports.with(&service.former_ports);
+        draining.ports.add(service.protocol, &ports);
         let reached_by = state
             .current()
             .map(|current| current.reached_by(server.method, server.address));
         draining.tunnel |= reached_by == Some(ForwardingMethod::Tunnel);
     }
+    // Keep the former ports of a service whatever the counts say. They do not tell ports apart, and
+    // they leave out unreplicated connections.
+    for (id, service) in state.services() {
+        let Some(names) = offered.get(id).filter(|_| !service.former_ports.is_empty()) else {
+            continue;
+        };
+        for server in state.servers().values() {
+            let has_vip = server.configured && server.method != ForwardingMethod::Nat;
+            if has_vip && names.contains(&server.name) {
+                let ports = &mut draining.entry(server.address).or_default().ports;
+                ports.add(service.protocol, &service.former_ports);
+            }
+        }
+    }
     draining
 }
 
 impl ServerPart {
-    /// Extends `part` with the VIPs and tunnel that a host's draining connections still need. If
-    /// `part` is `None`, `names` identifies the host.
+    /// Extends `part` with the VIPs, ports and tunnel that a host's draining connections still
+    /// need. If `part` is `None`, `names` identifies the host.
     #[must_use]
     pub fn with_draining(
         part: Option<Self>,
@@ -170,12 +192,15 @@ impl ServerPart {
             name: draining.names.first().cloned().unwrap_or_default(),
             address,
             vips: Vec::new(),
+            ports: ServicePorts::default(),
             method: Method::Direct,
             nat_gateway: None,
         });
         part.vips.extend(&draining.vips);
         part.vips.sort_unstable();
         part.vips.dedup();
+        part.ports.add(Protocol::Tcp, &draining.ports.tcp);
+        part.ports.add(Protocol::Udp, &draining.ports.udp);
         // A host that is set up for `tunnel` also accepts `direct` packets.
         part.method = match part.method {
             _ if draining.tunnel => Method::Tunnel,
@@ -203,6 +228,31 @@ fn is_served_by(file: &Resolved<'_>, host: &VirtualHost, servers: &[&str]) -> bo
             servers.contains(&added.server.as_str())
                 || offers.any(|offer| falls_back.contains(&offer.service.as_str()))
         })
+}
+
+/// Returns the ports of the services that any of `servers` offers or is the fallback for.
+fn service_ports(config: &Config, servers: &[&str]) -> ServicePorts {
+    let added = config.server_pools.iter().flat_map(|pool| &pool.servers);
+    let offered: BTreeSet<&str> = added
+        .filter(|added| servers.contains(&added.server.as_str()))
+        .flat_map(|added| &added.offers)
+        .map(|offer| offer.service.as_str())
+        .collect();
+    let mut ports = ServicePorts::default();
+    for service in &config.services {
+        let fallback = service.fallback.as_deref();
+        if offered.contains(service.name.as_str())
+            || fallback.is_some_and(|server| servers.contains(&server))
+        {
+            ports.add(service.protocol, &service.ports);
+            if let Some(port) = service.check_port
+                && config.is_checked_at_vips(service)
+            {
+                ports.add(service.protocol, &port.into());
+            }
+        }
+    }
+    ports
 }
 
 /// Returns a (service name, server name) pair for each service that has a fallback server. A
@@ -343,7 +393,12 @@ EndVirtualHost
             ("mail3", "10.1.0.13", &[][..], Method::Nat, gateway),
             ("web6", "2001:db8::11", &web[..], Method::Tunnel, None),
         ] {
+            let mut ports = ServicePorts::default();
+            if method != Method::Nat {
+                ports.add(Protocol::Tcp, &80.into());
+            }
             let expected = ServerPart {
+                ports,
                 name: name.to_owned(),
                 address: address.parse().unwrap(),
                 vips: addresses(vips),
@@ -433,6 +488,59 @@ EndVirtualHost
     }
 
     #[test]
+    fn a_tunnel_reaches_the_ports_of_services_and_of_checks_at_the_vip() {
+        for (service, tcp, udp) in [
+            ("tcp:20,21,30000-30100 connect", "20,21,30000-30100", ""),
+            ("tcp:80 connect check-port=8080", "80,8080", ""),
+            ("tcp:80 connect check-port=8080 check=server", "80", ""),
+            ("udp:53 none", "", "53"),
+        ] {
+            let text = with_fallback("tunnel").replace("tcp:80 connect", service);
+            for server in ["web1", "sorry"] {
+                let ports = part(&config(&text), server).unwrap().ports;
+                let found = [ports.tcp.to_string(), ports.udp.to_string()];
+                assert_eq!(found, [tcp, udp], "{service} on {server}");
+            }
+        }
+    }
+
+    #[test]
+    fn connections_of_older_versions_keep_their_ports() {
+        let with_ports = |ports| with_fallback("tunnel").replace("tcp:80", ports);
+        for (next, expected) in [("tcp:80", "80,443"), ("tcp:81", "80,81,443")] {
+            let mut state = State::default();
+            let apply = |state: &mut State, source: String| {
+                let version = Control::apply_text(source, BTreeMap::new(), None, "10.1.0.1");
+                state.apply(Command::Control(version.unwrap()));
+            };
+            apply(&mut state, with_ports("tcp:80,443"));
+            state.apply(Command::Control(Control::BeginEpoch {
+                node: NodeId(1),
+                name: "10.1.0.1".to_owned(),
+                term: 1,
+                lease: Duration::from_millis(100),
+            }));
+            let mut services = state.services().iter();
+            let key = ConnectionKey {
+                service: *services.find(|(_, it)| it.name == "http").unwrap().0,
+                client: "192.0.2.7".parse().unwrap(),
+                port: 4_000,
+                vip_port: 443,
+            };
+            let mut servers = state.servers().iter();
+            let web1 = *servers.find(|(_, it)| it.name == "web1").unwrap().0;
+            state.apply(Command::Connections {
+                epoch: Epoch(1),
+                changes: vec![ConnectionChange::Open(key, web1.into())],
+            });
+            apply(&mut state, with_ports(next));
+            let now = part(&config(&with_ports(next)), "web1");
+            let kept = ServerPart::with_draining(now, &Names::default(), &draining(&state));
+            assert_eq!(kept.unwrap().ports.tcp.to_string(), expected);
+        }
+    }
+
+    #[test]
     fn senders_are_listed_only_where_all_are_known() {
         let v4: IpAddr = "10.1.0.11".parse().unwrap();
         let v6: IpAddr = "2001:db8::11".parse().unwrap();
@@ -458,6 +566,7 @@ EndVirtualHost
             let draining = Draining {
                 names: names.iter().map(|name| (*name).to_owned()).collect(),
                 vips: addresses(vips).into_iter().collect(),
+                ports: ServicePorts::default(),
                 tunnel,
             };
             BTreeMap::from([("10.1.0.11".parse().unwrap(), draining)])
@@ -466,6 +575,7 @@ EndVirtualHost
             name: "web1".to_owned(),
             address: "10.1.0.11".parse().unwrap(),
             vips: addresses(vips),
+            ports: ServicePorts::default(),
             method,
             nat_gateway: None,
         };

@@ -134,6 +134,7 @@ impl SetupScript<'_> {
             .map_err(|needed| SetupScriptError::Mtu { mtu, needed })?;
         Ok(Some(nft::ruleset(&ServerRules {
             vips: &part.vips,
+            ports: &part.ports,
             mss,
             kernel_tunnel: Some(TunnelFilter {
                 atms: self.senders,
@@ -229,9 +230,9 @@ impl SetupScript<'_> {
         }
         text += "\n# Clamp the MSS to fit the tunnel, and accept tunnel packets ";
         text += if self.senders.is_empty() {
-            "to VIPs only.\n# From every sender: an ATM has no known address in the IP version of the tunnel.\n"
+            "to services only.\n# From every sender: an ATM has no known address in the IP version of the tunnel.\n"
         } else {
-            "from ATMs to VIPs only.\n"
+            "from ATMs to services only.\n"
         };
         text += &nft_heredoc(ruleset);
         for (device, _) in self.devices() {
@@ -282,6 +283,7 @@ mod tests {
             name: "serv1".to_owned(),
             address: address.parse().unwrap(),
             vips: vips.iter().map(|vip| vip.parse().unwrap()).collect(),
+            ports: Default::default(),
             method,
             nat_gateway: None,
         }
