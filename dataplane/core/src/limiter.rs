@@ -1,5 +1,6 @@
-//! A token bucket rate limiter.
+//! Token bucket rate limiters.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use model::Instant;
@@ -42,6 +43,46 @@ impl Limiter {
         let allowed = self.tokens > 0;
         self.tokens = self.tokens.saturating_sub(1);
         allowed
+    }
+}
+
+/// The number of senders that a [`SenderLimiter`] remembers is 2 to this power.
+const SENDER_BITS: u32 = 8;
+
+/// A [`Limiter`] for each sender, so that no sender can use up the tokens of another.
+///
+/// A sender that takes over the slot of another starts with a full bucket. A collision therefore
+/// never denies anything, and the hash needs no secret. In return, a flood from many addresses is
+/// not limited, so use this only for replies that do not amplify.
+#[derive(Debug)]
+pub(crate) struct SenderLimiter {
+    interval: Duration,
+    burst: u32,
+    slots: Box<[Option<(IpAddr, Limiter)>]>,
+}
+
+impl SenderLimiter {
+    pub(crate) fn new(interval: Duration, burst: u32) -> Self {
+        Self {
+            interval,
+            burst,
+            slots: (0..1 << SENDER_BITS).map(|_| None).collect(),
+        }
+    }
+
+    /// Takes one of the sender's tokens if there is one.
+    pub(crate) fn take(&mut self, sender: IpAddr, now: Instant) -> bool {
+        let bits = match sender {
+            IpAddr::V4(v4) => v4.to_bits().into(),
+            IpAddr::V6(v6) => v6.to_bits(),
+        };
+        // Fibonacci hashing (Knuth 6.4).
+        let hash = bits.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
+        let at = usize::try_from(hash >> (u128::BITS - SENDER_BITS)).unwrap_or(0);
+        let slot = &mut self.slots[at];
+        slot.take_if(|(known, _)| *known != sender);
+        let fresh = || (sender, Limiter::new(self.interval, self.burst));
+        slot.get_or_insert_with(fresh).1.take(now)
     }
 }
 

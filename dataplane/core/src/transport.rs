@@ -19,6 +19,9 @@ pub(crate) struct Segment {
     pub(crate) destination_port: u16,
     /// The segment's effect on the state of its connection.
     pub(crate) kind: SegmentKind,
+    /// The TCP sequence and acknowledgement numbers, or 0 for UDP.
+    pub(crate) sequence: u32,
+    pub(crate) acknowledgement: u32,
     /// Set for a SYN and for every UDP datagram, which may open a connection.
     pub(crate) opens: bool,
     /// Set for a SYN-ACK.
@@ -42,6 +45,8 @@ impl Segment {
                     source_port: tcp.source_port,
                     destination_port: tcp.destination_port,
                     kind: segment_kind(&tcp, packet.payload().len()),
+                    sequence: tcp.sequence,
+                    acknowledgement: tcp.acknowledgement,
                     opens: tcp.opens(),
                     accepts: tcp.accepts(),
                 })
@@ -54,6 +59,8 @@ impl Segment {
                     source_port: udp.source_port,
                     destination_port: udp.destination_port,
                     kind: SegmentKind::Ack,
+                    sequence: 0,
+                    acknowledgement: 0,
                     opens: true,
                     accepts: false,
                 })

@@ -167,7 +167,7 @@ impl DropReason {
             }
             Self::UnsupportedProtocol => "a protocol that a VIP does not serve",
             Self::UnsupportedIcmp => "ICMP that is neither a request nor about a known connection",
-            Self::IcmpLimited => "too big for the path, and the sender was told a moment ago",
+            Self::IcmpLimited => "its TTL ran out, and the sender was told a moment ago",
             Self::PathTooNarrow => {
                 "too big for the path to the server, and an ICMP error cannot help"
             }

@@ -28,6 +28,8 @@ pub struct Tcp {
     pub source_port: u16,
     pub destination_port: u16,
     pub sequence: u32,
+    /// The acknowledgement number, which has a meaning only with the ACK flag.
+    pub acknowledgement: u32,
     pub flags: u8,
     /// The header's size in bytes, at least 20 and at most the segment's length.
     pub header_len: usize,
@@ -48,6 +50,7 @@ impl Tcp {
             source_port: word(header, 0),
             destination_port: word(header, 2),
             sequence: u32::from_be_bytes([header[4], header[5], header[6], header[7]]),
+            acknowledgement: u32::from_be_bytes([header[8], header[9], header[10], header[11]]),
             flags: header[FLAGS_AT],
             header_len,
         })

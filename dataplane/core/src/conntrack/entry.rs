@@ -9,6 +9,7 @@ use model::connections::{Binding, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
 
 use super::held::SlotId;
+use super::sequence::Trust;
 use super::wheel::ExpiryQueue;
 use crate::conntrack::packed::Packed;
 use crate::fast_path::EntryOwner;
@@ -158,7 +159,7 @@ impl FlowState {
     }
 
     /// Returns the expiry queue for this state, or `None` if it uses the timer wheel.
-    pub(super) const fn queue(self, protocol: Protocol) -> Option<ExpiryQueue> {
+    const fn queue(self, protocol: Protocol) -> Option<ExpiryQueue> {
         match (self, protocol) {
             (Self::HalfOpen, _) => Some(ExpiryQueue::HalfOpen),
             (Self::Exchange, _) => Some(ExpiryQueue::Exchange),
@@ -235,8 +236,9 @@ pub(crate) struct Connection {
     pub(super) seen: Instant,
     /// The head of the list of held packets.
     pub(super) held: Option<SlotId>,
-    /// The sequence number of the client's FIN.
-    pub(super) fin: u32,
+    /// The sequence number of the client's SYN, and later that of its FIN.
+    pub(super) sequence: u32,
+    pub(super) trust: Trust,
 }
 
 const _: () = assert!(size_of::<Connection>() == 64, "one line of the cache");
@@ -290,6 +292,23 @@ impl Connection {
         matches!(self.state, FlowState::Closing | FlowState::Reset)
     }
 
+    /// Returns whether the FIN or RST that closed the connection may have been forged. The entry
+    /// then lives as long as that of an established connection.
+    pub(crate) fn may_be_alive(&self) -> bool {
+        self.is_over() && self.trust != Trust::Full
+    }
+
+    /// Returns whether user space can do without seeing every segment of the connection.
+    pub(crate) fn may_offload(&self) -> bool {
+        self.trust != Trust::Tentative
+    }
+
+    /// Returns the connection's expiry queue, or `None` if it uses the timer wheel.
+    pub(super) fn queue(&self) -> Option<ExpiryQueue> {
+        let queue = self.state.queue(self.protocol);
+        queue.filter(|_| !self.may_be_alive())
+    }
+
     pub(crate) const fn is_open(&self) -> bool {
         self.state.is_open()
     }
@@ -302,11 +321,19 @@ impl Connection {
             (Protocol::Udp, FlowState::Exchange, _) if now < self.seen + EXCHANGE_MAX => self.state,
             (Protocol::Udp, FlowState::Leaving, _) => FlowState::Exchange,
             (Protocol::Udp, _, _) => FlowState::Established,
+            // A FIN or RST that may be forged must not give the guaranteed time to an entry that
+            // does not have it.
+            (
+                Protocol::Tcp,
+                FlowState::HalfOpen | FlowState::Leaving,
+                SegmentKind::Fin(_) | SegmentKind::Reset,
+            ) if self.trust != Trust::Full => self.state,
+            (Protocol::Tcp, _, SegmentKind::Syn) if self.may_be_alive() => FlowState::Established,
             (Protocol::Tcp, _, SegmentKind::Fin(_)) => FlowState::Closing,
             (Protocol::Tcp, _, SegmentKind::Reset) => FlowState::Reset,
             (Protocol::Tcp, FlowState::Closing, SegmentKind::Ack) => FlowState::Closing,
             (Protocol::Tcp, FlowState::Closing, SegmentKind::Data(end))
-                if self.fin.wrapping_sub(end) < REPEATED_MAX =>
+                if self.sequence.wrapping_sub(end) < REPEATED_MAX =>
             {
                 FlowState::Closing
             }
@@ -337,7 +364,8 @@ mod tests {
             record: SyncState::Local,
             seen: Instant::BOOT,
             held: None,
-            fin: 0,
+            sequence: 0,
+            trust: Trust::Full,
         }
     }
 
@@ -402,7 +430,7 @@ mod tests {
     #[test]
     fn data_from_before_the_fin_is_repeated_and_other_data_disproves_it() {
         let mut closing = entry(Protocol::Tcp, FlowState::Closing);
-        closing.fin = 500;
+        closing.sequence = 500;
         for (end, after) in [
             (500, FlowState::Closing),
             (500_u32.wrapping_sub(1_000_000), FlowState::Closing),

@@ -99,7 +99,7 @@ impl Connections {
     /// Returns how long a connection has been idle, or `None` if it is protected from eviction.
     pub(crate) fn evictable_idle(&self, id: u32, now: Instant) -> Option<Duration> {
         let entry = self.get(id).filter(|_| !self.scan.is_stale(id))?;
-        let grace = match entry.state.queue(entry.protocol)? {
+        let grace = match entry.queue()? {
             ExpiryQueue::HalfOpen => HANDSHAKE,
             ExpiryQueue::Over | ExpiryQueue::Exchange => GRACE,
             ExpiryQueue::IdleUdp | ExpiryQueue::IdleTcp => Duration::ZERO,

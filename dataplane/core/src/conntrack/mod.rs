@@ -15,6 +15,7 @@ pub(crate) mod packed;
 mod paged;
 mod reverse;
 mod scan;
+mod sequence;
 mod sticky;
 mod wheel;
 
@@ -43,6 +44,7 @@ use paged::Paged;
 use reverse::ReverseIndex;
 pub(crate) use reverse::ReverseKey;
 use scan::TableScan;
+use sequence::Trust;
 pub(crate) use sticky::Sticky;
 use wheel::{ExpiryQueue, Wheel};
 
@@ -77,8 +79,8 @@ type Offers = ConfigSet<(VirtualServiceId, ServerId)>;
 #[derive(Debug)]
 pub(crate) struct Connections {
     entries: Paged<Connection>,
-    /// The creation time of each entry, in [`ticks`]. It is stored separately because forwarding
-    /// never reads it.
+    /// The time at which each entry was created or its sequence number became tentative, in
+    /// [`ticks`]. It is stored separately because forwarding rarely reads it.
     begun: Paged<u32>,
     free: Paged<u32>,
     by_flow: Index,
@@ -505,7 +507,7 @@ impl Connections {
         };
         let after = entry.after(kind, now);
         if let SegmentKind::Fin(fin) = kind {
-            entry.fin = fin;
+            entry.sequence = fin;
         }
         if entry.state != after
             || !matches!(
@@ -591,7 +593,8 @@ impl Connections {
             record,
             seen: now,
             held: None,
-            fin: 0,
+            sequence: 0,
+            trust: Trust::None,
         };
         let id = match self.free.pop() {
             Some(id) => {
@@ -623,7 +626,7 @@ impl Connections {
         let before = std::mem::replace(&mut entry.state, state);
         entry.seen = seen;
         let (flow, server, offer) = (entry.flow, entry.binding.server, entry.offer());
-        let queue = state.queue(entry.protocol);
+        let queue = entry.queue();
         if before == FlowState::Established && state != before {
             self.fast_path.withdraw(id, entry.owner());
         }
@@ -663,6 +666,15 @@ impl Connections {
             (false, true) => self.sticky.add_connection(flow, self.latest),
             (true, false) => self.sticky.remove_connection(flow, self.latest),
             (true, true) | (false, false) => {}
+        }
+        // A SYN flood must not fill the sticky table, whose clients outlive their connections.
+        if matches!(after, FlowState::Established | FlowState::Closing) {
+            self.sticky.complete_handshake(flow);
+        } else if before == FlowState::HalfOpen
+            && !after.is_open()
+            && self.sticky.len() > self.max / 2
+        {
+            self.sticky.fail_handshake(flow, self.latest);
         }
     }
 

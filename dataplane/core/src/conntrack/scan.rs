@@ -10,6 +10,7 @@ use std::ops::Range;
 use model::Instant;
 
 use super::entry::{Flow, FlowState};
+use super::sequence::Trust;
 use super::wheel::ExpiryQueue;
 use super::{Connections, Offers};
 
@@ -147,10 +148,7 @@ impl Connections {
         for &id in &ids {
             self.inherit(id);
             let entry = &self.entries[id as usize];
-            let queue = entry
-                .state
-                .queue(entry.protocol)
-                .filter(|queue| *queue != ExpiryQueue::Leaving);
+            let queue = entry.queue().filter(|queue| *queue != ExpiryQueue::Leaving);
             if self.active
                 && queue.is_some()
                 && self.wheel.is_queued(id) != self.offers.contains(&entry.offer())
@@ -175,7 +173,9 @@ impl Connections {
     #[cold]
     fn inherit_if_stale(&mut self, id: u32) {
         if self.scan.is_stale(id) {
-            self.entries[id as usize].client_hop = None;
+            let entry = &mut self.entries[id as usize];
+            // Another connection may have taken these ports while this ATM was not active.
+            (entry.client_hop, entry.trust) = (None, Trust::None);
             self.set_state(id, FlowState::Inherited, self.scan.ownership_began);
         }
     }

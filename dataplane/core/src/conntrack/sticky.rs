@@ -55,7 +55,18 @@ struct StickyClient {
     recorded: bool,
     /// Whether the client has expired and its unstick record has been requested.
     leaving: bool,
+    handshake: Handshake,
     deadline: Instant,
+}
+
+/// The evidence that a client's address is not forged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Handshake {
+    Awaited,
+    /// The client has sent only SYNs, and room is short. It expires with its last connection.
+    Failed,
+    /// The client has completed a handshake, or this ATM did not see its first connection.
+    Completed,
 }
 
 /// A sticky client whose persistence time has run out.
@@ -164,6 +175,25 @@ impl Sticky {
         self.count(flow, now, |live| live + 1);
     }
 
+    /// Records that one of the client's connections got beyond its SYN.
+    pub(crate) fn complete_handshake(&mut self, flow: Flow) {
+        let key = self.rules.key(flow.service(), flow.client());
+        if let Some(client) = key.and_then(|key| self.clients.get_mut(&key)) {
+            client.handshake = Handshake::Completed;
+        }
+    }
+
+    /// Lets a client expire without its persistence time, unless it has ever completed a handshake.
+    pub(super) fn fail_handshake(&mut self, flow: Flow, now: Instant) {
+        if let Some(key) = self.rules.key(flow.service(), flow.client())
+            && let Some(client) = self.clients.get_mut(&key)
+            && client.handshake != Handshake::Completed
+        {
+            client.handshake = Handshake::Failed;
+            self.schedule(key, now);
+        }
+    }
+
     /// Decrements the client's count of open connections.
     pub(super) fn remove_connection(&mut self, flow: Flow, now: Instant) {
         self.count(flow, now, |live| live.saturating_sub(1));
@@ -232,6 +262,11 @@ impl Sticky {
                 since: now,
                 recorded,
                 leaving: false,
+                handshake: if recorded {
+                    Handshake::Completed
+                } else {
+                    Handshake::Awaited
+                },
                 deadline,
             };
             self.clients.insert(key, client);
@@ -302,7 +337,6 @@ impl Sticky {
             .map_or(RETRY, |rule| rule.persist)
     }
 
-    #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.clients.len()
     }
@@ -319,7 +353,12 @@ impl Sticky {
     }
 
     fn end(&self, key: StickyKey, client: &StickyClient) -> Instant {
-        client.since.max(self.ownership_began) + self.persist(key)
+        match client.handshake {
+            Handshake::Failed => client.since,
+            Handshake::Awaited | Handshake::Completed => {
+                client.since.max(self.ownership_began) + self.persist(key)
+            }
+        }
     }
 
     fn reschedule(&mut self, key: StickyKey, now: Instant) {

@@ -13,35 +13,34 @@ use model::Instant;
 
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
-use crate::limiter::Limiter;
+use crate::limiter::SenderLimiter;
 use crate::rewrite;
 use crate::routing::Routing;
 use crate::transport::Segment;
 use crate::{DropReason, Sink, Verdict};
 use reply::IcmpError;
 
-/// Too-big and time-exceeded errors share a limit of 100 a second (RFC 1812 §4.3.2.8). The burst
-/// lets 100 clients learn an MTU at once.
+/// Each sender gets at most 100 time-exceeded errors a second (RFC 1812 §4.3.2.8).
 const INTERVAL: Duration = Duration::from_millis(10);
 const BURST: u32 = 100;
-/// Rejections are limited to 1,000 a second, as in Linux (`net.ipv4.icmp_msgs_per_sec`).
+/// Each sender gets at most 1,000 rejections a second, which is enough for a proxy or a NAT router.
 const REFUSAL_INTERVAL: Duration = Duration::from_millis(1);
 const REFUSAL_BURST: u32 = 1000;
 
 /// Replies to the sender of a packet, within rate limits.
 #[derive(Debug)]
 pub(crate) struct IcmpResponder {
-    icmp_limit: Limiter,
-    refusal_limit: Limiter,
+    icmp_limit: SenderLimiter,
+    refusal_limit: SenderLimiter,
     /// The IP identification used for the most recent ICMP message or TCP reset.
     identification: u32,
 }
 
 impl IcmpResponder {
-    pub(crate) const fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
-            icmp_limit: Limiter::new(INTERVAL, BURST),
-            refusal_limit: Limiter::new(REFUSAL_INTERVAL, REFUSAL_BURST),
+            icmp_limit: SenderLimiter::new(INTERVAL, BURST),
+            refusal_limit: SenderLimiter::new(REFUSAL_INTERVAL, REFUSAL_BURST),
             identification: 0,
         }
     }
@@ -89,7 +88,7 @@ impl IcmpResponder {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> bool {
-        if segment.resets() || !self.refusal_limit.take(now) {
+        if segment.resets() || !self.refusal_limit.take(packet.source(), now) {
             return false;
         }
         let Some(hop) = routing.reply_hop(packet.source(), frame, now) else {
@@ -106,6 +105,9 @@ impl IcmpResponder {
         }
     }
 
+    /// Tells a sender the MTU of the path. As in Linux, this is not rate-limited: a connection
+    /// hangs without the message, and forged packets could use up any limit. The message is about
+    /// as large as the smallest packet that causes it, so it does not amplify.
     pub(crate) fn send_too_big<B: Deref<Target = [u8]>, S: Sink>(
         &mut self,
         routing: &mut Routing,
@@ -118,9 +120,6 @@ impl IcmpResponder {
         // IPv6 hosts ignore an MTU below 1280 (RFC 8200 §5).
         if matches!(packet, Ip::V6(_)) && mtu < ipv6::MTU_MIN {
             return Err(DropReason::PathTooNarrow);
-        }
-        if !self.icmp_limit.take(now) {
-            return Err(DropReason::IcmpLimited);
         }
         if self.send_error(
             routing,
@@ -145,7 +144,7 @@ impl IcmpResponder {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
-        if !self.icmp_limit.take(now) {
+        if !self.icmp_limit.take(packet.source(), now) {
             return Err(DropReason::IcmpLimited);
         }
         if self.send_error(routing, packet, IcmpError::TimeExceeded, frame, now, permit) {

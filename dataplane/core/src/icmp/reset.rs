@@ -45,10 +45,6 @@ pub(crate) fn reset<B: Deref<Target = [u8]>, S: Sink>(
 /// Returns the TCP header of the reset for `segment`, without its checksum.
 fn reset_header(segment: &Tcp, bytes: &[u8]) -> [u8; tcp::MIN_HEADER_LEN] {
     const ACKNOWLEDGEMENT_AT: usize = 8;
-    let acknowledged = bytes
-        .get(ACKNOWLEDGEMENT_AT..)
-        .and_then(|rest| rest.first_chunk::<4>())
-        .map_or(0, |word| u32::from_be_bytes(*word));
     let counts = |flag: u8| u32::from(segment.flags & flag != 0);
     let data = u32::try_from(bytes.len() - segment.header_len).unwrap_or(0);
     let after = segment
@@ -56,7 +52,7 @@ fn reset_header(segment: &Tcp, bytes: &[u8]) -> [u8; tcp::MIN_HEADER_LEN] {
         .wrapping_add(data)
         .wrapping_add(counts(tcp::SYN) + counts(tcp::FIN));
     let (sequence, acknowledgement, flags) = if segment.flags & tcp::ACK != 0 {
-        (acknowledged, 0, tcp::RST)
+        (segment.acknowledgement, 0, tcp::RST)
     } else {
         (0, after, tcp::RST | tcp::ACK)
     };

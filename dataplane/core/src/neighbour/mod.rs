@@ -36,8 +36,8 @@ const TRIES_MAX: u8 = 3;
 const BATCH: usize = 64;
 const BATCH_PAUSE: Duration = Duration::from_millis(10);
 
-/// The maximum number of on-demand entries. There are few routers, and if the table is full, an
-/// on-link client is resolved when a later packet needs it.
+/// The maximum number of on-demand entries for routers, and separately for on-link clients. If
+/// there is no room, a client is resolved when a later packet needs it.
 const ON_DEMAND_MAX: usize = 1024;
 /// An on-demand entry is removed after being unused for this long.
 const ON_DEMAND_IDLE: Duration = Duration::from_secs(60);
@@ -47,7 +47,9 @@ const ON_DEMAND_IDLE: Duration = Duration::from_secs(60);
 pub(crate) struct Neighbours {
     all: Vec<NeighbourEntry>,
     by_address: ConfigMap<IpAddr, usize>,
-    on_demand: BTreeMap<IpAddr, (NeighbourEntry, Instant)>,
+    /// The on-demand entries of routers, then those of on-link clients. Packets with forged sources
+    /// can fill only the second table, and the first is served before it.
+    on_demand: [BTreeMap<IpAddr, (NeighbourEntry, Instant)>; 2],
     /// The earliest `due` of any entry, or the end of the pause after a batch.
     next: Option<Instant>,
 }
@@ -94,7 +96,12 @@ impl Neighbours {
 
     /// Returns the MAC address of a next hop towards a client, or starts resolving it and returns
     /// `None`.
-    pub(crate) fn resolve(&mut self, address: IpAddr, now: Instant) -> Option<MacAddr> {
+    pub(crate) fn resolve(
+        &mut self,
+        address: IpAddr,
+        is_router: bool,
+        now: Instant,
+    ) -> Option<MacAddr> {
         if let Some(position) = self.position(address) {
             let mac = self.mac(position);
             if mac.is_none() {
@@ -102,7 +109,7 @@ impl Neighbours {
             }
             return mac;
         }
-        if let Some((neighbour, needed)) = self.on_demand.get_mut(&address) {
+        if let Some((neighbour, needed)) = self.on_demand_mut(address) {
             *needed = now;
             if neighbour.mac.is_none() {
                 neighbour.due = neighbour.due.min(neighbour.asked + RETRY_WANTED);
@@ -112,7 +119,8 @@ impl Neighbours {
             }
             return neighbour.mac;
         }
-        if self.on_demand.len() < ON_DEMAND_MAX {
+        let on_demand = &mut self.on_demand[usize::from(!is_router)];
+        if on_demand.len() < ON_DEMAND_MAX {
             let neighbour = NeighbourEntry {
                 address,
                 mac: None,
@@ -121,14 +129,20 @@ impl Neighbours {
                 asked: Instant::BOOT,
                 due: now,
             };
-            self.on_demand.insert(address, (neighbour, now));
+            on_demand.insert(address, (neighbour, now));
             self.next = Some(self.next.map_or(now, |next| next.min(now)));
         }
         None
     }
 
+    fn on_demand_mut(&mut self, address: IpAddr) -> Option<&mut (NeighbourEntry, Instant)> {
+        let mut tables = self.on_demand.iter_mut();
+        tables.find_map(|table| table.get_mut(&address))
+    }
+
     fn earliest(&self) -> Option<Instant> {
-        let on_demand = self.on_demand.values().map(|(neighbour, _)| neighbour.due);
+        let on_demand = self.on_demand.iter().flat_map(BTreeMap::values);
+        let on_demand = on_demand.map(|(neighbour, _)| neighbour.due);
         let all = self.all.iter().map(|neighbour| neighbour.due);
         all.chain(on_demand).min()
     }
@@ -162,11 +176,7 @@ impl Neighbours {
     pub(crate) fn learn(&mut self, address: IpAddr, mac: MacAddr, now: Instant) {
         let neighbour = match self.by_address.get(&address) {
             Some(&at) => self.all.get_mut(at),
-            None if self.on_demand.is_empty() => return,
-            None => self
-                .on_demand
-                .get_mut(&address)
-                .map(|(neighbour, _)| neighbour),
+            None => self.on_demand_mut(address).map(|(neighbour, _)| neighbour),
         };
         let Some(neighbour) = neighbour else { return };
         if neighbour.mac.is_some_and(|known| known != mac) {
@@ -188,7 +198,7 @@ impl Neighbours {
     pub(crate) fn confirm(&mut self, address: IpAddr, mac: MacAddr, now: Instant) {
         let known = match self.position(address) {
             Some(position) => self.mac(position),
-            None => self.on_demand.get(&address).and_then(|(it, _)| it.mac),
+            None => self.on_demand_mut(address).and_then(|(it, _)| it.mac),
         };
         if known == Some(mac) {
             self.learn(address, mac, now);
@@ -214,9 +224,11 @@ impl Neighbours {
             return false;
         }
         let mut gave_up = false;
-        self.on_demand
-            .retain(|_, (_, needed)| *needed + ON_DEMAND_IDLE > now);
-        let on_demand = self.on_demand.values_mut().map(|(neighbour, _)| neighbour);
+        for table in &mut self.on_demand {
+            table.retain(|_, (_, needed)| *needed + ON_DEMAND_IDLE > now);
+        }
+        let on_demand = self.on_demand.iter_mut().flat_map(BTreeMap::values_mut);
+        let on_demand = on_demand.map(|(neighbour, _)| neighbour);
         for neighbour in self
             .all
             .iter_mut()

@@ -16,6 +16,7 @@ use crate::gate::{Gate, TxPermit};
 use crate::nat;
 use crate::routing::{Path, Routing};
 use crate::table::services::ServiceTable;
+use crate::transport::Segment;
 use crate::{Counters, DropReason, Event, HashSeed, Limits, Sink};
 
 /// The connection table, together with the packets and fragments held for its connections.
@@ -70,6 +71,16 @@ impl FlowTracker {
         {
             self.connections.set_client_hop(id, frame.sender());
         }
+    }
+
+    /// Updates a connection for a packet from the side that did not open it. An RST from there
+    /// acknowledges a sequence number of the other side.
+    pub(super) fn touch_reverse(&mut self, id: u32, segment: &Segment, now: Instant) {
+        if segment.resets() {
+            self.connections
+                .check_sequence(id, segment.kind, segment.acknowledgement, now);
+        }
+        self.connections.touch_reverse(id, segment.resets(), now);
     }
 
     /// Returns the service and the server of a connection.
@@ -134,7 +145,7 @@ impl FlowTracker {
             return;
         };
         let (flow, binding, record) = (entry.flow, entry.binding, entry.record);
-        let lives = entry.is_open();
+        let lives = entry.is_open() || entry.may_be_alive();
         if entry.waits() {
             // The record closes an older connection with the same key.
             return self.connections.reopened(id);

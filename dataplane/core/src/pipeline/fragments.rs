@@ -70,6 +70,13 @@ impl Forwarder {
                 }
                 Ok(verdict)
             }
+            // Without ports, a reply on an outbound connection cannot be told from a spoofed one.
+            FragmentKind::Later
+                if !self.routing.table.has_snat_servers()
+                    && self.routing.is_spoofed(packet.source(), frame) =>
+            {
+                Err(DropReason::Martian)
+            }
             FragmentKind::Later => match self.flows.fragments.later(key, packet.bytes(), now) {
                 LaterFragment::Follow(decision) => {
                     self.labels.service = Some(decision.flow.service());

@@ -228,9 +228,14 @@ impl Forwarder {
         }
         if !for_vip || !(to_us || link.destination.is_group()) {
             if to_us
-                && self
-                    .routing
-                    .learn_path_mtu(&mut self.counters, source, destination, packet, now)
+                && self.routing.learn_path_mtu(
+                    &mut self.counters,
+                    source,
+                    destination,
+                    frame,
+                    packet,
+                    now,
+                )
             {
                 self.fast_path().invalidate_all();
             }
@@ -240,7 +245,7 @@ impl Forwarder {
             Ok(mut permit) => self.handle_vip_packet(frame, packet, now, &mut permit),
             Err(fenced) => {
                 self.relay
-                    .relay_vip_frame(&self.routing.ifaces, frame, packet, fenced, now, out)
+                    .relay_vip_frame(&self.routing, frame, packet, fenced, now, out)
             }
         };
         decided.unwrap_or_else(Verdict::Drop)
@@ -263,17 +268,7 @@ impl Forwarder {
         let packet = packet
             .as_mut()
             .map_err(|malformed| DropReason::Malformed(*malformed))?;
-        if self.routing.table.is_martian(packet.source()) {
-            return Err(DropReason::Martian);
-        }
-        if self.routing.table.blocked.contains(packet.source()) {
-            return Err(DropReason::ClientBlocked);
-        }
-        if let Ip::V6(v6) = packet
-            && v6.is_source_routed()
-        {
-            return Err(DropReason::SourceRoute);
-        }
+        self.routing.check_sender(packet)?;
         if let Some(part) = FragmentInfo::locate(packet) {
             let verdict = self.handle_fragment(frame, packet, part, now, permit);
             self.flows.count_lost_fragments(&mut self.counters);
@@ -320,6 +315,9 @@ impl Forwarder {
     ) -> Result<Verdict, DropReason> {
         if quote.source != packet.destination() {
             return Err(DropReason::UnsupportedIcmp);
+        }
+        if self.routing.table.blocked.contains(quote.destination) {
+            return Err(DropReason::ClientBlocked);
         }
         let protocol = protocol(quote.protocol).ok_or(DropReason::UnsupportedIcmp)?;
         let client = (quote.destination, quote.destination_port);

@@ -39,7 +39,7 @@ impl Forwarder {
             .flows
             .connections
             .get(id)
-            .filter(|entry| entry.is_established())?
+            .filter(|entry| entry.is_established() && entry.may_offload())?
             .owner();
         let service = self.routing.table.service_of(flow.service()).ok()?;
         // If the port has moved to another service, a new connection may have the same five-tuple.

@@ -121,6 +121,9 @@ impl Forwarder {
             .flows
             .connections
             .open_held(flow, protocol, binding, first, now)?;
+        self.flows
+            .connections
+            .set_initial_sequence(id, segment.sequence);
         self.flows.link(&self.routing.table, &mut self.counters, id);
         Ok(Verdict::Held)
     }
@@ -141,9 +144,7 @@ impl Forwarder {
             .get(id)
             .ok_or(DropReason::NoConnection)?;
         let binding = entry.binding;
-        self.flows
-            .connections
-            .touch_reverse(id, segment.resets(), now);
+        self.flows.touch_reverse(id, segment, now);
         if self.routing.came_directly(frame) {
             self.flows.connections.set_client_hop(id, frame.sender());
         }

@@ -18,7 +18,7 @@ use crate::gate;
 use crate::limiter::Limiter;
 use crate::neighbour::ifaces::{Ifaces, L2Peer};
 use crate::rewrite::{self, Egress, PlanError};
-use crate::routing::Path;
+use crate::routing::{Path, Routing};
 use crate::{DropReason, Sink, Verdict};
 
 /// The relay limit is 100,000 frames a second, in bursts of 10 ms. That covers a router with a
@@ -43,13 +43,14 @@ impl Relay {
     /// the drop reason.
     pub(super) fn relay_vip_frame<S: Sink>(
         &mut self,
-        ifaces: &Ifaces,
+        routing: &Routing,
         frame: FrameInfo,
         packet: &mut [u8],
         fenced: DropReason,
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
+        let ifaces = &routing.ifaces;
         let nic = ifaces.get(frame.iface);
         if frame.link.destination != nic.interface.mac
             || nic.atms.relay_to(frame.link.source).is_none()
@@ -60,6 +61,12 @@ impl Relay {
             return Err(DropReason::Stale);
         }
         let mut packet = Ip::parse_mut(packet).map_err(DropReason::Malformed)?;
+        // Filter before relaying: a dropped frame must not use up the limit, and the active ATM
+        // cannot tell on which interface a relayed frame first arrived.
+        routing.check_sender(&packet)?;
+        if routing.is_spoofed(packet.source(), frame) {
+            return Err(DropReason::Martian);
+        }
         self.relay_packet(ifaces, frame, &mut packet, fenced, now, out)
     }
 

@@ -41,6 +41,12 @@ impl Forwarder {
             {
                 return None;
             }
+            // The server itself may have a VIP or an address in a blocked network.
+            if packet.source() != quote.destination
+                && let Err(reason) = self.routing.check_sender(packet)
+            {
+                return Some(Err(reason));
+            }
             let result = self.forward_reverse_error(id, &quote, frame, packet, now, out);
             return Some(self.relay.relay_if_fenced(
                 &self.routing.ifaces,
@@ -198,11 +204,12 @@ impl Forwarder {
             };
         };
         match segment {
-            Some(segment) if outbound => self.flows.connections.touch(id, segment.kind, now),
-            Some(segment) => self
-                .flows
-                .connections
-                .touch_reverse(id, segment.resets(), now),
+            Some(segment) if outbound => {
+                let connections = &mut self.flows.connections;
+                connections.check_sequence(id, segment.kind, segment.sequence, now);
+                connections.touch(id, segment.kind, now);
+            }
+            Some(segment) => self.flows.touch_reverse(id, &segment, now),
             None => {}
         }
         let client_hop = self.flows.connections.client_hop(id);

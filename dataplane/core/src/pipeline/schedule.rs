@@ -39,8 +39,8 @@ pub(super) fn pick_server(
 /// Returns whether a SYN that matches an existing connection should go to the same server.
 ///
 /// An open connection keeps its server while that is healthy, because the SYN may be forged (RFC
-/// 5961 §4). A closed one keeps it only if the server also accepts new connections, and if the
-/// client does not stick to another server by now.
+/// 5961 §4). One that is known to be closed keeps it only if the server also accepts new
+/// connections, and if the client does not stick to another server by now.
 #[cold]
 pub(super) fn reuses_server(
     connections: &Connections,
@@ -53,7 +53,8 @@ pub(super) fn reuses_server(
     if entry.is_some_and(|entry| entry.is_busy(now)) {
         return true;
     }
-    let is_over = entry.is_some_and(|entry| entry.is_over() || entry.is_leaving());
+    let is_over =
+        entry.is_some_and(|entry| (entry.is_over() && !entry.may_be_alive()) || entry.is_leaving());
     let sticky = entry.and_then(|entry| connections.sticky.server(entry.flow));
     let has_moved = sticky.is_some_and(|sticky| sticky != server && service.is_healthy(sticky));
     service.serves(server) && (!is_over || (service.takes(server) && !has_moved))

@@ -45,6 +45,11 @@ impl Forwarder {
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         let flow = self.packet_flow(packet, segment)?;
+        // The remote host of an outbound connection may route its replies through any interface.
+        if self.routing.is_spoofed(packet.source(), frame) && !self.routing.table.is_outbound(flow)
+        {
+            return Err(DropReason::Martian);
+        }
         let Some(id) = self.flows.connections.find(flow) else {
             return self.new_flow(frame, packet, segment, flow, now, permit);
         };
@@ -54,6 +59,9 @@ impl Forwarder {
             return if self.routing.table.is_outbound(flow) {
                 Err(DropReason::NoConnection)
             } else {
+                self.flows
+                    .connections
+                    .check_sequence(id, segment.kind, segment.sequence, now);
                 self.hold(id, frame, packet)
             };
         };
@@ -61,6 +69,9 @@ impl Forwarder {
         if service.outbound {
             return self.forward_outbound_reply(id, frame, packet, segment, now, permit);
         }
+        self.flows
+            .connections
+            .check_sequence(id, segment.kind, segment.sequence, now);
         let moves = match segment.protocol {
             Protocol::Tcp if segment.opens => {
                 if !self.flows.connections.is_live(id)
@@ -99,15 +110,39 @@ impl Forwarder {
                 .icmp
                 .send_time_exceeded(&mut self.routing, packet, frame, now, permit);
         }
-        if self.flows.connections.is_starting(id)
-            && self.record_reuse(id, was_open, frame, packet, now, permit)?
-        {
-            return Ok(Verdict::Held);
+        if self.flows.connections.is_starting(id) {
+            if self.record_reuse(id, was_open, frame, packet, now, permit)? {
+                return Ok(Verdict::Held);
+            }
+        } else if segment.kind == SegmentKind::Syn {
+            self.stick_again(flow, binding, now, permit)?;
         }
         if self.flows.connections.fast_path.is_enabled() && !moves {
             self.offload_flow((id, Direction::ToServer), frame, packet, path);
         }
         self.transmit(frame, packet, path, Piece::WithHeader, now, permit)
+    }
+
+    /// Assigns an expired sticky client again, for a SYN on an entry that may still be in use. The
+    /// SYN does not wait for the record, because a pending entry would lose its guaranteed time.
+    #[cold]
+    fn stick_again<S: Sink>(
+        &mut self,
+        flow: Flow,
+        binding: Binding,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<(), DropReason> {
+        let sticky = &mut self.flows.connections.sticky;
+        if sticky.server(flow).is_none() && !sticky.is_recorded(flow, binding.server) {
+            sticky.set(flow, binding.server, false, true, now);
+            sticky.complete_handshake(flow);
+            let service = self.routing.table.service_of(flow.service())?;
+            if replication(service, binding) != Replication::None {
+                let _best_effort = permit.open(flow.key(), binding);
+            }
+        }
+        Ok(())
     }
 
     /// Gives a connection that begins on an existing entry the same records as a new one: the old
@@ -250,9 +285,6 @@ impl Forwarder {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
-        if self.routing.is_spoofed(packet.source(), frame) {
-            return Err(DropReason::Martian);
-        }
         let server =
             schedule::pick_server(&mut self.routing.table, &self.flows.connections, flow, now)?;
         let path = self.path_to_server(flow, server.into())?;
@@ -274,9 +306,6 @@ impl Forwarder {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
-        if self.routing.is_spoofed(packet.source(), frame) {
-            return Err(DropReason::Martian);
-        }
         let service = self.routing.table.service_of(flow.service())?;
         let protocol = service.protocol;
         let (binding, displaced) = self.nat.bind(
@@ -341,6 +370,11 @@ impl Forwarder {
                 .connections
                 .open(flow, protocol, binding, record, now)
         };
+        if let Ok(first) = Segment::parse(packet) {
+            self.flows
+                .connections
+                .set_initial_sequence(id, first.sequence);
+        }
         self.flows.link(&self.routing.table, &mut self.counters, id);
         self.flows.learn_client_hop(&self.routing, id, &path, frame);
         let sticky = &mut self.flows.connections.sticky;

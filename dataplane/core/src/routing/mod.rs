@@ -211,7 +211,7 @@ impl Routing {
     fn next_l2_peer(&mut self, to: IpAddr, now: Instant) -> Option<L2Peer> {
         let Hop { iface, address } = self.table.next_hop.lookup(to)?;
         let neighbours = &mut self.ifaces.get_mut(iface).neighbours;
-        let mac = neighbours.resolve(address, now)?;
+        let mac = neighbours.resolve(address, address != to, now)?;
         Some(L2Peer { mac, iface })
     }
 
@@ -251,6 +251,21 @@ impl Routing {
             let is_there = server.neighbour.is_some() && server.iface == frame.iface;
             is_there || server.source.is_some()
         })
+    }
+
+    /// Applies the filters that every packet from a client or a router must pass.
+    #[inline(always)]
+    pub(crate) fn check_sender(&self, packet: &Ip<&mut [u8]>) -> Result<(), DropReason> {
+        if self.table.is_martian(packet.source()) {
+            return Err(DropReason::Martian);
+        }
+        if self.table.blocked.contains(packet.source()) {
+            return Err(DropReason::ClientBlocked);
+        }
+        match packet {
+            Ip::V6(v6) if v6.is_source_routed() => Err(DropReason::SourceRoute),
+            Ip::V4(_) | Ip::V6(_) => Ok(()),
+        }
     }
 
     /// Returns whether `source` is impossible on the frame's interface: it is the broadcast address
@@ -295,6 +310,7 @@ impl Routing {
         counters: &mut Counters,
         source: Option<IpAddr>,
         destination: Option<IpAddr>,
+        frame: FrameInfo,
         packet: &mut [u8],
         now: Instant,
     ) -> bool {
@@ -309,14 +325,15 @@ impl Routing {
         let Ok(packet) = Ip::parse_mut(packet) else {
             return false;
         };
-        if packet.is_fragment() {
+        if iface != frame.iface || packet.is_fragment() || self.check_sender(&packet).is_err() {
             return false;
         }
         let Some(TooBig { mtu, quote }) = TooBig::parse(&packet) else {
             return false;
         };
         let (server, link) = (quote.destination, self.ifaces.get(iface).interface.mtu);
-        let is_outer = matches!(quote.protocol, ipv4::IPIP | ipv6::IPV6)
+        let inner = packet.payload().get(quote.transport_at..);
+        let is_outer = inner.is_some_and(|inner| self.may_be_for_vip(quote.protocol, inner))
             && quote.source == packet.destination()
             && self.table.is_tunnel_end(server);
         if is_outer && self.path_mtus.learn(server, mtu, link, now) {
@@ -328,6 +345,17 @@ impl Routing {
         let invalidate = is_outer && self.has_stale_mtu && self.narrowing_limit.take(now);
         self.has_stale_mtu &= !invalidate;
         invalidate
+    }
+
+    /// Returns whether `inner` may be the start of a packet that this ATM has sent through a tunnel
+    /// of this `protocol` (RFC 5927 §4.3). An IPv4 router need quote only 8 bytes of it (RFC 792).
+    fn may_be_for_vip(&self, protocol: u8, inner: &[u8]) -> bool {
+        let destination = match (protocol, inner.first().map(|first| first >> 4)) {
+            (ipv4::IPIP, Some(4)) => ipv4::destination(inner).map(IpAddr::V4),
+            (ipv6::IPV6, Some(6)) => ipv6::destination(inner).map(IpAddr::V6),
+            _ => return false,
+        };
+        destination.is_none_or(|destination| self.table.is_vip(destination))
     }
 
     /// Returns the MTU of a tunnel for inner packets, and the size above which outer packets are

@@ -48,3 +48,36 @@ fn in_ipv6_as_well() {
         assert_eq!(rig.raw(&syn.frame(ROUTER, ATM)), expected, "{clients}");
     }
 }
+
+#[test]
+fn fragments_and_errors_meet_the_same_filter() {
+    let mut rig = nat::rig();
+    assert_eq!(rig.packet(&tcp(1, NAT, SYN, b"")), Verdict::Transmit);
+    rig.forwarder
+        .install(blocking(nat::nat_table(), &["192.0.2.0/24"]), rig.now);
+    let error = |from, to, about: Packet| Packet::icmp(from, to, 3, 1, [0; 4], &about.bytes());
+    let request = Packet::tcp((CLIENT, 1), (nat::SERVER, NAT), ACK, b"");
+    let reply = Packet::tcp((VIP, NAT), (CLIENT, 1), ACK, b"");
+    let data = tcp(1, NAT, ACK, &[7; 60]);
+    for (what, packet) in [
+        (
+            "a first fragment",
+            data.clone().with(|p| p.fragment = 0x2000),
+        ),
+        ("a later one", data.with(|p| p.fragment = 10)),
+        (
+            "an error about it",
+            error([192, 0, 3, 1].into(), VIP, reply),
+        ),
+        (
+            "an error for a client",
+            error([192, 0, 2, 8].into(), CLIENT, request),
+        ),
+    ] {
+        let verdict = rig.packet(&packet);
+        assert_eq!(verdict, drop(DropReason::ClientBlocked), "{what}");
+    }
+    // The hairpin device presents the host's packets as frames from the ATM to itself.
+    let own = tcp(2, NAT, SYN, b"").frame(ATM, ATM);
+    assert_eq!(rig.raw(&own), drop(DropReason::ClientBlocked));
+}

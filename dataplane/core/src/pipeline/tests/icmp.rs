@@ -175,19 +175,6 @@ fn a_first_packet_that_is_too_big_opens_nothing() {
 }
 
 #[test]
-fn fragmentation_needed_has_a_rate() {
-    let mut rig = Rig::connected();
-    let big = tcp(1, QUORUM, ACK, &[7; 1441]);
-    for _ in 0..100 {
-        assert_eq!(rig.packet(&big), Verdict::FragmentationNeeded);
-    }
-    assert_eq!(rig.packet(&big), drop(DropReason::IcmpLimited));
-    rig.now = rig.now + Duration::from_millis(10);
-    assert_eq!(rig.packet(&big), Verdict::FragmentationNeeded);
-    assert_eq!(rig.packet(&big), drop(DropReason::IcmpLimited));
-}
-
-#[test]
 fn no_error_is_sent_about_an_error() {
     let mut rig = Rig::active();
     rig.established(40000);

@@ -229,3 +229,19 @@ fn stale_arp_frames_are_relayed_on_their_own_interface() {
     let stale = rig.frame_by(BACK, &frame, Offload::default(), old);
     assert_eq!(stale, Verdict::Drop(DropReason::Stale));
 }
+
+#[test]
+fn a_connection_from_the_private_network_cannot_be_reached_from_outside() {
+    let mut rig = active();
+    let inside = Ipv4Addr::new(172, 16, 0, 13);
+    let segment = |flags| Packet::tcp((inside, 9), (VIP, NAT), flags, &[7; 60]);
+    let syn = segment(SYN).frame(ROUTER, ATM_BEHIND);
+    assert_eq!(behind(&mut rig, &syn), Verdict::Transmit);
+    for packet in [
+        segment(ACK),
+        segment(RST),
+        segment(ACK).with(|p| p.fragment = 10),
+    ] {
+        assert_eq!(rig.packet(&packet), Verdict::Drop(DropReason::Martian));
+    }
+}

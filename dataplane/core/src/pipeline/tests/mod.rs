@@ -1,12 +1,14 @@
 //! Black-box tests of the forwarder: frames go in, and verdicts and frames come out.
 
 mod arp;
+mod blind;
 mod blocked;
 mod capture;
 mod checker;
 mod connections;
 mod counters;
 mod fast_path;
+mod floods;
 mod fragments;
 mod fuzz;
 mod icmp;

@@ -84,11 +84,19 @@ fn a_connection_by_nat_in_both_directions() {
         assert_eq!(rig.packet(&tcp(9, NAT, flags, data)), Verdict::Transmit);
         assert_eq!(rig.sent(), [onward(to_server(flags, data), SERVER_MAC)]);
     }
-    for (flags, data) in [(SYN | ACK, &b""[..]), (ACK, b"an odd answer"), (RST, b"")] {
-        let reply = from_server((CLIENT, 9), NAT, flags, data);
+    for (flags, data) in [
+        (SYN | ACK, &b""[..]),
+        (ACK, b"an odd answer"),
+        (RST | ACK, b""),
+    ] {
+        let acknowledging = |segment| blind::numbered(segment, 8, 0x0102_0305);
+        let reply = acknowledging(from_server((CLIENT, 9), NAT, flags, data));
         assert_eq!(rig.raw(&reply.frame(SERVER_MAC, ATM)), Verdict::Transmit);
         // The reply goes to the router that the client's packets came from.
-        assert_eq!(rig.sent(), [onward(to_client(flags, data), ROUTER)]);
+        assert_eq!(
+            rig.sent(),
+            [onward(acknowledging(to_client(flags, data)), ROUTER)]
+        );
         let labels = rig.forwarder.labels();
         assert_eq!(labels.service, Some(VirtualServiceId(5)));
         assert_eq!(labels.server, Some(ServerId(2)));

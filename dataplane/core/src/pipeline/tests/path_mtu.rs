@@ -115,7 +115,7 @@ fn what_is_not_about_a_tunnel_of_ours_teaches_nothing() {
         change(&mut inner);
         too_big(&inner.bytes(), 1400, 48)
     };
-    let cases: [(&str, Packet); 11] = [
+    let cases: [(&str, Packet); 14] = [
         (
             "another code",
             Packet::icmp(HOP, ATM_ADDRESS, 3, 1, [0, 0, 5, 0x78], &outer[..48]),
@@ -133,6 +133,9 @@ fn what_is_not_about_a_tunnel_of_ours_teaches_nothing() {
             "to another server",
             quoting(&|p| p.destination = SERVERS[1]),
         ),
+        ("not IP inside", quoting(&|p| p.payload.fill(0))),
+        ("no VIP inside", quoting(&|p| p.payload[19] ^= 1)),
+        ("from a martian", sound.clone().with(|p| p.source = VIP)),
         ("no tunnel", quoting(&|p| p.protocol = 6)),
         ("may be cut", quoting(&|p| p.fragment = 0)),
         ("was not too large", too_big(&outer, 1500, 48)),
@@ -198,7 +201,7 @@ fn tunnels_over_ipv6_and_their_clients_of_both_versions() {
     }
     // An MTU that exceeds 16 bits is ignored.
     let mut rig = Rig::active6();
-    let outer = Packet6::new(ATM6, SERVER6, 4, vec![0; 1460]);
+    let outer = Packet6::new(ATM6, SERVER6, 4, tcp(1, QUORUM, ACK, &[7; 1420]).bytes());
     assert_eq!(
         rig.raw(&too_big6(&outer.bytes(), 0x1_0578).frame(ROUTER, ATM)),
         Verdict::Host

@@ -228,10 +228,9 @@ fn a_table_that_is_inherited_in_slices_loses_nothing_meanwhile() {
     rig.lease(1, rig.now + TIMEOUT);
     // When the second epoch begins, these connections are half-open, too many, and overdue.
     rig.commit(&(1..=MANY).rev().map(open).collect::<Vec<_>>());
-    assert_eq!(
-        rig.packet(&tcp(1, QUORUM, crate::testing::FIN | ACK, b"")),
-        Verdict::Transmit
-    );
+    for flags in [ACK, crate::testing::FIN | ACK] {
+        assert_eq!(rig.packet(&tcp(1, QUORUM, flags, b"")), Verdict::Transmit);
+    }
     rig.now = rig.now + Duration::from_secs(20);
     rig.lease(2, rig.now + TIMEOUT);
     let state = |rig: &Rig, port| {

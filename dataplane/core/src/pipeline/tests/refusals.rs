@@ -77,7 +77,7 @@ fn refusals_as_a_table() {
 }
 
 #[test]
-fn there_are_a_thousand_a_second_at_most() {
+fn a_sender_gets_a_thousand_a_second_at_most() {
     let mut rig = Rig::active();
     let mut count_refusals = |packets| {
         for port in 1..=packets {

@@ -571,3 +571,24 @@ fn the_active_atm_forwards_a_relayed_reply() {
     let to_client = Packet::tcp((VIP, NAT), (CLIENT, 9), ACK, b"data").with(|p| p.ttl -= 1);
     assert_eq!(rig.sent(), [to_client.frame(ATM, ROUTER)]);
 }
+
+#[test]
+fn a_backup_filters_before_it_relays() {
+    let mut rig = backup();
+    let mut table = table();
+    table.applied_index = 3;
+    table.blocked = vec!["198.51.100.0/24".parse().unwrap()];
+    rig.forwarder.install(table, rig.now);
+    for (source, reason) in [
+        ([198, 51, 100, 7], DropReason::ClientBlocked),
+        ([127, 0, 0, 1], DropReason::Martian),
+        ([10, 1, 0, 255], DropReason::Martian),
+    ] {
+        let syn = Packet::tcp((source.into(), 1), (VIP, QUORUM), SYN, b"");
+        // More than the burst of the relay limit.
+        for _ in 0..1_001 {
+            assert_eq!(rig.packet(&syn), drop(reason), "{source:?}");
+        }
+    }
+    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Relayed);
+}

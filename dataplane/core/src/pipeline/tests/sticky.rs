@@ -381,3 +381,45 @@ fn a_connection_from_an_old_port_follows_its_client_to_another_server() {
     assert_ne!(server, before, "by turns");
     assert_eq!(open(&mut rig, CLIENT, 1), server);
 }
+
+#[test]
+fn a_syn_flood_leaves_room_for_sticky_clients() {
+    let mut rig = Rig::active();
+    let mut table = compiled(CONFIG, 2).1;
+    table.connections_max = 100;
+    rig.forwarder.install(table, rig.now);
+    let home = open(&mut rig, CLIENT, 1);
+    close(&mut rig, CLIENT, 1);
+    rig.out.opened.clear();
+    let forged = (0..400).map(|network| Ipv4Addr::from_bits(0xc612_0001 + (network << 8)));
+    // The flood also uses the address of the real client.
+    for source in forged.clone().chain([CLIENT]).chain(forged) {
+        let syn = Packet::tcp((source, 9), (VIP, QUORUM), SYN, b"");
+        let _verdict = rig.packet(&syn);
+        rig.record();
+        rig.sleep(Duration::from_millis(10));
+        let expired = std::mem::take(&mut rig.out.unstuck);
+        assert!(
+            expired
+                .iter()
+                .all(|key| key.client != IpAddr::from([192, 0, 2, 0]))
+        );
+        let expired: Vec<_> = expired.into_iter().map(ConnectionChange::Unstick).collect();
+        rig.commit(&expired);
+        assert!(rig.forwarder.flows.connections.sticky.len() < 100);
+    }
+    assert_eq!(open(&mut rig, CLIENT, 2), home);
+}
+
+#[test]
+fn a_client_sticks_again_from_the_port_of_a_large_upload() {
+    let mut rig = rig();
+    let server = open(&mut rig, CLIENT, 1);
+    let fin = blind::numbered(tcp(1, QUORUM, FIN | ACK, b""), 4, 1 << 30);
+    assert_eq!(rig.packet(&fin), Verdict::Transmit);
+    rig.commit(&[ConnectionChange::Unstick(network())]);
+    rig.out.opened.clear();
+    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.out.opened, [(key(1, 1), server.into())]);
+    assert_eq!(open(&mut rig, CLIENT, 2), server);
+}

@@ -167,7 +167,7 @@ fn the_ttl_ends_here() {
         rig.raw(&later.frame(SERVER_MAC, ATM)),
         drop(DropReason::TtlExpired)
     );
-    // Errors are limited to 100 a second in all.
+    // Errors are limited to 100 a second for each sender.
     let last = from_server((CLIENT, 9), NAT, ACK, b"").with(|p| p.ttl = 1);
     let last = last.frame(SERVER_MAC, ATM);
     let error_frame = (0..200).filter(|_| rig.raw(&last) == Verdict::TimeExceeded);

@@ -1,0 +1,91 @@
+//! Tells a client's own FIN, RST or SYN from one that was forged without knowledge of the
+//! connection's sequence numbers (ADR-0016, "Blind packets").
+//!
+//! The ATM sees neither the server's window nor the packets that take the fast path. It knows only
+//! the sequence number of the SYN, so it believes a FIN or an RST within [`WINDOW`] of that number.
+//! The first one that misses makes it forget the number, so an attacker has a single guess.
+
+use model::Instant;
+
+use super::entry::{FlowState, SegmentKind};
+use super::{Connections, TICK, ticks};
+
+/// A blind guess falls into this many sequence numbers with a probability of 1 in 4,096. A client
+/// that sends more bytes than this keeps its entry for `ConnectionTimeout` after it has closed.
+const WINDOW: u32 = 1 << 20;
+
+/// How far the sequence number in an entry can be trusted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Trust {
+    /// There is no number: this ATM did not see the SYN, or a segment has missed the window.
+    None,
+    /// The number is from a SYN on an entry that may still be in use. Every segment is checked, so
+    /// the connection stays off the fast path. If none misses the window for `ConnectionTimeout`,
+    /// the earlier connection has been idle for its guaranteed time.
+    Tentative,
+    /// The number is from the SYN that opened the connection.
+    Full,
+}
+
+impl Connections {
+    /// Records the sequence number of the segment that opened a connection.
+    pub(crate) fn set_initial_sequence(&mut self, id: u32, sequence: u32) {
+        if let Some(entry) = self.entries.get_mut(id as usize) {
+            (entry.sequence, entry.trust) = (sequence, Trust::Full);
+        }
+    }
+
+    /// Checks a sequence number of the side that opened the connection. Call this before
+    /// [`touch`](Self::touch), which uses the result.
+    // Inlined, because most packets need no check.
+    #[inline]
+    pub(crate) fn check_sequence(
+        &mut self,
+        id: u32,
+        kind: SegmentKind,
+        sequence: u32,
+        now: Instant,
+    ) {
+        let is_plain = matches!(kind, SegmentKind::Ack | SegmentKind::Data(_));
+        if !is_plain || self.get(id).is_some_and(|entry| !entry.may_offload()) {
+            self.update_trust(id, kind, sequence, now);
+        }
+    }
+
+    fn update_trust(&mut self, id: u32, kind: SegmentKind, sequence: u32, now: Instant) {
+        let at = id as usize;
+        let (Some(entry), Some(begun)) = (self.entries.get_mut(at), self.begun.get_mut(at)) else {
+            return;
+        };
+        if entry.trust == Trust::Tentative {
+            if kind != SegmentKind::Syn && sequence.wrapping_sub(entry.sequence) >= WINDOW {
+                entry.trust = Trust::None;
+            } else if TICK * ticks(now).wrapping_sub(*begun) > self.timeout + TICK {
+                entry.trust = Trust::Full;
+            }
+        }
+        match kind {
+            // The previous connection on these ports has closed with a matching number.
+            SegmentKind::Syn if entry.is_over() && entry.trust != Trust::None => {
+                entry.sequence = sequence;
+            }
+            SegmentKind::Syn if entry.trust == Trust::None || sequence != entry.sequence => {
+                (entry.sequence, entry.trust) = (sequence, Trust::Tentative);
+                *begun = ticks(now);
+                if entry.state == FlowState::Established {
+                    self.fast_path.withdraw(id, entry.owner());
+                }
+            }
+            SegmentKind::Fin(_) | SegmentKind::Reset
+                if !entry.is_over() && sequence.wrapping_sub(entry.sequence) >= WINDOW =>
+            {
+                entry.trust = Trust::None;
+            }
+            SegmentKind::Syn
+            | SegmentKind::Fin(_)
+            | SegmentKind::Reset
+            | SegmentKind::Ack
+            | SegmentKind::Data(_) => {}
+        }
+    }
+}
