@@ -72,10 +72,10 @@ fn action(request: &v1::SetServerStateRequest) -> Result<AdminState, Status> {
 
 /// Counts the live and idle connections of a server, or of one of its services.
 fn connections(state: &State, loads: &Loads, key: &OverrideKey) -> (u64, u64) {
-    sum(loads, |service, server| {
-        let server = state.servers().get(&server);
-        let service = state.services().get(&service);
+    sum(loads.iter().filter(|((service, server), _)| {
+        let server = state.servers().get(server);
+        let service = state.services().get(service);
         server.is_some_and(|known| known.name == key.server)
             && (key.service == HOST || service.is_some_and(|known| known.name == key.service))
-    })
+    }))
 }

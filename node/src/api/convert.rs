@@ -163,14 +163,15 @@ pub(super) fn virtual_hosts(state: &State, loads: &Loads) -> Vec<v1::VirtualHost
     let Some(current) = state.current() else {
         return Vec::new();
     };
+    let mut by_host: BTreeMap<&String, Vec<_>> = BTreeMap::new();
+    for service in state.services().iter().filter(|(_, it)| it.configured) {
+        let services = by_host.entry(&service.1.virtual_host).or_default();
+        services.push(service);
+    }
     let host_status = |host: &conf::VirtualHost| {
         let name = host.host.to_string();
-        let mine = || {
-            state
-                .services()
-                .iter()
-                .filter(|(_, entry)| entry.virtual_host == name && entry.configured)
-        };
+        let services = by_host.get(&name);
+        let mine = || services.into_iter().flatten().copied();
         let mut addresses: Vec<String> = mine().map(|(_, entry)| entry.vip.to_string()).collect();
         addresses.sort_unstable();
         addresses.dedup();
@@ -194,15 +195,9 @@ pub(super) fn virtual_hosts(state: &State, loads: &Loads) -> Vec<v1::VirtualHost
 /// The dataplane's connection counts, by virtual service and server.
 pub(super) type Loads = BTreeMap<(VirtualServiceId, ServerId), Load>;
 
-/// Sums the live and the idle connections of the entries that match a filter.
-pub(super) fn sum<'l>(
-    loads: &'l Loads,
-    matches_filter: impl Fn(VirtualServiceId, ServerId) -> bool + 'l,
-) -> (u64, u64) {
-    let own = loads
-        .iter()
-        .filter(|((service, server), _)| matches_filter(*service, *server));
-    own.fold((0, 0), |(live, idle), (_, load)| {
+/// Sums the live and the idle connections of these entries.
+pub(super) fn sum<'l, K>(loads: impl IntoIterator<Item = (K, &'l Load)>) -> (u64, u64) {
+    loads.into_iter().fold((0, 0), |(live, idle), (_, load)| {
         (live + u64::from(load.live), idle + u64::from(load.idle))
     })
 }
@@ -217,9 +212,8 @@ fn virtual_service(
         .services
         .iter()
         .find(|service| service.name == entry.name);
-    let (connections, idle_connections) = sum(loads, |service, _| {
-        state.services().get(&service) == Some(entry)
-    });
+    let own = loads.range((*id, ServerId(0))..=(*id, ServerId(u16::MAX)));
+    let (connections, idle_connections) = sum(own);
     v1::VirtualServiceStatus {
         name: entry.name.clone(),
         protocol: protocol(entry.protocol).into(),
@@ -251,55 +245,41 @@ pub(super) fn servers(
     loads: &Loads,
     health: &HealthDetails,
 ) -> Vec<v1::ServerStatus> {
-    // Compute the weights once per service, because the loop below needs them for every server.
-    let offered: BTreeMap<(VirtualServiceId, ServerId), u16> = state
-        .services()
-        .keys()
-        .flat_map(|service| {
-            let offered = state.offered(*service).into_iter();
-            offered.map(|(server, weight)| ((*service, server), weight))
-        })
-        .collect();
+    let uses = uses_by_server(state, loads);
     let unchecked = health.unchecked.iter();
     let unchecked: BTreeSet<(ServerId, &str)> = unchecked
         .map(|target| (target.server, target.service.as_str()))
         .collect();
     let server_status = |(id, entry): (&ServerId, &ServerEntry)| {
         let mut services: Vec<v1::ServerServiceStatus> = Vec::new();
-        for (service_id, service) in state.services() {
-            let weight = offered.get(&(*service_id, *id)).copied();
-            let load = loads.get(&(*service_id, *id)).copied().unwrap_or_default();
-            let (connections, idle_connections) = (load.live.into(), load.idle.into());
-            // The server may be a regular member of a service of the same name on another virtual
-            // host.
-            let fallback = weight.is_none()
-                && service.configured
-                && !service.is_outbound()
-                && state.offering(*service_id).contains(id);
-            if weight.is_none() && load == Load::default() && !fallback {
+        let mut places: BTreeMap<&String, usize> = BTreeMap::new();
+        for (service, usage) in uses.get(id).into_iter().flatten() {
+            let Some(service) = state.services().get(service) else {
+                continue;
+            };
+            let (connections, idle_connections) = (usage.load.live.into(), usage.load.idle.into());
+            let place = *places.entry(&service.name).or_insert(services.len());
+            if let Some(known) = services.get_mut(place) {
+                known.connections += connections;
+                known.idle_connections += idle_connections;
                 continue;
             }
             let (mode, set_weight) = state.admin_state(&entry.name, &service.name);
-            let configured = weight.unwrap_or(u16::from(fallback));
-            match services.iter_mut().find(|known| known.name == service.name) {
-                Some(known) => {
-                    known.connections += connections;
-                    known.idle_connections += idle_connections;
-                }
-                None => services.push(v1::ServerServiceStatus {
-                    name: service.name.clone(),
-                    healthy: state.is_healthy(*id, &service.name),
-                    weight: set_weight.unwrap_or(configured).into(),
-                    connections,
-                    idle_connections,
-                    down: finding(state, health, *id, &service.name),
-                    admin_state: admin_state(state, &entry.name, &service.name),
-                    mode: mode_name(mode).into(),
-                    weight_configured: configured.into(),
-                    fallback,
-                    unchecked: unchecked.contains(&(*id, service.name.as_str())),
-                }),
-            }
+            let fallback = usage.is_fallback && usage.weight.is_none();
+            let configured = usage.weight.unwrap_or(u16::from(fallback));
+            services.push(v1::ServerServiceStatus {
+                name: service.name.clone(),
+                healthy: state.is_healthy(*id, &service.name),
+                weight: set_weight.unwrap_or(configured).into(),
+                connections,
+                idle_connections,
+                down: finding(state, health, *id, &service.name),
+                admin_state: admin_state(state, &entry.name, &service.name),
+                mode: mode_name(mode).into(),
+                weight_configured: configured.into(),
+                fallback,
+                unchecked: unchecked.contains(&(*id, service.name.as_str())),
+            });
         }
         v1::ServerStatus {
             name: entry.name.clone(),
@@ -312,6 +292,40 @@ pub(super) fn servers(
         }
     };
     state.servers().iter().map(server_status).collect()
+}
+
+/// The relation between one server and one virtual service.
+#[derive(Default)]
+struct ServerUse {
+    /// The configured weight, if the server is in a pool of the service.
+    weight: Option<u16>,
+    is_fallback: bool,
+    load: Load,
+}
+
+/// Returns the virtual services that each server offers or has connections of.
+fn uses_by_server(
+    state: &State,
+    loads: &Loads,
+) -> BTreeMap<ServerId, BTreeMap<VirtualServiceId, ServerUse>> {
+    let mut uses: BTreeMap<_, BTreeMap<_, ServerUse>> = BTreeMap::new();
+    for service in state.services().keys().copied() {
+        for (server, weight) in state.offered(service) {
+            let usage = uses.entry(server).or_default().entry(service);
+            usage.or_default().weight = Some(weight);
+        }
+        if let Some(server) = state.fallback(service) {
+            let usage = uses.entry(server).or_default().entry(service);
+            usage.or_default().is_fallback = true;
+        }
+    }
+    for ((service, server), load) in loads {
+        if *load != Load::default() {
+            let usage = uses.entry(*server).or_default().entry(*service);
+            usage.or_default().load = *load;
+        }
+    }
+    uses
 }
 
 fn finding(

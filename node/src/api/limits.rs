@@ -88,12 +88,7 @@ fn table_limits(state: &State, loads: &Loads) -> [v1::Limit; 3] {
     }
     let most = state.connections_max() as u64;
     [
-        limit(
-            "connections",
-            convert::sum(loads, |_, _| true).0,
-            most,
-            "NumConnections",
-        ),
+        limit("connections", convert::sum(loads).0, most, "NumConnections"),
         limit(
             "sticky-clients",
             state.sticky().len() as u64,

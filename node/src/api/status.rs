@@ -199,7 +199,7 @@ impl StatusSources {
         });
         let committed = state.connections().len() as u64;
         let loads = snapshot.map(|snapshot| snapshot.loads).unwrap_or_default();
-        let (connections, idle_connections) = convert::sum(&loads, |_, _| true);
+        let (connections, idle_connections) = convert::sum(&loads);
         let mut servers = convert::servers(&state, &loads, &self.health.details());
         notices.extend(self.servers.add_reports(&mut servers));
         let unconfirmed = unconfirmed(&self.node, &state);

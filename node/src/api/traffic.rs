@@ -129,7 +129,7 @@ impl TrafficHistory {
         let opened = |counters: &Counters| counters.event(Event::ConnectionOpened);
         let sample = v1::TrafficSample {
             at_unix_ms: self.node.unix_ms(),
-            connections: convert::sum(&now.loads, |_, _| true).0,
+            connections: convert::sum(&now.loads).0,
             opened_per_second: rate(opened(before), opened(&now.verdicts)),
             verdicts: verdicts.filter(|(_, rate)| *rate > 0.0).collect(),
         };

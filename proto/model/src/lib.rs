@@ -20,6 +20,7 @@ pub mod lease;
 pub mod level;
 pub mod members;
 mod numbering;
+mod offers;
 pub mod planted;
 mod prefix;
 pub mod revoked;

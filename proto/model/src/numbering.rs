@@ -98,8 +98,8 @@ where
     let mut next = BTreeMap::new();
     let mut new = Vec::new();
     for mut entry in wanted {
-        let free = old.iter().filter(|(id, _)| !next.contains_key(*id));
-        let known = free.filter(|(_, known)| known.is_same(&entry));
+        let same = old.iter().filter(|(_, known)| known.is_same(&entry));
+        let known = same.filter(|(id, _)| !next.contains_key(*id));
         // Prefer a configured entry, because a removed service may share a port with it.
         match known.min_by_key(|(_, known)| !known.is_configured()) {
             Some((id, known)) => {

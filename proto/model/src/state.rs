@@ -17,11 +17,12 @@ use crate::connections::ConnectionTable;
 use crate::health::{CheckTarget, EventKind, Health, HealthVerdict};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
-use crate::numbering::{Numbered, keeps_number, renumber};
+use crate::numbering::{keeps_number, renumber};
+use crate::offers::Offers;
 use crate::revoked::RevokedKey;
 use crate::source_ports::SourcePorts;
 use crate::sticky::{StickyKey, StickyRule, StickyRules, StickyTable};
-use crate::version::{offers, wanted_servers, wanted_services};
+use crate::version::{wanted_servers, wanted_services};
 use conf::{Config, ForwardingMethod, HostAddr, Ports, Protocol, Service};
 
 /// Number of configuration versions kept for `config show --version`. Each takes a few KiB, so the
@@ -46,6 +47,7 @@ pub struct State {
     pub(crate) disabled_atms: BTreeMap<String, String>,
     pub(crate) servers: BTreeMap<ServerId, ServerEntry>,
     pub(crate) services: BTreeMap<VirtualServiceId, ServiceEntry>,
+    pub(crate) offers: Arc<Offers>,
     /// The configured check targets that are failing their health checks.
     pub(crate) down: BTreeSet<CheckTarget>,
     pub(crate) health: Health,
@@ -133,29 +135,6 @@ impl Current {
     /// Returns the address of `host` in this version.
     pub fn address(&self, host: &HostAddr) -> Option<IpAddr> {
         host.address(&self.hosts)
-    }
-
-    /// Returns the sorted VIPs at which `server` offers `service`, either in a pool or as the
-    /// fallback.
-    pub(crate) fn vips_of(&self, server: &str, service: &str) -> Vec<IpAddr> {
-        let mut services = self.config.services.iter();
-        let is_fallback = services
-            .any(|known| known.name == service && known.fallback.as_deref() == Some(server));
-        let pools = self.config.server_pools.iter().filter(|pool| {
-            let servers = pool.servers.iter();
-            let mut offers = servers
-                .filter(|added| is_fallback || added.server == server)
-                .flat_map(|added| &added.offers);
-            offers.any(|offer| offer.service == service)
-        });
-        let pools: BTreeSet<&String> = pools.map(|pool| &pool.name).collect();
-        let hosts = self.config.virtual_hosts.iter().filter(|host| {
-            let mut added = host.server_pools.iter();
-            added.any(|pool| pools.contains(pool))
-        });
-        let addresses = hosts.flat_map(|host| host.virtual_addresses());
-        let found: BTreeSet<IpAddr> = addresses.filter_map(|host| self.address(&host)).collect();
-        found.into_iter().collect()
     }
 
     /// Returns the effective forwarding method for the server at `address`, given its configured
@@ -346,6 +325,7 @@ impl State {
             disabled_atms: self.disabled_atms.clone(),
             servers: self.servers.clone(),
             services: self.services.clone(),
+            offers: Arc::clone(&self.offers),
             down: self.down.clone(),
             health: self.health.for_forwarding(),
             blocks: self.blocks.clone(),
@@ -463,32 +443,7 @@ impl State {
     /// Returns the servers that offer `service` in the current configuration, with their weights,
     /// in file order.
     pub fn offered(&self, service: VirtualServiceId) -> Vec<(ServerId, u16)> {
-        let (Some(entry), Some(current)) = (self.services.get(&service), self.current.as_ref())
-        else {
-            return Vec::new();
-        };
-        if !entry.configured {
-            return Vec::new();
-        }
-        let configured = self.servers.iter().filter(|(_, entry)| entry.configured);
-        let ids: BTreeMap<&str, (ServerId, &ServerEntry)> = configured
-            .map(|(id, entry)| (entry.name.as_str(), (*id, entry)))
-            .collect();
-        let mut share: Vec<(ServerId, u16)> = Vec::new();
-        let mut places: BTreeMap<ServerId, usize> = BTreeMap::new();
-        for (server, weight) in offers(current, &entry.virtual_host, &entry.name) {
-            let known = ids.get(server.name.as_str());
-            let Some((id, _)) = known.filter(|(_, known)| known.is_same(&server)) else {
-                continue;
-            };
-            let place = *places.entry(*id).or_insert(share.len());
-            match share.get_mut(place) {
-                // A server that is in two pools of one virtual host gets the sum of its weights.
-                Some((_, sum)) => *sum = sum.saturating_add(weight),
-                None => share.push((*id, weight)),
-            }
-        }
-        share
+        self.offers.weights(service).to_vec()
     }
 
     pub(crate) fn apply_config(
@@ -511,11 +466,13 @@ impl State {
             config,
             hosts: Arc::new(version.hosts.clone()),
         };
+        let (services_in_use, servers_in_use): (BTreeSet<_>, BTreeSet<_>) =
+            self.connections.counts().keys().copied().unzip();
         let servers = renumber(&self.servers, wanted_servers(&current), |id| {
-            self.has_connections(|pair| pair.1 == id)
+            servers_in_use.contains(&id)
         })?;
         let services = renumber(&self.services, wanted_services(&current), |id| {
-            self.has_connections(|pair| pair.0 == id)
+            services_in_use.contains(&id)
         })?;
         let failing = self.failing();
         self.down
@@ -539,6 +496,7 @@ impl State {
         }
         let number = current.number;
         self.current = Some(current);
+        self.offers = Arc::new(Offers::compile(self));
         self.confirmed_commit = None;
         self.drop_stale_disabled_atms();
         self.keep_down(failing);
@@ -573,13 +531,6 @@ impl State {
             Some((*id, StickyRule::new(service, servers)))
         });
         StickyRules::new(rules.collect())
-    }
-
-    fn has_connections(
-        &self,
-        matches_filter: impl Fn(&(VirtualServiceId, ServerId)) -> bool,
-    ) -> bool {
-        self.connections.counts().keys().any(matches_filter)
     }
 
     fn begin_epoch(

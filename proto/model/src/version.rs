@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::command::Control;
 use crate::ids::ConfigNumber;
+use crate::offers::pool_members;
 use crate::state::{ConfigVersion, Current, ServerEntry, ServiceEntry};
 use conf::{Diagnostic, Ports, Severity};
 
@@ -125,6 +126,7 @@ fn outbound_services(current: &Current, services: &[ServiceEntry]) -> Vec<Servic
 
 pub(crate) fn wanted_services(current: &Current) -> Vec<ServiceEntry> {
     let mut wanted = Vec::new();
+    let members = pool_members(&current.config);
     for host in &current.config.virtual_hosts {
         let vips: Vec<IpAddr> = if host.addresses.is_empty() {
             current.address(&host.host).into_iter().collect()
@@ -133,7 +135,8 @@ pub(crate) fn wanted_services(current: &Current) -> Vec<ServiceEntry> {
         };
         let name = host.host.to_string();
         for service in &current.config.services {
-            if offers(current, &name, &service.name).next().is_none() {
+            let offered = members.get(&name);
+            if !offered.is_some_and(|offered| offered.contains_key(service.name.as_str())) {
                 continue;
             }
             wanted.extend(vips.iter().map(|vip| ServiceEntry {
@@ -150,36 +153,4 @@ pub(crate) fn wanted_services(current: &Current) -> Vec<ServiceEntry> {
     let outbound = outbound_services(current, &wanted);
     wanted.extend(outbound);
     wanted
-}
-
-/// Returns the servers that offer `service` in the pools of `virtual_host`, with their weights, in
-/// file order.
-pub(crate) fn offers<'a>(
-    current: &'a Current,
-    virtual_host: &'a str,
-    service: &'a str,
-) -> impl Iterator<Item = (ServerEntry, u16)> + 'a {
-    let config = &current.config;
-    // Index the servers by name. With a thousand servers, linear searches would add milliseconds to
-    // each verdict.
-    let servers: BTreeMap<&str, &conf::Server> = config
-        .servers
-        .iter()
-        .map(|server| (server.name.as_str(), server))
-        .collect();
-    config
-        .virtual_hosts
-        .iter()
-        .filter(move |host| host.host.to_string() == virtual_host)
-        .flat_map(|host| &host.server_pools)
-        .filter_map(|pool| config.server_pools.iter().find(|known| known.name == *pool))
-        .flat_map(|pool| &pool.servers)
-        .flat_map(move |added| {
-            let server = servers.get(added.server.as_str()).copied();
-            added
-                .offers
-                .iter()
-                .filter(move |offer| offer.service == service)
-                .filter_map(move |offer| Some((server_entry(current, server?)?, offer.weight)))
-        })
 }

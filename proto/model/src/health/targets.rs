@@ -68,15 +68,13 @@ impl State {
     pub(crate) fn targets_of(&self, id: ServerId) -> BTreeMap<CheckTarget, CheckSpec> {
         let mut found = BTreeMap::new();
         let known = self.servers.get(&id).filter(|known| known.configured);
-        let (Some(known), Some(current)) = (known, &self.current) else {
+        let (Some(known), Some(own), Some(current)) =
+            (known, self.offers.of_server(id), &self.current)
+        else {
             return found;
         };
         let config = &current.config;
         let services = self.services_of(id);
-        let is_in = |pool: &&ServerPool| {
-            let servers = &pool.servers;
-            servers.iter().any(|added| added.server == known.name)
-        };
         // A fallback server need not be in a pool. If it is in none, it uses the settings of the
         // first pool that offers one of its services.
         let offers = |pool: &&ServerPool| {
@@ -84,17 +82,12 @@ impl State {
             offers.any(|offer| services.contains(&offer.service))
         };
         let pools = &config.server_pools;
-        let Some(pool) = pools
-            .iter()
-            .find(is_in)
-            .or_else(|| pools.iter().find(offers))
-        else {
+        let first = own.pool.and_then(|position| pools.get(position));
+        let Some(pool) = first.or_else(|| pools.iter().find(offers)) else {
             return found;
         };
         let method = current.reached_by(known.method, known.address);
-        let mut servers = config.servers.iter();
-        let pings = servers.any(|server| server.name == known.name && !server.noping);
-        if pings && !services.is_empty() {
+        if own.is_pinged && !services.is_empty() {
             let spec = CheckSpec {
                 check: Check::Ping,
                 address: known.address,
@@ -122,7 +115,7 @@ impl State {
             // The VIPs are not configured on a NAT server, so it is checked at its own address.
             let is_at_vips = config.is_checked_at_vips(service) && method != ForwardingMethod::Nat;
             let vips = match is_at_vips {
-                true => current.vips_of(&known.name, &service.name),
+                true => self.offers.vips(id, &service.name).collect(),
                 false => Vec::new(),
             };
             let spec = CheckSpec {

@@ -8,7 +8,7 @@ use super::{CheckTarget, EventKind, Events, HOST, Health, Mode, Outage, bounded}
 use crate::command::{Refusal, Response};
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::state::{ServiceEntry, State};
-use conf::{OnDown, ServerPool, Service};
+use conf::OnDown;
 
 /// Returns true if the target's result applies at this virtual service's VIP.
 fn is_at(target: &CheckTarget, service: &ServiceEntry) -> bool {
@@ -41,11 +41,15 @@ impl State {
         Some((target, outage.unwrap_or_default()))
     }
 
-    /// Returns the failing check targets of `service` on `server`. A linear scan avoids an
-    /// allocation, and usually few targets are down.
+    /// Returns the failing check targets of `service` on `server`.
     fn failures(&self, server: ServerId, service: &str) -> impl Iterator<Item = &CheckTarget> {
-        let down = self.down.iter();
-        down.filter(move |down| down.server == server && down.service == service)
+        let down = self.failures_of_server(server);
+        down.filter(move |down| down.service == service)
+    }
+
+    fn failures_of_server(&self, server: ServerId) -> impl Iterator<Item = &CheckTarget> {
+        let from_first = self.down.range(CheckTarget::new(server, HOST)..);
+        from_first.take_while(move |down| down.server == server)
     }
 
     /// Returns true if the server is up and the service passes its checks at one or more VIPs.
@@ -64,22 +68,13 @@ impl State {
             }
             vips += 1;
         }
-        vips > 0 && vips >= self.vips_of(server, service).len()
-    }
-
-    /// Returns the VIPs at which a server offers a service, sorted.
-    fn vips_of(&self, server: ServerId, service: &str) -> Vec<IpAddr> {
-        match (self.servers.get(&server), &self.current) {
-            (Some(known), Some(current)) => current.vips_of(&known.name, service),
-            _ => Vec::new(),
-        }
+        vips > 0 && vips >= self.offers.vips(server, service).len()
     }
 
     /// Returns true if a server passes the checks that apply to a virtual service.
     fn serves(&self, server: ServerId, service: &ServiceEntry) -> bool {
-        !self.down.iter().any(|down| {
-            let is_asked = down.service == service.name && is_at(down, service);
-            down.server == server && (is_asked || down.service == HOST)
+        !self.failures_of_server(server).any(|down| {
+            down.service == HOST || (down.service == service.name && is_at(down, service))
         })
     }
 
@@ -95,7 +90,7 @@ impl State {
             .filter_map(|(server, weight)| self.effective_weight(server, entry, weight))
             .collect();
         if share.iter().all(|(_, weight)| *weight == 0)
-            && let Some(fallback) = self.fallback(entry)
+            && let Some(fallback) = self.fallback(service)
             && let Some(taken) = self.effective_weight(fallback, entry, 1)
         {
             share.retain(|(server, _)| *server != fallback);
@@ -113,7 +108,7 @@ impl State {
             return self.outbound_from(entry.vip);
         }
         let offered = self.offered(service).into_iter().map(|(server, _)| server);
-        let servers: BTreeSet<ServerId> = offered.chain(self.fallback(entry)).collect();
+        let servers: BTreeSet<ServerId> = offered.chain(self.fallback(service)).collect();
         servers.into_iter().collect()
     }
 
@@ -163,14 +158,8 @@ impl State {
     }
 
     /// Returns the service's fallback server, which is used when no other server is available.
-    fn fallback(&self, entry: &ServiceEntry) -> Option<ServerId> {
-        let config = &self.current.as_ref().filter(|_| entry.configured)?.config;
-        let service = config.services.iter().find(|s| s.name == entry.name)?;
-        let name = service.fallback.as_deref()?;
-        let mut servers = self.servers.iter();
-        servers
-            .find(|(_, server)| server.configured && server.name == name)
-            .map(|(id, _)| *id)
+    pub fn fallback(&self, service: VirtualServiceId) -> Option<ServerId> {
+        self.offers.fallback(service)
     }
 
     /// Returns the server with its effective weight, or `None` if it gets no connections of the
@@ -195,35 +184,8 @@ impl State {
 
     /// Returns the services that a server offers, or is the fallback for, on any virtual host.
     pub fn services_of(&self, server: ServerId) -> BTreeSet<String> {
-        let (Some(known), Some(current)) = (self.servers.get(&server), &self.current) else {
-            return BTreeSet::new();
-        };
-        if !known.configured {
-            return BTreeSet::new();
-        }
-        let config = &current.config;
-        let hosts = &config.virtual_hosts;
-        let used = |pool: &&ServerPool| {
-            let mut added = hosts.iter().flat_map(|host| &host.server_pools);
-            added.any(|name| *name == pool.name)
-        };
-        let added = || {
-            let pools = config.server_pools.iter().filter(used);
-            pools.flat_map(|pool| &pool.servers)
-        };
-        let own = added()
-            .filter(|added| added.server == known.name)
-            .flat_map(|added| &added.offers)
-            .map(|offer| offer.service.clone());
-        let is_fallback = |service: &&Service| {
-            service.fallback.as_ref() == Some(&known.name)
-                && added()
-                    .flat_map(|added| &added.offers)
-                    .any(|offer| offer.service == service.name)
-        };
-        let fallbacks = config.services.iter().filter(is_fallback);
-        own.chain(fallbacks.map(|service| service.name.clone()))
-            .collect()
+        let offers = self.offers.of_server(server).into_iter();
+        offers.flat_map(|it| it.vips.keys().cloned()).collect()
     }
 
     /// Applies a health verdict, records an event and queues any `Up` or `Down` scripts. Fails
@@ -264,7 +226,9 @@ impl State {
         let name = self.servers.get(&server).map_or("", |known| &known.name);
         let check_target = (name, service.as_str());
         let text = match target.vip {
-            Some(vip) if self.vips_of(server, &service).len() > 1 => format!("at {vip}: {reason}"),
+            Some(vip) if self.offers.vips(server, &service).len() > 1 => {
+                format!("at {vip}: {reason}")
+            }
             _ => reason.clone(),
         };
         self.health.events.add(at_ms, kind, check_target, text);

@@ -7,9 +7,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::{Method, Names, Resolved, ServicePorts};
-use crate::ids::VirtualServiceId;
 use crate::state::State;
-use crate::version::offers;
 use conf::{Config, ForwardingMethod, HostAddr, Protocol, Server, VirtualHost};
 
 /// The setup that a configuration requires of a server.
@@ -65,11 +63,12 @@ impl ServerPart {
             .filter(|server| server.method != ForwardingMethod::Nat)
             .map(|server| server.name.as_str())
             .collect();
+        let pools = pools_served_by(file.config, &with_vips);
         let mut vips: Vec<IpAddr> = file
             .config
             .virtual_hosts
             .iter()
-            .filter(|host| is_served_by(file, host, &with_vips))
+            .filter(|host| host.server_pools.iter().any(|pool| pools.contains(pool)))
             .flat_map(VirtualHost::virtual_addresses)
             .filter_map(|host| file.address(&host))
             .collect();
@@ -111,28 +110,16 @@ pub struct Draining {
 #[must_use]
 pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
     let mut draining: BTreeMap<IpAddr, Draining> = BTreeMap::new();
-    let offered: BTreeMap<VirtualServiceId, BTreeSet<String>> = state
-        .services()
-        .iter()
-        .filter_map(|(id, service)| {
-            let current = state.current().filter(|_| service.configured)?;
-            let offers = offers(current, &service.virtual_host, &service.name);
-            let offering = offers.map(|(server, _)| server.name);
-            let fallback = fallbacks(&current.config)
-                .find(|(listed, _)| *listed == service.name)
-                .map(|(_, server)| server.to_owned());
-            Some((*id, offering.chain(fallback).collect()))
-        })
-        .collect();
+    let services = state.services().keys();
+    let offering: BTreeMap<_, _> = services.map(|id| (*id, state.offering(*id))).collect();
     for ((service, server), count) in state.connections().counts() {
-        let names = offered.get(service);
+        let servers = offering.get(service);
+        let is_offered = servers.is_some_and(|servers| servers.binary_search(server).is_ok());
         let (Some(service), Some(server)) =
             (state.services().get(service), state.servers().get(server))
         else {
             continue;
         };
-        let is_offered =
-            server.configured && names.is_some_and(|listed| listed.contains(&server.name));
         // NAT and outbound connections use the server's own address, so they need no VIP there.
         let by_own_address = server.method == ForwardingMethod::Nat || service.is_outbound();
         if *count == 0 || is_offered || by_own_address {
@@ -151,12 +138,12 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
     // Keep the former ports of a service whatever the counts say. They do not tell ports apart, and
     // they leave out unreplicated connections.
     for (id, service) in state.services() {
-        let Some(names) = offered.get(id).filter(|_| !service.former_ports.is_empty()) else {
-            continue;
-        };
-        for server in state.servers().values() {
-            let has_vip = server.configured && server.method != ForwardingMethod::Nat;
-            if has_vip && names.contains(&server.name) {
+        let servers = offering
+            .get(id)
+            .filter(|_| !service.former_ports.is_empty());
+        let servers = servers.into_iter().flatten();
+        for server in servers.filter_map(|id| state.servers().get(id)) {
+            if server.method != ForwardingMethod::Nat {
                 let ports = &mut draining.entry(server.address).or_default().ports;
                 ports.add(service.protocol, &service.former_ports);
             }
@@ -211,23 +198,20 @@ impl ServerPart {
     }
 }
 
-/// Returns true if any of `servers` is in a pool of the virtual host, or is the fallback for a
-/// service that such a pool offers.
-fn is_served_by(file: &Resolved<'_>, host: &VirtualHost, servers: &[&str]) -> bool {
-    let falls_back: Vec<&str> = fallbacks(file.config)
+/// Returns the pools that list one of `servers`, or that offer a service whose fallback is one.
+fn pools_served_by<'a>(config: &'a Config, servers: &[&str]) -> BTreeSet<&'a String> {
+    let falls_back: Vec<&str> = fallbacks(config)
         .filter(|(_, server)| servers.contains(server))
         .map(|(service, _)| service)
         .collect();
-    file.config
-        .server_pools
-        .iter()
-        .filter(|pool| host.server_pools.contains(&pool.name))
-        .flat_map(|pool| &pool.servers)
-        .any(|added| {
+    let pools = config.server_pools.iter().filter(|pool| {
+        pool.servers.iter().any(|added| {
             let mut offers = added.offers.iter();
             servers.contains(&added.server.as_str())
                 || offers.any(|offer| falls_back.contains(&offer.service.as_str()))
         })
+    });
+    pools.map(|pool| &pool.name).collect()
 }
 
 /// Returns the ports of the services that any of `servers` offers or is the fallback for.

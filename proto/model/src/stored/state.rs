@@ -19,6 +19,7 @@ use crate::health::{
 };
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
+use crate::offers::Offers;
 use crate::state::{
     ConfigVersion, Current, IfaceEntry, MemberEntry, Ownership, ServerEntry, ServiceEntry, State,
 };
@@ -143,6 +144,7 @@ impl Stored for State {
             revoked: all(form.revoked, revoked_from)?,
             ..Self::default()
         };
+        state.offers = Arc::new(Offers::compile(&state));
         state.sticky_rules = state.compile_sticky_rules();
         Ok(state)
     }
