@@ -215,7 +215,7 @@ fresh:
 # Measures a cluster beside routing, nftables, HAProxy and IPVS. BENCH='bulk --rounds 3' measures
 # one part and only prints it.
 bench: tools clang
-	$(call install,haproxy:haproxy ipvsadm:ipvsadm $(QEMU))
+	$(call install,haproxy:haproxy curl:curl ipvsadm:ipvsadm $(QEMU))
 	cargo build --release --workspace --bin atmd --bin atmctl --bin bench --example atmd-loaded
 	$(or $(CARGO_TARGET_DIR),target)/release/bench performance $(or $(BENCH),--write docs/PERFORMANCE.md)
 

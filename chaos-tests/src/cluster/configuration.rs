@@ -45,3 +45,33 @@ fn set_heartbeats(text: &str, delay: Duration, lost_max: u32) -> Result<String, 
     config.atm_pool.max_lost_heartbeats = lost_max;
     Ok(conf::print(&config))
 }
+
+/// Adds `servers` servers and `vips` virtual hosts, at most 256, to a lab's configuration. The
+/// servers do not exist and are not checked. Each offers two services in one virtual host.
+pub fn enlarged(text: &str, servers: usize, vips: usize) -> String {
+    let lines = (0..servers).map(|n| {
+        let (high, low) = (100 + n / 200, 1 + n % 200);
+        format!("  Server app{n} 10.1.{high}.{low} tunnel noping\n")
+    });
+    let services = "  Service app tcp:8080 none\n  Service cache tcp:6379 none\nEndServices";
+    let mut text = text
+        .replace(
+            "EndServers\n",
+            &(lines.collect::<String>() + "EndServers\n"),
+        )
+        .replace("EndServices", services);
+    let atm_pool = text.lines().find_map(|line| line.strip_prefix("AtmPool "));
+    let atm_pool = atm_pool.unwrap_or_default().to_owned();
+    for vip in 0..vips {
+        let members = (vip..servers).step_by(vips);
+        let members = members.map(|n| format!("  AddServer app{n} app/1 cache/1\n"));
+        text += &format!(
+            "ServerPool app{vip}\n{}EndServerPool\nVirtualHost 10.1.{}.{}\n  \
+             AddAtmPool {atm_pool}\n  AddServerPool app{vip}\nEndVirtualHost\n",
+            members.collect::<String>(),
+            200 + vip / 200,
+            1 + vip % 200,
+        );
+    }
+    text
+}

@@ -13,7 +13,7 @@ mod traffic;
 mod wait;
 
 pub use configuration::{
-    fast_configuration, steady_configuration, steady_configuration_on, with_heartbeats,
+    enlarged, fast_configuration, steady_configuration, steady_configuration_on, with_heartbeats,
 };
 pub use error::ClusterError;
 pub use fault::{InjectedFault, SETTLE_MAX};

@@ -24,7 +24,7 @@ use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
 use crate::host::Keyring;
 use crate::host::witness::WitnessHost;
-use crate::host::{Host, Listener};
+use crate::host::{ApiThread, Host, Listener};
 use crate::settings::{PortSetting, Settings};
 use crate::vip::conflicts::Conflicts;
 use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
@@ -61,6 +61,7 @@ pub(crate) struct Resources {
     pub(crate) state_machine: StateMachine,
     pub(crate) dataplane: Arc<Dataplane>,
     pub(crate) conflicts: Conflicts,
+    pub(crate) api_thread: ApiThread,
 }
 
 impl Prepared {
@@ -132,6 +133,7 @@ impl Prepared {
         let shared = Resources {
             settings: settings.clone(),
             conflicts: Conflicts::new(host.clock()),
+            api_thread: ApiThread::start(&*host).map_err(ExitReason::Runtime)?,
             host,
             name: name.to_owned(),
             file,
@@ -207,7 +209,7 @@ pub(crate) struct AtmRole {
     stop: CancellationToken,
     switchovers: mpsc::Sender<SwitchoverRequest>,
     reloads: mpsc::Sender<()>,
-
+    api_thread: ApiThread,
     dataplane: Arc<Dataplane>,
     view: AtmView,
 }
@@ -226,6 +228,7 @@ impl AtmRole {
             prepared.shared.conflicts.clone(),
             prepared.shared.view.clone(),
         );
+        let api_thread = prepared.shared.api_thread.clone();
         let mut tasks = JoinSet::new();
         tasks.spawn(
             conflicts
@@ -248,6 +251,7 @@ impl AtmRole {
             stop,
             switchovers,
             reloads,
+            api_thread,
             dataplane,
             view,
         }
@@ -303,6 +307,7 @@ impl AtmRole {
         })
         .await;
         self.dataplane.engine().shutdown().await;
+        self.api_thread.stop().await;
         self.dataplane
     }
 }

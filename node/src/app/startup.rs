@@ -183,6 +183,7 @@ impl Startup {
             readiness: Arc::clone(readiness),
             local: Arc::clone(&self.local),
             budgets: Budgets::default(),
+            thread: shared.api_thread.clone(),
         });
         if !access.trusted.is_empty() {
             let trusted = access.trusted.iter().map(ToString::to_string);

@@ -96,10 +96,10 @@ impl Host for Linux {
         Ok(Box::new(Fjall::open(directory)?))
     }
 
-    fn run_writer(&self, writer: BoxFuture<'static, ()>) -> io::Result<()> {
+    fn spawn_thread(&self, name: &str, work: BoxFuture<'static, ()>) -> io::Result<()> {
         let runtime = Handle::current();
-        let thread = thread::Builder::new().name("log-writer".into());
-        thread.spawn(move || runtime.block_on(writer))?;
+        let thread = thread::Builder::new().name(name.into());
+        thread.spawn(move || runtime.block_on(work))?;
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! The daemon's interface to the operating system. Tests substitute a simulated [`Host`].
 
+mod api_thread;
 pub(crate) mod caller;
 pub(crate) mod capabilities;
 pub(crate) mod changes;
@@ -39,6 +40,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::rules::Rules;
 
+pub(crate) use api_thread::ApiThread;
 pub use caller::{Caller, ConnectionInfo};
 pub use connection::RpcConnection;
 pub use keyring::Keyring;
@@ -96,8 +98,9 @@ pub trait Host: Send + Sync {
     /// Opens or creates the Raft log store.
     fn open_log(&self, directory: &Path) -> io::Result<Box<dyn LogDisk>>;
 
-    /// Runs the log writer on a thread that may block on the disk.
-    fn run_writer(&self, writer: BoxFuture<'static, ()>) -> io::Result<()>;
+    /// Runs `work` on a new thread, where it may block or compute without delaying any other task.
+    /// Its timers, sockets and spawned tasks belong to the caller's runtime.
+    fn spawn_thread(&self, name: &str, work: BoxFuture<'static, ()>) -> io::Result<()>;
 
     /// Returns the size limits of the Raft log.
     fn log_limits(&self) -> LogLimits {

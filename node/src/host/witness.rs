@@ -95,8 +95,8 @@ impl Host for WitnessHost {
         self.0.open_log(directory)
     }
 
-    fn run_writer(&self, writer: BoxFuture<'static, ()>) -> io::Result<()> {
-        self.0.run_writer(writer)
+    fn spawn_thread(&self, name: &str, work: BoxFuture<'static, ()>) -> io::Result<()> {
+        self.0.spawn_thread(name, work)
     }
 
     fn log_limits(&self) -> LogLimits {

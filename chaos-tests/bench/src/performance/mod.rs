@@ -1,5 +1,6 @@
 //! Measures an ATM cluster beside the kernel's routing, nftables, HAProxy and IPVS.
 
+mod api;
 mod conntrack;
 mod flows;
 mod ipvs;
@@ -63,6 +64,8 @@ enum Part {
     Million,
     /// The longest calls into the forwarding core with a million connections
     Calls,
+    /// The calls of the Admin service with 1,000 servers and 256 VIPs
+    Api,
     /// The ring port beside the pnet port, without offload
     Ports,
     /// Instructions per small packet beside IPVS, in the qemu guest
@@ -105,6 +108,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             (Part::Replicator, conntrack::measure_replicator),
             (Part::Million, conntrack::measure_million),
             (Part::Calls, conntrack::measure_calls),
+            (Part::Api, api::measure),
             (Part::Ports, load::measure_ports),
             (Part::Trust, measure_trust),
         ] {

@@ -202,8 +202,8 @@ impl Host for Machine {
         Ok(Box::new(self.disk.clone()))
     }
 
-    fn run_writer(&self, writer: BoxFuture<'static, ()>) -> io::Result<()> {
-        tokio::spawn(writer);
+    fn spawn_thread(&self, _name: &str, work: BoxFuture<'static, ()>) -> io::Result<()> {
+        tokio::spawn(work);
         Ok(())
     }
 

@@ -2,6 +2,7 @@
 
 mod failover_time;
 mod failure_detection;
+mod large_cluster;
 mod lost_directory;
 mod monitoring;
 mod restart;

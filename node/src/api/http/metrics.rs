@@ -60,11 +60,7 @@ impl Web {
                 .iter()
                 .for_each(|timeline| scrape.failover(timeline));
         }
-        // Encoding a thousand servers takes long enough to delay heartbeats, so use a blocking
-        // thread.
-        let text = crate::host::blocking(&*self.host, || scrape.encode()).await;
-        text.map_err(|error| error.to_string())?
-            .map_err(|error| error.to_string())
+        scrape.encode().map_err(|error| error.to_string())
     }
 }
 

@@ -70,7 +70,7 @@ impl Web {
         } else {
             &self.settings.access
         };
-        server::accept(listener, rules, |stream, _| {
+        server::accept(listener, rules, &self.access.thread, |stream, _| {
             let web = Arc::clone(self);
             async move { server::serve(stream, |request| web.probe(request)).await }
         })
@@ -88,7 +88,13 @@ impl Web {
         }
         self.sessions.address.get_or_init(|| address);
         let serve_connection = |stream, from| Arc::clone(self).serve_connection(stream, from);
-        server::accept(listener, &self.settings.access, serve_connection).await
+        server::accept(
+            listener,
+            &self.settings.access,
+            &self.access.thread,
+            serve_connection,
+        )
+        .await
     }
 
     fn own_address(&self) -> Option<IpAddr> {

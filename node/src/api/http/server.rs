@@ -19,7 +19,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::host::listener;
+use crate::host::{ApiThread, listener};
 use crate::rules::Rules;
 
 /// Connection limits per port and per client address. A browser opens six connections.
@@ -54,10 +54,11 @@ const POLICY: &str =
 pub(super) type Request = hyper::Request<Incoming>;
 pub(super) type HttpResponse = hyper::Response<Full<Bytes>>;
 
-/// Runs `serve_connection` for each connection that `rules` and the connection limits allow.
+/// Runs `serve_connection` on `thread` for each connection that `rules` and the limits allow.
 pub(super) async fn accept<F>(
     listener: TcpListener,
     rules: &Rules,
+    thread: &ApiThread,
     serve_connection: impl Fn(TcpStream, IpAddr) -> F,
 ) -> !
 where
@@ -76,7 +77,9 @@ where
                 .count();
             if rules.allow(from) && own < PER_ADDRESS_MAX && clients.len() < CONNECTIONS_MAX {
                 let _slower_without = stream.set_nodelay(true);
-                clients.push((tasks.spawn(serve_connection(stream, from)).id(), from));
+                let (thread, connection) = (thread.clone(), serve_connection(stream, from));
+                let task = tasks.spawn(async move { thread.run(connection).await.unwrap_or(()) });
+                clients.push((task.id(), from));
             } else {
                 listener::count_refusal();
                 if !listener::refused().is_multiple_of(REFUSALS_AT_ONCE) {

@@ -28,6 +28,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::codec::{self, MalformedMessage};
 use super::{Entry, LogId, TypeConfig, Vote, joint_voters};
 use crate::cluster::lease::LeaseKeeper;
+use crate::host::realtime::LOG_WRITER;
 use crate::host::{Change, Host, LogDisk, Space};
 
 /// The capacity of the writer's queue. openraft has far fewer jobs in flight, so a full queue means
@@ -145,7 +146,8 @@ impl LogStore {
             next: None,
             shared: Arc::clone(&shared),
         };
-        host.run_writer(Box::pin(writer.run())).map_err(open)?;
+        let writer = Box::pin(writer.run());
+        host.spawn_thread(LOG_WRITER, writer).map_err(open)?;
         Ok(Self { shared, jobs })
     }
 

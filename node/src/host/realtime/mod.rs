@@ -17,11 +17,11 @@ use tracing::{info, warn};
 
 use crate::settings::{RealtimePriority, Settings};
 
-/// The name of tokio's threads. The workers exist from startup and run Raft, the lease, replication
-/// and the API. Blocking threads created after startup keep normal priority.
+/// The name of tokio's threads. The workers exist from startup and run Raft, the lease and
+/// replication. Blocking threads created after startup keep normal priority.
 const RUNTIME: &str = "atmd-runtime";
 /// The name of the thread that writes and syncs the Raft log.
-const LOG_WRITER: &str = "log-writer";
+pub(crate) const LOG_WRITER: &str = "log-writer";
 /// The name prefix of the packet engine threads, one per port.
 const ENGINE_PREFIX: &str = "dp-";
 
@@ -173,6 +173,7 @@ mod tests {
             (LOG_WRITER, Some(11)),
             ("dp-eth0", Some(10)),
             ("atmd", None),
+            ("api", None),
             ("fjall:worker", None),
         ] {
             assert_eq!(priority_of(thread, ten), wanted, "{thread}");

@@ -32,7 +32,7 @@ use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::raft::StateMachine;
 use crate::cluster::readiness::Readiness;
 use crate::cluster_file::ClusterFile;
-use crate::host::{Caller, ConnectionInfo, Keyring};
+use crate::host::{ApiThread, Caller, ConnectionInfo, Keyring};
 pub(crate) use budget::Budgets;
 use budget::{CallLimits, Charge};
 use calls::needed;
@@ -126,6 +126,8 @@ pub(crate) struct Access {
     pub(crate) readiness: Arc<Readiness>,
     /// The remaining memory budget of each caller.
     pub(crate) budgets: Budgets,
+    /// Handles every admitted call that does not come from Raft.
+    pub(crate) thread: ApiThread,
 }
 
 impl Access {
@@ -347,7 +349,7 @@ impl Access {
     }
 }
 
-/// Wraps a gRPC service and rejects unauthorized calls.
+/// Wraps a gRPC service. Rejects unauthorized calls, and keeps the others away from heartbeats.
 #[derive(Clone)]
 pub(crate) struct Checked<S> {
     service: S,
@@ -385,9 +387,21 @@ where
             Ok(admitted) => admitted,
             Err(status) => return Box::pin(ready(Ok(status.into_http()))),
         };
+        let is_peer_call = needed(request.uri().path()) == Some(Role::Peer);
         let request = request.map(|body| charge.meter(body));
         let response = WHO.scope(who, self.service.call(request));
-        Box::pin(async move { Ok(response.await?.map(|body| charge.keep_with(body))) })
+        let response = async move { Ok(response.await?.map(|body| charge.keep_with(body))) };
+        if is_peer_call {
+            return Box::pin(response);
+        }
+        let thread = self.access.thread.clone();
+        Box::pin(async move {
+            let response: Option<HttpResult> = thread.run(response).await;
+            let Some(Ok(response)) = response else {
+                return Ok(Status::unavailable("this ATM is shutting down").into_http());
+            };
+            Ok(response.map(|body| thread.produce(body)))
+        })
     }
 }
 

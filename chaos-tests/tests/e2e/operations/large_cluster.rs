@@ -1,0 +1,36 @@
+//! Reading never hurts (P13), also with the largest supported configuration.
+
+use std::thread;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, enlarged, steady_configuration};
+use chaos_tests::lab::{heavy_load_lock, ready};
+
+/// Two such calls used to occupy both threads that send heartbeats, as in etcd-io/etcd#5870.
+#[test]
+fn concurrent_readers_of_a_large_cluster_cause_no_failover() {
+    if !ready() {
+        return;
+    }
+    let _lock = heavy_load_lock();
+    let cluster = Cluster::start().unwrap();
+    let (active, before) = cluster.active().unwrap();
+    let large = enlarged(&steady_configuration(3, 3).unwrap(), 997, 255);
+    let applied = cluster.apply(&active, &large, &[]).unwrap();
+    assert_eq!(applied.code, Some(0), "{applied:?}");
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+
+    let host = cluster.lab().host(&active).unwrap();
+    thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                let status = cluster.atmctl(&active, &["--timeout", "15", "status"]);
+                let status: serde_json::Value = status.unwrap().json().unwrap();
+                assert_eq!(status["servers"].as_array().unwrap().len(), 1000);
+                assert_eq!(status["virtual_hosts"].as_array().unwrap().len(), 256);
+            });
+        }
+        let metrics = host.capture_stdout(["curl", "-sf", "localhost:9410/metrics"]);
+        assert!(metrics.unwrap().contains("server=\"app996\""));
+    });
+    assert_eq!(cluster.active().unwrap().1.epoch, before.epoch);
+}
