@@ -331,11 +331,16 @@ impl Cluster {
 
     /// Returns a field of /proc/PID/status of the atmd on `host`, such as `VmRSS`, in bytes.
     pub fn memory(&self, host: &str, field: &str) -> Option<u64> {
+        Some(1024 * self.process_status(host, field)?.parse::<u64>().ok()?)
+    }
+
+    /// Returns the first word of a field of /proc/PID/status of the atmd on `host`.
+    pub fn process_status(&self, host: &str, field: &str) -> Option<String> {
         let mut processes = self.lab.record().processes.into_iter();
         let atmd = processes.find(|process| process.host == host && process.name == ATMD)?;
         let status = fs::read_to_string(format!("/proc/{}/status", atmd.identity.pid)).ok()?;
         let line = status.lines().find(|line| line.starts_with(field))?;
-        Some(1024 * line.split_whitespace().nth(1)?.parse::<u64>().ok()?)
+        line.split_whitespace().nth(1).map(str::to_owned)
     }
 
     /// Returns the log of atmd on `host`, including earlier runs.

@@ -2,8 +2,10 @@
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::env;
+use std::ffi::CString;
 use std::os::unix::process::CommandExt;
 use std::panic::PanicHookInfo;
+use std::path::Path;
 use std::process::Command;
 use std::thread;
 
@@ -23,6 +25,7 @@ const SOFTWARE: i32 = 70;
 /// `kill -9`: the firewall for the VIPs stays (ADR-0012), and the next start cleans up the rest.
 pub fn run_process(main: impl FnOnce() -> Result<(), Failure>) -> u8 {
     std::panic::set_hook(Box::new(end_by_panic));
+    restore_name();
     raise_descriptors_max();
     crate::host::capabilities::drop_capabilities();
     let outcome = main();
@@ -42,6 +45,19 @@ pub fn run_process(main: impl FnOnce() -> Result<(), Failure>) -> u8 {
         flush();
     }
     outcome.map_or_else(|failure| failure.exit_code(), |()| 0)
+}
+
+/// Names the process after its first argument if it has restarted itself. The kernel names it after
+/// the path that it executed, and `pgrep atmd` would not find a process called `exe`.
+fn restore_name() {
+    if rustix::thread::name().is_ok_and(|name| name.as_c_str() == c"exe")
+        && let Some(first) = env::args_os().next()
+        && let Some(name) = Path::new(&first).file_name()
+        && let Ok(name) = CString::new(name.as_encoded_bytes())
+    {
+        // The name matters only to monitoring tools.
+        let _ = rustix::thread::set_name(&name);
+    }
 }
 
 /// A stream of SIGHUP signals.

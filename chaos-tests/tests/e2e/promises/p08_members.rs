@@ -261,6 +261,9 @@ fn removed_atms_serve_until_replaced_and_never_bootstrap_a_second_cluster() {
         assert!(log.contains("waiting for the group"), "{log}");
         let begun = log.matches("group founded").count();
         assert!(begun == 0, "{other}: {log}");
+        // The process has executed itself again, and `pgrep` must still find it.
+        let name = cluster.process_status(other, "Name:");
+        assert_eq!(name.as_deref(), Some(ATMD));
     }
     cluster.lab().inject(Fault::RESTART, &first).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
