@@ -277,6 +277,10 @@ class OneHost(unittest.TestCase):
             host.sh(f"sed -i 1d {FILE}")
             self.assertEqual(host.unit("MainPID"), pid)
 
+        with self.subTest("the reload of a changed file returns when it is in force"):
+            host.sh(f"sed -i '1i NetworkMask 255.255.0.0' {FILE}; sed -i '2,$ {{/^NetworkMask/d}}' {FILE}")
+            host.sh("systemctl reload atmd; atmctl config show | grep 255.255.0.0")
+
         # https://github.com/acassen/keepalived/issues/2239
         with self.subTest("a stop lets the Notify program finish, and is no failure"):
             wait_for("MASTER", lambda: host.sh("grep MASTER states"))

@@ -40,7 +40,7 @@ pub use local::probe_path::ProbePath;
 pub use local::tun::Tun;
 pub use multicast::{GroupError, SolicitedNodes};
 pub use offload::OffloadMode;
-pub use port::{InterfaceError, Port, PortKind, ReceiveCounters, UnknownPort};
+pub use port::{InterfaceError, Port, PortKind, ReceiveCounters, UnknownPort, check_interface};
 pub use stats::{Count, Stats};
 pub use trace::{Decision, TRACES_MAX, Trace, TraceError, TraceFilter, Traced};
 pub use who_has::who_has;

@@ -161,9 +161,8 @@ impl ClusterFile {
         }
     }
 
-    /// Returns a SHA-256 hash of the configuration that ignores comments and layout.
-    pub(crate) fn digest(&self) -> [u8; 32] {
-        Sha256::digest(conf::print(&self.config)).into()
+    pub(crate) fn digest(&self) -> ConfigDigest {
+        digest_of(&self.config)
     }
 
     /// Returns the name and address of each ATM, in failover order.
@@ -198,6 +197,13 @@ impl ClusterFile {
             server: server.map(|server| server.name.clone()),
         }
     }
+}
+
+/// A SHA-256 hash of a configuration that ignores comments and layout.
+pub(crate) type ConfigDigest = [u8; 32];
+
+pub(crate) fn digest_of(config: &Config) -> ConfigDigest {
+    Sha256::digest(conf::print(config)).into()
 }
 
 /// The roles that the configuration assigns to this host.

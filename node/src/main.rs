@@ -21,9 +21,12 @@ struct Args {
     /// The name of this host in the configuration; overrides `name` in the settings
     #[arg(long)]
     name: Option<String>,
-    /// Validate atmd.toml and clusterserver.conf, print this host's roles, and exit
+    /// Check atmd.toml and clusterserver.conf against this host, print its roles, and exit
     #[arg(long)]
     check: bool,
+    /// Have the running atmd apply clusterserver.conf, and fail unless it is then in force
+    #[arg(long, conflicts_with_all = ["check", "recover", "clean_up"])]
+    reload: bool,
     /// Form a new cluster from this ATM's data alone. Use only if a majority of the ATMs is
     /// permanently lost and all other ATMs are off. NAME is this ATM's name in its AddAtm line
     #[arg(long, value_name = "NAME", conflicts_with = "check")]
@@ -52,6 +55,10 @@ fn try_main(args: &Args) -> Result<(), Failure> {
     runtime.block_on(async {
         if args.check {
             print(&App::check(&settings, &Linux).await?);
+            return Ok(());
+        }
+        if args.reload {
+            print(&App::reload(&settings, &Linux).await?);
             return Ok(());
         }
         if let Some(name) = &args.recover {

@@ -19,6 +19,9 @@ pub const DEFAULT_PATH: &str = "/etc/clusterserver/atmd.toml";
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
+    /// The file that these settings were loaded from.
+    #[serde(skip)]
+    pub path: Option<PathBuf>,
     /// This host's name under `AtmPool` or `Servers`. If unset, the host is matched by its host
     /// name and local addresses.
     pub name: Option<String>,
@@ -260,7 +263,7 @@ impl Settings {
             path: path.to_owned(),
             source,
         })?;
-        let settings: Self = toml::from_str(&text).map_err(|source| SettingsError::Parse {
+        let mut settings: Self = toml::from_str(&text).map_err(|source| SettingsError::Parse {
             path: path.to_owned(),
             source,
         })?;
@@ -268,6 +271,7 @@ impl Settings {
             path: path.to_owned(),
             what,
         })?;
+        settings.path = Some(path.to_owned());
         Ok(settings)
     }
 

@@ -293,6 +293,13 @@ impl AdminService for Service {
             .await
     }
 
+    async fn reload_config(
+        &self,
+        _: Request<v1::ReloadConfigRequest>,
+    ) -> Result<Response<v1::ReloadConfigResponse>, Status> {
+        Err(Status::unimplemented("only atmd calls this"))
+    }
+
     async fn confirm_config(
         &self,
         _: Request<v1::ConfirmConfigRequest>,

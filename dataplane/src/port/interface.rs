@@ -60,6 +60,11 @@ pub(crate) struct ResolvedInterface {
     pub(crate) link: Link,
 }
 
+/// Checks that an engine could use the interface `name`. This needs no privileges.
+pub fn check_interface(name: &str) -> Result<(), InterfaceError> {
+    find(name, None).map(drop)
+}
+
 /// Finds an interface in the calling thread's network namespace. Without `address`, its first IPv4
 /// address is used.
 pub(crate) fn find(

@@ -20,7 +20,7 @@ use std::time::Duration;
 use dataplane_core::{Frame, Interface};
 
 pub use external::Port;
-pub use interface::InterfaceError;
+pub use interface::{InterfaceError, check_interface};
 pub(crate) use interface::{ResolvedInterface, find};
 pub(crate) use outbox::{Outbox, Push, VNET_HDR_LEN};
 

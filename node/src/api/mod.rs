@@ -19,6 +19,7 @@ mod limits;
 mod lists;
 
 mod relay;
+mod reload;
 mod report;
 mod service;
 mod status;
@@ -42,6 +43,7 @@ use crate::host::Host;
 use crate::vip::failover::SwitchoverRequest;
 use events::EventFollowers;
 pub(crate) use events::event;
+pub(crate) use reload::Reloader;
 pub(crate) use service::AdminService;
 pub(crate) use status::StatusSources;
 use traffic::TrafficHistory;

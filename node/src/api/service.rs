@@ -14,8 +14,8 @@ use super::lists::Pages;
 use super::relay::{self, Client, Leadership, READ_TIMEOUT};
 use super::trace::Decisions;
 use super::{
-    Api, admin_state, atms, clients, commit, config, confirmed_commit, errors, events, explain,
-    keys, lists, report, trace,
+    Api, Reloader, admin_state, atms, clients, commit, config, confirmed_commit, errors, events,
+    explain, keys, lists, report, trace,
 };
 use crate::cluster::rpc::access::Sessions;
 use crate::host::ConnectionInfo;
@@ -25,12 +25,16 @@ use crate::host::ConnectionInfo;
 pub(crate) struct AdminService {
     api: Arc<OnceLock<Api>>,
     sessions: Arc<Sessions>,
+    pub(crate) reloader: Arc<Reloader>,
 }
 
 impl AdminService {
-    pub(crate) fn new(sessions: Arc<Sessions>) -> Self {
-        let api = Arc::default();
-        Self { api, sessions }
+    pub(crate) fn new(sessions: Arc<Sessions>, reloader: Reloader) -> Self {
+        Self {
+            api: Arc::default(),
+            sessions,
+            reloader: Arc::new(reloader),
+        }
     }
 
     /// Starts accepting requests.
@@ -165,6 +169,14 @@ impl admin_service_server::AdminService for AdminService {
         let audit = Audit::begin_as(&request, &shown);
         let here = |message| config::apply_config(&api.node, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
+    }
+
+    async fn reload_config(
+        &self,
+        _request: Request<v1::ReloadConfigRequest>,
+    ) -> Result<Response<v1::ReloadConfigResponse>, Status> {
+        // The change is audited as a call of `apply_config`.
+        self.reloader.reload(self).await.map(Response::new)
     }
 
     async fn confirm_config(

@@ -38,6 +38,10 @@ pub(crate) enum ExitReason {
     NotProbed(io::Error),
     /// The host needs an interface for forwarding, but none is configured.
     NoInterface,
+    /// `--check` found that the configuration names these programs, and this host cannot run them.
+    MissingPrograms(Vec<String>),
+    /// `--reload` did not put the file into force, for this reason.
+    NotReloaded(String),
     DataDir(DataDirError),
     Store(StoreError),
     Snapshot(SnapshotError),
@@ -99,6 +103,8 @@ impl ExitReason {
             | Self::ClusterFile(_)
             | Self::NoPart
             | Self::NoInterface
+            | Self::MissingPrograms(_)
+            | Self::NotReloaded(_)
             | Self::NothingToRecover(_)
             | Self::OtherAtm(_)
             | Self::DataDir(
@@ -173,6 +179,13 @@ impl fmt::Display for ExitReason {
             Self::NoInterface => f.write_str(
                 "atmd.toml names no interface: set `interface` to the one towards clients and servers (only a witness needs none)",
             ),
+            Self::MissingPrograms(paths) => write!(
+                f,
+                "the configuration names programs that this host cannot run: {}; install them, and \
+                 make them executable",
+                paths.join(", ")
+            ),
+            Self::NotReloaded(why) => write!(f, "not reloaded: {why}"),
             Self::DataDir(error) => with_causes(f, error),
             Self::Store(error) => with_causes(f, error),
             Self::Snapshot(error) => with_causes(f, error),

@@ -4,20 +4,19 @@
 //! interface, missing permissions or another ATM's data directory therefore leave no trace.
 
 mod atm_role;
+mod commands;
 mod failure;
 mod housekeeping;
 mod init;
 mod notify;
 mod process;
 mod recover;
-mod reload;
 mod startup;
 mod view;
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use model::server::Names;
 use tracing::{error, info, warn};
 
 use crate::cluster::peer::bootstrap::BootstrapError;
@@ -41,34 +40,6 @@ pub struct App {
 }
 
 impl App {
-    /// Validates both configuration files without changing anything. Returns a description of this
-    /// host's roles for the operator.
-    pub async fn check(settings: &Settings, host: &dyn Host) -> Result<Vec<String>, Failure> {
-        let file = ClusterFile::load(&settings.cluster_config).await?;
-        let part = file.part(&own_names(host, settings.name.as_deref()));
-        if part.atm.is_none() && part.server.is_none() {
-            return Err(ExitReason::NoPart.into());
-        }
-        for (role, name) in [
-            (trust::Role::Peer, &part.atm),
-            (trust::Role::Server, &part.server),
-        ] {
-            if let Some(name) = name {
-                atm_role::keyring(settings, role, name)?;
-            }
-        }
-        let role = |name: Option<String>, what: &str| name.map(|name| format!("{what} {name}"));
-        let roles: Vec<String> = [role(part.atm, "ATM"), role(part.server, "server")]
-            .into_iter()
-            .flatten()
-            .collect();
-        Ok(vec![format!(
-            "{} is valid; this host is {}",
-            settings.cluster_config.display(),
-            roles.join(" and ")
-        )])
-    }
-
     /// Forms a new single-member group from this ATM's data after a permanent loss of quorum.
     /// Returns a report for the operator.
     pub async fn recover(
@@ -92,30 +63,12 @@ impl App {
 
     /// Starts every role that the configuration assigns to `host`.
     pub async fn start(settings: Settings, host: Arc<dyn Host>) -> Result<Self, Failure> {
-        // Read first, so that `own` includes any address that is found here.
-        let has_address = host.addresses().into_iter().any(|at| !is_link_local(at));
-        let own = own_names(&*host, settings.name.as_deref());
-        let file = configuration(&settings, &own).await;
-        let part = file
-            .as_ref()
-            .map_or(Part::default(), |file| file.part(&own));
-        // A server with a cached plan from the ATMs does not need a configuration file.
-        let is_named = part.atm.is_some() || part.server.is_some();
-        let follows = !is_named && ServerAgent::has_cached_plan(&settings, &*host);
-        let file = match file {
-            Err(error) if follows => {
-                warn!("the file cannot be used, and this server needs none: {error}");
-                None
-            }
-            file => Some(file?),
-        };
-        // Without its address, a host that is ATM and server would take itself for a server only.
-        if !is_named && !has_address {
-            return Err(ExitReason::NoAddress.into());
-        }
-        if !is_named && !follows {
-            return Err(ExitReason::NoPart.into());
-        }
+        let file = configuration(&settings, &*host).await;
+        let HostRoles {
+            file,
+            part,
+            follows,
+        } = HostRoles::find(&settings, &*host, file)?;
         let prepared = match (&part.atm, &file) {
             (Some(name), Some(file)) => {
                 Some(Prepared::open(&settings, name, file.clone(), Arc::clone(&host)).await?)
@@ -203,8 +156,56 @@ impl App {
     }
 }
 
+/// The roles in which this host starts.
+struct HostRoles {
+    /// The configuration. Only a server that `follows` may have none.
+    file: Option<ClusterFile>,
+    part: Part,
+    /// True if the configuration does not name this host, but it has a cached plan as a server.
+    follows: bool,
+}
+
+impl HostRoles {
+    fn find(
+        settings: &Settings,
+        host: &dyn Host,
+        file: Result<ClusterFile, ClusterFileError>,
+    ) -> Result<Self, ExitReason> {
+        let own = own_names(host, settings.name.as_deref());
+        let has_address = own.addresses.iter().any(|at| !is_link_local(*at));
+        let part = file
+            .as_ref()
+            .map_or(Part::default(), |file| file.part(&own));
+        let is_named = part.atm.is_some() || part.server.is_some();
+        let follows = !is_named && ServerAgent::has_cached_plan(settings, host);
+        let file = match file {
+            Err(error) if follows => {
+                warn!("the file cannot be used, and this server needs none: {error}");
+                None
+            }
+            file => Some(file?),
+        };
+        // Without its address, a host that is ATM and server would take itself for a server only.
+        if !is_named && !has_address {
+            return Err(ExitReason::NoAddress);
+        }
+        if !is_named && !follows {
+            return Err(ExitReason::NoPart);
+        }
+        Ok(Self {
+            file,
+            part,
+            follows,
+        })
+    }
+}
+
 /// Loads the configuration file. Falls back to the last applied version if the file is unusable.
-async fn configuration(settings: &Settings, own: &Names) -> Result<ClusterFile, ClusterFileError> {
+async fn configuration(
+    settings: &Settings,
+    host: &dyn Host,
+) -> Result<ClusterFile, ClusterFileError> {
+    let own = &own_names(host, settings.name.as_deref());
     let file = ClusterFile::load(&settings.cluster_config).await;
     let Some(last) = atm_role::last_in_force(&settings.data_dir) else {
         return file;

@@ -19,13 +19,12 @@ use tonic_health::ServingStatus;
 use tracing::{error, info, warn};
 
 use crate::api::http::Web;
-use crate::api::{self, AdminService, Api, StatusSources};
+use crate::api::{self, AdminService, Api, Reloader, StatusSources};
 use crate::app::atm_role::{Prepared, Resources};
 use crate::app::failure::ExitReason;
 use crate::app::housekeeping::run_housekeeping;
 use crate::app::notify::notify;
 use crate::app::recover::find_vip_owner;
-use crate::app::reload;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::bootstrap::{self, BootstrapError, Founding, GroupEntry};
 use crate::cluster::peer::identity::{DataDir, Member};
@@ -55,12 +54,14 @@ const REVOCATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The channels through which the daemon sends commands to a running ATM.
 pub(super) struct Commands {
-    pub(super) switchovers: (
-        mpsc::Sender<SwitchoverRequest>,
-        mpsc::Receiver<SwitchoverRequest>,
-    ),
+    pub(super) switchovers: Switchovers,
     pub(super) reloads: mpsc::Receiver<()>,
 }
+
+type Switchovers = (
+    mpsc::Sender<SwitchoverRequest>,
+    mpsc::Receiver<SwitchoverRequest>,
+);
 
 /// The founding members of a new group, keyed by node ID. Empty if the group already exists.
 type Founders = BTreeMap<u64, Atm>;
@@ -79,6 +80,7 @@ pub(super) async fn run_atm(
     } = prepared;
     let mut atm = Startup::new(shared, &data, stop.clone());
     atm.serve(listeners).await;
+    atm.watch_file(commands.reloads);
     let (member, founders) = tokio::select! {
         () = stop.cancelled() => return Ok(()),
         found = atm.find_group(&mut data) => found?,
@@ -92,7 +94,7 @@ pub(super) async fn run_atm(
     // Raft is shut down first, then the tasks, and the notifier last.
     let mut notifier = JoinSet::new();
     let stop_notifier = stop.child_token();
-    let api = atm.spawn_subsystems(&node, pause, events, commands, &data);
+    let api = atm.spawn_subsystems(&node, pause, events, commands.switchovers, &data);
     let (config, notified) = (atm.shared.file.config.clone(), Arc::clone(&api.notified));
     notifier.spawn(notify(
         Arc::clone(&node),
@@ -156,9 +158,11 @@ impl Startup {
             start,
         ));
         let sessions = Arc::new(Sessions::new(shared.keyring.clone()));
+        let host = Arc::clone(&shared.host);
+        let reloader = Reloader::new(shared.settings.clone(), host, Arc::clone(&local));
         Self {
             peer_service: PeerService::new(Arc::<LocalNode>::clone(&local)),
-            admin_service: AdminService::new(Arc::clone(&sessions)),
+            admin_service: AdminService::new(Arc::clone(&sessions), reloader),
             plan_service: PlanService::default(),
             tasks: JoinSet::new(),
             shared,
@@ -233,6 +237,14 @@ impl Startup {
                 }
             });
         }
+    }
+
+    /// Tracks clusterserver.conf on the API thread, because parsing a large file takes long.
+    fn watch_file(&mut self, hangups: mpsc::Receiver<()>) {
+        let (admin, thread) = (self.admin_service.clone(), self.shared.api_thread.clone());
+        let watch = async move { admin.reloader.run(&admin, hangups).await };
+        self.tasks
+            .spawn(async move { thread.run(watch).await.unwrap_or(()) });
     }
 
     /// Rejoins the group recorded in the data directory, or else joins or bootstraps a group.
@@ -325,14 +337,13 @@ impl Startup {
         this: &Arc<Node>,
         pause: HeartbeatPause,
         events: dataplane::SyncEvents,
-        commands: Commands,
+        (switchovers, requests): Switchovers,
         data: &Arc<Mutex<DataDir>>,
     ) -> Api {
         let (shared, tasks) = (&self.shared, &mut self.tasks);
         let node = || Arc::clone(this);
         let dataplane = || Arc::clone(&shared.dataplane);
         let host = || Arc::clone(&shared.host);
-        let (switchovers, requests) = commands.switchovers;
         let (suspicions, received) = mpsc::channel(SUSPICIONS_MAX);
         let (reports, arrived) = mpsc::channel(REPORTS_MAX);
         let (health, timeline) = (HealthView::default(), Arc::default());
@@ -393,11 +404,6 @@ impl Startup {
         ));
         tasks.spawn(members::run(node()));
         tasks.spawn(self_check::run(node(), dataplane(), health, switchovers));
-        let (path, admin) = (
-            shared.settings.cluster_config.clone(),
-            self.admin_service.clone(),
-        );
-        tasks.spawn(reload::run(node(), path, admin, commands.reloads));
         let (engine, counters) = (
             shared.dataplane.engine().clone(),
             Arc::clone(&api.replicator),

@@ -5,6 +5,7 @@ mod failure_detection;
 mod large_cluster;
 mod lost_directory;
 mod monitoring;
+mod reload;
 mod restart;
 mod sandbox;
 mod server_agents;

@@ -313,11 +313,26 @@ impl DataDir {
 
 /// Returns true if `directory` belongs to a current member of a group.
 pub(crate) fn is_member(directory: &Path) -> bool {
-    let text = fs::read_to_string(directory.join("identity.toml"));
-    let identity = text
-        .ok()
-        .and_then(|text| toml::from_str::<StoredIdentity>(&text).ok());
-    identity.is_some_and(|identity| identity.member.is_some() && !identity.left)
+    peek(directory).is_some_and(|identity| identity.member.is_some())
+}
+
+/// Fails if `directory` belongs to an ATM other than `name`. It works while a daemon holds the lock.
+pub(crate) fn check_owner(directory: &Path, name: &str) -> Result<(), DataDirError> {
+    match peek(directory) {
+        Some(identity) if identity.name != name => Err(DataDirError::Foreign {
+            path: directory.to_owned(),
+            owner: identity.name,
+            name: name.into(),
+        }),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Reads the identity without the lock. Returns `None` if the next start would not use it.
+fn peek(directory: &Path) -> Option<StoredIdentity> {
+    let text = fs::read_to_string(directory.join("identity.toml")).ok()?;
+    let identity: StoredIdentity = toml::from_str(&text).ok()?;
+    (!identity.left).then_some(identity)
 }
 
 /// Reads the last applied configuration, encoded as the command that applied it. Startup takes the

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -62,6 +62,8 @@ pub(crate) struct LocalNode {
     /// Pending join requests by ATM name, each with its data directory ID and the time of the last
     /// request.
     waiting: Mutex<BTreeMap<String, (String, tokio::time::Instant)>>,
+    /// The digest of clusterserver.conf while that file waits to be applied.
+    unapplied_file: Mutex<Bytes>,
     participation: OnceLock<Participation>,
 }
 
@@ -140,6 +142,7 @@ impl LocalNode {
             readiness: Arc::default(),
             peer_hint: Arc::default(),
             waiting: Mutex::default(),
+            unapplied_file: Mutex::default(),
             participation: OnceLock::new(),
         }
     }
@@ -166,6 +169,16 @@ impl LocalNode {
     /// Sets or clears the operator notice about one ATM or topic.
     pub(crate) fn note(&self, atm: &str, notice: Option<String>) {
         self.readiness.notice(atm, notice.into_iter().collect());
+    }
+
+    /// Tells the other ATMs which file, if any, waits to be applied on this host.
+    pub(crate) fn set_unapplied_file(&self, digest: Option<[u8; 32]>) {
+        *self.unapplied_file() = digest.map(Bytes::from_owner).unwrap_or_default();
+    }
+
+    fn unapplied_file(&self) -> MutexGuard<'_, Bytes> {
+        let locked = self.unapplied_file.lock();
+        locked.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Builds this ATM's Hello request.
@@ -423,6 +436,7 @@ impl HelloHandler for LocalNode {
             };
             reply.node = part.member.node;
             reply.group = part.member.group();
+            reply.unapplied_file = self.unapplied_file().clone();
             reply.conflicts = (part.conflicts)();
             reply.leader = part.live_leader();
             reply.member_status = part.member_status(&request).into();

@@ -108,6 +108,11 @@ pub struct ServerRole {
 
 const LOOPBACK: &str = "lo";
 
+/// Checks that this host has `interface` and can take `vips`, without changing anything.
+pub(crate) async fn check(interface: &str, vips: &[IpAddr]) -> Result<(), ServerRoleError> {
+    HostNetwork::read(interface).await?.missing(vips).map(drop)
+}
+
 /// Configures this host as a server.
 ///
 /// First undoes any changes that a killed process left in the same state directory.

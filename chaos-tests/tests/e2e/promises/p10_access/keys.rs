@@ -411,6 +411,7 @@ fn calls() -> Vec<(String, &'static [Role])> {
                 (_, "ApplyConfig" | "ConfirmConfig" | "ForgetAtm" | "GetReport" | "RevokeKey") => {
                     &PEOPLE[2..]
                 }
+                (_, "ReloadConfig") => &PEOPLE[2..],
                 (_, "OpenConsole") => PEOPLE,
                 _ if rest.contains("= NO_SIDE_EFFECTS") => PEOPLE,
                 _ => &PEOPLE[1..],

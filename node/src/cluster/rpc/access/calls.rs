@@ -40,6 +40,7 @@ const CALLS: [(&str, Role, &[&str]); 7] = [
             "ConfirmConfig",
             "ForgetAtm",
             "GetReport",
+            "ReloadConfig",
             "RevokeKey",
         ],
     ),

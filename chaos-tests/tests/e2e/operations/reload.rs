@@ -1,0 +1,138 @@
+//! A file that is copied to all hosts ends up in force, or a command fails.
+
+use std::{fs, thread};
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration};
+use chaos_tests::lab::{ATMD, Lab, program, ready};
+use chaos_tests::nemesis::Fault;
+
+const ATMS: [&str; 3] = ["atm1", "atm2", "atm3"];
+
+/// As in acassen/keepalived#1029, where a reload succeeded and changed nothing.
+#[test]
+fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
+    if !ready() {
+        return;
+    }
+    let cluster = Cluster::start().unwrap();
+    let copy = |hosts: &[&str], number| {
+        for host in hosts {
+            let directory = cluster.lab().host(host).unwrap().dir();
+            fs::write(directory.join("clusterserver.conf"), file(number)).unwrap();
+        }
+    };
+    let reload = |host: &str| atmd(cluster.lab(), host, "--reload");
+    let wait_for = |version, has_notice| {
+        let what = format!("version {version}, notice {has_notice}");
+        let found = cluster.wait_for(&what, &ATMS, SETTLE_MAX, |status| {
+            let mut notices = status.notices.iter();
+            status.config_version == version
+                && notices.any(|notice| notice.contains("clusterserver.conf")) == has_notice
+        });
+        found.unwrap();
+    };
+    let restart = |host| {
+        cluster.lab().inject(Fault::RESTART, host).unwrap();
+        cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    };
+
+    // A restart applies an edit only once all ATMs have it.
+    copy(&["atm1"], 2);
+    restart("atm1");
+    wait_for(1, true);
+    copy(&ATMS, 2);
+    wait_for(2, false);
+
+    // Ansible reloads all hosts at the same time.
+    copy(&ATMS, 3);
+    thread::scope(|scope| {
+        ATMS.map(|host| scope.spawn(move || reload(host).unwrap()))
+            .len()
+    });
+    wait_for(3, false);
+
+    // `config apply` leaves no notice, and the outdated files do not come back.
+    let applied = cluster.apply("atm1", &file(4), &[]).unwrap();
+    assert_eq!(applied.code, Some(0), "{applied:?}");
+    restart("atm2");
+    let refusal = reload("atm2").unwrap_err();
+    assert!(refusal.contains("not based on the version"), "{refusal}");
+    wait_for(4, false);
+
+    // All ATMs together overrule it.
+    copy(&ATMS, 5);
+    wait_for(4, true);
+    assert!(
+        reload("atm3")
+            .unwrap()
+            .contains("now in force as version 5")
+    );
+    assert!(reload("atm1").unwrap().contains("already in force"));
+    reload("serv1").unwrap();
+
+    let settings = cluster.lab().host("atm1").unwrap().dir().join("atmd.toml");
+    let changed = "lock_memory = true\n".to_owned() + &fs::read_to_string(&settings).unwrap();
+    fs::write(settings, changed).unwrap();
+    let refusal = reload("atm1").unwrap_err();
+    assert!(refusal.contains("atmd.toml has changed"), "{refusal}");
+}
+
+/// As in acassen/keepalived#955: an operator trusts the check before a restart.
+#[test]
+fn check_fails_where_the_daemon_would() {
+    if !ready() {
+        return;
+    }
+    let lab = Lab::builder().conf(file(1)).without_daemons();
+    let lab = lab.start().unwrap();
+    let (toml, conf) = ("atmd.toml", "clusterserver.conf");
+    let notify = "Notify /nonexistent/notify\nServers\n";
+    for (host, name, from, to, expected) in [
+        ("atm1", toml, "eth0", "ens18", "no interface named ens18"),
+        ("serv1", toml, "eth0", "ens18", "no interface named ens18"),
+        ("atm1", toml, "interface", "#", "names no interface"),
+        ("serv1", toml, "interface", "#", "names no interface"),
+        ("atm1", conf, "Servers\n", notify, "/nonexistent/notify"),
+    ] {
+        let path = lab.host(host).unwrap().dir().join(name);
+        let text = fs::read_to_string(&path).unwrap();
+        atmd(&lab, host, "--check").unwrap();
+        fs::write(&path, text.replacen(from, to, 1)).unwrap();
+        let refusal = atmd(&lab, host, "--check").unwrap_err();
+        assert!(refusal.contains(expected), "{host} {to}: {refusal}");
+        fs::write(&path, text).unwrap();
+    }
+
+    let listen = || std::net::TcpListener::bind("0.0.0.0:7410").unwrap();
+    let _taken = lab.in_netns("atm1", listen).unwrap();
+    let refusal = atmd(&lab, "atm1", "--check").unwrap_err();
+    assert!(refusal.contains("cannot listen on"), "{refusal}");
+
+    let authority = trust::Authority::create().unwrap();
+    let key = lab
+        .key_of(&authority, trust::Role::Server, "serv2")
+        .unwrap();
+    fs::rename(key, lab.host("serv1").unwrap().dir().join("cluster.key")).unwrap();
+    let refusal = atmd(&lab, "serv1", "--check").unwrap_err();
+    assert!(refusal.contains("belongs to another server"), "{refusal}");
+}
+
+/// Returns a configuration that differs for each `number`.
+fn file(number: u32) -> String {
+    let text = steady_configuration(3, 3).unwrap();
+    let timeout = format!("ConnectionTimeout {number}");
+    text.replace("ConnectionTimeout ", &timeout)
+}
+
+/// Runs atmd with `option`. Returns its output if it succeeds, and else its error message.
+fn atmd(lab: &Lab, host: &str, option: &str) -> Result<String, String> {
+    let host = lab.host(host).unwrap();
+    let (atmd, settings) = (program(ATMD).unwrap(), host.dir().join("atmd.toml"));
+    let (atmd, settings) = (atmd.to_str().unwrap(), settings.to_str().unwrap());
+    let output = host.exec([atmd, "--config", settings, option]).unwrap();
+    if output.status.success() {
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    } else {
+        Err(String::from_utf8_lossy(&output.stderr).into_owned())
+    }
+}

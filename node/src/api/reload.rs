@@ -1,0 +1,417 @@
+//! Relates this host's clusterserver.conf to the version in force, and applies the file when it has
+//! been edited.
+//!
+//! Invariant: a file that nobody has edited is never applied. It may be outdated, and would undo
+//! changes that were made through another ATM.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use model::ids::ConfigNumber;
+use proto::admin::v1;
+use proto::admin::v1::admin_service_server::AdminService as _;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Request, Status};
+use tracing::{info, warn};
+
+use super::{AdminService, errors};
+use crate::cluster::Node;
+use crate::cluster::peer::local_node::{HelloPurpose, LocalNode};
+use crate::cluster_file::{ConfigDigest, digest_of};
+use crate::host::{self, Host};
+use crate::settings::Settings;
+
+/// The interval between two reads of the file.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A reload retries for this long. That covers an election, and lets the other ATMs notice a file
+/// that was copied to all of them a moment ago.
+const RETRY_FOR: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The name of the file in the data directory that holds the [`Baseline`].
+const BASELINE: &str = "file-baseline";
+
+/// Tracks the configuration file of one ATM.
+pub(crate) struct Reloader {
+    settings: Settings,
+    host: Arc<dyn Host>,
+    local: Arc<LocalNode>,
+    tracked: Mutex<Tracked>,
+}
+
+#[derive(Default)]
+struct Tracked {
+    baseline: Option<Baseline>,
+    /// The bytes that were last read, so that an unchanged file is not parsed again.
+    file: Option<(Vec<u8>, Result<ValidFile, FileError>)>,
+    in_force: Option<(ConfigNumber, ConfigDigest)>,
+}
+
+/// The file as it was before any pending edit. It is stored, so that an edit survives a restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Baseline {
+    /// The last version that the file matched. `None` if the ATM started with this file and has
+    /// never seen it in force.
+    version: Option<ConfigNumber>,
+    digest: ConfigDigest,
+}
+
+#[derive(Clone)]
+struct ValidFile {
+    source: Arc<str>,
+    digest: ConfigDigest,
+}
+
+#[derive(Clone, Debug, thiserror::Error)]
+enum FileError {
+    #[error("the file has errors\n{0}")]
+    Invalid(String),
+    #[error("the file cannot be read: {0}")]
+    Unreadable(String),
+}
+
+/// The relation between a valid file and the version in force. Comments and layout are ignored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FileState {
+    InForce,
+    /// The file has not been edited, and another version is in force.
+    Outdated,
+    /// The file was in force until it was edited, and no version has been applied since.
+    Edited,
+    /// The file has been edited, but it was or has become outdated.
+    Conflicting,
+}
+
+impl Baseline {
+    fn compare(self, file: ConfigDigest, in_force: (ConfigNumber, ConfigDigest)) -> FileState {
+        let (number, digest) = in_force;
+        if file == digest {
+            FileState::InForce
+        } else if file == self.digest {
+            FileState::Outdated
+        } else if self.digest == digest && self.version.is_none_or(|matched| matched == number) {
+            FileState::Edited
+        } else {
+            FileState::Conflicting
+        }
+    }
+
+    /// Returns `None` if the baseline is missing or damaged. The file then counts as not edited.
+    fn load(directory: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(directory.join(BASELINE)).ok()?).ok()
+    }
+
+    fn save(self, directory: &Path) -> io::Result<()> {
+        fs::write(directory.join(BASELINE), serde_json::to_vec(&self)?)
+    }
+}
+
+impl Reloader {
+    pub(crate) fn new(settings: Settings, host: Arc<dyn Host>, local: Arc<LocalNode>) -> Self {
+        Self {
+            settings,
+            host,
+            local,
+            tracked: Mutex::default(),
+        }
+    }
+
+    /// Keeps the notice about the file up to date, and reloads for each message on `hangups`. Never
+    /// returns.
+    ///
+    /// A file that was edited before this process started is applied as soon as the other ATMs have
+    /// it, too. So a rolling restart applies a file that was copied to all hosts, but the reboot of
+    /// one host does not apply an edit that was left unfinished there.
+    pub(crate) async fn run(&self, admin: &AdminService, mut hangups: mpsc::Receiver<()>) {
+        let mut at_start = self.read().await.ok().map(|(file, _)| file.digest);
+        loop {
+            if let Ok(api) = admin.api()
+                && let Some((number, compared)) = self.compare(&api.node).await
+            {
+                let edited = compared.ok().filter(|(file, state)| {
+                    matches!(state, FileState::Edited | FileState::Conflicting)
+                        && at_start == Some(file.digest)
+                });
+                at_start = edited.as_ref().map(|(file, _)| file.digest);
+                if let Some((file, _)) = edited
+                    && is_on_all_atms(&api.node, file.digest).await
+                {
+                    let outcome = self.apply(admin, &file, number, "restart").await;
+                    if !outcome.as_ref().is_err_and(is_transient) {
+                        self.log(&outcome);
+                        at_start = None;
+                    }
+                }
+            }
+            tokio::select! {
+                () = sleep(POLL_INTERVAL) => {}
+                // The outcome is logged, and a signal has no other way to report it.
+                Some(()) = hangups.recv() => drop(self.reload(admin).await),
+            }
+        }
+    }
+
+    /// Puts the file into force. Succeeds only if it is in force afterwards, or if this ATM still
+    /// waits for a group with the file that it was started with.
+    pub(super) async fn reload(
+        &self,
+        admin: &AdminService,
+    ) -> Result<v1::ReloadConfigResponse, Status> {
+        let deadline = Instant::now() + RETRY_FOR;
+        let outcome = loop {
+            match self.try_reload(admin).await {
+                Err(status) if is_transient(&status) && Instant::now() < deadline => {}
+                outcome => break outcome,
+            }
+            sleep(RETRY_INTERVAL).await;
+        };
+        self.log(&outcome);
+        outcome
+    }
+
+    async fn try_reload(&self, admin: &AdminService) -> Result<v1::ReloadConfigResponse, Status> {
+        let refused = |error: FileError| Status::failed_precondition(error.to_string());
+        self.check_settings().await?;
+        let (file, _) = self.read().await.map_err(refused)?;
+        let Ok(api) = admin.api() else {
+            if file.digest == self.local.digest {
+                return Ok(unchanged(ConfigNumber(0)));
+            }
+            let why = "no version is in force yet; restart atmd instead";
+            return Err(errors::try_again(why));
+        };
+        // This read is linearizable, whereas the local replica may be behind.
+        let latest = admin.get_config(Request::new(Default::default())).await?;
+        let compared = self.compare(&api.node).await;
+        let compared = compared.filter(|(number, _)| number.0 >= latest.get_ref().version);
+        let (number, compared) =
+            compared.ok_or_else(|| errors::try_again("this ATM has not caught up yet"))?;
+        let (file, state) = compared.map_err(refused)?;
+        let may_apply = match state {
+            FileState::InForce => return Ok(unchanged(number)),
+            FileState::Edited => true,
+            FileState::Conflicting => is_on_all_atms(&api.node, file.digest).await,
+            FileState::Outdated => false,
+        };
+        if may_apply {
+            return self.apply(admin, &file, number, "reload").await;
+        }
+        let path = self.settings.cluster_config.display();
+        Err(Status::aborted(format!(
+            "the file is not based on the version in force ({number}); `atmctl config diff {path}` \
+             shows what it would change, and `atmctl config apply {path}` applies it"
+        )))
+    }
+
+    /// Fails if atmd.toml has changed, because a reload cannot put it into force.
+    async fn check_settings(&self) -> Result<(), Status> {
+        let Some(path) = self.settings.path.clone() else {
+            return Ok(());
+        };
+        let loaded = host::blocking(&*self.host, move || Settings::load(&path)).await?;
+        let mut now = loaded.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        // `--name` may have overridden the name, and a member cannot change its name anyway.
+        now.name.clone_from(&self.settings.name);
+        if now == self.settings {
+            return Ok(());
+        }
+        let why = "atmd.toml has changed, and is read only at startup; restart atmd instead";
+        Err(Status::failed_precondition(why))
+    }
+
+    async fn apply(
+        &self,
+        admin: &AdminService,
+        file: &ValidFile,
+        expected: ConfigNumber,
+        cause: &str,
+    ) -> Result<v1::ReloadConfigResponse, Status> {
+        let request = v1::ApplyConfigRequest {
+            source: file.source.to_string(),
+            expected_version: expected.0,
+            comment: format!("{cause} on {}", self.local.name),
+            ..Default::default()
+        };
+        let applied = admin.apply_config(Request::new(request)).await?;
+        let applied = applied.into_inner();
+        // Record the match now, because the next edit may come before the next poll.
+        let baseline = Baseline {
+            version: Some(ConfigNumber(applied.version)),
+            digest: file.digest,
+        };
+        self.set_baseline(&mut *self.tracked.lock().await, baseline)
+            .await;
+        Ok(v1::ReloadConfigResponse {
+            version: applied.version,
+            unchanged: applied.unchanged,
+            warnings: applied.warnings,
+        })
+    }
+
+    fn log(&self, outcome: &Result<v1::ReloadConfigResponse, Status>) {
+        let path = self.settings.cluster_config.display();
+        match outcome {
+            Ok(done) if done.unchanged => info!(%path, "nothing to reload: the file is unchanged"),
+            Ok(done) => info!(%path, version = done.version, "reloaded"),
+            Err(status) => warn!(%path, "not reloaded: {}", status.message()),
+        }
+    }
+
+    /// Compares the file with the version in force, and publishes the result to operators and to
+    /// the other ATMs. Returns `None` while the local replica may be arbitrarily old.
+    async fn compare(
+        &self,
+        node: &Node,
+    ) -> Option<(ConfigNumber, Result<(ValidFile, FileState), FileError>)> {
+        let read = self.read().await;
+        let current = node.read(|state| state.current().cloned());
+        let current = current.filter(|_| node.has_caught_up())?;
+        let mut tracked = self.tracked.lock().await;
+        tracked.in_force.take_if(|(it, _)| *it != current.number);
+        let in_force = || (current.number, digest_of(&current.config));
+        let (number, digest) = *tracked.in_force.get_or_insert_with(in_force);
+        let mut unapplied = None;
+        let compared = read.map(|(file, baseline)| {
+            let state = baseline.compare(file.digest, (number, digest));
+            let was_in_force = file.digest == baseline.digest && baseline.version.is_some();
+            unapplied = (state != FileState::InForce && !was_in_force).then_some(file.digest);
+            (file, state)
+        });
+        self.local.set_unapplied_file(unapplied);
+        let (path, name) = (self.settings.cluster_config.display(), &self.local.name);
+        let notice = match &compared {
+            Ok((_, FileState::InForce)) => {
+                let version = Some(number);
+                self.set_baseline(&mut tracked, Baseline { version, digest })
+                    .await;
+                None
+            }
+            Ok((_, FileState::Outdated)) => None,
+            Ok((_, FileState::Edited | FileState::Conflicting)) => Some(format!(
+                "{path} on {name} was edited and differs from version {number} in force: `atmctl \
+                 config diff {path}` shows how, and `atmctl config apply {path}` applies it"
+            )),
+            Err(FileError::Invalid(_)) => Some(format!(
+                "{path} on {name} has errors (`atmctl config check` shows them); version {number} \
+                 stays in force"
+            )),
+            Err(FileError::Unreadable(_)) => Some(format!(
+                "{path} on {name} cannot be read; version {number} stays in force"
+            )),
+        };
+        self.local.note("file", notice);
+        Some((number, compared))
+    }
+
+    /// Reads and parses the file. The first valid file becomes the baseline if none is stored.
+    async fn read(&self) -> Result<(ValidFile, Baseline), FileError> {
+        let mut tracked = self.tracked.lock().await;
+        let path = self.settings.cluster_config.clone();
+        let name = path.display().to_string();
+        let bytes = host::blocking(&*self.host, move || fs::read(path)).await;
+        let bytes = bytes.flatten();
+        let bytes = bytes.map_err(|error| FileError::Unreadable(error.to_string()))?;
+        tracked.file.take_if(|(known, _)| *known != bytes);
+        let (_, file) = tracked.file.get_or_insert_with(|| {
+            let file = parse(&name, &bytes);
+            (bytes, file)
+        });
+        let file = file.clone()?;
+        if tracked.baseline.is_none() {
+            let directory = self.settings.data_dir.clone();
+            let stored = host::blocking(&*self.host, move || Baseline::load(&directory));
+            tracked.baseline = stored.await.ok().flatten();
+        }
+        let baseline = tracked.baseline.unwrap_or(Baseline {
+            version: None,
+            digest: file.digest,
+        });
+        self.set_baseline(&mut tracked, baseline).await;
+        Ok((file, baseline))
+    }
+
+    async fn set_baseline(&self, tracked: &mut Tracked, baseline: Baseline) {
+        if tracked.baseline.replace(baseline) == Some(baseline) {
+            return;
+        }
+        let directory = self.settings.data_dir.clone();
+        let saved = host::blocking(&*self.host, move || baseline.save(&directory));
+        if let Err(error) = saved.await.flatten() {
+            warn!(%error, "cannot save which version the configuration file is based on");
+        }
+    }
+}
+
+fn parse(name: &str, bytes: &[u8]) -> Result<ValidFile, FileError> {
+    let checked = conf::check_bytes(name, bytes);
+    let source = String::from_utf8_lossy(bytes);
+    let Some(config) = &checked.config else {
+        let errors = conf::render(&checked.diagnostics, name, &source, false);
+        return Err(FileError::Invalid(errors));
+    };
+    Ok(ValidFile {
+        digest: digest_of(config),
+        source: source.into(),
+    })
+}
+
+/// Returns true if a majority of the ATMs responds, and all that do have this file waiting to be
+/// applied.
+async fn is_on_all_atms(node: &Node, file: ConfigDigest) -> bool {
+    let responses = node.peers.hello(&node.local, HelloPurpose::Query).await;
+    let mut hellos = responses.iter().filter_map(|(_, it)| it.as_ref().ok());
+    (hellos.clone().count() + 1) * 2 > responses.len() + 1
+        && hellos.all(|hello| *hello.unapplied_file == file)
+}
+
+/// Returns true if the same request may succeed in a moment. Reloads on several hosts at once abort
+/// each other, and all but the first then find their file in force.
+fn is_transient(status: &Status) -> bool {
+    matches!(
+        status.code(),
+        Code::Aborted | Code::Unavailable | Code::DeadlineExceeded | Code::NotFound
+    )
+}
+
+fn unchanged(version: ConfigNumber) -> v1::ReloadConfigResponse {
+    v1::ReloadConfigResponse {
+        version: version.0,
+        unchanged: true,
+        warnings: Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::FileState::{Conflicting, Edited, InForce, Outdated};
+    use super::*;
+
+    #[test]
+    fn only_an_edit_of_the_version_in_force_is_free_of_conflicts() {
+        let [a, b, c] = [[1; 32], [2; 32], [3; 32]];
+        for (matched, file, in_force, expected) in [
+            (Some(1), a, (1, a), InForce),
+            (Some(1), b, (2, b), InForce),
+            (Some(1), a, (2, b), Outdated),
+            (Some(1), b, (1, a), Edited),
+            (Some(1), c, (2, b), Conflicting),
+            // Version 2 had this file and was reverted while the ATM was down.
+            (Some(1), b, (3, a), Conflicting),
+            (None, a, (5, b), Outdated),
+            (None, b, (5, a), Edited),
+            (None, c, (5, b), Conflicting),
+        ] {
+            let baseline = Baseline {
+                version: matched.map(ConfigNumber),
+                digest: a,
+            };
+            let found = baseline.compare(file, (ConfigNumber(in_force.0), in_force.1));
+            assert_eq!(found, expected, "{matched:?} {} {}", file[0], in_force.0);
+        }
+    }
+}

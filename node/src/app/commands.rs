@@ -1,0 +1,153 @@
+//! The options of `atmd` that do not start the daemon: `--check` and `--reload`.
+
+use std::io;
+use std::net::TcpListener;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use model::server::{Names, ServerPart};
+use proto::admin::v1;
+use tonic::transport::Endpoint;
+use trust::Role;
+
+use super::failure::ExitReason;
+use super::{App, Failure, HostRoles, atm_role};
+use crate::cluster::peer::identity;
+use crate::cluster::peer::service::missing_programs;
+use crate::cluster::rpc::channels::admin_client;
+use crate::cluster_file::ClusterFile;
+use crate::host::{Host, realtime};
+use crate::real_server::role;
+use crate::settings::Settings;
+
+/// The time limit of `--reload`. The daemon retries for 5 s, and a commit may take 10 s.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl App {
+    /// Checks both configuration files against this host, without changing anything. Returns a
+    /// description of this host's roles for the operator.
+    ///
+    /// # Errors
+    /// Fails where [`start`](Self::start) would. It also fails on an invalid clusterserver.conf or
+    /// a missing program, with which a running cluster's hosts start nevertheless.
+    pub async fn check(settings: &Settings, host: &dyn Host) -> Result<Vec<String>, Failure> {
+        let file = ClusterFile::load(&settings.cluster_config).await?;
+        let part = HostRoles::find(settings, host, Ok(file.clone()))?.part;
+        let mut roles = Vec::new();
+        if let Some(name) = &part.atm {
+            check_atm(settings, &file, name)?;
+            roles.push(format!("ATM {name}"));
+        }
+        if let Some(name) = &part.server {
+            check_server(settings, &file, name).await?;
+            roles.push(format!("server {name}"));
+        }
+        if roles.is_empty() {
+            return Err(ExitReason::NoPart.into());
+        }
+        // This affects only the process that checks.
+        realtime::apply(settings)?;
+        let (path, roles) = (settings.cluster_config.display(), roles.join(" and "));
+        Ok(vec![format!("{path} is valid; this host is {roles}")])
+    }
+
+    /// Asks the running daemon to apply its clusterserver.conf, and waits for the result.
+    ///
+    /// # Errors
+    /// Fails unless the file is in force afterwards. On a host that is only a server, fails if the
+    /// file is invalid.
+    pub async fn reload(settings: &Settings, host: &dyn Host) -> Result<Vec<String>, Failure> {
+        let socket = settings.admin_socket.display();
+        if !is_running(settings) {
+            let file = ClusterFile::load(&settings.cluster_config).await?;
+            let roles = HostRoles::find(settings, host, Ok(file))?;
+            if roles.part.atm.is_some() || identity::is_member(&settings.data_dir) {
+                let why = format!("no atmd listens on {socket}; start it instead");
+                return Err(ExitReason::NotReloaded(why).into());
+            }
+            return Ok(vec![
+                "this server follows the ATMs; a change of atmd.toml needs a restart".to_owned(),
+            ]);
+        }
+        let failed = |error| ExitReason::NotReloaded(format!("cannot use {socket}: {error}"));
+        let endpoint = Endpoint::from_shared(format!("unix:{socket}")).map_err(failed)?;
+        let channel = endpoint.timeout(RELOAD_TIMEOUT).connect().await;
+        let mut client = admin_client(channel.map_err(failed)?);
+        let done = client.reload_config(v1::ReloadConfigRequest {}).await;
+        let done = done.map_err(|status| ExitReason::NotReloaded(status.message().to_owned()))?;
+        let done = done.into_inner();
+        let warnings = done.warnings.iter();
+        let warnings = warnings.map(|it| format!("warning[{}]: {}", it.code, it.message));
+        let path = settings.cluster_config.display();
+        let result = match (done.version, done.unchanged) {
+            (0, _) => format!("{path} is unchanged, and atmd still waits for the other ATMs"),
+            (version, true) => format!("{path} is already in force as version {version}"),
+            (version, false) => format!("{path} is now in force as version {version}"),
+        };
+        Ok(warnings.chain([result]).collect())
+    }
+}
+
+fn check_atm(settings: &Settings, file: &ClusterFile, name: &str) -> Result<(), ExitReason> {
+    atm_role::keyring(settings, Role::Peer, name)?;
+    identity::check_owner(&settings.data_dir, name)?;
+    let address = settings.peer_listen;
+    match TcpListener::bind(address) {
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse || !is_running(settings) => {
+            return Err(ExitReason::Listen(address.to_string(), error));
+        }
+        Err(_) | Ok(_) => {}
+    }
+    if file.has_witness(name) {
+        return Ok(());
+    }
+    if settings.interfaces.is_empty() {
+        return Err(ExitReason::NoInterface);
+    }
+    for interface in &settings.interfaces {
+        dataplane::check_interface(interface).map_err(dataplane::StartError::from)?;
+    }
+    let programs = file.config.programs().into_iter().map(str::to_owned);
+    let missing = missing_programs(programs.collect());
+    if missing.is_empty() {
+        Ok(())
+    } else {
+        Err(ExitReason::MissingPrograms(missing))
+    }
+}
+
+async fn check_server(
+    settings: &Settings,
+    file: &ClusterFile,
+    name: &str,
+) -> Result<(), ExitReason> {
+    let keyring = atm_role::keyring(settings, Role::Server, name)?;
+    let version = file.resolved();
+    let part = ServerPart::from_config(&version, name).ok_or(ExitReason::NoPart)?;
+    if let Some(who) = keyring.now().and_then(|keys| keys.own.identity.clone()) {
+        // The ATMs accept the name of any `Server` line with this host's address.
+        let certified = Names {
+            given: Some(who.name().to_owned()),
+            ..Names::default()
+        };
+        let line = certified.server(&version);
+        if line.and_then(|line| version.address(&line.host)) != Some(part.address) {
+            let why =
+                "the key belongs to another server: its name must match this host's Server line";
+            return Err(ExitReason::Key(
+                settings.key.clone(),
+                trust::KeyError::Kind(why),
+            ));
+        }
+    }
+    let interface = settings.interfaces.first().ok_or(ExitReason::NoInterface)?;
+    Ok(role::check(interface, &part.vips).await?)
+}
+
+/// Returns true if an ATM's daemon listens on the admin socket, or may do so unknown to this user.
+fn is_running(settings: &Settings) -> bool {
+    match UnixStream::connect(&settings.admin_socket) {
+        Ok(_) => true,
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+    }
+}
