@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use dataplane_core::{
     Conflict, Counters, Forwarder, ForwardingTable, Frame, IfaceId, Interface, Load, MacAddr,
-    OtherAtms, Replacement,
+    OtherAtms, Rank, Replacement, Rival,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
@@ -61,6 +61,7 @@ pub(crate) enum EngineRequest {
     Install(Box<ForwardingTable>),
     Link(IfaceId, LinkState),
     OtherAtms(IfaceId, Box<OtherAtms>),
+    Rank(Rank),
     Commit(Vec<ConnectionChange>),
     Replace(Replacement),
     Refuse(ConnectionKey),
@@ -87,6 +88,8 @@ pub struct EngineSnapshot {
     pub loads: BTreeMap<(VirtualServiceId, ServerId), Load>,
     /// Other hosts that claim a VIP, oldest first. The list is bounded.
     pub conflicts: Vec<Conflict>,
+    /// The VIPs that another group of ATMs has, too.
+    pub rivals: Vec<Rival>,
 }
 
 /// The frame counters of one interface.
@@ -429,6 +432,7 @@ impl Engine {
                 EngineRequest::OtherAtms(iface, others) => {
                     self.forwarder.set_other_atms(iface, *others, now)
                 }
+                EngineRequest::Rank(rank) => self.forwarder.set_rank(rank),
                 EngineRequest::Commit(changes) => {
                     self.forwarder.commit(&changes, now, &mut self.tx_queue);
                     records += changes.len();
@@ -501,6 +505,7 @@ impl Engine {
                 pending: self.forwarder.pending(),
                 loads: self.forwarder.loads(),
                 conflicts: self.forwarder.conflicts().to_vec(),
+                rivals: self.forwarder.rivals(),
             });
         }
     }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use dataplane_core::{
-    Forwarder, ForwardingTable, HashSeed, IfaceId, Interface, Limits, OtherAtms, Progress,
+    Forwarder, ForwardingTable, HashSeed, IfaceId, Interface, Limits, OtherAtms, Progress, Rank,
     Replacement,
 };
 use model::Instant;
@@ -388,6 +388,11 @@ impl Handle {
     pub async fn set_other_atms(&self, iface: IfaceId, others: OtherAtms) -> Result<(), Gone> {
         self.send(EngineRequest::OtherAtms(iface, Box::new(others)))
             .await
+    }
+
+    /// Sets the rank of this ATM's group; see [`Forwarder::set_rank`].
+    pub async fn set_rank(&self, rank: Rank) -> Result<(), Gone> {
+        self.send(EngineRequest::Rank(rank)).await
     }
 
     /// Applies committed sync records. Frames held for them are sent if the lease is valid.

@@ -33,9 +33,11 @@ mod verdict;
 mod wire_tests;
 
 pub use announce::conflicts::Conflict;
+pub use announce::rivals::Rival;
 pub use conntrack::{Load, Progress};
 pub use counters::services::ServiceCount;
 pub use counters::{Counters, Event};
+pub use dataplane_wire::beacon::Rank;
 pub use dataplane_wire::{MacAddr, Malformed};
 pub use fast_path::{FastPath, FlowEntry, FlowKey};
 pub use frame::{Checksum, FRAME_AGE_MAX, Frame, Gso, Offload, TsoParams};

@@ -7,7 +7,7 @@ use crate::word;
 use crate::{MacAddr, Malformed};
 
 /// The size of an ARP packet for IPv4 over Ethernet.
-const PACKET_LEN: usize = 28;
+pub(crate) const PACKET_LEN: usize = 28;
 /// The size of an ARP frame without padding.
 pub const FRAME_LEN: usize = ethernet::HEADER_LEN + PACKET_LEN;
 

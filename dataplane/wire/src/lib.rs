@@ -4,6 +4,7 @@
 //! cannot panic. The crate has no dependencies, and knows nothing of load balancing.
 
 pub mod arp;
+pub mod beacon;
 pub mod checksum;
 pub mod ethernet;
 pub mod icmp;

@@ -1,15 +1,17 @@
 //! Directs traffic for the VIPs to this ATM, using ARP and neighbour discovery.
 //!
 //! Every ATM learns neighbours and watches for address conflicts. Only the lease holder replies
-//! for a VIP, announces it and defends it.
+//! for a VIP, announces it and defends it, unless it has yielded the VIP to another group.
 
 pub(crate) mod conflicts;
+pub(crate) mod rivals;
 mod speaker;
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use conflicts::ConflictTable;
 use dataplane_wire::arp::{self, Arp, Operation};
+use dataplane_wire::beacon::{Beacon, Rank};
 use dataplane_wire::ethernet::{self, Ethernet};
 use dataplane_wire::ipv6::{self, Ipv6};
 use dataplane_wire::nd::{self, Neighbour};
@@ -22,6 +24,7 @@ use crate::table::services::ServiceTable;
 use crate::{
     Claimant, Conflict, Counters, DropReason, Event, IfaceId, Lease, MacAddr, Sink, Verdict,
 };
+use rivals::{Rival, Rivals, Sender};
 use speaker::Speaker;
 
 /// Handles ARP and neighbour discovery for the VIPs.
@@ -29,6 +32,7 @@ use speaker::Speaker;
 pub(crate) struct Announcer {
     speaker: Speaker,
     conflicts: ConflictTable,
+    rivals: Rivals,
 }
 
 /// The state that the [`Announcer`] borrows to handle one frame.
@@ -59,6 +63,15 @@ impl Announcer {
     /// Starts the burst of announcements that follows a failover.
     pub(crate) fn begin(&mut self, now: Instant) {
         self.speaker.begin(now);
+        self.rivals.begin(now);
+    }
+
+    pub(crate) const fn set_rank(&mut self, rank: Rank) {
+        self.rivals.set_rank(rank);
+    }
+
+    pub(crate) fn rivals(&self) -> Vec<Rival> {
+        self.rivals.all()
     }
 
     /// Restarts the burst of announcements, unless this ATM has never been active.
@@ -79,13 +92,19 @@ impl Announcer {
     /// Returns the time of the next conflict expiry or announcement. Announcements that fall after
     /// the end of `lease` are ignored.
     pub(crate) fn poll_timeout(&self, lease: Option<Lease>) -> Option<Instant> {
-        let due = lease.and_then(|lease| self.speaker.due().filter(|&due| due < lease.until));
-        due.into_iter().chain(self.conflicts.poll_timeout()).min()
+        let due = self.speaker.due().into_iter().chain(self.rivals.due());
+        due.filter(|&due| lease.is_some_and(|lease| due < lease.until))
+            .chain(self.conflicts.poll_timeout())
+            .chain(self.rivals.poll_timeout())
+            .min()
     }
 
-    /// Forgets conflicts that have ended.
+    /// Forgets conflicts that have ended, and takes back the VIPs of a group that is gone.
     pub(crate) fn expire(&mut self, now: Instant) {
         self.conflicts.expire(now);
+        if self.rivals.expire(now) {
+            self.speaker.vips_changed(now);
+        }
     }
 
     pub(crate) fn announce<S: Sink>(
@@ -98,12 +117,15 @@ impl Announcer {
         out: &mut S,
     ) {
         match gate.permit(now, out) {
-            Ok(mut permit) => self
-                .speaker
-                .announce(ifaces, table, now, &mut permit, counters),
+            Ok(mut permit) => {
+                self.speaker
+                    .announce(ifaces, table, &self.rivals, now, &mut permit, counters);
+                self.rivals.send_beacons(ifaces, table, now, &mut permit);
+            }
             Err(_) => {
                 if let Some(lease) = gate.lease() {
                     self.speaker.postpone(lease.until);
+                    self.rivals.postpone(lease.until);
                 }
             }
         }
@@ -135,6 +157,9 @@ impl Announcer {
                 && !cx.ifaces.is_own_mac(arp.sender_mac)
             {
                 self.learn(cx, sender.into(), by(arp.sender_mac), now);
+                if let Some(beacon) = Beacon::parse(packet) {
+                    self.beacon(cx, iface, &arp, &beacon, now, out);
+                }
             }
             return Ok(Verdict::Host);
         }
@@ -157,8 +182,36 @@ impl Announcer {
         if is_stale(waited) {
             return Err(DropReason::Stale);
         }
+        if self.rivals.is_yielded(target.into()) {
+            return Err(DropReason::NotActive);
+        }
         speaker::reply_to_arp(cx.ifaces.ours(iface), &arp, &mut permit);
         Ok(Verdict::Replied)
+    }
+
+    /// Handles the beacon of an active ATM. If its group must yield a VIP, announces that VIP.
+    fn beacon<S: Sink>(
+        &mut self,
+        cx: &mut Context<'_>,
+        iface: IfaceId,
+        arp: &Arp,
+        beacon: &Beacon<'_>,
+        now: Instant,
+        out: &mut S,
+    ) {
+        let sender = Sender {
+            rank: beacon.rank,
+            address: arp.sender,
+            mac: arp.sender_mac,
+        };
+        for vip in beacon.vips() {
+            if cx.table.is_vip_on(iface, vip)
+                && self.rivals.record_beacon(vip, sender, now)
+                && let Ok(mut permit) = cx.gate.permit(now, out)
+            {
+                speaker::announce_vip(cx.ifaces, cx.table, vip, &mut permit, cx.counters);
+            }
+        }
     }
 
     /// Handles a neighbour solicitation or advertisement, the IPv6 counterpart of ARP.
@@ -224,6 +277,9 @@ impl Announcer {
         if is_stale(waited) {
             return Err(DropReason::Stale);
         }
+        if self.rivals.is_yielded(neighbour.target.into()) {
+            return Err(DropReason::NotActive);
+        }
         let requester = if neighbour.source.is_unspecified() {
             None
         } else {
@@ -259,11 +315,14 @@ impl Announcer {
         now: Instant,
     ) -> Result<Verdict, DropReason> {
         self.watch_claim(cx, vip, by, now);
+        self.rivals.record_claim(vip, by.mac, now);
         // On a backup, this may be the active ATM's announcement, which the kernel should learn.
         if cx.gate.check_lease(now).is_err() {
             return Ok(Verdict::Host);
         }
-        self.speaker.defend(now);
+        if !self.rivals.is_yielded(vip) {
+            self.speaker.defend(now);
+        }
         Err(DropReason::ForeignClaim)
     }
 

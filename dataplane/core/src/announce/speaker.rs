@@ -11,6 +11,7 @@ use dataplane_wire::nd;
 use model::Instant;
 use model::planted::{self, Bug};
 
+use super::rivals::Rivals;
 use crate::counters::{Counters, Event};
 use crate::gate::TxPermit;
 use crate::neighbour::ifaces::{Ifaces, L2Peer};
@@ -89,15 +90,12 @@ impl Speaker {
         self.due = self.due.map(|due| due.max(until));
     }
 
-    /// Announces each VIP on its interface, if an announcement is due.
-    ///
-    /// IPv4 gets a gratuitous ARP request (RFC 5227 §2.3) and a reply, because some stacks accept
-    /// only replies. IPv6 gets an unsolicited advertisement with the override flag (RFC 4861
-    /// §7.2.6).
+    /// Announces each VIP that is not yielded, if an announcement is due.
     pub(crate) fn announce<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
         table: &ServiceTable,
+        rivals: &Rivals,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
         counters: &mut Counters,
@@ -107,36 +105,8 @@ impl Speaker {
         }
         let vips = &table.vips;
         for &vip in vips.iter().skip(self.done).take(BATCH) {
-            let Some(iface) = table.iface_of(vip) else {
-                continue;
-            };
-            if planted::is(Bug::GatewayAlone) && !table.is_gateway(vip) {
-                continue;
-            }
-            let mac = ifaces.mac(iface);
-            match vip {
-                IpAddr::V4(vip) => {
-                    for (operation, target_mac) in [
-                        (Operation::Request, MacAddr::ZERO),
-                        (Operation::Reply, MacAddr::BROADCAST),
-                    ] {
-                        let claim = Arp {
-                            operation,
-                            sender_mac: mac,
-                            sender: vip,
-                            target_mac,
-                            target: vip,
-                        };
-                        permit.transmit(iface, &claim.frame(MacAddr::BROADCAST), &[]);
-                        counters.count_event(Event::GratuitousArp);
-                    }
-                }
-                IpAddr::V6(vip) => {
-                    let router = table.is_gateway(vip.into());
-                    let advertisement = nd::advertisement(mac, vip, router, None);
-                    permit.transmit(iface, &advertisement, &[]);
-                    counters.count_event(Event::UnsolicitedAdvertisement);
-                }
+            if !rivals.is_yielded(vip) {
+                announce_vip(ifaces, table, vip, permit, counters);
             }
         }
         self.done += BATCH;
@@ -149,6 +119,51 @@ impl Speaker {
             Some(&after) => self.started + after,
             None => now + table.arp_interval.max(INTERVAL_MIN),
         });
+    }
+}
+
+/// Announces one VIP on its interface.
+///
+/// IPv4 gets a gratuitous ARP request (RFC 5227 §2.3) and a reply, because some stacks accept
+/// only replies. IPv6 gets an unsolicited advertisement with the override flag (RFC 4861
+/// §7.2.6).
+pub(crate) fn announce_vip<S: Sink>(
+    ifaces: &Ifaces,
+    table: &ServiceTable,
+    vip: IpAddr,
+    permit: &mut TxPermit<'_, S>,
+    counters: &mut Counters,
+) {
+    let Some(iface) = table.iface_of(vip) else {
+        return;
+    };
+    if planted::is(Bug::GatewayAlone) && !table.is_gateway(vip) {
+        return;
+    }
+    let mac = ifaces.mac(iface);
+    match vip {
+        IpAddr::V4(vip) => {
+            for (operation, target_mac) in [
+                (Operation::Request, MacAddr::ZERO),
+                (Operation::Reply, MacAddr::BROADCAST),
+            ] {
+                let claim = Arp {
+                    operation,
+                    sender_mac: mac,
+                    sender: vip,
+                    target_mac,
+                    target: vip,
+                };
+                permit.transmit(iface, &claim.frame(MacAddr::BROADCAST), &[]);
+                counters.count_event(Event::GratuitousArp);
+            }
+        }
+        IpAddr::V6(vip) => {
+            let router = table.is_gateway(vip.into());
+            let advertisement = nd::advertisement(mac, vip, router, None);
+            permit.transmit(iface, &advertisement, &[]);
+            counters.count_event(Event::UnsolicitedAdvertisement);
+        }
     }
 }
 

@@ -9,7 +9,8 @@ use super::Forwarder;
 use crate::conntrack::{Flow, SyncState};
 use crate::gate::LeaseChange;
 use crate::{
-    Conflict, DropReason, Event, ForwardingTable, IfaceId, Lease, MacAddr, OtherAtms, Sink,
+    Conflict, DropReason, Event, ForwardingTable, IfaceId, Lease, MacAddr, OtherAtms, Rank, Rival,
+    Sink,
 };
 
 impl Forwarder {
@@ -272,6 +273,17 @@ impl Forwarder {
     /// Returns up to 64 other hosts that claim a VIP, oldest first.
     pub fn conflicts(&self) -> &[Conflict] {
         self.announcer.conflicts()
+    }
+
+    /// Sets the rank of this ATM's group. From then on, it sends beacons under the lease, and
+    /// yields VIPs to groups of a lower rank (ADR-0019).
+    pub const fn set_rank(&mut self, rank: Rank) {
+        self.announcer.set_rank(rank);
+    }
+
+    /// Returns the VIPs that another group has, too.
+    pub fn rivals(&self) -> Vec<Rival> {
+        self.announcer.rivals()
     }
 
     fn announce(&mut self, now: Instant, out: &mut impl Sink) {

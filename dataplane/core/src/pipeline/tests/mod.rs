@@ -29,6 +29,7 @@ mod relay;
 mod resets;
 mod reuse;
 mod rewriting;
+mod rivals;
 mod sticky;
 mod translation;
 

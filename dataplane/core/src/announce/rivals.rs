@@ -1,0 +1,183 @@
+//! Detects other groups of ATMs that serve one of our VIPs, and decides which group yields it
+//! (ADR-0019).
+//!
+//! Invariant: a VIP is yielded only while a host that sends the beacons of a lower rank also claims
+//! that VIP. A forger therefore has to do what would take the VIP from any other host.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use dataplane_wire::beacon::{self, Rank};
+use model::Instant;
+
+use crate::gate::TxPermit;
+use crate::neighbour::ifaces::Ifaces;
+use crate::table::services::ServiceTable;
+use crate::{MacAddr, Sink};
+
+/// The interval between beacons. Two groups agree within two intervals.
+const BEACON_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a beacon or a claim counts. It outlasts a failover of the other group with the default
+/// heartbeats.
+const HOLD: Duration = Duration::from_secs(10);
+/// The minimum time between two announcements of a VIP in reply to beacons.
+const DEFEND_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The active ATM of another group that has one of our VIPs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rival {
+    pub vip: IpAddr,
+    /// The ATM's own address on the VIP's network, as it states it.
+    pub address: Ipv4Addr,
+    pub mac: MacAddr,
+    /// Whether this ATM leaves the VIP to the other group.
+    pub is_yielded: bool,
+}
+
+/// The sender of a beacon.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sender {
+    pub(crate) rank: Rank,
+    pub(crate) address: Ipv4Addr,
+    pub(crate) mac: MacAddr,
+}
+
+#[derive(Debug)]
+struct Entry {
+    sender: Sender,
+    heard: Instant,
+    /// The time of the last claim that made this ATM yield.
+    claimed: Option<Instant>,
+    defended: Option<Instant>,
+}
+
+impl Entry {
+    fn deadline(&self) -> Instant {
+        self.heard.min(self.claimed.unwrap_or(self.heard)) + HOLD
+    }
+}
+
+/// This group's beacons, and the lowest-ranked other group for each VIP.
+#[derive(Debug, Default)]
+pub(crate) struct Rivals {
+    /// `None` until this ATM belongs to a group. It then neither sends nor reads beacons.
+    rank: Option<Rank>,
+    beacon_due: Instant,
+    /// Only our own VIPs get an entry, which bounds the map.
+    by_vip: BTreeMap<IpAddr, Entry>,
+    /// No entry expires before this time.
+    next_expiry: Option<Instant>,
+}
+
+impl Rivals {
+    pub(crate) const fn set_rank(&mut self, rank: Rank) {
+        self.rank = Some(rank);
+    }
+
+    /// Makes a beacon due at once.
+    pub(crate) const fn begin(&mut self, now: Instant) {
+        self.beacon_due = now;
+    }
+
+    /// Returns when the next beacon is due, regardless of the lease.
+    pub(crate) fn due(&self) -> Option<Instant> {
+        self.rank.map(|_| self.beacon_due)
+    }
+
+    /// Defers the due beacon to the next lease, because the current one ended at `until`.
+    pub(crate) fn postpone(&mut self, until: Instant) {
+        self.beacon_due = self.beacon_due.max(until);
+    }
+
+    /// Sends the beacons, if they are due. They list yielded VIPs too, so that the other group
+    /// keeps claiming them.
+    pub(crate) fn send_beacons<S: Sink>(
+        &mut self,
+        ifaces: &Ifaces,
+        table: &ServiceTable,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) {
+        let Some(rank) = self.rank.filter(|_| self.beacon_due <= now) else {
+            return;
+        };
+        self.beacon_due = now + BEACON_INTERVAL;
+        for (iface, nic) in ifaces.iter() {
+            let vips = table.vips.iter().copied();
+            let vips: Vec<IpAddr> = vips.filter(|vip| table.is_vip_on(iface, *vip)).collect();
+            for vips in vips.chunks(beacon::VIPS_MAX) {
+                let frame = beacon::frame(nic.interface.mac, nic.interface.address, rank, vips);
+                permit.transmit(iface, &frame, &[]);
+            }
+        }
+    }
+
+    /// Records a beacon that lists `vip`. Returns true if the active ATM should announce the VIP,
+    /// which makes the sender yield it and brings its clients over.
+    pub(crate) fn record_beacon(&mut self, vip: IpAddr, sender: Sender, now: Instant) -> bool {
+        let Some(rank) = self.rank.filter(|rank| *rank != sender.rank) else {
+            return false;
+        };
+        let entry = self.by_vip.entry(vip).or_insert(Entry {
+            sender,
+            heard: now,
+            claimed: None,
+            defended: None,
+        });
+        if sender.rank <= entry.sender.rank {
+            (entry.sender, entry.heard) = (sender, now);
+        }
+        self.next_expiry.get_or_insert(now + HOLD);
+        let is_due = entry.defended.is_none_or(|at| now >= at + DEFEND_INTERVAL);
+        let defends = rank < sender.rank && entry.claimed.is_none() && is_due;
+        if defends {
+            entry.defended = Some(now);
+        }
+        defends
+    }
+
+    /// Records that `mac` claims `vip`. If that is the ATM of a lower rank, the VIP is yielded.
+    pub(crate) fn record_claim(&mut self, vip: IpAddr, mac: MacAddr, now: Instant) {
+        if let Some(entry) = self.by_vip.get_mut(&vip)
+            && entry.sender.mac == mac
+            && self.rank.is_some_and(|rank| entry.sender.rank < rank)
+        {
+            entry.claimed = Some(now);
+        }
+    }
+
+    pub(crate) fn is_yielded(&self, vip: IpAddr) -> bool {
+        let entry = self.by_vip.get(&vip);
+        entry.is_some_and(|entry| entry.claimed.is_some())
+    }
+
+    pub(crate) fn all(&self) -> Vec<Rival> {
+        let rival = |(vip, entry): (&IpAddr, &Entry)| Rival {
+            vip: *vip,
+            address: entry.sender.address,
+            mac: entry.sender.mac,
+            is_yielded: entry.claimed.is_some(),
+        };
+        self.by_vip.iter().map(rival).collect()
+    }
+
+    pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
+        self.next_expiry
+    }
+
+    /// Forgets groups whose beacons or claims have stopped. Returns true if that ends a yield.
+    pub(crate) fn expire(&mut self, now: Instant) -> bool {
+        if self.next_expiry.is_none_or(|next| now < next) {
+            return false;
+        }
+        let mut resumes = false;
+        self.by_vip.retain(|_, entry| {
+            let is_over = now >= entry.deadline();
+            resumes |= is_over && entry.claimed.is_some();
+            !is_over
+        });
+        self.next_expiry = self.by_vip.values().map(Entry::deadline).min();
+        resumes
+    }
+}

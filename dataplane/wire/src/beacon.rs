@@ -1,0 +1,70 @@
+//! The beacon, with which the active ATM tells other groups which VIPs it serves (ADR-0019).
+//!
+//! A beacon is a gratuitous ARP reply for the ATM's own address, so it reaches every host that a
+//! claim of a VIP would reach. Other hosts take the rest for padding:
+//!
+//! | bytes | content |
+//! |---|---|
+//! | 4 | `ATM1` |
+//! | 16 | the group's [`Rank`] |
+//! | 1 | the number of VIPs, at most [`VIPS_MAX`] |
+//! | 16 each | the VIPs; an IPv4 address is mapped to IPv6 (RFC 4291 §2.5.5.2) |
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use crate::MacAddr;
+use crate::arp::{self, Arp, Operation};
+
+/// The most VIPs in one beacon. With these, it fits an MTU of 576 bytes.
+pub const VIPS_MAX: usize = 32;
+
+const MAGIC: [u8; 4] = *b"ATM1";
+
+/// Identifies a group. Of two groups that serve one VIP, the one with the lower rank keeps it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rank(pub [u8; 16]);
+
+/// A parsed beacon.
+#[derive(Clone, Copy, Debug)]
+pub struct Beacon<'a> {
+    pub rank: Rank,
+    vips: &'a [[u8; 16]],
+}
+
+impl<'a> Beacon<'a> {
+    /// Parses the bytes that follow an ARP packet. Returns `None` if they are no complete beacon.
+    pub fn parse(packet: &'a [u8]) -> Option<Self> {
+        let rest = packet.get(arp::PACKET_LEN..)?.strip_prefix(&MAGIC)?;
+        let (rank, rest) = rest.split_first_chunk()?;
+        let (count, rest) = rest.split_first()?;
+        let vips = rest.as_chunks().0.get(..usize::from(*count))?;
+        let rank = Rank(*rank);
+        (vips.len() <= VIPS_MAX).then_some(Self { rank, vips })
+    }
+
+    pub fn vips(&self) -> impl Iterator<Item = IpAddr> + use<'a> {
+        let vips = self.vips.iter();
+        vips.map(|octets| Ipv6Addr::from(*octets).to_canonical())
+    }
+}
+
+/// Builds the beacon of the ATM at `mac` and `address`, with the first [`VIPS_MAX`] of `vips`.
+pub fn frame(mac: MacAddr, address: Ipv4Addr, rank: Rank, vips: &[IpAddr]) -> Vec<u8> {
+    let announcement = Arp {
+        operation: Operation::Reply,
+        sender_mac: mac,
+        sender: address,
+        target_mac: MacAddr::BROADCAST,
+        target: address,
+    };
+    let vips = vips.iter().take(VIPS_MAX);
+    let mut frame = announcement.frame(MacAddr::BROADCAST).to_vec();
+    frame.extend(MAGIC);
+    frame.extend(rank.0);
+    frame.push(u8::try_from(vips.len()).unwrap_or(u8::MAX));
+    frame.extend(vips.flat_map(|vip| match vip {
+        IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
+        IpAddr::V6(v6) => v6.octets(),
+    }));
+    frame
+}
