@@ -260,6 +260,7 @@ mod tests {
             "crash",
             "rogue",
             "lost-directory",
+            "clone",
             "failover",
         ] {
             assert!(names.contains(name), "{name} is missing in {names:?}");

@@ -35,7 +35,7 @@ pub use heal::{Healed, heal_all};
 pub use host::HostFault;
 pub use inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 pub use network::NetworkFault;
-pub use operation::{CHANGES_MAX, OperationFault};
+pub use operation::{CHANGES_MAX, CLONE, OperationFault};
 pub use power::PowerFault;
 pub use process::ProcessFault;
 pub use resource::ResourceFault;

@@ -1,4 +1,5 @@
-//! Operator actions used as faults: switchovers, configuration changes, and wiped data directories.
+//! Operator actions used as faults: switchovers, configuration changes, and wiped or cloned data
+//! directories.
 
 use std::fs;
 use std::io;
@@ -13,9 +14,9 @@ use rand::prelude::*;
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Cluster, ClusterError, SETTLE_MAX, Status};
+use crate::cluster::{Cluster, ClusterError, SETTLE_MAX, Status, wait_until};
 use crate::injectors::Disk;
-use crate::lab::{ATMD, Signal, with_note};
+use crate::lab::{ATMD, Condition, Lab, LabError, ROGUE_NAME, Signal, program, with_note};
 
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::{take_down, wait_until_back};
@@ -23,6 +24,9 @@ use super::target::Target;
 
 /// Most changes in one fault. It is small because the fault cannot be interrupted.
 pub const CHANGES_MAX: u32 = 50;
+
+/// The name of a cloned `atmd` among the processes of the host `rogue`.
+pub const CLONE: &str = "clone";
 
 /// An action of an operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +48,9 @@ pub enum OperationFault {
     /// Kills the ATM and empties its data directory. Healing makes the others forget it, and it
     /// joins again.
     LostDirectory,
+    /// Copies the ATM's files to the host `rogue` and starts `atmd` there, as if its virtual
+    /// machine had been cloned. Healing stops the clone.
+    Clone,
 }
 
 impl Inject for OperationFault {
@@ -52,13 +59,14 @@ impl Inject for OperationFault {
             Self::Failover { .. } => ("failover", Impact::Tolerated),
             Self::ConfigChurn { .. } => ("config-churn", Impact::Tolerated),
             Self::LostDirectory => ("lost-directory", Impact::Amnesia),
+            Self::Clone => ("clone", Impact::Tolerated),
         }
     }
 
     fn partner(&self) -> Option<Target> {
         match self {
             Self::Failover { to } => to.clone(),
-            Self::ConfigChurn { .. } | Self::LostDirectory => None,
+            Self::ConfigChurn { .. } | Self::LostDirectory | Self::Clone => None,
         }
     }
 
@@ -75,6 +83,10 @@ impl Inject for OperationFault {
                 .hosts(0)
                 .iter()
                 .try_for_each(|host| lose_directory(host, injection, undo)),
+            Self::Clone => match injection.hosts(0).first() {
+                Some(host) => start_clone(host, injection, undo),
+                None => Ok(()),
+            },
         }
     }
 }
@@ -90,6 +102,10 @@ impl Draw for OperationFault {
             6 if bounds.down_max() > 0 => {
                 let target = bounds.some_atm(rng);
                 (target, Self::LostDirectory, rng.random_range(500..=4_000))
+            }
+            7 if bounds.rogue => {
+                let target = bounds.some_atm(rng);
+                (target, Self::Clone, rng.random_range(1_000..=6_000))
             }
             3.. => {
                 let fault = Self::ConfigChurn {
@@ -199,6 +215,80 @@ fn lose_directory(
     to_forget.store(true, Ordering::Relaxed);
     let data = Disk::at(nemesis.lab(), host)?.data()?;
     empty(&data).map_err(ClusterError::io(format!("empty {}", data.display())))
+}
+
+fn start_clone(host: &str, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError> {
+    let (nemesis, id) = (injection.nemesis, injection.id);
+    let lab = nemesis.lab();
+    let (original, rogue) = (lab.host(host)?, lab.host(ROGUE_NAME)?);
+    undo.push(move |nemesis| {
+        let mut holds = nemesis.holds();
+        if holds.release(CLONE, id) {
+            stop_clone(nemesis.lab())?;
+        }
+        Ok(())
+    });
+    if !nemesis.holds().hold(CLONE, id) {
+        return Err(ClusterError::Ineffective(
+            "there is a clone already".to_owned(),
+        ));
+    }
+    let (from, to) = (original.dir(), rogue.dir().join(CLONE));
+    let (data, config) = (Disk::at(lab, host)?.data()?, to.join("atmd.toml"));
+    let copy = || {
+        fs::create_dir_all(&to)?;
+        empty(&to)?;
+        copy_tree(&data, &to.join("data"))?;
+        for name in ["clusterserver.conf", "cluster.key"] {
+            copy_tree(&from.join(name), &to.join(name))?;
+        }
+        let settings = fs::read_to_string(from.join("atmd.toml"))?
+            .replace(&*from.to_string_lossy(), &to.to_string_lossy())
+            .replace(
+                &format!("{}:", original.address()),
+                &format!("{}:", rogue.address()),
+            );
+        fs::write(&config, settings)
+    };
+    copy().map_err(ClusterError::io(format!("clone {host}")))?;
+    let atmd = program(ATMD)?;
+    let (atmd, config) = (atmd.to_string_lossy(), config.to_string_lossy());
+    rogue.spawn(CLONE, [atmd.as_ref(), "--config", config.as_ref()], &[])?;
+    Ok(())
+}
+
+/// Ends the clone with SIGTERM, so that it removes its firewall rules from the host.
+fn stop_clone(lab: &Lab) -> Result<(), ClusterError> {
+    match lab.signal(ROGUE_NAME, CLONE, Signal::TERM) {
+        Ok(()) => {}
+        Err(LabError::NotRunning { .. } | LabError::NoProcess { .. }) => return Ok(()),
+        Err(error) => return Err(error.into()),
+    }
+    wait_until("the end of the clone", SETTLE_MAX, || {
+        match lab.condition(ROGUE_NAME, CLONE) {
+            Ok(Condition::Dead) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+}
+
+/// Copies a file or a directory. Skips files that are missing, because the daemon keeps running.
+fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+    let copy = || {
+        if !from.is_dir() {
+            return fs::copy(from, to).map(drop);
+        }
+        fs::create_dir(to)?;
+        for entry in fs::read_dir(from)? {
+            let name = entry?.file_name();
+            copy_tree(&from.join(&name), &to.join(&name))?;
+        }
+        Ok(())
+    };
+    match copy() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        copied => copied,
+    }
 }
 
 /// Deletes a directory's contents durably. Keeps the directory, which may be a mount point.
