@@ -261,7 +261,7 @@ class OneHost(unittest.TestCase):
         with self.subTest("it is ready while it waits for the other ATMs, and survives a reload"):
             host.path(FILE).write_text(configuration(3))
             host.sh(documented("Start") + "\nsystemctl reload atmd")
-            wait_for("the reason", lambda: "waiting for a majority" in host.log())
+            wait_for("the reason", lambda: "waiting for all ATMs" in host.log())
             self.assertEqual((host.unit("ActiveState"), host.unit("NRestarts")), ("active", "0"))
 
         host.sh("systemctl stop atmd; rm -r /var/lib/atmd")

@@ -54,6 +54,8 @@ pub(crate) struct Resources {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) name: String,
     pub(crate) file: ClusterFile,
+    /// The ATMs in the local file, which may be newer than `file`.
+    pub(crate) listed_atms: Vec<(String, IpAddr)>,
     pub(crate) keyring: Keyring,
     pub(crate) store: LogStore,
     pub(crate) cell: Arc<LeaseCell>,
@@ -91,6 +93,7 @@ impl Prepared {
         let admins =
             admins.map_err(|error| ExitReason::Listen(socket.display().to_string(), error))?;
         let data = DataDir::open(&settings.data_dir, name, || host.random())?;
+        let listed_atms = file.atms();
         let file = in_force(&data, file);
         let host: Arc<dyn Host> = if file.has_witness(name) {
             Arc::new(WitnessHost(host))
@@ -137,6 +140,7 @@ impl Prepared {
             host,
             name: name.to_owned(),
             file,
+            listed_atms,
             keyring,
             store,
             view: AtmView::new(Arc::clone(&cell), events.sender()),

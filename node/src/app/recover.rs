@@ -17,6 +17,7 @@ use model::state::State;
 use tracing::warn;
 
 use super::failure::ExitReason;
+use crate::cluster::peer::bootstrap::new_group_id;
 use crate::cluster::peer::identity::{self, DataDir, DataDirError, Member};
 use crate::cluster::raft::{LogStore, NoopApplied, StateMachine};
 use crate::cluster_file::ClusterFile;
@@ -58,7 +59,7 @@ pub(super) async fn recover(
     let state_machine =
         StateMachine::open(data.path(), Arc::new(NoopApplied), Arc::clone(&host)).await?;
     let ended = |error: io::Error| ExitReason::ConsensusEnded(error.to_string());
-    let group = [host.random().to_be_bytes(), host.random().to_be_bytes()].concat();
+    let group = new_group_id(unix_ms(&*host.clock()), host.random());
     let incarnation = data.incarnation().to_owned();
     let level = state_machine.read(State::level);
     let note = |node| {
@@ -72,6 +73,8 @@ pub(super) async fn recover(
     };
     let made = state_machine.recover_as_new_group(&store, &incarnation, event, note);
     made.await.map_err(ended)?;
+    // The directory may have been moved to another host, and no ATM is left to confirm that.
+    data.set_address(None)?;
     let (version, connections, applied) = state_machine.read_at(|state, applied| {
         let connections = state.connections().len();
         (state.config_number(), connections, applied)

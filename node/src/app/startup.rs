@@ -27,6 +27,7 @@ use crate::app::notify::notify;
 use crate::app::recover::find_vip_owner;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::bootstrap::{self, BootstrapError, Founding, GroupEntry};
+use crate::cluster::peer::clones::{Addresses, Placement};
 use crate::cluster::peer::identity::{DataDir, Member};
 use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::peers::Peers;
@@ -44,8 +45,9 @@ use crate::health::self_check;
 use crate::health::{self, HealthView, REPORTS_MAX};
 use crate::host::{Host, Keyring, Listener};
 use crate::real_server::plans::{PlanService, Servers};
-use crate::timing::Timing;
+use crate::timing::{Timing, unix_ms};
 use crate::vip::failover::{self, SwitchoverRequest};
+use crate::vip::rivals;
 
 /// Before bootstrapping a group, wait this long for another host to answer for a VIP.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -81,6 +83,10 @@ pub(super) async fn run_atm(
     let mut atm = Startup::new(shared, &data, stop.clone());
     atm.serve(listeners).await;
     atm.watch_file(commands.reloads);
+    let placement = tokio::select! {
+        () = stop.cancelled() => return Ok(()),
+        placement = atm.rule_out_clone(&mut data) => placement?,
+    };
     let (member, founders) = tokio::select! {
         () = stop.cancelled() => return Ok(()),
         found = atm.find_group(&mut data) => found?,
@@ -89,6 +95,9 @@ pub(super) async fn run_atm(
     // learns of this start.
     data.set_member(member.clone())?;
     data.note_start()?;
+    let rank = rivals::rank(&member.group(), placement == Placement::Unconfirmed);
+    // If the engine has ended, another task reports that.
+    let _gone = atm.shared.dataplane.engine().set_rank(rank).await;
     let (node, pause) = atm.start_raft(&member, &founders).await?;
     let data = Arc::new(Mutex::new(data));
     // Raft is shut down first, then the tasks, and the notifier last.
@@ -104,10 +113,11 @@ pub(super) async fn run_atm(
     ));
     atm.admin_service.start(api);
 
+    let unknown = atm.unknown_atms();
     let outcome = tokio::select! {
         () = stop.cancelled() => Ok(()),
         reason = consensus_end(&node.raft) => Err(ExitReason::ConsensusEnded(reason)),
-        error = stay_member(&node, &member, founders, atm.atms.len()) => {
+        error = stay_member(&node, &member, founders, atm.atms.len(), &unknown) => {
             let mut data = data.lock().unwrap_or_else(PoisonError::into_inner);
             Err(give_up(&mut data, error))
         }
@@ -245,6 +255,39 @@ impl Startup {
         let watch = async move { admin.reloader.run(&admin, hangups).await };
         self.tasks
             .spawn(async move { thread.run(watch).await.unwrap_or(()) });
+    }
+
+    /// Makes sure that this host is not a clone of a member, and stores its address.
+    async fn rule_out_clone(&self, data: &mut DataDir) -> Result<Placement, ExitReason> {
+        let Resources {
+            host,
+            name,
+            file,
+            settings,
+            ..
+        } = &self.shared;
+        let configured = file.atms().into_iter().find(|(atm, _)| atm == name);
+        let addresses = Addresses {
+            configured: configured.map(|(_, address)| address),
+            last: data.address(),
+            port: settings.peer_listen.port(),
+        };
+        let checked = self
+            .local
+            .rule_out_clone(data.member(), addresses, &self.peers, &**host);
+        let placement = checked.await?;
+        if let Placement::Confirmed(address) = placement {
+            data.set_address(address)?;
+        }
+        Ok(placement)
+    }
+
+    /// Returns the other ATMs that the local file lists, but the last version in force does not.
+    fn unknown_atms(&self) -> Vec<PeerAddr> {
+        let port = self.shared.settings.peer_listen.port();
+        let mut listed = peer_addrs_of(self.shared.listed_atms.clone(), port);
+        listed.retain(|atm| atm.name != self.shared.name && !self.atms.contains(atm));
+        listed
     }
 
     /// Rejoins the group recorded in the data directory, or else joins or bootstraps a group.
@@ -403,6 +446,7 @@ impl Startup {
             timeline,
         ));
         tasks.spawn(members::run(node()));
+        tasks.spawn(rivals::run(node(), shared.conflicts.clone()));
         tasks.spawn(self_check::run(node(), dataplane(), health, switchovers));
         let (engine, counters) = (
             shared.dataplane.engine().clone(),
@@ -415,12 +459,14 @@ impl Startup {
 }
 
 /// Bootstraps the group if there are `founders`. Returns only when this ATM can no longer be a
-/// member. `atms` is the number of configured ATMs.
+/// member. `atms` is the number of configured ATMs, and `unknown` lists those that only the local
+/// file names.
 async fn stay_member(
     node: &Node,
     member: &Member,
     founders: Founders,
     atms: usize,
+    unknown: &[PeerAddr],
 ) -> BootstrapError {
     let Node {
         local, peers, raft, ..
@@ -431,7 +477,8 @@ async fn stay_member(
         }
         Ok::<_, BootstrapError>(())
     };
-    let attending = local.monitor_membership(member, peers, (raft, &node.lease, &node.store));
+    let attending =
+        local.monitor_membership(member, peers, unknown, (raft, &node.lease, &node.store));
     match tokio::join!(founding, attending) {
         (Err(error), _) | (Ok(()), error) => error,
     }
@@ -485,8 +532,8 @@ impl Founding for Founder {
         ))
     }
 
-    fn random(&self) -> u64 {
-        self.host.random()
+    fn new_group_id(&self) -> Vec<u8> {
+        bootstrap::new_group_id(unix_ms(&*self.host.clock()), self.host.random())
     }
 }
 
@@ -497,6 +544,7 @@ fn give_up(data: &mut DataDir, error: BootstrapError) -> ExitReason {
         BootstrapError::Left => data.note_group().and_then(|()| data.give_up()),
         BootstrapError::NeverStarted => data.give_up(),
         BootstrapError::OldCopy { .. }
+        | BootstrapError::Cloned { .. }
         | BootstrapError::OtherGroup { .. }
         | BootstrapError::Newer { .. }
         | BootstrapError::DataDir(_) => Ok(()),

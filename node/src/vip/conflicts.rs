@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use dataplane::{Clock, Handle, MacAddr};
-use dataplane_core::{Claimant, Conflict};
+use dataplane_core::{Claimant, Conflict, Rival};
 use model::Instant;
 use proto::peer::v1;
 use tokio::time::MissedTickBehavior;
@@ -21,6 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub(crate) struct Conflicts {
     known: Arc<Mutex<Vec<Conflict>>>,
+    rivals: Arc<Mutex<Vec<Rival>>>,
     clock: Arc<dyn Clock>,
 }
 
@@ -35,6 +36,7 @@ impl Conflicts {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
             known: Arc::default(),
+            rivals: Arc::default(),
             clock,
         }
     }
@@ -51,6 +53,7 @@ impl Conflicts {
             let Ok(snapshot) = engine.snapshot().await else {
                 return;
             };
+            *self.rivals.lock().unwrap_or_else(PoisonError::into_inner) = snapshot.rivals;
             for transition in self.update(snapshot.conflicts) {
                 log_transition(&transition);
             }
@@ -64,6 +67,14 @@ impl Conflicts {
         all.iter()
             .map(|conflict| convert(conflict, now, atm))
             .collect()
+    }
+
+    /// Returns the VIPs that another group of ATMs has, too.
+    pub(crate) fn rivals(&self) -> Vec<Rival> {
+        self.rivals
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Replaces the list, and returns the conflicts that began or ended.

@@ -2,3 +2,4 @@
 
 pub(crate) mod conflicts;
 pub(crate) mod failover;
+pub(crate) mod rivals;

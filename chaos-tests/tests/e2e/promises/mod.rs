@@ -3,6 +3,7 @@
 mod mixed_faults;
 mod p01_no_split_brain;
 mod p01_planted_bug;
+mod p01_two_groups;
 mod p02_busy_cluster;
 mod p02_connections_survive;
 mod p03_catch_up_first;
@@ -10,6 +11,7 @@ mod p04_same_state;
 mod p05_every_packet_is_counted;
 mod p06_full_table;
 mod p07_config_is_a_transaction;
+mod p08_clones;
 mod p08_members;
 mod p09_bad_input;
 mod p10_access;

@@ -16,7 +16,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Returns `steady_configuration` with only these ATMs, in this order. The suffix `w` marks a
 /// witness.
-fn with(atms: &[&str]) -> String {
+pub(super) fn with(atms: &[&str]) -> String {
     let all = steady_configuration(7, 3).unwrap();
     let mut lines: Vec<String> = Vec::new();
     for line in all.lines() {
@@ -38,7 +38,7 @@ fn names(atms: &[&str]) -> BTreeSet<String> {
 }
 
 /// Applies a configuration with these ATMs and waits until the membership matches it.
-fn become_these(cluster: &Cluster, atms: &[&str]) -> Status {
+pub(super) fn become_these(cluster: &Cluster, atms: &[&str]) -> Status {
     let (active, _) = cluster.active().unwrap();
     let response = cluster.apply(&active, &with(atms), &[]).unwrap();
     assert_eq!(response.code, Some(0), "{response:?}");
@@ -115,6 +115,35 @@ fn an_atm_that_was_away_follows_a_leader_that_joined_meanwhile() {
     })
     .unwrap();
     cluster.lab().heal_link("atm3").unwrap();
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+}
+
+#[test]
+fn an_atm_that_was_away_while_all_others_were_replaced_finds_them_in_its_file() {
+    if !ready() {
+        return;
+    }
+    let all = ["1", "2", "3", "4", "5"];
+    let cluster = Cluster::start_with(Lab::builder().conf(with(&all))).unwrap();
+    become_these(&cluster, &all[..3]);
+    cluster.switchover("atm1").unwrap();
+    let saved = cluster
+        .lab()
+        .host("atm3")
+        .unwrap()
+        .dir()
+        .join("data/clusterserver.conf");
+    wait_until("atm3 has saved the version", SETTLE_MAX, || {
+        let text = fs::read_to_string(&saved).unwrap_or_default();
+        (text == with(&all[..3])).then_some(()).ok_or(text)
+    })
+    .unwrap();
+    cluster.lab().inject(Fault::KILL, "atm3").unwrap();
+    become_these(&cluster, &all[2..]);
+    for host in ["atm1", "atm2"] {
+        cluster.lab().inject(Fault::KILL, host).unwrap();
+    }
+    cluster.lab().inject(Fault::RESTART, "atm3").unwrap();
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
 }
 

@@ -1,12 +1,14 @@
 //! Cluster bootstrap: founding a Raft group, joining one, and detecting removal from it (ADR-0019).
 //!
-//! Invariant: a single ATM founds the group for all ATMs present, once a majority of `AtmPool` has
-//! the same configuration. The group gets a random ID, and members of other groups are refused. A
-//! data directory always stays the same member.
+//! Invariant: a single ATM founds the group for all ATMs present, once every ATM of `AtmPool` has
+//! said that it has no group, and a majority has the same configuration. The group gets a unique
+//! ID, and members of other groups are refused. A data directory always stays the same member.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use model::level::{Level, UnknownLevel};
 use model::members::PeerAddr;
 use prost::bytes::Bytes;
@@ -26,10 +28,6 @@ const ROUND: Duration = Duration::from_millis(100);
 
 /// The interval at which an unchanged "waiting" message is logged again.
 const PROGRESS: Duration = Duration::from_secs(60);
-
-/// How long the founder waits for the remaining ATMs once a majority is present. ATMs that arrive
-/// later join the running group.
-const LATECOMERS: Duration = Duration::from_secs(1);
 
 /// A new group is abandoned if a majority has not joined within this time.
 const GIVE_UP: Duration = Duration::from_secs(10);
@@ -56,6 +54,13 @@ pub(crate) enum BootstrapError {
         /// This ATM's name.
         name: String,
     },
+    /// Another host runs with the same data directory.
+    #[error(
+        "this host is a clone: the ATM {name} runs at {address} with the same data directory; to \
+         add an ATM, move the directory away here, and give this host its own name and `AddAtm` \
+         line"
+    )]
+    Cloned { name: String, address: IpAddr },
     /// The data directory belongs to a different group.
     #[error(
         "the data directory belongs to another group than {peer}; set data_dir to the directory of this group, or move it away"
@@ -85,7 +90,14 @@ pub(crate) trait Founding {
     /// the host and the remedy.
     async fn find_vip_owner(&self) -> Option<String>;
 
-    fn random(&self) -> u64;
+    /// Returns the result of [`new_group_id`] for this moment.
+    fn new_group_id(&self) -> Vec<u8>;
+}
+
+/// Creates the ID of a group that is founded at `unix_ms`. The IDs of older groups sort first,
+/// which decides between two groups that serve one VIP.
+pub(crate) fn new_group_id(unix_ms: u64, random: u64) -> Vec<u8> {
+    [unix_ms.to_be_bytes(), random.to_be_bytes()].concat()
 }
 
 /// How this ATM enters a group: as a member of an existing one, or as the founder.
@@ -176,6 +188,7 @@ impl LocalNode {
             let mut founders = BTreeMap::from([(self.name.clone(), self.incarnation.clone())]);
             let mut missing = Vec::new();
             let mut has_group = false;
+            let mut without_group = 1;
             for (other, reply) in peers.hello(self, HelloPurpose::Join).await {
                 let reply = match reply {
                     Ok(reply) => reply,
@@ -212,6 +225,7 @@ impl LocalNode {
                     missing.push(format!("{} says: {}", other.name, reply.join_refusal));
                     continue;
                 }
+                without_group += 1;
                 let is_same = reply.digest[..] == self.digest;
                 let notice = format!(
                     "{} has a different clusterserver.conf; make them equal",
@@ -224,21 +238,18 @@ impl LocalNode {
                     missing.push(format!("{} has a different configuration", other.name));
                 }
             }
-            if has_group || data.joins_only() || founders.len() < majority {
+            // An ATM that has not answered may be serving the VIPs in a group that the others are
+            // meant to join. A majority is not enough, because new hosts can outnumber that group.
+            if without_group < atms.len() || data.joins_only() || founders.len() < majority {
                 complete = None;
             } else {
                 let since = complete.get_or_insert_with(tokio::time::Instant::now);
                 let before_me = atms.iter().take_while(|atm| atm.name != self.name);
                 let before_me = before_me.filter(|atm| founders.contains_key(&atm.name));
                 let rank = u32::try_from(before_me.count()).unwrap_or(u32::MAX);
-                let late = if founders.len() == atms.len() {
-                    Duration::ZERO
-                } else {
-                    LATECOMERS
-                };
-                if since.elapsed() >= late + STAND_IN * rank {
+                if since.elapsed() >= STAND_IN * rank {
                     match host.find_vip_owner().await {
-                        None => return Ok(self.found(atms, &founders, || host.random())),
+                        None => return Ok(self.found(atms, &founders, &host.new_group_id())),
                         // The VIP may belong to an older group whose ATMs are not in the
                         // configuration file.
                         Some(who) => missing.push(who),
@@ -257,12 +268,7 @@ impl LocalNode {
                     );
                 } else {
                     let have = founders.len();
-                    info!(
-                        have,
-                        need = majority,
-                        missing,
-                        "waiting for a majority of the ATMs"
-                    );
+                    info!(have, need = atms.len(), missing, "waiting for all ATMs");
                 }
                 logged_at = Some(tokio::time::Instant::now());
                 logged = missing;
@@ -271,13 +277,12 @@ impl LocalNode {
         }
     }
 
-    /// Builds the initial membership and a random group ID. `founders` maps ATM names to data
-    /// directory IDs.
+    /// Builds the initial membership. `founders` maps ATM names to data directory IDs.
     fn found(
         &self,
         atms: &[PeerAddr],
         founders: &BTreeMap<String, String>,
-        random: impl Fn() -> u64,
+        group: &[u8],
     ) -> GroupEntry {
         let members = (1..).zip(atms).filter_map(|(id, peer_addr)| {
             let incarnation = founders.get(&peer_addr.name)?.clone();
@@ -286,21 +291,22 @@ impl LocalNode {
         let members: BTreeMap<u64, Atm> = members.collect();
         let me = members.iter().find(|(_, atm)| atm.name == self.name);
         let me = me.map_or(0, |(id, _)| *id);
-        let group = [random().to_be_bytes(), random().to_be_bytes()].concat();
-        GroupEntry::Founder(Member::new(me, &group, Level::FIRST), members)
+        GroupEntry::Founder(Member::new(me, group, Level::FIRST), members)
     }
 
     /// Registers this start with the group, then monitors the membership. Returns only when this
-    /// ATM can no longer be a member.
+    /// ATM can no longer be a member. `unknown` lists the ATMs that only the local file names.
     pub(crate) async fn monitor_membership(
         &self,
         member: &Member,
         peers: &Peers,
+        unknown: &[PeerAddr],
         (raft, lease, store): (&Raft, &LeaseKeeper, &LogStore),
     ) -> BootstrapError {
         let mut is_registered = false;
         let mut last_contact = tokio::time::Instant::now();
         let mut last_append = None;
+        let mut surveyed = last_contact;
         loop {
             tokio::time::sleep(ROUND).await;
             let appended = lease.last_append();
@@ -308,7 +314,17 @@ impl LocalNode {
                 (last_append, last_contact) = (appended, tokio::time::Instant::now());
             }
             is_registered |= self.is_registered();
-            if is_registered && last_contact.elapsed() < SILENCE {
+            if surveyed.elapsed() >= SILENCE {
+                let mut notices = BTreeSet::new();
+                if raft.is_leader() {
+                    notices = self.find_other_groups(member, peers).await;
+                } else if !is_registered {
+                    self.ask_unknown_atms(member, peers, unknown).await;
+                }
+                self.readiness.notice("other groups", notices);
+                surveyed = tokio::time::Instant::now();
+            }
+            if is_registered && (raft.is_leader() || last_contact.elapsed() < SILENCE) {
                 continue;
             }
             let purpose = if is_registered {
@@ -331,6 +347,38 @@ impl LocalNode {
             // The founder stopped before it initialized the group.
             if last_contact.elapsed() > GIVE_UP + SILENCE && is_unknown && store.is_empty() {
                 return BootstrapError::NeverStarted;
+            }
+        }
+    }
+
+    /// Returns a notice for each configured ATM that is a member of another group. The call also
+    /// tells an ATM that has moved that the group expects it at its new address.
+    async fn find_other_groups(&self, member: &Member, peers: &Peers) -> BTreeSet<String> {
+        let replies = peers.hello(self, HelloPurpose::Query).await.into_iter();
+        let others = replies.filter(|(_, reply)| {
+            let reply = reply.as_ref();
+            reply.is_ok_and(|reply| reply.node != 0 && reply.group != member.group())
+        });
+        let notices = others.map(|(other, _)| {
+            format!(
+                "{} is a member of another group: decide which group stays, then stop the ATMs of \
+                 the other, move their data directories away and start them again",
+                other.name
+            )
+        });
+        notices.collect()
+    }
+
+    /// Asks ATMs that this member does not know for the current members. If all its peers were
+    /// replaced while it was away, it would otherwise refuse their successors for lack of keys.
+    async fn ask_unknown_atms(&self, member: &Member, peers: &Peers, unknown: &[PeerAddr]) {
+        let request = self.hello_request(HelloPurpose::Query);
+        let asked = unknown
+            .iter()
+            .map(|atm| peers.ask_at(atm.clone(), request.clone()));
+        for reply in join_all(asked).await.into_iter().flatten() {
+            if reply.group == member.group() {
+                self.peer_hint.learn(reply.applied_index, &reply.members);
             }
         }
     }

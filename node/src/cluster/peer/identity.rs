@@ -3,6 +3,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use model::level::{Level, UnknownLevel};
@@ -44,6 +45,10 @@ struct StoredIdentity {
     /// True if this ATM has seen a group. It then only joins, and never founds a second group.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     joins_only: bool,
+    /// This ATM's address in its last run, if the host had that address. A host without it may be
+    /// a clone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    address: Option<IpAddr>,
     /// The membership, once this ATM has joined a group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     member: Option<Member>,
@@ -99,6 +104,7 @@ impl StoredIdentity {
             starts: 0,
             left: false,
             joins_only: false,
+            address: None,
             member: None,
         }
     }
@@ -274,6 +280,20 @@ impl DataDir {
     /// Increments the stored start count. Must be called before the group learns of this start.
     pub(crate) fn note_start(&mut self) -> Result<(), DataDirError> {
         self.identity.starts += 1;
+        store(&self.path, &self.identity)
+    }
+
+    /// Returns this ATM's address in its last run, if the host had that address.
+    pub(crate) fn address(&self) -> Option<IpAddr> {
+        self.identity.address
+    }
+
+    /// Stores this ATM's address for the next start.
+    pub(crate) fn set_address(&mut self, address: Option<IpAddr>) -> Result<(), DataDirError> {
+        if self.identity.address == address {
+            return Ok(());
+        }
+        self.identity.address = address;
         store(&self.path, &self.identity)
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -64,6 +65,10 @@ pub(crate) struct LocalNode {
     waiting: Mutex<BTreeMap<String, (String, tokio::time::Instant)>>,
     /// The digest of clusterserver.conf while that file waits to be applied.
     unapplied_file: Mutex<Bytes>,
+    /// True once another ATM has called this one at the address where it expects it.
+    is_reached: AtomicBool,
+    /// True while this group yields a VIP to another group.
+    is_yielding: AtomicBool,
     participation: OnceLock<Participation>,
 }
 
@@ -143,6 +148,8 @@ impl LocalNode {
             peer_hint: Arc::default(),
             waiting: Mutex::default(),
             unapplied_file: Mutex::default(),
+            is_reached: AtomicBool::new(false),
+            is_yielding: AtomicBool::new(false),
             participation: OnceLock::new(),
         }
     }
@@ -181,6 +188,16 @@ impl LocalNode {
         locked.unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns true once another ATM has called this one at the address where it expects it.
+    pub(crate) fn is_reached(&self) -> bool {
+        self.is_reached.load(Ordering::Relaxed)
+    }
+
+    /// Records whether this group yields a VIP to another group.
+    pub(crate) fn set_yielding(&self, is_yielding: bool) {
+        self.is_yielding.store(is_yielding, Ordering::Relaxed);
+    }
+
     /// Builds this ATM's Hello request.
     pub(crate) fn hello_request(&self, purpose: HelloPurpose) -> v1::HelloRequest {
         let member = self.participation.get().map(|part| &part.member);
@@ -200,6 +217,7 @@ impl LocalNode {
             start_count: self.start.number,
             start_id: self.start.mark.clone(),
             interfaces: self.ifaces.iter().map(iface_to).collect(),
+            callee: String::new(),
         }
     }
 
@@ -406,6 +424,9 @@ impl HelloHandler for LocalNode {
             // Every server knows the group ID. An unauthorized caller that presents it may learn
             // its membership status, but cannot change anything.
             let wants_to_join = request.join && unauthorized.is_none();
+            if unauthorized.is_none() && request.callee == self.name && request.name != self.name {
+                self.is_reached.store(true, Ordering::Relaxed);
+            }
             let notices = unauthorized.is_none().then(|| self.readiness.notices());
             if let Some(Unauthorized(refusal)) = unauthorized
                 && part.is_none_or(|part| part.member.group() != request.group)
@@ -437,8 +458,18 @@ impl HelloHandler for LocalNode {
             reply.node = part.member.node;
             reply.group = part.member.group();
             reply.unapplied_file = self.unapplied_file().clone();
-            reply.conflicts = (part.conflicts)();
-            reply.leader = part.live_leader();
+            let is_rival = !request.group.is_empty() && request.group != reply.group;
+            if is_rival {
+                // The caller would show them as those of its own group.
+                reply.notices.clear();
+            } else {
+                reply.conflicts = (part.conflicts)();
+            }
+            // A member exits when it meets another group with a leader. The group that keeps the
+            // VIPs must not lose its members to the one that yields them.
+            if !(is_rival && self.is_yielding.load(Ordering::Relaxed)) {
+                reply.leader = part.live_leader();
+            }
             reply.member_status = part.member_status(&request).into();
             reply.caller_node = part.node_of(&request.incarnation);
             let members = part.state_machine.members();

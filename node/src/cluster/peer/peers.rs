@@ -113,6 +113,21 @@ impl Peers {
         join_all(responses).await
     }
 
+    /// Sends `request` to an ATM that is not in the list, over a connection of its own.
+    pub(crate) async fn ask_at(
+        &self,
+        PeerAddr { name, address }: PeerAddr,
+        request: v1::HelloRequest,
+    ) -> Option<v1::HelloResponse> {
+        let client = peer_client(self.channels.to_peer(&address).ok()?);
+        let other = PeerClient {
+            name,
+            address,
+            client,
+        };
+        other.ask(request).await.ok()
+    }
+
     /// Returns a client for the alternative address of an ATM whose address is changing.
     fn elsewhere(&self, other: &PeerClient) -> Option<PeerClient> {
         let address = self.channels.elsewhere(&other.name, &other.address)?;
@@ -151,7 +166,8 @@ impl PeerClient {
         self.ask(local_node.hello_request(purpose)).await
     }
 
-    async fn ask(&self, request: v1::HelloRequest) -> Result<v1::HelloResponse, Status> {
+    async fn ask(&self, mut request: v1::HelloRequest) -> Result<v1::HelloResponse, Status> {
+        request.callee.clone_from(&self.name);
         let mut client = self.client.clone();
         within(HELLO_TIMEOUT, client.hello(request)).await
     }

@@ -1,0 +1,113 @@
+//! New hosts do not found a second group, and of two groups with one VIP only the older serves it.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::thread;
+use std::time::Duration;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, wait_until};
+use chaos_tests::lab::ready;
+use chaos_tests::nemesis::Fault;
+use chaos_tests::observer::{Kind, Observer, Prober};
+
+use super::p08_members::{become_these, with};
+
+/// Starts `hosts` with empty data directories and a file that lists `atms`.
+fn start_anew(cluster: &Cluster, hosts: &[&str], atms: &[&str]) {
+    for host in hosts {
+        let dir = cluster.lab().host(host).unwrap().dir();
+        fs::remove_dir_all(dir.join("data")).unwrap();
+        fs::write(dir.join("clusterserver.conf"), with(atms)).unwrap();
+        cluster.lab().inject(Fault::RESTART, host).unwrap();
+    }
+}
+
+/// Returns a cluster in which atm1 is a group of its own, and atm2 and atm3 are off.
+fn one_atm() -> Cluster {
+    let cluster = Cluster::start().unwrap();
+    for host in cluster.atms() {
+        cluster.lab().inject(Fault::KILL, &host).unwrap();
+    }
+    start_anew(&cluster, &["atm1"], &["1"]);
+    cluster.active().unwrap();
+    cluster
+}
+
+fn wait_for_notice(cluster: &Cluster, host: &str, text: &str) {
+    let has_it = |status: &Status| status.notices.iter().any(|notice| notice.contains(text));
+    cluster.wait_for(text, &[host], SETTLE_MAX, has_it).unwrap();
+    assert!(cluster.log(host).unwrap().contains(text));
+}
+
+#[test]
+fn new_hosts_wait_for_a_group_that_does_not_answer() {
+    if !ready() {
+        return;
+    }
+    let cluster = one_atm();
+    let (new, all) = (["atm2", "atm3"], ["1", "2", "3"]);
+    let logged = new.map(|host| cluster.log(host).unwrap().len());
+    let logs = || {
+        let logs = new.iter().zip(logged);
+        logs.map(|(host, from)| cluster.log(host).unwrap().split_off(from))
+    };
+    cluster.lab().inject(Fault::STOP, "atm1").unwrap();
+    start_anew(&cluster, &new, &all);
+    wait_until("they see each other", SETTLE_MAX, || {
+        let seen = logs().all(|log| log.contains("have=2"));
+        seen.then_some(()).ok_or_else(|| logs().collect())
+    })
+    .unwrap();
+    // Either of them would have founded a group by now.
+    thread::sleep(Duration::from_secs(4));
+    for log in logs() {
+        assert!(!log.contains("Raft started"), "{log}");
+    }
+    cluster.lab().resume("atm1").unwrap();
+    become_these(&cluster, &all);
+}
+
+#[test]
+fn the_younger_of_two_groups_yields_the_vip_and_both_say_so() {
+    if !ready() {
+        return;
+    }
+    let cluster = one_atm();
+    let (lab, young) = (cluster.lab(), ["atm2", "atm3"]);
+    lab.inject(Fault::CUT, "atm1").unwrap();
+    start_anew(&cluster, &young, &["2", "3"]);
+    let is_active = |status: &Status| status.active.is_some();
+    cluster
+        .wait_for("a second group", &young, SETTLE_MAX, is_active)
+        .unwrap();
+    lab.heal_link("atm1").unwrap();
+    wait_for_notice(&cluster, "atm1", "another group of ATMs also has");
+    for host in young {
+        wait_for_notice(&cluster, host, "to an older group of ATMs");
+    }
+    let is_yielded = |host: &&str| cluster.log(host).unwrap().contains("has yielded");
+    assert!(young.iter().all(is_yielded) && !is_yielded(&"atm1"));
+
+    let observer = Observer::start(lab).unwrap();
+    let _prober = Prober::start(lab, cluster.vip(), Duration::from_millis(10)).unwrap();
+    let replies = wait_until("replies for the VIP", SETTLE_MAX, || {
+        let mut events = observer.events_from(0);
+        events.retain(|event| event.kind == Kind::ArpReply);
+        (events.len() > 50)
+            .then_some(events)
+            .ok_or_else(String::new)
+    })
+    .unwrap();
+    let senders: BTreeSet<_> = replies.iter().map(|event| event.source).collect();
+    assert_eq!(senders, [lab.host("atm1").unwrap().mac()].into());
+
+    // The older group cannot admit the others until the operator follows the advice.
+    let all = ["1", "2", "3"];
+    cluster.apply("atm1", &with(&all), &[]).unwrap();
+    wait_for_notice(&cluster, "atm1", "10.1.0.2 is a member of another group");
+    for host in young {
+        lab.inject(Fault::KILL, host).unwrap();
+    }
+    start_anew(&cluster, &young, &all);
+    become_these(&cluster, &all);
+}

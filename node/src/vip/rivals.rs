@@ -1,0 +1,124 @@
+//! Ranks groups, and tells operators about another group that has one of our VIPs (ADR-0019).
+//!
+//! The engine detects such groups, and yields VIPs to them (`dataplane_core::Rival`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dataplane_core::{Rank, Rival};
+use sha2::{Digest, Sha256};
+
+use crate::cluster::Node;
+use crate::vip::conflicts::Conflicts;
+
+/// The interval at which the notices are updated.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The most groups that get a notice. Only forged beacons come from more.
+const NOTICES_MAX: usize = 4;
+
+/// The most VIPs that one notice lists.
+const LISTED_MAX: usize = 4;
+
+/// Returns the rank of a group: the time of its founding, then a hash of its ID. The ID itself must
+/// not be broadcast, because it lets a host without a key ask for the status of a member.
+///
+/// An ATM that `may_be_clone` ranks after every group, including its own.
+pub(crate) fn rank(group: &[u8], may_be_clone: bool) -> Rank {
+    let founded = group.first_chunk::<8>().filter(|_| !may_be_clone);
+    let mut rank = [u8::MAX; 16];
+    rank[..8].copy_from_slice(founded.unwrap_or(&[u8::MAX; 8]));
+    rank[8..].copy_from_slice(&Sha256::digest(group)[..8]);
+    Rank(rank)
+}
+
+/// Keeps the notices about other groups up to date until shutdown.
+pub(crate) async fn run(node: Arc<Node>, conflicts: Conflicts) {
+    let reporting = async {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let rivals = conflicts.rivals();
+            let yields = rivals.iter().any(|rival| rival.is_yielded);
+            node.local.set_yielding(yields);
+            node.local.readiness.notice("rivals", notices(&rivals));
+        }
+    };
+    tokio::select! {
+        () = node.stop.cancelled() => {}
+        () = reporting => {}
+    }
+}
+
+fn notices(rivals: &[Rival]) -> BTreeSet<String> {
+    let mut groups = BTreeMap::<_, Vec<String>>::new();
+    for rival in rivals {
+        // Yielded VIPs sort first, so that the limit never hides them.
+        let key = (!rival.is_yielded, rival.address, rival.mac.to_string());
+        groups.entry(key).or_default().push(rival.vip.to_string());
+    }
+    let groups = groups.into_iter().take(NOTICES_MAX);
+    let notices = groups.map(|((is_kept, address, mac), mut vips)| {
+        if vips.len() > LISTED_MAX {
+            let more = format!("{} more", vips.len() - LISTED_MAX);
+            vips.truncate(LISTED_MAX);
+            vips.push(more);
+        }
+        let vips = vips.join(", ");
+        if is_kept {
+            format!(
+                "another group of ATMs also has {vips} (its active ATM is {address}, {mac}), and \
+                 this group keeps serving: remove the VIP from one configuration, or stop that \
+                 group's ATMs and move their data directories away"
+            )
+        } else {
+            format!(
+                "this group has yielded {vips} to an older group of ATMs (its active ATM is \
+                 {address}, {mac}): remove the VIP from one configuration, or stop this group's \
+                 ATMs and move their data directories away"
+            )
+        }
+    });
+    notices.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, Ipv4Addr};
+
+    use dataplane::MacAddr;
+
+    use super::*;
+    use crate::cluster::peer::bootstrap::new_group_id;
+
+    #[test]
+    fn the_older_group_ranks_first_and_a_possible_clone_last() {
+        for (old, new) in [(0, u64::MAX), (u64::MAX, 0)] {
+            let (old, new) = (new_group_id(255, old), new_group_id(256, new));
+            assert!(rank(&old, false) < rank(&new, false));
+            assert!(rank(&new, false) < rank(&old, true));
+            assert_ne!(rank(&old, false).0[8..], old[8..]);
+        }
+        let [one, other] = [1, 2].map(|random| rank(&new_group_id(1, random), false));
+        assert_ne!(one, other);
+    }
+
+    #[test]
+    fn forged_beacons_neither_flood_the_notices_nor_hide_a_yield() {
+        let rival = |vip, host, is_yielded| Rival {
+            vip: IpAddr::from([10, 0, 0, vip]),
+            address: Ipv4Addr::new(10, 0, 1, host),
+            mac: MacAddr([2, 0, 0, 0, 0, host]),
+            is_yielded,
+        };
+        let forged = (0..100).map(|host| rival(host, host, false));
+        let real = (100..110).map(|vip| rival(vip, 200, true));
+        let notices = notices(&forged.chain(real).collect::<Vec<_>>());
+        assert_eq!(notices.len(), NOTICES_MAX);
+        let yielded = notices.last().unwrap();
+        assert!(
+            yielded.contains("10.0.0.103, 6 more to an older"),
+            "{yielded}"
+        );
+    }
+}
