@@ -89,6 +89,52 @@ impl CheckFailure {
     }
 }
 
+impl CheckFailure {
+    /// Removes the server's text, except for its status code. Use this once a password may have
+    /// been sent.
+    ///
+    /// A server may echo a command in part, in another case or in another encoding, so searching
+    /// its reply for the password would not be enough.
+    pub(crate) fn without_text(self) -> Self {
+        let cause = match self.cause {
+            Cause::Response(text) => Cause::Response(match status_code(&text) {
+                Some(code) => format!("{code} ({WITHHELD})"),
+                None => format!("unexpected ({WITHHELD})"),
+            }),
+            Cause::Closed(_) => Cause::Closed(Vec::new()),
+            Cause::Unencrypted(_) => Cause::Unencrypted(WITHHELD.to_owned()),
+            harmless @ (Cause::Io(_)
+            | Cause::Tls(_)
+            | Cause::TimedOut(_)
+            | Cause::LineTooLong
+            | Cause::TooManyLines
+            | Cause::TooManyBytes
+            | Cause::Local(_)) => harmless,
+        };
+        Self { cause, ..self }
+    }
+}
+
+const WITHHELD: &str = "its text may contain the password, and is not shown";
+
+/// Returns the status code with which the text of a [`Cause::Response`] begins.
+fn status_code(text: &str) -> Option<String> {
+    let is_number = |word: &str| word.len() <= 3 && word.parse::<u16>().is_ok();
+    let mut words = text.trim_start_matches('"').split([' ', '"']);
+    match (words.next()?, words.next().unwrap_or_default()) {
+        (code @ ("+OK" | "-ERR"), _) | (_, code @ ("OK" | "NO" | "BAD" | "BYE")) => {
+            Some(code.to_owned())
+        }
+        ("HTTP/1.0" | "HTTP/1.1", code) if is_number(code) => Some(code.to_owned()),
+        ("resultCode", code) if is_number(code) => Some(format!("resultCode {code}")),
+        // The first line of a multi-line reply has a hyphen after the code.
+        (word, _) => {
+            let code = word.split('-').next()?;
+            (code.len() == 3 && is_number(code)).then(|| code.to_owned())
+        }
+    }
+}
+
 /// Returns true if `error` is caused by this host rather than by the server or the network.
 #[must_use]
 pub fn is_local_error(error: &io::Error) -> bool {
@@ -213,6 +259,30 @@ mod tests {
         assert!(!failed(Errno::NETUNREACH).was_answered());
         let silence = connect.failed(Cause::TimedOut(Duration::from_secs(1)));
         assert!(!silence.was_answered());
+    }
+
+    #[test]
+    fn only_the_status_code_remains_of_a_reply_to_a_login() {
+        let step = Step::new("login", "success");
+        for (reply, code) in [
+            ("500 'PASS tulip': not understood", "500"),
+            ("535-5.7.8 AGNoZWNrAHR1bGlw", "535"),
+            ("535", "535"),
+            ("-ERR TULIP", "-ERR"),
+            ("a3 BAD LOGIN check tul", "BAD"),
+            ("* BYE tulip", "BYE"),
+            ("HTTP/1.1 401 Y2hlY2s6dHVsaXA=", "401"),
+            ("PASS tulip", "unexpected"),
+            ("4711tulip", "unexpected"),
+            ("", "unexpected"),
+        ] {
+            assert_eq!(
+                step.answered(reply.as_bytes()).without_text().to_string(),
+                format!("login: expected success: the answer was {code} ({WITHHELD})")
+            );
+        }
+        let closed = step.failed(Cause::Closed(b"500 PASS tul".to_vec()));
+        assert!(closed.without_text().to_string().ends_with("connection"));
     }
 
     #[test]

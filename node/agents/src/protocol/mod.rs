@@ -56,6 +56,11 @@ pub(crate) async fn run_check<'p>(
         Err(failure) => return Finished::alone(Err(failure)),
     };
     let outcome = run_check_over(agent, &mut connection, target, options).await;
+    // Every reply but the greeting may follow the password, and so may echo it.
+    let outcome = outcome.map_err(|failure| match options.login {
+        Some(_) if failure.step.name != "greeting" => failure.without_text(),
+        Some(_) | None => failure,
+    });
     let quit = match agent {
         BuiltInAgent::Http | BuiltInAgent::Connect | BuiltInAgent::Dns => &CLOSE,
         BuiltInAgent::Smtp | BuiltInAgent::Pop | BuiltInAgent::Ftp | BuiltInAgent::Nntp => &QUIT,

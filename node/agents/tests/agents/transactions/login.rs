@@ -53,8 +53,8 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
         (BuiltInAgent::Smtp, smtp("235 2.7.0 welcome\r\n"), ""),
         (
             BuiltInAgent::Smtp,
-            smtp("535 5.7.8 no\r\n"),
-            r#"AUTH: expected 235: the answer was "535 5.7.8 no""#,
+            smtp("500 'AUTH PLAIN AGNoZWNrAHNlY3' not understood\r\n"),
+            "AUTH: expected 235: the answer was 500 (withheld)",
         ),
         (
             BuiltInAgent::Imap,
@@ -75,9 +75,41 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
                 recv("USER check"),
                 send("+OK\r\n"),
                 recv("PASS secret"),
-                send("-ERR [AUTH] no\r\n"),
+                send("-ERR [AUTH] SECRET is wrong\r\n"),
             ],
-            r#"PASS: expected +OK: the answer was "-ERR [AUTH] no""#,
+            "PASS: expected +OK: the answer was -ERR (withheld)",
+        ),
+        // The greeting comes before the password, and is quoted as usual.
+        (
+            BuiltInAgent::Pop,
+            vec![send("-ERR busy\r\n")],
+            r#"greeting: expected +OK: the answer was "-ERR busy""#,
+        ),
+        (
+            BuiltInAgent::Ftp,
+            vec![
+                send("220\r\n"),
+                recv("USER check"),
+                send("331\r\n"),
+                recv("PASS secret"),
+                send("500 'PASS secr"),
+                Act::Close,
+            ],
+            "PASS: expected 230: the server closed the connection",
+        ),
+        // A server may echo the password in its reply to a later command.
+        (
+            BuiltInAgent::Ftp,
+            vec![
+                send("220\r\n"),
+                recv("USER check"),
+                send("331\r\n"),
+                recv("PASS secret"),
+                send("230\r\n"),
+                recv("FEAT"),
+                send("PASS secret\r\n"),
+            ],
+            "FEAT: expected 211: the answer was unexpected (withheld)",
         ),
         (
             BuiltInAgent::Ftp,
@@ -117,7 +149,7 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
         (
             BuiltInAgent::Ldap,
             vec![Act::RecvBytes(25), send(refused)],
-            r#"bind: expected resultCode 0: the answer was resultCode 49 """#,
+            "bind: expected resultCode 0: the answer was resultCode 49 (withheld)",
         ),
     ] {
         let scripted = Scripted::start(acts).await;
@@ -127,6 +159,8 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
         };
         let checked = check_within(agent, &scripted.target, &options, TIME_LIMIT).await;
         let found = checked.err().map(|failure| failure.to_string());
+        let why = "its text may contain the password, and is not shown";
+        let expected = expected.replace("withheld", why);
         assert_eq!(found.unwrap_or_default(), expected, "{agent:?}");
     }
 }
