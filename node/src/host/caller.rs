@@ -12,8 +12,11 @@ use trust::{Identity, Issued};
 pub enum Caller {
     /// A local user, connected through the admin socket.
     User(String),
-    /// A remote host that presented no certificate.
+    /// A remote host that presented no certificate, and called from a privileged port.
     Host(IpAddr),
+    /// A remote program that presented no certificate, and called from a port that every user of
+    /// its host can bind.
+    Unprivileged(IpAddr),
     /// A remote client with a certificate from this cluster's CA. The certificate may be expired or
     /// revoked.
     Certified(Identity, IpAddr, Box<Issued>),
@@ -23,7 +26,7 @@ impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::User(name) => f.write_str(name),
-            Self::Host(address) => write!(f, "{address}"),
+            Self::Host(address) | Self::Unprivileged(address) => write!(f, "{address}"),
             Self::Certified(who, address, _) => write!(f, "{who} at {address}"),
         }
     }

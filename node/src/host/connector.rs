@@ -1,14 +1,29 @@
 //! Opens connections to other hosts of the cluster, using TLS if this host has keys.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::ops::RangeInclusive;
 
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpSocket;
+use tokio::net::{TcpSocket, TcpStream};
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::host::{Caller, Keyring, RpcConnection};
+
+/// The source ports that identify a host's daemon if it has no key. Binding them needs
+/// CAP_NET_BIND_SERVICE. As in rcmd(3), lower ports do not count, because an FTP server connects
+/// from port 20 to any address that its client names.
+pub(super) const PRIVILEGED_PORTS: RangeInclusive<u16> = 512..=1023;
+
+/// The ports that this process connects from. Like the NFS client, it avoids the crowded lower
+/// part.
+const SOURCE_PORTS: RangeInclusive<u16> = 665..=1023;
+
+/// The ports in [`SOURCE_PORTS`] that a service on this host may want to bind later: Kerberos,
+/// spamd, DNS over TLS, rsync, the console, rndc, FTPS, IMAPS and POP3S.
+const SERVICE_PORTS: [u16; 11] = [749, 750, 783, 853, 873, 910, 953, 989, 990, 993, 995];
 
 /// A byte stream, with or without TLS.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -29,21 +44,10 @@ async fn open(uri: &Uri, from: Option<IpAddr>, keyring: &Keyring) -> io::Result<
         .authority()
         .ok_or_else(|| io::Error::other("an endpoint has a host"))?;
     let to: SocketAddr = to.as_str().parse().map_err(io::Error::other)?;
-    let plain = async || {
-        let socket = if to.is_ipv4() {
-            TcpSocket::new_v4()?
-        } else {
-            TcpSocket::new_v6()?
-        };
-        from.map_or(Ok(()), |from| socket.bind((from, 0).into()))?;
-        let stream = socket.connect(to).await?;
-        stream.set_nodelay(true)?;
-        Ok::<_, io::Error>(stream)
-    };
-    let stream = plain().await?;
     let Some(keys) = keyring.now() else {
-        return Ok(Box::new(stream));
+        return Ok(Box::new(connect_privileged(from, to).await?));
     };
+    let stream = connect_from(from, 0, to).await?;
     let other = Caller::Host(stream.peer_addr()?.ip());
     match keys.connect(stream).await {
         Ok((issued, stream)) => {
@@ -54,12 +58,55 @@ async fn open(uri: &Uri, from: Option<IpAddr>, keyring: &Keyring) -> io::Result<
             ))
         }
         // While TLS is being rolled out, the peer may not have keys yet. Retry without TLS.
-        Err(error) if has_ended(&error) && !keyring.requires_tls() => Ok(Box::new(plain().await?)),
+        Err(error) if has_ended(&error) && !keyring.requires_tls() => {
+            Ok(Box::new(connect_privileged(from, to).await?))
+        }
         Err(error) if has_ended(&error) => Err(io::Error::other(
             "the peer closed the connection: it has no cluster.key, or refuses this address; see its log",
         )),
         Err(error) => Err(error),
     }
+}
+
+/// Connects from a privileged port. Without the right to bind one, connects from any port, so that
+/// the peer can either trust this host or report the remedy.
+async fn connect_privileged(from: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStream> {
+    // Start at random, because the peer may still hold a connection from an earlier process.
+    let random = usize::try_from(RandomState::new().hash_one(()) >> 48).unwrap_or(0);
+    let ports = SOURCE_PORTS.cycle().skip(random % SOURCE_PORTS.len());
+    let ports = ports.take(SOURCE_PORTS.len());
+    let mut in_use = io::ErrorKind::AddrInUse.into();
+    for port in ports.filter(|port| !SERVICE_PORTS.contains(port)) {
+        let error = match connect_from(from, port, to).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => error,
+        };
+        if error.kind() == io::ErrorKind::PermissionDenied {
+            return connect_from(from, 0, to).await;
+        }
+        // A listener on the port fails the bind, and a connection to this peer fails the connect.
+        if ![io::ErrorKind::AddrInUse, io::ErrorKind::AddrNotAvailable].contains(&error.kind()) {
+            return Err(error);
+        }
+        in_use = error;
+    }
+    Err(in_use)
+}
+
+/// Connects from an address and a port. `None` and 0 leave the choice to the kernel.
+async fn connect_from(from: Option<IpAddr>, port: u16, to: SocketAddr) -> io::Result<TcpStream> {
+    let (socket, any) = match to {
+        SocketAddr::V4(_) => (TcpSocket::new_v4()?, Ipv4Addr::UNSPECIFIED.into()),
+        SocketAddr::V6(_) => (TcpSocket::new_v6()?, Ipv6Addr::UNSPECIFIED.into()),
+    };
+    if from.is_some() || port != 0 {
+        // There are few privileged ports, so share each among peers, and reuse it in TIME_WAIT.
+        socket.set_reuseaddr(port != 0)?;
+        socket.bind(SocketAddr::new(from.unwrap_or(any), port))?;
+    }
+    let stream = socket.connect(to).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }
 
 /// Returns true if the peer closed or reset the connection without a TLS alert.
@@ -68,4 +115,33 @@ fn has_ended(error: &io::Error) -> bool {
         error.kind(),
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use tokio::io::AsyncReadExt as _;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn closed_connections_do_not_use_up_the_privileged_ports() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let to = listener.local_addr().unwrap();
+        let first = connect_from(None, *SOURCE_PORTS.start(), to).await;
+        if first.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
+            let _ = writeln!(io::stderr(), "skipped: only root has privileged ports");
+            return;
+        }
+        for _ in 0..3 * SOURCE_PORTS.len() {
+            // The side that closes first keeps the port in TIME_WAIT.
+            drop(connect_privileged(None, to).await.unwrap());
+            let (mut accepted, from) = listener.accept().await.unwrap();
+            assert!(PRIVILEGED_PORTS.contains(&from.port()), "{from}");
+            assert!(!SERVICE_PORTS.contains(&from.port()), "{from}");
+            accepted.read_u8().await.unwrap_err();
+        }
+    }
 }

@@ -29,7 +29,7 @@ use trust::Role;
 
 use super::Listener;
 use super::connection::{End, RpcConnection};
-use super::connector::Stream;
+use super::connector::{PRIVILEGED_PORTS, Stream};
 use super::rate_limit::{self, RateLimiter};
 use super::{Caller, Keyring};
 use crate::rules::Rules;
@@ -254,7 +254,11 @@ async fn identify(
     let mut first = [0];
     stream.peek(&mut first).await.map_err(failed)?;
     if first != [TLS_HANDSHAKE] {
-        return Ok((Box::new(stream), Caller::Host(address), None));
+        let caller = match PRIVILEGED_PORTS.contains(&stream.peer_addr().map_err(failed)?.port()) {
+            true => Caller::Host(address),
+            false => Caller::Unprivileged(address),
+        };
+        return Ok((Box::new(stream), caller, None));
     }
     let Some(keys) = keyring.now() else {
         return Err(format!(

@@ -144,7 +144,9 @@ impl Web {
         let token = self.access.call_for(&caller, "OpenConsole", begin).await?;
         let (who, role) = match &caller {
             Caller::Certified(who, ..) => (who.name().to_owned(), who.role),
-            Caller::User(_) | Caller::Host(_) => (caller.to_string(), Role::Admin),
+            Caller::User(_) | Caller::Host(_) | Caller::Unprivileged(_) => {
+                (caller.to_string(), Role::Admin)
+            }
         };
         info!(target: "audit", who, %role, %from, "opened the console");
         Ok(json!({ "token": token, "role": role.to_string(), "who": who }).to_string())

@@ -112,6 +112,21 @@ fn unknown_hosts_and_unprivileged_users_are_refused() {
     assert_eq!(told.count(), 1, "{:?}", after.notices);
     assert!(cluster.counter(&active, "calls-refused").unwrap() >= 7);
 
+    // The address of an ATM or a server is not enough: any user there can call from a high port.
+    for from in [cluster.others(&active)[0].as_str(), "serv1"] {
+        let from = cluster.lab().host(from).unwrap();
+        let responses = attack(&from, &atm, evil);
+        for (call, response) in &responses {
+            assert_eq!(
+                response.code(),
+                Code::PermissionDenied,
+                "{call}: {response}"
+            );
+        }
+        let (_, follow) = responses.last().unwrap();
+        assert!(follow.message().contains("port above 1023"), "{follow}");
+    }
+
     // Try as an unprivileged user on the ATM's own host.
     let atmctl = program("atmctl").unwrap();
     let atmctl = atmctl.to_str().unwrap();

@@ -3,8 +3,8 @@
 //!
 //! In a cluster with keys, a certificate identifies the caller. Without keys, only the source
 //! address is known: configured ATMs get the peer role, configured servers get the server role, and
-//! other hosts are refused unless `atmd.toml` trusts them. Local users may always use the ATM's
-//! Unix socket.
+//! other hosts are refused unless `atmd.toml` trusts them. A privileged source port tells a host's
+//! daemon from its other users (ADR-0028). Local users may always use the ATM's Unix socket.
 
 mod budget;
 mod calls;
@@ -144,7 +144,9 @@ impl Access {
             checked.inspect_err(|status| audit_refusal(path, &visit.caller, status))?;
         let caller = match &visit.caller {
             Caller::User(name) => format!("{name} at {}", self.name),
-            caller @ (Caller::Host(_) | Caller::Certified(..)) => caller.to_string(),
+            caller @ (Caller::Host(_) | Caller::Unprivileged(_) | Caller::Certified(..)) => {
+                caller.to_string()
+            }
         };
         let needed = needed(path).filter(|_| unauthorized.is_none());
         let relayed_for = relayed_for.filter(|_| needed >= Some(Role::Viewer));
@@ -157,6 +159,8 @@ impl Access {
                 who.to_string()
             }
             (None, Caller::Host(_) | Caller::User(_)) => caller.clone(),
+            // Keep the other users of a host from spending the budget of its daemon.
+            (None, Caller::Unprivileged(_)) => format!("a user at {caller}"),
         };
         match unauthorized {
             Some(unauthorized) => drop(request.extensions_mut().insert(unauthorized)),
@@ -231,6 +235,18 @@ impl Access {
                 let why = format!("{who} at {address} may not do that: it takes the role {needed}");
                 return Err(Status::permission_denied(self.refuse(*address, why)));
             }
+            Caller::Unprivileged(address) if self.is_trusted(*address) => return Ok(None),
+            Caller::Unprivileged(address) => {
+                let why = if self.is_allowed(*address, needed, is_relayed) {
+                    format!(
+                        "a program at {address} called from a port above 1023, so it may be any \
+                         user's: if it is atmd, give it CAP_NET_BIND_SERVICE or a key"
+                    )
+                } else {
+                    self.refusal_reason(*address, needed)
+                };
+                return Err(Status::permission_denied(self.refuse(*address, why)));
+            }
             Caller::Host(address) => {
                 if self.is_allowed(*address, needed, is_relayed) {
                     return Ok(None);
@@ -254,7 +270,6 @@ impl Access {
 
     /// Returns true if the host at `address` may make the call without a certificate.
     fn is_allowed(&self, address: IpAddr, needed: Role, is_relayed: bool) -> bool {
-        let is_trusted = self.trusted.iter().any(|network| network.contains(address));
         let is_known = || match needed {
             Role::Peer => {
                 self.is_atm(address, &self.name)
@@ -270,7 +285,11 @@ impl Access {
                 is_relayed && self.is_atm(address, &self.name)
             }
         };
-        is_trusted || (!self.keyring.requires_tls() && is_known())
+        self.is_trusted(address) || (!self.keyring.requires_tls() && is_known())
+    }
+
+    fn is_trusted(&self, address: IpAddr) -> bool {
+        self.trusted.iter().any(|network| network.contains(address))
     }
 
     /// Explains why a host is refused and how to grant it access.
