@@ -38,6 +38,7 @@ mkdir dev/net dev/shm
 for device in null zero full random urandom tty net/tun; do
     cp -a "/dev/$device" "dev/$device"
 done
+chmod 666 dev/net/tun # As udev does.
 
 pivot_root . mnt
 cd /

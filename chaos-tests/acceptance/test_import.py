@@ -124,7 +124,11 @@ class InALab(unittest.TestCase):
         script.write_text(f'#!/bin/sh\necho "$@" >> {states}\n')
         script.chmod(0o755)
         states.touch()
+        # The script is in no directory that the lab allows, so it has to run as nobody.
+        folder.chmod(0o755)
+        states.chmod(0o666)
         source = config("import", "--from", "keepalived", "-", input=FARM % script).stdout
+        source = source.replace(f"Notify {script}", f"Notify {script} user=nobody")
         lab = self.enterContext(Lab(source.replace("<address>", "10.1.0.3 witness")))
         hosts = {lab.address(host): host for host in lab.hosts}
         for name in ("11", "12", "13"):

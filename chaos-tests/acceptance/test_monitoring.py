@@ -143,7 +143,7 @@ class Scene(unittest.TestCase):
 class Quiet(Scene):
     def test_no_alert_fires_while_clients_are_served(self):
         self.make_keys()
-        self.lab.apply("Notify /usr/bin/true events=all\n" + CONF)
+        self.lab.apply("Notify /usr/bin/true events=all user=nobody\n" + CONF)
         self.lab.atmctl("atm1", "failover")
         served, end = 0, time.monotonic() + QUIET_SECONDS
         while time.monotonic() < end:
@@ -225,7 +225,7 @@ class Faults(Scene):
         self.expect()
 
     def test_a_notify_program_fails(self):
-        self.lab.apply("Notify /usr/bin/false\n" + CONF)
+        self.lab.apply("Notify /usr/bin/false user=nobody\n" + CONF)
         alerts = [f"AtmNotifyFails instance={atm} result=failed" for atm in self.lab.atms]
         self.expect(*alerts)
         # A Prometheus that starts now never sees the counter grow.

@@ -50,7 +50,7 @@ class Relay:
 class Notify(unittest.TestCase):
     def setUp(self):
         self.lab = self.enterContext(Farm())
-        self.dir = self.lab.scratch
+        self.dir = self.lab.dir  # The lab allows the programs in this directory.
         self.relay = Relay()
         with self.lab.inside("client"):
             self.hook = self.enterContext(http.server.ThreadingHTTPServer((RECEIVER, 80), Hook))
@@ -93,7 +93,7 @@ class Notify(unittest.TestCase):
     def test_a_failed_service_and_a_failover_reach_both_receivers(self):
         lab, first, backups = self.lab, self.lab.active(), self.lab.backups()
         _, lines = read_blocks(PAGE, "Notify")
-        lines = lines.replace("/usr/share/atm/notify", str(self.dir))
+        lines = lines.replace("/etc/clusterserver/programs", str(self.dir))
         lab.apply(lines.replace("atm-script", "nobody") + CONF)
         # In keepalived, a script added by a reload was not called until the next failover:
         # https://github.com/acassen/keepalived/issues/1850

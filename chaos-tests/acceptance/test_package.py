@@ -30,7 +30,10 @@ CACHED = "iproute2 nftables procps ca-certificates dbus curl jq python3 keepaliv
 ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin", "DEBIAN_FRONTEND": "noninteractive"}
 FILE = "/etc/clusterserver/clusterserver.conf"
 SETTINGS = "/etc/clusterserver/atmd.toml"
+NOTIFY = "/etc/clusterserver/programs/notify"
 VIP = "10.1.0.100"
+# The user and the capabilities NET_BIND_SERVICE, NET_ADMIN, NET_RAW and BPF.
+UNPRIVILEGED = ["atmd", "0000008000003400"]
 MONITOR = "how-to/monitor.md"
 KEEPALIVED = "how-to/coming-from-keepalived.md"
 
@@ -153,6 +156,11 @@ class Machine:
     def status(self):
         return json.loads(self.sh("atmctl --output json status"))
 
+    def rights(self):
+        """Returns the daemon's user and its permitted capabilities."""
+        pid = self.unit("MainPID")
+        return self.sh(f"ps -o user= {pid}; sed -n s/^CapPrm://p /proc/{pid}/status").split()
+
     def upgrade(self):
         shutil.copy(NEWER, self.path("/root") / PACKAGE.name)
         self.sh(documented("Upgrade"))
@@ -225,9 +233,21 @@ class OneHost(unittest.TestCase):
         host.sh(documented("Start") + "\natmctl wait active")
         host.sh("runuser -u nobody -g atm atmctl status")
         self.assertIn("run as root", host.sh("! runuser -u atm-script atmctl status 2>&1"))
+        self.assertEqual(host.rights(), UNPRIVILEGED)
 
-        pid, settings = host.unit("MainPID"), host.path(SETTINGS).read_text()
+        # An older atmd ran as root, and has left its data to root.
+        settings = host.path(SETTINGS).read_text()
+        host.append(SETTINGS, 'user = "root"\n')
+        host.sh("systemctl stop atmd; chown -R root: /var/lib/atmd\n"
+                "systemctl start atmd; atmctl wait active")
+        self.assertEqual(host.rights()[0], "root")
+        host.path(SETTINGS).write_text(settings)
+
+        pid = host.unit("MainPID")
         host.upgrade()
+        host.sh("atmctl wait active")
+        self.assertEqual(host.rights(), UNPRIVILEGED)
+        self.assertEqual(host.sh("find /var/lib/atmd ! -user atmd"), "")
         self.assertNotIn(host.unit("MainPID"), [pid, "0"])
         self.assertEqual(host.path(SETTINGS).read_text(), settings)
 
@@ -265,9 +285,9 @@ class OneHost(unittest.TestCase):
             self.assertEqual((host.unit("ActiveState"), host.unit("NRestarts")), ("active", "0"))
 
         host.sh("systemctl stop atmd; rm -r /var/lib/atmd")
-        host.path("/root/notify").write_text('#!/bin/sh\nsleep 1; echo "$3" >> /root/states\n')
-        host.path(FILE).write_text("Notify /root/notify\n" + configuration(1))
-        host.sh("chmod +x notify; systemctl start atmd; atmctl wait active")
+        host.path(NOTIFY).write_text('#!/bin/sh\nsleep 1; echo "$3" >> /root/states\n')
+        host.path(FILE).write_text(f"Notify {NOTIFY}\n" + configuration(1))
+        host.sh(f"chmod +x {NOTIFY}; systemctl start atmd; atmctl wait active")
 
         # https://github.com/haproxy/haproxy/issues/538
         with self.subTest("the reload of a broken file fails visibly, and changes nothing"):
@@ -311,6 +331,12 @@ class OneHost(unittest.TestCase):
             wait_for("another atmd", lambda: host.unit("MainPID") not in [pid, "0"])
             host.sh("atmctl wait active")
 
+        with self.subTest("and after a crash of its helper"):
+            pid = host.unit("MainPID")
+            host.sh("kill -9 $(pgrep --exact atmd-helper)")
+            wait_for("another atmd", lambda: host.unit("MainPID") not in [pid, "0"])
+            host.sh("atmctl wait active")
+
 
 class Container(unittest.TestCase):
     def test_the_image_serves_with_the_rights_of_its_label(self):
@@ -320,6 +346,9 @@ class Container(unittest.TestCase):
             (files / folder).mkdir(parents=True)
         shutil.copy(PACKAGE, files / "target/debian")
         recipe = (ROOT / "packaging/Containerfile").read_text()
+        # A container gets the mode of the host's device, and this machine may have no udev.
+        run("mknod", "--mode=666", lab.scratch / "tun", "c", 10, 200)
+        recipe = recipe.replace("--device ", f"--device {lab.scratch}/tun:")
         for name, text in {
             "packaging/Containerfile": recipe.replace(" /etc/clusterserver:", f" {files}:"),
             "clusterserver.conf": configuration(1),
@@ -346,6 +375,7 @@ class Container(unittest.TestCase):
         serve(lab, "atm1", files)
         self.assertIn("eth0", wait_for("an answer", lambda: fetch(lab, f"{VIP}/atmd.toml")))
         self.assertIn("web1", sh(f"podman exec atmd atmctl wait ok\n{show}"))
+        self.assertEqual(sh("podman exec atmd ps -o user= -C atmd").split(), ["root", "atmd"])
         self.assertEqual(sh("podman stop atmd >&2; podman wait atmd"), "0\n")
 
 
@@ -490,7 +520,7 @@ class WebFarm(unittest.TestCase):
         notified = time.monotonic()
         self.assertEqual(self.hosts[successor].status()["active"], successor)
         # The webhook ran as a separate unit and got this JSON on its standard input.
-        self.hosts[successor].sh("journalctl | grep 'Started run-.*notify/webhook.* MASTER'")
+        self.hosts[successor].sh("journalctl | grep 'Started run-.*programs/webhook.* MASTER'")
         subject = f"[ATMs] {successor} is active"
         wait_for("the mail", lambda: any(subject in mail["Subject"] for mail in self.relay.mails))
         wait_for("an answer after the failover", lambda: fetch(lab, VIP))

@@ -1,11 +1,11 @@
 //! Loads clusterserver.conf: validates it, resolves its host names, and finds this host's roles.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use conf::{Config, Diagnostic, PrefixLength, Severity};
 use futures_util::future::join_all;
@@ -19,7 +19,7 @@ use tokio::net::lookup_host;
 use tokio::time::{Instant, timeout_at};
 use tracing::warn;
 
-use crate::host::Host;
+use crate::host::{Host, helper};
 
 /// A host name that does not resolve within this time is treated as unknown.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -65,7 +65,7 @@ pub(crate) enum ClusterFileError {
 impl ClusterFile {
     /// Reads and validates a file, resolves its host names, and logs any warnings.
     pub(crate) async fn load(path: &Path) -> Result<Self, ClusterFileError> {
-        let bytes = fs::read(path).map_err(|source| ClusterFileError::Read {
+        let bytes = helper::read_file(path).map_err(|source| ClusterFileError::Read {
             path: path.to_owned(),
             source,
         })?;

@@ -22,8 +22,8 @@ mod timing;
 mod vip;
 
 pub use app::{
-    App, AtmView, Failure, GroupMember, Hangup, RaftRole, hangup, run_as_first_process,
-    run_process, stop_signals,
+    App, AtmView, Failure, GroupMember, Hangup, RaftRole, drop_root, hangup, helper_failure,
+    run_as_first_process, run_helper, run_process, stop_signals,
 };
 pub use host::realtime::runtime;
 pub use host::{

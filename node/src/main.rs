@@ -34,6 +34,9 @@ struct Args {
     /// Remove the server network settings that a killed atmd left on this host
     #[arg(long, conflicts_with = "check")]
     clean_up: bool,
+    /// Run as the privileged helper of the atmd on standard input
+    #[arg(long, hide = true)]
+    helper: bool,
 }
 
 fn main() -> ExitCode {
@@ -51,6 +54,13 @@ fn try_main(args: &Args) -> Result<(), Failure> {
     umask(umask(others) | others);
     let mut settings = Settings::load(&args.config)?;
     settings.name = args.name.clone().or(settings.name);
+    if args.helper {
+        return node::run_helper(settings, &args.config);
+    }
+    // These two leave the data directory as it is, and a reload needs root for the admin socket.
+    if !args.check && !args.reload {
+        node::drop_root(&settings)?;
+    }
     let runtime = node::runtime().map_err(Failure::runtime)?;
     runtime.block_on(async {
         if args.check {
@@ -75,11 +85,16 @@ fn try_main(args: &Args) -> Result<(), Failure> {
         app.reload_at(hangup);
         // These notifications have no effect outside systemd.
         let _ = sd_notify::notify(&[NotifyState::Ready]);
+        let mut outcome = Ok(());
         app.run(async {
-            stop.await;
+            tokio::select! {
+                () = stop => {}
+                failure = node::helper_failure() => outcome = Err(failure),
+            }
             let _ = sd_notify::notify(&[NotifyState::Stopping]);
         })
-        .await
+        .await?;
+        outcome
     })
 }
 

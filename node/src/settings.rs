@@ -10,6 +10,7 @@ use dataplane::OffloadMode;
 use model::Prefix;
 use serde::Deserialize;
 
+use crate::host::helper;
 use crate::rules::{Rule, Rules};
 
 /// The path used unless `--config` is given.
@@ -64,6 +65,15 @@ pub struct Settings {
     /// Networks whose hosts get full access on `peer_listen` without a certificate.
     #[serde(default, deserialize_with = "parsed::<Prefix, Vec<Prefix>, _>")]
     pub trust: Vec<Prefix>,
+    /// The user that `atmd` becomes if root starts it. If unset, that is `atmd`, provided that the
+    /// host has such a user.
+    pub user: Option<String>,
+    /// The programs, and the directories of programs, that clusterserver.conf may run as any user.
+    #[serde(default = "default_programs")]
+    pub programs: Vec<PathBuf>,
+    /// The files, and the directories of files, that `agent-login=` may name.
+    #[serde(default = "default_logins")]
+    pub logins: Vec<PathBuf>,
     /// The real-time priority of the threads that failover depends on. If unset, they use normal
     /// scheduling.
     pub realtime: Option<RealtimePriority>,
@@ -219,6 +229,14 @@ fn default_key() -> PathBuf {
     "/etc/clusterserver/cluster.key".into()
 }
 
+fn default_programs() -> Vec<PathBuf> {
+    vec!["/etc/clusterserver/programs".into()]
+}
+
+fn default_logins() -> Vec<PathBuf> {
+    vec!["/etc/clusterserver/logins".into()]
+}
+
 fn default_admin_socket() -> PathBuf {
     "/run/atmd/admin.sock".into()
 }
@@ -259,7 +277,8 @@ impl Settings {
     ///
     /// Fails if the file cannot be read or parsed, or if a value is invalid.
     pub fn load(path: &Path) -> Result<Self, SettingsError> {
-        let text = std::fs::read_to_string(path).map_err(|source| SettingsError::Read {
+        let text = helper::read_file(path).and_then(|bytes| io::read_to_string(&bytes[..]));
+        let text = text.map_err(|source| SettingsError::Read {
             path: path.to_owned(),
             source,
         })?;
@@ -292,6 +311,11 @@ impl Settings {
         }
         if self.peer_listen.port() == 0 {
             return Err("peer_listen cannot have port 0: other hosts must know the port".into());
+        }
+        for (key, paths) in [("programs", &self.programs), ("logins", &self.logins)] {
+            if let Some(path) = paths.iter().find(|path| !path.is_absolute()) {
+                return Err(format!("{key}: {path:?} must be an absolute path"));
+            }
         }
         tracing_subscriber::EnvFilter::try_new(&self.log)
             .map_err(|error| format!("log = \"{}\": {error}", self.log))?;
@@ -331,6 +355,8 @@ mod tests {
             ("interfaces = 3", "a list"),
             ("interface = \"eth0\"\ninterfaces = [\"eth1\"]", "duplicate"),
             ("peer_listen = \"0.0.0.0:0\"", "port 0"),
+            ("programs = [\"bin\"]", "absolute"),
+            ("logins = [\"\"]", "absolute"),
             ("access = [\"permit all\"]", "allow ADDRESS"),
             ("trust = [\"10.1.0.0/33\"]", "0 to 32"),
             ("interface = \"eth0\"\nrealtime = 0", "1 to 50"),

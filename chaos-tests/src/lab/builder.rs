@@ -327,6 +327,21 @@ impl Builder {
                 {
                     toml += &format!("offload = {offload:?}\n");
                 }
+                // Stay root even if this machine has the package's user, and accept the programs
+                // and logins that a test puts into the lab's directory.
+                let files = format!(
+                    "[{:?}]",
+                    Path::new(&*dir).parent().unwrap_or(Path::new("/"))
+                );
+                for (key, value) in [
+                    ("user", "\"root\""),
+                    ("programs", files.as_str()),
+                    ("logins", files.as_str()),
+                ] {
+                    if !self.settings.lines().any(|line| line.starts_with(key)) {
+                        toml += &format!("{key} = {value}\n");
+                    }
+                }
                 write(
                     &Path::new(&*dir).join("atmd.toml"),
                     &(toml + &self.settings),

@@ -113,7 +113,7 @@ fn write_notify(root: &Statement) -> String {
             };
             notify.remark(
                 "Changed: Notify always passes INSTANCE, the name of the AtmPool, the state and \
-                 100. It runs as root unless it has user=.",
+                 100. It runs as root unless it has user=, and `programs` in atmd.toml must allow it.",
             );
             let user = parse_name(notify.word(2)).or(inherit(&globals, "script_user", parse_name));
             let user = user.map(|user| format!(" user={user}")).unwrap_or_default();

@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 const BYTES_MAX: usize = 255;
 
 /// A user name and password.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Login {
     name: String,
     password: String,

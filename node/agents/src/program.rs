@@ -17,6 +17,7 @@ use std::thread;
 use std::time::Duration;
 
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
+use serde::{Deserialize, Serialize};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncReadExt as _, Interest};
 use tokio::net::unix::pipe;
@@ -34,7 +35,7 @@ use crate::text::quoted;
 const REAP_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Resource limits for an external program.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramLimits {
     /// The maximum run time.
     pub time: Duration,
@@ -55,7 +56,7 @@ impl ProgramLimits {
 }
 
 /// A program's standard output and standard error, interleaved as written.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Output {
     /// The output, truncated to `ProgramLimits::output_bytes`.
     pub bytes: Vec<u8>,
@@ -64,7 +65,7 @@ pub struct Output {
 }
 
 /// The result of running a program. Displays as one line.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub enum ProgramExit {
     /// The program exited. Status 0 means that the service is healthy.
     Exited { code: i32, output: Output },
@@ -73,6 +74,7 @@ pub enum ProgramExit {
     /// The program was killed at the time limit.
     TimedOut { output: Output },
     /// The program could not be started or monitored.
+    #[serde(skip)]
     NotStarted(io::Error),
 }
 
@@ -124,29 +126,30 @@ pub async fn run(
     target: &Target,
     limits: &ProgramLimits,
 ) -> ProgramExit {
-    let arguments = vec![
-        target.address.to_string(),
-        target.port.to_string(),
-        target.transport.socktype().to_string(),
-    ];
-    run_with(
-        program,
-        rights,
-        Call {
-            arguments,
-            input: String::new(),
-        },
-        limits,
-    )
-    .await
+    run_with(program, rights, Call::for_target(target), limits).await
 }
 
 /// The arguments and input for a program.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Call {
     pub arguments: Vec<String>,
     /// The standard input. Must not exceed 4096 bytes, the minimum capacity of a pipe (pipe(7)).
     pub input: String,
+}
+
+impl Call {
+    /// Returns the call `<ip> <port> <socktype>`, without input.
+    #[must_use]
+    pub fn for_target(target: &Target) -> Self {
+        Self {
+            arguments: vec![
+                target.address.to_string(),
+                target.port.to_string(),
+                target.transport.socktype().to_string(),
+            ],
+            input: String::new(),
+        }
+    }
 }
 
 /// Like [`run`], but with arbitrary arguments and input.

@@ -59,6 +59,10 @@ pub(super) async fn apply_config(
         convert::general_warning("witness-after-restart", what)
     }));
     warnings.extend(missing_programs(node, &file.config).await);
+    warnings.extend(node.programs.refusals(&file.config).into_iter().map(|why| {
+        let what = format!("{} will not use {why}", node.local.name);
+        convert::general_warning("not-allowed", what)
+    }));
     let current = node.read(|state| {
         state
             .versions()

@@ -313,7 +313,7 @@ impl Reloader {
         let mut tracked = self.tracked.lock().await;
         let path = self.settings.cluster_config.clone();
         let name = path.display().to_string();
-        let bytes = host::blocking(&*self.host, move || fs::read(path)).await;
+        let bytes = host::blocking(&*self.host, move || host::helper::read_file(&path)).await;
         let bytes = bytes.flatten();
         let bytes = bytes.map_err(|error| FileError::Unreadable(error.to_string()))?;
         tracked.file.take_if(|(known, _)| *known != bytes);

@@ -12,6 +12,7 @@ use crate::cluster::peer::identity::DataDirError;
 use crate::cluster::raft::{SnapshotError, StoreError};
 use crate::cluster_file::ClusterFileError;
 use crate::host::realtime::RealtimeError;
+use crate::host::user::UserError;
 use crate::real_server::agent::ServerError;
 use crate::real_server::role::ServerRoleError;
 use crate::settings::SettingsError;
@@ -51,6 +52,7 @@ pub(crate) enum ExitReason {
     Engine(dataplane::StartError),
     Bootstrap(BootstrapError),
     Realtime(RealtimeError),
+    User(UserError),
     ServerRole(ServerRoleError),
     /// Threads or signal handlers could not be set up.
     Runtime(io::Error),
@@ -124,6 +126,7 @@ impl ExitReason {
             }
             Self::Listen(_, source) if source.kind() == io::ErrorKind::PermissionDenied => 77,
             Self::Engine(dataplane::StartError::NotPermitted) | Self::Realtime(_) => 77,
+            Self::User(error) => error.exit_code(),
             Self::ServerRole(error) => error.exit_code(),
             Self::DataDir(_) | Self::Listen(..) | Self::Engine(_) => 69,
             Self::StillServed(..) | Self::NotProbed(..) | Self::NoAddress => 69,
@@ -196,6 +199,7 @@ impl fmt::Display for ExitReason {
             Self::Key(path, error) => f.write_str(&error.in_file(path)),
             Self::Engine(error) => with_causes(f, error),
             Self::Bootstrap(error) => with_causes(f, error),
+            Self::User(error) => with_causes(f, error),
             Self::Realtime(error) => with_causes(f, error),
             Self::ServerRole(error) => with_causes(f, error),
             Self::Runtime(error) => write!(f, "cannot set up threads or signal handlers: {error}"),
@@ -235,5 +239,6 @@ failure_from!(
     Engine(dataplane::StartError),
     Bootstrap(BootstrapError),
     Realtime(RealtimeError),
+    User(UserError),
     ServerRole(ServerRoleError),
 );

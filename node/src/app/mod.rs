@@ -30,7 +30,9 @@ use atm_role::{AtmRole, Prepared};
 use failure::ExitReason;
 pub use failure::Failure;
 pub use init::run_as_first_process;
-pub use process::{Hangup, hangup, run_process, stop_signals};
+pub use process::{
+    Hangup, drop_root, hangup, helper_failure, run_helper, run_process, stop_signals,
+};
 pub use view::{AtmView, GroupMember, RaftRole};
 
 /// The running daemon.

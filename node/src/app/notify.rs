@@ -5,12 +5,11 @@
 //! current one.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use agents::program::{self, Call, Privileges, ProgramExit, ProgramLimits};
+use agents::program::{Call, Privileges, ProgramExit, ProgramLimits};
 use conf::Config;
 use model::health::ClusterEvent;
 use model::ids::Epoch;
@@ -22,6 +21,7 @@ use tracing::warn;
 
 use crate::api::{self, NotifyCounters};
 use crate::cluster::Node;
+use crate::host::Run;
 
 /// The lease is polled at this interval, because its expiry wakes no task.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -214,13 +214,15 @@ impl Notifier {
             let role = queue.waiting.iter().position(|(state, _)| *state != EVENT);
             if let Some((_, call)) = queue.waiting.remove(role.unwrap_or(0)) {
                 queue.is_running = true;
-                let (rights, program) = (Privileges::Full(program.1.clone()), program.clone());
-                self.running.spawn(async move {
-                    let limits = ProgramLimits::within(RUN_MAX);
-                    let ended =
-                        program::run_with(Path::new(&program.0), &rights, call, &limits).await;
-                    (program, ended)
-                });
+                let (programs, program) = (self.node.programs.clone(), program.clone());
+                let run = Run {
+                    path: program.0.clone(),
+                    rights: Privileges::Full(program.1.clone()),
+                    call,
+                    limits: ProgramLimits::within(RUN_MAX),
+                };
+                self.running
+                    .spawn(async move { (program, programs.run(run).await) });
             }
         }
     }

@@ -12,7 +12,9 @@ use std::thread;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::app::Failure;
-use crate::host::raise_descriptors_max;
+use crate::host::user::{self, UserError};
+use crate::host::{helper, raise_descriptors_max};
+use crate::settings::Settings;
 use crate::telemetry::{flush, print_line};
 
 /// `EX_SOFTWARE` in sysexits.h.
@@ -58,6 +60,29 @@ fn restore_name() {
         // The name matters only to monitoring tools.
         let _ = rustix::thread::set_name(&name);
     }
+}
+
+/// Gives up root if the settings name another user. The process then starts again as that user,
+/// and this call returns there (ADR-0028). Call this before starting any thread.
+///
+/// # Errors
+/// Fails if the user does not exist, or cannot be given the data directory or the capabilities.
+pub fn drop_root(settings: &Settings) -> Result<(), Failure> {
+    Ok(user::drop_root(settings)?)
+}
+
+/// Runs as the helper that [`drop_root`] starts, until the daemon has exited. `path` is the file
+/// that the settings came from.
+///
+/// # Errors
+/// Fails if standard input is not the socket to the daemon.
+pub fn run_helper(settings: Settings, path: &Path) -> Result<(), Failure> {
+    Ok(helper::serve(settings, path).map_err(UserError::Helper)?)
+}
+
+/// Waits until the helper has exited. Never returns in a process without a helper.
+pub async fn helper_failure() -> Failure {
+    UserError::Helper(helper::ended().await).into()
 }
 
 /// A stream of SIGHUP signals.

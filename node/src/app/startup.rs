@@ -43,7 +43,7 @@ use crate::cluster_file::{ClusterFile, peer_addrs_of};
 use crate::forwarding::replicator;
 use crate::health::self_check;
 use crate::health::{self, HealthView, REPORTS_MAX};
-use crate::host::{Host, Keyring, Listener};
+use crate::host::{Host, Keyring, Listener, Programs};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::{Timing, unix_ms};
 use crate::vip::failover::{self, SwitchoverRequest};
@@ -204,6 +204,14 @@ impl Startup {
             let (name, trusted) = (&shared.name, trusted.collect::<Vec<_>>().join(", "));
             let warning = format!("{name} lets {trusted} do everything without a key");
             readiness.notice("trust", [warning].into());
+        }
+        if !shared.keyring.requires_tls() && !shared.host.reserves_low_ports() {
+            let warning = format!(
+                "every user on {} can act as an ATM: create keys, or set \
+                 net.ipv4.ip_unprivileged_port_start to 1024; then restart its atmd",
+                shared.name
+            );
+            readiness.notice("ports", [warning].into());
         }
         let (health, health_service) = tonic_health::server::health_reporter();
         health
@@ -369,6 +377,7 @@ impl Startup {
             timing,
             is_portless: file.has_witness(&self.shared.name),
             clock: host.clock(),
+            programs: Programs::new(&self.shared.settings),
             stop: self.stop.clone(),
         };
         Ok((Arc::new(node), pause))

@@ -19,6 +19,7 @@ use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::raft::{LogStore, Raft, StateMachine, WhyElected};
 use crate::cluster::rpc::channels::Channels;
+use crate::host::Programs;
 use crate::timing::{Timing, unix_ms};
 
 /// The timeout for committing an entry to the event log. A lost entry is harmless.
@@ -44,6 +45,7 @@ pub(crate) struct Node {
     /// True if the process started as a witness and therefore has no packet port.
     pub(crate) is_portless: bool,
     pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) programs: Programs,
     /// Cancelled when the process shuts down.
     pub(crate) stop: CancellationToken,
 }

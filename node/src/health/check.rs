@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::path::Path;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use agents::program::{self, Privileges, ProgramExit};
-use agents::{Login, Options, Tls, Transport};
+use agents::program::{Call, Privileges, ProgramExit, ProgramLimits};
+use agents::{Options, Tls, Transport};
 use conf::{Agent, CheckTls, Program, Protocol, is_built_in_program};
 use dataplane::ProbePath;
 use model::health::{Check, CheckSpec};
@@ -17,7 +16,7 @@ use tokio::sync::Semaphore;
 
 use super::error::{CheckError, Reason};
 use super::ping::Pinger;
-use crate::host;
+use crate::host::{self, Programs, Run};
 
 /// The maximum number of concurrent built-in checks in each of the two pools, for responsive and
 /// for slow targets. Checking 10,000 services every 30 s starts 333 checks per second, and the
@@ -40,7 +39,8 @@ const RECREATE_AFTER: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub(super) struct Checks {
     own: CheckSlots,
-    programs: CheckSlots,
+    external: CheckSlots,
+    programs: Programs,
     pinger: Pinger,
     /// This host's own addresses.
     addresses: Vec<IpAddr>,
@@ -121,11 +121,12 @@ enum Runner<'t> {
 }
 
 impl Checks {
-    pub(super) fn new(addresses: Vec<IpAddr>, open_path: OpenPath) -> Self {
+    pub(super) fn new(addresses: Vec<IpAddr>, open_path: OpenPath, programs: Programs) -> Self {
         let descriptors = host::descriptors_max() / DESCRIPTORS_PART;
         Self {
             own: CheckSlots::new(descriptors.clamp(1, CHECKS_MAX)),
-            programs: CheckSlots::new(PROGRAMS_MAX),
+            external: CheckSlots::new(PROGRAMS_MAX),
+            programs,
             pinger: Pinger::default(),
             addresses,
             open_path,
@@ -305,7 +306,7 @@ impl Checks {
             Runner::Agent(agent, mut options) => {
                 if let Some(path) = login(&spec.check) {
                     // Read the file each time, so that a new password needs no reload.
-                    let found = Login::read(Path::new(path));
+                    let found = self.programs.read_login(path).await;
                     let found = found.map_err(|error| {
                         let (path, error) = (path.to_owned(), error.to_string());
                         CheckError::Local(Reason::LoginUnreadable { path, error })
@@ -324,10 +325,13 @@ impl Checks {
                 })
             }
             Runner::Program(Program { path, user }) => {
-                let limits = program::ProgramLimits::within(time);
-                let rights = Privileges::Restricted(user.clone());
-                let run = program::run(Path::new(path), &rights, &at, &limits);
-                let ended = self.programs.within(time, is_slow, run).await;
+                let run = self.programs.run(Run {
+                    path: path.clone(),
+                    rights: Privileges::Restricted(user.clone()),
+                    call: Call::for_target(&at),
+                    limits: ProgramLimits::within(time),
+                });
+                let ended = self.external.within(time, is_slow, run).await;
                 let path = path.clone();
                 match &ended {
                     _ if ended.is_healthy() => Ok(()),
@@ -586,6 +590,11 @@ mod tests {
         }
     }
 
+    fn programs() -> Programs {
+        let settings = "programs = ['/does/not']\nlogins = ['/does/not']";
+        Programs::new(&toml::from_str(settings).unwrap())
+    }
+
     fn local(check: Check, vip: Option<IpAddr>) -> CheckSpec {
         CheckSpec {
             address: std::net::Ipv4Addr::LOCALHOST.into(),
@@ -613,7 +622,7 @@ mod tests {
             ),
         ] {
             let open = || Err(io::Error::other("no TUN"));
-            let checks = Checks::new(vec![own], Arc::new(open));
+            let checks = Checks::new(vec![own], Arc::new(open), programs());
             assert_eq!(checks.probe_path_error(), None);
             assert_eq!(
                 checks.check(&service, &mut History::default()).await,
@@ -629,7 +638,11 @@ mod tests {
         if let Check::Agent { options, .. } = &mut check {
             options.login = Some("/does/not/exist".to_owned());
         }
-        let checks = Checks::new(Vec::new(), Arc::new(|| unreachable!("no VIP is asked")));
+        let checks = Checks::new(
+            Vec::new(),
+            Arc::new(|| unreachable!("no VIP is asked")),
+            programs(),
+        );
         let outcome = checks
             .check(&local(check, None), &mut History::default())
             .await;
@@ -643,7 +656,11 @@ mod tests {
     async fn a_program_that_is_missing_says_nothing_about_a_service() {
         let missing = Some("/does/not/exist");
         let check = agent_check(Agent::User("mine".to_owned()), missing, 80, None);
-        let checks = Checks::new(Vec::new(), Arc::new(|| unreachable!("no VIP is asked")));
+        let checks = Checks::new(
+            Vec::new(),
+            Arc::new(|| unreachable!("no VIP is asked")),
+            programs(),
+        );
         let outcome = checks
             .check(&local(check, None), &mut History::default())
             .await;

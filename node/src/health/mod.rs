@@ -182,7 +182,12 @@ pub(crate) async fn run(
     let mut state_watches = node.state_machine.watch();
     let now = tokio::time::Instant::now();
     let mut task = HealthTask {
-        prober: Prober::new(node.id.0, dataplane, Arc::clone(&node.clock)),
+        prober: Prober::new(
+            node.id.0,
+            dataplane,
+            Arc::clone(&node.clock),
+            node.programs.clone(),
+        ),
         scripts: Scripts::default(),
         fresh_for: BTreeMap::new(),
         isolated_since: None,
@@ -353,7 +358,11 @@ impl HealthTask {
                 Some(format!("{name} cannot check {what}{more}: {reason}"))
             };
             let unable = reasons.into_iter().filter_map(notice);
-            unable.chain(probe_path_error).collect()
+            // A script may not be due for months, so report now that it would not run.
+            let current = state.current().into_iter();
+            let refused = current.flat_map(|current| self.node.programs.refusals(&current.config));
+            let refused = refused.map(|why| format!("{name} will not use {why}"));
+            unable.chain(probe_path_error).chain(refused).collect()
         });
         self.node.local.readiness.notice("checks", notices);
     }
@@ -601,7 +610,7 @@ impl HealthTask {
                 if let Some(wanted) = wanted
                     && wanted.begun.is_some_and(|begun| begun.node == self.node.id)
                 {
-                    self.scripts.start(*run, &wanted);
+                    self.scripts.start(*run, &wanted, &self.node.programs);
                 }
             }
             _ => {}

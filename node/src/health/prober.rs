@@ -17,6 +17,7 @@ use tokio::time::MissedTickBehavior;
 use super::check::{Checks, History, phase};
 use super::error::{CheckError, Reason};
 use crate::forwarding::dataplane::Dataplane;
+use crate::host::Programs;
 
 /// The capacity of the result queue. Checks wait while it is full.
 const RESULTS_MAX: usize = 256;
@@ -52,11 +53,16 @@ struct LastCheck {
 }
 
 impl Prober {
-    pub(super) fn new(me: u64, dataplane: Arc<Dataplane>, clock: Arc<dyn Clock>) -> Self {
+    pub(super) fn new(
+        me: u64,
+        dataplane: Arc<Dataplane>,
+        clock: Arc<dyn Clock>,
+        programs: Programs,
+    ) -> Self {
         let (sender, results) = mpsc::channel(RESULTS_MAX);
         let own = dataplane.sends_from();
         Self {
-            checks: Checks::new(own, Arc::new(move || dataplane.probe_path())),
+            checks: Checks::new(own, Arc::new(move || dataplane.probe_path()), programs),
             me,
             tasks: JoinSet::new(),
             running: BTreeMap::new(),

@@ -5,10 +5,9 @@
 //! switchover during a script therefore does not start it a second time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::time::Duration;
 
-use agents::program::{self, Privileges, ProgramLimits};
+use agents::program::{Call, Privileges, ProgramLimits};
 use model::Instant;
 use model::health::ScriptRun;
 use model::health::judge::GRACE;
@@ -17,6 +16,7 @@ use tokio::task::{self, JoinSet};
 use tracing::{info, warn};
 
 use super::check::agent_target;
+use crate::host::{Programs, Run};
 
 /// The timeout for a script, long enough to restart a service and wait for it to come up.
 const TIME_MAX: Duration = Duration::from_secs(60);
@@ -156,17 +156,21 @@ impl Scripts {
     }
 
     /// Starts a script after its `Begin` step has been committed.
-    pub(super) fn start(&mut self, number: u64, run: &ScriptRun) {
+    pub(super) fn start(&mut self, number: u64, run: &ScriptRun, programs: &Programs) {
         if self.mine.contains_key(&number) {
             return;
         }
-        let run = run.clone();
+        let (run, programs) = (run.clone(), programs.clone());
         self.spawn(number, async move {
             let target = agent_target(run.address, run.port, run.protocol);
-            let limits = ProgramLimits::within(TIME_MAX);
-            let rights = Privileges::Full(run.program.user);
             let (program, server, service) = (run.program.path, run.server, run.service);
-            let ended = program::run(Path::new(&program), &rights, &target, &limits).await;
+            let script = Run {
+                path: program.clone(),
+                rights: Privileges::Full(run.program.user),
+                call: Call::for_target(&target),
+                limits: ProgramLimits::within(TIME_MAX),
+            };
+            let ended = programs.run(script).await;
             if ended.is_healthy() {
                 info!(program, server, service, up = run.up, %ended, "script ended");
             } else {

@@ -8,23 +8,29 @@ use rustix::thread::{
     set_capabilities,
 };
 
+use crate::settings::Settings;
 use crate::telemetry::print_line;
 
-/// The capabilities that `atmd` keeps for its whole life, because it may reinitialize at any time.
-/// Must match the list in `packaging/atmd.service`.
-const NEEDED: [CapabilitySet; 10] = [
+/// The capabilities that the daemon keeps for its whole life, because it may reinitialize at any
+/// time.
+const FOR_DAEMON: [CapabilitySet; 4] = [
     // Configures interfaces, routes, tunnels, nftables and /proc/sys/net.
     CapabilitySet::NET_ADMIN,
     // Opens packet sockets and sends pings.
     CapabilitySet::NET_RAW,
     // Loads the BPF program that enforces the lease (ADR-0006).
     CapabilitySet::BPF,
-    // Allows a `peer_listen` port below 1024.
+    // Allows ports below 1024: the console's, and the source ports in a cluster without keys.
     CapabilitySet::NET_BIND_SERVICE,
+];
+
+/// The capabilities that `atmd` needs besides [`FOR_DAEMON`]. Together they must match the list in
+/// `packaging/atmd.service`.
+const OTHERS: [CapabilitySet; 6] = [
     // Needed for the `realtime` and `lock_memory` settings.
     CapabilitySet::SYS_NICE,
     CapabilitySet::IPC_LOCK,
-    // Sets the group of the admin socket.
+    // Sets the group of the admin socket, and the owner of the data directory.
     CapabilitySet::CHOWN,
     // Needed to run external programs as other users, and to kill them on timeout.
     CapabilitySet::SETUID,
@@ -32,8 +38,20 @@ const NEEDED: [CapabilitySet; 10] = [
     CapabilitySet::KILL,
 ];
 
-/// Permanently drops all capabilities except [`NEEDED`]. Call this before starting any thread,
-/// because capabilities are per thread and are inherited when a thread starts.
+fn needed() -> CapabilitySet {
+    FOR_DAEMON.into_iter().chain(OTHERS).collect()
+}
+
+/// Returns the capabilities that the daemon keeps when it gives up root.
+pub(super) fn for_daemon(settings: &Settings) -> CapabilitySet {
+    let mut kept: CapabilitySet = FOR_DAEMON.into_iter().collect();
+    kept.set(CapabilitySet::SYS_NICE, settings.realtime.is_some());
+    kept.set(CapabilitySet::IPC_LOCK, settings.lock_memory);
+    kept
+}
+
+/// Permanently drops the capabilities that `atmd` never needs. Call this before starting any
+/// thread, because capabilities are per thread and are inherited when a thread starts.
 pub(crate) fn drop_capabilities() {
     // Child programs that run as root get the whole bounding set, and scripts may need any
     // capability to restart services. So shrink the bounding set only if scripts run in their own
@@ -46,7 +64,7 @@ pub(crate) fn drop_capabilities() {
 }
 
 fn drop_others(for_programs_too: bool) -> io::Result<()> {
-    let needed: CapabilitySet = NEEDED.into_iter().collect();
+    let needed = needed();
     let held = capabilities(None)?;
     if for_programs_too && held.effective.contains(CapabilitySet::SETPCAP) {
         let others = held.permitted.difference(needed).bits();
@@ -83,7 +101,7 @@ mod tests {
             .flat_map(str::split_whitespace)
             .map(str::to_owned)
             .collect();
-        let needed = NEEDED.iter().flat_map(CapabilitySet::iter_names);
+        let needed = needed().iter_names();
         let needed: BTreeSet<_> = needed.map(|(name, _)| format!("CAP_{name}")).collect();
         assert_eq!(allowed, needed);
     }
@@ -102,7 +120,7 @@ mod tests {
     fn root_keeps_what_the_daemon_needs_and_its_programs_get_no_more() {
         // Capabilities are per thread, so using a new thread leaves other tests unaffected.
         let test = thread::spawn(|| {
-            let needed: CapabilitySet = NEEDED.into_iter().collect();
+            let needed = needed();
             let before = capabilities(None).unwrap();
             if !before.effective.contains(needed | CapabilitySet::SETPCAP) {
                 let _ = writeln!(io::stderr(), "skipped: only root has something to give up");

@@ -14,6 +14,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 use trust::{KeyError, Keys, Role};
 
+use super::helper;
+
 /// The interval between checks of the key file.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -174,12 +176,15 @@ impl KeyringInner {
 
     fn file(&self) -> Option<(u64, i64, i64)> {
         let mark = |file: Metadata| (file.ino(), file.ctime(), file.ctime_nsec());
-        self.path.metadata().ok().map(mark)
+        // The daemon's user may not be allowed into the file's directory.
+        let opened = |_| helper::open_file(&self.path)?.metadata();
+        self.path.metadata().or_else(opened).ok().map(mark)
     }
 
     fn read(&self) -> Result<LoadedKeys, KeyError> {
         let file = self.file();
-        match Keys::read(&self.path, self.role, &self.name) {
+        let opened = helper::open_file(&self.path);
+        match Keys::read_opened(opened, &self.path, self.role, &self.name) {
             Ok(Keys { own, .. })
                 if own.identity.as_ref().map(|who| who.role) != Some(self.role) =>
             {

@@ -22,8 +22,7 @@ use super::firewall::KernelFirewall;
 use super::listener::PeerListener;
 use super::log_disk::Fjall;
 use super::routing::RouteMonitor;
-use super::socket::Socket;
-use super::{Host, HostFirewall, Listener, LogDisk, Routes, connector};
+use super::{Host, HostFirewall, Listener, LogDisk, Routes, connector, helper};
 use crate::rules::Rules;
 
 /// The Linux machine that the daemon runs on.
@@ -73,9 +72,15 @@ impl Host for Linux {
         })
     }
 
+    fn reserves_low_ports(&self) -> bool {
+        let start = std::fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start");
+        let start = start.ok().and_then(|text| text.trim().parse::<u16>().ok());
+        start.is_none_or(|start| start > *connector::PRIVILEGED_PORTS.end())
+    }
+
     fn listen_unix<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
-            let listener: Box<dyn Listener> = Box::new(Socket::open(path).await?);
+            let listener: Box<dyn Listener> = Box::new(helper::open_socket(path).await?);
             Ok(listener)
         })
     }

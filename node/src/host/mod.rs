@@ -9,15 +9,18 @@ mod connector;
 pub(crate) mod filter;
 mod firewall;
 pub(crate) mod hairpin_routes;
+pub(crate) mod helper;
 mod keyring;
 mod linux;
 pub(crate) mod listener;
 mod log_disk;
+mod programs;
 mod rate_limit;
 pub(crate) mod realtime;
 pub(crate) mod routing;
 mod socket;
 mod static_network;
+pub(crate) mod user;
 pub(crate) mod witness;
 
 use std::io;
@@ -46,6 +49,7 @@ pub use connection::RpcConnection;
 pub use keyring::Keyring;
 pub use linux::Linux;
 pub use log_disk::{Change, LogDisk, Records, Space};
+pub(crate) use programs::{Programs, Run};
 pub use routing::{IfaceView, View};
 pub use static_network::StaticNetwork;
 
@@ -81,6 +85,11 @@ pub trait Host: Send + Sync {
         keyring: &'a Keyring,
         known: [&'a [IpAddr]; 2],
     ) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;
+
+    /// Returns true if only privileged processes can bind the ports below 1024.
+    fn reserves_low_ports(&self) -> bool {
+        true
+    }
 
     /// Listens on the Unix socket for local administrators.
     fn listen_unix<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;

@@ -28,7 +28,7 @@ const SLOTS_MAX: usize = 256;
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The bound admin socket.
-pub(super) struct Socket(UnixListener);
+pub(super) struct Socket(pub(super) UnixListener);
 
 impl Socket {
     /// Binds the socket, replacing a stale one. Fails if another process is still listening on it.

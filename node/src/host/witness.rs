@@ -49,6 +49,10 @@ impl Host for WitnessHost {
         self.0.name()
     }
 
+    fn reserves_low_ports(&self) -> bool {
+        self.0.reserves_low_ports()
+    }
+
     fn addresses(&self) -> Vec<IpAddr> {
         self.0.addresses()
     }

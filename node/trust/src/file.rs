@@ -74,27 +74,29 @@ impl KeyError {
 
 /// Reads a private file. Fails if the file is accessible to other users.
 pub(crate) fn read(path: &Path) -> Result<String, KeyError> {
-    let metadata = path.metadata().map_err(|source| KeyError::File {
-        path: path.to_owned(),
-        source,
-    })?;
-    if metadata.mode() & 0o077 != 0 {
+    read_opened(File::open(path), path)
+}
+
+/// Like [`read`], but takes the result of opening the file.
+pub(crate) fn read_opened(file: io::Result<File>, path: &Path) -> Result<String, KeyError> {
+    let file = file.map_err(unreadable(path))?;
+    if file.metadata().map_err(unreadable(path))?.mode() & 0o077 != 0 {
         return Err(KeyError::Open(path.to_owned()));
     }
-    read_any(path)
+    io::read_to_string(file.take(BYTES_MAX)).map_err(unreadable(path))
 }
 
 /// Reads a file without checking its permissions.
 pub(crate) fn read_any(path: &Path) -> Result<String, KeyError> {
-    let failed = |source| KeyError::File {
+    let text = File::open(path).and_then(|file| io::read_to_string(file.take(BYTES_MAX)));
+    text.map_err(unreadable(path))
+}
+
+fn unreadable(path: &Path) -> impl Fn(io::Error) -> KeyError {
+    move |source| KeyError::File {
         path: path.to_owned(),
         source,
-    };
-    let file = File::open(path).map_err(failed)?;
-    let mut text = String::new();
-    let mut file = file.take(BYTES_MAX);
-    file.read_to_string(&mut text).map_err(failed)?;
-    Ok(text)
+    }
 }
 
 /// Creates a file with mode 0600. Fails if the file exists.

@@ -52,7 +52,18 @@ impl Keys {
     /// Loads keys from a private file. If the file holds the cluster's CA, issues a new certificate
     /// for `role` and `name`.
     pub fn read(path: &Path, role: Role, name: &str) -> Result<Self, KeyError> {
-        let text = file::read(path)?;
+        Self::read_opened(std::fs::File::open(path), path, role, name)
+    }
+
+    /// Like [`Keys::read`], but takes the result of opening `path`, which another process may have
+    /// done.
+    pub fn read_opened(
+        opened: io::Result<std::fs::File>,
+        path: &Path,
+        role: Role,
+        name: &str,
+    ) -> Result<Self, KeyError> {
+        let text = file::read_opened(opened, path)?;
         let first = CertificateDer::from_pem_slice(text.as_bytes())?;
         if Issued::parse(&first)?.identity.is_some() {
             return Self::from_pem(&text);

@@ -430,7 +430,7 @@ pub(super) fn http_path(word: &str) -> Result<(), ValueError> {
 /// Validates `agent-login=`, which must be the absolute path of a file.
 pub(super) fn login(word: &str) -> Result<(), ValueError> {
     let is_path = word.starts_with('/') && !word.ends_with('/');
-    let help = "the absolute path of a file that contains NAME:PASSWORD, as in `agent-login=/etc/clusterserver/check.login`";
+    let help = "the absolute path of a file that contains NAME:PASSWORD, as in `agent-login=/etc/clusterserver/logins/check`";
     is_path
         .then_some(())
         .ok_or_else(|| bad_value(word, "agent-login=", help))

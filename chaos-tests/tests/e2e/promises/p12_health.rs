@@ -92,7 +92,10 @@ impl Scene {
             }
         }
         let source = print(&config);
-        let cluster = Cluster::start_with(Lab::builder().conf(source.clone())).unwrap();
+        let lab = Lab::builder()
+            .conf(source.clone())
+            .settings(format!("programs = [\"{here}\"]\n"));
+        let cluster = Cluster::start_with(lab).unwrap();
         Some(Self {
             cluster,
             dir,

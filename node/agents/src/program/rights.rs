@@ -18,7 +18,7 @@ const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 
 /// The user and privileges that a program runs with. The user name applies only if this process is
 /// root. Otherwise the program runs as this process's user.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Privileges {
     /// Runs the program with only the user's UID and primary group, with no capabilities and no way
     /// to gain any. Used for health checks. A check that runs as root keeps this process's

@@ -4,6 +4,7 @@
 //! only after this process's leases from older terms are fenced. The safety of the lease depends on
 //! both (ADR-0001). Implausible messages never reach Raft (`raft/plausible.rs`).
 
+use std::os::unix::fs::MetadataExt as _;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -16,7 +17,6 @@ use prost::Message;
 use prost::bytes::Bytes;
 use proto::peer::v1;
 use proto::peer::v1::peer_service_server;
-use rustix::fs::Access;
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -430,7 +430,11 @@ impl peer_service_server::PeerService for PeerService {
 
 /// Returns the paths that are not executable on this host.
 pub(crate) fn missing_programs(mut paths: Vec<String>) -> Vec<String> {
-    let can_run = |path: &String| rustix::fs::access(path, Access::EXEC_OK).is_ok();
+    // The program may run as a user who has more rights than this process.
+    let can_run = |path: &String| match std::fs::metadata(path) {
+        Ok(file) => file.mode() & 0o111 != 0,
+        Err(error) => error.kind() == std::io::ErrorKind::PermissionDenied,
+    };
     paths.retain(|path| !can_run(path));
     paths
 }

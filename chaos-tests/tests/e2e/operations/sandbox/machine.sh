@@ -26,10 +26,13 @@ mkdir "$root/upper" "$root/work" "$root/merged"
 mount -t overlay overlay -o "lowerdir=/,upperdir=$root/upper,workdir=$root/work" "$root/merged"
 cd "$root/merged"
 rm -rf etc/systemd/system etc/fstab var/lib/atmd
-mkdir -p etc/systemd/system etc/clusterserver old
+mkdir -p etc/systemd/system etc/clusterserver/programs old
 cp "$dir"/*.service "$dir"/*.target etc/systemd/system
 cp "$dir"/clusterserver.conf "$dir"/atmd.toml etc/clusterserver
+chmod 600 etc/clusterserver/clusterserver.conf etc/clusterserver/atmd.toml
 cp "$dir"/bin/* usr/local/sbin
+mv usr/local/sbin/down etc/clusterserver/programs
+grep -q ^atmd: etc/passwd || chroot . useradd --system atmd
 cp "$programs/atmd" usr/sbin
 cp "$programs/atmctl" usr/bin
 touch said
@@ -46,10 +49,13 @@ mount -t tmpfs tmpfs run
 mount -t tmpfs tmpfs tmp
 mount -t tmpfs -o mode=755 tmpfs dev
 mkdir dev/net dev/shm
-for device in null zero full random urandom tty net/tun; do
+for device in null zero full random urandom tty; do
     touch "dev/$device"
     mount --bind "/dev/$device" "dev/$device"
 done
+# Give the copy the mode that udev gives it.
+cp -a /dev/net/tun dev/net
+chmod 666 dev/net/tun
 
 ip link set lo up
 ip link add eth0 type veth peer name other

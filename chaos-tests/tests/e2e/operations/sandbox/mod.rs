@@ -16,7 +16,7 @@ const MACHINE: &str = include_str!("machine.sh");
 const CLUSTER: &str = "\
 UserCheck mine
   Check /usr/local/sbin/check
-  Down /usr/local/sbin/down
+  Down /etc/clusterserver/programs/down
 EndUserCheck
 Services
   Service smtp tcp:25 mine
@@ -53,7 +53,9 @@ for _ in $(seq 600); do
     atmctl events | grep -q script-ended && ip addr show lo | grep 10.1.0.100 && break
     sleep 0.1
 done
+systemctl reload atmd
 atmctl events
+echo \"runs as $(ps -o user= -p $(pgrep --exact atmd)), data of $(stat -c %U /var/lib/atmd)\"
 systemd-analyze security --no-pager atmd | tail -n 1
 journalctl --no-pager --unit atmd
 systemctl exit
@@ -126,6 +128,7 @@ fn atmd_works_in_the_sandbox_of_its_unit_and_scripts_leave_it() {
         script.contains("down by root in /system.slice/run-"),
         "{context}"
     );
+    assert_eq!(line("runs as"), "runs as atmd, data of atmd", "{context}");
     assert!(output.contains("inet 10.1.0.100/32"), "{context}");
     let exposure = line("exposure level").split_whitespace();
     let exposure = exposure.filter_map(|word| word.parse::<f32>().ok()).next();

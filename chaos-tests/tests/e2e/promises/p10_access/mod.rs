@@ -1,6 +1,7 @@
 //! Unknown hosts and unprivileged users can neither read nor change anything.
 
 mod keys;
+mod privileges;
 
 use std::fs;
 use std::path::Path;

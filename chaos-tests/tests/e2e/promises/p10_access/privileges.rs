@@ -1,0 +1,181 @@
+//! The daemon gives up root, and the configuration gets only what atmd.toml allows.
+
+use std::fs::{self, Permissions};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::thread;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
+use chaos_tests::lab::{Lab, ready, skipped, write_program};
+use trust::Authority;
+
+/// A user that every Debian host has, and that is not `nobody`.
+const USER: &str = "daemon";
+
+/// The server is `direct`, because /dev/net/tun may be closed to other users on this machine.
+const CONF: &str = "
+Services
+  Service lines tcp:7000 none
+EndServices
+Servers
+  Server serv1 10.1.0.11 direct
+EndServers
+ServerPool pool
+  AddServer serv1 lines/1
+  CheckPortFrequency 1
+  CheckPortTimeout 1
+EndServerPool
+AtmPool ATMs
+  AddAtm 10.1.0.1
+  HeartBeatDelay 200ms
+  MaxLostHeartbeats 5
+EndAtmPool
+VirtualHost vip
+  Address 10.1.0.100
+  AddAtmPool ATMs
+  AddServerPool pool
+EndVirtualHost
+";
+
+/// Starts a cluster whose daemons run as [`USER`], and whose files only root can read.
+fn start() -> Option<Cluster> {
+    if !ready() {
+        return None;
+    }
+    if fs::metadata("/").unwrap().uid() != 0 {
+        skipped("a user namespace has no other users");
+        return None;
+    }
+    let lab = Lab::builder()
+        .conf(CONF)
+        .settings(format!("user = {USER:?}\n"));
+    let cluster = Cluster::start_prepared(lab, |lab| {
+        fs::set_permissions(lab.dir(), Permissions::from_mode(0o755)).unwrap();
+        for file in ["atmd.toml", "clusterserver.conf"] {
+            let path = lab.host("atm1")?.dir().join(file);
+            fs::set_permissions(path, Permissions::from_mode(0o600)).unwrap();
+        }
+        Ok(())
+    });
+    Some(cluster.unwrap())
+}
+
+/// Waits until the output of a shell command on the ATM contains `text`, and returns the output.
+fn expect(cluster: &Cluster, command: &str, text: &str) -> String {
+    let atm = cluster.lab().host("atm1").unwrap();
+    let found = wait_until(text, SETTLE_MAX, || {
+        let output = atm.exec(["sh", "-c", command]).unwrap();
+        let output = String::from_utf8_lossy(&output.stdout).into_owned();
+        if output.contains(text) {
+            Ok(output)
+        } else {
+            Err(output)
+        }
+    });
+    found.unwrap()
+}
+
+fn wait_for_notice(cluster: &Cluster, text: &str) {
+    let found = cluster.wait_for(text, &["atm1"], SETTLE_MAX, |status| {
+        status.notices.iter().any(|notice| notice.contains(text))
+    });
+    found.unwrap();
+}
+
+#[test]
+fn an_unprivileged_daemon_serves_and_runs_only_listed_programs_as_root() {
+    let Some(cluster) = start() else { return };
+    let lines = cluster.lines(5).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let daemon = "for p in $(pgrep --exact --ns $$ --nslist net atmd); do \
+                  echo $(ps -o user= $p; grep -E '^(CapPrm|NoNewPrivs)' /proc/$p/status); done";
+    // The capabilities are NET_BIND_SERVICE, NET_ADMIN, NET_RAW and BPF.
+    let rights = format!("{USER} CapPrm: 0000008000003400 NoNewPrivs: 1\n");
+    assert_eq!(expect(&cluster, daemon, USER), rights);
+
+    // The lab lists its own directory, but not those of its hosts.
+    let dir = cluster.lab().dir().display().to_string();
+    let programs = ["listed", "atm1/other", "atm1/harmless"].map(|name| format!("{dir}/{name}"));
+    for path in &programs {
+        write_program(
+            path.as_ref(),
+            b"#!/bin/sh\necho \"$0 by $(id -un)\"; exit 1\n",
+        )
+        .unwrap();
+    }
+    let [listed, other, harmless] = &programs;
+    let conf = format!("Notify {listed}\nNotify {other}\nNotify {harmless} user=nobody\n{CONF}");
+    let applied = cluster.apply("atm1", &conf, &[]).unwrap();
+    let refusal = format!("will not use {other}: it may run only with user=nobody");
+    assert!(format!("{applied:?}").contains(&refusal), "{applied:?}");
+    wait_for_notice(&cluster, &refusal);
+    let log = format!("cat {dir}/atm1/atmd.log");
+    expect(&cluster, &log, &format!("{listed} by root"));
+    expect(&cluster, &log, &format!("{harmless} by nobody"));
+    let seen = expect(&cluster, &log, "cannot be started: it may run only");
+    assert!(!seen.contains(&format!("{other} by")), "{seen}");
+
+    // The key file belongs to root, and appears while the daemon runs.
+    cluster
+        .lab()
+        .give_keys(&Authority::create().unwrap())
+        .unwrap();
+    expect(&cluster, &log, "this process has new keys");
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+
+    cluster.end("atm1").unwrap();
+    let helpers = "echo helpers: $(pgrep --count --runstates R,S --ns $$ --nslist net atmd-helper)";
+    expect(&cluster, helpers, "helpers: 0");
+}
+
+#[test]
+fn a_password_goes_only_to_the_server_and_only_from_a_listed_file() {
+    let Some(cluster) = start() else { return };
+    let dir = cluster.lab().dir();
+    let apply = |name: &str, login: &str| {
+        let path = dir.join(name);
+        fs::write(&path, login).unwrap();
+        fs::set_permissions(&path, Permissions::from_mode(0o600)).unwrap();
+        let check = format!(
+            "tcp:21 ftpAgent check=server agent-login={}",
+            path.display()
+        );
+        let applied = cluster.apply("atm1", &CONF.replace("tcp:7000 none", &check), &[]);
+        assert_eq!(applied.as_ref().unwrap().code, Some(0), "{applied:?}");
+    };
+    let server = cluster.lab().host("serv1").unwrap();
+    let listener = server
+        .in_netns(|| TcpListener::bind("0.0.0.0:21"))
+        .unwrap()
+        .unwrap();
+    // This server quotes the commands that it does not understand.
+    let (sender, commands) = std::sync::mpsc::channel();
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let _ = write!(&stream, "220 ready\r\n");
+            for line in BufReader::new(&stream).lines().map_while(Result::ok) {
+                let code = if line.starts_with("USER") { 331 } else { 500 };
+                let _ = write!(&stream, "{code} '{line}'\r\n");
+                if sender.send(line).is_err() {
+                    return;
+                }
+            }
+        }
+    });
+
+    apply("atm1/pgpass", "database:rose-0815\n");
+    wait_for_notice(&cluster, "pgpass: it may not be sent to servers");
+    wait_for_notice(&cluster, "cannot check lines on serv1");
+    apply("login", "monitor:tulip-4711\n");
+    let atmctl = chaos_tests::lab::program("atmctl").unwrap();
+    let atmctl = atmctl.display();
+    let events = expect(&cluster, &format!("{atmctl} events"), "the answer was 500");
+    let report = dir.join("report.tar");
+    let report = format!("{atmctl} report {0}; cat {0}", report.display());
+    let report = expect(&cluster, &report, "the answer was 500");
+    assert!(!(events + &report + &cluster.log("atm1").unwrap()).contains("tulip"));
+    let commands: Vec<String> = commands.try_iter().collect();
+    assert_eq!(commands[..2], ["USER monitor", "PASS tulip-4711"]);
+}

@@ -1,0 +1,373 @@
+//! The helper: a child process that stays root, and does the four things that the daemon cannot do
+//! as an unprivileged user (ADR-0028).
+//!
+//! Invariant: the helper never touches the network, and trusts nothing in a [`Request`]. It reads
+//! atmd.toml itself.
+//!
+//! The two processes share a `SOCK_SEQPACKET` pair as their standard input. A request is one JSON
+//! message, and carries the socket for its reply. Closing that socket cancels the request.
+
+use std::fs::File;
+use std::io::{self, IoSlice, IoSliceMut, Read as _};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+use std::{env, thread};
+
+use agents::Login;
+use agents::program::ProgramExit;
+use rustix::io::retry_on_intr;
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt as _, Interest};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::task::spawn_blocking;
+
+use super::socket::Socket;
+use super::{Programs, Run};
+use crate::settings::Settings;
+
+/// The environment variable that is set if standard input leads to a helper. Both survive the
+/// `exec` with which the daemon restarts itself.
+pub(super) const VARIABLE: &str = "ATMD_HAS_HELPER";
+
+/// The size limit of a message. It fits a program's input or output, escaped as JSON.
+const MESSAGE_BYTES_MAX: usize = 128 * 1024;
+
+/// The number of requests that the helper works on at once. The daemon runs at most 88 programs.
+const REQUESTS_MAX: usize = 256;
+
+/// The time that the helper has to take a request, and to reply unless it runs a program.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Serialize, Deserialize)]
+enum Request {
+    Run(Run),
+    ReadLogin(String),
+    /// Opens atmd.toml, or the file `key` or `cluster_config` that it names, for reading. The reply
+    /// carries the descriptor.
+    OpenFile(PathBuf),
+    /// Binds the socket `admin_socket` of atmd.toml. The reply carries the descriptor.
+    OpenSocket,
+}
+
+/// A result, or the OS error number and the text of an error.
+type Reply<T> = Result<T, (Option<i32>, String)>;
+
+/// A message and the descriptor that came with it.
+type Received<T> = (T, Option<OwnedFd>);
+
+/// The daemon's end of the connection to its helper.
+pub(super) struct Helper(io::Stdin);
+
+/// Returns the connection to the helper, or `None` if this process acts with its own rights.
+pub(super) fn connection() -> Option<&'static Helper> {
+    static HELPER: LazyLock<Option<Helper>> =
+        LazyLock::new(|| env::var_os(VARIABLE).map(|_| Helper(io::stdin())));
+    HELPER.as_ref()
+}
+
+/// Opens atmd.toml, clusterserver.conf or the key file, even if only root may read it.
+pub(super) fn open_file(path: &Path) -> io::Result<File> {
+    match (File::open(path), connection()) {
+        (Err(error), Some(helper)) if error.kind() == io::ErrorKind::PermissionDenied => helper
+            .open(&Request::OpenFile(path.to_owned()))
+            .map(File::from),
+        (opened, _) => opened,
+    }
+}
+
+/// Reads all of a file that [`open_file`] can open.
+pub(crate) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    open_file(path)?.read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Binds the admin socket. `path` must be the `admin_socket` setting.
+pub(super) async fn open_socket(path: &Path) -> io::Result<Socket> {
+    let Some(helper) = connection() else {
+        return Socket::open(path).await;
+    };
+    let listener = helper.open(&Request::OpenSocket)?;
+    Ok(Socket(UnixListener::from_std(listener.into())?))
+}
+
+/// Waits until the helper has exited. Never returns in a process without a helper.
+pub(crate) async fn ended() -> io::Error {
+    let Some(helper) = connection() else {
+        return std::future::pending().await;
+    };
+    let (sender, ended) = oneshot::channel();
+    // The helper sends nothing more on this socket, so the call returns only when it is closed.
+    let watch = move || drop(sender.send(receive::<()>(&helper.0).err()));
+    match thread::Builder::new().name("helper".into()).spawn(watch) {
+        Ok(_detached) => ended.await.ok().flatten().unwrap_or_else(closed),
+        Err(error) => error,
+    }
+}
+
+impl Helper {
+    pub(super) async fn run(&'static self, run: Run) -> ProgramExit {
+        let time = run.limits.time.saturating_add(TIMEOUT);
+        let ended = self.ask(Request::Run(run), time).await;
+        ended.unwrap_or_else(ProgramExit::NotStarted)
+    }
+
+    pub(super) async fn read_login(&'static self, path: &str) -> io::Result<Login> {
+        self.ask(Request::ReadLogin(path.to_owned()), TIMEOUT).await
+    }
+
+    async fn ask<T: DeserializeOwned>(
+        &'static self,
+        request: Request,
+        time: Duration,
+    ) -> io::Result<T> {
+        let socket = watched(spawn_blocking(move || self.submit(&request)).await??)?;
+        let reply = socket.async_io(Interest::READABLE, || receive(&socket));
+        let (reply, _) = tokio::time::timeout(time, reply).await??;
+        from_reply(reply)
+    }
+
+    /// Asks for a descriptor, and blocks until it arrives.
+    fn open(&self, request: &Request) -> io::Result<OwnedFd> {
+        let socket = self.submit(request)?;
+        set_socket_timeout(&socket, Timeout::Recv, Some(TIMEOUT))?;
+        let (reply, opened) = receive(&socket)?;
+        from_reply::<()>(reply)?;
+        opened.ok_or_else(|| io::Error::other("no descriptor came from the helper"))
+    }
+
+    /// Sends a request, and returns the socket on which its reply will arrive.
+    fn submit(&self, request: &Request) -> io::Result<OwnedFd> {
+        let (ours, theirs) = pair()?;
+        send(&self.0, request, Some(theirs.as_fd()))?;
+        Ok(ours)
+    }
+}
+
+/// Starts the helper with this process's arguments, and returns the daemon's end of the connection
+/// once the helper is ready.
+pub(super) fn start() -> io::Result<OwnedFd> {
+    let (ours, theirs) = pair()?;
+    Command::new("/proc/self/exe")
+        .arg0("atmd-helper")
+        .arg("--helper")
+        .args(env::args_os().skip(1))
+        .stdin(theirs)
+        .stdout(Stdio::null())
+        .spawn()?;
+    receive::<()>(&ours)?;
+    set_socket_timeout(&ours, Timeout::Send, Some(TIMEOUT))?;
+    Ok(ours)
+}
+
+/// Serves the daemon until it exits, then kills the programs that are still running. `path` is the
+/// file that the settings came from.
+pub(crate) fn serve(settings: Settings, path: &Path) -> io::Result<()> {
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    let runtime = runtime.worker_threads(1).enable_all().build()?;
+    let entered = runtime.enter();
+    // These signals are meant for the daemon, which needs its helper while it shuts down. Their
+    // handlers stay installed.
+    for kind in [
+        SignalKind::terminate(),
+        SignalKind::interrupt(),
+        SignalKind::hangup(),
+    ] {
+        drop(signal(kind)?);
+    }
+    drop(entered);
+    let (daemon, settings) = (io::stdin(), Arc::new(settings));
+    send(&daemon, &(), None)?;
+    let slots = Arc::new(Semaphore::new(REQUESTS_MAX));
+    while let Ok(slot) = runtime.block_on(Arc::clone(&slots).acquire_owned()) {
+        let (request, socket) = match receive(&daemon) {
+            Ok((request, Some(socket))) => (request, socket),
+            // The daemon learns of a dropped request because the socket for its reply closes.
+            Ok((_, None)) => continue,
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => continue,
+            Err(_closed) => break,
+        };
+        let (settings, path) = (Arc::clone(&settings), path.to_owned());
+        runtime.spawn(async move {
+            let _cancelled = respond(request, socket, &settings, &path).await;
+            drop(slot);
+        });
+    }
+    runtime.shutdown_timeout(TIMEOUT);
+    Ok(())
+}
+
+async fn respond(
+    request: Request,
+    socket: OwnedFd,
+    settings: &Settings,
+    settings_path: &Path,
+) -> io::Result<()> {
+    let (mut socket, programs) = (watched(socket)?, Programs::new(settings));
+    let opened: io::Result<OwnedFd> = match request {
+        Request::Run(run) => {
+            let ended = tokio::select! {
+                ended = programs.run(run) => ended,
+                _closed = socket.read_u8() => return Ok(()),
+            };
+            if let ProgramExit::NotStarted(error) = ended {
+                return send(&socket, &to_reply::<()>(Err(error)), None);
+            }
+            return send(&socket, &to_reply(Ok(ended)), None);
+        }
+        Request::ReadLogin(path) => {
+            let login = programs.read_login(&path).await;
+            return send(&socket, &to_reply(login), None);
+        }
+        Request::OpenFile(path) => {
+            if [settings_path, &settings.key, &settings.cluster_config].contains(&path.as_path()) {
+                spawn_blocking(move || File::open(path))
+                    .await?
+                    .map(OwnedFd::from)
+            } else {
+                Err(rustix::io::Errno::ACCESS.into())
+            }
+        }
+        Request::OpenSocket => {
+            let bound = Socket::open(&settings.admin_socket).await;
+            bound
+                .and_then(|bound| bound.0.into_std())
+                .map(OwnedFd::from)
+        }
+    };
+    match opened {
+        Ok(opened) => send(&socket, &to_reply(Ok(())), Some(opened.as_fd())),
+        Err(error) => send(&socket, &to_reply::<()>(Err(error)), None),
+    }
+}
+
+fn to_reply<T>(result: io::Result<T>) -> Reply<T> {
+    result.map_err(|error| (error.raw_os_error(), error.to_string()))
+}
+
+fn from_reply<T>(reply: Reply<T>) -> io::Result<T> {
+    reply.map_err(|(number, text)| match number {
+        Some(number) => io::Error::from_raw_os_error(number),
+        None => io::Error::other(text),
+    })
+}
+
+fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
+    let flags = SocketFlags::CLOEXEC;
+    Ok(socketpair(
+        AddressFamily::UNIX,
+        SocketType::SEQPACKET,
+        flags,
+        None,
+    )?)
+}
+
+/// Registers a socket with the runtime.
+fn watched(socket: OwnedFd) -> io::Result<UnixStream> {
+    let socket = std::os::unix::net::UnixStream::from(socket);
+    socket.set_nonblocking(true)?;
+    UnixStream::from_std(socket)
+}
+
+fn send(
+    socket: impl AsFd,
+    message: &impl Serialize,
+    descriptor: Option<BorrowedFd<'_>>,
+) -> io::Result<()> {
+    let bytes = serde_json::to_vec(message)?;
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if descriptor.is_some() {
+        control.push(SendAncillaryMessage::ScmRights(descriptor.as_slice()));
+    }
+    let bytes = [IoSlice::new(&bytes)];
+    retry_on_intr(|| sendmsg(&socket, &bytes, &mut control, SendFlags::NOSIGNAL))?;
+    Ok(())
+}
+
+/// Receives one message. Fails with `InvalidData` if it is malformed or too long.
+fn receive<T: DeserializeOwned>(socket: impl AsFd) -> io::Result<Received<T>> {
+    let mut bytes = vec![0; MESSAGE_BYTES_MAX];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let received = retry_on_intr(|| {
+        let mut buffers = [IoSliceMut::new(&mut bytes)];
+        recvmsg(&socket, &mut buffers, &mut control, RecvFlags::CMSG_CLOEXEC)
+    })?;
+    if received.bytes == 0 {
+        return Err(closed());
+    }
+    let mut descriptor = None;
+    if let Some(RecvAncillaryMessage::ScmRights(mut all)) = control.drain().next() {
+        descriptor = all.next();
+    }
+    // The parser's own error would quote the message, which may hold a password.
+    let message = serde_json::from_slice(&bytes[..received.bytes]);
+    let message = message.map_err(|_quoting| io::ErrorKind::InvalidData)?;
+    Ok((message, descriptor))
+}
+
+fn closed() -> io::Error {
+    let why = "the connection to atmd-helper has closed";
+    io::Error::new(io::ErrorKind::UnexpectedEof, why)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use agents::program::{Call, Privileges, ProgramLimits};
+
+    use super::*;
+
+    /// Plays a compromised daemon, which sends what it likes.
+    #[tokio::test]
+    async fn requests_get_no_more_than_the_settings_allow() {
+        let key = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&key, "name:secret").unwrap();
+        let settings = toml::from_str(&format!("key = {:?}", key.path())).unwrap();
+        let ask = async |request| -> io::Result<Option<OwnedFd>> {
+            let (ours, theirs) = pair()?;
+            respond(request, theirs, &settings, Path::new("/atmd.toml")).await?;
+            let (reply, opened) = receive(&ours)?;
+            from_reply::<()>(reply).map(|()| opened)
+        };
+        let opened = ask(Request::OpenFile(key.path().to_owned())).await.unwrap();
+        let text = io::read_to_string(File::from(opened.unwrap())).unwrap();
+        assert_eq!(text, "name:secret");
+
+        let shell = Run {
+            path: "/bin/sh".to_owned(),
+            rights: Privileges::Full("root".to_owned()),
+            call: Call {
+                arguments: Vec::new(),
+                input: "id".to_owned(),
+            },
+            limits: ProgramLimits::within(TIMEOUT),
+        };
+        for (request, named) in [
+            (Request::OpenFile("/etc/passwd".into()), "Permission denied"),
+            (
+                Request::ReadLogin(key.path().display().to_string()),
+                "`logins = ",
+            ),
+            (Request::Run(shell), "`programs = "),
+        ] {
+            let error = ask(request).await.unwrap_err().to_string();
+            assert!(error.contains(named), "{error}");
+        }
+    }
+}
