@@ -65,9 +65,8 @@ impl Timing {
         }
     }
 
-    /// Returns how long a disk sync may take before the ATM gives up its lease. This is half the
-    /// detection time, so that a switchover precedes any election, but at least
-    /// [`DISK_STALL_TIMEOUT_MIN`].
+    /// Returns how long a disk sync may take before the active ATM looks for a successor. This is
+    /// half the detection time, but at least [`DISK_STALL_TIMEOUT_MIN`].
     pub(crate) fn disk_stall_timeout(&self) -> Duration {
         (self.detection / 2).max(DISK_STALL_TIMEOUT_MIN)
     }

@@ -34,6 +34,8 @@ pub(crate) enum Fault {
         sync_ms: u64,
         for_ms: u64,
     },
+    /// No write completes on the disks of the ATMs whose bits are set in `atms`.
+    HungDisks { atms: u16, for_ms: u64 },
     /// Writes to an ATM's disk fail for lack of space.
     FullDisk { atm: usize, for_ms: u64 },
     /// Writes to an ATM's disk fail with an I/O error.
@@ -122,6 +124,10 @@ fn companions(rng: &mut Pcg64, fault: Fault, atms: usize, longest: u64) -> Vec<F
             }));
         }
         faults
+    } else if matches!(fault, Fault::HungDisks { .. }) {
+        // The votes of this election hang, while the old leader's heartbeats are acknowledged.
+        let atm = rng.random_range(0..atms);
+        vec![Fault::Election { atm }]
     } else if let Fault::StalledEngine { atm, for_ms } = fault {
         // Make the lease expire while the engine is stalled in the middle of a batch.
         vec![Fault::Isolate { atm, for_ms }]
@@ -199,6 +205,10 @@ fn draw(rng: &mut Pcg64, atms: usize, longest: u64, theme: Option<u64>) -> Fault
         }
         15 => Fault::StalledEngine { atm, for_ms },
         16 | 17 => Fault::Transfer { to: atm },
+        19 => Fault::HungDisks {
+            atms: rng.random_range(1..1 << atms),
+            for_ms,
+        },
         20 | 21 => Fault::Leaves { atm, for_ms },
         22 => Fault::PowerCut {
             down_ms: for_ms.min(500),

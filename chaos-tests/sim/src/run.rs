@@ -60,10 +60,13 @@ pub(crate) struct Plan {
 pub(crate) struct Summary {
     pub(crate) seed: u64,
     pub(crate) atms: usize,
+    pub(crate) has_witness: bool,
     /// The number of injected faults.
     pub(crate) faults: usize,
     /// The number of epochs in which an ATM held a lease.
     pub(crate) ownerships: u64,
+    /// The periods in which no ATM held a lease, after the cluster had formed.
+    pub(crate) outages: Vec<Outage>,
     /// The number of acknowledged connections.
     pub(crate) connections: usize,
     /// The number of operator calls that succeeded or may have had an effect.
@@ -73,6 +76,13 @@ pub(crate) struct Summary {
     /// A hash of all observed events in order, for comparing runs.
     pub(crate) fingerprint: u64,
     pub(crate) violations: Vec<Violation>,
+}
+
+/// A period without an active ATM, in milliseconds of simulated time.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub(crate) struct Outage {
+    at_ms: u64,
+    for_ms: u64,
 }
 
 pub(crate) fn run(plan: &Plan) -> io::Result<Summary> {
@@ -134,6 +144,7 @@ struct World<'a> {
     pending_heals: Vec<PendingHeal>,
     requests: Rc<RefCell<Vec<usize>>>,
     faults: usize,
+    outages: Vec<Outage>,
     fingerprint: u64,
     connect_ms: u64,
     now_ms: u64,
@@ -237,6 +248,7 @@ impl<'a> World<'a> {
             pending_heals: Vec::new(),
             requests,
             faults: 0,
+            outages: Vec::new(),
             fingerprint: 0xcbf2_9ce4_8422_2325,
             connect_ms: if quiet { CONNECT_MS.1 } else { CONNECT_MS.0 },
             now_ms: 0,
@@ -260,6 +272,7 @@ impl<'a> World<'a> {
             }
             self.now_ms += 1;
             self.observe();
+            self.record_outage();
             if self.now_ms == FORMING_MS && self.active().is_none() {
                 self.checker
                     .report(LIVENESS, self.now(), "the cluster did not form".into());
@@ -282,6 +295,19 @@ impl<'a> World<'a> {
             self.checker.report(REGISTER, self.now(), message);
         }
         self.summary()
+    }
+
+    fn record_outage(&mut self) {
+        if self.now_ms < FORMING_MS || self.active().is_some() {
+            return;
+        }
+        match self.outages.last_mut() {
+            Some(last) if last.at_ms + last.for_ms == self.now_ms => last.for_ms += 1,
+            Some(_) | None => self.outages.push(Outage {
+                at_ms: self.now_ms,
+                for_ms: 1,
+            }),
+        }
     }
 
     fn now(&self) -> Duration {
@@ -317,7 +343,9 @@ impl<'a> World<'a> {
         Summary {
             seed: self.plan.seed,
             atms: self.atms.len(),
+            has_witness: self.pool.has_witness,
             faults: self.faults,
+            outages: self.outages,
             ownerships: self.checker.ownerships,
             connections: self.connections.acknowledged().count(),
             operations: history.len(),

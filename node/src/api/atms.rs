@@ -78,6 +78,7 @@ pub(super) async fn failover(
                 | SwitchoverError::AlreadyActive(_)
                 | SwitchoverError::Unreachable(_)
                 | SwitchoverError::Behind(..)
+                | SwitchoverError::NoQuorum
                 | SwitchoverError::Ineligible(..)
                 | SwitchoverError::NoSuccessor => Code::FailedPrecondition,
                 SwitchoverError::Lost(_) | SwitchoverError::NotCommitted(_) => Code::Aborted,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use dataplane::{Clock, LeaseCell};
 use model::Instant;
 use model::ids::{Epoch, NodeId};
-use model::lease::{Lease, LeaseRules, Term, Voters};
+use model::lease::{Lease, LeaseRules, Round, Term, Voters};
 use tracing::trace;
 
 /// The lease state of this process, shared by all clones.
@@ -63,15 +63,15 @@ impl LeaseKeeper {
         }
     }
 
-    /// Records the arrival of an append. Must be called before Raft sees the append.
-    pub(crate) fn append_received(&self) {
+    /// Records the arrival of an append of this age. Must be called before Raft sees the append.
+    pub(crate) fn append_received(&self, age: Duration) {
         let now = self.clock.now();
         let mut rules = self.rules();
         if let Some(last) = rules.last_append() {
             let silence = u64::try_from(now.saturating_since(last).as_nanos()).unwrap_or(u64::MAX);
             self.longest_silence.fetch_max(silence, Ordering::Relaxed);
         }
-        rules.append_received(now);
+        rules.append_received(age, now);
     }
 
     /// Resets the longest heartbeat gap when this ATM starts to follow a new leader.
@@ -91,9 +91,10 @@ impl LeaseKeeper {
         rules.vote_granted(term, self.clock.now())
     }
 
-    /// Returns true if this process has voted in a term later than `term`.
-    pub(crate) fn is_fenced(&self, term: Term) -> bool {
-        self.rules().is_fenced(term)
+    /// Returns true if a heartbeat of `term` may be acknowledged without the disk. See
+    /// [`LeaseRules::may_acknowledge`].
+    pub(crate) fn may_acknowledge(&self, term: Term, stored: Term) -> bool {
+        self.rules().may_acknowledge(term, stored)
     }
 
     /// Records that this process is requesting votes for `term`.
@@ -118,10 +119,15 @@ impl LeaseKeeper {
         Some(self.clock.now().saturating_since(last_append_at))
     }
 
-    /// Records that a follower acknowledged the round sent at `sent`, which may extend the lease.
-    pub(crate) fn round_acknowledged(&self, term: Term, from: NodeId, sent: Instant) {
+    /// Starts a round of `term`. Must be called before its bytes are sent.
+    pub(crate) fn start_round(&self, term: Term) -> Round {
+        self.rules().start_round(term, self.clock.now())
+    }
+
+    /// Records that a follower acknowledged a round, which may extend the lease.
+    pub(crate) fn round_acknowledged(&self, round: Round, from: NodeId) {
         let mut rules = self.rules();
-        rules.round_acknowledged(term, from, sent);
+        rules.round_acknowledged(round, from);
         self.publish(&mut rules);
     }
 
@@ -141,7 +147,7 @@ impl LeaseKeeper {
             .is_some_and(|sent| self.clock.now().saturating_since(*sent) < within)
     }
 
-    /// Records that Raft has made this process the leader of `term`.
+    /// Records that this process leads `term` and wants to become active.
     pub(crate) fn elected(&self, term: Term) {
         self.rules().elected(term, self.clock.now());
     }

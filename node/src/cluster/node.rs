@@ -17,7 +17,7 @@ use tracing::debug;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::peer::peers::Peers;
-use crate::cluster::raft::{LogStore, Raft, StateMachine, WhyElected};
+use crate::cluster::raft::{BACKLOG_MAX, LogStore, Raft, StateMachine, WhyElected};
 use crate::cluster::rpc::channels::Channels;
 use crate::host::Programs;
 use crate::timing::{Timing, unix_ms};
@@ -110,7 +110,17 @@ impl Node {
         timeout: Duration,
     ) -> impl Future<Output = Result<(Response, u64), ProposeError>> + use<> {
         let (raft, stored) = (self.raft.clone(), self.state_machine.stored(command));
+        let is_failover = matches!(
+            command,
+            Command::Control(Control::BeginEpoch { .. } | Control::EndEpoch { .. })
+        );
+        let is_refused = !is_failover && self.backlog() >= BACKLOG_MAX;
         async move {
+            if is_refused {
+                return Err(ProposeError::Raft(format!(
+                    "{BACKLOG_MAX} changes wait for a disk; `atmctl status` shows which one hangs"
+                )));
+            }
             match tokio::time::timeout(timeout, raft.client_write(stored)).await {
                 Ok(Ok(written)) => Ok((written.data, written.log_id.index())),
                 Ok(Err(RaftError::APIError(error @ ClientWriteError::ForwardToLeader(_)))) => {
@@ -120,6 +130,18 @@ impl Node {
                 Err(_) => Err(ProposeError::Timeout(timeout)),
             }
         }
+    }
+
+    /// Returns the number of entries that wait for this ATM's disk, or for a quorum.
+    fn backlog(&self) -> usize {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        // A leader knows the commit index only once it has committed an entry.
+        let committed = metrics.cluster_committed.map(|id| id.index());
+        let last = metrics.last_log_index.unwrap_or(0);
+        let uncommitted = last.saturating_sub(committed.unwrap_or(last));
+        let uncommitted = usize::try_from(uncommitted).unwrap_or(usize::MAX);
+        uncommitted.max(self.store.queued())
     }
 
     /// Adds an entry to the event log in the background, on a best-effort basis.

@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use model::Instant;
 use model::command::{Command, Control, Response};
 use model::failover::{
@@ -23,8 +25,9 @@ use tokio::time::{Interval, MissedTickBehavior};
 use tracing::{debug, info, trace, warn};
 
 use crate::cluster::Node;
+use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::raft::{RoleMetrics, voters};
-use crate::cluster_file::ClusterFile;
+use crate::cluster_file::{ClusterFile, peer_addrs};
 use crate::forwarding::dataplane::Dataplane;
 
 /// The timeout for a Raft proposal. After a timeout, the proposal is retried as long as this ATM is
@@ -93,6 +96,27 @@ struct DriverState {
     is_fenced: bool,
     /// True once this ATM has logged that its disk is stalled and no successor is available.
     is_stuck: bool,
+    election: Election,
+}
+
+/// The circumstances of the latest election that this ATM won.
+#[derive(Default)]
+struct Election {
+    /// Why a quorum suspected the leader. Empty if the election had another cause.
+    suspicion: String,
+    /// The time since the last append, if this process has received one.
+    silence: Option<Duration>,
+    /// The latest epoch in which this process was active.
+    held: Option<Epoch>,
+}
+
+impl DriverState {
+    /// Logs once per disk stall that the switchover is not possible.
+    fn log_stuck(&mut self, error: &SwitchoverError) {
+        if !std::mem::replace(&mut self.is_stuck, true) {
+            warn!(%error, "disk stalled, and no other ATM can take over yet");
+        }
+    }
 }
 
 impl FailoverDriver {
@@ -110,6 +134,7 @@ impl FailoverDriver {
             why: String::new(),
             is_fenced: false,
             is_stuck: false,
+            election: Election::default(),
         };
         run.tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut state_watches = self.node.state_machine.watch();
@@ -117,6 +142,7 @@ impl FailoverDriver {
             self.log_quorum_change(&mut run);
             let is_active = run.rules.active().is_some();
             let seen = self.observe(&run.metrics, is_active);
+            run.is_stuck &= seen.disk_stalled;
             if seen.leading.is_none() && run.rules.is_backup() {
                 self.step_down_if_barred(&mut run).await;
             }
@@ -195,13 +221,17 @@ impl FailoverDriver {
                 None
             }
             Action::Elected(term) => {
-                self.node.lease.elected(term);
                 run.rules.note_last_heard(self.node.lease.last_append());
-                let why = self.why_elected();
+                run.election = Election {
+                    suspicion: self.node.why_elected.get(),
+                    silence: self.node.lease.silence(),
+                    held: run.election.held,
+                };
+                self.node.why_elected.set(String::new());
                 info!(term, "elected");
-                info!(why, "reason for the election");
-                self.node.why_elected.set(why);
                 self.step_down_if_not_ready(term).await;
+                // From here on, the appends of this ATM restart its successor's lease wait.
+                self.node.lease.elected(term);
                 None
             }
             Action::Deposed(epoch) => {
@@ -236,6 +266,10 @@ impl FailoverDriver {
                 let (applied_ns, table_ns) = (timeline.begun.as_nanos(), timeline.table.as_nanos());
                 let now_ns = timeline.claimed.as_nanos();
                 trace!(target: "lease", epoch = epoch.0, applied_ns, table_ns, now_ns, "claimed");
+                let why = self.why_elected(&run.election);
+                info!(why, "reason for the election");
+                self.node.why_elected.set(why);
+                run.election.held = Some(epoch);
                 self.node.lease.ownership_begun(term, epoch, length);
                 info!(
                     epoch = epoch.0,
@@ -260,14 +294,12 @@ impl FailoverDriver {
             Action::FindSuccessor => {
                 let group = self.group(self.node.timing.election_max);
                 let begun = run.rules.switchover(None, &group, self.node.clock.now());
-                let was_stuck = std::mem::replace(&mut run.is_stuck, begun.is_err());
-                if let Err(error) = begun
-                    && !was_stuck
-                {
-                    warn!(%error, "disk stalled, and no other ATM can take over yet");
+                if let Err(error) = begun {
+                    run.log_stuck(&error);
                 }
                 None
             }
+            Action::TestCommit => Some(ActionResult::Committed(self.test_commit().await)),
             Action::CatchUp(member, deadline) => {
                 let caught_up = self.wait_for_log(member.0, deadline).await;
                 if caught_up && !run.why.is_empty() {
@@ -298,7 +330,7 @@ impl FailoverDriver {
                     Some(requester) => drop(requester.send(outcome)),
                     None => {
                         if let Err(error) = outcome {
-                            warn!(%error, "switchover failed; waiting for the disk before claiming the VIPs again");
+                            run.log_stuck(&error);
                         }
                     }
                 }
@@ -307,25 +339,22 @@ impl FailoverDriver {
         }
     }
 
-    /// Describes the cause of this election for operators.
-    fn why_elected(&self) -> String {
-        let suspicion = self.node.why_elected.get();
-        self.node.why_elected.set(String::new());
-        let before = self.node.read(|state| state.ownership().cloned());
-        let silence = self
-            .node
-            .lease
-            .last_append()
-            .map(|at| self.node.clock.now().saturating_since(at));
-        match (before, silence) {
+    /// Describes the cause of an election for operators. The epoch must have begun, because only
+    /// then has this ATM applied the end of the previous one.
+    fn why_elected(&self, election: &Election) -> String {
+        let suspicion = election.suspicion.clone();
+        match (self.node.state_machine.predecessor(), election.silence) {
             (None, _) => "the first of this group".to_owned(),
             (Some(before), _) if before.ended => format!("{} switched over", before.name),
             (Some(_), _) if !suspicion.is_empty() => suspicion,
-            (Some(before), _) if before.node == self.node.id => {
+            (Some(before), _) if election.held == Some(before.epoch) => {
                 "it was active before, and lost quorum in between".to_owned()
             }
-            (Some(_), Some(silence)) if silence < self.node.timing.detection => {
-                "another ATM transferred leadership".to_owned()
+            (Some(before), Some(silence)) if silence < self.node.timing.detection => {
+                format!(
+                    "another ATM transferred leadership; {} was active",
+                    before.name
+                )
             }
             (Some(before), Some(silence)) => {
                 format!(
@@ -343,8 +372,10 @@ impl FailoverDriver {
     /// Transfers leadership if this ATM cannot serve clients, so that it does not claim VIPs that
     /// would be unreachable. If no other ATM takes over in time, this one claims them anyway.
     async fn step_down_if_not_ready(&self, term: u64) {
-        if let Some(why) = self.node.local.readiness.fault() {
-            self.transfer_leadership(term, &why).await;
+        if let Some(why) = self.node.local.readiness.fault()
+            && let Some(to) = self.first_successor(true).await
+        {
+            self.transfer_leadership(term, to, &why).await;
         }
     }
 
@@ -365,30 +396,47 @@ impl FailoverDriver {
             .is_none_or(|at| now.saturating_since(at) > TRANSFER_RETRY)
         {
             run.stepped_down_at = Some(now);
-            self.transfer_leadership(term, &why).await;
+            self.node.why_elected.set(String::new());
+            // An ATM with a fault may still serve some clients, and this one serves none.
+            let to = match self.first_successor(true).await {
+                None => self.first_successor(false).await,
+                healthy @ Some(_) => healthy,
+            };
+            if let Some(to) = to {
+                self.transfer_leadership(term, to, &why).await;
+            }
         }
     }
 
-    async fn transfer_leadership(&self, term: u64, why: &str) {
-        let nobody = BTreeSet::new();
-        let Some(to) = self
-            .node
-            .local
-            .best_successor(&self.node.peers, &nobody)
-            .await
-        else {
-            return;
+    /// Returns the first eligible voter that responds and has the whole log. It does not wait for
+    /// the others, because one of them is usually the ATM whose failure caused the election.
+    async fn first_successor(&self, must_be_healthy: bool) -> Option<SuccessorCandidate> {
+        let deadline = self.node.clock.now() + TRANSFER_TIMEOUT;
+        // An ATM that is being removed may not know it yet.
+        let wanted = self.node.read(|state| peer_addrs(state, 0));
+        let stays = |name: &str| wanted.is_empty() || wanted.iter().any(|atm| atm.name == name);
+        let mut members = self.group(self.node.timing.election_max);
+        members.retain(|it| it.id != self.node.id && it.ineligible.is_none() && stays(&it.name));
+        let ask = |member: SuccessorCandidate| async move {
+            let peer = self.node.peers.named(&member.name)?;
+            let reply = peer
+                .hello(&self.node.local, HelloPurpose::Query)
+                .await
+                .ok()?;
+            let is_fit = reply.node == member.id.0 && (reply.fault.is_empty() || !must_be_healthy);
+            (is_fit && self.wait_for_log(member.id.0, deadline).await).then_some(member)
         };
-        let group = self.group(self.node.timing.election_max);
-        let Some(member) = group.into_iter().find(|member| member.name == to) else {
-            return;
-        };
+        let asked: FuturesUnordered<_> = members.into_iter().map(ask).collect();
+        asked.filter_map(std::future::ready).next().await
+    }
+
+    async fn transfer_leadership(&self, term: u64, member: SuccessorCandidate, why: &str) {
+        let to = member.name;
         info!(
             to,
             why, "transferring leadership to an ATM that can serve clients"
         );
         let deadline = self.node.clock.now() + TRANSFER_TIMEOUT;
-        self.wait_for_log(member.id.0, deadline).await;
         if let Err(error) = self.node.raft.trigger().transfer_leader(member.id.0).await {
             warn!(%error, to, "leadership transfer failed");
             return;
@@ -435,6 +483,23 @@ impl FailoverDriver {
             // The requester may have disconnected.
             Err(error) => drop(request.respond_to.send(Err(error))),
         }
+    }
+
+    /// Returns true if a blank entry is committed in time. It is appended only when all earlier
+    /// entries are committed, so that repeated attempts do not fill the log.
+    async fn test_commit(&self) -> bool {
+        let raft = &self.node.raft;
+        let last = raft.metrics().borrow_watched().last_log_index;
+        let earlier = raft.wait(Some(PROPOSAL_TIMEOUT));
+        if earlier
+            .applied_index_at_least(last, "test commit")
+            .await
+            .is_err()
+        {
+            return false;
+        }
+        let written = tokio::time::timeout(PROPOSAL_TIMEOUT, raft.write_blank()).await;
+        matches!(written, Ok(Ok(_)))
     }
 
     async fn propose_first_config(&self) -> Result<Response, String> {

@@ -20,9 +20,12 @@ use crate::command::{Control, Response};
 use crate::ids::{Epoch, NodeId};
 use crate::lease::Term;
 use crate::planted::{self, Bug};
-use claim::{Claim, ClaimStep, CommittedEpoch, RETRY_DELAY, YIELD_DELAY};
+use claim::{Claim, ClaimStep, CommittedEpoch};
 pub use switchover::{CATCH_UP_TIMEOUT, SuccessorCandidate, SwitchedOver, SwitchoverError};
 use switchover::{StepProgress, SwitchoverState, SwitchoverStep};
+
+/// The interval at which an active ATM with a stalled disk looks for a successor.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Timestamps of the phases of this ATM's latest attempt to become active, on its boot-time clock.
 /// A phase that has not been reached has the value `Instant::BOOT`.
@@ -96,9 +99,12 @@ pub enum Action {
     /// [`ActionResult::Stopped`].
     StopForwarding(StopReason),
     /// Call [`switchover`](Failover::switchover) without a target, because the disk has stalled.
-    /// This action repeats until a successor is found, since no other ATM can become active while
-    /// this one is the leader.
+    /// This action repeats until a successor is found or the disk recovers. The ATM keeps
+    /// forwarding meanwhile.
     FindSuccessor,
+    /// Commit an entry that has no effect, and report [`ActionResult::Committed`]. Heartbeats are
+    /// acknowledged without the disk, so only a commit proves that a majority can write.
+    TestCommit,
     /// Wait until this member has the whole log or the deadline passes, and report
     /// [`ActionResult::CaughtUp`].
     CatchUp(NodeId, Instant),
@@ -132,6 +138,8 @@ pub enum ActionResult {
     LeaseWait(Option<Instant>),
     /// The dataplane will send no more packets in this epoch.
     Stopped,
+    /// Holds `true` if the test entry was committed in time.
+    Committed(bool),
     /// Holds `true` if the member has the whole log, and `false` if the deadline passed.
     CaughtUp(bool),
     /// Whether the leadership transfer was started.
@@ -148,6 +156,10 @@ pub struct Failover {
     /// Duration of this ATM's lease.
     lease: Duration,
     stage: Stage,
+    /// The earliest time of the next [`Action::FindSuccessor`].
+    search_at: Instant,
+    /// Whether the latest observation had a stalled disk.
+    is_disk_stalled: bool,
     timeline: Timeline,
 }
 
@@ -159,8 +171,6 @@ enum Stage {
     GaveUp,
     Claiming(Claim),
     Active(OwnedEpoch),
-    /// The disk stalled while this ATM was active, so it is stopping or has stopped forwarding.
-    Stalled(OwnedEpoch, StepProgress),
     SwitchingOver(SwitchoverState),
     /// A switchover has finished and its result must be reported. If it failed before forwarding
     /// stopped, the second field holds the epoch in which this ATM remains active.
@@ -181,6 +191,8 @@ impl Failover {
             name,
             lease,
             stage: Stage::Backup,
+            search_at: Instant::BOOT,
+            is_disk_stalled: false,
             timeline: Timeline::default(),
         }
     }
@@ -199,15 +211,7 @@ impl Failover {
     /// Returns this ATM's epoch if it is active and no switchover is in progress. This does not
     /// check whether the lease is still valid.
     pub fn active(&self) -> Option<Epoch> {
-        match &self.stage {
-            Stage::Active(owned) => Some(owned.epoch),
-            Stage::Backup
-            | Stage::GaveUp
-            | Stage::Claiming(_)
-            | Stage::Stalled(..)
-            | Stage::SwitchingOver(_)
-            | Stage::Responding(..) => None,
-        }
+        self.owned_epoch().map(|owned| owned.epoch)
     }
 
     /// Returns true if this ATM is not active, and is neither claiming the VIPs nor giving them up.
@@ -217,6 +221,7 @@ impl Failover {
 
     /// Advances the state machine, and returns the next action.
     pub fn step(&mut self, observed: Observation, now: Instant) -> Action {
+        self.is_disk_stalled = observed.disk_stalled;
         if let Some(owned) = self.owned_epoch()
             && observed.leading != Some(owned.term)
         {
@@ -250,15 +255,11 @@ impl Failover {
                 }
             },
             Stage::Claiming(_) => self.claim(observed, now),
-            Stage::Active(owned) if observed.disk_stalled => {
-                self.stage = Stage::Stalled(*owned, StepProgress::InFlight);
-                Action::StopForwarding(StopReason::DiskStalled)
+            Stage::Active(_) if observed.disk_stalled && now >= self.search_at => {
+                self.search_at = now + SEARCH_INTERVAL;
+                Action::FindSuccessor
             }
             Stage::Active(_) => Action::Idle,
-            Stage::Stalled(_, progress) => match progress {
-                StepProgress::Finished => Action::FindSuccessor,
-                StepProgress::NotStarted | StepProgress::InFlight => Action::Idle,
-            },
             Stage::SwitchingOver(switchover) => switchover.next(),
             Stage::Responding(outcome, resumable) => {
                 let outcome = outcome.clone();
@@ -277,7 +278,6 @@ impl Failover {
                     self.stage = Stage::GaveUp;
                 }
             }
-            Stage::Stalled(_, progress) => *progress = StepProgress::Finished,
             Stage::SwitchingOver(switchover) => {
                 if let Some(outcome) = switchover.complete(result, now, &self.name) {
                     self.stage = Stage::Responding(outcome, switchover.resumable());
@@ -291,57 +291,30 @@ impl Failover {
     /// member with the longest log; the lowest ID breaks ties. [`Action::Respond`] later delivers
     /// the result.
     ///
-    /// An error leaves an active ATM active. An ATM that has already stopped because of a stalled
-    /// disk returns to the backup stage.
+    /// An error leaves an active ATM active.
     pub fn switchover(
         &mut self,
         to: Option<String>,
         group: &[SuccessorCandidate],
         now: Instant,
     ) -> Result<(), SwitchoverError> {
-        let (owned, stalled, step) = match &mut self.stage {
-            Stage::Active(owned) => (*owned, false, SwitchoverStep::CatchUp),
-            Stage::Stalled(owned, _) => (*owned, true, SwitchoverStep::CatchUp),
-            Stage::Claiming(claim) if claim.yield_after.is_some() => {
-                let epoch = claim.yield_after.take().unwrap_or_default();
-                let term = claim.term;
-                // Skip `EndEpoch`: the latest epoch may belong to another ATM that is still
-                // forwarding.
-                (
-                    OwnedEpoch { term, epoch },
-                    true,
-                    SwitchoverStep::CatchUpAgain,
-                )
-            }
-            Stage::Backup
-            | Stage::GaveUp
-            | Stage::Claiming(_)
-            | Stage::SwitchingOver(_)
-            | Stage::Responding(..) => return Err(SwitchoverError::NotActive),
-        };
-        match self.successor(to, group) {
-            Ok(successor) => {
-                self.stage = Stage::SwitchingOver(SwitchoverState {
-                    owned,
-                    stalled,
-                    to: successor.id,
-                    name: successor.name.clone(),
-                    requested_at: now,
-                    stopped_at: now,
-                    step,
-                    progress: StepProgress::NotStarted,
-                });
-                Ok(())
-            }
-            Err(error) => {
-                if matches!(self.stage, Stage::Stalled(..)) {
-                    // Forwarding has already stopped. The next attempt to become active will wait
-                    // for the disk to recover.
-                    self.stage = Stage::GaveUp;
-                }
-                Err(error)
-            }
-        }
+        let owned = self.owned_epoch().ok_or(SwitchoverError::NotActive)?;
+        let successor = self.successor(to, group)?;
+        self.stage = Stage::SwitchingOver(SwitchoverState {
+            owned,
+            reason: if self.is_disk_stalled {
+                StopReason::DiskStalled
+            } else {
+                StopReason::Requested
+            },
+            to: successor.id,
+            name: successor.name.clone(),
+            requested_at: now,
+            stopped_at: now,
+            step: SwitchoverStep::TestCommit,
+            progress: StepProgress::NotStarted,
+        });
+        Ok(())
     }
 
     fn successor<'a>(
@@ -377,7 +350,6 @@ impl Failover {
             Stage::Backup
             | Stage::GaveUp
             | Stage::Claiming(_)
-            | Stage::Stalled(..)
             | Stage::SwitchingOver(_)
             | Stage::Responding(..) => None,
         }
@@ -395,14 +367,6 @@ impl Failover {
         }
         let term = claim.term;
         match claim.step {
-            ClaimStep::Config if observed.disk_stalled => {
-                if now < *claim.stalled_since.get_or_insert(now) + YIELD_DELAY {
-                    return Action::Wait(now + RETRY_DELAY);
-                }
-                claim.stalled_since = None;
-                claim.yield_after = Some(observed.latest);
-                Action::FindSuccessor
-            }
             ClaimStep::Config if !observed.configured => {
                 claim.step = ClaimStep::ConfigInFlight;
                 Action::ProposeConfig

@@ -43,6 +43,17 @@ pub struct Lease {
     pub until: Instant,
 }
 
+/// One append or heartbeat that a leader sends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Round {
+    pub term: Term,
+    /// A time before the first byte was sent.
+    pub sent: Instant,
+    /// The time since any lease can last have been supported, which the receiver passes to
+    /// [`LeaseRules::append_received`]. Only a round of age zero extends a lease.
+    pub age: Duration,
+}
+
 /// The lease state of one process. It computes the process's own lease, how long to wait for older
 /// leases after an election, and the age reported with each vote (the time since this process last
 /// supported a lease).
@@ -50,15 +61,11 @@ pub struct Lease {
 pub struct LeaseRules {
     me: NodeId,
     voters: Voters,
-    /// Start time of this process. Any lease that it supported before a restart is assumed to have
-    /// been supported until this time. This is input (c) to the vote age in ADR-0001.
-    started: Instant,
-    /// Arrival time of the latest append request from any leader, recorded before Raft processed
-    /// it. This is input (a) to the vote age in ADR-0001.
+    /// Arrival time of the latest append from any leader.
     last_append: Option<Instant>,
-    /// Send time of the latest heartbeat round that extended this process's own lease. This is
-    /// input (b) to the vote age in ADR-0001.
-    last_extended: Option<Instant>,
+    /// The latest time at which this process may have supported a lease, or knows that another did.
+    /// It is the maximum of the inputs (a) to (d) to the vote age in ADR-0001.
+    last_supported: Instant,
     /// The highest term in which this process has voted. Leases of lower terms are never extended
     /// again.
     fence: Term,
@@ -97,9 +104,8 @@ impl LeaseRules {
         Self {
             me,
             voters,
-            started,
             last_append: None,
-            last_extended: None,
+            last_supported: started,
             fence: 0,
             campaign: None,
             leading: None,
@@ -112,12 +118,13 @@ impl LeaseRules {
         self.voters = voters;
     }
 
-    /// Records the arrival of an append from any leader.
+    /// Records the arrival of an append from any leader. `age` is that of its [`Round`].
     ///
     /// Call this before passing the append to Raft, so that no acknowledgement can precede the
     /// timestamp.
-    pub fn append_received(&mut self, now: Instant) {
+    pub fn append_received(&mut self, age: Duration, now: Instant) {
         self.last_append = self.last_append.max(Some(now));
+        self.support(now.saturating_sub(age));
     }
 
     /// Returns the arrival time of the latest append from any leader.
@@ -132,13 +139,16 @@ impl LeaseRules {
     /// the vote: the time since this process last supported any lease.
     pub fn vote_granted(&mut self, term: Term, now: Instant) -> Duration {
         self.raise_fence(term);
-        now.saturating_since(self.last_supported())
+        now.saturating_since(self.last_supported)
     }
 
-    /// Returns true if this process has voted, for itself or another node, in a term later than
-    /// `term`.
-    pub fn is_fenced(&self, term: Term) -> bool {
-        term < self.fence
+    /// Returns true if this process may acknowledge a heartbeat of `term` without writing to its
+    /// disk, which is the case unless it has voted in a later term.
+    ///
+    /// `stored` is the term of the vote on disk, read after [`Self::append_received`] was called
+    /// for the heartbeat. It covers the votes from before a restart.
+    pub fn may_acknowledge(&self, term: Term, stored: Term) -> bool {
+        term >= self.fence.max(stored)
     }
 
     /// Records that this process is a candidate in `term`, and has therefore voted for itself.
@@ -151,7 +161,7 @@ impl LeaseRules {
             return;
         }
         self.raise_fence(term);
-        let own = self.last_supported();
+        let own = self.last_supported;
         self.campaign = Some(Campaign {
             term,
             grants: BTreeMap::from([(self.me, own)]),
@@ -172,10 +182,12 @@ impl LeaseRules {
             let at = now.saturating_sub(age);
             let grant = campaign.grants.entry(from).or_insert(at);
             *grant = (*grant).max(at);
+            self.support(at);
         }
     }
 
-    /// Records that this process has become the Raft leader of `term`.
+    /// Records that this process is the Raft leader of `term` and wants to become active. A leader
+    /// that only passes the leadership on must not call this, or its successor waits a whole lease.
     pub fn elected(&mut self, term: Term, now: Instant) {
         if self
             .leading
@@ -193,12 +205,28 @@ impl LeaseRules {
         });
     }
 
-    /// Records that follower `from` acknowledged the heartbeat round of `term` that was sent at
-    /// `sent`.
-    pub fn round_acknowledged(&mut self, term: Term, from: NodeId, sent: Instant) {
-        if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
-            let round = leading.rounds.entry(from).or_insert(sent);
-            *round = (*round).max(sent);
+    /// Starts a round of `term`. Call this before the append is sent.
+    ///
+    /// Until [`Self::elected`] is called, the rounds carry the age that the election established.
+    /// They cannot extend a lease, so they do not delay the next leader.
+    pub fn start_round(&self, term: Term, now: Instant) -> Round {
+        let claims = self.leading.as_ref().is_some_and(|it| it.term == term);
+        let supported = self.supported_before(term).filter(|_| !claims);
+        Round {
+            term,
+            sent: now,
+            age: now.saturating_since(supported.unwrap_or(now)),
+        }
+    }
+
+    /// Records that follower `from` acknowledged `round`.
+    pub fn round_acknowledged(&mut self, round: Round, from: NodeId) {
+        let Round { term, sent, age } = round;
+        if age.is_zero()
+            && let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term)
+        {
+            let latest = leading.rounds.entry(from).or_insert(sent);
+            *latest = (*latest).max(sent);
         }
     }
 
@@ -218,13 +246,7 @@ impl LeaseRules {
         if longest.is_zero() || planted::is(Bug::NoLeaseWait) {
             return Some(leading.since);
         }
-        let campaign = self
-            .campaign
-            .as_ref()
-            .filter(|campaign| campaign.term == term);
-        let supported = campaign
-            .filter(|campaign| self.is_quorum(|id| campaign.grants.contains_key(&id)))
-            .and_then(|campaign| campaign.grants.values().copied().max());
+        let supported = self.supported_before(term);
         Some(supported.unwrap_or(leading.since) + lease_wait(longest))
     }
 
@@ -262,7 +284,7 @@ impl LeaseRules {
             .filter(|leading| leading.term >= self.fence)?;
         let ownership = leading.ownership?;
         let sent = self.quorum_sent(leading, now)?;
-        self.last_extended = self.last_extended.max(Some(sent));
+        self.support(sent);
         Some(Lease {
             epoch: ownership.epoch,
             until: sent + ownership.length,
@@ -302,12 +324,16 @@ impl LeaseRules {
                 .all(|set| set.iter().filter(|id| has(**id)).count() > set.len() / 2)
     }
 
-    /// Returns the latest time at which this process may have supported a lease, its own or another
-    /// leader's.
-    fn last_supported(&self) -> Instant {
-        self.started
-            .max(self.last_append.unwrap_or(Instant::BOOT))
-            .max(self.last_extended.unwrap_or(Instant::BOOT))
+    /// Returns the latest time at which a lease older than `term` may have been supported, or
+    /// `None` unless a quorum has voted for this process in `term`.
+    fn supported_before(&self, term: Term) -> Option<Instant> {
+        let campaign = self.campaign.as_ref().filter(|it| it.term == term)?;
+        let has_won = self.is_quorum(|id| campaign.grants.contains_key(&id));
+        campaign.grants.values().copied().max().filter(|_| has_won)
+    }
+
+    fn support(&mut self, at: Instant) {
+        self.last_supported = self.last_supported.max(at);
     }
 
     fn raise_fence(&mut self, term: Term) {
@@ -325,6 +351,14 @@ mod tests {
         Instant::from_nanos(ms * 1_000_000)
     }
 
+    fn round(term: Term, sent_ms: u64) -> Round {
+        Round {
+            term,
+            sent: ms(sent_ms),
+            age: Duration::ZERO,
+        }
+    }
+
     fn three(me: u64) -> LeaseRules {
         LeaseRules::new(
             NodeId(me),
@@ -339,7 +373,7 @@ mod tests {
         rules.elected(5, ms(2000));
         rules.ownership_begun(5, Epoch(1), LEASE);
         assert_eq!(rules.lease(ms(2010)), None);
-        rules.round_acknowledged(5, NodeId(2), ms(2005));
+        rules.round_acknowledged(round(5, 2005), NodeId(2));
         assert_eq!(
             rules.lease(ms(2010)),
             Some(Lease {
@@ -347,7 +381,7 @@ mod tests {
                 until: ms(2105)
             })
         );
-        rules.round_acknowledged(5, NodeId(3), ms(2001));
+        rules.round_acknowledged(round(5, 2001), NodeId(3));
         assert_eq!(
             rules.lease(ms(2020)),
             Some(Lease {
@@ -362,7 +396,7 @@ mod tests {
         let mut rules = three(1);
         rules.elected(5, ms(2000));
         rules.ownership_begun(5, Epoch(1), LEASE);
-        rules.round_acknowledged(6, NodeId(2), ms(2005));
+        rules.round_acknowledged(round(6, 2005), NodeId(2));
         assert_eq!(rules.lease(ms(2010)), None);
     }
 
@@ -371,12 +405,12 @@ mod tests {
         let mut rules = three(1);
         rules.elected(5, ms(2000));
         rules.ownership_begun(5, Epoch(1), LEASE);
-        rules.round_acknowledged(5, NodeId(2), ms(2050));
+        rules.round_acknowledged(round(5, 2050), NodeId(2));
         assert!(rules.lease(ms(2051)).is_some());
         // The lease may last until 2150, so the age must point the winner to the round sent at
         // 2050.
         assert_eq!(rules.vote_granted(6, ms(2060)), Duration::from_millis(10));
-        rules.round_acknowledged(5, NodeId(3), ms(2059));
+        rules.round_acknowledged(round(5, 2059), NodeId(3));
         assert_eq!(rules.lease(ms(2061)), None);
     }
 
@@ -389,9 +423,10 @@ mod tests {
     #[test]
     fn the_winner_waits_for_the_latest_of_a_quorum() {
         let mut rules = three(2);
-        rules.append_received(ms(1500));
+        rules.append_received(Duration::ZERO, ms(1500));
         rules.campaign_started(6);
-        rules.append_received(ms(1900)); // an append from a stale leader has no effect
+        // An append from a stale leader has no effect.
+        rules.append_received(Duration::ZERO, ms(1900));
         rules.elected(6, ms(1650));
         assert_eq!(
             rules.wait_until(6, LEASE),
@@ -405,6 +440,40 @@ mod tests {
         );
         assert_eq!(rules.wait_until(6, Duration::ZERO), Some(ms(1650)));
         assert_eq!(rules.wait_until(7, LEASE), None);
+    }
+
+    #[test]
+    fn a_leader_that_only_passes_the_leadership_on_adds_nothing_to_the_wait() {
+        let (mut witness, mut backup) = (three(2), three(3));
+        backup.append_received(Duration::ZERO, ms(1500));
+        witness.campaign_started(6);
+        let age = backup.vote_granted(6, ms(1600));
+        witness.grant_received(6, NodeId(3), age, ms(1600));
+        backup.append_received(witness.start_round(6, ms(1610)).age, ms(1610));
+        assert_eq!(backup.last_append(), Some(ms(1610)));
+        backup.campaign_started(7);
+        let age = witness.vote_granted(7, ms(1620));
+        assert_eq!(age, Duration::from_millis(120), "as its voter reported");
+        backup.grant_received(7, NodeId(2), age, ms(1620));
+        backup.elected(7, ms(1620));
+        assert_eq!(
+            backup.wait_until(7, LEASE),
+            Some(ms(1500) + lease_wait(LEASE))
+        );
+    }
+
+    #[test]
+    fn a_round_from_before_the_claim_extends_nothing() {
+        let mut rules = three(1);
+        rules.grant_received(5, NodeId(2), Duration::from_millis(200), ms(2000));
+        let early = rules.start_round(5, ms(2001));
+        rules.elected(5, ms(2001));
+        let late = rules.start_round(5, ms(2001));
+        rules.ownership_begun(5, Epoch(1), LEASE);
+        rules.round_acknowledged(early, NodeId(2));
+        assert_eq!(rules.lease(ms(2010)), None);
+        rules.round_acknowledged(late, NodeId(2));
+        assert!(rules.lease(ms(2010)).is_some());
     }
 
     #[test]
@@ -443,9 +512,9 @@ mod tests {
         let mut rules = LeaseRules::new(NodeId(1), sets, ms(0));
         rules.elected(1, ms(10));
         rules.ownership_begun(1, Epoch(1), LEASE);
-        rules.round_acknowledged(1, NodeId(2), ms(20));
+        rules.round_acknowledged(round(1, 20), NodeId(2));
         assert_eq!(rules.lease(ms(30)), None);
-        rules.round_acknowledged(1, NodeId(5), ms(25));
+        rules.round_acknowledged(round(1, 25), NodeId(5));
         assert_eq!(rules.lease(ms(30)).map(|lease| lease.until), Some(ms(120)));
     }
 }

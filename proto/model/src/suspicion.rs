@@ -3,7 +3,7 @@
 //!
 //! A voter suspects a leader whose heartbeats have stopped, or whose host refuses connections. A
 //! voter campaigns only if it is part of a quorum that suspects the leader of the same term. Within
-//! that quorum only the voter with the longest log campaigns, which avoids split votes.
+//! that quorum only the best [`Candidacy`] campaigns, which avoids split votes.
 //!
 //! Safety does not depend on this module: Raft and the lease are correct no matter which voter
 //! campaigns, or when. The detector only speeds up failovers and avoids unnecessary ones.
@@ -27,6 +27,15 @@ pub struct LogEnd {
     pub index: u64,
 }
 
+/// How suitable a voter is as the next leader. A better candidacy compares greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Candidacy {
+    /// The log comes first, because a voter with a longer log would refuse its vote.
+    pub log: LogEnd,
+    /// False if the voter would have to pass the leadership on, as a witness does.
+    pub can_serve: bool,
+}
+
 /// One voter's record of which voters suspect the current leader.
 #[derive(Clone, Debug)]
 pub struct FailureDetector {
@@ -37,7 +46,7 @@ pub struct FailureDetector {
     voters: Voters,
     /// The term of the leader that this voter follows.
     followed: Option<Term>,
-    own: Option<LogEnd>,
+    own: Option<Candidacy>,
     others: BTreeMap<NodeId, PeerSuspicion>,
     last_campaign: Option<Instant>,
 }
@@ -46,7 +55,7 @@ pub struct FailureDetector {
 #[derive(Clone, Copy, Debug)]
 struct PeerSuspicion {
     term: Term,
-    log: LogEnd,
+    candidacy: Candidacy,
     at: Instant,
 }
 
@@ -76,10 +85,10 @@ impl FailureDetector {
         self.voters = voters;
     }
 
-    /// Sets this voter's own suspicion. Pass the end of its log if it suspects the leader, or
+    /// Sets this voter's own suspicion. Pass its candidacy if it suspects the leader, or
     /// `None` if it does not.
-    pub fn set_own_suspicion(&mut self, log: Option<LogEnd>) {
-        self.own = log;
+    pub fn set_own_suspicion(&mut self, candidacy: Option<Candidacy>) {
+        self.own = candidacy;
     }
 
     pub fn suspects_leader(&self) -> bool {
@@ -88,10 +97,22 @@ impl FailureDetector {
 
     /// Records that voter `from` suspects the leader of `term`. Keeps one entry per voter, and
     /// ignores non-voters.
-    pub fn record_suspicion(&mut self, from: NodeId, term: Term, log: LogEnd, now: Instant) {
+    pub fn record_suspicion(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        candidacy: Candidacy,
+        now: Instant,
+    ) {
         if from != self.me && self.is_voter(from) {
-            self.others
-                .insert(from, PeerSuspicion { term, log, at: now });
+            self.others.insert(
+                from,
+                PeerSuspicion {
+                    term,
+                    candidacy,
+                    at: now,
+                },
+            );
         }
     }
 
@@ -108,9 +129,8 @@ impl FailureDetector {
         campaigns
     }
 
-    /// Returns the voters that are known to suspect the current leader, and the end of each one's
-    /// log.
-    pub fn suspecting(&self, now: Instant) -> BTreeMap<NodeId, LogEnd> {
+    /// Returns the voters that are known to suspect the current leader, and their candidacies.
+    pub fn suspecting(&self, now: Instant) -> BTreeMap<NodeId, Candidacy> {
         let is_current = |suspicion: &PeerSuspicion| {
             Some(suspicion.term) == self.followed
                 && now.saturating_since(suspicion.at) < self.validity
@@ -119,16 +139,16 @@ impl FailureDetector {
             .others
             .iter()
             .filter(|(_, suspicion)| is_current(suspicion));
-        let own = self.own.map(|log| (self.me, log));
+        let own = self.own.map(|candidacy| (self.me, candidacy));
         others
-            .map(|(id, suspicion)| (*id, suspicion.log))
+            .map(|(id, suspicion)| (*id, suspicion.candidacy))
             .chain(own)
             .collect()
     }
 
-    /// Returns the voter that should campaign: the suspecting voter with the longest log, with the
-    /// lowest ID breaking ties. Returns `None` unless a quorum that includes this voter suspects
-    /// the leader.
+    /// Returns the voter that should campaign: the suspecting voter with the best candidacy, with
+    /// the lowest ID breaking ties. Returns `None` unless a quorum that includes this voter
+    /// suspects the leader.
     fn candidate(&self, now: Instant) -> Option<NodeId> {
         self.followed.and(self.own)?;
         let suspecting = self.suspecting(now);
@@ -138,7 +158,7 @@ impl FailureDetector {
             });
         let best = suspecting
             .into_iter()
-            .max_by_key(|(id, log)| (*log, Reverse(*id)));
+            .max_by_key(|(id, candidacy)| (*candidacy, Reverse(*id)));
         best.filter(|_| quorum).map(|(id, _)| id)
     }
 
@@ -159,8 +179,11 @@ mod tests {
         Instant::from_nanos(ms * 1_000_000)
     }
 
-    fn log(index: u64) -> LogEnd {
-        LogEnd { term: 3, index }
+    fn log(index: u64) -> Candidacy {
+        Candidacy {
+            log: LogEnd { term: 3, index },
+            can_serve: true,
+        }
     }
 
     fn voters(n: u64) -> Voters {
@@ -204,9 +227,26 @@ mod tests {
             assert_eq!(stand, (who == 2, who == 3), "{own} {others}");
         }
         assert!(
-            LogEnd { term: 4, index: 1 } > log(9),
+            LogEnd { term: 4, index: 1 } > log(9).log,
             "a later term is longer"
         );
+    }
+
+    #[test]
+    fn a_witness_campaigns_only_with_the_longer_log() {
+        for (index, who) in [(4, 3), (5, 3), (6, 2)] {
+            let witness = Candidacy {
+                can_serve: false,
+                ..log(index)
+            };
+            let (mut two, mut three) = (voter(2, 3), voter(3, 3));
+            two.set_own_suspicion(Some(witness));
+            three.set_own_suspicion(Some(log(5)));
+            two.record_suspicion(NodeId(3), 7, log(5), ms(0));
+            three.record_suspicion(NodeId(2), 7, witness, ms(0));
+            let stand = (two.try_campaign(ms(0)), three.try_campaign(ms(0)));
+            assert_eq!(stand, (who == 2, who == 3), "{index}");
+        }
     }
 
     #[test]

@@ -21,6 +21,8 @@ pub(crate) enum Fault {
     None,
     /// Each write takes up to this long.
     Slow(Duration),
+    /// No write completes until the fault ends.
+    Hung,
     /// Writes fail for lack of space.
     Full,
     /// Writes fail with an I/O error.
@@ -78,6 +80,12 @@ impl Disk {
         state.unsynced.clear();
     }
 
+    async fn wait_while_hung(&self) {
+        while self.state().fault == Fault::Hung {
+            tokio::time::sleep(SYNC_MAX).await;
+        }
+    }
+
     fn state(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -114,8 +122,10 @@ impl LogDisk for Disk {
             // A crash can happen before the write, or between the write and its acknowledgement.
             let (before, after) = self.state().delays();
             tokio::time::sleep(before).await;
+            self.wait_while_hung().await;
             let written = self.state().write(changes, sync);
             tokio::time::sleep(after).await;
+            self.wait_while_hung().await;
             written
         })
     }
@@ -126,7 +136,7 @@ impl DiskState {
     fn delays(&mut self) -> (Duration, Duration) {
         let most = match self.fault {
             Fault::Slow(most) => most,
-            Fault::None | Fault::Full | Fault::Error => SYNC_MAX,
+            Fault::None | Fault::Hung | Fault::Full | Fault::Error => SYNC_MAX,
         };
         let total = most.mul_f64(self.rng.random());
         if self.rng.random_ratio(1, 2) {
@@ -138,7 +148,7 @@ impl DiskState {
 
     fn write(&mut self, changes: Vec<Change>, sync: bool) -> io::Result<()> {
         match self.fault {
-            Fault::None | Fault::Slow(_) => {}
+            Fault::None | Fault::Hung | Fault::Slow(_) => {}
             Fault::Full => return Err(io::ErrorKind::StorageFull.into()),
             Fault::Error => return Err(io::Error::other("input/output error")),
         }

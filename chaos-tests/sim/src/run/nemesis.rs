@@ -71,6 +71,10 @@ impl World<'_> {
                 self.disk(atm).set_fault(slow);
                 for_ms
             }
+            Fault::HungDisks { atms, for_ms } => {
+                self.set_disk_faults(atms, DiskFault::Hung);
+                for_ms
+            }
             Fault::FullDisk { atm, for_ms } => {
                 self.disk(atm).set_fault(DiskFault::Full);
                 for_ms
@@ -128,6 +132,12 @@ impl World<'_> {
         &self.atms[atm].machine.disk
     }
 
+    fn set_disk_faults(&self, atms: u16, fault: DiskFault) {
+        for atm in (0..self.atms.len()).filter(|atm| atms & (1 << atm) != 0) {
+            self.disk(atm).set_fault(fault);
+        }
+    }
+
     pub(super) fn heal_due(&mut self) {
         let now_ms = self.now_ms;
         let (due, later) = self
@@ -167,6 +177,7 @@ impl World<'_> {
                 | Fault::BrokenDisk { atm, .. } => {
                     self.disk(atm).set_fault(DiskFault::None);
                 }
+                Fault::HungDisks { atms, .. } => self.set_disk_faults(atms, DiskFault::None),
                 Fault::Leaves { .. } => self.pool.out.set(None),
                 Fault::StalledEngine { atm, .. } => self.atms[atm].machine.stall(false),
                 Fault::Crash { .. }

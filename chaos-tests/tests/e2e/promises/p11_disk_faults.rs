@@ -112,6 +112,39 @@ fn an_active_atm_whose_disk_hangs_is_fenced_and_another_takes_over() {
     assert!(report.is_unbroken(), "{report:#?}");
 }
 
+#[test]
+fn open_connections_go_on_while_all_disks_hang() {
+    if !ready() {
+        return;
+    }
+    let cluster = cluster(&Injectors::for_disk_faults());
+    let nemesis = Nemesis::new(&cluster);
+    let lines = cluster.lines(20).unwrap();
+    let (active, _) = cluster.active().unwrap();
+    let (_, mut undo) = nemesis
+        .inject(Target::AllAtms, Fault::Disk(DiskFault::HangSync))
+        .unwrap();
+    // The switchover is the first write, and must fail before forwarding stops.
+    let refused = cluster.atmctl(&active, &["failover"]).unwrap();
+    assert_ne!(refused.code, Some(0));
+    for host in cluster.atms() {
+        let name = cluster.name_of(&host).unwrap();
+        let notice = format!("{name} cannot serve clients: the disk of its data_dir hangs");
+        let asked = std::slice::from_ref(&active);
+        cluster
+            .wait_for(&notice, asked, SETTLE_MAX, |status| {
+                status.notices.contains(&notice)
+            })
+            .unwrap();
+    }
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+
+    undo.run(&nemesis).unwrap();
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
 /// Each sync takes four times the lease duration.
 #[test]
 fn slow_disks_at_all_backups_cause_no_failover() {
@@ -234,6 +267,14 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
         assert_eq!(whole.config_version, version);
         assert!(whole.epoch > epoch, "{whole:?}");
         epoch = whole.epoch;
+        // An ATM that has restarted is elected before it has applied its log again.
+        let events = wait_until("the event of the new epoch", SETTLE_MAX, || {
+            let events = cluster.atmctl(&active, &["events"]).unwrap().stdout;
+            let is_there = events.contains(&format!("epoch {epoch}:"));
+            is_there.then(|| events.clone()).ok_or(events)
+        });
+        let wrong = format!("epoch {epoch}: the first of this group");
+        assert!(!events.unwrap().contains(&wrong), "{wrong}");
         for atm in cluster.atms() {
             let now = cluster.connections(&atm).unwrap();
             for (client, server) in &known {

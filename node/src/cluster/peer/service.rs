@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::{Stream, StreamExt, stream};
 use model::ids::NodeId;
 use model::planted::{self, Bug};
+use model::suspicion::Candidacy;
 use openraft::async_runtime::WatchReceiver;
 use prost::Message;
 use prost::bytes::Bytes;
@@ -25,7 +26,9 @@ use crate::cluster::peer::arrivals::SnapshotReceiver;
 use crate::cluster::peer::local_node::HelloHandler;
 use crate::cluster::raft::codec::{self, MalformedMessage};
 use crate::cluster::raft::plausible::{self, Appends, Implausible, Known};
-use crate::cluster::raft::{APPEND_TIMEOUT, LogStore, Raft, StateMachine, Suspicion, Vote, seeded};
+use crate::cluster::raft::{
+    APPEND_TIMEOUT, LogStore, Raft, StateMachine, Suspicion, Vote, reset_election_timer, seeded,
+};
 use crate::cluster::rpc::access::Unauthorized;
 use crate::host::{Caller, ConnectionInfo};
 
@@ -95,20 +98,34 @@ impl Consensus {
     /// Waits until a heartbeat may be acknowledged without going through openraft, which does not
     /// respond during a disk sync. The heartbeat's arrival must already be recorded. ADR-0001
     /// explains why this is safe.
-    async fn may_overtake_sync(&self, leader: Vote) {
+    async fn overtake_sync(&self, leader: Vote) -> v1::AppendResponse {
         loop {
             tokio::time::sleep(SYNC_WAIT).await;
-            let busy = self.store.busy_for();
-            if !busy.is_zero() && busy < APPEND_TIMEOUT && self.follows(leader) {
-                return;
+            let is_syncing = !self.store.busy_for().is_zero() || self.state_machine.is_writing();
+            if is_syncing && self.may_acknowledge(leader) {
+                return v1::AppendResponse {
+                    syncing: true,
+                    ..codec::append_reply_to(&Ok(None))
+                };
             }
         }
     }
 
-    /// Returns true if Raft follows `leader` and this process has granted no vote in a later term.
-    pub(super) fn follows(&self, leader: Vote) -> bool {
-        let vote = self.raft.metrics().borrow_watched().vote;
-        vote == leader && !self.lease.is_fenced(leader.leader_id().term)
+    /// Returns true unless this ATM has voted in a later term than that of `leader`.
+    pub(super) fn may_acknowledge(&self, leader: Vote) -> bool {
+        let stored = self.store.stored_term();
+        self.lease.may_acknowledge(leader.leader_id().term, stored)
+    }
+
+    /// Holds an append back while the disk hangs, because openraft would keep a pending response
+    /// for each one, without a limit. The leader's timeout cancels the wait.
+    async fn wait_for_disk(&self, leader: Vote) {
+        if self.store.busy_for() >= APPEND_TIMEOUT {
+            reset_election_timer(&self.raft, leader).await;
+        }
+        while self.store.busy_for() >= APPEND_TIMEOUT {
+            tokio::time::sleep(SYNC_WAIT).await;
+        }
     }
 
     /// Runs a plausibility check against the current Raft metrics.
@@ -202,11 +219,12 @@ impl peer_service_server::PeerService for PeerService {
             {
                 group.check_sender(&from, vote.node)?;
             }
+            let age = Duration::from_nanos(message.age_ns);
             let request = codec::append_from(message).map_err(Implausible::from);
             let request = request.and_then(|request| appends.check(request));
             let request = request.map_err(|why| refuse(&from, &why))?;
             if stamps {
-                lease.append_received();
+                lease.append_received(age);
             }
             Ok::<_, Status>(request)
         };
@@ -234,31 +252,34 @@ impl peer_service_server::PeerService for PeerService {
             std::future::ready(request)
         });
         let requests = stream::iter([first]).chain(rest);
-        // The seed is irrelevant, because the task that forwards requests uses no random numbers.
-        let mut replies = seeded(0, async { consensus.raft.stream_append(requests) })
-            .await
-            .inspect(move |_responded| {
-                if let Some(lease) = &late {
-                    lease.append_received();
-                }
-            })
-            .map(|outcome| match outcome {
-                Ok(outcome) => Ok(codec::append_reply_to(&outcome)),
-                Err(fatal) => Err(Status::unavailable(format!(
-                    "consensus has stopped: {fatal}"
-                ))),
-            })
-            .boxed();
+        let submit = async {
+            consensus.wait_for_disk(leader).await;
+            // The seed is irrelevant, because the task that forwards requests uses no random
+            // numbers.
+            seeded(0, async { consensus.raft.stream_append(requests) })
+                .await
+                .inspect(move |_responded| {
+                    if let Some(lease) = &late {
+                        lease.append_received(Duration::ZERO);
+                    }
+                })
+                .map(|outcome| match outcome {
+                    Ok(outcome) => Ok(codec::append_reply_to(&outcome)),
+                    Err(fatal) => Err(Status::unavailable(format!(
+                        "consensus has stopped: {fatal}"
+                    ))),
+                })
+                .boxed()
+        };
         if is_heartbeat {
             let reply = tokio::select! {
                 biased;
-                reply = replies.next() => reply,
-                () = consensus.may_overtake_sync(leader) => {
-                    Some(Ok(codec::append_reply_to(&Ok(None))))
-                }
+                reply = async { submit.await.next().await } => reply,
+                reply = consensus.overtake_sync(leader) => Some(Ok(reply)),
             };
             return Ok(Response::new(stream::iter(reply).boxed()));
         }
+        let replies = submit.await;
         // Send the error after the responses to all earlier appends.
         let refusal = stream::once(async move { refusal.get().cloned() })
             .filter_map(|refusal| std::future::ready(refusal.map(Err)));
@@ -289,7 +310,7 @@ impl peer_service_server::PeerService for PeerService {
         } else {
             Duration::ZERO
         };
-        let age_ns = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
+        let age_ns = codec::age_to(age);
         Ok(Response::new(codec::vote_reply_to(&response, age_ns)))
     }
 
@@ -324,7 +345,9 @@ impl peer_service_server::PeerService for PeerService {
         if own.leader_id().term > vote.leader_id().term {
             return respond(&own);
         }
-        consensus.lease.append_received();
+        consensus
+            .lease
+            .append_received(Duration::from_nanos(first.age_ns));
         let (bytes, turn) = self.snapshots.receive(first, rest).await?;
         let read = consensus
             .state_machine
@@ -379,7 +402,10 @@ impl peer_service_server::PeerService for PeerService {
         let suspicion = Suspicion {
             from: NodeId(request.from),
             term: request.term,
-            log: codec::log_end_from(request.last),
+            candidacy: Candidacy {
+                log: codec::log_end_from(request.last),
+                can_serve: request.can_serve,
+            },
         };
         // Dropping the message is safe: the queue is full only under overload, and the caller sends
         // it again.

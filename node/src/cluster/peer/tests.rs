@@ -79,7 +79,7 @@ async fn stale_messages_are_answered_and_change_nothing() {
     group.commit("after").await;
 }
 
-/// A vote may be sent before openraft's metrics show it.
+/// A vote of a later term counts whether it is on disk or was only seen by this process.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_heartbeat_overtakes_a_sync_after_a_later_vote() {
     let group = Group::found(3, 1000).await;
@@ -87,10 +87,14 @@ async fn no_heartbeat_overtakes_a_sync_after_a_later_vote() {
     let atm = group.members.iter().find(|atm| atm.id != leader).unwrap();
     let vote = atm.raft.metrics().borrow_watched().vote;
     let term = vote.leader_id().term;
-    assert!(atm.consensus.follows(vote));
-    assert!(!atm.consensus.follows(Vote::new_committed(term + 1, leader)));
+    let next = Vote::new_committed(term + 1, leader);
+    assert!(atm.consensus.may_acknowledge(vote));
+    assert!(atm.consensus.may_acknowledge(next));
+    let earlier = Vote::new_committed(term - 1, leader);
+    assert!(!atm.consensus.may_acknowledge(earlier));
     atm.consensus.lease.vote_granted(term + 1);
-    assert!(!atm.consensus.follows(vote));
+    assert!(!atm.consensus.may_acknowledge(vote));
+    assert!(atm.consensus.may_acknowledge(next));
 }
 
 #[tokio::test(flavor = "multi_thread")]

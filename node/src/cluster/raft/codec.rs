@@ -2,6 +2,7 @@
 //! which are used on the wire and on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use model::suspicion::LogEnd;
 use openraft::EntryPayload;
@@ -167,6 +168,7 @@ pub(crate) fn append_to(
         entries: request.entries.iter().map(entry_to).collect(),
         commit: request.leader_commit.as_ref().map(log_id_to),
         heartbeat: false,
+        age_ns: 0,
     }
 }
 
@@ -198,7 +200,13 @@ pub(crate) fn append_reply_to(outcome: &AppendOutcome) -> v1::AppendResponse {
     };
     v1::AppendResponse {
         outcome: Some(outcome),
+        syncing: false,
     }
+}
+
+/// Encodes the age of a vote or a round in nanoseconds.
+pub(crate) fn age_to(age: Duration) -> u64 {
+    u64::try_from(age.as_nanos()).unwrap_or(u64::MAX)
 }
 
 pub(crate) fn append_reply_from(

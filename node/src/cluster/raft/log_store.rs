@@ -6,6 +6,7 @@
 //!
 //! Invariant: a vote, append, truncation or purge is acknowledged only after it is synced. The
 //! commit index and the state machine are not synced, because they can be recovered from the log.
+//! The active ATM alone does not wait for a purge.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -34,6 +35,10 @@ use crate::host::{Change, Host, LogDisk, Space};
 /// The capacity of the writer's queue. openraft has far fewer jobs in flight, so a full queue means
 /// that the disk is stuck. Callers then wait.
 const QUEUE_MAX: usize = 4096;
+
+/// A leader refuses ordinary commands while this many entries wait for its own disk or for a
+/// quorum. A full queue would stop its heartbeats, so the rest is reserved for a switchover.
+pub(crate) const BACKLOG_MAX: usize = QUEUE_MAX / 4 * 3;
 
 /// The maximum number of appends per disk sync. A larger batch would only delay its first append.
 const GROUP_MAX: usize = 256;
@@ -151,8 +156,8 @@ impl LogStore {
         Ok(Self { shared, jobs })
     }
 
-    /// Returns how long the current write has taken, or zero if the writer is idle. A watchdog
-    /// gives up the lease if this grows too long.
+    /// Returns how long the current write has taken, or zero if the writer is idle. The active ATM
+    /// looks for a successor if this grows too long.
     pub(crate) fn busy_for(&self) -> Duration {
         match self.shared.busy_since.load(Ordering::Acquire) {
             0 => Duration::ZERO,
@@ -162,6 +167,16 @@ impl LogStore {
                 .now()
                 .saturating_since(model::Instant::from_nanos(since)),
         }
+    }
+
+    /// Returns the number of writes that wait for the disk.
+    pub(crate) fn queued(&self) -> usize {
+        QUEUE_MAX - self.jobs.capacity()
+    }
+
+    /// Returns the term of the vote on disk. No vote of a later term has been sent.
+    pub(crate) fn stored_term(&self) -> u64 {
+        self.memory().vote.map_or(0, |vote| vote.leader_id().term)
     }
 
     /// Registers the lease keeper. It then learns of each membership entry as it is appended,
@@ -183,7 +198,7 @@ impl LogStore {
     /// purges all entries up to and including `last`.
     pub(crate) async fn begin_after(&self, last: Option<LogId>, node: u64) -> io::Result<()> {
         let mut log = self.clone();
-        let term = self.memory().vote.map_or(0, |vote| vote.leader_id().term);
+        let term = self.stored_term();
         log.save_vote(&Vote::new(term, node)).await?;
         match last {
             Some(last) => log.purge(last).await,
@@ -389,8 +404,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             memory.purged = memory.purged.max(Some(upto));
             first
         };
-        self.submit_and_wait(|done| Job::Purge(codec::log_id_to(&upto), first, done))
-            .await
+        let job = |done| Job::Purge(codec::log_id_to(&upto), first, done);
+        // openraft sends no heartbeats while it waits here. A leader's purge only frees space, so
+        // it may be lost. A follower's may be part of installing a snapshot.
+        let lease = self.shared.lease.get();
+        if lease.is_some_and(|lease| !lease.left().is_zero()) {
+            return self.submit(job(oneshot::channel().0)).await;
+        }
+        self.submit_and_wait(job).await
     }
 }
 

@@ -119,6 +119,8 @@ struct Core {
     state: State,
     applied: Option<LogId>,
     membership: StoredMembership,
+    /// The ownership that the current one replaced. It is not part of a snapshot.
+    predecessor: Option<Ownership>,
 }
 
 impl StateMachine {
@@ -188,6 +190,16 @@ impl StateMachine {
     pub(crate) fn stored(&self, command: &Command) -> StoredCommand {
         let level = self.read(State::level);
         StoredCommand(command.encode(level).into())
+    }
+
+    /// Returns the ownership that the current one replaced, if this process has applied both.
+    pub(crate) fn predecessor(&self) -> Option<Ownership> {
+        self.core().predecessor.clone()
+    }
+
+    /// Returns true while a snapshot is being written.
+    pub(crate) fn is_writing(&self) -> bool {
+        self.shared.writing.try_lock().is_err()
     }
 
     /// Subscribes to changes of the configuration, the ownership and the event log.
@@ -309,6 +321,16 @@ impl StateMachine {
         };
         let (response, table) = {
             let mut core = self.core();
+            if let Command::Control(Control::BeginEpoch { term, .. }) = &command {
+                let before = core.state.ownership().cloned();
+                // A leader repeats its claim after a timeout.
+                if before
+                    .as_ref()
+                    .is_none_or(|it| it.term != *term || it.ended)
+                {
+                    core.predecessor = before;
+                }
+            }
             let response = core.state.apply(command);
             core.applied = Some(id);
             if let Response::EpochBegun { epoch, .. } = &response {
@@ -434,6 +456,7 @@ impl Core {
             state,
             applied: meta.last_log_id,
             membership: meta.last_membership,
+            predecessor: None,
         }
     }
 

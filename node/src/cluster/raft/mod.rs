@@ -22,7 +22,7 @@ use model::ids::NodeId;
 use model::members::PeerAddr;
 use openraft_rt::deterministic_rng::DeterministicRng;
 
-pub(crate) use log_store::{LogStore, StoreError};
+pub(crate) use log_store::{BACKLOG_MAX, LogStore, StoreError};
 pub(crate) use machine::{Applied, NoopApplied, SnapshotImage, StateMachine, StateWatch};
 pub(crate) use network::{APPEND_TIMEOUT, PeerNetwork, SNAPSHOT_TIMEOUT};
 pub(crate) use snapshot_file::SnapshotError;
@@ -49,6 +49,24 @@ type Runtime = DeterministicRng<openraft_rt_tokio::TokioRuntime>;
 /// that makes openraft spawn tasks must run inside this.
 pub(crate) fn seeded<F: Future>(seed: u64, future: F) -> impl Future<Output = F::Output> {
     Runtime::scope(seed, future)
+}
+
+/// Tells openraft that `leader` is alive, without anything that waits for the disk.
+///
+/// openraft has no call for this. It resets the timer for every append, and responds at once only
+/// to one that it rejects, so this append follows an entry that no log has.
+pub(crate) async fn reset_election_timer(raft: &Raft, leader: Vote) {
+    let missing = proto::peer::v1::LogId {
+        term: leader.leader_id().term,
+        index: u64::MAX - 1,
+    };
+    let append = openraft::raft::AppendEntriesRequest {
+        vote: leader,
+        prev_log_id: Some(codec::log_id_from(missing)),
+        entries: Vec::new(),
+        leader_commit: None,
+    };
+    let _rejected = raft.append_entries(append).await;
 }
 
 /// The Raft handle, shared by the whole process.

@@ -12,6 +12,7 @@ use dataplane::Clock;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
 use model::Instant;
 use model::ids::NodeId;
+use model::lease::Round;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::entry::RaftEntry;
 use openraft::errors::{
@@ -97,6 +98,10 @@ impl PeerNetwork {
         self.clock.now()
     }
 
+    fn start_round(&self, leader: &Vote) -> Round {
+        self.lease.start_round(leader.leader_id().term)
+    }
+
     fn connect(&self, target: u64, node: &Atm) -> PeerConnection {
         PeerConnection {
             atm: node.clone(),
@@ -133,12 +138,11 @@ pub(crate) struct PeerConnection {
 }
 
 /// The appends that await a response, oldest first.
-type Sent = Arc<Mutex<VecDeque<Round>>>;
+type Sent = Arc<Mutex<VecDeque<Pending>>>;
 
 /// An append that has been sent but not yet acknowledged.
-struct Round {
-    term: u64,
-    at: Instant,
+struct Pending {
+    round: Round,
     /// The last entry of the append, or its previous log ID if it has no entries.
     last: Option<LogId>,
 }
@@ -315,17 +319,15 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
                     .chain(coalesced(input, is_lazy))
                     .map(move |request| {
                         let last = request.entries.last().map(RaftEntry::log_id);
-                        let round = Round {
-                            term: request.vote.leader_id().term,
-                            at: from.now(),
-                            last: last.or(request.prev_log_id),
-                        };
+                        let last = last.or(request.prev_log_id);
+                        let round = from.start_round(&request.vote);
                         queue
                             .lock()
                             .unwrap_or_else(PoisonError::into_inner)
-                            .push_back(round);
+                            .push_back(Pending { round, last });
                         v1::AppendRequest {
                             heartbeat,
+                            age_ns: codec::age_to(round.age),
                             ..codec::append_to(&to, &request)
                         }
                     });
@@ -372,7 +374,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let mut client = self.client()?;
-        let chunks = stream::iter(snapshot_chunks(&self.to, &vote, &snapshot));
+        let age = self.from.start_round(&vote).age;
+        let chunks = stream::iter(snapshot_chunks(&self.to, &vote, age, &snapshot));
         let send = self.call(
             RPCTypes::InstallSnapshot,
             SNAPSHOT_TIMEOUT,
@@ -442,19 +445,25 @@ fn responses<'s>(
             Err(status) => return Some((Err(refused(&status)), None)),
             Ok(Some(reply)) => reply,
         };
-        let round = sent
+        let is_syncing = reply.syncing;
+        let pending = sent
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .pop_front();
-        let answered = round.ok_or(Implausible::Acknowledged).and_then(|round| {
-            let mut outcome = codec::append_reply_from(reply)?;
-            match &mut outcome {
-                Ok(matching) => plausible::acknowledgement(round.last, *matching)?,
-                Err(StreamAppendError::HigherVote(vote)) => *vote = link.held(round.term, *vote)?,
-                Err(StreamAppendError::Conflict(_)) => {}
-            }
-            Ok((round, outcome))
-        });
+        let answered = pending
+            .ok_or(Implausible::Acknowledged)
+            .and_then(|pending| {
+                let Pending { round, last } = pending;
+                let mut outcome = codec::append_reply_from(reply)?;
+                match &mut outcome {
+                    Ok(matching) => plausible::acknowledgement(last, *matching)?,
+                    Err(StreamAppendError::HigherVote(vote)) => {
+                        *vote = link.held(round.term, *vote)?
+                    }
+                    Err(StreamAppendError::Conflict(_)) => {}
+                }
+                Ok((round, outcome))
+            });
         let (round, outcome) = match answered {
             Ok(answered) => answered,
             Err(why) => return Some((Err(link.reject(&why)), None)),
@@ -464,11 +473,11 @@ fn responses<'s>(
             // its log differs.
             link.from
                 .lease
-                .round_acknowledged(round.term, NodeId(link.to.target), round.at);
-            if !matches!((&outcome, round.last), (Ok(None), Some(_))) {
+                .round_acknowledged(round, NodeId(link.to.target));
+            if !is_syncing {
                 link.from
                     .lease
-                    .round_synced(NodeId(link.to.target), round.at);
+                    .round_synced(NodeId(link.to.target), round.sent);
             }
         }
         let next = outcome.is_ok().then_some((replies, sent));
@@ -478,17 +487,22 @@ fn responses<'s>(
 
 fn is_unanswered(sent: &Sent, entry: LogId) -> bool {
     let sent = sent.lock().unwrap_or_else(PoisonError::into_inner);
-    sent.iter().any(|round| round.last == Some(entry))
+    sent.iter().any(|pending| pending.last == Some(entry))
 }
 
 fn oldest(sent: &Sent) -> Option<Instant> {
     sent.lock()
         .unwrap_or_else(PoisonError::into_inner)
         .front()
-        .map(|round| round.at)
+        .map(|pending| pending.round.sent)
 }
 
-fn snapshot_chunks(to: &Recipient, vote: &Vote, snapshot: &Snapshot) -> Vec<v1::SnapshotRequest> {
+fn snapshot_chunks(
+    to: &Recipient,
+    vote: &Vote,
+    age: Duration,
+    snapshot: &Snapshot,
+) -> Vec<v1::SnapshotRequest> {
     let data = &snapshot.snapshot.bytes;
     let total = data.len();
     // An empty state still needs one chunk, because the first chunk carries the metadata.
@@ -502,6 +516,7 @@ fn snapshot_chunks(to: &Recipient, vote: &Vote, snapshot: &Snapshot) -> Vec<v1::
             offset: offset as u64,
             data: data.slice(offset..total.min(offset + SNAPSHOT_CHUNK)),
             total: total as u64,
+            age_ns: codec::age_to(age),
         })
         .collect()
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use dataplane::Clock;
 use model::Instant;
 use model::ids::NodeId;
-use model::suspicion::{FailureDetector, LogEnd};
+use model::suspicion::{Candidacy, FailureDetector, LogEnd};
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::raft::TransferLeaderRequest;
@@ -75,8 +75,7 @@ pub(crate) struct Suspicion {
     pub(crate) from: NodeId,
     /// The term of the suspected leader.
     pub(crate) term: u64,
-    /// The end of the sender's log.
-    pub(crate) log: LogEnd,
+    pub(crate) candidacy: Candidacy,
 }
 
 /// The task that monitors the leader.
@@ -140,8 +139,8 @@ impl LeaderMonitor {
             tokio::select! {
                 () = self.node.stop.cancelled() => return,
                 changed = metrics.changed() => if changed.is_err() { return },
-                Some(suspicion) = self.received.recv() => {
-                    rules.record_suspicion(suspicion.from, suspicion.term, suspicion.log, self.node.clock.now());
+                Some(Suspicion { from, term, candidacy }) = self.received.recv() => {
+                    rules.record_suspicion(from, term, candidacy, self.node.clock.now());
                 }
                 Some((id, at)) = refused.recv() => {
                     if let Some(leader) = leader.as_mut().filter(|leader| leader.id == id) {
@@ -257,7 +256,7 @@ impl LeaderMonitor {
                 "the leader is suspected"
             );
         }
-        rules.set_own_suspicion(Some(self.log_end()));
+        rules.set_own_suspicion(Some(self.candidacy()));
         match leader.sent_at {
             Some(at) if now.saturating_since(at) < resend => Wake {
                 now,
@@ -272,6 +271,15 @@ impl LeaderMonitor {
                     send_due: true,
                 }
             }
+        }
+    }
+
+    fn candidacy(&self) -> Candidacy {
+        let local = &self.node.local;
+        let bar = self.node.read(|state| state.ineligibility(&local.name));
+        Candidacy {
+            log: self.log_end(),
+            can_serve: bar.is_none() && local.readiness.fault().is_none(),
         }
     }
 
@@ -296,7 +304,7 @@ impl LeaderMonitor {
         sending: &mut JoinSet<()>,
         deadline: Duration,
     ) {
-        let log = self.log_end();
+        let Candidacy { log, can_serve } = self.candidacy();
         for (id, peer) in peers.iter().filter(|(id, _)| **id != leader.id.0) {
             let request = v1::SuspectRequest {
                 group: self.node.group.clone(),
@@ -304,6 +312,7 @@ impl LeaderMonitor {
                 from: self.node.id.0,
                 term: leader.vote.leader_id().term,
                 last: Some(codec::log_end_to(log)),
+                can_serve,
             };
             let mut client = peer.client.clone();
             sending.spawn(async move {

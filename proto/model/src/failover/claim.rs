@@ -10,11 +10,7 @@ use crate::lease::Term;
 
 /// Delay before retrying a proposal that Raft did not commit. It is short because it adds to every
 /// failover: a new leader rejects proposals until it has stored its own vote.
-pub(super) const RETRY_DELAY: Duration = Duration::from_millis(2);
-
-/// How long a newly elected ATM tolerates a stalled disk before each attempt to find a successor.
-/// Most stalls end sooner.
-pub(super) const YIELD_DELAY: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Delay before retrying a proposal that the state machine refused. An immediate retry would be
 /// refused again.
@@ -29,11 +25,6 @@ pub(super) struct Claim {
     /// True if the epoch was guessed instead of committed. Only mutation tests set this, through
     /// the planted bug `ClaimBeforeApply`.
     pub(super) guessed: bool,
-    /// Time at which the disk stall was first seen. Reset by each attempt to find a successor.
-    pub(super) stalled_since: Option<Instant>,
-    /// The latest epoch known when a disk stall made this ATM look for a successor, or `None` if it
-    /// is not looking for one.
-    pub(super) yield_after: Option<Epoch>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -62,8 +53,6 @@ impl Claim {
             step: ClaimStep::Config,
             retry_at: Instant::BOOT,
             guessed: false,
-            stalled_since: None,
-            yield_after: None,
         }
     }
 

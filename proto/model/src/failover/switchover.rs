@@ -37,6 +37,10 @@ pub enum SwitchoverError {
     /// The target did not acknowledge a heartbeat.
     #[error("{0} does not answer; nothing was changed")]
     Unreachable(String),
+    /// A test entry was not committed, so neither `EndEpoch` nor an election would succeed. This
+    /// ATM stays active.
+    #[error("no majority of the ATMs can write to its log; nothing was changed")]
+    NoQuorum,
     /// The target did not catch up with the log in time. This ATM stays active.
     #[error("{0} has not caught up within {1:?}; nothing was changed")]
     Behind(String, Duration),
@@ -79,15 +83,12 @@ pub struct SuccessorCandidate {
 pub(super) enum StepProgress {
     NotStarted,
     InFlight,
-    Finished,
 }
 
 #[derive(Debug)]
 pub(super) struct SwitchoverState {
     pub(super) owned: OwnedEpoch,
-    /// Whether a stalled disk caused the switchover. In that case this ATM is not forwarding at any
-    /// step.
-    pub(super) stalled: bool,
+    pub(super) reason: StopReason,
     pub(super) to: NodeId,
     pub(super) name: String,
     pub(super) requested_at: Instant,
@@ -99,6 +100,7 @@ pub(super) struct SwitchoverState {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SwitchoverStep {
+    TestCommit,
     CatchUp,
     Stop,
     End,
@@ -115,10 +117,11 @@ impl SwitchoverState {
         self.progress = StepProgress::InFlight;
         let epoch = self.owned.epoch;
         match self.step {
+            SwitchoverStep::TestCommit => Action::TestCommit,
             SwitchoverStep::CatchUp => {
                 Action::CatchUp(self.to, self.requested_at + CATCH_UP_TIMEOUT)
             }
-            SwitchoverStep::Stop => Action::StopForwarding(StopReason::Requested),
+            SwitchoverStep::Stop => Action::StopForwarding(self.reason),
             SwitchoverStep::End => Action::Propose(Control::EndEpoch { epoch }),
             SwitchoverStep::CatchUpAgain => {
                 Action::CatchUp(self.to, self.stopped_at + LAST_ENTRY_TIMEOUT)
@@ -133,7 +136,11 @@ impl SwitchoverState {
     /// Returns the epoch that continues if the switchover fails now, or `None` if forwarding has
     /// stopped.
     pub(super) fn resumable(&self) -> Option<OwnedEpoch> {
-        (self.step == SwitchoverStep::CatchUp && !self.stalled).then_some(self.owned)
+        matches!(
+            self.step,
+            SwitchoverStep::TestCommit | SwitchoverStep::CatchUp
+        )
+        .then_some(self.owned)
     }
 
     /// Applies the result of the step in flight. Returns the outcome once the switchover has
@@ -147,6 +154,10 @@ impl SwitchoverState {
         self.progress = StepProgress::NotStarted;
         let not_committed = |what: String| Some(Err(SwitchoverError::NotCommitted(what)));
         self.step = match (self.step, result) {
+            (SwitchoverStep::TestCommit, ActionResult::Committed(true)) => SwitchoverStep::CatchUp,
+            (SwitchoverStep::TestCommit, ActionResult::Committed(false)) => {
+                return Some(Err(SwitchoverError::NoQuorum));
+            }
             (SwitchoverStep::CatchUp, ActionResult::CaughtUp(true)) => SwitchoverStep::Stop,
             (SwitchoverStep::CatchUp, ActionResult::CaughtUp(false)) => {
                 let name = std::mem::take(&mut self.name);

@@ -85,6 +85,12 @@ fn group(reachable: [bool; 3], matched: [u64; 3]) -> Vec<SuccessorCandidate> {
         .collect()
 }
 
+/// Completes the first step of a switchover that was requested at 1000 ms.
+fn pass_test_commit(failover: &mut Failover, see: Observation) {
+    assert_eq!(failover.step(see, ms(1000)), Action::TestCommit);
+    failover.complete(ActionResult::Committed(true), ms(1000));
+}
+
 #[test]
 fn from_election_to_forwarding() {
     let mut failover = failover();
@@ -199,6 +205,7 @@ fn a_switchover_stops_forwarding_then_ends_the_epoch_then_transfers() {
     assert_eq!(failover.switchover(None, &group, ms(1000)), Ok(()));
     let see = leading(TERM);
     let catch_up = |deadline| Action::CatchUp(NodeId(3), ms(deadline));
+    pass_test_commit(&mut failover, see);
     let first = failover.step(see, ms(1000));
     assert_eq!(first, catch_up(6000), "most of the log");
     assert_eq!(failover.step(see, ms(1001)), Action::Idle);
@@ -249,6 +256,7 @@ fn a_successor_that_is_lost_on_the_way_leaves_the_lead_here() {
         let to = Some("atm2".to_owned());
         assert_eq!(failover.switchover(to, &group, ms(1000)), Ok(()));
         let see = leading(TERM);
+        pass_test_commit(&mut failover, see);
         for done in before.into_iter().chain([lost]) {
             assert_ne!(failover.step(see, ms(1000)), Action::Idle);
             failover.complete(done, ms(1000));
@@ -266,6 +274,7 @@ fn a_successor_that_does_not_catch_up_changes_nothing() {
     let to = Some("atm3".to_owned());
     assert_eq!(failover.switchover(to, &group, ms(1000)), Ok(()));
     let see = leading(TERM);
+    pass_test_commit(&mut failover, see);
     assert!(matches!(
         failover.step(see, ms(1000)),
         Action::CatchUp(NodeId(3), _)
@@ -315,51 +324,47 @@ fn an_impossible_switchover_changes_nothing() {
 }
 
 #[test]
-fn a_stalled_disk_stops_forwarding_and_then_switches_over() {
+fn an_atm_whose_disk_has_stalled_forwards_until_another_can_take_over() {
     let stalled = Observation {
         disk_stalled: true,
         ..leading(TERM)
     };
     let mut failover = active();
-    let silence = Action::StopForwarding(StopReason::DiskStalled);
-    assert_eq!(failover.step(stalled, ms(20)), silence);
-    assert_eq!(failover.active(), None);
-    failover.complete(ActionResult::Stopped, ms(21));
-    assert_eq!(failover.step(stalled, ms(21)), Action::FindSuccessor);
+    assert_eq!(failover.step(stalled, ms(20)), Action::FindSuccessor);
     let nobody = group([true, false, false], [9, 9, 9]);
-    let refused = failover.switchover(None, &nobody, ms(21));
+    let refused = failover.switchover(None, &nobody, ms(20));
     assert_eq!(refused, Err(SwitchoverError::NoSuccessor));
-    assert_eq!(failover.step(stalled, ms(22)), Action::Idle);
-    // The next claim waits for the disk, and looks for a successor meanwhile.
-    assert_eq!(failover.step(stalled, ms(23)), Action::Elected(TERM));
-    assert_eq!(failover.step(stalled, ms(23)), Action::Wait(ms(25)));
-    assert_eq!(failover.step(stalled, ms(123)), Action::FindSuccessor);
-    assert!(failover.switchover(None, &nobody, ms(123)).is_err());
-    assert_eq!(failover.step(stalled, ms(124)), Action::Wait(ms(126)));
-    assert_eq!(failover.step(leading(TERM), ms(126)), begin());
+    assert_eq!(failover.step(stalled, ms(21)), Action::Idle);
+    assert_eq!(failover.active(), Some(Epoch(3)));
+
+    // One healthy backup of two is no majority.
+    let one = group([true, false, true], [9, 9, 9]);
+    assert_eq!(failover.step(stalled, ms(120)), Action::FindSuccessor);
+    assert_eq!(failover.switchover(None, &one, ms(120)), Ok(()));
+    assert_eq!(failover.step(stalled, ms(120)), Action::TestCommit);
+    failover.complete(ActionResult::Committed(false), ms(900));
+    let failed = Action::Respond(Err(SwitchoverError::NoQuorum));
+    assert_eq!(failover.step(stalled, ms(900)), failed);
+    assert_eq!(failover.active(), Some(Epoch(3)));
+
+    assert_eq!(failover.step(stalled, ms(1000)), Action::FindSuccessor);
+    assert_eq!(failover.switchover(None, &one, ms(1000)), Ok(()));
+    pass_test_commit(&mut failover, stalled);
+    let catch_up = Action::CatchUp(NodeId(3), ms(6000));
+    assert_eq!(failover.step(stalled, ms(1000)), catch_up);
+    failover.complete(ActionResult::CaughtUp(true), ms(1001));
+    let stop = Action::StopForwarding(StopReason::DiskStalled);
+    assert_eq!(failover.step(stalled, ms(1001)), stop);
 }
 
+/// The other ATMs can commit the epoch. If they cannot, they could not elect another leader either.
 #[test]
-fn an_elected_atm_whose_disk_has_stalled_passes_the_claim_on_and_ends_no_ownership() {
+fn an_elected_atm_whose_disk_has_stalled_claims_the_vips() {
     let stalled = Observation {
         disk_stalled: true,
-        latest: Epoch(4),
         ..leading(TERM)
     };
     let mut failover = failover();
-    let all = group([true, true, true], [9, 8, 9]);
     assert_eq!(failover.step(stalled, ms(0)), Action::Elected(TERM));
-    assert_eq!(failover.step(stalled, ms(0)), Action::Wait(ms(2)));
-    assert_eq!(failover.step(stalled, ms(100)), Action::FindSuccessor);
-    assert_eq!(failover.switchover(None, &all, ms(100)), Ok(()));
-    let to = NodeId(3);
-    let step = failover.step(stalled, ms(101));
-    assert_eq!(step, Action::CatchUp(to, ms(1100)));
-    failover.complete(ActionResult::CaughtUp(true), ms(102));
-    assert_eq!(failover.step(stalled, ms(102)), Action::Transfer(to));
-    failover.complete(ActionResult::Transferred(Ok(())), ms(103));
-    assert_eq!(
-        failover.step(stalled, ms(103)),
-        Action::AwaitSuccessor(Epoch(4), ms(5100))
-    );
+    assert_eq!(failover.step(stalled, ms(0)), begin());
 }

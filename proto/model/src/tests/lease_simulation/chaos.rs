@@ -24,7 +24,7 @@ impl World {
         let next = self.now + self.rng.random_range(0..50 * MS);
         self.queue.push(next, Event::Chaos);
         let target = self.rng.random_range(0..self.processes.len());
-        match self.rng.random_range(0..100) {
+        match self.rng.random_range(0..112) {
             0..20 => self.if_running(target, Self::campaign),
             20..30 => self.switchover(),
             30..36 => self.on_leader(|world, me| {
@@ -66,7 +66,15 @@ impl World {
                 world.send_round(me);
                 world.after_raft(me)
             }),
-            _ => self.on_leader(Self::change_members),
+            93..100 => self.on_leader(Self::change_members),
+            100..106 => {
+                self.hang_disks();
+                Ok(())
+            }
+            _ => {
+                self.processes[target].barred_until = self.fault_end();
+                self.if_running(target, Self::campaign)
+            }
         }
     }
 
@@ -78,6 +86,12 @@ impl World {
         let Some(me) = self.find_running(|process| process.failover.active().is_some()) else {
             return Ok(());
         };
+        self.begin_switchover(me);
+        self.drive_failover(me)
+    }
+
+    /// Starts a switchover to a random process.
+    pub(crate) fn begin_switchover(&mut self, me: usize) {
         let members = (0..self.processes.len()).map(|target| SuccessorCandidate {
             id: node_id(target),
             name: target.to_string(),
@@ -97,7 +111,21 @@ impl World {
             self.stats.switchovers += 1;
             self.trace(|_| format!("{me} begins a switchover"));
         }
-        self.drive_failover(me)
+    }
+
+    /// Lets the disks of a random set of processes hang, for up to several lease lengths.
+    fn hang_disks(&mut self) {
+        let (set, until) = (self.rng.random::<Set>(), self.fault_end());
+        self.trace(|_| format!("the disks of {set:#b} hang until {} ms", until / MS));
+        for process in &mut self.processes {
+            if set & (1 << process.me) != 0 {
+                process.disk_hangs_until = until;
+            }
+        }
+    }
+
+    fn fault_end(&mut self) -> TrueTime {
+        (self.now + self.rng.random_range(0..400 * MS)).min(self.heal_at)
     }
 
     /// Planted bug: ends an ownership during its lease wait, and transfers leadership.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::Instant;
 use crate::failover::ActionResult;
-use crate::lease::Term;
+use crate::lease::{Round, Term};
 
 use super::clock::TrueTime;
 use super::raft::{Append, Payload, Set, VoteRequest};
@@ -19,14 +19,13 @@ pub(crate) enum Message {
         term: Term,
         age: Duration,
     },
-    /// `sent` is the leader's clock reading, which the acknowledgement echoes.
+    /// The acknowledgement echoes `round`.
     Append {
         append: Append,
-        sent: Instant,
+        round: Round,
     },
     Acknowledged {
-        term: Term,
-        sent: Instant,
+        round: Round,
         matched: usize,
     },
     /// Tells the receiver to start an election at once, as in a leadership transfer.
@@ -43,10 +42,16 @@ pub(crate) enum Deferred {
         from: usize,
         incarnation: u32,
         append: Append,
-        sent: Instant,
+        round: Round,
+    },
+    /// Passes a vote request to Raft.
+    Vote {
+        from: usize,
+        incarnation: u32,
+        request: VoteRequest,
     },
     /// Planted bug: records an append's arrival time too late.
-    Stamp(Instant),
+    Stamp(Duration, Instant),
     /// Sends the response for a vote that Raft has granted.
     Grant {
         to: usize,
@@ -54,11 +59,7 @@ pub(crate) enum Deferred {
         term: Term,
     },
     /// Reports an acknowledged round of appends to the lease rules.
-    Acknowledged {
-        from: usize,
-        term: Term,
-        sent: Instant,
-    },
+    Acknowledged { from: usize, round: Round },
     /// Lets the failover task see Raft's current role.
     ObserveRole,
     /// Completes an action of the failover state machine.

@@ -34,6 +34,10 @@ pub(crate) enum Planted {
     NoCatchUpBarrier,
     /// A switchover ends the ownership in the log, but does not revoke the packet path's lease.
     EndsWithoutFencing,
+    /// A voter whose disk hangs acknowledges heartbeats although it has voted in a later term.
+    AcknowledgesAfterVote,
+    /// The same, but only if it has restarted since that vote.
+    ForgetsStoredVote,
     /// The model of several active ATMs omits this rule.
     Without(Rule),
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::Instant;
 use crate::ids::{Epoch, NodeId};
-use crate::lease::{Lease, LeaseRules, Term, Voters};
+use crate::lease::{Lease, LeaseRules, Round, Term, Voters};
 
 use super::fault::Planted;
 
@@ -44,11 +44,28 @@ impl LeaseDriver {
         }
     }
 
-    pub(crate) fn append_received(&mut self, now: Instant) {
+    pub(crate) fn append_received(&mut self, age: Duration, now: Instant) {
         if self.planted != Planted::NoAppendStamp {
-            self.rules.append_received(now);
+            self.rules.append_received(age, now);
         }
-        self.last_append = self.last_append.max(now);
+        self.last_append = self.last_append.max(now.saturating_sub(age));
+    }
+
+    pub(crate) fn may_acknowledge(&self, term: Term, stored: Term) -> bool {
+        let forgets = self.planted == Planted::ForgetsStoredVote;
+        self.planted == Planted::AcknowledgesAfterVote
+            || self
+                .rules
+                .may_acknowledge(term, if forgets { 0 } else { stored })
+    }
+
+    pub(crate) fn start_round(&self, term: Term, now: Instant) -> Round {
+        self.rules.start_round(term, now)
+    }
+
+    /// Returns true if this process has voted in a later term, so that it gets no lease in `term`.
+    pub(crate) fn is_fenced(&self, term: Term) -> bool {
+        !self.rules.may_acknowledge(term, 0)
     }
 
     pub(crate) fn vote_granted(&mut self, term: Term, now: Instant) -> Duration {
@@ -77,19 +94,11 @@ impl LeaseDriver {
         }
     }
 
-    pub(crate) fn round_acknowledged(
-        &mut self,
-        term: Term,
-        from: NodeId,
-        sent: Instant,
-        now: Instant,
-    ) {
-        let sent = if self.planted == Planted::CountsFromReceipt {
-            now
-        } else {
-            sent
-        };
-        self.rules.round_acknowledged(term, from, sent);
+    pub(crate) fn round_acknowledged(&mut self, mut round: Round, from: NodeId, now: Instant) {
+        if self.planted == Planted::CountsFromReceipt {
+            round.sent = now;
+        }
+        self.rules.round_acknowledged(round, from);
         self.publish(now);
     }
 

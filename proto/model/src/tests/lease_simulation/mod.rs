@@ -1,7 +1,7 @@
 //! A seeded simulation of the lease rules (P1, P3; docs/adr/0001-lease.md).
 //!
 //! Runs inject clock drift of up to 5 %, pauses, restarts, leadership transfers, lost and late
-//! messages, one-way partitions and membership changes.
+//! messages, one-way partitions, hung disks, leaders that claim no lease, and membership changes.
 //!
 //! `LEASE_SEED=n` replays one run and prints a trace (use `--nocapture`). `LEASE_RUNS=n` sets the
 //! number of runs.
@@ -205,6 +205,8 @@ detected! {
     voters_of_an_older_membership_are_found: OldVoters, MEMBERS, 20_000;
     a_missing_catch_up_barrier_is_found: NoCatchUpBarrier, ALL, 20_000;
     an_end_without_fencing_is_found: EndsWithoutFencing, ALL, 20_000;
+    a_heartbeat_acknowledged_after_a_later_vote_is_found: AcknowledgesAfterVote, ALL, 20_000;
+    a_vote_forgotten_in_a_restart_is_found: ForgetsStoredVote, ALL, 20_000;
 }
 
 impl Stats {

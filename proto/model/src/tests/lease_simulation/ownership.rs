@@ -14,6 +14,7 @@ use super::checker::Violation;
 use super::clock::{MS, TrueTime};
 use super::event::{Deferred, Event, Message};
 use super::fault::Planted;
+use super::process::Process;
 use super::raft::{Payload, node_id};
 use super::world::World;
 
@@ -56,7 +57,7 @@ impl World {
         while self.processes[me].awaited == Awaited::Nothing {
             let process = &mut self.processes[me];
             let local = process.now(self.now);
-            match process.failover.step(process.seen(), local) {
+            match process.failover.step(process.seen(self.now), local) {
                 Action::Idle => return Ok(()),
                 Action::Wait(until) => {
                     self.wake_at(me, until);
@@ -80,13 +81,23 @@ impl World {
                     length,
                 } => {
                     process.driver.ownership_begun(term, epoch, length, local);
-                    self.checker.check_barrier(me, term, process.applied)?;
+                    // The task may not have seen yet that its process has won a later term.
+                    if !process.driver.is_fenced(term) {
+                        self.checker.check_barrier(me, term, process.applied)?;
+                    }
                     self.trace(|_| format!("{me} may forward in epoch {epoch}, term {term}"));
                     self.check_lease(me)?;
                 }
                 Action::StopForwarding(_) => {
                     process.driver.ownership_ended();
                     return self.complete_later(me, ActionResult::Stopped);
+                }
+                Action::FindSuccessor => self.begin_switchover(me),
+                Action::TestCommit => {
+                    let can_write = |it: &&Process| it.disk_hangs_until <= self.now;
+                    let writing = self.processes.iter().filter(can_write).count();
+                    let committed = 2 * writing > self.processes.len();
+                    return self.complete_later(me, ActionResult::Committed(committed));
                 }
                 Action::CatchUp(..) => {
                     return self.complete_later(me, ActionResult::CaughtUp(true));
@@ -108,9 +119,7 @@ impl World {
                 Action::Respond(outcome) => {
                     self.trace(|_| format!("{me} has switched over: {outcome:?}"));
                 }
-                Action::ProposeConfig | Action::FindSuccessor => {
-                    unreachable!("there is a configuration, and no disk stalls")
-                }
+                Action::ProposeConfig => unreachable!("there is a configuration"),
             }
         }
         Ok(())

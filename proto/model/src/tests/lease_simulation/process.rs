@@ -43,6 +43,10 @@ pub(crate) struct Process {
     /// The last term that this process won, and the true time of the win.
     pub(crate) won: Option<(Term, TrueTime)>,
     pub(crate) paused_until: TrueTime,
+    /// Raft takes no append and casts no vote before this time. A restart does not change it.
+    pub(crate) disk_hangs_until: TrueTime,
+    /// As a leader, this process claims no lease before this time, like a disabled ATM.
+    pub(crate) barred_until: TrueTime,
     /// Increases with each crash. Responses and timers for earlier incarnations are dropped.
     pub(crate) incarnation: u32,
     pub(crate) is_up: bool,
@@ -71,6 +75,8 @@ impl Process {
             election_timeout: election_timeout(rng),
             won: None,
             paused_until: 0,
+            disk_hangs_until: 0,
+            barred_until: 0,
             incarnation: 0,
             is_up: true,
             planted,
@@ -142,10 +148,11 @@ impl Process {
     }
 
     /// Returns the input for the failover state machine's next step.
-    pub(crate) fn seen(&self) -> Observation {
+    pub(crate) fn seen(&self, now: TrueTime) -> Observation {
+        let may_lead = now >= self.barred_until || self.failover.active().is_some();
         Observation {
-            leading: self.observed_term,
-            disk_stalled: false,
+            leading: self.observed_term.filter(|_| may_lead),
+            disk_stalled: now < self.disk_hangs_until,
             configured: true,
             latest: self.latest(),
         }

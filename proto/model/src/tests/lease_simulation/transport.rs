@@ -50,7 +50,8 @@ impl World {
         if process.raft.leads().is_none() {
             return;
         }
-        let sent = process.now(self.now);
+        let local = process.now(self.now);
+        let round = process.driver.start_round(process.raft.term, local);
         let append = process.raft.round();
         for to in 0..self.processes.len() {
             if to != me {
@@ -60,7 +61,7 @@ impl World {
                     None,
                     Message::Append {
                         append: append.clone(),
-                        sent,
+                        round,
                     },
                 );
             }
@@ -98,6 +99,17 @@ impl World {
                 deferred,
             },
         );
+    }
+
+    /// Runs `deferred` when the process's disk has recovered, unless the process dies first.
+    pub(crate) fn defer_to_disk(&mut self, process: usize, deferred: Deferred) {
+        let owner = &self.processes[process];
+        let event = Event::Deferred {
+            process,
+            incarnation: owner.incarnation,
+            deferred,
+        };
+        self.queue.push(owner.disk_hangs_until, event);
     }
 
     fn network_delay(&mut self, healed: bool) -> TrueTime {

@@ -208,34 +208,28 @@ impl World {
         let process = &mut self.processes[to];
         let local = process.now(now);
         match message {
-            Message::Append { append, sent } => {
+            Message::Append { append, round } => {
                 let deferred = Deferred::Append {
                     from,
                     incarnation,
                     append,
-                    sent,
+                    round,
                 };
                 if self.planted == Planted::LateStamp {
                     self.run_deferred(to, deferred)?;
-                    self.defer(to, Deferred::Stamp(local));
+                    self.defer(to, Deferred::Stamp(round.age, local));
                     return Ok(());
                 }
-                process.driver.append_received(local);
+                process.driver.append_received(round.age, local);
                 self.run_or_defer(to, deferred)
             }
             Message::Vote(request) => {
-                if process.raft.vote(from, request) {
-                    process.reset_election_timer(&mut self.rng, now);
-                    self.run_or_defer(
-                        to,
-                        Deferred::Grant {
-                            to: from,
-                            incarnation,
-                            term: request.term,
-                        },
-                    )?;
-                }
-                self.after_raft(to)
+                let vote = Deferred::Vote {
+                    from,
+                    incarnation,
+                    request,
+                };
+                self.run_deferred(to, vote)
             }
             Message::Granted { term, age } => {
                 process
@@ -244,18 +238,14 @@ impl World {
                 process.raft.granted(term, from);
                 self.after_raft(to)
             }
-            Message::Acknowledged {
-                term,
-                sent,
-                matched,
-            } => {
+            Message::Acknowledged { round, matched } => {
                 let commit = process.raft.commit;
-                process.raft.acknowledged(term, from, matched);
+                process.raft.acknowledged(round.term, from, matched);
                 if self.spreads && process.raft.commit > commit {
                     // Announce the commit at once, because lease holders are waiting for it.
                     self.send_round(to);
                 }
-                self.run_or_defer(to, Deferred::Acknowledged { from, term, sent })?;
+                self.run_or_defer(to, Deferred::Acknowledged { from, round })?;
                 self.after_raft(to)
             }
             Message::TimeoutNow => self.campaign(to),
@@ -271,26 +261,60 @@ impl World {
         let now = self.now;
         let process = &mut self.processes[me];
         let local = process.now(now);
+        let hangs = now < process.disk_hangs_until;
         match deferred {
             Deferred::Append {
                 from,
                 incarnation,
+                round,
+                ..
+            } if hangs => {
+                if process
+                    .driver
+                    .may_acknowledge(round.term, process.raft.term)
+                {
+                    process.reset_election_timer(&mut self.rng, now);
+                    let reply = Message::Acknowledged { round, matched: 0 };
+                    self.send(me, from, Some(incarnation), reply);
+                }
+                Ok(())
+            }
+            // The vote is being written, and heartbeats of older terms are still acknowledged.
+            Deferred::Vote { .. } if hangs => {
+                self.defer_to_disk(me, deferred);
+                Ok(())
+            }
+            Deferred::Vote {
+                from,
+                incarnation,
+                request,
+            } => {
+                if process.raft.vote(from, request) {
+                    process.reset_election_timer(&mut self.rng, now);
+                    let grant = Deferred::Grant {
+                        to: from,
+                        incarnation,
+                        term: request.term,
+                    };
+                    self.run_or_defer(me, grant)?;
+                }
+                self.after_raft(me)
+            }
+            Deferred::Append {
+                from,
+                incarnation,
                 append,
-                sent,
+                round,
             } => {
                 if let Some(matched) = process.raft.append(&append) {
                     process.reset_election_timer(&mut self.rng, now);
-                    let reply = Message::Acknowledged {
-                        term: append.term,
-                        sent,
-                        matched,
-                    };
+                    let reply = Message::Acknowledged { round, matched };
                     self.send(me, from, Some(incarnation), reply);
                 }
                 self.after_raft(me)
             }
-            Deferred::Stamp(at) => {
-                process.driver.append_received(at);
+            Deferred::Stamp(age, at) => {
+                process.driver.append_received(age, at);
                 Ok(())
             }
             Deferred::Grant {
@@ -302,10 +326,10 @@ impl World {
                 self.send(me, to, Some(incarnation), Message::Granted { term, age });
                 Ok(())
             }
-            Deferred::Acknowledged { from, term, sent } => {
+            Deferred::Acknowledged { from, round } => {
                 process
                     .driver
-                    .round_acknowledged(term, node_id(from), sent, local);
+                    .round_acknowledged(round, node_id(from), local);
                 self.check_lease(me)
             }
             Deferred::ObserveRole => self.observe_role(me),
@@ -356,6 +380,9 @@ impl World {
     pub(crate) fn campaign(&mut self, me: usize) -> Result<(), Violation> {
         let process = &mut self.processes[me];
         process.reset_election_timer(&mut self.rng, self.now);
+        if self.now < process.disk_hangs_until {
+            return Ok(());
+        }
         let Some(request) = process.raft.campaign() else {
             return Ok(());
         };
