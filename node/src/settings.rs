@@ -55,10 +55,13 @@ pub struct Settings {
     /// The path of the Unix socket for local administrators.
     #[serde(default = "default_admin_socket")]
     pub admin_socket: PathBuf,
-    /// The path of this host's key file. If the file does not exist, peers are identified by IP
-    /// address.
+    /// The path of this host's key file. If the file does not exist and this host never had keys,
+    /// peers are identified by IP address.
     #[serde(default = "default_key")]
     pub key: PathBuf,
+    /// The directory in which this host remembers its certificates and the revoked ones. See
+    /// [`Self::key_state_dir`] for the default.
+    pub key_state_dir: Option<PathBuf>,
     /// The access list for `peer_listen`. An empty list allows every address.
     #[serde(default, deserialize_with = "parsed::<Rule, Rules, _>")]
     pub access: Rules,
@@ -271,6 +274,18 @@ pub enum SettingsError {
 }
 
 impl Settings {
+    /// Returns the directory of the key state. By default it is beside the data directory, with
+    /// `-keys` added to the name, so that it survives when that directory is replaced.
+    pub fn key_state_dir(&self) -> PathBuf {
+        self.key_state_dir.clone().unwrap_or_else(|| {
+            // Collecting the components drops a trailing slash.
+            let data_dir: PathBuf = self.data_dir.components().collect();
+            let mut beside = data_dir.into_os_string();
+            beside.push("-keys");
+            beside.into()
+        })
+    }
+
     /// Reads and validates a settings file.
     ///
     /// # Errors

@@ -146,7 +146,14 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), CliE
                 key.display()
             ))
         };
-        owned.next().ok_or_else(authority)?
+        let request = owned.next().ok_or_else(authority)?;
+        if owned.next().is_some() {
+            return Err(CliError::Usage(format!(
+                "{} holds several keys: revoke each serial number that `atmctl pki show` prints",
+                key.display()
+            )));
+        }
+        request
     } else {
         let key = key.to_string_lossy();
         let neither = || CliError::Usage(format!("{key} is neither a file nor a serial number"));

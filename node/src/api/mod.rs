@@ -82,7 +82,8 @@ impl Api {
         }
     }
 
-    /// Starts the tasks that watch the limits, record traffic and revert unconfirmed commits.
+    /// Starts the tasks that watch the limits, record traffic, revert unconfirmed commits and keep
+    /// the revocations.
     pub(crate) fn spawn(&self, tasks: &mut JoinSet<()>, host: Arc<dyn Host>, data_dir: PathBuf) {
         let (node, dataplane) = (|| Arc::clone(&self.node), || Arc::clone(&self.dataplane));
         let usage = self.status.limits.clone();
@@ -95,6 +96,7 @@ impl Api {
         ));
         tasks.spawn(Arc::clone(&self.traffic).record(dataplane()));
         tasks.spawn(confirmed_commit::revert_unconfirmed(node()));
+        tasks.spawn(keys::keep_revocations(node()));
     }
 
     async fn counters(&self, request: &GetCountersRequest) -> Result<GetCountersResponse, Status> {

@@ -12,9 +12,10 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use tonic_types::StatusExt;
 
-use super::errors;
+use super::{errors, keys};
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::HelloPurpose;
+use crate::cluster::rpc::access::relayed_key::{self, RELAYED_KEY};
 use crate::cluster::rpc::access::{self, RELAYED};
 use crate::cluster::rpc::channels;
 
@@ -88,9 +89,10 @@ where
                 .await
         }
         Leadership::Unknown => Err(no_leader()),
-        Leadership::Other(_) | Leadership::Mine => {
-            here(request.into_inner()).await.map(Response::new)
-        }
+        Leadership::Other(_) | Leadership::Mine => match keys::confirm_caller(node).await {
+            Ok(()) => here(request.into_inner()).await.map(Response::new),
+            Err(status) => Err(status),
+        },
     };
     match response {
         Err(status) if is_asked => Err(explain_no_quorum(node, status).await),
@@ -170,16 +172,35 @@ impl Leader {
     }
 }
 
-/// Builds a request that is marked as relayed and carries the original caller's name.
+/// Builds a request that is marked as relayed and carries the original caller's name and key.
 pub(super) fn relayed_request<M>(message: M, deadline: Duration) -> Request<M> {
     let mut request = Request::new(message);
     let who = access::who().and_then(|who| MetadataValue::try_from(who).ok());
     let who = who.unwrap_or(MetadataValue::from_static("somebody"));
     request.metadata_mut().insert(RELAYED, who);
+    if let Some(key) = access::original_caller().and_then(|it| relayed_key::encode(&it)) {
+        // The receiver refuses an empty value, whereas it would trust a call without the header.
+        let key = MetadataValue::try_from(key).unwrap_or(MetadataValue::from_static(""));
+        request.metadata_mut().insert(RELAYED_KEY, key);
+    }
     request.set_timeout(deadline);
     request
 }
 
 fn no_leader() -> Status {
     errors::try_again("the ATMs have no leader: no majority of them can reach one another")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_relayed_request_carries_the_key_of_its_caller() {
+        let key = "operator olga 10.1.0.200 1f3 5 99";
+        let caller = relayed_key::decode(key.as_bytes());
+        let request = async { relayed_request((), READ_TIMEOUT) };
+        let request = access::on_behalf_of("olga", caller, request).await;
+        assert_eq!(request.metadata().get(RELAYED_KEY).unwrap(), key);
+    }
 }

@@ -1,6 +1,6 @@
 //! The ATM role: opens its resources, starts its tasks and shuts them down.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,7 +82,7 @@ impl Prepared {
         let servers: Vec<IpAddr> = servers
             .filter_map(|server| file.address(&server.host))
             .collect();
-        let keyring = keyring(settings, Role::Peer, name)?;
+        let keyring = atm_keyring(settings, name, &file).await?;
         let address = settings.peer_listen;
         let peers = host
             .listen(address, &settings.access, &keyring, [&atms, &servers])
@@ -159,9 +159,22 @@ impl Prepared {
 
 /// Loads this host's certificate and key for one role.
 pub(super) fn keyring(settings: &Settings, role: Role, name: &str) -> Result<Keyring, ExitReason> {
-    let path = settings.key.clone();
-    let opened = Keyring::open(path.clone(), role, name.to_owned());
-    opened.map_err(|error| ExitReason::Key(path, error))
+    let (path, state_dir) = (settings.key.clone(), settings.key_state_dir());
+    Ok(Keyring::open(path, &state_dir, role, name.to_owned())?)
+}
+
+/// Loads the keys of the ATM `name`, unless they would cut it off from the other ATMs of `file`.
+pub(super) async fn atm_keyring(
+    settings: &Settings,
+    name: &str,
+    file: &ClusterFile,
+) -> Result<Keyring, ExitReason> {
+    let keyring = keyring(settings, Role::Peer, name)?;
+    let others = file.atms().into_iter().filter(|(atm, _)| atm != name);
+    let port = settings.peer_listen.port();
+    let others: Vec<SocketAddr> = others.map(|(_, address)| (address, port).into()).collect();
+    keyring.check_authority(&others).await?;
+    Ok(keyring)
 }
 
 /// Chooses the configuration to start with. A member uses its last applied version, and the file

@@ -8,7 +8,7 @@ use std::time::Duration;
 use model::server::{Names, ServerPart};
 use proto::admin::v1;
 use tonic::transport::Endpoint;
-use trust::Role;
+use trust::{KeyError, Role};
 
 use super::failure::ExitReason;
 use super::{App, Failure, HostRoles, atm_role};
@@ -16,7 +16,7 @@ use crate::cluster::peer::identity;
 use crate::cluster::peer::service::missing_programs;
 use crate::cluster::rpc::channels::admin_client;
 use crate::cluster_file::ClusterFile;
-use crate::host::{Host, realtime};
+use crate::host::{Host, KeyringError, realtime};
 use crate::real_server::role;
 use crate::settings::Settings;
 
@@ -35,7 +35,7 @@ impl App {
         let part = HostRoles::find(settings, host, Ok(file.clone()))?.part;
         let mut roles = Vec::new();
         if let Some(name) = &part.atm {
-            check_atm(settings, &file, name)?;
+            check_atm(settings, &file, name).await?;
             roles.push(format!("ATM {name}"));
         }
         if let Some(name) = &part.server {
@@ -88,8 +88,8 @@ impl App {
     }
 }
 
-fn check_atm(settings: &Settings, file: &ClusterFile, name: &str) -> Result<(), ExitReason> {
-    atm_role::keyring(settings, Role::Peer, name)?;
+async fn check_atm(settings: &Settings, file: &ClusterFile, name: &str) -> Result<(), ExitReason> {
+    atm_role::atm_keyring(settings, name, file).await?;
     identity::check_owner(&settings.data_dir, name)?;
     let address = settings.peer_listen;
     match TcpListener::bind(address) {
@@ -134,10 +134,8 @@ async fn check_server(
         if line.and_then(|line| version.address(&line.host)) != Some(part.address) {
             let why =
                 "the key belongs to another server: its name must match this host's Server line";
-            return Err(ExitReason::Key(
-                settings.key.clone(),
-                trust::KeyError::Kind(why),
-            ));
+            let path = settings.key.clone();
+            return Err(KeyringError::Invalid(path, KeyError::Kind(why)).into());
         }
     }
     let interface = settings.interfaces.first().ok_or(ExitReason::NoInterface)?;

@@ -3,14 +3,12 @@
 use std::fmt;
 use std::io;
 use std::net::IpAddr;
-use std::path::PathBuf;
-
-use trust::KeyError;
 
 use crate::cluster::peer::bootstrap::BootstrapError;
 use crate::cluster::peer::identity::DataDirError;
 use crate::cluster::raft::{SnapshotError, StoreError};
 use crate::cluster_file::ClusterFileError;
+use crate::host::KeyringError;
 use crate::host::realtime::RealtimeError;
 use crate::host::user::UserError;
 use crate::real_server::agent::ServerError;
@@ -48,7 +46,7 @@ pub(crate) enum ExitReason {
     Snapshot(SnapshotError),
     /// A listening address is in use or is not local.
     Listen(String, io::Error),
-    Key(PathBuf, KeyError),
+    Key(KeyringError),
     Engine(dataplane::StartError),
     Bootstrap(BootstrapError),
     Realtime(RealtimeError),
@@ -115,8 +113,10 @@ impl ExitReason {
                 | DataDirError::Newer { .. },
             )
             | Self::Store(_)
-            | Self::Key(..)
+            | Self::Key(KeyringError::Invalid(..) | KeyringError::State { .. })
             | Self::Snapshot(_) => 78,
+            // The file may be mounted late, and the other ATMs may come to accept the keys.
+            Self::Key(KeyringError::Missing { .. } | KeyringError::OtherAuthority { .. }) => 69,
             Self::Bootstrap(BootstrapError::DataDir(_)) => 69,
             Self::Bootstrap(_) => 78,
             Self::DataDir(DataDirError::Io { source, .. })
@@ -196,7 +196,7 @@ impl fmt::Display for ExitReason {
                 f,
                 "cannot listen on {address}: {error}; stop what uses it, or change peer_listen or admin_socket in atmd.toml"
             ),
-            Self::Key(path, error) => f.write_str(&error.in_file(path)),
+            Self::Key(error) => with_causes(f, error),
             Self::Engine(error) => with_causes(f, error),
             Self::Bootstrap(error) => with_causes(f, error),
             Self::User(error) => with_causes(f, error),
@@ -238,6 +238,7 @@ failure_from!(
     Snapshot(SnapshotError),
     Engine(dataplane::StartError),
     Bootstrap(BootstrapError),
+    Key(KeyringError),
     Realtime(RealtimeError),
     User(UserError),
     ServerRole(ServerRoleError),

@@ -33,8 +33,7 @@ use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::peer::service::{Consensus, PeerService};
 use crate::cluster::raft::{
-    Atm, HeartbeatPause, LeaderMonitor, PeerNetwork, Raft, SUSPICIONS_MAX, StateMachine,
-    WhyElected, seeded,
+    Atm, HeartbeatPause, LeaderMonitor, PeerNetwork, Raft, SUSPICIONS_MAX, WhyElected, seeded,
 };
 use crate::cluster::rpc::access::{Access, Budgets, Checked, Sessions};
 use crate::cluster::rpc::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MAX};
@@ -43,7 +42,7 @@ use crate::cluster_file::{ClusterFile, peer_addrs_of};
 use crate::forwarding::replicator;
 use crate::health::self_check;
 use crate::health::{self, HealthView, REPORTS_MAX};
-use crate::host::{Host, Keyring, Listener, Programs};
+use crate::host::{Host, Listener, Programs};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::{Timing, unix_ms};
 use crate::vip::failover::{self, SwitchoverRequest};
@@ -51,8 +50,6 @@ use crate::vip::rivals;
 
 /// Before bootstrapping a group, wait this long for another host to answer for a VIP.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
-
-const REVOCATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The channels through which the daemon sends commands to a running ATM.
 pub(super) struct Commands {
@@ -228,13 +225,17 @@ impl Startup {
         };
         self.tasks.spawn(Arc::new(web).run());
         let (keys, stop) = (Arc::clone(&access), self.stop.clone());
+        let peers = self.peers.clone();
         self.tasks.spawn(async move {
-            let warn =
-                |why: Option<String>| keys.readiness.notice("keys", why.into_iter().collect());
+            let others = || {
+                let others = peers.now();
+                let addresses = others.iter().flat_map(|other| other.address.parse());
+                addresses.collect()
+            };
+            let warn = |why: Vec<String>| keys.readiness.notice("keys", why.into_iter().collect());
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = keys.keyring.keep(warn) => {}
-                () = revoke(&keys.keyring, &keys.state_machine) => {}
+                () = keys.keyring.keep(others, warn) => {}
             }
         });
         for listener in listeners {
@@ -490,14 +491,6 @@ async fn stay_member(
         local.monitor_membership(member, peers, unknown, (raft, &node.lease, &node.store));
     match tokio::join!(founding, attending) {
         (Err(error), _) | (Ok(()), error) => error,
-    }
-}
-
-/// Periodically copies the group's revoked certificates into the keyring. Never returns.
-async fn revoke(keyring: &Keyring, state_machine: &StateMachine) {
-    loop {
-        state_machine.read(|state| keyring.revoke(state.revoked().keys()));
-        tokio::time::sleep(REVOCATION_INTERVAL).await;
     }
 }
 

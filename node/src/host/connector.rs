@@ -110,7 +110,7 @@ async fn connect_from(from: Option<IpAddr>, port: u16, to: SocketAddr) -> io::Re
 }
 
 /// Returns true if the peer closed or reset the connection without a TLS alert.
-fn has_ended(error: &io::Error) -> bool {
+pub(super) fn has_ended(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe

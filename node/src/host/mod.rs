@@ -47,6 +47,7 @@ pub(crate) use api_thread::ApiThread;
 pub use caller::{Caller, ConnectionInfo};
 pub use connection::RpcConnection;
 pub use keyring::Keyring;
+pub(crate) use keyring::KeyringError;
 pub use linux::Linux;
 pub use log_disk::{Change, LogDisk, Records, Space};
 pub(crate) use programs::{Programs, Run};

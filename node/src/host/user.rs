@@ -23,6 +23,9 @@ const USUAL: &str = "atmd";
 /// The lock files of the two roles. A data directory that has been used has at least one of them.
 const LOCKS: [&str; 2] = ["lock", "server-role.lock"];
 
+/// The directory of the key state has at least one of these files once its host has had keys.
+const KEY_STATE: [&str; 3] = ["peer.crt", "server.crt", "peer-revoked.json"];
+
 /// A failure to run as an unprivileged user.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UserError {
@@ -70,6 +73,8 @@ pub(crate) fn drop_root(settings: &Settings) -> Result<(), UserError> {
         return Ok(());
     };
     give_directory(&settings.data_dir, &user)?;
+    // A host without keys does not need this directory. One with keys reports if it cannot write.
+    let _reported_later = give_directory(&settings.key_state_dir(), &user);
     let connection = helper::start().map_err(UserError::Helper)?;
     let mut arguments = env::args_os();
     let mut daemon = Command::new("/proc/self/exe");
@@ -140,7 +145,7 @@ fn give_directory(path: &Path, user: &User) -> Result<(), UserError> {
     let is_ours = names.iter().all(|name| name == "lost+found")
         || names
             .iter()
-            .any(|name| LOCKS.iter().any(|lock| name == lock));
+            .any(|name| LOCKS.iter().chain(&KEY_STATE).any(|ours| name == ours));
     if !is_ours || !is_roots_alone(&found) {
         return Err(UserError::ForeignDirectory(
             user.name.clone(),

@@ -129,7 +129,13 @@ impl Authority {
     /// Fails without changing the file unless a trusted CA issued the old certificate. Without this
     /// check, renewal could turn a self-signed `admin` certificate into a valid one.
     pub fn renew(&self, path: &Path, valid: Duration) -> Result<Issued, KeyError> {
-        let certificate = CertificateDer::from_pem_slice(file::read_any(path)?.as_bytes())?;
+        let text = file::read_any(path)?;
+        if file::split_keys(&text).len() > 1 {
+            return Err(KeyError::Kind(
+                "it holds several keys: renew each one in a file of its own",
+            ));
+        }
+        let certificate = CertificateDer::from_pem_slice(text.as_bytes())?;
         let old = Issued::parse(&certificate)?;
         let owner = old.identity.as_ref().ok_or(KeyError::Kind(
             "it is an authority, and ATMs renew their certificates themselves",
@@ -168,7 +174,7 @@ fn private_key(text: &str) -> Result<String, KeyError> {
 }
 
 /// Extracts the PEM blocks that have the given label.
-fn blocks(text: &str, label: &str) -> String {
+pub(crate) fn blocks(text: &str, label: &str) -> String {
     let (begin, end) = (
         format!("-----BEGIN {label}-----"),
         format!("-----END {label}-----"),

@@ -99,6 +99,21 @@ fn unreadable(path: &Path) -> impl Fn(io::Error) -> KeyError {
     }
 }
 
+/// Splits concatenated key files. Returns the owner and the PEM text of each issued key.
+pub(crate) fn split_keys(text: &str) -> Vec<(Identity, &str)> {
+    let certificates = text.match_indices("-----BEGIN CERTIFICATE-----");
+    let owned = certificates.filter_map(|(at, _)| {
+        let certificate = CertificateDer::from_pem_slice(&text.as_bytes()[at..]).ok()?;
+        Some((Issued::parse(&certificate).ok()?.identity?, at))
+    });
+    let (owners, starts): (Vec<Identity>, Vec<usize>) = owned.unzip();
+    // The first key also gets any text before its certificate, which may be its private key.
+    let cuts = starts.into_iter().skip(1);
+    let cuts: Vec<usize> = [0].into_iter().chain(cuts).chain([text.len()]).collect();
+    let keys = cuts.windows(2).map(|cut| &text[cut[0]..cut[1]]);
+    owners.into_iter().zip(keys).collect()
+}
+
 /// Creates a file with mode 0600. Fails if the file exists.
 pub(crate) fn write(path: &Path, text: &(impl AsRef<[u8]> + ?Sized)) -> Result<(), KeyError> {
     let mut options = OpenOptions::new();

@@ -22,7 +22,7 @@ use tokio_rustls::rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, server};
 
-use crate::authority::Authority;
+use crate::authority::{Authority, blocks};
 use crate::file::{self, Issued, KeyError};
 use crate::identity::{Identity, Role};
 use crate::verifier::Verifier;
@@ -43,6 +43,8 @@ pub struct Keys {
     renews: bool,
     /// This process's certificate in DER form.
     pub certificate: Vec<u8>,
+    /// This process's certificate, followed by those of the CAs that it trusts, as PEM.
+    certificates: String,
     acceptor: TlsAcceptor,
     browsers: TlsAcceptor,
     connector: TlsConnector,
@@ -50,7 +52,7 @@ pub struct Keys {
 
 impl Keys {
     /// Loads keys from a private file. If the file holds the cluster's CA, issues a new certificate
-    /// for `role` and `name`.
+    /// for `role` and `name`. If it holds several issued keys, takes the one for `role`.
     pub fn read(path: &Path, role: Role, name: &str) -> Result<Self, KeyError> {
         Self::read_opened(std::fs::File::open(path), path, role, name)
     }
@@ -66,7 +68,9 @@ impl Keys {
         let text = file::read_opened(opened, path)?;
         let first = CertificateDer::from_pem_slice(text.as_bytes())?;
         if Issued::parse(&first)?.identity.is_some() {
-            return Self::from_pem(&text);
+            let keys = file::split_keys(&text);
+            let own = keys.iter().find(|(owner, _)| owner.role == role);
+            return Self::from_pem(own.map_or(text.as_str(), |(_, key)| key));
         }
         let authority = Authority::from_pem(&text)?;
         let keys =
@@ -135,10 +139,24 @@ impl Keys {
             own,
             renews: false,
             certificate,
+            certificates: blocks(text, "CERTIFICATE"),
             acceptor,
             browsers,
             connector: Arc::new(client).into(),
         })
+    }
+
+    /// Returns this process's certificate and those of the CAs that it trusts, as PEM. The text
+    /// holds no secret.
+    pub fn certificates(&self) -> &str {
+        &self.certificates
+    }
+
+    /// Returns true if these keys and those with the given [`certificates`](Self::certificates)
+    /// accept each other, regardless of their validity periods.
+    pub fn is_compatible_with(&self, certificates: &str) -> bool {
+        accepts(&self.certificates, certificates).is_ok()
+            && accepts(certificates, &self.certificates).is_ok()
     }
 
     /// Performs the client handshake with an ATM. Returns the ATM's certificate details and the
@@ -212,6 +230,16 @@ impl Keys {
         // issued.
         left < whole.unwrap_or_default() / 2 || now < self.own.not_before
     }
+}
+
+/// Verifies the first certificate of `shown` with the CAs of `own`. Both are PEM text.
+fn accepts(own: &str, shown: &str) -> Result<(), KeyError> {
+    let mut roots = RootCertStore::empty();
+    for root in CertificateDer::pem_slice_iter(own.as_bytes()).skip(1) {
+        roots.add(root?)?;
+    }
+    let verifier = Verifier::new(roots, &Arc::new(ring::default_provider()))?;
+    Ok(verifier.verify_own(&CertificateDer::from_pem_slice(shown.as_bytes())?)?)
 }
 
 /// Returns the details of the peer's certificate.

@@ -143,6 +143,22 @@ fn files_are_for_their_owner_and_say_what_they_are() {
 }
 
 #[tokio::test]
+async fn a_host_with_two_roles_finds_each_key_in_one_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, authority) = (dir.path().join("cluster.key"), Authority::create().unwrap());
+    let owners = [(Role::Peer, "atm3"), (Role::Server, "serv1")];
+    let owners = owners.map(|(role, name)| Identity::new(role, name).unwrap());
+    let both = owners.iter().map(|who| authority.issue(who, DAY).unwrap());
+    crate::file::write(&path, &both.collect::<String>()).unwrap();
+    let atm = keys(&authority, Role::Peer, DAY);
+    for who in owners {
+        let own = Keys::read(&path, who.role, who.name()).unwrap();
+        assert_eq!(call(&own, &atm).await.unwrap(), who);
+    }
+    assert!(authority.renew(&path, DAY).is_err(), "it would lose a key");
+}
+
+#[tokio::test]
 async fn mistakes_of_another_pki_are_refused() {
     use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
     use rcgen::{CertificateParams, CertifiedIssuer, KeyPair, SanType};

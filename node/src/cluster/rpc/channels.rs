@@ -26,8 +26,8 @@ const KEEPALIVE: Duration = Duration::from_millis(500);
 /// little load.
 const NODE_KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// The size limit of a server report or plan, in bytes. It is ample for 1024 VIPs and an error
-/// message.
+/// The size limit of a server report or plan, in bytes. It is ample for 1024 VIPs, an error
+/// message and 4096 revoked serial numbers.
 pub(crate) const NODE_MESSAGE_MAX: usize = 256 * 1024;
 
 /// The size limit of any message, in bytes. It fits openraft's largest append even if every entry
@@ -64,6 +64,10 @@ impl Channels {
             keyring,
             atms,
         }
+    }
+
+    pub(crate) const fn keyring(&self) -> &Keyring {
+        &self.keyring
     }
 
     /// Replaces the known Peer addresses. The caller must list configured addresses before those

@@ -129,6 +129,12 @@ impl AtmClient {
             })??
             .into_inner();
         while let Some(plan) = plans.message().await? {
+            if self.keyring.now().is_some() {
+                let serials = plan.revoked_serials.iter();
+                for serial in serials.filter_map(|serial| trust::parse_serial(serial)) {
+                    self.keyring.revoke(&serial, "unknown", u64::MAX);
+                }
+            }
             let malformed =
                 |error: wire::InvalidMessage| Status::invalid_argument(error.to_string());
             let sends_from = wire::sends_from(&plan).map_err(malformed)?;

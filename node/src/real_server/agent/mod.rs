@@ -213,12 +213,12 @@ impl AgentTask {
         let mut report_at = tokio::time::Instant::now() + jittered(REPORT_EVERY);
         let mut retry_at = tokio::time::Instant::now() + jittered(RETRY_AFTER);
         let keyring = self.keyring.clone();
-        let mut keys = pin!(keyring.keep(|why| {
-            if let Some(why) = why {
-                warn!("{why}");
-            }
-        }));
+        let atms = watch::Sender::new(Vec::new());
+        let log = |notices: Vec<String>| notices.iter().for_each(|why| warn!("{why}"));
+        let mut keys = pin!(keyring.keep(|| atms.borrow().clone(), log));
         loop {
+            let followed = self.followed.keys();
+            atms.send_replace(followed.map(|&atm| (atm, self.port).into()).collect());
             tokio::select! {
                 () = &mut keys => {}
                 () = stop.cancelled() => break,
@@ -460,6 +460,7 @@ impl AgentTask {
                 })
                 .collect(),
             leaving: false,
+            key_error: self.keyring.error().unwrap_or_default(),
             decapsulates: self
                 .role
                 .as_ref()

@@ -62,6 +62,8 @@ pub(crate) struct Servers {
     sends_from: Vec<IpAddr>,
     session_slots: Arc<Semaphore>,
     version: watch::Sender<InForce>,
+    /// The serial numbers of the revoked certificates that may belong to an ATM.
+    revoked: watch::Sender<Vec<String>>,
     /// The latest reports, keyed by server address because a host may have several `Server` lines.
     /// Bounded by the number of configured servers.
     reports: Mutex<BTreeMap<IpAddr, AgentReport>>,
@@ -133,6 +135,7 @@ impl plan_service_server::PlanService for PlanService {
             claimed,
             incoming,
             versions: servers.version.subscribe(),
+            revoked: servers.revoked.subscribe(),
             address: None,
             last: AgentReport::new(first, key, servers.clock.now()),
             sent: None,
@@ -165,6 +168,7 @@ struct AgentSession {
     claimed: Names,
     incoming: Streaming<v1::FollowRequest>,
     versions: watch::Receiver<InForce>,
+    revoked: watch::Receiver<Vec<String>>,
     /// The server's address, or `None` if the server is not in the current configuration.
     address: Option<IpAddr>,
     last: AgentReport,
@@ -186,10 +190,18 @@ impl AgentSession {
                     if let Some(plan) = self.plan()
                         && self.sent.as_ref() != Some(&plan)
                     {
-                        let sent = wire::plan_to(&plan, &self.servers.sends_from);
+                        let sent = v1::FollowResponse {
+                            revoked_serials: self.revoked.borrow_and_update().clone(),
+                            ..wire::plan_to(&plan, &self.servers.sends_from)
+                        };
                         self.sent = Some(plan);
                         return Some(Ok(sent));
                     }
+                }
+                changed = self.revoked.changed() => {
+                    changed.ok()?;
+                    self.sent = None;
+                    self.versions.mark_changed();
                 }
                 report = self.incoming.message() => match report {
                     Ok(Some(report)) => {
@@ -320,6 +332,7 @@ impl Servers {
                 draining: Arc::default(),
                 leaving: Arc::from([]),
             }),
+            revoked: watch::Sender::default(),
             reports: Mutex::default(),
             presence: Mutex::default(),
             readiness,
@@ -339,11 +352,24 @@ impl Servers {
             if version != self.version.borrow().version {
                 self.refresh();
             }
+            self.refresh_revoked();
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = state_watches.changed() => if changed.is_err() { return },
                 _ = tick.tick() => self.refresh(),
             }
+        }
+    }
+
+    /// Publishes the revocations that never expire. These include all those of ATM certificates.
+    fn refresh_revoked(&self) {
+        let serials: Vec<String> = self.machine.read(|state| {
+            let revoked = state.revoked().iter();
+            let permanent = revoked.filter(|(_, key)| key.until_ms == u64::MAX);
+            permanent.map(|(serial, _)| serial.clone()).collect()
+        });
+        if *self.revoked.borrow() != serials {
+            self.revoked.send_replace(serials);
         }
     }
 

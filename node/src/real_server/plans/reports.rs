@@ -67,8 +67,10 @@ impl AgentReport {
 
 /// Truncates a report to bound its memory use, and drops unneeded or invalid fields.
 fn bounded(mut report: v1::FollowRequest) -> v1::FollowRequest {
-    if let Some((end, _)) = report.error.char_indices().nth(ERROR_MAX) {
-        report.error.truncate(end);
+    for error in [&mut report.error, &mut report.key_error] {
+        if let Some((end, _)) = error.char_indices().nth(ERROR_MAX) {
+            error.truncate(end);
+        }
     }
     report.counters.truncate(COUNTERS_MAX);
     report.counters.shrink_to_fit();
@@ -96,8 +98,9 @@ pub(super) fn to_status(latest: &AgentReport, now: Instant) -> admin::ServerRepo
     }
 }
 
-/// Returns a notice if the server has not applied the current configuration version. Stale reports
-/// are ignored, because the agent may have been stopped on purpose.
+/// Returns a notice if the server has not applied the current configuration version, or has a
+/// problem with its keys. Stale reports are ignored, because the agent may have been stopped on
+/// purpose.
 pub(super) fn notice(
     name: &str,
     latest: &AgentReport,
@@ -114,6 +117,9 @@ pub(super) fn notice(
             "server {name} cannot apply version {wanted}: {}",
             report.error
         ));
+    }
+    if !report.key_error.is_empty() {
+        return Some(format!("server {name} reports: {}", report.key_error));
     }
     if now.saturating_since(in_force.since) <= IN_FORCE_WITHIN {
         return None;

@@ -25,7 +25,7 @@ mount -t tmpfs tmpfs "$root"
 mkdir "$root/upper" "$root/work" "$root/merged"
 mount -t overlay overlay -o "lowerdir=/,upperdir=$root/upper,workdir=$root/work" "$root/merged"
 cd "$root/merged"
-rm -rf etc/systemd/system etc/fstab var/lib/atmd
+rm -rf etc/systemd/system etc/fstab var/lib/atmd var/lib/atmd-keys
 mkdir -p etc/systemd/system etc/clusterserver/programs old
 cp "$dir"/*.service "$dir"/*.target etc/systemd/system
 cp "$dir"/clusterserver.conf "$dir"/atmd.toml etc/clusterserver

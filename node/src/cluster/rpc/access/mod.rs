@@ -8,6 +8,7 @@
 
 mod budget;
 mod calls;
+pub(crate) mod relayed_key;
 mod sessions;
 
 use std::convert::Infallible;
@@ -15,16 +16,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::{BoxFuture, ready};
 use model::Prefix;
 use model::server::Resolved;
 use model::state::State;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt};
 use tracing::info;
 use trust::Role;
 
@@ -36,6 +38,7 @@ use crate::host::{ApiThread, Caller, ConnectionInfo, Keyring};
 pub(crate) use budget::Budgets;
 use budget::{CallLimits, Charge};
 use calls::needed;
+use relayed_key::RELAYED_KEY;
 pub(crate) use sessions::{Session, Sessions};
 
 /// The header that marks a call relayed by another ATM. Its value names the original caller.
@@ -131,9 +134,8 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    /// Authorizes a request. Returns the name of the original caller and the charge to their
-    /// budget.
-    fn admit(&self, request: &mut http::Request<Body>) -> Result<(String, Charge), Status> {
+    /// Authorizes a request. Returns the original caller and the charge to their budget.
+    fn admit(&self, request: &mut http::Request<Body>) -> Result<(Origin, Charge), Status> {
         let (path, visit) = (
             request.uri().path(),
             ConnectionInfo::find(request.extensions())?,
@@ -150,6 +152,11 @@ impl Access {
         };
         let needed = needed(path).filter(|_| unauthorized.is_none());
         let relayed_for = relayed_for.filter(|_| needed >= Some(Role::Viewer));
+        let key = match (&relayed_for, request.headers().get(RELAYED_KEY)) {
+            (Some(_), Some(key)) => Some(self.check_relayed_key(path, key)?),
+            (Some(_), None) => None,
+            (None, _) => Some(visit.caller.clone()),
+        };
         let mut limits = CallLimits::for_call(path, needed);
         let payer = match (&relayed_for, &visit.caller) {
             (Some(person), _) => person.clone(),
@@ -166,10 +173,21 @@ impl Access {
             Some(unauthorized) => drop(request.extensions_mut().insert(unauthorized)),
             None => visit.admit(),
         }
-        Ok((
-            relayed_for.unwrap_or(caller),
-            self.budgets.charge(payer, limits)?,
-        ))
+        let origin = Origin {
+            name: relayed_for.unwrap_or(caller),
+            caller: key,
+        };
+        Ok((origin, self.budgets.charge(payer, limits)?))
+    }
+
+    /// Checks the original caller of a relayed call as if they had called this ATM. The relaying
+    /// ATM vouches only for their identity, because its list of revocations may be outdated.
+    fn check_relayed_key(&self, path: &str, key: &http::HeaderValue) -> Result<Caller, Status> {
+        let caller = relayed_key::decode(key.as_bytes())
+            .ok_or_else(|| Status::permission_denied(format!("{RELAYED_KEY} is malformed")))?;
+        self.check(path, &caller, false)
+            .inspect_err(|status| audit_refusal(path, &caller, status))?;
+        Ok(caller)
     }
 
     /// Runs an Admin service call on behalf of a console user, if that user is authorized.
@@ -182,8 +200,8 @@ impl Access {
         let path = format!("/atm.admin.v1.AdminService/{method}");
         self.check(&path, caller, false)
             .inspect_err(|status| audit_refusal(&path, caller, status))?;
-        WHO.scope(format!("{caller} at the console of {}", self.name), call)
-            .await
+        let name = format!("{caller} at the console of {}", self.name);
+        on_behalf_of(&name, Some(caller.clone()), call).await
     }
 
     /// Checks whether `caller` may make this call. `Ok(Some(_))` means that the caller is
@@ -205,8 +223,8 @@ impl Access {
             }
             Caller::Certified(who, address, issued) => {
                 let is_revoked = |state: &State| state.revoked().contains_key(&issued.serial);
-                if self.state_machine.read(is_revoked) {
-                    let why = format!("the key of {caller} is revoked: ask for a new one");
+                if self.keyring.is_revoked(&issued.serial) || self.state_machine.read(is_revoked) {
+                    let why = revoked(caller);
                     return Err(Status::unauthenticated(self.refuse(*address, why)));
                 }
                 if who.role != Role::Peer
@@ -229,6 +247,10 @@ impl Access {
                 } else {
                     who.role == needed
                 };
+                // The key may have been revoked while this ATM was down.
+                if is_allowed && who.role >= Role::Viewer && !self.local.is_registered() {
+                    return Err(self.not_caught_up());
+                }
                 if is_allowed {
                     return Ok(None);
                 }
@@ -259,6 +281,15 @@ impl Access {
             return Ok(Some(Unauthorized(why)));
         }
         Err(Status::permission_denied(why))
+    }
+
+    fn not_caught_up(&self) -> Status {
+        let why = format!(
+            "{} cannot check keys until it has caught up with a majority of the ATMs: try another ATM, or run atmctl on its host",
+            self.name
+        );
+        let details = ErrorDetails::with_retry_info(Some(Duration::from_secs(1)));
+        Status::with_error_details(Code::Unavailable, why, details)
     }
 
     /// Counts a refusal and shows it to operators. Returns the reason.
@@ -402,13 +433,13 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        let (who, charge) = match self.access.admit(&mut request) {
+        let (origin, charge) = match self.access.admit(&mut request) {
             Ok(admitted) => admitted,
             Err(status) => return Box::pin(ready(Ok(status.into_http()))),
         };
         let is_peer_call = needed(request.uri().path()) == Some(Role::Peer);
         let request = request.map(|body| charge.meter(body));
-        let response = WHO.scope(who, self.service.call(request));
+        let response = ORIGIN.scope(origin, self.service.call(request));
         let response = async move { Ok(response.await?.map(|body| charge.keep_with(body))) };
         if is_peer_call {
             return Box::pin(response);
@@ -424,14 +455,42 @@ where
     }
 }
 
-tokio::task_local! {
-    /// The original caller of the call that this task is handling.
-    static WHO: String;
+/// The original caller of a call, which may have been relayed.
+struct Origin {
+    /// The caller's description for the event log.
+    name: String,
+    /// The caller, unless the call was relayed for one without a key.
+    caller: Option<Caller>,
 }
 
-/// Returns the original caller of the current call, or `None` outside a call.
+tokio::task_local! {
+    /// The original caller of the call that this task is handling.
+    static ORIGIN: Origin;
+}
+
+/// Returns the name of the original caller of the current call, or `None` outside a call.
 pub(crate) fn who() -> Option<String> {
-    WHO.try_with(String::clone).ok()
+    ORIGIN.try_with(|origin| origin.name.clone()).ok()
+}
+
+/// Returns the original caller of the current call. It is always known if they have a key.
+pub(crate) fn original_caller() -> Option<Caller> {
+    ORIGIN.try_with(|origin| origin.caller.clone()).ok()?
+}
+
+/// Runs `call` with another original caller. Without `caller`, it is this ATM's own call.
+pub(crate) async fn on_behalf_of<T>(
+    name: &str,
+    caller: Option<Caller>,
+    call: impl Future<Output = T>,
+) -> T {
+    let name = name.to_owned();
+    ORIGIN.scope(Origin { name, caller }, call).await
+}
+
+/// Returns the reason for refusing a caller whose key is revoked.
+pub(crate) fn revoked(caller: &Caller) -> String {
+    format!("the key of {caller} is revoked: ask for a new one")
 }
 
 /// Extracts the original caller from the relay header, truncated and without control characters.

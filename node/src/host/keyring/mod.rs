@@ -1,0 +1,417 @@
+//! Holds this process's TLS keys and the revoked certificates. Reloads the keys when the key file
+//! changes, or when a self-issued certificate is halfway through its lifetime.
+//!
+//! Invariant: a host that has had keys never starts without them, and never forgets a revocation,
+//! unless an operator deletes its key state (ADR-0021).
+
+mod state;
+#[cfg(test)]
+mod tests;
+mod trial;
+
+use std::collections::BTreeMap;
+use std::fs::Metadata;
+use std::io;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use model::revoked::REVOKED_MAX;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+use trust::{KeyError, Keys, Role};
+
+use super::helper;
+use state::{KeyState, Revocation, Revocations};
+use trial::try_keys;
+
+/// The interval between checks of the key file, and between checks for revoked connections.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time that a caller waits for the key state to reach the disk.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The maximum number of revocations that a host remembers: those of its group, and as many from
+/// earlier groups.
+const REMEMBERED_MAX: usize = 2 * REVOKED_MAX;
+
+const NO_KEYS: &str =
+    "without keys, hosts are identified by IP address only: create keys with `atmctl pki init`";
+
+/// The current TLS keys of this process. Clones share the same keys. The default has no keys.
+#[derive(Clone, Default)]
+pub struct Keyring(Arc<KeyringInner>);
+
+struct KeyringInner {
+    path: PathBuf,
+    role: Role,
+    name: String,
+    requires_tls: bool,
+    loaded: Mutex<LoadedKeys>,
+    renewed: Notify,
+    /// The result of the latest attempt to reload the keys and save the key state.
+    error: Mutex<Option<String>>,
+    /// A revocation token for each certificate seen, by serial number. Only the CA can issue
+    /// certificates, so an attacker cannot grow this map.
+    tokens: Mutex<BTreeMap<String, CancellationToken>>,
+    revoked: Mutex<Arc<Revocations>>,
+    state: KeyState,
+    /// The content of `state` on disk. The lock also serializes the writes.
+    saved: Arc<tokio::sync::Mutex<Saved>>,
+}
+
+#[derive(Clone, Default)]
+struct LoadedKeys {
+    keys: Option<Arc<Keys>>,
+    /// The inode and ctime of the file that the keys were read from.
+    file: Option<(u64, i64, i64)>,
+}
+
+#[derive(Default)]
+struct Saved {
+    certificates: Option<String>,
+    revoked: Arc<Revocations>,
+}
+
+/// The reason why a host cannot start with its key file.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum KeyringError {
+    #[error("{}", .1.in_file(.0))]
+    Invalid(PathBuf, KeyError),
+    #[error(
+        "{} is missing, but this host has had keys: restore it; to run without keys, delete {}",
+        key.display(),
+        certificates.display()
+    )]
+    Missing { key: PathBuf, certificates: PathBuf },
+    #[error(
+        "the keys in {} would cut this ATM off: {why}; restore the previous file; to replace the authority at once, delete {}",
+        key.display(),
+        certificates.display()
+    )]
+    OtherAuthority {
+        key: PathBuf,
+        why: String,
+        certificates: PathBuf,
+    },
+    #[error("{} cannot be read: {error}; repair or delete it", path.display())]
+    State { path: PathBuf, error: io::Error },
+}
+
+impl Default for KeyringInner {
+    fn default() -> Self {
+        Self {
+            path: PathBuf::new(),
+            role: Role::Peer,
+            name: String::new(),
+            requires_tls: false,
+            loaded: Mutex::default(),
+            renewed: Notify::new(),
+            error: Mutex::default(),
+            tokens: Mutex::default(),
+            revoked: Mutex::default(),
+            state: KeyState::default(),
+            saved: Arc::default(),
+        }
+    }
+}
+
+impl Keyring {
+    /// Loads the key file, if it exists, and the key state in `state_dir`. If the file holds the
+    /// cluster's CA, issues a certificate for `name` and `role`. Writes nothing.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is invalid, or if the key file is missing although this host has had keys.
+    pub(crate) fn open(
+        path: PathBuf,
+        state_dir: &Path,
+        role: Role,
+        name: String,
+    ) -> Result<Self, KeyringError> {
+        let state = KeyState::new(state_dir, role);
+        let (certificates, revoked) = (state.read_certificates()?, Arc::new(state.read_revoked()?));
+        let mut ring = KeyringInner {
+            path,
+            role,
+            name,
+            revoked: Mutex::new(Arc::clone(&revoked)),
+            state,
+            ..KeyringInner::default()
+        };
+        let loaded = ring.read();
+        let loaded = loaded.map_err(|error| KeyringError::Invalid(ring.path.clone(), error))?;
+        if loaded.keys.is_none() && certificates.is_some() {
+            return Err(KeyringError::Missing {
+                key: ring.path,
+                certificates: ring.state.certificates,
+            });
+        }
+        ring.requires_tls = loaded.keys.is_some();
+        ring.loaded = Mutex::new(loaded);
+        ring.saved = Arc::new(tokio::sync::Mutex::new(Saved {
+            certificates,
+            revoked,
+        }));
+        Ok(Self(Arc::new(ring)))
+    }
+
+    /// Checks the keys that an ATM is about to start with. If they do not work with those of its
+    /// last run, one of the other `atms` must accept them.
+    pub(crate) async fn check_authority(&self, atms: &[SocketAddr]) -> Result<(), KeyringError> {
+        let last = self.0.saved.lock().await.certificates.clone();
+        let (Some(keys), Some(last)) = (self.now(), last) else {
+            return Ok(());
+        };
+        if keys.is_compatible_with(&last) {
+            return Ok(());
+        }
+        let tried = try_keys(&keys, None, false, atms).await;
+        tried.map_err(|why| KeyringError::OtherAuthority {
+            key: self.0.path.clone(),
+            why,
+            certificates: self.0.state.certificates.clone(),
+        })
+    }
+
+    /// Returns the current keys, or `None` if this process has none.
+    pub(crate) fn now(&self) -> Option<Arc<Keys>> {
+        lock(&self.0.loaded).keys.clone()
+    }
+
+    /// Returns why the key file cannot be used or the key state cannot be saved, if that is so.
+    pub(crate) fn error(&self) -> Option<String> {
+        lock(&self.0.error).clone()
+    }
+
+    /// Returns a future that completes when the keys are next replaced.
+    pub(crate) fn renewed(&self) -> impl Future<Output = ()> {
+        self.0.renewed.notified()
+    }
+
+    /// Returns true if peers must use TLS. TLS is required only if this process had keys at
+    /// startup, so that a running cluster can roll out its first keys one host at a time.
+    pub(crate) fn requires_tls(&self) -> bool {
+        self.0.requires_tls
+    }
+
+    /// Returns a token that is cancelled when the certificate with this serial number is revoked.
+    pub(crate) fn revocation(&self, serial: &str) -> CancellationToken {
+        let token = lock(&self.0.tokens)
+            .entry(serial.to_owned())
+            .or_default()
+            .clone();
+        if self.is_revoked(serial) {
+            token.cancel();
+        }
+        token
+    }
+
+    pub(crate) fn is_revoked(&self, serial: &str) -> bool {
+        lock(&self.0.revoked).contains_key(serial)
+    }
+
+    /// Returns every revocation that this host knows, from its group or an earlier one.
+    pub(crate) fn revoked(&self) -> Arc<Revocations> {
+        Arc::clone(&lock(&self.0.revoked))
+    }
+
+    /// Marks a certificate as revoked. [`keep`](Self::keep) then saves the revocation and closes
+    /// the certificate's connections. Expired entries are dropped only when room is needed.
+    pub(crate) fn revoke(&self, serial: &str, holder: &str, until_ms: u64) {
+        let mut revoked = lock(&self.0.revoked);
+        if revoked.contains_key(serial) {
+            return;
+        }
+        let revoked = Arc::make_mut(&mut revoked);
+        if revoked.len() >= REMEMBERED_MAX {
+            let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+            revoked.retain(|_, old| Duration::from_millis(old.until_ms) > now);
+        }
+        if revoked.len() < REMEMBERED_MAX {
+            let holder = holder.to_owned();
+            revoked.insert(serial.to_owned(), Revocation { holder, until_ms });
+        }
+    }
+
+    /// Writes the current certificates and revocations to the key state, if they have changed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the write fails or takes longer than [`SAVE_TIMEOUT`].
+    pub(crate) async fn save(&self) -> io::Result<()> {
+        let save = async {
+            let mut saved = Arc::clone(&self.0.saved).lock_owned().await;
+            let certificates = self.now().map(|keys| keys.certificates().to_owned());
+            let revoked = self.revoked();
+            if certificates == saved.certificates && revoked == saved.revoked {
+                return Ok(());
+            }
+            let ring = Arc::clone(&self.0);
+            let write = move || {
+                if revoked != saved.revoked {
+                    ring.state.write_revoked(&revoked)?;
+                    saved.revoked = revoked;
+                }
+                if let Some(text) = &certificates
+                    && certificates != saved.certificates
+                {
+                    ring.state.write_certificates(text)?;
+                }
+                saved.certificates = certificates;
+                Ok::<_, io::Error>(())
+            };
+            tokio::task::spawn_blocking(write).await?
+        };
+        timeout(SAVE_TIMEOUT, save).await?
+    }
+
+    /// Polls the key file, keeps the key state up to date and closes revoked connections. Never
+    /// returns. New keys are first tried on the Peer ports that `atms` returns. Calls `report`
+    /// whenever the warnings for operators change.
+    pub(crate) async fn keep(
+        &self,
+        atms: impl Fn() -> Vec<SocketAddr>,
+        report: impl Fn(Vec<String>),
+    ) {
+        let poll = async {
+            let mut reported = Vec::new();
+            loop {
+                let of_keys = self.reload(&atms()).await.err();
+                let of_state = self.save().await.err().map(|error| {
+                    let (name, directory) = (&self.0.name, self.0.state.directory().display());
+                    format!("{name} cannot save its key state in {directory}: {error}")
+                });
+                *lock(&self.0.error) = of_keys.clone().or_else(|| of_state.clone());
+                let of_keys = of_keys.or_else(|| self.notice());
+                let notices: Vec<String> = of_keys.into_iter().chain(of_state).collect();
+                if notices != reported {
+                    reported.clone_from(&notices);
+                    report(notices);
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        // This has a loop of its own, so that a slow disk or ATM cannot delay it.
+        let close = async {
+            loop {
+                self.close_revoked();
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::join!(poll, close);
+    }
+
+    fn close_revoked(&self) {
+        let revoked = self.revoked();
+        for (serial, token) in &*lock(&self.0.tokens) {
+            if revoked.contains_key(serial) {
+                token.cancel();
+            }
+        }
+    }
+
+    /// Reloads the keys if the file has changed or the certificate is due for renewal. Keeps the
+    /// old keys if the new ones are invalid, or would cut this host off from `atms`.
+    async fn reload(&self, atms: &[SocketAddr]) -> Result<(), String> {
+        let ring = &self.0;
+        let LoadedKeys { keys: in_use, file } = lock(&ring.loaded).clone();
+        let in_use = in_use.as_deref();
+        let is_due = in_use.is_some_and(|keys| keys.is_renewal_due(SystemTime::now()));
+        if file == ring.file() && !is_due {
+            return Ok(());
+        }
+        let (name, path) = (&ring.name, ring.path.display());
+        let loaded = ring.read().map_err(|error| {
+            let why = error.in_file(&ring.path);
+            format!("{name} cannot load its new keys: {why}")
+        })?;
+        let Some(new) = &loaded.keys else {
+            return Err(format!(
+                "{name} cannot restart without its keys: restore {path}"
+            ));
+        };
+        let is_compatible = in_use.is_none_or(|keys| new.is_compatible_with(keys.certificates()));
+        let tried = if self.is_revoked(&new.own.serial) {
+            Err("they are revoked".to_owned())
+        } else {
+            try_keys(new, in_use, is_compatible, atms).await
+        };
+        tried.map_err(|why| format!("{name} does not use the new keys in {path}: {why}"))?;
+        *lock(&ring.loaded) = loaded;
+        ring.renewed.notify_waiters();
+        info!(file = %path, "this process has new keys");
+        Ok(())
+    }
+
+    fn notice(&self) -> Option<String> {
+        let name = &self.0.name;
+        let Some(keys) = self.now() else {
+            return (self.0.role == Role::Peer).then(|| NO_KEYS.to_owned());
+        };
+        if self.is_revoked(&keys.own.serial) {
+            return Some(format!("the key of {name} is revoked: issue a new one"));
+        }
+        if !self.0.requires_tls {
+            return Some(format!(
+                "{name} still accepts hosts without keys: restart its atmd"
+            ));
+        }
+        let warning = keys.own.warning_at(SystemTime::now())?;
+        Some(format!("the key of {name} {warning}"))
+    }
+}
+
+impl KeyringInner {
+    fn file(&self) -> Option<(u64, i64, i64)> {
+        let mark = |file: Metadata| (file.ino(), file.ctime(), file.ctime_nsec());
+        // The daemon's user may not be allowed into the file's directory.
+        let opened = |_| helper::open_file(&self.path)?.metadata();
+        self.path.metadata().or_else(opened).ok().map(mark)
+    }
+
+    fn read(&self) -> Result<LoadedKeys, KeyError> {
+        let file = self.file();
+        let opened = helper::open_file(&self.path);
+        match Keys::read_opened(opened, &self.path, self.role, &self.name) {
+            Ok(Keys { own, .. })
+                if own.identity.as_ref().map(|who| who.role) != Some(self.role) =>
+            {
+                Err(KeyError::Kind(if self.role == Role::Peer {
+                    "not an ATM key: copy cluster.key from another ATM, or use `atmctl pki issue --role peer`"
+                } else {
+                    "not a server key: create one with `atmctl pki issue --role server`"
+                }))
+            }
+            Ok(Keys { own, .. })
+                if self.role == Role::Peer
+                    && own
+                        .identity
+                        .as_ref()
+                        .is_some_and(|who| !who.is_named(&self.name)) =>
+            {
+                Err(KeyError::Kind(
+                    "the key belongs to another ATM: its name must match this host's AddAtm line",
+                ))
+            }
+            Ok(keys) => Ok(LoadedKeys {
+                keys: Some(Arc::new(keys)),
+                file,
+            }),
+            Err(KeyError::File { source, .. })
+                if source.kind() == io::ErrorKind::NotFound && !self.path.is_symlink() =>
+            {
+                Ok(LoadedKeys::default())
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
