@@ -62,7 +62,18 @@ impl Cluster {
         env: &[(String, String)],
         injectors: &Injectors,
     ) -> Result<Self, ClusterError> {
-        let cluster = Self::begin(builder, daemon, env, injectors, |_| Ok(()))?;
+        Self::start_prepared_with_injectors(builder, daemon, env, injectors, |_| Ok(()))
+    }
+
+    /// As [`Self::start_with_injectors`], after `prepare` has changed the hosts.
+    pub fn start_prepared_with_injectors(
+        builder: Builder,
+        daemon: &Path,
+        env: &[(String, String)],
+        injectors: &Injectors,
+        prepare: impl FnOnce(&Lab) -> Result<(), LabError>,
+    ) -> Result<Self, ClusterError> {
+        let cluster = Self::begin(builder, daemon, env, injectors, prepare)?;
         cluster.wait_until_whole(START_MAX)?;
         Ok(cluster)
     }
@@ -82,9 +93,7 @@ impl Cluster {
         daemon: &Path,
         prepare: impl FnOnce(&Lab) -> Result<(), LabError>,
     ) -> Result<Self, ClusterError> {
-        let cluster = Self::begin(builder, daemon, &[], &Injectors::default(), prepare)?;
-        cluster.wait_until_whole(START_MAX)?;
-        Ok(cluster)
+        Self::start_prepared_with_injectors(builder, daemon, &[], &Injectors::default(), prepare)
     }
 
     fn begin(

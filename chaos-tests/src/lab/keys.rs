@@ -13,7 +13,14 @@ use super::plan::KEY_FILE;
 /// Longer than any lab.
 const VALID: Duration = Duration::from_hours(365 * 24);
 
+const HIDDEN_KEY_FILE: &str = "cluster.key.hidden";
+
 impl Lab {
+    /// Like [`Self::give_keys`], with a new authority.
+    pub fn give_new_keys(&self) -> Result<(), LabError> {
+        self.give_keys(&Authority::create().map_err(failed(Path::new(KEY_FILE)))?)
+    }
+
     /// Installs this authority on each ATM and a key issued by it on each server, replacing their
     /// keys.
     pub fn give_keys(&self, authority: &Authority) -> Result<(), LabError> {
@@ -43,6 +50,30 @@ impl Lab {
             issue(authority, &new, Role::Server, written, valid)?;
         }
         fs::rename(&new, &path).map_err(LabError::io(format!("make {}", path.display())))
+    }
+
+    /// Moves the key file of `host` aside, if it is in place.
+    pub fn hide_key(&self, host: &str) -> Result<(), LabError> {
+        self.rename_key(host, KEY_FILE, HIDDEN_KEY_FILE)
+    }
+
+    /// Undoes [`Self::hide_key`], if the key file is hidden.
+    pub fn restore_key(&self, host: &str) -> Result<(), LabError> {
+        self.rename_key(host, HIDDEN_KEY_FILE, KEY_FILE)
+    }
+
+    /// Returns true if the lab's hosts were given keys.
+    pub fn has_keys(&self) -> bool {
+        let hosts = self.hosts();
+        hosts.iter().any(|host| host.dir().join(KEY_FILE).exists())
+    }
+
+    fn rename_key(&self, host: &str, from: &str, to: &str) -> Result<(), LabError> {
+        let [from, to] = [from, to].map(|name| self.record().host_dir(host).join(name));
+        if !from.exists() {
+            return Ok(());
+        }
+        fs::rename(&from, to).map_err(LabError::io(format!("move {}", from.display())))
     }
 
     /// Issues a key for a user.

@@ -148,6 +148,7 @@ mod tests {
             lease_ms: 135,
             switch: seed.is_multiple_of(2),
             rogue: seed.is_multiple_of(3),
+            keys: seed % 4 < 2,
         }
     }
 
@@ -241,6 +242,7 @@ mod tests {
             atms: 3,
             switch: true,
             rogue: true,
+            keys: true,
             ..bounds(2)
         };
         let mut names = BTreeSet::new();
@@ -261,6 +263,7 @@ mod tests {
             "rogue",
             "lost-directory",
             "clone",
+            "lost-keys",
             "failover",
         ] {
             assert!(names.contains(name), "{name} is missing in {names:?}");

@@ -14,8 +14,8 @@ pub struct Healed {
     pub failed: Vec<String>,
 }
 
-/// Removes all network, disk and clock faults, brings all links up, and resumes or restarts every
-/// daemon.
+/// Removes all network, disk and clock faults, brings all links up, restores key files, and resumes
+/// or restarts every daemon.
 ///
 /// This is idempotent and needs no record of the faults, so it also works after an interrupted run.
 pub fn heal_all(nemesis: &Nemesis<'_>) -> Healed {
@@ -27,6 +27,9 @@ pub fn heal_all(nemesis: &Nemesis<'_>) -> Healed {
     for host in lab.hosts() {
         // Heal the disk first, or the restarted daemon would exit again.
         if let Err(error) = injectors::heal(lab, host.name()) {
+            healed.failed.push(error.to_string());
+        }
+        if let Err(error) = lab.restore_key(host.name()) {
             healed.failed.push(error.to_string());
         }
         match revive(lab, host.name()) {

@@ -48,6 +48,8 @@ pub struct Bounds {
     pub switch: bool,
     /// Whether the lab has the host `rogue`.
     pub rogue: bool,
+    /// Whether the hosts have keys.
+    pub keys: bool,
 }
 
 impl Bounds {
@@ -60,6 +62,7 @@ impl Bounds {
             lease_ms,
             switch: lab.record().switched,
             rogue: hosts.iter().any(|host| host.name() == ROGUE_NAME),
+            keys: lab.has_keys(),
         }
     }
 

@@ -34,6 +34,9 @@ pub enum ProcessFault {
     Restart,
     /// Terminates and restarts the targets in turn, waiting for each to catch up.
     RollingRestart,
+    /// Kills the daemon and starts it without its key file, which it must refuse. Healing restores
+    /// the file and restarts it.
+    LostKeys,
 }
 
 impl Inject for ProcessFault {
@@ -44,6 +47,7 @@ impl Inject for ProcessFault {
             Self::Stop => ("stop", Impact::Tolerated),
             Self::Restart => ("restart", Impact::Down),
             Self::RollingRestart => ("rolling-restart", Impact::Down),
+            Self::LostKeys => ("lost-keys", Impact::Down),
         }
     }
 
@@ -74,6 +78,9 @@ impl Inject for ProcessFault {
                 }
                 Ok(())
             }
+            Self::LostKeys => hosts
+                .iter()
+                .try_for_each(|host| lose_keys(nemesis, host, id, undo)),
         }
     }
 }
@@ -81,6 +88,12 @@ impl Inject for ProcessFault {
 impl Draw for ProcessFault {
     fn draw(rng: &mut Pcg64, bounds: &Bounds) -> Drawn<Self> {
         let target = bounds.some_atm(rng);
+        if bounds.keys && rng.random_ratio(20, 100) {
+            // Only if all ATMs lose their keys could they form a quorum without them.
+            let all = rng.random_ratio(30, 100);
+            let target = if all { Target::AllAtms } else { target };
+            return (target, Self::LostKeys, rng.random_range(1_500..=5_000));
+        }
         match rng.random_range(0..10_u32) {
             0..3 => (target, Self::Kill, rng.random_range(500..=5_000)),
             3 => (target, Self::Terminate, rng.random_range(500..=5_000)),
@@ -165,6 +178,29 @@ pub(super) fn bring_up(
         Condition::Dead | Condition::Stopped => lab.restart(host, process).map(drop)?,
     }
     Ok(())
+}
+
+fn lose_keys(
+    nemesis: &Nemesis<'_>,
+    host: &str,
+    id: FaultId,
+    undo: &mut Undo,
+) -> Result<(), ClusterError> {
+    take_down(nemesis, host, ATMD, id, Signal::KILL, undo)?;
+    let (lab, name) = (nemesis.lab(), host.to_owned());
+    let lose = || {
+        lab.hide_key(host)?;
+        lab.restart(host, ATMD)?;
+        Ok(())
+    };
+    let restore = move |nemesis: &Nemesis<'_>| {
+        // A daemon that is still starting may have missed the file already.
+        match nemesis.lab().kill(&name, ATMD) {
+            Ok(()) | Err(LabError::NotRunning { .. }) => Ok(nemesis.lab().restore_key(&name)?),
+            Err(error) => Err(error.into()),
+        }
+    };
+    nemesis.hold(format!("keys {host}"), id, undo, lose, restore)
 }
 
 fn stop(

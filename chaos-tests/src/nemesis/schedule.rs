@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::fault::{Fault, TargetedFault};
+use super::process::ProcessFault;
 
 /// Most steps in a schedule: enough for one fault per second for 8 hours.
 pub const STEPS_MAX: usize = 57_600;
@@ -114,6 +115,12 @@ impl Schedule {
         self.faults().iter().any(
             |(_, fault, ..)| matches!(&fault.kind, Fault::Network(fault) if fault.needs_switch()),
         )
+    }
+
+    /// Returns whether any fault needs a cluster with keys.
+    pub fn needs_keys(&self) -> bool {
+        let mut faults = self.faults().into_iter();
+        faults.any(|(_, fault, ..)| fault.kind == Fault::Process(ProcessFault::LostKeys))
     }
 
     /// Returns each fault with its id, start and end in ms, sorted by start. The schedule must be

@@ -87,7 +87,11 @@ fn play(
     if interrupt.is_wanted() {
         missing.push("it was interrupted".to_owned());
     }
-    missing.extend(panics(&cluster)?);
+    missing.extend(logged(&cluster, "panicked at", "panicked")?);
+    if schedule.needs_keys() {
+        let notice = "without keys, hosts are identified by IP address only";
+        missing.extend(logged(&cluster, notice, "ran without keys")?);
+    }
     Ok(missing)
 }
 
@@ -118,7 +122,12 @@ fn start(options: &Options, schedule: &Schedule, families: &[Family]) -> Result<
         Some((daemon, env)) => (daemon.clone(), env.clone()),
         None => (program(ATMD)?, Vec::new()),
     };
-    let cluster = Cluster::start_with_injectors(builder, &daemon, &env, &injectors)?;
+    let prepare = |lab: &Lab| match schedule.needs_keys() {
+        true => lab.give_new_keys(),
+        false => Ok(()),
+    };
+    let cluster =
+        Cluster::start_prepared_with_injectors(builder, &daemon, &env, &injectors, prepare)?;
     for host in cluster.lab().hosts().iter().filter(|host| !host.is_atm()) {
         host.in_netns(|| {
             for (path, value) in TCP {
@@ -145,9 +154,9 @@ fn demand(cluster: &Cluster, live: &mut Live) {
     }
 }
 
-/// Returns the first panic in each daemon's log.
-fn panics(cluster: &Cluster) -> Result<Vec<String>, RunError> {
-    let mut panics = Vec::new();
+/// Returns the first line with `words` in each daemon's log, as evidence that it did `what`.
+fn logged(cluster: &Cluster, words: &str, what: &str) -> Result<Vec<String>, RunError> {
+    let mut found = Vec::new();
     for host in cluster.lab().hosts() {
         let log = host.log(ATMD);
         if !log.exists() {
@@ -157,11 +166,11 @@ fn panics(cluster: &Cluster) -> Result<Vec<String>, RunError> {
         for line in BufReader::new(file).split(b'\n') {
             let line = line.map_err(RunError::file("read", &log))?;
             let line = String::from_utf8_lossy(&line);
-            if line.contains("panicked at") {
-                panics.push(format!("{} panicked: {line}", host.name()));
+            if line.contains(words) {
+                found.push(format!("{} {what}: {line}", host.name()));
                 break;
             }
         }
     }
-    Ok(panics)
+    Ok(found)
 }

@@ -76,6 +76,8 @@ impl Faults {
             // Use both the bridge, which is faster, and the switch, which has more faults.
             switch: seed.is_multiple_of(3),
             rogue: true,
+            // Half of the seeds, both odd and even ones, may lose key files and so run with keys.
+            keys: seed % 4 < 2,
         };
         let length_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let families: Vec<Family> = self
