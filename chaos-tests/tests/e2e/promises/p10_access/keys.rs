@@ -9,6 +9,8 @@ use chaos_tests::nemesis::Fault;
 use futures_util::stream;
 use hyper_util::rt::TokioIo;
 use model::server::AWAY_MAX;
+use proto::admin::v1 as admin;
+use proto::admin::v1::admin_service_client::AdminServiceClient;
 use proto::peer::v1 as peer;
 use proto::peer::v1::peer_service_client::PeerServiceClient;
 use serde_json::Value;
@@ -208,6 +210,40 @@ fn an_atm_cannot_impersonate_another() {
             output.contains("does not match its certificate"),
             "{refusals:?}"
         );
+    }
+}
+
+#[test]
+fn the_atm_that_carries_out_a_relayed_call_checks_the_caller() {
+    let Some((cluster, authority)) = start() else {
+        return;
+    };
+    let (active, _) = cluster.active().unwrap();
+    let revoked = cluster.atmctl(&active, &["pki", "revoke", "bad"]);
+    assert_eq!(revoked.unwrap().code, Some(0));
+    let relay = cluster.name_of(&cluster.others(&active)[0]).unwrap();
+    let relay = key(&authority, Role::Peer, &relay, YEAR);
+    for (caller, expected) in [
+        // This caller is admitted, and then the empty request is rejected.
+        ("admin ada 10.1.0.200 1 0 9999999999", Code::InvalidArgument),
+        (
+            "admin eve 10.1.0.200 bad 0 9999999999",
+            Code::Unauthenticated,
+        ),
+        ("admin late 10.1.0.200 1 0 1", Code::Unauthenticated),
+        (
+            "viewer vic 10.1.0.200 1 0 9999999999",
+            Code::PermissionDenied,
+        ),
+        ("", Code::PermissionDenied),
+    ] {
+        let mut request = Request::new(admin::RevokeKeyRequest::default());
+        let headers = request.metadata_mut();
+        headers.insert("atm-relayed", "somebody".parse().unwrap());
+        headers.insert("atm-relayed-key", caller.parse().unwrap());
+        let call = async |channel| AdminServiceClient::new(channel).revoke_key(request).await;
+        let status = with_channel(&cluster, &active, Some(&relay), call).unwrap_err();
+        assert_eq!(status.code(), expected, "{caller}: {status}");
     }
 }
 

@@ -1,5 +1,6 @@
 //! Unknown hosts and unprivileged users can neither read nor change anything.
 
+mod key_state;
 mod keys;
 mod privileges;
 
