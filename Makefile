@@ -179,7 +179,7 @@ test-console: tools $(if $(ATM_PROGRAMS),,build)
 
 # Causes the fault of each alert and checks the rules with promtool. QUIET=3600 adds a quiet hour.
 test-monitoring: tools $(if $(ATM_PROGRAMS),,build)
-	$(call install,promtool:prometheus curl:curl /usr/bin/python3:python3)
+	$(call install,promtool:prometheus curl:curl faketime:faketime /usr/bin/python3:python3)
 	ATM_QUIET_SECONDS=$(QUIET) /usr/bin/python3 chaos-tests/acceptance/test_monitoring.py -v
 
 # The programs of packaging/notify, with an HTTP and an SMTP server.

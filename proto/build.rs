@@ -8,7 +8,10 @@ const ADMIN: &str = ".atm.admin.v1";
 
 /// The enum fields of the public API, as (message, field, Rust module of the message, enum type).
 /// prost stores an enum as an `i32`, so serde would otherwise write the number instead of the name.
-const ENUM_FIELDS: [(&str, &str, &str, &str); 4] = [
+const ENUM_FIELDS: [(&str, &str, &str, &str); 7] = [
+    ("Assessment", "level", "assessment", "Level"),
+    ("Problem", "kind", "problem", "Kind"),
+    ("Problem", "level", "assessment", "Level"),
     ("AtmStatus", "role", "atm_status", "Role"),
     ("Conflict", "claimant", "conflict", "Claimant"),
     ("ServerFact", "effect", "server_fact", "Effect"),

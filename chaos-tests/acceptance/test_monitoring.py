@@ -30,12 +30,23 @@ PAGE = "how-to/monitor.md"
 SCRAPE_SECONDS = 5
 # Longer than every `for` in the rules.
 QUIET_SECONDS = int(os.environ.get("ATM_QUIET_SECONDS") or 90)
+VIPS = [VIP, "10.1.0.101"]
 FIRING = 'ALERTS{alertstate="firing"}'
 
 
 def parse(text):
     """Parses a metrics response into pairs of series and value."""
     return [line.rsplit(" ", 1) for line in text.splitlines() if not line.startswith("#")]
+
+
+def promtool(test):
+    """Runs one unit test of the rules."""
+    step = f"{SCRAPE_SECONDS}s"
+    with tempfile.NamedTemporaryFile("w") as file:
+        json.dump({"rule_files": [str(RULES)], "evaluation_interval": step,
+                   "tests": [{"interval": step, **test}]}, file)
+        file.flush()
+        return run("promtool", "test", "rules", file.name, timeout=600)
 
 
 @unittest.skipUnless(os.geteuid() == 0, "the acceptance tests need root")
@@ -94,9 +105,7 @@ class Scene(unittest.TestCase):
         """Has promtool check that each query now returns 1 for these labels, and nothing else."""
         scrapes = self.scrapes[first_scrape:]
         now = {"eval_time": f"{(len(scrapes) - 1) * SCRAPE_SECONDS}s"}
-        step = f"{SCRAPE_SECONDS}s"
-        test = {
-            "interval": step,
+        return promtool({
             "input_series": [
                 {"series": name, "values": " ".join(one.get(name, "stale") for one in scrapes)}
                 for name in set().union(*scrapes)],
@@ -104,12 +113,15 @@ class Scene(unittest.TestCase):
                 {"expr": query, "exp_samples": [{"labels": s, "value": 1} for s in series], **now}
                 for query, series in queries.items()],
             "alert_rule_test": [alert | now for alert in alerts],
-        }
-        with tempfile.NamedTemporaryFile("w") as file:
-            json.dump({"rule_files": [str(RULES)], "evaluation_interval": step, "tests": [test]},
-                      file)
-            file.flush()
-            return run("promtool", "test", "rules", file.name, timeout=600)
+        })
+
+    def warning(self, kind, host, subject=""):
+        """Returns the alert for a problem, in the form that `expect` takes."""
+        name = self.lab.address(host) if host in self.lab.atms else host
+        return f"AtmWarning kind={kind} host={name}" + (subject and f" subject={subject}")
+
+    def last_server(self, server):
+        return [self.warning("last-server", server, f"echo@{vip}") for vip in VIPS]
 
     def expect(self, *alerts, meanwhile=lambda: None):
         """Waits until exactly these alerts (`NAME LABEL=VALUE...`) fire and none is pending."""
@@ -133,10 +145,14 @@ class Scene(unittest.TestCase):
             run("cp", "-p", authority, self.lab.dir / atm)
         for server in ("serv1", "serv2"):
             self.issue_key(server, "server", server, 365)
+        # Until its restart, an ATM warns that it accepts hosts without keys.
+        for host in ("serv1", "serv2", *self.lab.atms):
+            self.lab.fault("restart", host)
+            self.lab.atmctl("atm1", "wait", "ok" if host == self.lab.atms[-1] else "whole")
 
-    def issue_key(self, host, role, name, days):
-        run(PROGRAMS / "atmctl", "pki", "issue", "--role", role, "--days", days, "--out", "new.key",
-            name, cwd=self.lab.scratch)
+    def issue_key(self, host, role, name, days, days_ago=0):
+        run("faketime", "-f", f"-{days_ago}d", PROGRAMS / "atmctl", "pki", "issue", "--role", role,
+            "--days", days, "--out", "new.key", name, cwd=self.lab.scratch)
         (self.lab.scratch / "new.key").rename(self.lab.dir / host / "cluster.key")
 
 
@@ -160,12 +176,13 @@ class Faults(Scene):
         first = self.lab.active()
         second, last = self.lab.backups()
         self.lab.fault("kill", first)
-        self.expect(f"AtmDown instance={first}")
+        down = [f"AtmDown instance={first}", self.warning("atm-unreachable", first)]
+        self.expect(*down)
         self.judge({f'max_over_time({FIRING}[1y]) unless on (alertname) {FIRING}': []})
 
         self.lab.fault("stop", second)
-        down = [f"AtmDown instance={first}", f"AtmDown instance={second}", "AtmNoneActive"]
-        self.expect(*down, f"AtmNotReady instance={last}")
+        down += [f"AtmDown instance={second}", "AtmNoneActive"]
+        self.expect(*down)
         # In etcd, a liveness probe kept restarting members that had no quorum:
         # https://github.com/etcd-io/etcd/issues/13340
         self.assertEqual(self.get(last, "/livez"), (200, "ok\n"))
@@ -180,10 +197,10 @@ class Faults(Scene):
     def test_an_atm_that_is_cut_off_raises_no_alert_about_servers(self):
         atm = self.lab.backups()[-1]
         self.lab.stop_echo("serv2")
-        self.expect("AtmServerDown server=serv2 service=echo")
+        self.expect(self.warning("server-down", "serv2", "echo"), *self.last_server("serv1"))
         self.lab.fault("cut", atm)
         self.lab.start_echo("serv2")
-        self.expect(f"AtmNotReady instance={atm}")
+        self.expect(self.warning("atm-unreachable", atm))
         self.assertIn(0, self.read(atm, "atm_server_up").values())
         self.lab.fault("heal", atm)
         self.expect()
@@ -192,9 +209,8 @@ class Faults(Scene):
         self.lab.atmctl("atm1", "server", "drain", "serv2")
         self.lab.stop_echo("serv1")
         self.lab.stop_echo("serv2")
-        self.expect("AtmServerDown server=serv1 service=echo",
-                    f"AtmServiceDown service=echo vip={VIP}",
-                    "AtmServiceDown service=echo vip=10.1.0.101",
+        self.expect(self.warning("server-down", "serv1", "echo"),
+                    *(f"AtmCritical kind=no-server subject=echo@{vip}" for vip in VIPS),
                     "AtmClientsRefused verdict=no-server",
                     meanwhile=lambda: self.assertRaises(OSError, self.lab.connect))
 
@@ -211,23 +227,24 @@ class Faults(Scene):
         stranger.bind((VIP, 0))
         # This makes the host's kernel send an ARP request with the VIP as its source.
         stranger.sendto(b"x", ("10.1.0.99", 9))
-        self.expect("AtmVipConflict")
+        self.expect(f"AtmCritical kind=vip-conflict subject={VIP}")
 
     def test_keys_are_about_to_expire(self):
         self.make_keys()
-        self.issue_key("atm3", "peer", "10.1.0.3", 13)
-        self.issue_key("serv2", "server", "serv2", 13)
+        self.issue_key("atm3", "peer", "10.1.0.3", 365, days_ago=340)
+        self.issue_key("serv2", "server", "serv2", 365, days_ago=340)
         self.lab.fault("restart", "serv2")
-        self.expect("AtmCertificateExpires instance=atm3",
-                    "AtmServerCertificateExpires server=serv2")
-        self.issue_key("serv2", "server", "serv2", 15)
-        self.issue_key("atm3", "peer", "10.1.0.3", 15)
+        self.expect(self.warning("notice", "atm3", "keys"),
+                    self.warning("notice", "serv2", "server-agent"))
+        self.issue_key("serv2", "server", "serv2", 365, days_ago=330)
+        self.issue_key("atm3", "peer", "10.1.0.3", 365, days_ago=330)
         self.expect()
 
     def test_a_notify_program_fails(self):
         self.lab.apply("Notify /usr/bin/false user=nobody\n" + CONF)
         alerts = [f"AtmNotifyFails instance={atm} result=failed" for atm in self.lab.atms]
-        self.expect(*alerts)
+        notices = [self.warning("notice", atm, "/usr/bin/false") for atm in self.lab.atms]
+        self.expect(*alerts, *notices)
         # A Prometheus that starts now never sees the counter grow.
         self.judge({f"count({FIRING}) == bool 3": ["{}"]}, first_scrape=-1)
 
@@ -244,8 +261,7 @@ class Limits(Scene):
         self.assertNotIn("80 %", str(self.lab.status()["notices"]))
 
     def expect_warning(self, limit, setting, atms=None):
-        self.expect(*(f"AtmLimitNear instance={atm} limit={limit} setting={setting}"
-                      for atm in atms or [self.lab.active()]))
+        self.expect(*(self.warning("notice", atm, "limits") for atm in atms or [self.lab.active()]))
         self.assertRegex("\n".join(self.lab.status()["notices"]), f"80 %.*{limit}.*{setting}")
 
     def test_connections(self):
@@ -255,13 +271,14 @@ class Limits(Scene):
         self.expect_nothing_at("connections", 79)
         self.lab.connect()
         self.expect_warning("connections", "NumConnections")
-        atm = self.lab.active()
-        self.judge({}, [{"alertname": "AtmLimitNear", "exp_alerts": [{
-            "exp_labels": {"job": "atm", "instance": atm, "severity": "warning",
-                           "limit": "connections", "setting": "NumConnections"},
+        name = self.lab.address(self.lab.active())
+        self.judge({}, [{"alertname": "AtmWarning", "exp_alerts": [{
+            "exp_labels": {"job": "atm", "severity": "warning",
+                           "kind": "notice", "host": name, "subject": "limits"},
             "exp_annotations": {
-                "summary": f"The ATM {atm} has used 80% of its limit for connections.",
-                "runbook": "Make room with `NumConnections`."}}]}])
+                "summary": f"atm needs attention: notice {name} limits",
+                "runbook": "Run `atmctl status`. how-to/monitor.md has the remedy for each kind of"
+                           " problem."}}]}])
         self.lab.apply(CONF)
         self.expect()
 
@@ -301,8 +318,9 @@ class Limits(Scene):
 class Output(Scene):
     def test_promtool_the_dashboard_and_the_page_agree_with_the_metrics(self):
         self.make_keys()
-        self.lab.fault("restart", "serv2")
         self.lab.atmctl("atm1", "failover")
+        # The drain makes a problem, so that `atm_problem` is exported.
+        self.lab.atmctl("atm1", "server", "drain", "serv2")
         for _ in range(4):
             self.lab.connect()
             self.wait_for_scrapes(1)
@@ -322,7 +340,7 @@ class Output(Scene):
         self.assertEqual(set(re.findall(r"^\| `(atm_.*?)`", page, re.M)), exported)
 
         files = RULES.read_text() + DASHBOARD.read_text()
-        self.assertLessEqual(set(re.findall(r"atm_\w+", files)),
+        self.assertLessEqual(set(re.findall(r"(?<!:)atm_\w+", files)),
                              {name.split("{")[0] for name in exported})
         for verdict in "|".join(re.findall(r'verdict=~"(.*?)"', files)).split("|"):
             self.assertIn(f'atm_frames_total{{verdict="{verdict}"}}', series)
@@ -343,7 +361,7 @@ class Output(Scene):
         (self.disk / "prometheus.yml").write_text(prometheus)
         run("promtool", "check", "config", self.disk / "prometheus.yml")
         probes = self.lab.run("atm3", "sh", "-ec", *read_blocks(PAGE, "Probes"))
-        self.assertEqual(probes.stdout, "ok\nok\n")
+        self.assertRegex(probes.stdout, r"^ok\nOK: \S+ is active")
 
         def fetch():
             return self.lab.run("client", "curl", "-fsS", "http://10.1.0.3:9410/metrics")
@@ -370,6 +388,38 @@ class Output(Scene):
 
 
 class Rules(unittest.TestCase):
+    def expect_firing(self, series, firing):
+        """Checks how many problems fire at some minutes. `series` has one value for each minute."""
+        def scrapes(minutes):
+            each = 60 // SCRAPE_SECONDS
+            return " ".join(value.replace("-", "stale") for value in minutes for _ in range(each))
+
+        query = 'count(ALERTS{alertstate="firing",alertname=~"AtmCritical|AtmWarning"}) or vector(0)'
+        promtool({
+            "input_series": [{"series": name.replace("{", '{job="atm",'), "values": scrapes(values)}
+                             for name, values in series.items()],
+            "promql_expr_test": [{"expr": query, "eval_time": f"{60 * minute + 50}s",
+                                  "exp_samples": [{"labels": "{}", "value": int(count)}]}
+                                 for minute, count in enumerate(firing)],
+        })
+
+    def test_alerts_keep_firing_while_no_atm_is_active_or_scraped(self):
+        problem = 'atm_problem{instance="a",level="%s",kind="%s"}'
+        self.expect_firing({
+            'atm_status{instance="a"}': "22--------30",
+            problem % ("critical", "no-server"): "1-----------",
+            problem % ("warning", "server-down"): "1-----------",
+            problem % ("critical", "no-active-atm"): "-1----------",
+        }, firing="222222222220")
+
+    def test_the_warning_of_an_atm_keeps_firing_while_it_is_unreachable(self):
+        problem = 'atm_problem{instance="a",level="warning",host="b",kind="%s"}'
+        self.expect_firing({
+            'atm_status{instance="a"}': "1110",
+            problem % "notice": "1---",
+            problem % "atm-unreachable": "-11-",
+        }, firing="1220")
+
     def test_each_alert_has_a_runbook_a_scene_and_a_row_on_the_page(self):
         rules = {rule.split()[0]: rule for rule in RULES.read_text().split("- alert:")[1:]}
         page = (ROOT / "docs" / PAGE).read_text()

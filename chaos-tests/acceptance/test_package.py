@@ -374,7 +374,7 @@ class Container(unittest.TestCase):
             sh(start)
         serve(lab, "atm1", files)
         self.assertIn("eth0", wait_for("an answer", lambda: fetch(lab, f"{VIP}/atmd.toml")))
-        self.assertIn("web1", sh(f"podman exec atmd atmctl wait ok\n{show}"))
+        self.assertIn("web1", sh(f"podman exec atmd atmctl wait serving\n{show}"))
         self.assertEqual(sh("podman exec atmd ps -o user= -C atmd").split(), ["root", "atmd"])
         self.assertEqual(sh("podman stop atmd >&2; podman wait atmd"), "0\n")
 

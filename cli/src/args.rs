@@ -171,7 +171,9 @@ pub(crate) enum CliCommand {
 pub(crate) enum WaitCondition {
     /// An ATM is active
     Active,
-    /// An ATM is active, and all others have caught up and can serve clients
+    /// Nothing is CRITICAL, and every server in rotation passes its checks
+    Serving,
+    /// An ATM is active, all ATMs are sound and reach each other, and one could take over
     Whole,
     /// `status --check` reports OK
     Ok,
@@ -283,11 +285,17 @@ pub(crate) enum AdminStateCommand {
         /// Also send sticky clients to other servers
         #[arg(long)]
         all: bool,
+        /// Do it even if this is the last server of a service
+        #[arg(long)]
+        force: bool,
     },
     /// Stop all new connections
     Disable {
         #[command(flatten)]
         target: ServerSelector,
+        /// Do it even if this is the last server of a service
+        #[arg(long)]
+        force: bool,
     },
     /// Undo `drain` and `disable`
     Enable {
@@ -301,6 +309,9 @@ pub(crate) enum AdminStateCommand {
         /// 0 to 65535, or `default` for the weight in the configuration
         #[arg(value_name = "WEIGHT", value_parser = parse_weight, allow_negative_numbers = true)]
         weight: Weight,
+        /// Set weight 0 even if this is the last server of a service
+        #[arg(long)]
+        force: bool,
     },
 }
 

@@ -1,47 +1,79 @@
 # Alert rules for Prometheus. Scrape all ATMs of a cluster in one job, named atm or atm-SOMETHING.
 #
-# Rules about servers use only the active ATM's metrics, because a partitioned ATM has stale ones.
+# The cluster judges itself: atm_problem lists what `atmctl status --check` reports. The other rules
+# need a history, or tell what only Prometheus knows.
+#
+# No alert resolves because its series has vanished. While nobody can tell whether a problem is
+# over, its rule reads ALERTS and keeps firing.
 groups:
   - name: atm
     interval: 5s
     rules:
+      # The ATMs that export the assessment of an active ATM. A partitioned ATM does not.
+      - record: instance:atm_informed:bool
+        expr: >
+          group by (job, instance) (atm_status < 3)
+          unless on (job, instance) atm_problem{kind="no-active-atm"}
+
+      - record: job:atm_problem:group
+        expr: >
+          group by (job, level, kind, host, subject)
+          (atm_problem and on (job, instance) instance:atm_informed:bool)
+
       - alert: AtmNoneActive
-        expr: group by (job) (up{job=~"atm|atm-.+"}) unless on (job) atm_active == 1
+        expr: group by (job) (up{job=~"atm|atm-.+"}) unless on (job) instance:atm_informed:bool
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: No ATM of {{ $labels.job }} reports that it is active.
+          summary: No ATM of {{ $labels.job }} reports an active ATM.
           runbook: Run `atmctl status` on any ATM, and bring a majority of the ATMs back.
 
-      - alert: AtmServiceDown
+      - alert: AtmCritical
         expr: >
-          max by (job, service, vip)
-          (atm_service_servers_up and on (job, instance) atm_active == 1) == 0
-        for: 30s
+          group by (job, kind, host, subject) (
+            job:atm_problem:group{level="critical"} or
+            (ALERTS{alertname="AtmCritical", alertstate="firing"}
+            unless on (job) instance:atm_informed:bool)
+          )
+        for: 15s
         labels: {severity: critical}
         annotations:
-          summary: No server passes the checks of {{ $labels.service }} at {{ $labels.vip }}.
-          runbook: Run `atmctl status` to see why each server fails.
+          summary: >-
+            Clients of {{ $labels.job }} are not served: {{ $labels.kind }} {{ $labels.subject }}
+          runbook: Run `atmctl status`. how-to/monitor.md has the remedy for each kind of problem.
 
       # `for` exceeds the range, so a single spike does not fire the alert.
       - alert: AtmClientsRefused
         expr: >
-          sum by (job, verdict) (
-            rate(atm_frames_total{verdict=~"no-server|table-full|nat-ports-exhausted"}[1m]) or
-            rate(atm_frames_total{verdict=~"pending-full|replicator-full"}[1m])
-          ) > 0
+          group by (job, verdict) (
+            rate(atm_frames_total{verdict=~"no-server|table-full|nat-ports-exhausted"}[1m]) > 0 or
+            rate(atm_frames_total{verdict=~"pending-full|replicator-full"}[1m]) > 0 or
+            (ALERTS{alertname="AtmClientsRefused", alertstate="firing"}
+            unless on (job) atm_active == 1)
+          )
         for: 70s
         labels: {severity: critical}
         annotations:
           summary: New connections are refused with the verdict {{ $labels.verdict }}.
           runbook: Find the service with `atmctl counters`. Enable a server, or raise the limit.
 
-      - alert: AtmVipConflict
-        expr: max by (job) (atm_vip_conflicts) > 0
-        labels: {severity: critical}
+      # The last expression keeps the problems of an ATM that has become unreachable.
+      - alert: AtmWarning
+        expr: >
+          group by (job, kind, host, subject) (
+            job:atm_problem:group{level="warning"} or
+            (ALERTS{alertname="AtmWarning", alertstate="firing"}
+            unless on (job) instance:atm_informed:bool) or
+            (ALERTS{alertname="AtmWarning", alertstate="firing"}
+            and on (job, host) job:atm_problem:group{kind="atm-unreachable"})
+          )
+        for: 30s
+        labels: {severity: warning}
         annotations:
-          summary: Another host claims a VIP of {{ $labels.job }}.
-          runbook: Find its MAC address in `atmctl status`, and remove the VIP from that host.
+          summary: >-
+            {{ $labels.job }} needs attention:
+            {{ $labels.kind }} {{ $labels.host }} {{ $labels.subject }}
+          runbook: Run `atmctl status`. how-to/monitor.md has the remedy for each kind of problem.
 
       - alert: AtmDown
         expr: up{job=~"atm|atm-.+"} == 0
@@ -51,14 +83,6 @@ groups:
           summary: The ATM {{ $labels.instance }} cannot be scraped.
           runbook: Run `systemctl status atmd` there. If it runs, check `metrics_listen`.
 
-      - alert: AtmNotReady
-        expr: atm_ready == 0
-        for: 30s
-        labels: {severity: warning}
-        annotations:
-          summary: The ATM {{ $labels.instance }} is running, but is not ready to take over.
-          runbook: Run `curl http://{{ $labels.instance }}/readyz` to see why.
-
       # Restarting three ATMs in turn takes three switchovers at most.
       - alert: AtmFlapping
         expr: max by (job) (changes(atm_epoch[15m])) >= 5
@@ -67,45 +91,11 @@ groups:
           summary: The active ATM of {{ $labels.job }} has changed {{ $value }} times in 15 minutes.
           runbook: Read `atmctl events`. If hosts or disks pause, raise `HeartBeatDelay`.
 
-      - alert: AtmServerDown
-        expr: >
-          max by (job, server, service)
-          (atm_server_up == 0 and atm_server_enabled == 1 and on (job, instance) atm_active == 1)
-        for: 30s
-        labels: {severity: warning}
-        annotations:
-          summary: The server {{ $labels.server }} fails the checks of {{ $labels.service }}.
-          runbook: Run `atmctl server explain {{ $labels.server }}`. Repair it, or drain it.
-
-      - alert: AtmLimitNear
-        expr: atm_limit_used / atm_limit_capacity >= 0.8
-        for: 30s
-        labels: {severity: warning}
-        annotations:
-          summary: >-
-            The ATM {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its limit
-            for {{ $labels.limit }}.
-          runbook: Make room with `{{ $labels.setting }}`.
-
-      - alert: AtmCertificateExpires
-        expr: atm_certificate_remaining_seconds < 14 * 86400
-        labels: {severity: warning}
-        annotations:
-          summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
-          runbook: Replace its cluster.key, with `atmctl pki renew` or from your own authority.
-
-      - alert: AtmServerCertificateExpires
-        expr: min by (job, server) (atm_server_certificate_remaining_seconds) < 14 * 86400
-        labels: {severity: warning}
-        annotations:
-          summary: The certificate of {{ $labels.server }} expires in {{ $value | humanizeDuration }}.
-          runbook: Renew its key with `atmctl pki renew`, and copy that to the server.
-
       # The second expression catches a program that failed before the first scrape.
       - alert: AtmNotifyFails
         expr: >
           increase(atm_notifications_total{result!="ok"}[15m]) > 0 or
-          (atm_notifications_total{result!="ok"} > 0
+          (last_over_time(atm_notifications_total{result!="ok"}[15m]) > 0
           unless last_over_time(atm_notifications_total[1h] offset 15m))
         labels: {severity: warning}
         annotations:

@@ -1,8 +1,10 @@
 //! Helper methods that let API clients query the cluster status.
 
+use crate::admin::v1::assessment::Level;
 use crate::admin::v1::atm_status::Role;
+use crate::admin::v1::problem::Kind;
 use crate::admin::v1::{
-    AtmStatus, FailoverTimeline, GetStatusResponse, ServerServiceStatus, ServerStatus,
+    Assessment, AtmStatus, FailoverTimeline, GetStatusResponse, ServerServiceStatus, ServerStatus,
 };
 
 impl GetStatusResponse {
@@ -23,6 +25,51 @@ impl GetStatusResponse {
     pub fn backups(&self) -> Vec<&str> {
         let backups = self.atms.iter().filter(|atm| atm.role() == Role::Backup);
         backups.map(|atm| atm.name.as_str()).collect()
+    }
+}
+
+impl Assessment {
+    /// Returns the level and the summary in the form of a monitoring plugin: `OK: ...`.
+    pub fn line(&self) -> String {
+        format!("{}: {}", self.level().word(), self.summary)
+    }
+}
+
+impl Level {
+    /// Returns the word that a monitoring plugin prints for this level.
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Ok => "OK",
+            Self::Warning => "WARNING",
+            Self::Critical => "CRITICAL",
+            Self::Unspecified => "UNKNOWN",
+        }
+    }
+
+    /// Returns the exit code of a monitoring plugin for this level.
+    pub const fn code(self) -> u8 {
+        match self {
+            Self::Ok => 0,
+            Self::Warning => 1,
+            Self::Critical => 2,
+            Self::Unspecified => 3,
+        }
+    }
+}
+
+impl Kind {
+    /// Returns the name that the JSON form and the metrics use, such as `no-server`.
+    pub fn name(self) -> String {
+        let name = self.as_str_name().trim_start_matches("KIND_");
+        name.to_lowercase().replace('_', "-")
+    }
+
+    /// Returns true if the problem's `host` is an ATM that could not take part in a failover.
+    pub const fn is_unfit_atm(self) -> bool {
+        matches!(
+            self,
+            Self::AtmUnreachable | Self::AtmFault | Self::AtmBehind | Self::AtmCutOff
+        )
     }
 }
 

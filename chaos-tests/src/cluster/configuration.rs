@@ -39,6 +39,19 @@ pub fn with_heartbeats(
     set_heartbeats(&default_configuration(atms, servers, 1)?, delay, lost_max)
 }
 
+/// Removes all offers but those of `lines`. No server of a lab runs the other services, so only
+/// such a cluster can report OK.
+pub fn only_lines(text: &str) -> Result<String, LabError> {
+    let mut config = read_configuration("generated", text)?;
+    config.services.retain(|service| service.name == "lines");
+    for pool in &mut config.server_pools {
+        for server in &mut pool.servers {
+            server.offers.retain(|offer| offer.service == "lines");
+        }
+    }
+    Ok(conf::print(&config))
+}
+
 fn set_heartbeats(text: &str, delay: Duration, lost_max: u32) -> Result<String, LabError> {
     let mut config = read_configuration("generated", text)?;
     config.atm_pool.heartbeat_delay = delay;

@@ -9,12 +9,22 @@ use crate::error::CliError;
 use crate::output::{self, printable};
 
 pub(super) async fn run(global: &Global, command: &AdminStateCommand) -> Result<(), CliError> {
-    let (target, action, weight) = match command {
-        AdminStateCommand::Drain { target, all: false } => (target, Action::Drain, None),
-        AdminStateCommand::Drain { target, all: true } => (target, Action::DrainAll, None),
-        AdminStateCommand::Disable { target } => (target, Action::Disable, None),
-        AdminStateCommand::Enable { target } => (target, Action::Enable, None),
-        AdminStateCommand::Weight { target, weight } => (target, Action::Weight, weight.given()),
+    let (target, action, weight, force) = match command {
+        AdminStateCommand::Drain { target, all, force } => {
+            let action = if *all {
+                Action::DrainAll
+            } else {
+                Action::Drain
+            };
+            (target, action, None, *force)
+        }
+        AdminStateCommand::Disable { target, force } => (target, Action::Disable, None, *force),
+        AdminStateCommand::Enable { target } => (target, Action::Enable, None, false),
+        AdminStateCommand::Weight {
+            target,
+            weight,
+            force,
+        } => (target, Action::Weight, weight.given(), *force),
     };
     let ServerSelector {
         name,
@@ -29,6 +39,7 @@ pub(super) async fn run(global: &Global, command: &AdminStateCommand) -> Result<
             action: action.into(),
             weight: weight.map(u32::from),
             comment: comment.text(),
+            force,
         };
         Ok(admin.set_server_state(request).await?.into_inner())
     });

@@ -1,11 +1,12 @@
 //! `atmctl status`: prints the state of the cluster as a summary and a series of tables.
 
 use proto::admin::v1;
+use proto::admin::v1::assessment::Level;
 use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::conflict::Claimant;
 
-use super::clients;
 use super::events::format_time;
+use super::{check, clients};
 use crate::args::{Format, Global};
 use crate::client;
 use crate::error::CliError;
@@ -97,7 +98,14 @@ fn summary(status: &v1::GetStatusResponse, color: bool) -> String {
         },
         if full { Tone::Bad } else { Tone::Plain },
     );
+    let assessment = check::assessment(status);
+    let tone = match assessment.level() {
+        Level::Ok => Tone::Good,
+        Level::Warning | Level::Unspecified => Tone::Warning,
+        Level::Critical => Tone::Bad,
+    };
     let lines = [
+        ("Status:", Cell::new(assessment.line(), tone)),
         ("Active:", active),
         ("Epoch:", status.epoch.into()),
         ("Lease left:", lease_left),

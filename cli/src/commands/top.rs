@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use proto::admin::v1;
+use proto::admin::v1::assessment::Level;
 use ratatui::crossterm::event::{self, KeyCode, KeyModifiers};
 use ratatui::layout::{Constraint, Layout};
 use ratatui::style::{Color, Stylize};
@@ -15,6 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::check;
 use crate::args::Global;
 use crate::client;
 use crate::error::CliError;
@@ -178,7 +180,14 @@ fn atms(status: &v1::GetStatusResponse) -> Vec<Line<'static>> {
             Some(problem).filter(|why| !why.is_empty()),
         )
     });
-    [head.bold()].into_iter().chain(atms).collect()
+    let assessment = check::assessment(status);
+    let verdict = line(&assessment.line(), None);
+    let verdict = match assessment.level() {
+        Level::Ok => verdict.green(),
+        Level::Warning | Level::Unspecified => verdict.yellow(),
+        Level::Critical => verdict.red(),
+    };
+    [verdict, head.bold()].into_iter().chain(atms).collect()
 }
 
 fn services(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Line<'static>> {
@@ -191,7 +200,7 @@ fn services(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Li
                 vip,
                 name,
                 connections,
-                servers_up,
+                servers_accepting,
                 ..
             } = service;
             let is_vip = |at: SocketAddr| at.ip().to_string() == *vip;
@@ -199,7 +208,7 @@ fn services(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Li
                 path.service == *name && path.vip.parse().is_ok_and(is_vip)
             });
             let text = format!("{arrow} {vip:<16} {name:<10} {connections:>7} open  ");
-            line(&text, (*servers_up == 0).then_some("no server"))
+            line(&text, (*servers_accepting == 0).then_some("no server"))
         });
     [line("From the clients to the VIPs", None).bold()]
         .into_iter()

@@ -80,6 +80,20 @@ fn sends_and_reports_each_admin_state() {
 }
 
 #[test]
+fn force_is_sent_along() {
+    for arguments in [
+        &["drain", "a"][..],
+        &["disable", "a"],
+        &["weight", "a", "0"],
+    ] {
+        let double = double(true);
+        atmctl_against(&double, &[&["server"], arguments, &["--force"]].concat()).done();
+        let calls = double.calls();
+        assert!(matches!(&calls[..], [Call::AdminState(request)] if request.force));
+    }
+}
+
+#[test]
 fn reports_an_unchanged_state() {
     let double = double(false);
     let outcome = atmctl_against(&double, &["server", "drain", "serv1"]).done();

@@ -1,6 +1,8 @@
 use proto::admin::v1;
+use proto::admin::v1::assessment::Level;
 use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::conflict::Claimant;
+use proto::admin::v1::problem::Kind;
 use serde_json::{Value, json};
 
 use crate::double::{Call, Double, Script};
@@ -22,6 +24,8 @@ fn atm(name: &str, node: u64, role: i32, applied_index: u64, reachable: bool) ->
         applied_index,
         lag: 1200 - applied_index,
         reachable,
+        behind: false,
+        cannot_reach: Vec::new(),
         node,
         address: format!("10.0.0.{node}"),
         suspected: node == 4,
@@ -48,9 +52,25 @@ fn atm(name: &str, node: u64, role: i32, applied_index: u64, reachable: bool) ->
     }
 }
 
+/// Returns an assessment with one problem, or with none if `level` is OK.
+fn assessment(level: Level, kind: Kind) -> v1::Assessment {
+    let problem = v1::Problem {
+        level: level.into(),
+        kind: kind.into(),
+        text: "the problem".into(),
+        ..Default::default()
+    };
+    v1::Assessment {
+        level: level.into(),
+        summary: "the summary".into(),
+        problems: Vec::from_iter((level != Level::Ok).then_some(problem)),
+    }
+}
+
 fn example() -> v1::GetStatusResponse {
     v1::GetStatusResponse {
         membership_change: "atm6 learns".into(),
+        assessment: Some(assessment(Level::Warning, Kind::AtmUnreachable)),
         revision: 7,
         limits: Vec::new(),
         pending_confirmation: None,
@@ -86,6 +106,9 @@ fn example() -> v1::GetStatusResponse {
                     idle_connections: 3,
                     vip: "10.0.0.100".into(),
                     servers_up: 1,
+                    servers_accepting: 1,
+                    servers_configured: 1,
+                    only_server: "serv1".into(),
                 }],
             },
             v1::VirtualHostStatus {
@@ -211,6 +234,7 @@ fn prints_the_table() {
     assert_eq!(
         outcome.stdout,
         "\
+Status:           WARNING: the summary
 Active:           atm1
 Epoch:            7
 Lease left:       143 ms
@@ -272,9 +296,9 @@ fn the_table_of_a_cluster_without_an_active_atm() {
         ..v1::GetStatusResponse::default()
     });
     let outcome = atmctl_against(&double, &["status"]).done();
-    assert!(outcome.stdout.starts_with("Active:           none\n"));
+    assert!(outcome.stdout.contains("Active:           none\n"));
     assert!(outcome.stdout.contains("Lease left:       none\n"));
-    assert_eq!(outcome.stdout.lines().count(), 7);
+    assert_eq!(outcome.stdout.lines().count(), 8);
 }
 
 #[test]
@@ -428,59 +452,60 @@ fn colours_only_when_wanted() {
     assert!(!json.stdout.contains('\x1b'));
 }
 
-fn well() -> v1::GetStatusResponse {
-    let mut status = example();
-    status.atms.truncate(2);
-    status.atms.iter_mut().for_each(|atm| atm.lag = 0);
-    status.servers[0].services.truncate(1);
-    status.conflicts.clear();
-    status.membership_change.clear();
-    status
+fn assessed(level: Level, kind: Kind) -> Double {
+    double(v1::GetStatusResponse {
+        assessment: Some(assessment(level, kind)),
+        ..example()
+    })
 }
 
 #[test]
 fn a_monitor_gets_one_line_and_its_exit_code() {
-    let mut not_ready = well();
-    not_ready.atms[1].fault = "no carrier".into();
-    let mut dead = well();
-    dead.servers[0].services[0].healthy = false;
-    dead.virtual_hosts[0].services[0].servers_up = 0;
-    let closed_port = v1::GetStatusResponse {
-        active: None,
-        ..well()
-    };
-    let atm1 = "atm1 is active (2 ATMs, 2 servers)";
-    for (status, code, line) in [
-        (well(), 0, format!("OK: {atm1}\n")),
-        (
-            not_ready,
-            1,
-            format!("WARNING: atm2 cannot serve clients: no carrier; {atm1}\n"),
-        ),
-        (
-            dead,
-            2,
-            format!("CRITICAL: no server of smtp is up; smtp on serv1 is down; {atm1}\n"),
-        ),
-        (closed_port, 2, "CRITICAL: no ATM is active\n".to_owned()),
+    for (level, code, line) in [
+        (Level::Ok, 0, "OK: the summary\n"),
+        (Level::Warning, 1, "WARNING: the summary\n"),
+        (Level::Critical, 2, "CRITICAL: the summary\n"),
     ] {
-        let outcome = atmctl_against(&double(status), &["status", "--check"]);
-        assert_eq!((outcome.code, outcome.stdout), (code, line));
+        let outcome = atmctl_against(&assessed(level, Kind::Notice), &["status", "--check"]);
+        assert_eq!((outcome.code, outcome.stdout.as_str()), (code, line));
         assert_eq!(outcome.stderr, "");
     }
+    let arguments = ["status", "--check", "-ojson"];
+    let json = atmctl_against(&assessed(Level::Critical, Kind::NoServer), &arguments).json();
+    assert_eq!(json["state"], "critical");
+    assert_eq!(json["problems"][0]["kind"], "no-server");
+
     let refusing = Double::start(Script::refusing(tonic::Code::Unavailable, "no leader"));
-    let outcome = atmctl_against(&refusing, &["status", "--check", "-ojson"]);
-    assert_eq!(outcome.code, 3);
-    assert_eq!(outcome.json()["state"], "unknown");
+    for unknown in [refusing, double(v1::GetStatusResponse::default())] {
+        let outcome = atmctl_against(&unknown, &arguments);
+        assert_eq!(outcome.code, 3);
+        assert_eq!(outcome.json()["state"], "unknown");
+    }
 }
 
 #[test]
-fn a_state_is_waited_for_and_no_longer_than_asked() {
-    atmctl_against(&double(well()), &["wait", "ok"]).done();
-    atmctl_against(&double(example()), &["wait", "active"]).done();
+fn each_state_waits_for_its_problems_and_no_longer_than_asked() {
+    let states = ["active", "serving", "whole", "ok"];
+    for (level, kind, reached) in [
+        (Level::Ok, Kind::Unspecified, &states[..]),
+        (Level::Warning, Kind::Notice, &states[..3]),
+        (Level::Warning, Kind::TooFewAtms, &states[..3]),
+        (Level::Warning, Kind::AtmCutOff, &states[..2]),
+        (Level::Warning, Kind::NoSuccessor, &states[..2]),
+        (Level::Warning, Kind::ServerDown, &["active", "whole"]),
+        (Level::Critical, Kind::NoServer, &["active", "whole"]),
+        (Level::Critical, Kind::NoActiveAtm, &[]),
+        (Level::Unspecified, Kind::Notice, &[]),
+    ] {
+        let double = assessed(level, kind);
+        for state in states {
+            let outcome = atmctl_against(&double, &["wait", state, "--for", "0s"]);
+            let code = if reached.contains(&state) { 0 } else { 1 };
+            assert_eq!(outcome.code, code, "{state} with {kind:?}: {outcome:?}");
+        }
+    }
     let outcome = atmctl_against(&double(example()), &["wait", "whole", "--for", "1s"]).failed(1);
-    let why = "error: timed out after 1s: atm2 is 1 entries behind\n";
-    assert_eq!(outcome.stderr, why);
+    assert_eq!(outcome.stderr, "error: timed out after 1s: the problem\n");
 }
 
 #[test]

@@ -1,13 +1,14 @@
 //! Enables, drains or disables a server, or overrides its weight.
 
-use model::command::{Control, Response as Outcome};
+use model::command::{Command, Control, Response as Outcome};
 use model::health::{AdminState, HOST, OverrideKey};
 use model::state::State;
 use proto::admin::v1;
+use tokio::sync::Mutex;
 use tonic::Status;
 
-use super::commit::{author, commit, refusal_status};
-use super::convert::{Loads, server_name, sum};
+use super::commit::{author, await_linearizable, commit, refusal_status};
+use super::convert::{Loads, accepting, server_name, sum};
 use super::errors;
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
@@ -16,6 +17,7 @@ use crate::forwarding::dataplane::Dataplane;
 pub(super) async fn set_server_state(
     node: &Node,
     dataplane: &Dataplane,
+    turn: &Mutex<()>,
     request: v1::SetServerStateRequest,
 ) -> Result<v1::SetServerStateResponse, Status> {
     let action = action(&request)?;
@@ -30,10 +32,19 @@ pub(super) async fn set_server_state(
         by,
         at_ms: node.unix_ms(),
     };
+    let change = change.at_revision(request.expected_revision);
+    // Two drains in parallel must not both count on the other's server.
+    let _turn = turn.lock().await;
+    if !request.force {
+        // Only the active ATM is sure to have applied the changes of earlier leaders.
+        if !node.is_active() {
+            await_linearizable(node).await?;
+        }
+        keep_last_server(&node.state_machine.state().0, &key.server, &change)?;
+    }
     let late =
         "no quorum committed the change in time; it may still be committed: see atmctl status";
-    let (outcome, index) =
-        commit(node, change.at_revision(request.expected_revision), late).await?;
+    let (outcome, index) = commit(node, change, late).await?;
     let Outcome::Changed(changed) = outcome else {
         return Err(refusal_status(outcome));
     };
@@ -45,6 +56,23 @@ pub(super) async fn set_server_state(
         connections,
         idle_connections,
         index,
+    })
+}
+
+/// Fails if `change` takes the last server that accepts connections from a virtual service.
+fn keep_last_server(before: &State, server: &str, change: &Control) -> Result<(), Status> {
+    let mut after = before.clone();
+    // A refused change has no effect here, and the commit reports why.
+    let _outcome = after.apply(Command::Control(change.clone()));
+    let mut services = before.services().iter();
+    let lost = services
+        .find(|(id, _)| accepting(&after, **id).is_empty() && !accepting(before, **id).is_empty());
+    lost.map_or(Ok(()), |(_, service)| {
+        Err(Status::failed_precondition(format!(
+            "{server} is the last server that takes new connections of {} at {}: enable another \
+             one first, or use --force",
+            service.name, service.vip
+        )))
     })
 }
 
@@ -78,4 +106,55 @@ fn connections(state: &State, loads: &Loads, key: &OverrideKey) -> (u64, u64) {
         server.is_some_and(|known| known.name == key.server)
             && (key.service == HOST || service.is_some_and(|known| known.name == key.service))
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    const FILE: &str = "\
+        Services\n Service web tcp:80 connect\n Service ftp tcp:21 connect fallback=b\nEndServices\n\
+        Servers\n Server a 10.0.0.11 tunnel\n Server b 10.0.0.12 tunnel\nEndServers\n\
+        ServerPool p\n AddServer a web/1 ftp/1\n AddServer b web/1\nEndServerPool\n\
+        AtmPool atms\n AddAtm 10.0.0.1\nEndAtmPool\n\
+        VirtualHost 10.0.0.100\n AddAtmPool atms\n AddServerPool p\nEndVirtualHost\n";
+
+    fn change(server: &str, action: AdminState) -> Control {
+        Control::SetAdminState {
+            key: OverrideKey {
+                server: server.to_owned(),
+                service: HOST.to_owned(),
+            },
+            action,
+            by: "root".to_owned(),
+            at_ms: 1,
+        }
+    }
+
+    #[test]
+    fn no_action_takes_the_last_server_from_a_service() {
+        for action in [
+            AdminState::Drain { sticky: true },
+            AdminState::Drain { sticky: false },
+            AdminState::Disable,
+            AdminState::Weight(Some(0)),
+        ] {
+            let mut state = State::default();
+            let config = Control::apply_text(FILE, BTreeMap::new(), None, "root").unwrap();
+            let _applied = state.apply(Command::Control(config));
+            // The other server remains for `web`, and is the fallback server of `ftp`.
+            keep_last_server(&state, "a", &change("a", action)).unwrap();
+            let _changed = state.apply(Command::Control(change("a", action)));
+
+            let refusal = keep_last_server(&state, "b", &change("b", action)).unwrap_err();
+            assert!(refusal.message().starts_with("b is the last server"));
+            keep_last_server(&state, "b", &change("b", AdminState::Weight(Some(5)))).unwrap();
+
+            // Repeating a forced change takes nothing more away.
+            let _changed = state.apply(Command::Control(change("b", action)));
+            keep_last_server(&state, "b", &change("b", action)).unwrap();
+        }
+    }
 }

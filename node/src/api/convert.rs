@@ -214,7 +214,15 @@ fn virtual_service(
         .find(|service| service.name == entry.name);
     let own = loads.range((*id, ServerId(0))..=(*id, ServerId(u16::MAX)));
     let (connections, idle_connections) = sum(own);
+    let accepting = accepting(state, *id);
+    let only_server = match accepting.as_slice() {
+        [only] => state.servers().get(only),
+        _ => None,
+    };
     v1::VirtualServiceStatus {
+        servers_accepting: u32::try_from(accepting.len()).unwrap_or(u32::MAX),
+        servers_configured: u32::try_from(state.offered(*id).len()).unwrap_or(u32::MAX),
+        only_server: only_server.map_or_else(String::new, |server| server.name.clone()),
         name: entry.name.clone(),
         protocol: protocol(entry.protocol).into(),
         port: entry.ports.first().into(),
@@ -237,6 +245,13 @@ fn virtual_service(
             .map_or("", |service| service.on_down.as_str())
             .into(),
     }
+}
+
+/// Returns the servers that take the connections of new clients of a virtual service.
+pub(super) fn accepting(state: &State, service: VirtualServiceId) -> Vec<ServerId> {
+    let share = state.share(service).into_iter();
+    let weighted = share.filter(|(_, weight)| *weight > 0);
+    weighted.map(|(server, _)| server).collect()
 }
 
 /// Lists the servers with their services. A removed server is listed while it has connections.

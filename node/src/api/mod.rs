@@ -1,6 +1,7 @@
 //! The Admin service, which lets operators and programs manage the cluster through any ATM.
 
 mod admin_state;
+mod assessment;
 mod atms;
 mod audit;
 mod clients;
@@ -31,7 +32,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use proto::admin::v1::{GetCountersRequest, GetCountersResponse};
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
 use tonic::Status;
 use tonic_reflection::server::{Builder, v1};
@@ -56,6 +57,8 @@ pub(crate) struct Api {
     traffic: Arc<TrafficHistory>,
     event_followers: EventFollowers,
     switchovers: mpsc::Sender<SwitchoverRequest>,
+    /// Serializes changes of servers' admin states, so that each is checked against the last one.
+    admin_state_turn: Mutex<()>,
     pub(crate) replicator: Arc<ReplicatorCounters>,
     pub(crate) notified: Arc<NotifyCounters>,
 }
@@ -77,6 +80,7 @@ impl Api {
             status,
             event_followers: EventFollowers::new(),
             switchovers,
+            admin_state_turn: Mutex::default(),
             replicator: Arc::default(),
             notified: Arc::default(),
         }

@@ -266,7 +266,9 @@ impl admin_service_server::AdminService for AdminService {
         let there =
             |mut client: Client, request| async move { client.set_server_state(request).await };
         let audit = Audit::begin(&request);
-        let here = |message| admin_state::set_server_state(&api.node, &api.dataplane, message);
+        let here = |message| {
+            admin_state::set_server_state(&api.node, &api.dataplane, &api.admin_state_turn, message)
+        };
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
 

@@ -9,12 +9,14 @@ use model::state::{Ineligibility, State};
 use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1;
 
+use super::assessment::assess;
 use super::confirmed_commit::unconfirmed;
 use super::limits::LimitUsage;
 use super::{clients, convert};
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::raft::Atm;
+use crate::cluster::readiness::Warning;
 use crate::cluster_file::peer_addrs;
 use crate::forwarding::dataplane::Dataplane;
 use crate::health::HealthView;
@@ -103,6 +105,13 @@ impl StatusSources {
             ..Default::default()
         });
         let waiting: Vec<_> = waiting.collect();
+        let settled_index = self.node.local.survey.settled_index();
+        let hellos = || peers.iter().filter_map(|(_, _, hello)| hello.as_ref());
+        let mut responding: Vec<(u64, &String)> = hellos()
+            .filter(|hello| hello.group == self.node.group && voters.contains(&hello.node))
+            .map(|hello| (hello.node, &hello.name))
+            .collect();
+        responding.push((self.node.id.0, &self.node.local.name));
         let atms = members.into_iter().map(|(node, atm)| {
             let address = self.node.channels.find(&atm.name, &atm.address);
             let mine = atm.name == self.node.local.name;
@@ -143,7 +152,12 @@ impl StatusSources {
                     virtual_addresses: here.map(|(vip, _)| vip.to_string()).collect(),
                 }
             });
+            let unreached = responding.iter().filter(|(other, _)| {
+                *other != node && hello.is_some_and(|hello| !hello.reached.contains(other))
+            });
             v1::AtmStatus {
+                behind: reachable && applied_index < settled_index,
+                cannot_reach: unreached.map(|(_, name)| (*name).clone()).collect(),
                 interfaces: interfaces.collect(),
                 software: known.map_or_else(String::new, |known| known.software.clone()),
                 format_level: known.map_or(0, |known| known.reads.0.into()),
@@ -164,9 +178,11 @@ impl StatusSources {
                     Some(Ineligibility::Witness) | None => String::new(),
                 },
                 fault: match hello {
-                    // A witness or a disabled ATM is not expected to serve clients.
-                    _ if bar.is_some() => String::new(),
-                    _ if mine => self.node.local.readiness.fault().unwrap_or_default(),
+                    _ if mine => self.node.fault().unwrap_or_default(),
+                    // A witness or a disabled ATM is only expected to vote.
+                    Some(hello) if bar.is_some() || hello.fault.is_empty() => {
+                        hello.vote_fault.clone()
+                    }
                     Some(hello) => hello.fault.clone(),
                     None => String::new(),
                 },
@@ -201,13 +217,23 @@ impl StatusSources {
         let loads = snapshot.map(|snapshot| snapshot.loads).unwrap_or_default();
         let (connections, idle_connections) = convert::sum(&loads);
         let mut servers = convert::servers(&state, &loads, &self.health.details());
-        notices.extend(self.servers.add_reports(&mut servers));
+        let mut warnings = self.servers.add_reports(&mut servers);
+        notices.extend(warnings.iter().map(|warning| warning.text.clone()));
+        warnings.extend(self.node.local.readiness.warnings(&self.node.local.name));
+        warnings.extend(hellos().flat_map(|hello| {
+            hello.warnings.iter().map(move |warning| Warning {
+                host: hello.name.clone(),
+                topic: warning.topic.clone(),
+                text: warning.text.clone(),
+            })
+        }));
         let unconfirmed = unconfirmed(&self.node, &state);
         notices.extend(unconfirmed.map(|v1::PendingConfirmation { version, reverts_to, left_ms }| {
             let left = left_ms.div_ceil(1000);
             format!("version {version} reverts to {reverts_to} in {left} s, unless you run `atmctl config confirm`")
         }));
-        v1::GetStatusResponse {
+        let mut status = v1::GetStatusResponse {
+            assessment: None,
             pending_confirmation: unconfirmed,
             revision: state.events().last(),
             limits: self.limits.borrow().clone(),
@@ -234,7 +260,9 @@ impl StatusSources {
             format_level: state.level().0.into(),
             blocked: clients::blocked(&state),
             membership_change,
-        }
+        };
+        status.assessment = Some(assess(&status, &warnings));
+        status
     }
 
     fn timeline(&self) -> v1::FailoverTimeline {

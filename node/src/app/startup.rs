@@ -37,12 +37,12 @@ use crate::cluster::raft::{
 };
 use crate::cluster::rpc::access::{Access, Budgets, Checked, Sessions};
 use crate::cluster::rpc::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MAX};
-use crate::cluster::{Node, members};
+use crate::cluster::{Node, members, survey};
 use crate::cluster_file::{ClusterFile, peer_addrs_of};
 use crate::forwarding::replicator;
 use crate::health::self_check;
 use crate::health::{self, HealthView, REPORTS_MAX};
-use crate::host::{Host, Listener, Programs};
+use crate::host::{Host, Listener, NO_KEYS, Programs};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::{Timing, unix_ms};
 use crate::vip::failover::{self, SwitchoverRequest};
@@ -88,6 +88,10 @@ pub(super) async fn run_atm(
         () = stop.cancelled() => return Ok(()),
         found = atm.find_group(&mut data) => found?,
     };
+    // Once there is a group, each ATM compares its own file with the version in force.
+    for other in &atm.atms {
+        atm.local.note(&other.name, None);
+    }
     // The membership must be on disk before the first vote, and the start count before the group
     // learns of this start.
     data.set_member(member.clone())?;
@@ -200,7 +204,7 @@ impl Startup {
             let trusted = access.trusted.iter().map(ToString::to_string);
             let (name, trusted) = (&shared.name, trusted.collect::<Vec<_>>().join(", "));
             let warning = format!("{name} lets {trusted} do everything without a key");
-            readiness.notice("trust", [warning].into());
+            readiness.advise("trust", [warning].into());
         }
         if !shared.keyring.requires_tls() && !shared.host.reserves_low_ports() {
             let warning = format!(
@@ -232,7 +236,11 @@ impl Startup {
                 let addresses = others.iter().flat_map(|other| other.address.parse());
                 addresses.collect()
             };
-            let warn = |why: Vec<String>| keys.readiness.notice("keys", why.into_iter().collect());
+            let warn = |why: Vec<String>| {
+                let (advice, warnings) = why.into_iter().partition(|why| why == NO_KEYS);
+                keys.readiness.advise("no-keys", advice);
+                keys.readiness.notice("keys", warnings);
+            };
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = keys.keyring.keep(others, warn) => {}
@@ -457,6 +465,8 @@ impl Startup {
         ));
         tasks.spawn(members::run(node()));
         tasks.spawn(rivals::run(node(), shared.conflicts.clone()));
+        let data_dir = shared.settings.data_dir.clone();
+        tasks.spawn(survey::run(node(), host(), data_dir));
         tasks.spawn(self_check::run(node(), dataplane(), health, switchovers));
         let (engine, counters) = (
             shared.dataplane.engine().clone(),

@@ -7,5 +7,6 @@ pub(crate) mod peer;
 pub(crate) mod raft;
 pub(crate) mod readiness;
 pub(crate) mod rpc;
+pub(crate) mod survey;
 
 pub(crate) use node::{Node, ProposeError};

@@ -81,12 +81,13 @@ impl Node {
         self.local.is_registered()
     }
 
-    /// Returns why this ATM cannot serve clients. Returns `None` if it is healthy, a witness or
-    /// disabled.
+    /// Returns why this ATM cannot serve clients or, if it is a witness or disabled, why it cannot
+    /// vote.
     pub(crate) fn fault(&self) -> Option<String> {
         let bar = self.read(|state| state.ineligibility(&self.local.name));
         let fault = self.local.readiness.fault();
-        fault.filter(|_| bar.is_none() && self.has_caught_up())
+        let fault = fault.filter(|_| bar.is_none() && self.has_caught_up());
+        fault.or_else(|| self.local.vote_fault())
     }
 
     /// Returns the wall-clock time in milliseconds since 1970.

@@ -31,6 +31,15 @@ pub(crate) enum Need {
     Servers,
 }
 
+/// A notice that needs an operator. The cluster is not OK while there is one (ADR-0027).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Warning {
+    /// The name of the ATM or server that it comes from.
+    pub(crate) host: String,
+    pub(crate) topic: String,
+    pub(crate) text: String,
+}
+
 /// The unmet requirements and notices of this ATM. All subsystems report to one instance.
 #[derive(Debug, Default)]
 pub(crate) struct Readiness(Mutex<ReadinessState>);
@@ -40,6 +49,8 @@ struct ReadinessState {
     faults: BTreeMap<Need, String>,
     /// Notices for operators, keyed by topic.
     notices: BTreeMap<String, BTreeSet<String>>,
+    /// The topics whose notices are advice, and not warnings.
+    advisory: BTreeSet<&'static str>,
     /// The time and the reason of the latest refusal, for each caller address.
     refused: BTreeMap<IpAddr, (Instant, String)>,
 }
@@ -48,6 +59,16 @@ impl Readiness {
     /// Returns why this ATM cannot serve clients, or `None` if it knows of no problem.
     pub(crate) fn fault(&self) -> Option<String> {
         self.lock().faults.values().next().cloned()
+    }
+
+    /// Returns why this ATM could not even vote. Only such a fault matters at a witness or a
+    /// disabled ATM.
+    pub(crate) fn vote_fault(&self) -> Option<String> {
+        let only_to_serve = [Need::Permission, Need::Link, Need::Port, Need::Servers];
+        let state = self.lock();
+        let mut faults = state.faults.iter();
+        let found = faults.find(|(need, _)| !only_to_serve.contains(need));
+        found.map(|(_, why)| why.clone())
     }
 
     /// Marks a requirement as unmet for the given reason, or as met if `why` is `None`.
@@ -66,7 +87,7 @@ impl Readiness {
         }
     }
 
-    /// Replaces the notices on a topic, and logs those that are new.
+    /// Replaces the notices on a topic, and logs those that are new. They count as warnings.
     pub(crate) fn notice(&self, topic: &str, sentences: BTreeSet<String>) {
         let mut state = self.lock();
         let before = state.notices.remove(topic).unwrap_or_default();
@@ -76,6 +97,29 @@ impl Readiness {
         if !sentences.is_empty() {
             state.notices.insert(topic.to_owned(), sentences);
         }
+    }
+
+    /// Like [`notice`](Self::notice), for a condition with which a cluster may run for good. It
+    /// does not keep the cluster from being OK.
+    pub(crate) fn advise(&self, topic: &'static str, sentences: BTreeSet<String>) {
+        self.lock().advisory.insert(topic);
+        self.notice(topic, sentences);
+    }
+
+    /// Returns the notices that need an operator, with `host` as their origin. Refused callers are
+    /// not among them, because any host on the network could raise those.
+    pub(crate) fn warnings(&self, host: &str) -> Vec<Warning> {
+        let state = self.lock();
+        let topics = state.notices.iter();
+        let topics = topics.filter(|(topic, _)| !state.advisory.contains(topic.as_str()));
+        let warnings = topics.flat_map(|(topic, texts)| {
+            texts.iter().map(move |text| Warning {
+                host: host.to_owned(),
+                topic: topic.clone(),
+                text: text.clone(),
+            })
+        });
+        warnings.collect()
     }
 
     /// Records that a caller was refused. At most [`REFUSED_MAX`] addresses are listed at a time.
@@ -133,6 +177,28 @@ mod tests {
         assert_eq!(readiness.fault().as_deref(), Some("no server answers"));
         readiness.set_fault(Need::Servers, None);
         assert_eq!(readiness.fault(), None);
+    }
+
+    #[test]
+    fn a_witness_that_may_not_serve_still_reports_its_disk() {
+        let readiness = Readiness::default();
+        readiness.set_fault(Need::Permission, Some("it is a witness".to_owned()));
+        readiness.set_fault(Need::Link, Some("no cable".to_owned()));
+        assert_eq!(readiness.vote_fault(), None);
+        readiness.set_fault(Need::Disk, Some("it hangs".to_owned()));
+        assert_eq!(readiness.vote_fault().as_deref(), Some("it hangs"));
+    }
+
+    #[test]
+    fn advice_and_refused_callers_are_no_warnings() {
+        let readiness = Readiness::default();
+        readiness.advise("offload", ["it is slower".to_owned()].into());
+        readiness.record_refusal(IpAddr::from([10, 0, 0, 1]), "no key");
+        readiness.notice("file", ["it differs".to_owned()].into());
+        assert_eq!(readiness.notices().len(), 3);
+        let warnings = readiness.warnings("atm1").into_iter();
+        let topics: Vec<String> = warnings.map(|warning| warning.topic).collect();
+        assert_eq!(topics, ["file"]);
     }
 
     #[test]

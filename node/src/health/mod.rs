@@ -362,9 +362,11 @@ impl HealthTask {
             let current = state.current().into_iter();
             let refused = current.flat_map(|current| self.node.programs.refusals(&current.config));
             let refused = refused.map(|why| format!("{name} will not use {why}"));
-            unable.chain(probe_path_error).chain(refused).collect()
+            unable.chain(refused).collect()
         });
-        self.node.local.readiness.notice("checks", notices);
+        let readiness = &self.node.local.readiness;
+        readiness.notice("checks", notices);
+        readiness.advise("probe-path", probe_path_error.into_iter().collect());
     }
 
     fn describe_ownership(&self, epoch: Epoch) -> String {

@@ -13,6 +13,7 @@ use tracing::{info, warn};
 use super::HealthView;
 use crate::cluster::Node;
 use crate::cluster::readiness::Need;
+use crate::cluster::survey::{DISK_HANGS, WRITE_MAX};
 use crate::forwarding::dataplane::Dataplane;
 use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
 
@@ -26,10 +27,6 @@ const PAUSE: Duration = Duration::from_secs(5);
 /// The number of consecutive self-checks that tolerate a missing address, because network managers
 /// sometimes remove addresses briefly.
 const CHECKS_WITHOUT_ADDRESS: u32 = 6;
-
-/// The disk is considered hung if a write takes longer than this. The other ATMs can keep
-/// committing in the meantime.
-const WRITE_MAX: Duration = Duration::from_secs(3);
 
 struct SelfCheck {
     node: Arc<Node>,
@@ -98,13 +95,10 @@ impl SelfCheck {
             .then(|| "its interface is missing or down".to_owned());
         readiness.set_fault(Need::Port, port);
         let hangs = self.node.store.busy_for() > WRITE_MAX;
-        readiness.set_fault(
-            Need::Disk,
-            hangs.then(|| "the disk of its data_dir hangs".to_owned()),
-        );
+        readiness.set_fault(Need::Disk, hangs.then(|| DISK_HANGS.to_owned()));
         let slow = self.dataplane.engine().offload_lack().into_iter();
         let slow = slow.map(|why| format!("{} {why}", self.node.local.name));
-        readiness.notice("offload", slow.collect());
+        readiness.advise("offload", slow.collect());
     }
 
     async fn switchover(&self, to: String, why: &str) {

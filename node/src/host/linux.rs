@@ -97,6 +97,22 @@ impl Host for Linux {
         Some((used * disk.f_frsize, (used + disk.f_bavail) * disk.f_frsize))
     }
 
+    fn probe_disk(&self, directory: &Path) -> BoxFuture<'static, io::Result<()>> {
+        let (done, outcome) = oneshot::channel();
+        let path = directory.join("disk-probe");
+        // The runtime joins its blocking threads at exit, so a hung probe must not run on one.
+        let thread = std::thread::Builder::new().name("disk-probe".to_owned());
+        let started = thread.spawn(move || {
+            let synced = std::fs::File::create(path).and_then(|file| file.sync_all());
+            // The send fails only at shutdown.
+            let _ = done.send(synced);
+        });
+        Box::pin(async move {
+            started?;
+            outcome.await.map_err(io::Error::other)?
+        })
+    }
+
     fn open_log(&self, directory: &Path) -> io::Result<Box<dyn LogDisk>> {
         Ok(Box::new(Fjall::open(directory)?))
     }

@@ -47,7 +47,7 @@ pub(crate) use api_thread::ApiThread;
 pub use caller::{Caller, ConnectionInfo};
 pub use connection::RpcConnection;
 pub use keyring::Keyring;
-pub(crate) use keyring::KeyringError;
+pub(crate) use keyring::{KeyringError, NO_KEYS};
 pub use linux::Linux;
 pub use log_disk::{Change, LogDisk, Records, Space};
 pub(crate) use programs::{Programs, Run};
@@ -103,6 +103,12 @@ pub trait Host: Send + Sync {
     /// Returns the used and total usable bytes of the file system that contains a directory.
     fn disk_usage(&self, _directory: &Path) -> Option<(u64, u64)> {
         None
+    }
+
+    /// Syncs an empty file in a directory, to find out whether its disk still completes writes.
+    /// Never completes while the disk hangs.
+    fn probe_disk(&self, _directory: &Path) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(std::future::ready(Ok(())))
     }
 
     /// Opens or creates the Raft log store.

@@ -95,6 +95,10 @@ impl Host for WitnessHost {
         self.0.disk_usage(directory)
     }
 
+    fn probe_disk(&self, directory: &Path) -> BoxFuture<'static, io::Result<()>> {
+        self.0.probe_disk(directory)
+    }
+
     fn open_log(&self, directory: &Path) -> io::Result<Box<dyn LogDisk>> {
         self.0.open_log(directory)
     }

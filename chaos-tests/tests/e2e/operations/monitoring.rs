@@ -104,7 +104,7 @@ fn a_notify_program_hears_of_roles_and_events_while_another_one_hangs() {
         expect(&cluster, "client", "cat ../tell.log", &line);
     };
     is_reported(&active, "MASTER");
-    run(&cluster, &active, "atmctl server disable serv1");
+    run(&cluster, &active, "atmctl server disable serv1 --force");
     is_reported(&active, "EVENT");
     let injected = cluster.fail_over(Fault::KILL).unwrap();
     is_reported(&injected.after, "MASTER");
@@ -136,7 +136,7 @@ fn metrics_probes_top_and_the_report_follow_the_cluster() {
         "atmctl status",
         "80 % of its limit for connections: make room with `NumConnections`",
     );
-    sees("curl -sf 127.0.0.1:9410/readyz", "ok");
+    sees("curl -s 127.0.0.1:9410/metrics", "subject=\"limits\"} 1\n");
     sees(
         "(sleep 1; echo q) | script -qc 'stty rows 40 cols 100; atmctl top' /dev/null",
         "serv2",

@@ -284,7 +284,7 @@ fn a_fallback_that_is_in_no_pool_serves_its_first_client() {
     until_vip(&cluster, host, &cluster.vip().to_string(), true);
     let (active, _) = cluster.active().unwrap();
     for server in ["serv1", "serv2"] {
-        let order = ["server", "disable", server];
+        let order = ["server", "disable", server, "--force"];
         let response = cluster.atmctl(&active, &order).unwrap();
         assert_eq!(response.code, Some(0), "{}", response.stderr);
     }

@@ -1,4 +1,4 @@
-//! The promises P1 to P12 of docs/ARCHITECTURE.md, on real daemons.
+//! The promises P1 to P13 of docs/ARCHITECTURE.md, on real daemons.
 
 mod mixed_faults;
 mod p01_no_split_brain;
@@ -19,3 +19,4 @@ mod p11_clock_faults;
 mod p11_disk_faults;
 mod p11_everyday_faults;
 mod p12_health;
+mod p13_ok_means_ok;

@@ -123,7 +123,14 @@ fn a_successor_counts_no_connection_that_has_ended() {
         response["conclusions"][0].as_str().unwrap().to_owned()
     };
     assert_eq!(explain(), "serv1 gets new connections of lines");
-    let disable = ["server", "disable", "serv1", "--comment", "new disk"];
+    let disable = [
+        "server",
+        "disable",
+        "serv1",
+        "--force",
+        "--comment",
+        "new disk",
+    ];
     cluster.atmctl(&active, &disable).unwrap();
     let why = explain();
     assert!(

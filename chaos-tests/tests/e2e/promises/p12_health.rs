@@ -267,7 +267,7 @@ fn a_check_that_others_can_change_is_not_run_and_status_says_what_to_do() {
 fn admin_states_take_servers_out_of_rotation_and_survive_a_failover() {
     let Some(scene) = Scene::start() else { return };
     let lasting = scene.cluster.lines(6).unwrap();
-    scene.order(&["drain", "serv1"]);
+    scene.order(&["drain", "serv1", "--force"]);
     let status = scene.until("serv1 is drained", |status| {
         lines_of(status, "serv1").mode == "draining"
     });

@@ -34,7 +34,6 @@ impl Web {
             &[("version", env!("CARGO_PKG_VERSION"))],
             true,
         );
-        scrape.add("atm_ready", &[], self.readiness().is_ok());
         scrape.add(
             "atm_active",
             &[],
@@ -48,6 +47,7 @@ impl Web {
                 left.unwrap_or_default(),
             );
         }
+        let mut own = None;
         if let Ok(api) = self.admin.api() {
             let counters = api.counters(&v1::GetCountersRequest::default()).await;
             scrape.counters(&counters.map_err(|status| status.message().to_owned())?);
@@ -59,12 +59,33 @@ impl Web {
                 .last_failover
                 .iter()
                 .for_each(|timeline| scrape.failover(timeline));
+            own = status.assessment.filter(|_| status.active.is_some());
         }
+        // A backup cannot judge the cluster, so it exports the leader's assessment.
+        let assessment = match own {
+            Some(assessment) => assessment,
+            None => self.assessment().await,
+        };
+        scrape.add("atm_ready", &[], self.is_ready(&assessment));
+        scrape.assessment(&assessment);
         scrape.encode().map_err(|error| error.to_string())
     }
 }
 
 impl Scrape {
+    fn assessment(&mut self, assessment: &v1::Assessment) {
+        self.add("atm_status", &[], assessment.level().code());
+        for problem in &assessment.problems {
+            let labels: Labels<'_> = &[
+                ("level", &problem.level().word().to_lowercase()),
+                ("kind", &problem.kind().name()),
+                ("host", &problem.host),
+                ("subject", &problem.subject),
+            ];
+            self.add("atm_problem", labels, true);
+        }
+    }
+
     fn process(&mut self, api: &Api) {
         self.add("atm_self_check_ok", &[], api.node.fault().is_none());
         self.add_time("atm_lease_remaining_seconds", &[], api.node.lease.left());
@@ -143,6 +164,11 @@ impl Scrape {
                     ("service", &service.name),
                 ];
                 self.add("atm_service_servers_up", labels, service.servers_up);
+                self.add(
+                    "atm_service_servers_accepting",
+                    labels,
+                    service.servers_accepting,
+                );
             }
         }
         for server in &status.servers {

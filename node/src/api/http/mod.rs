@@ -13,6 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
+use proto::admin::v1;
+use proto::admin::v1::admin_service_server::AdminService as _;
+use proto::admin::v1::assessment::Level;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -44,7 +47,7 @@ pub(crate) struct Web {
     pub(crate) admin: AdminService,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) health: HealthReporter,
-    /// Serializes metrics scrapes, and holds the earliest time at which the next scrape may start.
+    /// Serializes scrapes and readiness probes, and holds the earliest start of the next one.
     pub(crate) scraping: Mutex<Option<Instant>>,
 }
 
@@ -124,9 +127,11 @@ impl Web {
     async fn report_health(&self) {
         let mut reported = None;
         loop {
-            let status = self
-                .readiness()
-                .map_or(ServingStatus::NotServing, |()| ServingStatus::Serving);
+            let status = if self.has_leader() {
+                ServingStatus::Serving
+            } else {
+                ServingStatus::NotServing
+            };
             if reported.replace(status) != Some(status) {
                 for service in ["", "atm.admin.v1.AdminService"] {
                     self.health.set_service_status(service, status).await;
@@ -144,7 +149,10 @@ impl Web {
                 server::serialize(&self.scraping, self.metrics()).await,
             ),
             "/livez" => (server::TEXT, self.liveness().await.map(ok)),
-            "/readyz" => (server::TEXT, self.readiness().map(ok)),
+            "/readyz" => (
+                server::TEXT,
+                server::serialize(&self.scraping, self.readiness()).await,
+            ),
             _ => {
                 return server::response(
                     StatusCode::NOT_FOUND,
@@ -171,24 +179,47 @@ impl Web {
         }
     }
 
-    /// The readiness probe. An ATM is ready if it is active or follows a leader, has caught up, and
-    /// has no fault.
-    fn readiness(&self) -> Result<(), String> {
-        let api = self
-            .admin
-            .api()
-            .map_err(|_| "this ATM belongs to no group yet")?;
-        let follows = api
-            .node
-            .lease
-            .silence()
-            .is_some_and(|silence| silence < api.node.timing.detection);
-        if !api.node.is_active() && !follows {
-            return Err("this ATM is not active and has no contact with a leader".to_owned());
+    /// The readiness probe. Its text is the line of `atmctl status --check`.
+    async fn readiness(&self) -> Result<String, String> {
+        let assessment = self.assessment().await;
+        if self.is_ready(&assessment) {
+            Ok(assessment.line() + "\n")
+        } else {
+            Err(assessment.line())
         }
-        if !api.node.has_caught_up() {
-            return Err("this ATM has not caught up with its group yet".to_owned());
+    }
+
+    /// Returns the assessment that `atmctl` would get from this ATM: the leader's, if it responds.
+    async fn assessment(&self) -> v1::Assessment {
+        let request = tonic::Request::new(v1::GetStatusRequest::default());
+        match self.admin.get_status(request).await {
+            Ok(status) => status.into_inner().assessment.unwrap_or_default(),
+            Err(refusal) => v1::Assessment {
+                summary: refusal.message().to_owned(),
+                ..Default::default()
+            },
         }
-        api.node.fault().map_or(Ok(()), Err)
+    }
+
+    /// Returns true if clients are served, and no problem keeps this ATM out of a failover.
+    fn is_ready(&self, assessment: &v1::Assessment) -> bool {
+        let is_unfit = |problem: &v1::Problem| {
+            problem.host == self.access.name && problem.kind().is_unfit_atm()
+        };
+        matches!(assessment.level(), Level::Ok | Level::Warning)
+            && !assessment.problems.iter().any(is_unfit)
+            // The assessment names no ATM that is still joining.
+            && self.admin.api().is_ok_and(|api| api.node.has_caught_up())
+    }
+
+    /// Returns true if this ATM can handle Admin calls. That is all that the gRPC health service
+    /// reports, because clients need the API most while the cluster is not OK.
+    fn has_leader(&self) -> bool {
+        self.admin.api().is_ok_and(|api| {
+            let node = &api.node;
+            let silence = node.lease.silence();
+            let follows = silence.is_some_and(|silence| silence < node.timing.detection);
+            (node.is_active() || follows) && node.has_caught_up()
+        })
     }
 }

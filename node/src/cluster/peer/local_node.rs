@@ -23,6 +23,7 @@ use crate::cluster::peer::peers::{HELLO_TIMEOUT, Peers};
 use crate::cluster::raft::{Atm, Raft, StateMachine};
 use crate::cluster::readiness::Readiness;
 use crate::cluster::rpc::access::{PeerHint, Unauthorized};
+use crate::cluster::survey::Survey;
 use crate::cluster_file::peer_addrs;
 
 const SOFTWARE: &str = env!("CARGO_PKG_VERSION");
@@ -58,6 +59,7 @@ pub(crate) struct LocalNode {
     pub(crate) incarnation: String,
     pub(crate) start: Start,
     pub(crate) readiness: Arc<Readiness>,
+    pub(crate) survey: Survey,
     /// The member addresses that other ATMs have reported.
     pub(crate) peer_hint: Arc<PeerHint>,
     /// Pending join requests by ATM name, each with its data directory ID and the time of the last
@@ -145,6 +147,7 @@ impl LocalNode {
             incarnation,
             start,
             readiness: Arc::default(),
+            survey: Survey::default(),
             peer_hint: Arc::default(),
             waiting: Mutex::default(),
             unapplied_file: Mutex::default(),
@@ -196,6 +199,22 @@ impl LocalNode {
     /// Records whether this group yields a VIP to another group.
     pub(crate) fn set_yielding(&self, is_yielding: bool) {
         self.is_yielding.store(is_yielding, Ordering::Relaxed);
+    }
+
+    /// Returns why this ATM could not vote in an election, or `None` if it knows of no problem.
+    pub(crate) fn vote_fault(&self) -> Option<String> {
+        let fault = self.readiness.vote_fault();
+        fault.or_else(|| self.survey.disk_fault())
+    }
+
+    /// Returns the warnings for a Hello response.
+    fn warnings(&self) -> Vec<v1::Warning> {
+        let warnings = self.readiness.warnings(&self.name).into_iter();
+        let warnings = warnings.map(|warning| v1::Warning {
+            topic: warning.topic,
+            text: warning.text,
+        });
+        warnings.collect()
     }
 
     /// Builds this ATM's Hello request.
@@ -444,6 +463,9 @@ impl HelloHandler for LocalNode {
                 digest: Bytes::copy_from_slice(&self.digest),
                 incarnation: self.incarnation.clone(),
                 fault: self.readiness.fault().unwrap_or_default(),
+                vote_fault: self.vote_fault().unwrap_or_default(),
+                reached: self.survey.reached(),
+                warnings: notices.iter().flat_map(|_| self.warnings()).collect(),
                 notices: notices.unwrap_or_default(),
                 ..Default::default()
             };

@@ -39,7 +39,8 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// earlier groups.
 const REMEMBERED_MAX: usize = 2 * REVOKED_MAX;
 
-const NO_KEYS: &str =
+/// The notice of an ATM in a cluster that runs without keys.
+pub(crate) const NO_KEYS: &str =
     "without keys, hosts are identified by IP address only: create keys with `atmctl pki init`";
 
 /// The current TLS keys of this process. Clones share the same keys. The default has no keys.

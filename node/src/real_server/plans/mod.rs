@@ -31,7 +31,7 @@ use tracing::debug;
 use trust::Identity;
 
 use crate::cluster::raft::StateMachine;
-use crate::cluster::readiness::Readiness;
+use crate::cluster::readiness::{Readiness, Warning};
 use crate::cluster::rpc::access::Unauthorized;
 use crate::host::{Caller, ConnectionInfo};
 use crate::real_server::wire;
@@ -486,8 +486,8 @@ impl Servers {
         members.filter(|(name, _)| !has_place(name)).collect()
     }
 
-    /// Adds each server's latest report to `servers`, and returns notices for the operator.
-    pub(crate) fn add_reports(&self, servers: &mut [admin::ServerStatus]) -> Vec<String> {
+    /// Adds each server's latest report to `servers`, and returns warnings for the operator.
+    pub(crate) fn add_reports(&self, servers: &mut [admin::ServerStatus]) -> Vec<Warning> {
         let (now, in_force) = (self.clock.now(), self.version.borrow().clone());
         let reports = self.reports();
         let mut notices = BTreeMap::new();
@@ -501,9 +501,13 @@ impl Servers {
                 let warning = report.key.as_ref()?.warning_at(SystemTime::now())?;
                 Some(format!("the key of server {} {warning}", server.name))
             });
-            if let Some(notice) = notice {
+            if let Some(text) = notice {
                 // Several `Server` lines for one host share a notice.
-                notices.entry(*address).or_insert(notice);
+                notices.entry(*address).or_insert_with(|| Warning {
+                    host: server.name.clone(),
+                    topic: "server-agent".to_owned(),
+                    text,
+                });
             }
         }
         notices.into_values().collect()

@@ -16,6 +16,7 @@ const DIFF_CELLS_MAX = 4_000_000;
 
 const ROLES = ["viewer", "operator", "admin"];
 
+const LEVEL_TONES = { ok: "good", warning: "warn", critical: "bad", unknown: "plain" };
 const EFFECT_TONES = { none: "good", limits: "warn", blocks: "bad" };
 
 const state = {
@@ -327,15 +328,12 @@ function judgeServer(server) {
   return condition(isPartly ? `partly ${word}` : word, tone, [...reasons].join("; "));
 }
 
-function judgeService({ name, servers_up, fallback }) {
-  const offers = state.status.servers.flatMap((server) => server.services);
-  const open = offers.filter((o) => o.name === name && o.healthy && o.mode === "enabled");
-  if (servers_up > 0 && open.some((offer) => offer.weight > 0 && !offer.fallback)) {
-    return condition(`${servers_up} up`, "good");
-  }
-  return fallback && open.some((offer) => offer.fallback)
-    ? condition("fallback", "warn", `Only ${fallback} serves ${name}.`)
-    : condition("no server", "bad", `No server takes new connections for ${name}.`);
+function judgeService({ name, vip, servers_accepting, only_server, fallback }) {
+  const problem = state.status.assessment.problems.find((p) => p.subject === `${name}@${vip}`);
+  const count = only_server && only_server === fallback ? "fallback" : `${servers_accepting} up`;
+  const word = servers_accepting > 0 ? count : "no server";
+  if (problem) return condition(word, LEVEL_TONES[problem.level], problem.text);
+  return condition(word, leaseHolder() ? "good" : "plain");
 }
 
 function judgeVip(vip, services) {
@@ -410,8 +408,8 @@ function renderOverview() {
 }
 
 function renderNotices() {
-  const { notices, membership_change } = state.status;
-  const all = [...new Set([...notices, membership_change])].filter(Boolean);
+  const { assessment, notices } = state.status;
+  const all = [...new Set([...assessment.problems.map(({ text }) => text), ...notices])];
   const markCommands = (text) => text.split("`").map((part, i) => i % 2 ? el("code", part) : part);
   $("#notices").hidden = all.length === 0;
   show("#notices summary", plural(all.length, "notice"));
@@ -420,13 +418,13 @@ function renderNotices() {
 
 function headline() {
   if (isStale()) return condition("State unknown", "plain", "The page has no recent status.");
-  if (!leaseHolder()) {
-    const view = `As seen by ${state.status.answered_by}.`;
-    return condition("No ATM is known to be active", "bad", view);
+  const { assessment, active, answered_by, epoch, lease_left_ms } = state.status;
+  const [level, tone] = [assessment.level.toUpperCase(), LEVEL_TONES[assessment.level]];
+  if (!active) {
+    return condition(`${level}: No ATM is known to be active`, tone, `As seen by ${answered_by}.`);
   }
-  const { active, epoch, lease_left_ms } = state.status;
   const lease = `Lease valid for ${formatDuration(lease_left_ms)} · epoch ${epoch}`;
-  return condition(`${active} is active`, "good", lease);
+  return condition(`${level}: ${active} is active`, tone, lease);
 }
 
 function summary() {

@@ -1,0 +1,249 @@
+//! Judges the cluster (P13, ADR-0027). `atmctl`, `/readyz`, the console, the metrics and the alerts
+//! show the result of [`assess`], and have no rules of their own.
+//!
+//! Invariant: this module does no IO and reads no clock. It looks at each ATM, server and service a
+//! fixed number of times.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use proto::admin::v1::assessment::Level;
+use proto::admin::v1::atm_status::Role;
+use proto::admin::v1::problem::Kind;
+use proto::admin::v1::{Assessment, AtmStatus, GetStatusResponse, Problem, VirtualServiceStatus};
+
+use crate::cluster::readiness::Warning;
+
+/// The fewest voters whose majority survives the loss of one.
+const VOTERS_MIN: usize = 3;
+
+/// The most problems of one kind that the summary spells out. It has to fit into a pager message.
+const SPELLED_OUT_MAX: usize = 2;
+
+/// Rates the cluster that `status` describes. `warnings` are those of its notices that need an
+/// operator.
+pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assessment {
+    let mut problems = Problems::default();
+    problems.check_atms(status);
+    if status.active.is_some() {
+        problems.check_redundancy(status);
+        problems.check_services(status);
+        problems.check_servers(status);
+    } else {
+        // This ATM's replica may be arbitrarily stale, so it says nothing about the servers.
+        problems.add(Kind::NoActiveAtm, "", "", "no ATM is active".to_owned());
+    }
+    for conflict in &status.conflicts {
+        let text = format!("{} is claimed by another host", conflict.vip);
+        problems.add(Kind::VipConflict, "", &conflict.vip, text);
+    }
+    for Warning { host, topic, text } in warnings {
+        if *text != status.membership_change {
+            problems.add(Kind::Notice, host, topic, text.clone());
+        }
+    }
+    let problems: Vec<Problem> = problems.0.into_values().collect();
+    let worst = problems.iter().map(Problem::level).max();
+    Assessment {
+        level: worst.unwrap_or(Level::Ok).into(),
+        summary: summary(status, &problems),
+        problems,
+    }
+}
+
+/// The problems by kind, host and subject. `Kind` lists the most urgent ones first.
+#[derive(Default)]
+struct Problems(BTreeMap<(Kind, String, String), Problem>);
+
+impl Problems {
+    /// Checks that every member could vote, and would get a change.
+    fn check_atms(&mut self, status: &GetStatusResponse) {
+        for atm in voters(status) {
+            let name = &atm.name;
+            let mut add = |kind, subject, text| self.add(kind, name, subject, text);
+            if !atm.reachable {
+                let text = format!("{name} cannot be reached");
+                add(Kind::AtmUnreachable, "", text);
+                continue;
+            }
+            if !atm.fault.is_empty() {
+                let text = format!("{name} cannot serve clients: {}", atm.fault);
+                add(Kind::AtmFault, "", text);
+            } else if atm.suspected {
+                let text = format!("{name} alone sees all servers down");
+                add(Kind::AtmFault, "", text);
+            }
+            if atm.behind {
+                let text = format!("{name} is {} entries behind", atm.lag);
+                add(Kind::AtmBehind, "", text);
+            }
+            for other in &atm.cannot_reach {
+                add(
+                    Kind::AtmCutOff,
+                    other,
+                    format!("{name} cannot reach {other}"),
+                );
+            }
+        }
+        if !status.membership_change.is_empty() {
+            let text = status.membership_change.clone();
+            self.add(Kind::MembershipChange, "", "", text);
+        }
+    }
+
+    /// Checks that a majority and a successor would remain without the active ATM.
+    fn check_redundancy(&mut self, status: &GetStatusResponse) {
+        let candidates = voters(status).filter(|atm| atm.role() != Role::Witness);
+        if voters(status).count() < VOTERS_MIN || candidates.count() < 2 {
+            let text = "the loss of one ATM can be an outage: the cluster needs three ATMs, or two \
+                        and a witness";
+            self.add(Kind::TooFewAtms, "", "", text.to_owned());
+        } else if !voters(status).any(can_take_over) {
+            let disabled = voters(status).filter(|atm| !atm.disabled_by.is_empty());
+            let disabled: Vec<&str> = disabled.map(|atm| atm.name.as_str()).collect();
+            let text = match disabled.join(", ").as_str() {
+                "" => "no ATM could take over".to_owned(),
+                names => format!("no ATM could take over (disabled: {names})"),
+            };
+            self.add(Kind::NoSuccessor, "", "", text);
+        }
+        // An active ATM with a fault switches over, unless it has no successor.
+        if let Some(active) = status.active.as_ref().and_then(|name| status.atm(name))
+            && !active.fault.is_empty()
+            && !voters(status).any(can_take_over)
+        {
+            let text = "no ATM can serve clients".to_owned();
+            self.add(Kind::NoFitAtm, "", "", text);
+        }
+    }
+
+    /// Checks that every service has a server now, and would have one after the loss of a host.
+    fn check_services(&mut self, status: &GetStatusResponse) {
+        let on_atms = servers_on_atms(status);
+        for service in status.virtual_hosts.iter().flat_map(|host| &host.services) {
+            let VirtualServiceStatus {
+                name,
+                vip,
+                only_server,
+                ..
+            } = service;
+            let subject = format!("{name}@{vip}");
+            // A service with one server is what the operator asked for, but P13 covers all ATMs.
+            let had_more = service.servers_configured > 1 || *only_server == service.fallback;
+            if service.servers_accepting == 0 {
+                let text = match service.servers_up {
+                    0 => format!("no server of {name} is up at {vip}"),
+                    _ => format!(
+                        "every server of {name} that is up at {vip} is drained, disabled or has \
+                         weight 0"
+                    ),
+                };
+                self.add(Kind::NoServer, "", &subject, text);
+            } else if !only_server.is_empty() && (had_more || on_atms.contains(only_server)) {
+                let text = format!("only {only_server} takes new connections of {name} at {vip}");
+                self.add(Kind::LastServer, only_server, &subject, text);
+            }
+        }
+    }
+
+    /// Checks the servers that are in rotation. The others are expected to be down for maintenance.
+    fn check_servers(&mut self, status: &GetStatusResponse) {
+        for server in &status.servers {
+            let host = &server.name;
+            let in_rotation = || server.services.iter().filter(|it| it.mode == "enabled");
+            for offer in in_rotation() {
+                let (kind, state) = match (offer.healthy, &offer.down) {
+                    (false, _) => (Kind::ServerDown, "is down"),
+                    (true, Some(_)) => (Kind::ServerDown, "is down at some VIPs"),
+                    (true, None) if offer.unchecked => (Kind::ServerUnchecked, "is not checked"),
+                    (true, None) => continue,
+                };
+                let text = format!("{} on {host} {state}", offer.name);
+                self.add(kind, host, &offer.name, text);
+            }
+            let is_silent = server.report.as_ref().is_some_and(|report| report.stale);
+            if is_silent && in_rotation().any(|offer| offer.healthy) {
+                let text = format!("the atmd of server {host} is silent and would miss a change");
+                self.add(Kind::ServerSilent, host, "", text);
+            }
+        }
+    }
+
+    /// Adds a problem, unless there is one of the same kind, host and subject.
+    fn add(&mut self, kind: Kind, host: &str, subject: &str, text: String) {
+        let key = (kind, host.to_owned(), subject.to_owned());
+        self.0.entry(key).or_insert_with(|| Problem {
+            level: level(kind).into(),
+            kind: kind.into(),
+            host: host.to_owned(),
+            subject: subject.to_owned(),
+            text,
+        });
+    }
+}
+
+/// Returns `Critical` for the problems that clients notice now.
+const fn level(kind: Kind) -> Level {
+    match kind {
+        Kind::NoActiveAtm | Kind::NoFitAtm | Kind::NoServer | Kind::VipConflict => Level::Critical,
+        Kind::Unspecified
+        | Kind::AtmUnreachable
+        | Kind::AtmFault
+        | Kind::AtmBehind
+        | Kind::AtmCutOff
+        | Kind::NoSuccessor
+        | Kind::MembershipChange
+        | Kind::TooFewAtms
+        | Kind::ServerDown
+        | Kind::LastServer
+        | Kind::ServerUnchecked
+        | Kind::ServerSilent
+        | Kind::Notice => Level::Warning,
+    }
+}
+
+fn voters(status: &GetStatusResponse) -> impl Iterator<Item = &AtmStatus> {
+    status.atms.iter().filter(|atm| atm.role() != Role::Joining)
+}
+
+fn can_take_over(atm: &AtmStatus) -> bool {
+    atm.role() == Role::Backup && atm.disabled_by.is_empty() && atm.fault.is_empty()
+}
+
+/// Returns the names of the servers whose host is also an ATM.
+fn servers_on_atms(status: &GetStatusResponse) -> BTreeSet<&String> {
+    let mut addresses = BTreeSet::<IpAddr>::new();
+    for atm in &status.atms {
+        addresses.extend(atm.address.parse().ok().map(|at: SocketAddr| at.ip()));
+        let own = atm.interfaces.iter().flat_map(|iface| &iface.addresses);
+        addresses.extend(own.filter_map(|address| address.parse::<IpAddr>().ok()));
+    }
+    let is_atm = |address: &str| {
+        address
+            .parse()
+            .is_ok_and(|at: IpAddr| addresses.contains(&at))
+    };
+    let servers = status.servers.iter();
+    let servers = servers.filter(|server| is_atm(&server.address));
+    servers.map(|server| &server.name).collect()
+}
+
+/// Describes the problems and the active ATM in one line.
+fn summary(status: &GetStatusResponse, problems: &[Problem]) -> String {
+    let mut parts = Vec::new();
+    for same in problems.chunk_by(|a, b| a.kind == b.kind) {
+        let texts = same.iter().take(SPELLED_OUT_MAX);
+        parts.extend(texts.map(|problem| problem.text.clone()));
+        if same.len() > SPELLED_OUT_MAX {
+            parts.push(format!("{} more like that", same.len() - SPELLED_OUT_MAX));
+        }
+    }
+    parts.extend(status.active.as_ref().map(|name| {
+        let (atms, servers) = (status.atms.len(), status.servers.len());
+        format!("{name} is active ({atms} ATMs, {servers} servers)")
+    }));
+    parts.join("; ")
+}

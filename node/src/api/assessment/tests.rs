@@ -1,0 +1,250 @@
+use proto::admin::v1;
+
+use super::*;
+
+/// Three ATMs, and one service on two servers.
+fn sound() -> GetStatusResponse {
+    let atm = |number, role: Role| AtmStatus {
+        name: format!("atm{number}"),
+        address: format!("10.0.0.{number}:7410"),
+        role: role.into(),
+        reachable: true,
+        ..Default::default()
+    };
+    GetStatusResponse {
+        active: Some("atm1".into()),
+        atms: vec![
+            atm(1, Role::Active),
+            atm(2, Role::Backup),
+            atm(3, Role::Backup),
+        ],
+        virtual_hosts: vec![v1::VirtualHostStatus {
+            services: vec![VirtualServiceStatus {
+                name: "web".into(),
+                vip: "10.0.0.100".into(),
+                servers_configured: 2,
+                servers_up: 2,
+                servers_accepting: 2,
+                ..Default::default()
+            }],
+            ..Default::default()
+        }],
+        servers: vec![server(1), server(2)],
+        ..Default::default()
+    }
+}
+
+fn server(number: u32) -> v1::ServerStatus {
+    v1::ServerStatus {
+        name: format!("serv{number}"),
+        address: format!("10.0.1.{number}"),
+        services: vec![v1::ServerServiceStatus {
+            name: "web".into(),
+            healthy: true,
+            mode: "enabled".into(),
+            ..Default::default()
+        }],
+        ..Default::default()
+    }
+}
+
+fn web(status: &mut GetStatusResponse) -> &mut VirtualServiceStatus {
+    &mut status.virtual_hosts[0].services[0]
+}
+
+fn leave_only(status: &mut GetStatusResponse, server: &str) {
+    web(status).servers_accepting = 1;
+    web(status).only_server = server.into();
+}
+
+/// Asserts the level and the kinds of problems after `change`, and returns the summary.
+#[track_caller]
+fn expect(level: Level, kinds: &[Kind], change: impl FnOnce(&mut GetStatusResponse)) -> String {
+    let mut status = sound();
+    change(&mut status);
+    let found = assess(&status, &[]);
+    let found_kinds: Vec<Kind> = found.problems.iter().map(Problem::kind).collect();
+    assert_eq!((found.level(), &found_kinds[..]), (level, kinds));
+    found.summary
+}
+
+#[test]
+fn a_sound_cluster_is_ok_even_with_entries_in_flight() {
+    let summary = expect(Level::Ok, &[], |status| status.atms[1].lag = 3);
+    assert_eq!(summary, "atm1 is active (3 ATMs, 2 servers)");
+}
+
+#[test]
+fn without_an_active_atm_the_stale_view_of_the_servers_is_left_out() {
+    let kinds = [Kind::NoActiveAtm, Kind::AtmUnreachable];
+    let summary = expect(Level::Critical, &kinds, |status| {
+        status.active = None;
+        status.atms[0].reachable = false;
+        status.servers[0].services[0].healthy = false;
+    });
+    assert_eq!(summary, "no ATM is active; atm1 cannot be reached");
+}
+
+/// HAProxy calls a backend `UP` although no server takes connections:
+/// <https://github.com/braintree/litmus_paper/pull/24>
+#[test]
+fn healthy_servers_that_take_no_connections_are_critical() {
+    let summary = expect(Level::Critical, &[Kind::NoServer], |status| {
+        web(status).servers_accepting = 0;
+    });
+    assert!(summary.contains("is drained, disabled"), "{summary}");
+}
+
+#[test]
+fn a_conflict_is_one_problem_however_many_atms_see_it() {
+    expect(Level::Critical, &[Kind::VipConflict], |status| {
+        status.conflicts = vec![v1::Conflict::default(); 3];
+    });
+}
+
+#[test]
+fn a_faulty_active_atm_is_critical_only_without_a_successor() {
+    expect(Level::Warning, &[Kind::AtmFault], |status| {
+        status.atms[0].fault = "no carrier".into();
+    });
+    let kinds = [
+        Kind::NoFitAtm,
+        Kind::AtmFault,
+        Kind::AtmFault,
+        Kind::NoSuccessor,
+    ];
+    expect(Level::Critical, &kinds, |status| {
+        status.atms[0].fault = "no carrier".into();
+        status.atms[1].fault = "no carrier".into();
+        status.atms[2].set_role(Role::Witness);
+    });
+}
+
+/// etcd calls a cluster healthy while it has a bare majority:
+/// <https://github.com/etcd-io/etcd/issues/3852>
+#[test]
+fn every_fault_of_a_voter_is_a_warning_also_at_a_witness() {
+    type Fault = fn(&mut AtmStatus);
+    let faults: [(Kind, Fault); 5] = [
+        (Kind::AtmUnreachable, |atm| atm.reachable = false),
+        (Kind::AtmFault, |atm| atm.fault = "the disk hangs".into()),
+        (Kind::AtmFault, |atm| atm.suspected = true),
+        (Kind::AtmBehind, |atm| atm.behind = true),
+        (Kind::AtmCutOff, |atm| {
+            atm.cannot_reach = vec!["atm2".into()]
+        }),
+    ];
+    for role in [Role::Backup, Role::Witness] {
+        for (kind, fault) in faults {
+            expect(Level::Warning, &[kind], |status| {
+                status.atms[2].set_role(role);
+                fault(&mut status.atms[2]);
+            });
+        }
+    }
+}
+
+#[test]
+fn a_disabled_atm_matters_once_no_successor_is_left() {
+    expect(Level::Ok, &[], |status| {
+        status.atms[1].disabled_by = "root".into();
+    });
+    let summary = expect(Level::Warning, &[Kind::NoSuccessor], |status| {
+        status.atms[1].disabled_by = "root".into();
+        status.atms[2].set_role(Role::Witness);
+    });
+    assert!(summary.starts_with("no ATM could take over (disabled: atm2)"));
+}
+
+#[test]
+fn a_cluster_that_cannot_lose_an_atm_is_never_ok() {
+    for atms in [1, 2] {
+        expect(Level::Warning, &[Kind::TooFewAtms], |status| {
+            status.atms.truncate(atms);
+        });
+    }
+    expect(Level::Warning, &[Kind::TooFewAtms], |status| {
+        status.atms[1].set_role(Role::Witness);
+        status.atms[2].set_role(Role::Witness);
+    });
+    let kinds = [Kind::MembershipChange, Kind::TooFewAtms];
+    expect(Level::Warning, &kinds, |status| {
+        status.atms[2].set_role(Role::Joining);
+        status.membership_change = "atm3 is catching up".into();
+    });
+}
+
+#[test]
+fn the_last_server_is_a_warning_unless_the_configuration_has_no_other() {
+    expect(Level::Warning, &[Kind::LastServer], |status| {
+        leave_only(status, "serv1");
+    });
+    let single = |status: &mut GetStatusResponse| {
+        web(status).servers_configured = 1;
+        leave_only(status, "serv1");
+    };
+    expect(Level::Ok, &[], single);
+    expect(Level::Warning, &[Kind::LastServer], |status| {
+        single(status);
+        web(status).fallback = "serv1".into();
+    });
+    expect(Level::Warning, &[Kind::LastServer], |status| {
+        single(status);
+        status.servers[0].address = "10.0.0.2".into();
+    });
+}
+
+/// Maintenance is no failure: <https://github.com/prometheus/haproxy_exporter/issues/93>
+#[test]
+fn a_server_has_problems_only_while_it_is_in_rotation() {
+    type Fault = fn(&mut v1::ServerStatus);
+    let faults: [(Kind, Fault); 4] = [
+        (Kind::ServerDown, |it| it.services[0].healthy = false),
+        (Kind::ServerDown, |it| {
+            it.services[0].down = Some(v1::CheckFailure::default());
+        }),
+        (Kind::ServerUnchecked, |it| it.services[0].unchecked = true),
+        (Kind::ServerSilent, |it| {
+            it.report.get_or_insert_default().stale = true;
+        }),
+    ];
+    for (kind, fault) in faults {
+        expect(Level::Warning, &[kind], |status| {
+            fault(&mut status.servers[0]);
+        });
+        expect(Level::Ok, &[], |status| {
+            fault(&mut status.servers[0]);
+            status.servers[0].services[0].mode = "draining".into();
+        });
+    }
+}
+
+#[test]
+fn a_warning_of_any_topic_counts() {
+    let warning = Warning {
+        host: "atm2".into(),
+        topic: "keys".into(),
+        text: "the key of atm2 expires".into(),
+    };
+    let found = assess(&sound(), &[warning]);
+    assert_eq!(found.level(), Level::Warning);
+    assert_eq!(
+        found.line(),
+        "WARNING: the key of atm2 expires; atm1 is active (3 ATMs, 2 servers)"
+    );
+}
+
+#[test]
+fn the_summary_stays_short_when_many_servers_fail() {
+    let summary = expect(Level::Warning, &vec![Kind::ServerDown; 10_000], |status| {
+        status.servers = (0..10_000).map(server).collect();
+        for server in &mut status.servers {
+            server.services[0].healthy = false;
+        }
+    });
+    assert_eq!(
+        summary,
+        "web on serv0 is down; web on serv1 is down; 9998 more like that; \
+         atm1 is active (3 ATMs, 10000 servers)"
+    );
+}
