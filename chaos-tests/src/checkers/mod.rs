@@ -10,6 +10,7 @@ mod connections;
 mod digests;
 mod epochs;
 mod leases;
+mod ok_means_ok;
 mod single_owner;
 #[cfg(test)]
 mod testing;
@@ -52,5 +53,6 @@ pub fn check_all(history: &History) -> Verdicts {
         connections,
         versions,
         availability::check(history),
+        ok_means_ok::check(history),
     ])
 }

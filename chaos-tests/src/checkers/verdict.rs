@@ -29,6 +29,8 @@ pub enum Checker {
     Versions,
     /// The service recovers after the faults. Outages are measured per fault.
     Availability,
+    /// A cluster that reports OK survives the loss of any one ATM (P13).
+    OkMeansOk,
 }
 
 impl Checker {
@@ -43,6 +45,7 @@ impl Checker {
             Self::Connections => "connections",
             Self::Versions => "versions",
             Self::Availability => "availability",
+            Self::OkMeansOk => "ok-means-ok",
         }
     }
 }

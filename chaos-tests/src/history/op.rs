@@ -77,6 +77,12 @@ pub enum Op {
         /// The digest as text. Equal states have equal digests.
         digest: String,
     },
+    /// Fact: the assessment of the cluster, as `atmctl status --check` would show it on an ATM.
+    Assessment {
+        atm: String,
+        ok: bool,
+        summary: String,
+    },
     /// Client operation without invocation: one sample of availability. [`Ok`](super::Kind::Ok)
     /// answered, [`Fail`](super::Kind::Fail) not.
     Probe(Probe),

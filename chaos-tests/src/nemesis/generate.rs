@@ -2,14 +2,18 @@
 //!
 //! A schedule alternates between storms, in which faults overlap, and calms, in which the cluster
 //! must recover. It never takes more ATMs down than the cluster promises to survive, counting the
-//! time that an ATM needs to return.
+//! time that an ATM needs to return. The exception is an audit of P13, which follows some calms:
+//! it kills an ATM, possibly on top of a fault that the cluster must have reported.
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 
-use super::fault::{Family, TargetedFault};
+use super::disk::DiskFault;
+use super::fault::{Family, Fault, TargetedFault};
 use super::inject::{Bounds, Impact};
+use super::network::NetworkFault;
 use super::schedule::{STEPS_MAX, Schedule};
+use super::target::Target;
 
 /// Quiet time at the start, while the workloads get going.
 const START_MS: u64 = 1_000;
@@ -32,6 +36,12 @@ const RETURN_MS: u64 = 3_000;
 /// Time allowed for a wiped ATM to vote again, or for a fully restarted cluster to come up.
 const REJOIN_MS: u64 = 10_000;
 
+/// Length of each half of an audit: the time to notice a fault, and the time to fail over.
+const AUDIT_HALF_MS: u64 = 6_000;
+
+/// The number of storms between two audits.
+const AUDIT_EVERY: u64 = 3;
+
 /// Draws a schedule of `length_ms` with faults of `families` from `seed`. The same arguments give
 /// the same schedule.
 ///
@@ -41,6 +51,7 @@ pub fn generate(seed: u64, families: &[Family], bounds: &Bounds, length_ms: u64)
     let mut schedule = Schedule::new(seed, length_ms);
     let mut planned: Vec<Planned> = Vec::new();
     let mut now = START_MS;
+    let (mut storms, mut audits) = (0_u64, 0_u64);
     while now < length_ms {
         let storm_end = now + rng.random_range(STORM_MS.0..=STORM_MS.1);
         let calm = rng.random_range(CALM_MS.0..=CALM_MS.1);
@@ -60,8 +71,38 @@ pub fn generate(seed: u64, families: &[Family], bounds: &Bounds, length_ms: u64)
             now += rng.random_range(GAP_MS.0..=GAP_MS.1);
         }
         now = now.max(storm_end) + calm;
+        let (kill_at, end) = (now + AUDIT_HALF_MS, now + 2 * AUDIT_HALF_MS);
+        storms += 1;
+        if (audits == 0 || storms >= AUDIT_EVERY)
+            && families.contains(&Family::Process)
+            && end + CALM_MS.1 <= length_ms
+            && schedule.steps.len() + 4 <= STEPS_MAX
+            && planned.iter().all(|other| other.gone_ms <= now)
+        {
+            // The first audit has no hidden fault, so that even a short run has a kill after OK.
+            let hidden = (audits > 0).then(|| hidden_fault(&mut rng, families, bounds));
+            let kill = TargetedFault::new(bounds.some_atm(&mut rng), Fault::KILL);
+            let hidden = hidden.flatten().map(|fault| (now, fault));
+            for (from, fault) in hidden.into_iter().chain([(kill_at, kill)]) {
+                planned.push(Planned::new(&fault, from, end, bounds));
+                schedule.add(from, end, fault);
+            }
+            now = end + CALM_MS.1;
+            (storms, audits) = (0, audits + 1);
+        }
     }
     schedule
+}
+
+/// Draws the fault that precedes the kill of an audit, if any. It harms no client by itself, but
+/// may turn the kill into an outage. The cluster must not report OK then.
+fn hidden_fault(rng: &mut Pcg64, families: &[Family], bounds: &Bounds) -> Option<TargetedFault> {
+    let faults = [
+        TargetedFault::new(Target::Active, Fault::Network(NetworkFault::Bridge)),
+        TargetedFault::new(Target::Backup(1), Fault::Disk(DiskFault::HangSync)),
+    ];
+    let fault = faults.into_iter().nth(rng.random_range(0..3))?;
+    (bounds.atms >= 3 && families.contains(&fault.family())).then_some(fault)
 }
 
 /// The cost of a fault that is already in the schedule.
@@ -202,8 +243,10 @@ mod tests {
                     .filter(at)
                     .collect();
                 let down: usize = present.iter().map(|other| other.down).sum();
+                // Only the kill of an audit lasts this long. It may come on top of a hung disk.
+                let is_audit = fault.until_ms - fault.from_ms == AUDIT_HALF_MS;
                 assert!(
-                    down <= bounds.down_max() || present.len() == 1,
+                    down <= bounds.down_max() + usize::from(is_audit) || present.len() == 1,
                     "{down} of {} ATMs down at {} ms, seed {seed}",
                     bounds.atms,
                     fault.from_ms

@@ -22,7 +22,7 @@ pub use interrupt::Interrupt;
 pub use judge::{HISTORY_FILE, Judgement, PICTURE_FILE, SCHEDULE_FILE, check, judge};
 pub use options::{Faults, Options, UnknownFault};
 
-use crate::cluster::{Cluster, fast_configuration};
+use crate::cluster::{Cluster, fast_configuration, only_lines};
 use crate::history::{Op, Recorder};
 use crate::injectors::Injectors;
 use crate::lab::{ATMD, Lab, program};
@@ -103,7 +103,7 @@ const TCP: [(&str, &str); 2] = [
 ];
 
 fn start(options: &Options, schedule: &Schedule, families: &[Family]) -> Result<Cluster, RunError> {
-    let conf = fast_configuration(options.atms, SERVERS)?;
+    let conf = only_lines(&fast_configuration(options.atms, SERVERS)?)?;
     let settings = format!("log = {LOG_FILTER:?}\nlog_format = \"json\"\n");
     let mut builder = Lab::builder()
         .conf(conf)

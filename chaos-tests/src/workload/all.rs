@@ -279,7 +279,8 @@ fn tasks(shared: &Shared, host: &str, socket: &Path, paces: [Pace; 3]) -> Vec<Ta
         .into_iter()
         .filter_map(|pace| Some(versions::client(shared.clone(), atm()?, pace)));
     let digests = atm().map(|atm| members::digests(shared.clone(), host.to_owned(), atm));
-    clients.chain(digests).collect()
+    let assessments = atm().map(|atm| members::assessments(shared.clone(), host.to_owned(), atm));
+    clients.chain(digests).chain(assessments).collect()
 }
 
 fn record(recorder: &Recorder, process: u64, result: &ProbeResult) {

@@ -128,6 +128,14 @@ impl Atm {
         Ok(reply.version)
     }
 
+    /// Returns the cluster's assessment of itself.
+    pub(crate) async fn assessment(&self) -> Result<v1::Assessment, NoAnswer> {
+        let request = self.request(v1::GetStatusRequest {});
+        let mut client = self.client.clone();
+        let status = self.within(client.get_status(request)).await?;
+        Ok(status.assessment.unwrap_or_default())
+    }
+
     /// The digest of this ATM's own state.
     pub(crate) async fn digest(&self) -> Result<v1::GetDigestResponse, NoAnswer> {
         let request = self.request(v1::GetDigestRequest {});

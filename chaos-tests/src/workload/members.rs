@@ -1,7 +1,9 @@
-//! Reads each ATM's local state: its digest and its connection table.
+//! Reads each ATM's digest, its connection table, and its assessment of the cluster.
 
 use std::net::SocketAddr;
 use std::time::Duration;
+
+use proto::admin::v1::assessment::Level;
 
 use super::client::{Atm, NoAnswer, Task};
 use super::versions::Shared;
@@ -9,6 +11,9 @@ use crate::history::{Link, Listing, Op};
 
 /// Interval between digests of one ATM. Each costs as much CPU as encoding the state.
 const DIGEST_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Interval between two requests for the status at one ATM.
+const ASSESSMENT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The digest of one state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +31,21 @@ pub(crate) fn digests(shared: Shared, host: String, atm: Atm) -> Task {
             if let Ok(digest) = digest(&host, &atm).await {
                 shared.recorder.fact(digest.fact());
             }
+        }
+    })
+}
+
+/// Asks an ATM for the assessment of the cluster until it is stopped. No response counts as not OK.
+pub(crate) fn assessments(shared: Shared, host: String, atm: Atm) -> Task {
+    Box::pin(async move {
+        while !shared.stopped() {
+            tokio::time::sleep(ASSESSMENT_INTERVAL).await;
+            let (ok, summary) = match atm.assessment().await {
+                Ok(found) => (found.level() == Level::Ok, found.summary),
+                Err(error) => (false, error.why().to_owned()),
+            };
+            let atm = host.clone();
+            shared.recorder.fact(Op::Assessment { atm, ok, summary });
         }
     })
 }

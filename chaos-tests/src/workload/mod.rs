@@ -8,6 +8,7 @@
 //! - Wire captures the ATMs' frames, to detect split brain.
 //! - Leases reads each ATM's log, to test that leases never overlap and epochs increase.
 //! - Members reads the digest of each ATM's state, to test that equal indexes mean equal states.
+//!   It also records whether the cluster reports OK.
 //! - Probes connect every few milliseconds, to measure availability.
 //!
 //! No call is retried silently, every call has a deadline, and an unknown outcome is recorded as
