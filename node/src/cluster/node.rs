@@ -17,7 +17,7 @@ use tracing::debug;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::peer::peers::Peers;
-use crate::cluster::raft::{BACKLOG_MAX, LogStore, Raft, StateMachine, WhyElected};
+use crate::cluster::raft::{LogStore, QUEUE_MAX, Raft, StateMachine, WhyElected};
 use crate::cluster::rpc::channels::Channels;
 use crate::host::Programs;
 use crate::timing::{Timing, unix_ms};
@@ -111,15 +111,12 @@ impl Node {
         timeout: Duration,
     ) -> impl Future<Output = Result<(Response, u64), ProposeError>> + use<> {
         let (raft, stored) = (self.raft.clone(), self.state_machine.stored(command));
-        let is_failover = matches!(
-            command,
-            Command::Control(Control::BeginEpoch { .. } | Control::EndEpoch { .. })
-        );
-        let is_refused = !is_failover && self.backlog() >= BACKLOG_MAX;
+        let backlog = self.backlog();
+        let is_refused = backlog >= backlog_max(command);
         async move {
             if is_refused {
                 return Err(ProposeError::Raft(format!(
-                    "{BACKLOG_MAX} changes wait for a disk; `atmctl status` shows which one hangs"
+                    "{backlog} changes wait for a disk; `atmctl status` shows which one hangs"
                 )));
             }
             match tokio::time::timeout(timeout, raft.client_write(stored)).await {
@@ -155,5 +152,21 @@ impl Node {
                 debug!(%error, "event not committed");
             }
         });
+    }
+}
+
+/// Returns the backlog at which `command` is refused. A full queue of writes would stop the
+/// leader's heartbeats. New connections are refused first, so that an operator can still enable a
+/// successor, and a switchover is never refused.
+fn backlog_max(command: &Command) -> usize {
+    if matches!(
+        command,
+        Command::Control(Control::BeginEpoch { .. } | Control::EndEpoch { .. })
+    ) {
+        usize::MAX
+    } else if matches!(command, Command::Connections { .. }) {
+        QUEUE_MAX / 4 * 3
+    } else {
+        QUEUE_MAX / 8 * 7
     }
 }

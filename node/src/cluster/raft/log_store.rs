@@ -34,11 +34,7 @@ use crate::host::{Change, Host, LogDisk, Space};
 
 /// The capacity of the writer's queue. openraft has far fewer jobs in flight, so a full queue means
 /// that the disk is stuck. Callers then wait.
-const QUEUE_MAX: usize = 4096;
-
-/// A leader refuses ordinary commands while this many entries wait for its own disk or for a
-/// quorum. A full queue would stop its heartbeats, so the rest is reserved for a switchover.
-pub(crate) const BACKLOG_MAX: usize = QUEUE_MAX / 4 * 3;
+pub(crate) const QUEUE_MAX: usize = 4096;
 
 /// The maximum number of appends per disk sync. A larger batch would only delay its first append.
 const GROUP_MAX: usize = 256;

@@ -22,7 +22,7 @@ use model::ids::NodeId;
 use model::members::PeerAddr;
 use openraft_rt::deterministic_rng::DeterministicRng;
 
-pub(crate) use log_store::{BACKLOG_MAX, LogStore, StoreError};
+pub(crate) use log_store::{LogStore, QUEUE_MAX, StoreError};
 pub(crate) use machine::{Applied, NoopApplied, SnapshotImage, StateMachine, StateWatch};
 pub(crate) use network::{APPEND_TIMEOUT, PeerNetwork, SNAPSHOT_TIMEOUT};
 pub(crate) use snapshot_file::SnapshotError;
