@@ -105,6 +105,3 @@ class Farm(Lab):
     def apply(self, conf):
         (self.scratch / "next.conf").write_text(conf)
         self.atmctl("atm1", "config", "apply", self.scratch / "next.conf")
-        # A file that differs from the version in force is a warning.
-        for atm in self.atms:
-            (self.dir / atm / "clusterserver.conf").write_text(conf)

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 
-from farm import Farm
+from farm import CONF, Farm
 from lab import ROOT, read_blocks, run, wait_for
 
 SOCKET = "unix:/run/atmd/admin.sock"
@@ -62,6 +62,9 @@ class Client:
         run("sh", "-ec", build, cwd=lab.scratch, timeout=900)
         lab.atmctl("atm1", "server", "drain", "serv2")
         cls.clients = ["%s:%d" % lab.connect().getsockname() for _ in range(250)]
+        # The last server of a service cannot be drained. The client sticks to serv1 nevertheless.
+        lab.atmctl("atm1", "server", "enable", "serv2")
+        lab.apply(CONF.replace("serv1 discard/1", "serv1 discard/1\n  AddServer serv2 discard/1"))
 
     def setUp(self):
         self.enable()

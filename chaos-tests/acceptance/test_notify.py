@@ -123,7 +123,7 @@ class Notify(unittest.TestCase):
         for _ in range(300):
             lab.connect().close()
         lab.apply(f"Notify {self.dir}/webhook events=admin-state-set\n{CONF}")
-        lab.atmctl(atm, "server", "drain", "serv1")
+        lab.atmctl(atm, "server", "drain", "serv1", "--force")
         wait_for("the event", lambda: any(post["event"] for post in self.hook.posts))
 
         lab.fault("kill", atm)
