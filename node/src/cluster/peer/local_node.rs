@@ -484,6 +484,7 @@ impl HelloHandler for LocalNode {
             if is_rival {
                 // The caller would show them as those of its own group.
                 reply.notices.clear();
+                reply.warnings.clear();
             } else {
                 reply.conflicts = (part.conflicts)();
             }
