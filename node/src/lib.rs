@@ -28,7 +28,7 @@ pub use app::{
 pub use host::realtime::runtime;
 pub use host::{
     Caller, Change, ConnectionInfo, Host, HostFirewall, IfaceView, Keyring, Linux, Listener,
-    LogDisk, LogLimits, Records, Routes, RpcConnection, Space, StaticNetwork, View,
+    LogContents, LogDisk, LogLimits, Routes, RpcConnection, StaticNetwork, View,
 };
 pub use rules::{BadRule, Rule, Rules};
 pub use settings::{DEFAULT_PATH, Settings, SettingsError};

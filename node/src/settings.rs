@@ -245,7 +245,7 @@ fn default_admin_socket() -> PathBuf {
 }
 
 fn default_log() -> String {
-    "info,openraft=error,fjall=warn,lsm_tree=warn,h2=error".into()
+    "info,openraft=error,h2=error".into()
 }
 
 /// An error from loading atmd.toml.

@@ -16,8 +16,7 @@ use crate::history::{Lease, Op, Ownership, Recorder};
 use crate::lab::{ATMD, Host, Lab};
 
 /// The log filter that makes atmd log its lease events.
-pub(crate) const LOG_FILTER: &str =
-    "info,openraft=error,fjall=warn,lsm_tree=warn,h2=error,lease=trace";
+pub(crate) const LOG_FILTER: &str = "info,openraft=error,h2=error,lease=trace";
 
 /// Longer log lines are skipped. Lease events are much shorter.
 const LINE_BYTES_MAX: usize = 64 << 10;

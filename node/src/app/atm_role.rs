@@ -17,6 +17,7 @@ use trust::Role;
 
 use crate::app::failure::ExitReason;
 use crate::app::startup::{Commands, run_atm};
+use crate::app::storage;
 use crate::app::view::AtmView;
 use crate::cluster::peer::identity::{self, DataDir};
 use crate::cluster::raft::{LogStore, StateMachine};
@@ -92,9 +93,18 @@ impl Prepared {
         let admins = host.listen_unix(socket).await;
         let admins =
             admins.map_err(|error| ExitReason::Listen(socket.display().to_string(), error))?;
-        let data = DataDir::open(&settings.data_dir, name, || host.random())?;
         let listed_atms = file.atms();
-        let file = in_force(&data, file);
+        let directory = &settings.data_dir;
+        let last = last_in_force(directory);
+        // A single ATM has no source for its data, so its operator must decide what to do.
+        let (data, store) = if last.as_ref().unwrap_or(&file).atms().len() > 1 {
+            storage::open_or_replace(directory, name, &*host)?
+        } else {
+            storage::open(directory, name, &*host)?
+        };
+        // The file matters only before the ATM has joined a group.
+        let has_joined = data.member().is_some() || data.damage().is_some();
+        let file = last.filter(|_| has_joined).unwrap_or(file);
         let host: Arc<dyn Host> = if file.has_witness(name) {
             Arc::new(WitnessHost(host))
         } else if settings.interfaces.is_empty() {
@@ -102,7 +112,6 @@ impl Prepared {
         } else {
             host
         };
-        let store = LogStore::open(&*host, &data.log())?;
         let cell = Arc::new(LeaseCell::new());
         let limits = Limits {
             pending_max: PENDING_MAX,
@@ -175,13 +184,6 @@ pub(super) async fn atm_keyring(
     let others: Vec<SocketAddr> = others.map(|(_, address)| (address, port).into()).collect();
     keyring.check_authority(&others).await?;
     Ok(keyring)
-}
-
-/// Chooses the configuration to start with. A member uses its last applied version, and the file
-/// matters only before the ATM has joined a group.
-fn in_force(data: &DataDir, file: ClusterFile) -> ClusterFile {
-    let last = data.member().and_then(|_| last_in_force(data.path()));
-    last.unwrap_or(file)
 }
 
 /// Reads the last applied configuration from the data directory.

@@ -110,6 +110,7 @@ impl ExitReason {
             | Self::DataDir(
                 DataDirError::Foreign { .. }
                 | DataDirError::Damaged { .. }
+                | DataDirError::Unreadable { .. }
                 | DataDirError::Newer { .. },
             )
             | Self::Store(_)

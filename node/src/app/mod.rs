@@ -12,6 +12,7 @@ mod notify;
 mod process;
 mod recover;
 mod startup;
+mod storage;
 mod view;
 
 use std::net::IpAddr;

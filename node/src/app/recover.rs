@@ -17,9 +17,10 @@ use model::state::State;
 use tracing::warn;
 
 use super::failure::ExitReason;
+use super::storage;
 use crate::cluster::peer::bootstrap::new_group_id;
-use crate::cluster::peer::identity::{self, DataDir, DataDirError, Member};
-use crate::cluster::raft::{LogStore, NoopApplied, StateMachine};
+use crate::cluster::peer::identity::{self, DataDirError, Member};
+use crate::cluster::raft::{NoopApplied, StateMachine};
 use crate::cluster_file::ClusterFile;
 use crate::host::{self, Host};
 use crate::settings::Settings;
@@ -37,8 +38,10 @@ pub(super) async fn recover(
     if !identity::is_member(&settings.data_dir) {
         return Err(ExitReason::NothingToRecover(name.to_owned()));
     }
-    let mut data = match DataDir::open(&settings.data_dir, name, || host.random()) {
-        Err(DataDirError::Foreign { owner, .. }) => return Err(ExitReason::OtherAtm(owner)),
+    let (mut data, store) = match storage::open(&settings.data_dir, name, &*host) {
+        Err(ExitReason::DataDir(DataDirError::Foreign { owner, .. })) => {
+            return Err(ExitReason::OtherAtm(owner));
+        }
         opened => opened?,
     };
     let file = super::atm_role::last_in_force(data.path());
@@ -55,7 +58,6 @@ pub(super) async fn recover(
     } else if !file.has_witness(name) {
         return Err(ExitReason::NoInterface);
     }
-    let store = LogStore::open(&*host, &data.log())?;
     let state_machine =
         StateMachine::open(data.path(), Arc::new(NoopApplied), Arc::clone(&host)).await?;
     let ended = |error: io::Error| ExitReason::ConsensusEnded(error.to_string());

@@ -96,6 +96,7 @@ pub(super) async fn run_atm(
     // learns of this start.
     data.set_member(member.clone())?;
     data.note_start()?;
+    atm.local.set_damage(None);
     let rank = rivals::rank(&member.group(), placement == Placement::Unconfirmed);
     // If the engine has ended, another task reports that.
     let _gone = atm.shared.dataplane.engine().set_rank(rank).await;
@@ -168,6 +169,7 @@ impl Startup {
             data.incarnation().to_owned(),
             start,
         ));
+        local.set_damage(data.damage());
         let sessions = Arc::new(Sessions::new(shared.keyring.clone()));
         let host = Arc::clone(&shared.host);
         let reloader = Reloader::new(shared.settings.clone(), host, Arc::clone(&local));

@@ -176,8 +176,11 @@ impl Members {
         let waiting = self.node.local.waiting().into_iter();
         let waiting = waiting.filter(|(_, incarnation)| !known.contains(incarnation.as_str()));
         let waiting: BTreeSet<String> = waiting.map(|(name, _)| name).collect();
+        let damaged = waiting.iter();
+        let damaged = damaged.filter(|name| self.node.local.replaces_damaged(name));
+        let damaged = damaged.cloned().collect();
         // An ATM that changes its address remains the same member. A new data directory under the
-        // same name replaces it only after an operator declares the old one lost.
+        // same name replaces it only if the old one was damaged, or an operator declares it lost.
         let peer_addr = |atm: &Atm| {
             let moved = wanted.iter().find(|peer_addr| peer_addr.name == atm.name);
             moved.cloned().unwrap_or_else(|| atm.peer_addr())
@@ -198,6 +201,7 @@ impl Members {
             members,
             voters: crate::cluster::raft::voters(membership),
             waiting,
+            damaged,
         };
         Some((view, at))
     }
@@ -241,7 +245,15 @@ impl Members {
                     let mut what = Vec::new();
                     what.extend(new.map(|id| format!("{} votes", name(&id))));
                     what.extend(old.map(|id| format!("{} leaves", name(&id))));
-                    let event = new.map(|id| (EventKind::AtmJoined, name(&id)));
+                    let damaged = old.map(|id| name(&id));
+                    let damaged = damaged.filter(|name| view.damaged.contains(name));
+                    let forgotten = damaged.map(|name| {
+                        let text = format!("{name}, because its data directory was damaged");
+                        (EventKind::AtmForgotten, text)
+                    });
+                    let event = new
+                        .map(|id| (EventKind::AtmJoined, name(&id)))
+                        .or(forgotten);
                     let ids = next.into_iter().map(|id| id.0).collect();
                     let changes = ChangeMembers::ReplaceAllVoters(ids);
                     (changes, what.join(", "), event)

@@ -19,10 +19,10 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::Keyring;
 use super::firewall::KernelFirewall;
+use super::journal::{Journal, SEGMENT_BYTES};
 use super::listener::PeerListener;
-use super::log_disk::Fjall;
 use super::routing::RouteMonitor;
-use super::{Host, HostFirewall, Listener, LogDisk, Routes, connector, helper};
+use super::{Host, HostFirewall, Listener, LogContents, LogDisk, Routes, connector, helper};
 use crate::rules::Rules;
 
 /// The Linux machine that the daemon runs on.
@@ -113,8 +113,13 @@ impl Host for Linux {
         })
     }
 
-    fn open_log(&self, directory: &Path) -> io::Result<Box<dyn LogDisk>> {
-        Ok(Box::new(Fjall::open(directory)?))
+    fn open_log(
+        &self,
+        directory: &Path,
+        may_create: bool,
+    ) -> io::Result<(Box<dyn LogDisk>, LogContents)> {
+        let (journal, contents) = Journal::open(directory, may_create, SEGMENT_BYTES)?;
+        Ok((Box::new(journal), contents))
     }
 
     fn spawn_thread(&self, name: &str, work: BoxFuture<'static, ()>) -> io::Result<()> {

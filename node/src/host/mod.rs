@@ -6,10 +6,13 @@ pub(crate) mod capabilities;
 pub(crate) mod changes;
 mod connection;
 mod connector;
+#[cfg(test)]
+pub(crate) mod damage;
 pub(crate) mod filter;
 mod firewall;
 pub(crate) mod hairpin_routes;
 pub(crate) mod helper;
+mod journal;
 mod keyring;
 mod linux;
 pub(crate) mod listener;
@@ -49,7 +52,7 @@ pub use connection::RpcConnection;
 pub use keyring::Keyring;
 pub(crate) use keyring::{KeyringError, NO_KEYS};
 pub use linux::Linux;
-pub use log_disk::{Change, LogDisk, Records, Space};
+pub use log_disk::{Change, LogContents, LogDisk};
 pub(crate) use programs::{Programs, Run};
 pub use routing::{IfaceView, View};
 pub use static_network::StaticNetwork;
@@ -111,8 +114,13 @@ pub trait Host: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Opens or creates the Raft log store.
-    fn open_log(&self, directory: &Path) -> io::Result<Box<dyn LogDisk>>;
+    /// Opens and reads the storage of the Raft log. Fails with [`io::ErrorKind::InvalidData`] if it
+    /// is damaged, or if it is missing and `may_create` is false.
+    fn open_log(
+        &self,
+        directory: &Path,
+        may_create: bool,
+    ) -> io::Result<(Box<dyn LogDisk>, LogContents)>;
 
     /// Runs `work` on a new thread, where it may block or compute without delaying any other task.
     /// Its timers, sockets and spawned tasks belong to the caller's runtime.

@@ -16,7 +16,8 @@ use super::Keyring;
 use crate::rules::Rules;
 
 use super::{
-    Host, HostFirewall, IfaceView, Listener, LogDisk, LogLimits, Routes, StaticNetwork, View,
+    Host, HostFirewall, IfaceView, Listener, LogContents, LogDisk, LogLimits, Routes,
+    StaticNetwork, View,
 };
 
 /// The packet engine's polling interval. On a witness, the engine only applies table updates.
@@ -99,8 +100,12 @@ impl Host for WitnessHost {
         self.0.probe_disk(directory)
     }
 
-    fn open_log(&self, directory: &Path) -> io::Result<Box<dyn LogDisk>> {
-        self.0.open_log(directory)
+    fn open_log(
+        &self,
+        directory: &Path,
+        may_create: bool,
+    ) -> io::Result<(Box<dyn LogDisk>, LogContents)> {
+        self.0.open_log(directory, may_create)
     }
 
     fn spawn_thread(&self, name: &str, work: BoxFuture<'static, ()>) -> io::Result<()> {

@@ -62,6 +62,8 @@ pub struct MembershipView {
     /// Names of the ATMs that have requested to join with a data directory that belongs to no
     /// member.
     pub waiting: BTreeSet<String>,
+    /// Those of the waiting ATMs that have given up their previous data directory as damaged.
+    pub damaged: BTreeSet<String>,
 }
 
 /// The next step of a membership change.
@@ -157,6 +159,16 @@ impl MembershipView {
         let out = leaving().find(|(_, old)| expected.is_empty() || has_moved(old));
         if let Some((out, _)) = out {
             return self.set_voters(voters.iter().copied().filter(|id| *id != out).collect());
+        }
+        // A voter whose data directory was damaged never returns. As a learner, it is replaced by
+        // the new directory.
+        let damaged = self.members.iter().find(|(id, member)| {
+            voters.contains(id)
+                && !member.reachable
+                && self.damaged.contains(&member.peer_addr.name)
+        });
+        if let Some((out, _)) = damaged {
+            return self.set_voters(voters.iter().copied().filter(|id| id != out).collect());
         }
         if let Some((_, member)) = learning.iter().find(|(_, member)| member.reachable) {
             return MembershipStep::Wait(format!(
@@ -400,6 +412,20 @@ mod tests {
                 (found, None) => panic!("{what}: {found:?}"),
             }
         }
+    }
+
+    #[test]
+    fn a_damaged_voter_is_replaced_only_if_it_is_silent_and_a_majority_remains() {
+        let step = |members| {
+            let mut view = view(&[1, 2, 3], members, &[3]);
+            view.damaged.clone_from(&view.waiting);
+            view.next_step()
+        };
+        assert_eq!(step("1v+ 2v+ 3v-"), votes(&[1, 2]));
+        assert_eq!(step("1v+ 2v+ 3l-"), MembershipStep::Remove(NodeId(3)));
+        assert!(matches!(step("1v+ 2v+"), MembershipStep::Admit(_)));
+        assert_eq!(step("1v+ 2v+ 3v+"), MembershipStep::Idle);
+        assert!(matches!(step("1v+ 2v- 3v-"), MembershipStep::Wait(_)));
     }
 
     #[test]

@@ -1,13 +1,12 @@
 //! A simulated disk for the Raft log. It delays writes, can fail them, and loses unsynced writes in
 //! a crash.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use node::{Change, LogDisk, Records, Space};
+use node::{Change, LogContents, LogDisk};
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 
@@ -29,19 +28,15 @@ pub(crate) enum Fault {
     Error,
 }
 
-type Stored = BTreeMap<(Space, Vec<u8>), Vec<u8>>;
-
 /// A handle to a disk. Clones share the disk, which survives crashes of the ATM.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk(Arc<Mutex<DiskState>>);
 
 #[derive(Debug)]
 struct DiskState {
-    /// The contents that reads return.
-    records: Stored,
     /// The contents as of the last sync.
-    durable: Stored,
-    unsynced: Vec<Vec<Change>>,
+    durable: LogContents,
+    unsynced: Vec<Change>,
     fault: Fault,
     rng: Pcg64,
 }
@@ -50,8 +45,7 @@ impl Disk {
     pub(crate) fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(DiskState {
             rng: Pcg64::seed_from_u64(seed),
-            records: Stored::new(),
-            durable: Stored::new(),
+            durable: LogContents::default(),
             unsynced: Vec::new(),
             fault: Fault::None,
         })))
@@ -61,22 +55,27 @@ impl Disk {
         self.state().fault = fault;
     }
 
-    /// Simulates a power cut. Only a random prefix of the unsynced batches survives.
+    /// Simulates a power cut. Only a random prefix of the unsynced changes survives.
     pub(crate) fn crashed(&self) {
         let mut state = self.state();
         let unsynced = std::mem::take(&mut state.unsynced);
         let spared = state.rng.random_range(0..=unsynced.len());
         for change in unsynced.into_iter().take(spared) {
-            store(&mut state.durable, change);
+            state.durable.apply(change);
         }
-        state.records = state.durable.clone();
+    }
+
+    /// Returns the log as an ATM reads it at startup.
+    pub(crate) fn contents(&self) -> LogContents {
+        let mut state = self.state();
+        state.sync();
+        state.durable.clone()
     }
 
     /// Erases the disk.
     pub(crate) fn wiped(&self) {
         let mut state = self.state();
-        state.records.clear();
-        state.durable.clear();
+        state.durable = LogContents::default();
         state.unsynced.clear();
     }
 
@@ -91,33 +90,8 @@ impl Disk {
     }
 }
 
-fn store(records: &mut Stored, changes: Vec<Change>) {
-    for change in changes {
-        match change {
-            Change::Put(space, key, value) => records.insert((space, key), value),
-            Change::Remove(space, key) => records.remove(&(space, key)),
-        };
-    }
-}
-
 impl LogDisk for Disk {
-    fn meta(&self, key: &str) -> io::Result<Option<Vec<u8>>> {
-        let state = self.state();
-        Ok(state.records.get(&(Space::Meta, key.into())).cloned())
-    }
-
-    fn log_from(&self, key: [u8; 8]) -> Records<'_> {
-        let state = self.state();
-        let range = (Space::Log, key.to_vec())..(Space::Meta, Vec::new());
-        let violations: Vec<_> = state
-            .records
-            .range(range)
-            .map(|((_, key), value)| Ok((key.clone(), value.clone())))
-            .collect();
-        Box::new(violations.into_iter())
-    }
-
-    fn commit(&self, changes: Vec<Change>, sync: bool) -> BoxFuture<'_, io::Result<()>> {
+    fn commit(&mut self, changes: Vec<Change>, sync: bool) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             // A crash can happen before the write, or between the write and its acknowledgement.
             let (before, after) = self.state().delays();
@@ -152,12 +126,16 @@ impl DiskState {
             Fault::Full => return Err(io::ErrorKind::StorageFull.into()),
             Fault::Error => return Err(io::Error::other("input/output error")),
         }
-        store(&mut self.records, changes.clone());
-        self.unsynced.push(changes);
+        self.unsynced.extend(changes);
         if sync {
-            self.durable = self.records.clone();
-            self.unsynced.clear();
+            self.sync();
         }
         Ok(())
+    }
+
+    fn sync(&mut self) {
+        for change in self.unsynced.drain(..) {
+            self.durable.apply(change);
+        }
     }
 }

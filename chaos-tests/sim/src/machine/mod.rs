@@ -17,8 +17,8 @@ use dataplane::{EngineConfig, Handle, LeaseCell, Port, StartError, SyncEvents};
 use dataplane_core::Interface;
 use futures_util::future::BoxFuture;
 use node::{
-    App, AtmView, Host, HostFirewall, IfaceView, Keyring, Listener, LogDisk, LogLimits, Routes,
-    Rules, Settings, StaticNetwork, View,
+    App, AtmView, Host, HostFirewall, IfaceView, Keyring, Listener, LogContents, LogDisk,
+    LogLimits, Routes, Rules, Settings, StaticNetwork, View,
 };
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -193,13 +193,20 @@ impl Host for Machine {
     }
 
     /// Creates `directory` to mark that a log exists, as a real store does.
-    fn open_log(&self, directory: &Path) -> io::Result<Box<dyn LogDisk>> {
+    fn open_log(
+        &self,
+        directory: &Path,
+        may_create: bool,
+    ) -> io::Result<(Box<dyn LogDisk>, LogContents)> {
         // An ATM that restarts with an empty data directory has moved its old log away.
         if !directory.exists() {
+            if !may_create {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
             self.disk.wiped();
         }
         std::fs::create_dir_all(directory)?;
-        Ok(Box::new(self.disk.clone()))
+        Ok((Box::new(self.disk.clone()), self.disk.contents()))
     }
 
     fn spawn_thread(&self, _name: &str, work: BoxFuture<'static, ()>) -> io::Result<()> {

@@ -339,12 +339,13 @@ fn a_data_directory_that_cannot_be_trusted_is_refused() {
     fs::write(data.join("identity.toml"), "format = \n").unwrap();
     refused(&["damaged", "identity.toml"]);
 
-    fs::create_dir(&data).unwrap();
-    fs::write(
-        data.join("identity.toml"),
-        "format = 1\nname = \"10.1.0.9\"\nincarnation = \"x\"\n",
-    )
-    .unwrap();
+    bench.live_once("atm1");
+    let identity = fs::read_to_string(data.join("identity.toml")).unwrap();
+    let (text, _checksum) = identity.split_once('#').unwrap();
+    let text = text.replace("10.1.0.1", "10.1.0.9");
+    let crc = crc32fast::hash(text.as_bytes());
+    let foreign = format!("{text}# Do not edit. CRC-32: {crc:08x}\n");
+    fs::write(data.join("identity.toml"), foreign).unwrap();
     refused(&["belongs to ATM 10.1.0.9", "data_dir"]);
 
     bench.live_once("atm1");

@@ -1,5 +1,5 @@
-//! The data directory. This module records its owner, locks it against other processes, and detects
-//! a lost log.
+//! The data directory. This module records its owner, locks it against other processes, and sets
+//! the files of a former member aside.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use model::level::{Level, UnknownLevel};
 use prost::bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tracing::warn;
 
 /// An open data directory, locked by this process until it is dropped.
 #[derive(Debug)]
@@ -49,6 +50,10 @@ struct StoredIdentity {
     /// a clone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     address: Option<IpAddr>,
+    /// The damage for which the previous identity was given up. It is kept until this ATM is a
+    /// member again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    damage: Option<String>,
     /// The membership, once this ATM has joined a group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     member: Option<Member>,
@@ -105,6 +110,7 @@ impl StoredIdentity {
             left: false,
             joins_only: false,
             address: None,
+            damage: None,
             member: None,
         }
     }
@@ -114,11 +120,15 @@ impl StoredIdentity {
 /// most recent ones are kept.
 const FORMER: &str = "former";
 
+/// A copy of a damaged `identity.toml`, until it is moved to [`FORMER`].
+const DAMAGED_IDENTITY: &str = "identity.toml.damaged";
+
 /// Moves the log and snapshot to the `former` subdirectory. If interrupted, the move is repeated at
 /// the next start.
 fn move_away(directory: &Path) -> io::Result<()> {
     let former = directory.join(FORMER);
-    let had = ["log", "snapshot"].map(|name| (directory.join(name), former.join(name)));
+    let had =
+        ["log", "snapshot", DAMAGED_IDENTITY].map(|name| (directory.join(name), former.join(name)));
     if had.iter().any(|(from, _)| from.exists()) {
         match fs::remove_dir_all(&former) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -163,8 +173,11 @@ pub(crate) enum DataDirError {
         #[source]
         source: UnknownLevel,
     },
-    /// A file is missing or invalid.
-    #[error("data directory {} is damaged: {what}; move it away, run `atmctl atm forget` and start again", path.display())]
+    /// `identity.toml` is intact, but this version cannot decode it.
+    #[error("data directory {} cannot be used: {what}; run the version of atmd that wrote it", path.display())]
+    Unreadable { path: PathBuf, what: String },
+    /// A file is missing, or differs from what was written.
+    #[error("data directory {} is damaged: {what}; if no other ATM has the data, move the directory away and start again", path.display())]
     Damaged { path: PathBuf, what: String },
 }
 
@@ -180,34 +193,13 @@ impl DataDir {
             let path = path.to_owned();
             move |source| DataDirError::Io { path, source }
         };
-        fs::create_dir_all(path).map_err(io_error(path))?;
-        let lock_path = path.join("lock");
-        let lock = File::create(&lock_path).map_err(io_error(&lock_path))?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(DataDirError::Busy(path.to_owned())),
-            Err(TryLockError::Error(source)) => {
-                return Err(DataDirError::Io {
-                    path: lock_path,
-                    source,
-                });
-            }
-        }
-        let file = path.join("identity.toml");
+        let lock = lock(path)?;
         let damaged = |what: String| DataDirError::Damaged {
             path: path.to_owned(),
             what,
         };
-        let identity = match fs::read_to_string(&file) {
-            Ok(text) => {
-                let identity: StoredIdentity = toml::from_str(&text)
-                    .map_err(|error| damaged(format!("identity.toml: {}", error.message())))?;
-                if identity.format != FORMAT {
-                    return Err(damaged(format!(
-                        "identity.toml has format {}, this version knows {FORMAT}",
-                        identity.format
-                    )));
-                }
+        let identity = match load(path)? {
+            Some(identity) => {
                 if let Some(member) = &identity.member {
                     member.format_level.check().map_err(|source| {
                         let path = path.to_owned();
@@ -218,6 +210,7 @@ impl DataDir {
                     move_away(path).map_err(io_error(path))?;
                     let identity = StoredIdentity {
                         joins_only: identity.joins_only,
+                        damage: identity.damage,
                         ..StoredIdentity::new(name, random)
                     };
                     store(path, &identity)?;
@@ -241,21 +234,57 @@ impl DataDir {
                 }
                 identity
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                if path.join("log").exists() {
-                    return Err(damaged("there is a log but no identity.toml".into()));
+            None => {
+                if path.join("log").exists() || path.join("snapshot").exists() {
+                    return Err(damaged("identity.toml is missing".into()));
                 }
                 let identity = StoredIdentity::new(name, random);
                 store(path, &identity)?;
                 identity
             }
-            Err(source) => return Err(DataDirError::Io { path: file, source }),
         };
         Ok(Self {
             path: path.to_owned(),
             identity,
             lock,
         })
+    }
+
+    /// Gives up the member of a directory that has the damage `what`. The next [`open`](Self::open)
+    /// moves its data to `former`, and creates an identity that only joins a group.
+    pub(crate) fn give_up_damaged(
+        path: &Path,
+        name: &str,
+        what: String,
+        random: impl Fn() -> u64,
+    ) -> Result<(), DataDirError> {
+        let lock = lock(path)?;
+        let known = match load(path) {
+            Err(DataDirError::Damaged { .. }) => {
+                // The copy only serves the operator's diagnosis.
+                let _copied = fs::copy(path.join("identity.toml"), path.join(DAMAGED_IDENTITY));
+                None
+            }
+            known => known?,
+        };
+        let is_unused = known.as_ref().is_some_and(|known| known.member.is_none());
+        let mut identity = known.unwrap_or_else(|| StoredIdentity::new(name, random));
+        if !is_unused {
+            (identity.joins_only, identity.damage) = (true, Some(what));
+        }
+        let path = path.to_owned();
+        Self {
+            path,
+            identity,
+            lock,
+        }
+        .give_up()
+    }
+
+    /// Returns the damage for which this ATM gave up its previous member, until it is a member
+    /// again.
+    pub(crate) fn damage(&self) -> Option<&str> {
+        self.identity.damage.as_deref()
     }
 
     /// Returns the path of the Raft log.
@@ -327,6 +356,7 @@ impl DataDir {
     /// Stores this ATM's membership. Must be called before its first vote.
     pub(crate) fn set_member(&mut self, member: Member) -> Result<(), DataDirError> {
         self.identity.member = Some(member);
+        self.identity.damage = None;
         store(&self.path, &self.identity)
     }
 }
@@ -350,21 +380,28 @@ pub(crate) fn check_owner(directory: &Path, name: &str) -> Result<(), DataDirErr
 
 /// Reads the identity without the lock. Returns `None` if the next start would not use it.
 fn peek(directory: &Path) -> Option<StoredIdentity> {
-    let text = fs::read_to_string(directory.join("identity.toml")).ok()?;
-    let identity: StoredIdentity = toml::from_str(&text).ok()?;
-    (!identity.left).then_some(identity)
+    load(directory).ok()?.filter(|identity| !identity.left)
 }
 
 /// Reads the last applied configuration, encoded as the command that applied it. Startup takes the
-/// timing and the peer addresses from it, so an outdated copy is harmless.
+/// timing and the peer addresses from it, so an outdated copy is harmless. A damaged one is
+/// ignored.
 pub(crate) fn last_version(directory: &Path) -> Option<Vec<u8>> {
-    fs::read(directory.join("version")).ok()
+    let bytes = fs::read(directory.join("version")).ok()?;
+    let version = verified(&bytes).map(<[u8]>::to_vec);
+    if version.is_none() {
+        warn!(
+            error = "wrong checksum",
+            "the last version in force cannot be read"
+        );
+    }
+    version
 }
 
 /// Saves the current configuration for [`last_version`], and its source text for operators.
 pub(crate) fn save_last_version(directory: &Path, stored: &[u8], source: &str) -> io::Result<()> {
     for (name, bytes) in [
-        ("version", stored),
+        ("version", &with_checksum(stored)[..]),
         ("clusterserver.conf", source.as_bytes()),
     ] {
         let beside = directory.join(format!("{name}.new"));
@@ -378,13 +415,68 @@ pub(crate) fn save_last_version(directory: &Path, stored: &[u8], source: &str) -
     Ok(())
 }
 
+/// Creates the directory if necessary, and locks it.
+fn lock(directory: &Path) -> Result<File, DataDirError> {
+    let io_error = |path: &Path, source| DataDirError::Io {
+        path: path.to_owned(),
+        source,
+    };
+    fs::create_dir_all(directory).map_err(|source| io_error(directory, source))?;
+    let path = directory.join("lock");
+    let lock = File::create(&path).map_err(|source| io_error(&path, source))?;
+    match lock.try_lock() {
+        Ok(()) => Ok(lock),
+        Err(TryLockError::WouldBlock) => Err(DataDirError::Busy(directory.to_owned())),
+        Err(TryLockError::Error(source)) => Err(io_error(&path, source)),
+    }
+}
+
+/// Reads `identity.toml`, or returns `None` if it does not exist.
+fn load(directory: &Path) -> Result<Option<StoredIdentity>, DataDirError> {
+    let path = directory.join("identity.toml");
+    let bytes = match fs::read(&path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(source) => return Err(DataDirError::Io { path, source }),
+    };
+    let text = verified(&bytes).ok_or_else(|| DataDirError::Damaged {
+        path: directory.to_owned(),
+        what: "identity.toml: its checksum does not match".to_owned(),
+    })?;
+    let unreadable = |what| DataDirError::Unreadable {
+        path: directory.to_owned(),
+        what,
+    };
+    let identity: StoredIdentity = toml::from_str(&String::from_utf8_lossy(text))
+        .map_err(|error| unreadable(format!("identity.toml: {}", error.message())))?;
+    if identity.format != FORMAT {
+        return Err(unreadable(format!(
+            "identity.toml has format {}, this version knows {FORMAT}",
+            identity.format
+        )));
+    }
+    Ok(Some(identity))
+}
+
+/// Returns `content`, followed by its checksum as a TOML comment of constant length.
+fn with_checksum(content: &[u8]) -> Vec<u8> {
+    let comment = format!("# Do not edit. CRC-32: {:08x}\n", crc32fast::hash(content));
+    [content, comment.as_bytes()].concat()
+}
+
+/// Reverses [`with_checksum`]. Returns `None` if the checksum is wrong or missing.
+fn verified(bytes: &[u8]) -> Option<&[u8]> {
+    let content = &bytes[..bytes.len().checked_sub(with_checksum(&[]).len())?];
+    (with_checksum(content) == bytes).then_some(content)
+}
+
 fn store(directory: &Path, identity: &StoredIdentity) -> Result<(), DataDirError> {
     let path = directory.join("identity.toml");
     let write = || {
         let beside = directory.join("identity.toml.new");
         let text = toml::to_string(identity).map_err(io::Error::other)?;
         let mut file = File::create(&beside)?;
-        file.write_all(text.as_bytes())?;
+        file.write_all(&with_checksum(text.as_bytes()))?;
         file.sync_all()?;
         fs::rename(&beside, &path)?;
         File::open(directory)?.sync_all()
@@ -469,6 +561,12 @@ mod tests {
             panic!("{error}")
         };
         assert_eq!(source, UnknownLevel(newer));
+        let unknown = with_checksum(b"format = 2\n");
+        fs::write(dir.path().join("identity.toml"), unknown).unwrap();
+        assert!(matches!(
+            open(dir.path(), "atm1"),
+            Err(DataDirError::Unreadable { .. })
+        ));
     }
 
     #[test]

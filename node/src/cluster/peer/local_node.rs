@@ -35,6 +35,9 @@ const WAITS_FOR: Duration = Duration::from_secs(3);
 /// The maximum number of pending join requests. It is several times the maximum group size.
 const WAITING_MAX: usize = 64;
 
+/// The topic of the notice about a damaged data directory.
+const DAMAGE: &str = "damage";
+
 /// Handles Hello requests.
 pub(crate) trait HelloHandler: Send + Sync + 'static {
     /// Returns this ATM's identity and status. The leader also acts on a request to join or
@@ -62,9 +65,9 @@ pub(crate) struct LocalNode {
     pub(crate) survey: Survey,
     /// The member addresses that other ATMs have reported.
     pub(crate) peer_hint: Arc<PeerHint>,
-    /// Pending join requests by ATM name, each with its data directory ID and the time of the last
-    /// request.
-    waiting: Mutex<BTreeMap<String, (String, tokio::time::Instant)>>,
+    /// Pending join requests by ATM name, each with its data directory ID, the time of the last
+    /// request, and whether the ATM's previous directory was damaged.
+    waiting: Mutex<BTreeMap<String, (String, tokio::time::Instant, bool)>>,
     /// The digest of clusterserver.conf while that file waits to be applied.
     unapplied_file: Mutex<Bytes>,
     /// True once another ATM has called this one at the address where it expects it.
@@ -217,6 +220,23 @@ impl LocalNode {
         warnings.collect()
     }
 
+    /// Sets or clears the damage for which this ATM gave up its previous member. While it is set,
+    /// this ATM asks the leader to replace that member.
+    pub(crate) fn set_damage(&self, damage: Option<&str>) {
+        let notice = damage.map(|what| {
+            format!(
+                "the data directory of {} was damaged ({what}); it has no vote until a majority of the ATMs admits it \
+                 again: check its disk",
+                self.name
+            )
+        });
+        self.note(DAMAGE, notice);
+    }
+
+    fn was_damaged(&self) -> bool {
+        !self.readiness.notices_for(DAMAGE).is_empty()
+    }
+
     /// Builds this ATM's Hello request.
     pub(crate) fn hello_request(&self, purpose: HelloPurpose) -> v1::HelloRequest {
         let member = self.participation.get().map(|part| &part.member);
@@ -237,6 +257,7 @@ impl LocalNode {
             start_id: self.start.mark.clone(),
             interfaces: self.ifaces.iter().map(iface_to).collect(),
             callee: String::new(),
+            was_damaged: self.was_damaged(),
         }
     }
 
@@ -289,11 +310,17 @@ impl LocalNode {
     /// Returns the names and data directory IDs of the ATMs that are asking to join.
     pub(crate) fn waiting(&self) -> BTreeMap<String, String> {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        waiting.retain(|_, (_, at)| at.elapsed() < WAITS_FOR);
+        waiting.retain(|_, (_, at, _)| at.elapsed() < WAITS_FOR);
         let known = waiting.iter();
         known
-            .map(|(name, (incarnation, _))| (name.clone(), incarnation.clone()))
+            .map(|(name, (incarnation, ..))| (name.clone(), incarnation.clone()))
             .collect()
+    }
+
+    /// Returns true if the ATM `name` has asked to join because its data directory was damaged.
+    pub(crate) fn replaces_damaged(&self, name: &str) -> bool {
+        let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        waiting.get(name).is_some_and(|(.., damaged)| *damaged)
     }
 
     /// Returns the reachable voter that can serve clients and has applied the most entries. Skips
@@ -405,7 +432,7 @@ impl Participation {
     }
 
     /// Explains to the operator why the ATM `name` has not been admitted yet.
-    fn join_refusal(&self, name: &str) -> String {
+    fn join_refusal(&self, name: &str, was_damaged: bool) -> String {
         let is_configured = self.state_machine.read(|state| {
             let atms = state.current().map(|current| &current.config.atm_pool.atms);
             let mut atms = atms.into_iter().flatten();
@@ -422,7 +449,7 @@ impl Participation {
                     --recover` on the last one"
                 .to_owned();
         }
-        if members.values().any(|atm| atm.name == name) {
+        if !was_damaged && members.values().any(|atm| atm.name == name) {
             return format!(
                 "the group knows {name} by another data directory: move that back or, if it is lost, run `atmctl atm forget \
                  {name}`"
@@ -471,8 +498,8 @@ impl HelloHandler for LocalNode {
             };
             let Some(part) = self.participation.get() else {
                 // A start count above 1 means that this directory belongs to a member, so a new
-                // group must not include it.
-                if self.start.number > 1 {
+                // group must not include it. The same holds for a damaged directory.
+                if self.start.number > 1 || self.was_damaged() {
                     reply.join_refusal = "it is returning to its group".to_owned();
                 }
                 return Ok(reply);
@@ -501,10 +528,14 @@ impl HelloHandler for LocalNode {
                 .get(&request.node)
                 .is_some_and(|atm| atm.name == request.name);
             if wants_to_join && reply.caller_node == 0 {
-                reply.join_refusal = part.join_refusal(&request.name);
-                let asked = (request.incarnation, tokio::time::Instant::now());
+                reply.join_refusal = part.join_refusal(&request.name, request.was_damaged);
+                let asked = (
+                    request.incarnation,
+                    tokio::time::Instant::now(),
+                    request.was_damaged,
+                );
                 let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-                waiting.retain(|_, (_, at)| at.elapsed() < WAITS_FOR);
+                waiting.retain(|_, (_, at, _)| at.elapsed() < WAITS_FOR);
                 let is_full = waiting.len() >= WAITING_MAX;
                 // If several data directories ask to join under one name, the first has priority
                 // until its request expires.

@@ -30,7 +30,7 @@ use super::codec::{self, MalformedMessage};
 use super::{Entry, LogId, TypeConfig, Vote, joint_voters};
 use crate::cluster::lease::LeaseKeeper;
 use crate::host::realtime::LOG_WRITER;
-use crate::host::{Change, Host, LogDisk, Space};
+use crate::host::{Change, Host, LogContents, LogDisk};
 
 /// The capacity of the writer's queue. openraft has far fewer jobs in flight, so a full queue means
 /// that the disk is stuck. Callers then wait.
@@ -46,21 +46,18 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The memory overhead of an entry in bytes, excluding its command.
 const ENTRY_BYTES: u64 = 256;
 
-const KEY_VOTE: &str = "vote";
-const KEY_PURGED: &str = "purged";
-
 /// An error from opening the log.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StoreError {
-    /// The database cannot be opened or read.
-    #[error("the log in {} cannot be opened; if its files are damaged, move the data directory away, run `atmctl atm forget` and start again", path.display())]
+    /// The files cannot be opened, read or written, or a different version wrote them.
+    #[error("the log in {} cannot be opened", path.display())]
     Open {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
     /// A record is missing or invalid.
-    #[error("the log in {} is damaged: {what}; move the data directory away, run `atmctl atm forget` and start again", path.display())]
+    #[error("the log in {} is damaged: {what}", path.display())]
     Damaged { path: PathBuf, what: String },
 }
 
@@ -90,6 +87,30 @@ struct LogCache {
 }
 
 impl LogCache {
+    /// Decodes a stored log. A gap is [`io::ErrorKind::InvalidData`]. A record that cannot be
+    /// decoded is not, because its checksum was right: a different version wrote it.
+    fn decode(contents: LogContents) -> io::Result<Self> {
+        let mut memory = Self::default();
+        if let Some(bytes) = contents.vote {
+            let vote = v1::RaftVote::decode(&bytes[..]).map_err(io::Error::other)?;
+            memory.vote = Some(codec::vote_from(Some(vote)).map_err(io::Error::other)?);
+        }
+        if let Some((_, bytes)) = contents.purged {
+            let purged = v1::LogId::decode(&bytes[..]).map_err(io::Error::other)?;
+            memory.purged = Some(codec::log_id_from(purged));
+        }
+        let first = memory.purged.map_or(0, |purged| purged.index() + 1);
+        for (index, bytes) in (first..).zip(contents.entries.into_values()) {
+            let entry = decode_entry(&bytes).map_err(io::Error::other)?;
+            if entry.log_id().index() != index {
+                let what = format!("entry {index} is missing");
+                return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+            }
+            memory.entries.insert(index, entry);
+        }
+        Ok(memory)
+    }
+
     fn last_index(&self) -> u64 {
         let last = self.entries.last_key_value().map(|(index, _)| *index);
         let purged = self.purged.map(|purged| purged.index());
@@ -103,15 +124,12 @@ enum Job {
     /// Removes the entry at this index and all later entries.
     Truncate(u64, oneshot::Sender<io::Result<()>>),
     /// Removes all entries up to and including the given log ID.
-    Purge(v1::LogId, u64, oneshot::Sender<io::Result<()>>),
+    Purge(v1::LogId, oneshot::Sender<io::Result<()>>),
 }
-
-/// Maps log operations to keys and values in the database.
-struct Disk(Box<dyn LogDisk>);
 
 /// Owns the disk and runs jobs in order.
 struct Writer {
-    disk: Disk,
+    disk: Box<dyn LogDisk>,
     queue: mpsc::Receiver<Job>,
     /// A job that was dequeued while batching appends, and must run next.
     next: Option<Job>,
@@ -121,18 +139,26 @@ struct Writer {
 impl LogStore {
     /// Opens or creates the log in `path` and starts its writer.
     pub(crate) fn open(host: &dyn Host, path: &Path) -> Result<Self, StoreError> {
-        let open = |source| StoreError::Open {
-            path: path.to_owned(),
-            source,
+        Self::start(host, path, true)
+    }
+
+    /// Opens the log like [`Self::open`], but reports a missing log as damaged.
+    pub(crate) fn reopen(host: &dyn Host, path: &Path) -> Result<Self, StoreError> {
+        Self::start(host, path, false)
+    }
+
+    fn start(host: &dyn Host, path: &Path, may_create: bool) -> Result<Self, StoreError> {
+        let open = |source: io::Error| {
+            let path = path.to_owned();
+            if source.kind() == io::ErrorKind::InvalidData {
+                let what = source.to_string();
+                StoreError::Damaged { path, what }
+            } else {
+                StoreError::Open { path, source }
+            }
         };
-        let disk = Disk(host.open_log(path).map_err(open)?);
-        let memory = disk.load().map_err(|problem| match problem {
-            LoadError::Disk(source) => open(source),
-            LoadError::Damaged(what) => StoreError::Damaged {
-                path: path.to_owned(),
-                what,
-            },
-        })?;
+        let (disk, contents) = host.open_log(path, may_create).map_err(open)?;
+        let memory = LogCache::decode(contents).map_err(open)?;
         let shared = Arc::new(LogShared {
             memory: Mutex::new(memory),
             clock: host.clock(),
@@ -205,6 +231,11 @@ impl LogStore {
     /// Returns the index of the last entry. Zero means either the first entry or an empty log.
     pub(crate) fn last_index(&self) -> u64 {
         self.memory().last_index()
+    }
+
+    /// Returns the index of the last purged entry, which the snapshot must include.
+    pub(crate) fn purged_index(&self) -> Option<u64> {
+        self.memory().purged.map(|purged| purged.index())
     }
 
     /// Returns true if nothing has ever been written.
@@ -389,18 +420,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        let first = {
+        {
             let mut memory = self.memory();
-            let first = memory
-                .entries
-                .first_key_value()
-                .map_or(upto.index() + 1, |(index, _)| *index);
             let kept = memory.entries.split_off(&(upto.index() + 1));
             memory.entries = kept;
             memory.purged = memory.purged.max(Some(upto));
-            first
-        };
-        let job = |done| Job::Purge(codec::log_id_to(&upto), first, done);
+        }
+        let job = |done| Job::Purge(codec::log_id_to(&upto), done);
         // openraft sends no heartbeats while it waits here. A leader's purge only frees space, so
         // it may be lost. A follower's may be part of installing a snapshot.
         let lease = self.shared.lease.get();
@@ -411,102 +437,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-enum LoadError {
-    Disk(io::Error),
-    Damaged(String),
-}
-
-impl From<io::Error> for LoadError {
-    fn from(error: io::Error) -> Self {
-        Self::Disk(error)
-    }
-}
-
-impl Disk {
-    fn load(&self) -> Result<LogCache, LoadError> {
-        let damaged = |what: &str, error: &dyn std::fmt::Display| {
-            LoadError::Damaged(format!("{what}: {error}"))
-        };
-        let mut memory = LogCache::default();
-        if let Some(bytes) = self.0.meta(KEY_VOTE)? {
-            let vote = v1::RaftVote::decode(&bytes[..]).map_err(|error| damaged("vote", &error))?;
-            memory.vote =
-                Some(codec::vote_from(Some(vote)).map_err(|error| damaged("vote", &error))?);
-        }
-        if let Some(bytes) = self.0.meta(KEY_PURGED)? {
-            let purged =
-                v1::LogId::decode(&bytes[..]).map_err(|error| damaged("purge mark", &error))?;
-            memory.purged = Some(codec::log_id_from(purged));
-        }
-        let mut expected = memory.purged.map(|purged| purged.index() + 1);
-        for item in self.0.log_from([0; 8]) {
-            let (key, value) = item?;
-            let index = <[u8; 8]>::try_from(&key[..])
-                .map(u64::from_be_bytes)
-                .map_err(|_| LoadError::Damaged("a log key has the wrong length".into()))?;
-            if expected.is_some_and(|expected| index < expected) {
-                // Skip entries left behind by a crash between writing the purge mark and deleting
-                // them.
-                continue;
-            }
-            if expected.is_some_and(|expected| index != expected) {
-                return Err(LoadError::Damaged(format!(
-                    "entries before {index} are missing"
-                )));
-            }
-            let entry =
-                decode_entry(&value).map_err(|error| damaged(&format!("entry {index}"), &error))?;
-            if entry.log_id().index() != index {
-                return Err(LoadError::Damaged(format!(
-                    "the entry stored at index {index} has index {}",
-                    entry.log_id().index()
-                )));
-            }
-            memory.entries.insert(index, entry);
-            expected = Some(index + 1);
-        }
-        Ok(memory)
-    }
-
-    async fn append(&self, records: impl Iterator<Item = (u64, Vec<u8>)>) -> io::Result<()> {
-        let put = |(index, record)| Change::Put(Space::Log, key(index), record);
-        self.commit(records.map(put).collect()).await
-    }
-
-    async fn save_vote(&self, bytes: Vec<u8>) -> io::Result<()> {
-        let put = Change::Put(Space::Meta, KEY_VOTE.into(), bytes);
-        self.commit(vec![put]).await
-    }
-
-    async fn truncate(&self, from: u64) -> io::Result<()> {
-        let records = self.0.log_from(from.to_be_bytes());
-        let gone = records.map(|record| Ok(Change::Remove(Space::Log, record?.0)));
-        let gone = gone.collect::<io::Result<_>>()?;
-        self.commit(gone).await
-    }
-
-    async fn purge(&self, upto: &v1::LogId, first: u64) -> io::Result<()> {
-        let mark = Change::Put(Space::Meta, KEY_PURGED.into(), upto.encode_to_vec());
-        let gone = (first..=upto.index).map(|index| Change::Remove(Space::Log, key(index)));
-        self.commit([mark].into_iter().chain(gone).collect()).await
-    }
-
-    /// Writes the changes in one batch and syncs them before returning.
-    async fn commit(&self, changes: Vec<Change>) -> io::Result<()> {
-        let sync = !planted::is(Bug::LogNotSynced);
-        self.0.commit(changes, sync).await
-    }
-}
-
 pub(super) fn command_len(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(command) => command.0.len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     }
-}
-
-fn key(index: u64) -> Vec<u8> {
-    index.to_be_bytes().to_vec()
 }
 
 fn decode_entry(bytes: &[u8]) -> Result<Entry, MalformedMessage> {
@@ -555,15 +490,27 @@ impl Writer {
                     }
                 }
                 let (records, callbacks): (Vec<_>, Vec<_>) = group.into_iter().unzip();
-                let result = self.disk.append(records.into_iter().flatten()).await;
-                Performed::Appended(callbacks, result)
+                let records = records.into_iter().flatten();
+                let changes = records.map(|(index, record)| Change::Entry(index, record));
+                Performed::Appended(callbacks, self.commit(changes.collect()).await)
             }
-            Job::Vote(bytes, done) => Performed::Other(done, self.disk.save_vote(bytes).await),
-            Job::Truncate(from, done) => Performed::Other(done, self.disk.truncate(from).await),
-            Job::Purge(upto, first, done) => {
-                Performed::Other(done, self.disk.purge(&upto, first).await)
+            Job::Vote(bytes, done) => {
+                Performed::Other(done, self.commit(vec![Change::Vote(bytes)]).await)
+            }
+            Job::Truncate(from, done) => {
+                Performed::Other(done, self.commit(vec![Change::Truncate(from)]).await)
+            }
+            Job::Purge(upto, done) => {
+                let purge = Change::Purge(upto.index, upto.encode_to_vec());
+                Performed::Other(done, self.commit(vec![purge]).await)
             }
         }
+    }
+
+    /// Writes the changes and syncs them before returning.
+    async fn commit(&mut self, changes: Vec<Change>) -> io::Result<()> {
+        let sync = !planted::is(Bug::LogNotSynced);
+        self.disk.commit(changes, sync).await
     }
 }
 
@@ -653,14 +600,7 @@ mod tests {
                 .unwrap();
             append(&mut store, vec![entry(4, 8)]).await;
         }
-        // The writer closes the database shortly after the last handle is dropped.
-        let mut store = loop {
-            match open(&path) {
-                Ok(store) => break store,
-                Err(StoreError::Open { .. }) => tokio::time::sleep(Duration::from_millis(5)).await,
-                Err(error) => panic!("{error}"),
-            }
-        };
+        let mut store = open(&path).unwrap();
         assert_eq!(indexes(&mut store).await, [3, 4, 5, 6, 7, 8]);
         assert_eq!(
             store.read_vote().await.unwrap(),
@@ -678,7 +618,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_damaged_log_is_named() {
+    async fn a_gap_is_damage() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = open(dir.path()).unwrap();
+        append(&mut store, vec![entry(1, 0), entry(1, 2)]).await;
+        let error = open(dir.path()).err().unwrap().to_string();
+        assert!(error.contains("damaged: entry 1 is missing"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_log_that_cannot_be_opened_is_named() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("log"), "not a directory").unwrap();
         let error = open(&dir.path().join("log")).err().unwrap();

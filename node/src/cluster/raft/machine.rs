@@ -130,11 +130,11 @@ impl StateMachine {
         packets: Arc<dyn Applied>,
         host: Arc<dyn Host>,
     ) -> Result<Self, SnapshotError> {
-        let snapshot_path = directory.join("snapshot");
+        let snapshot_path = directory.join(snapshot_file::NAME);
         let core = match snapshot_file::read(&snapshot_path)? {
             None => Core::default(),
             Some((meta, bytes)) => {
-                Core::from_snapshot(meta, &bytes).map_err(|what| SnapshotError::Damaged {
+                Core::from_snapshot(meta, &bytes).map_err(|what| SnapshotError::Unreadable {
                     path: snapshot_path.clone(),
                     what: what.to_string(),
                 })?

@@ -25,7 +25,7 @@ use openraft_rt::deterministic_rng::DeterministicRng;
 pub(crate) use log_store::{LogStore, QUEUE_MAX, StoreError};
 pub(crate) use machine::{Applied, NoopApplied, SnapshotImage, StateMachine, StateWatch};
 pub(crate) use network::{APPEND_TIMEOUT, PeerNetwork, SNAPSHOT_TIMEOUT};
-pub(crate) use snapshot_file::SnapshotError;
+pub(crate) use snapshot_file::{SnapshotError, snapshot_index};
 pub(crate) use suspicion::{LeaderMonitor, SUSPICIONS_MAX, Suspicion, WhyElected};
 pub(crate) use unanswered::HeartbeatPause;
 

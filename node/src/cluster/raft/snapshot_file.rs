@@ -17,6 +17,9 @@ use sha2::{Digest, Sha256};
 use super::SnapshotMeta;
 use super::codec;
 
+/// The name of the file in the data directory.
+pub(super) const NAME: &str = "snapshot";
+
 const MAGIC: &[u8; 8] = b"ATMSNAP1";
 const DIGEST_LEN: usize = 32;
 
@@ -30,9 +33,12 @@ pub(crate) enum SnapshotError {
         #[source]
         source: io::Error,
     },
-    /// The file's content is invalid.
-    #[error("snapshot {} is damaged ({what}); move the data directory away, run `atmctl atm forget` and start again", path.display())]
+    /// The file differs from what was written.
+    #[error("snapshot {} is damaged ({what}); restart atmd", path.display())]
     Damaged { path: PathBuf, what: String },
+    /// The file is intact, but this version cannot decode it.
+    #[error("snapshot {} cannot be read ({what}); run the version of atmd that wrote it", path.display())]
+    Unreadable { path: PathBuf, what: String },
 }
 
 impl SnapshotError {
@@ -49,7 +55,7 @@ impl SnapshotError {
             Self::File { source, .. } => {
                 Errno::from_io_error(source).is_some_and(|error| PASSING.contains(&error))
             }
-            Self::Damaged { .. } => false,
+            Self::Damaged { .. } | Self::Unreadable { .. } => false,
         }
     }
 }
@@ -114,20 +120,34 @@ pub(crate) fn read(path: &Path) -> Result<Option<(SnapshotMeta, Bytes)>, Snapsho
             });
         }
     };
-    parse(bytes.into())
-        .map(Some)
-        .map_err(|what| SnapshotError::Damaged {
-            path: path.to_owned(),
-            what,
-        })
+    let path = path.to_owned();
+    match verify(bytes.into()).map(parse) {
+        Ok(Ok(snapshot)) => Ok(Some(snapshot)),
+        Ok(Err(what)) => Err(SnapshotError::Unreadable { path, what }),
+        Err(what) => Err(SnapshotError::Damaged { path, what }),
+    }
 }
 
-fn parse(bytes: Bytes) -> Result<(SnapshotMeta, Bytes), String> {
-    let body_len = bytes.len().checked_sub(DIGEST_LEN).ok_or("cut short")?;
+/// Verifies the snapshot in a data directory, and returns the index of its last entry, if any.
+pub(crate) fn snapshot_index(directory: &Path) -> Result<Option<u64>, SnapshotError> {
+    let snapshot = read(&directory.join(NAME))?;
+    Ok(snapshot.and_then(|(meta, _)| meta.last_log_id.map(|id| id.index())))
+}
+
+/// Returns the content of the file without its checksum.
+fn verify(bytes: Bytes) -> Result<Bytes, String> {
+    let body_len = bytes
+        .len()
+        .checked_sub(DIGEST_LEN)
+        .ok_or("it is cut short")?;
     if Sha256::digest(&bytes[..body_len])[..] != bytes[body_len..] {
         return Err("its checksum does not match".into());
     }
-    let rest = bytes[..body_len]
+    Ok(bytes.slice(..body_len))
+}
+
+fn parse(bytes: Bytes) -> Result<(SnapshotMeta, Bytes), String> {
+    let rest = bytes
         .strip_prefix(MAGIC)
         .ok_or("not a snapshot, or of another version")?;
     let (len, rest) = rest.split_first_chunk::<4>().ok_or("cut short")?;
@@ -135,7 +155,7 @@ fn parse(bytes: Bytes) -> Result<(SnapshotMeta, Bytes), String> {
     let description = rest.get(..len).ok_or("cut short")?;
     let description = v1::SnapshotMeta::decode(description).map_err(|error| error.to_string())?;
     let meta = codec::meta_from(description).map_err(|error| error.to_string())?;
-    Ok((meta, bytes.slice(MAGIC.len() + 4 + len..body_len)))
+    Ok((meta, bytes.slice(MAGIC.len() + 4 + len..)))
 }
 
 #[cfg(test)]
@@ -173,9 +193,9 @@ mod tests {
         for position in 0..good.len() {
             let mut bad = good.clone();
             bad[position] ^= 1;
-            assert!(parse(bad.into()).is_err(), "byte {position}");
+            assert!(verify(bad.into()).is_err(), "byte {position}");
             assert!(
-                parse(good[..position].to_vec().into()).is_err(),
+                verify(good[..position].to_vec().into()).is_err(),
                 "cut at {position}"
             );
         }

@@ -174,7 +174,7 @@ mod tests {
             ("dp-eth0", Some(10)),
             ("atmd", None),
             ("api", None),
-            ("fjall:worker", None),
+            ("stderr", None),
         ] {
             assert_eq!(priority_of(thread, ten), wanted, "{thread}");
         }

@@ -1,0 +1,205 @@
+//! The write-ahead log that stores the Raft log (ADR-0003): the segments `0.jnl`, `1.jnl` and so
+//! on, of which only the last is written.
+//!
+//! Invariant: opening returns every acknowledged change, or fails with
+//! [`io::ErrorKind::InvalidData`] and leaves the files as they are. Only a write whose sync never
+//! returned may be dropped.
+
+mod segment;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use futures_util::future::BoxFuture;
+
+use super::log_disk::{Change, LogContents, LogDisk};
+use segment::Segment;
+
+/// The size at which a new segment begins. That takes two extra syncs, and happens less than once a
+/// second in a very busy cluster.
+pub(super) const SEGMENT_BYTES: u64 = 8 << 20;
+
+/// The name of a segment until it is complete and synced.
+const UNFINISHED: &str = "next.new";
+
+/// An open journal. A commit blocks the calling thread until the write completes.
+pub(super) struct Journal {
+    path: PathBuf,
+    directory: File,
+    segment_bytes: u64,
+    last: Segment,
+    summary: Summary,
+    /// The first failed write. The state of the file is unknown afterwards, so all later commits
+    /// fail too.
+    failure: Option<String>,
+}
+
+/// The information that is needed to delete old segments.
+#[derive(Default)]
+struct Summary {
+    /// The highest index of an entry in each segment, by segment number.
+    highest: BTreeMap<u64, Option<u64>>,
+    /// The vote and the purge mark, which each new segment repeats. It has no entries.
+    repeated: LogContents,
+}
+
+impl Journal {
+    /// Opens the journal in the directory `path` and replays it. A missing journal is created if
+    /// `may_create` is true, and is damage otherwise.
+    pub(super) fn open(
+        path: &Path,
+        may_create: bool,
+        segment_bytes: u64,
+    ) -> io::Result<(Self, LogContents)> {
+        fs::create_dir_all(path)?;
+        let directory = File::open(path)?;
+        let (mut contents, mut summary) = (LogContents::default(), Summary::default());
+        let last = match numbers(path)?.into_iter().max() {
+            Some(last) => replay(path, last, segment_bytes, |number, change| {
+                summary.note(number, &change);
+                contents.apply(change);
+            })?,
+            None if may_create => {
+                let file = File::create(path.join(UNFINISHED))?;
+                // Begin with a record, so that even the oldest mark shows the loss of all records.
+                let segment = Segment::create(file, 0, 0, &[Change::Truncate(0)], segment_bytes)?;
+                fs::rename(path.join(UNFINISHED), path.join(segment::name(0)))?;
+                segment
+            }
+            None => return Err(damaged("the journal is missing".to_owned())),
+        };
+        // A killed process may also have left a rename unsynced.
+        directory.sync_all()?;
+        for number in numbers(path)? {
+            if number < last.first() {
+                fs::remove_file(path.join(segment::name(number)))?;
+            }
+        }
+        let journal = Self {
+            path: path.to_owned(),
+            directory,
+            segment_bytes,
+            last,
+            summary,
+            failure: None,
+        };
+        Ok((journal, contents))
+    }
+
+    fn write(&mut self, changes: Vec<Change>, sync: bool) -> io::Result<()> {
+        // Without a free file descriptor, the last segment grows until there is one.
+        if self.last.end() >= self.segment_bytes
+            && let Ok(file) = File::create(self.path.join(UNFINISHED))
+        {
+            return self.begin_segment(file, changes);
+        }
+        for change in &changes {
+            self.summary.note(self.last.number(), change);
+        }
+        self.last.append(&changes, sync)
+    }
+
+    /// Writes `changes` to `file`, makes it the last segment, and deletes the segments that hold
+    /// only purged entries.
+    fn begin_segment(&mut self, file: File, changes: Vec<Change>) -> io::Result<()> {
+        let number = self.last.number() + 1;
+        let LogContents { vote, purged, .. } = self.summary.repeated.clone();
+        let purged = purged.map(|(upto, id)| Change::Purge(upto, id));
+        let repeated = vote.map(Change::Vote).into_iter().chain(purged);
+        let changes: Vec<Change> = repeated.chain(changes).collect();
+        for change in &changes {
+            self.summary.note(number, change);
+        }
+        let first = self.summary.first_needed().unwrap_or(number);
+        let next = Segment::create(file, number, first, &changes, self.segment_bytes)?;
+        let name = self.path.join(segment::name(number));
+        fs::rename(self.path.join(UNFINISHED), name)?;
+        self.directory.sync_all()?;
+        self.last.seal()?;
+        let previous = std::mem::replace(&mut self.last, next);
+        self.summary.highest = self.summary.highest.split_off(&first);
+        (previous.first()..first)
+            .try_for_each(|number| fs::remove_file(self.path.join(segment::name(number))))
+    }
+}
+
+impl LogDisk for Journal {
+    fn commit(&mut self, changes: Vec<Change>, sync: bool) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            if let Some(failure) = &self.failure {
+                return Err(io::Error::other(failure.clone()));
+            }
+            let written = self.write(changes, sync);
+            self.failure = written.as_ref().err().map(ToString::to_string);
+            written
+        })
+    }
+}
+
+impl Summary {
+    /// Records that the segment `number` holds `change`.
+    fn note(&mut self, number: u64, change: &Change) {
+        let highest = self.highest.entry(number).or_default();
+        match change {
+            Change::Entry(index, _) => *highest = Some(*index).max(*highest),
+            Change::Vote(_) | Change::Purge(..) => self.repeated.apply(change.clone()),
+            Change::Truncate(_) => {}
+        }
+    }
+
+    /// Returns the number of the oldest segment with an entry that is not purged.
+    fn first_needed(&self) -> Option<u64> {
+        let purged = self.repeated.purged.as_ref().map(|(upto, _)| *upto);
+        let needed = self.highest.iter().find(|(_, highest)| **highest > purged);
+        needed.map(|(number, _)| *number)
+    }
+}
+
+/// Passes the changes of all needed segments to `apply`, each with the number of its segment.
+/// Returns the segment `last`, ready for writing.
+fn replay(
+    path: &Path,
+    last: u64,
+    segment_bytes: u64,
+    mut apply: impl FnMut(u64, Change),
+) -> io::Result<Segment> {
+    let mut newest = Segment::open(path, last)?;
+    if newest.is_sealed() {
+        return Err(segment::missing(last.saturating_add(1)));
+    }
+    let mut unsealed = Vec::new();
+    for number in newest.first()..last {
+        let mut segment = Segment::open(path, number)?;
+        segment.replay(|change| apply(number, change))?;
+        if !segment.is_sealed() {
+            unsealed.push(segment);
+        }
+    }
+    newest.replay(|change| apply(last, change))?;
+    // Nothing is damaged, so the work that a crash interrupted can be completed. The successor of a
+    // segment must be durable before the segment is sealed.
+    for mut segment in unsealed {
+        File::open(path)?.sync_all()?;
+        segment.resume(0)?;
+        segment.seal()?;
+    }
+    newest.resume(segment_bytes)?;
+    Ok(newest)
+}
+
+/// Returns the numbers of the segments in a directory.
+fn numbers(path: &Path) -> io::Result<Vec<u64>> {
+    let mut numbers = Vec::new();
+    for entry in fs::read_dir(path)? {
+        numbers.extend(entry?.file_name().to_str().and_then(segment::number));
+    }
+    Ok(numbers)
+}
+
+fn damaged(what: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what)
+}
