@@ -1,7 +1,8 @@
-//! Disk faults: slow, hanging, failing or lying syncs, failed or torn writes, and a full or
-//! read-only disk.
+//! Disk faults: slow, hanging, failing or lying syncs, failed or torn writes, a full or read-only
+//! disk, and damaged files.
 //!
-//! The daemons must run with [`crate::injectors::Injectors::for_disk_faults`], or injection fails.
+//! Except for damaged files, the daemons must run with
+//! [`crate::injectors::Injectors::for_disk_faults`], or injection fails.
 
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use crate::injectors::{Class, Disk, Effect, Mode, disk_page};
 
 use crate::lab::ATMD;
 
+use super::damage::Damage;
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::{bring_up, keep_down};
 use super::state::Nemesis;
@@ -46,6 +48,9 @@ pub enum DiskFault {
     ReadOnly,
     /// Blocks the daemon's log output, as a stuck log reader would.
     StuckLog,
+    /// Kills the daemon and damages one of its files. Healing restarts it, and it must rejoin by
+    /// itself.
+    DamagedFile { damage: Damage },
 }
 
 impl DiskFault {
@@ -69,7 +74,7 @@ impl DiskFault {
                 times: 1,
                 ..Effect::new(Class::Write, Mode::Torn)
             }],
-            Self::Full { .. } => Vec::new(),
+            Self::Full { .. } | Self::DamagedFile { .. } => Vec::new(),
             Self::ReadOnly => [Class::Write, Class::Change]
                 .map(|class| Effect {
                     errno: Errno::ROFS.raw_os_error(),
@@ -93,12 +98,17 @@ impl Inject for DiskFault {
             Self::Full { .. } => ("full-disk", Impact::Down),
             Self::ReadOnly => ("read-only-disk", Impact::Down),
             Self::StuckLog => ("stuck-log", Impact::Tolerated),
+            Self::DamagedFile { .. } => ("damaged-file", Impact::Amnesia),
         }
     }
 
     fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError> {
         let nemesis = injection.nemesis;
         for host in injection.hosts(0) {
+            if let Self::DamagedFile { damage } = self {
+                damage.begin(host, injection, undo)?;
+                continue;
+            }
             let (name, id) = (host.clone(), injection.id);
             if !matches!(
                 self,
@@ -137,7 +147,7 @@ impl Draw for DiskFault {
     fn draw(rng: &mut Pcg64, bounds: &Bounds) -> Drawn<Self> {
         let target = bounds.some_atm(rng);
         let lasts_ms = rng.random_range(500..=5_000);
-        let fault = match rng.random_range(0..10_u32) {
+        let fault = match rng.random_range(0..13_u32) {
             // Ranges from an ordinary busy disk to a delay that costs the lease.
             0..4 => Self::SlowSync {
                 ms: rng.random_range(5..=800),
@@ -153,7 +163,11 @@ impl Draw for DiskFault {
                 keep: rng.random_range(0..=1000),
             },
             9 if rng.random_ratio(50, 100) => Self::ReadOnly,
-            9.. => Self::FailWrite,
+            9 => Self::FailWrite,
+            // The generator drops this fault if no majority would remain.
+            10.. => Self::DamagedFile {
+                damage: Damage::draw(rng),
+            },
         };
         (target, fault, lasts_ms)
     }

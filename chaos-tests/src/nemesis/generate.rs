@@ -304,6 +304,7 @@ mod tests {
             "reorder",
             "crash",
             "rogue",
+            "damaged-file",
             "lost-directory",
             "clone",
             "lost-keys",

@@ -10,6 +10,7 @@
 //! Invariant: healing a fault restores what it broke, even if other faults overlapped it.
 
 mod clock;
+mod damage;
 mod disk;
 mod fault;
 mod generate;
@@ -28,6 +29,7 @@ mod state;
 mod target;
 
 pub use clock::ClockFault;
+pub use damage::{Damage, DataFile, Harm};
 pub use disk::DiskFault;
 pub use fault::{Family, Fault, TargetedFault};
 pub use generate::generate;
