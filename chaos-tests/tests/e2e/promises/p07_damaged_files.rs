@@ -80,6 +80,7 @@ fn damaged_atms_rejoin_in_turn_and_connections_survive() {
         undo.run(&nemesis).unwrap();
         let log = cluster.log(&hosts[0]).unwrap();
         assert!(log.contains("was damaged"), "{log}");
+        assert!(!log.contains("is not an ATM"), "{log}");
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     }
     let report = lines.finish(SETTLE_MAX);

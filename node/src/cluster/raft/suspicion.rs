@@ -190,7 +190,8 @@ impl LeaderMonitor {
         let nodes: BTreeMap<u64, Atm> = metrics
             .membership_config
             .nodes()
-            .filter(|(id, _)| **id != self.node.id.0)
+            // While a new member catches up, the log still lists the one that it replaces.
+            .filter(|(_, atm)| atm.name != self.node.local.name)
             .map(|(id, atm)| {
                 let address = self.node.channels.reach(&atm.name, &atm.address);
                 let atm = atm.clone();
