@@ -211,6 +211,8 @@ impl DataDir {
                     let identity = StoredIdentity {
                         joins_only: identity.joins_only,
                         damage: identity.damage,
+                        // A clone whose copy is damaged must not replace the original.
+                        address: identity.address,
                         ..StoredIdentity::new(name, random)
                     };
                     store(path, &identity)?;
@@ -538,11 +540,14 @@ mod tests {
         fs::create_dir(data.log()).unwrap();
         fs::write(data.log().join("0"), "entries").unwrap();
         let first = data.incarnation().to_owned();
+        let address = Some(IpAddr::from([10, 1, 0, 1]));
+        data.set_address(address).unwrap();
         data.note_group().unwrap();
         data.give_up().unwrap();
         drop(data);
         let data = open(dir.path(), "atm1").unwrap();
         assert!(data.joins_only(), "it would found a second group");
+        assert_eq!(data.address(), address, "a clone would ask to join");
         assert_ne!(data.incarnation(), first);
         assert_eq!((data.member(), data.next_start()), (None, 1));
         assert!(!data.log().exists() && dir.path().join("former/log/0").exists());
