@@ -15,6 +15,7 @@ use dataplane::{
 use futures_util::future::BoxFuture;
 use model::state::IfaceEntry;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tonic::transport::{Channel, Endpoint};
 
 use super::Keyring;
@@ -101,7 +102,7 @@ impl Host for Linux {
         let (done, outcome) = oneshot::channel();
         let path = directory.join("disk-probe");
         // The runtime joins its blocking threads at exit, so a hung probe must not run on one.
-        let thread = std::thread::Builder::new().name("disk-probe".to_owned());
+        let thread = thread::Builder::new().name("disk-probe".to_owned());
         let started = thread.spawn(move || {
             let synced = std::fs::File::create(path).and_then(|file| file.sync_all());
             // The send fails only at shutdown.
