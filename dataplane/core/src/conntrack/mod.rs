@@ -376,6 +376,16 @@ impl Connections {
         self.get(id).is_some_and(Connection::is_starting)
     }
 
+    /// Returns whether a record that opens or closes a connection may be in flight.
+    pub(crate) fn is_in_flight(&self, id: u32) -> bool {
+        self.get(id).is_some_and(|entry| {
+            matches!(
+                entry.record,
+                SyncState::Requested | SyncState::CloseRequested
+            )
+        })
+    }
+
     /// Returns whether a connection counts towards its server's load and its client's limit.
     pub(crate) fn is_live(&self, id: u32) -> bool {
         self.get(id).is_some_and(|entry| entry.state.is_live())

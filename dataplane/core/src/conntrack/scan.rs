@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use model::Instant;
 
-use super::entry::{Flow, FlowState};
+use super::entry::{Flow, FlowState, SyncState};
 use super::sequence::Trust;
 use super::wheel::ExpiryQueue;
 use super::{Connections, Offers};
@@ -176,6 +176,10 @@ impl Connections {
             let entry = &mut self.entries[id as usize];
             // Another connection may have taken these ports while this ATM was not active.
             (entry.client_hop, entry.trust) = (None, Trust::None);
+            // The log refuses the batches of earlier epochs (ADR-0002).
+            if entry.record == SyncState::CloseRequested {
+                entry.record = SyncState::Committed;
+            }
             self.set_state(id, FlowState::Inherited, self.scan.ownership_began);
         }
     }

@@ -110,7 +110,9 @@ impl Forwarder {
                 .icmp
                 .send_time_exceeded(&mut self.routing, packet, frame, now, permit);
         }
-        if self.flows.connections.is_starting(id) {
+        if self.flows.connections.is_starting(id)
+            || (segment.kind == SegmentKind::Syn && self.flows.connections.is_in_flight(id))
+        {
             if self.record_reuse(id, was_open, frame, packet, now, permit)? {
                 return Ok(Verdict::Held);
             }

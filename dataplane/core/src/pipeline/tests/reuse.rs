@@ -42,7 +42,7 @@ fn check_held(rig: &mut Rig, first: &Packet, key: ConnectionKey) {
 
 #[test]
 fn a_syn_waits_for_its_own_record_whatever_came_before_it() {
-    for before in [None, Some(FIN | ACK), Some(RST)] {
+    for before in [None, Some(ACK), Some(FIN | ACK), Some(RST)] {
         let mut rig = leaving();
         if let Some(flags) = before {
             assert_eq!(rig.packet(&tcp(1, QUORUM, flags, b"")), Verdict::Transmit);
@@ -51,6 +51,21 @@ fn a_syn_waits_for_its_own_record_whatever_came_before_it() {
         check_held(&mut rig, &tcp(1, QUORUM, SYN, b""), key(1, 1));
         assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
     }
+}
+
+#[test]
+fn a_syn_waits_while_a_revived_connection_is_recorded_again() {
+    let mut rig = leaving();
+    assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
+    rig.commit(&[close(1)]);
+    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
+}
+
+#[test]
+fn a_close_request_ends_with_its_epoch() {
+    let mut rig = leaving();
+    rig.lease(2, at(3_600_000));
+    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Transmit);
 }
 
 #[test]
