@@ -16,7 +16,7 @@ use crate::cluster::peer::identity;
 use crate::cluster::peer::service::missing_programs;
 use crate::cluster::rpc::channels::admin_client;
 use crate::cluster_file::ClusterFile;
-use crate::host::{Host, KeyringError, realtime};
+use crate::host::{Host, KeyringError, Programs, realtime, user};
 use crate::real_server::role;
 use crate::settings::Settings;
 
@@ -29,8 +29,9 @@ impl App {
     ///
     /// # Errors
     /// Fails where [`start`](Self::start) would. It also fails on an invalid clusterserver.conf or
-    /// a missing program, with which a running cluster's hosts start nevertheless.
+    /// a missing or forbidden program, with which a running cluster's hosts start nevertheless.
     pub async fn check(settings: &Settings, host: &dyn Host) -> Result<Vec<String>, Failure> {
+        user::configured_user(settings)?;
         let file = ClusterFile::load(&settings.cluster_config).await?;
         let part = HostRoles::find(settings, host, Ok(file.clone()))?.part;
         let mut roles = Vec::new();
@@ -109,11 +110,11 @@ async fn check_atm(settings: &Settings, file: &ClusterFile, name: &str) -> Resul
     }
     let programs = file.config.programs().into_iter().map(str::to_owned);
     let missing = missing_programs(programs.collect());
-    if missing.is_empty() {
-        Ok(())
-    } else {
-        Err(ExitReason::MissingPrograms(missing))
+    if !missing.is_empty() {
+        return Err(ExitReason::MissingPrograms(missing));
     }
+    let refusal = Programs::new(settings).refusals(&file.config).pop_first();
+    refusal.map_or(Ok(()), |why| Err(ExitReason::NotAllowed(why)))
 }
 
 async fn check_server(

@@ -39,6 +39,8 @@ pub(crate) enum ExitReason {
     NoInterface,
     /// `--check` found that the configuration names these programs, and this host cannot run them.
     MissingPrograms(Vec<String>),
+    /// `--check` found a program or a login file that atmd.toml does not allow.
+    NotAllowed(String),
     /// `--reload` did not put the file into force, for this reason.
     NotReloaded(String),
     DataDir(DataDirError),
@@ -104,6 +106,7 @@ impl ExitReason {
             | Self::NoPart
             | Self::NoInterface
             | Self::MissingPrograms(_)
+            | Self::NotAllowed(_)
             | Self::NotReloaded(_)
             | Self::NothingToRecover(_)
             | Self::OtherAtm(_)
@@ -189,6 +192,7 @@ impl fmt::Display for ExitReason {
                  make them executable",
                 paths.join(", ")
             ),
+            Self::NotAllowed(why) => write!(f, "this host will not use {why}"),
             Self::NotReloaded(why) => write!(f, "not reloaded: {why}"),
             Self::DataDir(error) => with_causes(f, error),
             Self::Store(error) => with_causes(f, error),

@@ -88,7 +88,7 @@ pub(crate) fn drop_root(settings: &Settings) -> Result<(), UserError> {
 }
 
 /// Returns the user that this process must change to, if any.
-fn configured_user(settings: &Settings) -> Result<Option<User>, UserError> {
+pub(crate) fn configured_user(settings: &Settings) -> Result<Option<User>, UserError> {
     if !geteuid().is_root() {
         return Ok(None);
     }

@@ -87,12 +87,15 @@ fn check_fails_where_the_daemon_would() {
     let lab = lab.start().unwrap();
     let (toml, conf) = ("atmd.toml", "clusterserver.conf");
     let notify = "Notify /nonexistent/notify\nServers\n";
+    let shell = "Notify /bin/sh\nServers\n";
     for (host, name, from, to, expected) in [
         ("atm1", toml, "eth0", "ens18", "no interface named ens18"),
         ("serv1", toml, "eth0", "ens18", "no interface named ens18"),
         ("atm1", toml, "interface", "#", "names no interface"),
         ("serv1", toml, "interface", "#", "names no interface"),
         ("atm1", conf, "Servers\n", notify, "/nonexistent/notify"),
+        ("atm1", conf, "Servers\n", shell, "will not use /bin/sh"),
+        ("serv1", toml, "\"root\"", "\"rot\"", "no user rot"),
     ] {
         let path = lab.host(host).unwrap().dir().join(name);
         let text = fs::read_to_string(&path).unwrap();
