@@ -258,6 +258,27 @@ mod tests {
     }
 
     #[test]
+    fn ten_minutes_have_audits_with_and_without_a_hidden_fault() {
+        for seed in 0..20 {
+            let bounds = Bounds {
+                atms: 3,
+                ..bounds(seed)
+            };
+            let schedule = generate(seed, &Family::ALL, &bounds, LENGTH_MS);
+            let faults = schedule.faults();
+            let audits = faults.iter().filter(|(_, fault, from, until)| {
+                fault.kind == Fault::KILL && until - from == AUDIT_HALF_MS
+            });
+            let others_during = |(_, _, from, until): &(_, _, u64, u64)| {
+                let during = |it: &&(_, _, u64, u64)| it.2 < *until && it.3 > from - AUDIT_HALF_MS;
+                faults.iter().filter(during).count() - 1
+            };
+            let others: BTreeSet<usize> = audits.map(others_during).collect();
+            assert_eq!(others, BTreeSet::from([0, 1]), "seed {seed}");
+        }
+    }
+
+    #[test]
     fn there_is_a_calm_after_every_storm_and_at_the_end() {
         for seed in 0..50 {
             let schedule = generate(seed, &Family::ALL, &bounds(seed), LENGTH_MS);
