@@ -133,6 +133,9 @@ struct Writer {
     queue: mpsc::Receiver<Job>,
     /// A job that was dequeued while batching appends, and must run next.
     next: Option<Job>,
+    /// The error of the first failed write. Every later write fails with it, because nobody may
+    /// be waiting for a purge, and a write after a partial one would leave a damaged log.
+    failure: Option<String>,
     shared: Arc<LogShared>,
 }
 
@@ -171,6 +174,7 @@ impl LogStore {
             disk,
             queue,
             next: None,
+            failure: None,
             shared: Arc::clone(&shared),
         };
         let writer = Box::pin(writer.run());
@@ -509,8 +513,13 @@ impl Writer {
 
     /// Writes the changes and syncs them before returning.
     async fn commit(&mut self, changes: Vec<Change>) -> io::Result<()> {
+        if let Some(failure) = &self.failure {
+            return Err(io::Error::other(failure.clone()));
+        }
         let sync = !planted::is(Bug::LogNotSynced);
-        self.disk.commit(changes, sync).await
+        let result = self.disk.commit(changes, sync).await;
+        self.failure = result.as_ref().err().map(ToString::to_string);
+        result
     }
 }
 
