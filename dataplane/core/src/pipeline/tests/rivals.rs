@@ -59,7 +59,11 @@ fn answers(rig: &mut Rig, vip: IpAddr) -> bool {
             neighbour(link, 135, 0, (router, vip), vip, Some(ROUTER))
         }
     };
-    rig.raw(&request) == Verdict::Replied
+    let sent = rig.out.frames.len();
+    let verdict = rig.raw(&request);
+    // The reply is unicast, so the other ATMs do not receive it.
+    rig.out.frames.truncate(sent);
+    verdict == Verdict::Replied
 }
 
 /// Returns true if the recorded frames claim `VIP`.
@@ -94,7 +98,6 @@ fn the_younger_group_yields_the_shared_vips_while_it_hears_the_older() {
             assert!(answers(&mut old, vip) && !answers(&mut young, vip), "{vip}");
         }
         assert!(answers(&mut young, OTHER_VIP.into()));
-        old.out.frames.clear();
         connect(&mut [&mut old, &mut young], 1);
     }
     for (rig, is_yielded) in [(&old, false), (&young, true)] {
