@@ -10,7 +10,6 @@ use dataplane::OffloadMode;
 use model::Prefix;
 use serde::Deserialize;
 
-use crate::host::helper;
 use crate::rules::{Rule, Rules};
 
 /// The path used unless `--config` is given.
@@ -286,18 +285,9 @@ impl Settings {
         })
     }
 
-    /// Reads and validates a settings file.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be read or parsed, or if a value is invalid.
-    pub fn load(path: &Path) -> Result<Self, SettingsError> {
-        let text = helper::read_file(path).and_then(|bytes| io::read_to_string(&bytes[..]));
-        let text = text.map_err(|source| SettingsError::Read {
-            path: path.to_owned(),
-            source,
-        })?;
-        let mut settings: Self = toml::from_str(&text).map_err(|source| SettingsError::Parse {
+    /// Parses and validates the `text` of the settings file at `path`.
+    pub(crate) fn parse(path: &Path, text: &str) -> Result<Self, SettingsError> {
+        let mut settings: Self = toml::from_str(text).map_err(|source| SettingsError::Parse {
             path: path.to_owned(),
             source,
         })?;

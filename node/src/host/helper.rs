@@ -36,7 +36,7 @@ use tokio::task::spawn_blocking;
 
 use super::socket::Socket;
 use super::{Programs, Run};
-use crate::settings::Settings;
+use crate::settings::{Settings, SettingsError};
 
 /// The environment variable that is set if standard input leads to a helper. Both survive the
 /// `exec` with which the daemon restarts itself.
@@ -93,6 +93,22 @@ pub(crate) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     open_file(path)?.read_to_end(&mut bytes)?;
     Ok(bytes)
+}
+
+impl Settings {
+    /// Reads and validates a settings file, through the helper if only root may read it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read or parsed, or if a value is invalid.
+    pub fn load(path: &Path) -> Result<Self, SettingsError> {
+        let text = open_file(path).and_then(io::read_to_string);
+        let text = text.map_err(|source| SettingsError::Read {
+            path: path.to_owned(),
+            source,
+        })?;
+        Self::parse(path, &text)
+    }
 }
 
 /// Binds the admin socket. `path` must be the `admin_socket` setting.

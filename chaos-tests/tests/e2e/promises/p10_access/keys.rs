@@ -509,7 +509,13 @@ fn with_channel_from<T: Send>(
     let port = (cluster.lab().host(atm).unwrap().address(), PEER_PORT);
     let endpoint = Endpoint::from_shared(format!("http://{}:{}", port.0, port.1)).unwrap();
     let connect = || match keys.cloned() {
-        None => endpoint.connect_lazy(),
+        // The caller is root on its host, so it can use a privileged source port.
+        None => endpoint.connect_with_connector_lazy(tower::service_fn(move |_| async move {
+            let socket = tokio::net::TcpSocket::new_v4()?;
+            let bind = |from: &u16| socket.bind(([0; 4], *from).into()).is_ok();
+            (600..1024).find(bind).expect("a free privileged port");
+            socket.connect(port.into()).await.map(TokioIo::new)
+        })),
         Some(keys) => endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
             let keys = keys.clone();
             async move {
