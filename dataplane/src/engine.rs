@@ -599,6 +599,10 @@ impl Opener {
         if let Some(what) = difference(&self.expected, &found.interface) {
             return Err(Reopen::Never(what));
         }
+        // The IPv6 address of a dual-stack interface may come back first.
+        if self.expected.address.is_some() && found.interface.address.is_none() {
+            return Err(Reopen::Later);
+        }
         // Binding to an interface that is down would succeed, but the first poll would fail.
         if !found.link.up {
             return Err(Reopen::Later);
@@ -620,7 +624,7 @@ impl Opener {
 /// IPv6 addresses, MAC address or MTU are harmless and arrive as [`EngineRequest::Link`]. The
 /// prefix length is ignored, because it comes from the forwarding table.
 fn difference(expected: &Interface, found: &Interface) -> Option<String> {
-    let (address, now) = (expected.address, found.address);
+    let (address, now) = (expected.address?, found.address?);
     // Servers accept tunnel packets only from the addresses that this ATM has announced.
     (address != now).then(|| format!("its address was {address} and is {now}"))
 }
@@ -642,7 +646,7 @@ mod tests {
     fn only_a_new_ipv4_address_is_a_fatal_change() {
         let was = Interface {
             mac: MacAddr([2, 0, 0, 0, 0, 1]),
-            address: Ipv4Addr::new(10, 0, 0, 2),
+            address: Some(Ipv4Addr::new(10, 0, 0, 2)),
             prefix_len: 24,
             address6: None,
             link_local: None,
@@ -658,7 +662,7 @@ mod tests {
         };
         assert_eq!(difference(&was, &same), None);
         let other = Interface {
-            address: Ipv4Addr::new(10, 0, 0, 9),
+            address: Some(Ipv4Addr::new(10, 0, 0, 9)),
             ..was.clone()
         };
         assert_eq!(

@@ -91,7 +91,7 @@ impl From<InterfaceError> for StartError {
             InterfaceError::NotPermitted => Self::NotPermitted,
             InterfaceError::Missing { .. }
             | InterfaceError::NotEthernet(_)
-            | InterfaceError::NoIpv4(_)
+            | InterfaceError::NoAddress(_)
             | InterfaceError::NoSuchAddress { .. }
             | InterfaceError::Io { .. } => Self::Interface(error),
         }
@@ -540,7 +540,7 @@ mod tests {
         });
         let interface = Interface {
             mac: MacAddr::ZERO,
-            address: Ipv4Addr::LOCALHOST,
+            address: Some(Ipv4Addr::LOCALHOST),
             prefix_len: 8,
             address6: None,
             link_local: None,

@@ -179,7 +179,7 @@ impl<'a> World<'a> {
             let IpAddr::V4(own) = address else { continue };
             let interfaces = [own, configuration::atm_inside(index)].map(|address| Interface {
                 mac: configuration::atm_mac(index),
-                address,
+                address: Some(address),
                 prefix_len: 24,
                 address6: None,
                 link_local: None,

@@ -213,7 +213,7 @@ impl<'a> Bench<'a> {
         let connections_max = (size + 4 * batch) as usize;
         let interface = Interface {
             mac: ATM,
-            address: ATM4,
+            address: Some(ATM4),
             prefix_len: 24,
             address6: Some(ATM6),
             link_local: Some(ATM6),

@@ -146,10 +146,13 @@ pub(crate) fn solicit<S: Sink>(
 ) -> bool {
     match target {
         IpAddr::V4(target) => {
+            let Some(sender) = interface.address else {
+                return false;
+            };
             let request = Arp {
                 operation: Operation::Request,
                 sender_mac: interface.mac,
-                sender: interface.address,
+                sender,
                 target_mac: MacAddr::ZERO,
                 target,
             };

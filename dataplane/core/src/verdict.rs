@@ -152,7 +152,7 @@ impl DropReason {
             Self::HoldExpired => "its connection's record was not committed in time",
             Self::RecordRefused => "its connection's record was refused",
             Self::NoNeighbour => "the MAC address of the next hop to the server is not known",
-            Self::NoOwnAddress => "the tunnel is over IPv6, and this ATM has no IPv6 address",
+            Self::NoOwnAddress => "this ATM has no address of the tunnel's IP version",
             Self::NotByTunnel => "its server is this very host, which is reached by tunnel only",
             Self::UnknownServer => "its connection's server is not in the forwarding table",
             Self::TtlExpired => "an ICMP error or later fragment whose TTL ran out here",

@@ -136,8 +136,7 @@ impl Replay {
         let next_hop = setup::next_hop(names, &sides, &state);
         let table = ForwardingTable::compile(&state, 1, next_hop, |address| {
             let mut interfaces = sides.iter().map(|side| &side.interface);
-            interfaces
-                .any(|it| address == it.address || Some(address) == it.address6.map(IpAddr::V6))
+            interfaces.any(|it| it.addresses().any(|own| own == address))
         });
         let limits = Limits {
             // Held frames are released before the next frame, so few are ever pending.

@@ -4,7 +4,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use conf::Severity;
@@ -198,7 +198,7 @@ fn side(
     let mac = network.mac(first);
     let mut interface = Interface {
         mac,
-        address: Ipv4Addr::UNSPECIFIED,
+        address: None,
         prefix_len: mask.map_or(PREFIX_LEN, |mask| mask.0),
         address6: None,
         link_local: Some(link_local(mac)),
@@ -222,7 +222,7 @@ fn side(
         }
         let prefix_len = match address {
             IpAddr::V4(v4) => {
-                interface.address = v4;
+                interface.address = Some(v4);
                 interface.prefix_len = prefix_len.unwrap_or(interface.prefix_len);
                 interface.prefix_len
             }

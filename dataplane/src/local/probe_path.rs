@@ -103,7 +103,10 @@ impl ProbePath {
         let ports = ports.collect::<io::Result<Vec<_>>>()?;
         let mut own = ifaces.iter().flat_map(|iface| &iface.addresses);
         let tun = Tun::create(DEVICE)?;
-        network::add_address(DEVICE, HOST4.0.into(), HOST4.1)?;
+        // With any IPv4 address, getaddrinfo(3) would take an IPv6-only host for dual-stack.
+        if own.clone().any(IpAddr::is_ipv4) {
+            network::add_address(DEVICE, HOST4.0.into(), HOST4.1)?;
+        }
         match network::add_address(DEVICE, HOST6.0.into(), HOST6.1) {
             // IPv6 is missing or disabled, and this host does not need it.
             Err(error) if own.all(IpAddr::is_ipv4) => {

@@ -20,10 +20,8 @@ pub enum InterfaceError {
         "interface {0} has no MAC address: packets can only be forwarded on an Ethernet interface"
     )]
     NotEthernet(String),
-    #[error(
-        "interface {0} has no IPv4 address: give it one (ip addr add), it is the source of the tunnel's packets"
-    )]
-    NoIpv4(String),
+    #[error("interface {0} has no IPv4 address and no usable global IPv6 address: see `ip addr`")]
+    NoAddress(String),
     #[error("interface {name} does not have the address {address}")]
     NoSuchAddress { name: String, address: Ipv4Addr },
     #[error(
@@ -60,13 +58,13 @@ pub(crate) struct ResolvedInterface {
     pub(crate) link: Link,
 }
 
-/// Checks that an engine could use the interface `name`. This needs no privileges.
-pub fn check_interface(name: &str) -> Result<(), InterfaceError> {
-    find(name, None).map(drop)
+/// Checks that an engine could use the interface `name`, and returns it. This needs no privileges.
+pub fn check_interface(name: &str) -> Result<Interface, InterfaceError> {
+    find(name, None).map(|found| found.interface)
 }
 
 /// Finds an interface in the calling thread's network namespace. Without `address`, its first IPv4
-/// address is used.
+/// address is used, if it has one.
 pub(crate) fn find(
     name: &str,
     address: Option<Ipv4Addr>,
@@ -89,22 +87,20 @@ pub(crate) fn find(
         };
         Some((v4, found.prefix_len))
     });
-    let first = addresses.clone().next();
-    let first = first.ok_or_else(|| InterfaceError::NoIpv4(name.to_owned()))?;
-    let (address, prefix_len) = match address {
-        None => first,
-        Some(address) => addresses
-            .find(|(have, _)| *have == address)
-            .ok_or_else(|| InterfaceError::NoSuchAddress {
-                name: name.to_owned(),
-                address,
-            })?,
-    };
     let ours6 = network.addresses6(&link, None);
+    if addresses.clone().next().is_none() && ours6.address.is_none() {
+        return Err(InterfaceError::NoAddress(name.to_owned()));
+    }
+    let ours4 = addresses.find(|(have, _)| address.is_none_or(|address| *have == address));
+    if let (Some(address), None) = (address, ours4) {
+        let name = name.to_owned();
+        return Err(InterfaceError::NoSuchAddress { name, address });
+    }
+    let (address, prefix_len) = ours4.unzip();
     let interface = Interface {
         mac,
         address,
-        prefix_len,
+        prefix_len: prefix_len.unwrap_or(32),
         address6: ours6.address,
         link_local: ours6.link_local,
         // Cap the MTU at 65,535 bytes, the maximum length of an IPv4 packet.

@@ -9,6 +9,9 @@
 //! | 16 | the group's [`Rank`] |
 //! | 1 | the number of VIPs, at most [`VIPS_MAX`] |
 //! | 16 each | the VIPs; an IPv4 address is mapped to IPv6 (RFC 4291 §2.5.5.2) |
+//! | 16 | only from an ATM without an IPv4 address: its IPv6 address |
+//!
+//! Such an ATM puts 0.0.0.0 into the ARP packet, which claims no address.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -28,6 +31,8 @@ pub struct Rank(pub [u8; 16]);
 #[derive(Clone, Copy, Debug)]
 pub struct Beacon<'a> {
     pub rank: Rank,
+    /// The sender's IPv6 address, if it has no IPv4 address.
+    pub address6: Option<Ipv6Addr>,
     vips: &'a [[u8; 16]],
 }
 
@@ -37,9 +42,15 @@ impl<'a> Beacon<'a> {
         let rest = packet.get(arp::PACKET_LEN..)?.strip_prefix(&MAGIC)?;
         let (rank, rest) = rest.split_first_chunk()?;
         let (count, rest) = rest.split_first()?;
-        let vips = rest.as_chunks().0.get(..usize::from(*count))?;
-        let rank = Rank(*rank);
-        (vips.len() <= VIPS_MAX).then_some(Self { rank, vips })
+        let addresses: &[[u8; 16]] = rest.as_chunks().0;
+        let (vips, rest) = addresses.split_at_checked(usize::from(*count))?;
+        let (sender, _target) = arp::addresses(packet)?;
+        let address6 = rest.first().filter(|_| sender.is_unspecified());
+        (vips.len() <= VIPS_MAX).then_some(Self {
+            rank: Rank(*rank),
+            address6: address6.copied().map(Ipv6Addr::from),
+            vips,
+        })
     }
 
     pub fn vips(&self) -> impl Iterator<Item = IpAddr> + use<'a> {
@@ -49,7 +60,11 @@ impl<'a> Beacon<'a> {
 }
 
 /// Builds the beacon of the ATM at `mac` and `address`, with the first [`VIPS_MAX`] of `vips`.
-pub fn frame(mac: MacAddr, address: Ipv4Addr, rank: Rank, vips: &[IpAddr]) -> Vec<u8> {
+pub fn frame(mac: MacAddr, address: IpAddr, rank: Rank, vips: &[IpAddr]) -> Vec<u8> {
+    let (address, address6) = match address {
+        IpAddr::V4(v4) => (v4, None),
+        IpAddr::V6(v6) => (Ipv4Addr::UNSPECIFIED, Some(v6.octets())),
+    };
     let announcement = Arp {
         operation: Operation::Reply,
         sender_mac: mac,
@@ -66,5 +81,6 @@ pub fn frame(mac: MacAddr, address: Ipv4Addr, rank: Rank, vips: &[IpAddr]) -> Ve
         IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
         IpAddr::V6(v6) => v6.octets(),
     }));
+    frame.extend(address6.into_iter().flatten());
     frame
 }

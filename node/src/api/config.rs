@@ -1,6 +1,7 @@
 //! Applies and shows versions of the configuration.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use conf::Config;
 use futures_util::future::join_all;
@@ -38,6 +39,7 @@ pub(super) async fn apply_config(
         | ClusterFileError::Unresolved(_)
         | ClusterFileError::Local { .. } => Status::failed_precondition(error.to_string()),
     })?;
+    check_ipv4(node, &file)?;
     let mut warnings: Vec<_> = found.iter().map(convert::warning).collect();
     if Timing::from_pool(&file.config.atm_pool) != node.timing {
         let message =
@@ -197,6 +199,31 @@ async fn risks(node: &Node, before: &[PeerAddr], after: &[PeerAddr]) -> Vec<v1::
         ))
     }));
     found
+}
+
+/// Refuses IPv4 VIPs and servers while an ATM that would have to serve them has only IPv6. That ATM
+/// would not start again.
+fn check_ipv4(node: &Node, file: &ClusterFile) -> Result<(), Status> {
+    let Some(needed_by) = file.first_ipv4() else {
+        return Ok(());
+    };
+    let mut lacking: Vec<String> = file.atms().into_iter().map(|(name, _)| name).collect();
+    lacking.retain(|name| {
+        let own: Vec<IpAddr> = node.read(|state| {
+            let members = state.members().values().filter(|atm| atm.name == *name);
+            let ifaces = members.flat_map(|atm| &atm.ifaces);
+            ifaces.flat_map(|iface| iface.addresses.clone()).collect()
+        });
+        !file.has_witness(name) && !own.is_empty() && own.iter().all(IpAddr::is_ipv6)
+    });
+    if lacking.is_empty() {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "{needed_by} needs IPv4, and there is no IPv4 address on {}: add one there and restart \
+         atmd, or use only IPv6 VIPs and servers",
+        lacking.join(", ")
+    )))
 }
 
 /// Warns about configured programs that are not installed on every ATM.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::{EngineConfig, IfaceConfig, LeaseCell};
-use dataplane_core::Limits;
+use dataplane_core::{Interface, Limits};
 use futures_util::FutureExt;
 use model::command::{Command, Control};
 use tokio::sync::{mpsc, oneshot};
@@ -133,6 +133,12 @@ impl Prepared {
             limits,
         };
         let (engine, events) = host.start_engine(config, Arc::clone(&cell))?;
+        if !file.has_witness(name)
+            && let Err(reason) = check_ipv4(&file, engine.interfaces())
+        {
+            engine.shutdown().await;
+            return Err(reason);
+        }
         let dataplane = Arc::new(Dataplane::new(
             engine,
             settings.interfaces.clone(),
@@ -164,6 +170,13 @@ impl Prepared {
             events,
         })
     }
+}
+
+/// Fails if `file` needs IPv4 and none of `interfaces` has it.
+pub(super) fn check_ipv4(file: &ClusterFile, interfaces: &[Interface]) -> Result<(), ExitReason> {
+    let has_ipv4 = interfaces.iter().any(|iface| iface.address.is_some());
+    let needed_by = file.first_ipv4().filter(|_| !has_ipv4);
+    needed_by.map_or(Ok(()), |needed_by| Err(ExitReason::NoIpv4(needed_by)))
 }
 
 /// Loads this host's certificate and key for one role.

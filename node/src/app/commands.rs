@@ -105,9 +105,11 @@ async fn check_atm(settings: &Settings, file: &ClusterFile, name: &str) -> Resul
     if settings.interfaces.is_empty() {
         return Err(ExitReason::NoInterface);
     }
+    let mut found = Vec::new();
     for interface in &settings.interfaces {
-        dataplane::check_interface(interface).map_err(dataplane::StartError::from)?;
+        found.push(dataplane::check_interface(interface).map_err(dataplane::StartError::from)?);
     }
+    atm_role::check_ipv4(file, &found)?;
     let programs = file.config.programs().into_iter().map(str::to_owned);
     let missing = missing_programs(programs.collect());
     if !missing.is_empty() {

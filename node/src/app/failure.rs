@@ -37,6 +37,8 @@ pub(crate) enum ExitReason {
     NotProbed(io::Error),
     /// The host needs an interface for forwarding, but none is configured.
     NoInterface,
+    /// No interface has an IPv4 address, and the configuration has this IPv4 VIP or server.
+    NoIpv4(IpAddr),
     /// `--check` found that the configuration names these programs, and this host cannot run them.
     MissingPrograms(Vec<String>),
     /// `--check` found a program or a login file that atmd.toml does not allow.
@@ -134,6 +136,8 @@ impl ExitReason {
             Self::ServerRole(error) => error.exit_code(),
             Self::DataDir(_) | Self::Listen(..) | Self::Engine(_) => 69,
             Self::StillServed(..) | Self::NotProbed(..) | Self::NoAddress => 69,
+            // The address may come late, for example by DHCP.
+            Self::NoIpv4(_) => 69,
             Self::Runtime(_) => 71,
             Self::EngineEnded(_) | Self::ServerEnded(_) | Self::ConsensusEnded(_) => 70,
         }
@@ -185,6 +189,11 @@ impl fmt::Display for ExitReason {
             }
             Self::NoInterface => f.write_str(
                 "atmd.toml names no interface: set `interface` to the one towards clients and servers (only a witness needs none)",
+            ),
+            Self::NoIpv4(needed_by) => write!(
+                f,
+                "no interface in atmd.toml has an IPv4 address, which {needed_by} in the \
+                 configuration needs: add one (ip addr add), or use only IPv6 VIPs and servers"
             ),
             Self::MissingPrograms(paths) => write!(
                 f,

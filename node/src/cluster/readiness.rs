@@ -21,6 +21,8 @@ const REFUSED_MAX: usize = 16;
 pub(crate) enum Need {
     /// Neither the configuration nor an operator prevents this ATM from becoming active.
     Permission,
+    /// The interfaces that lead to IPv4 VIPs and servers have an IPv4 address.
+    Ipv4,
     /// The interfaces have a carrier and their addresses, and receive traffic.
     Link,
     /// The packet port is open.
@@ -64,7 +66,13 @@ impl Readiness {
     /// Returns why this ATM could not even vote. Only such a fault matters at a witness or a
     /// disabled ATM.
     pub(crate) fn vote_fault(&self) -> Option<String> {
-        let only_to_serve = [Need::Permission, Need::Link, Need::Port, Need::Servers];
+        let only_to_serve = [
+            Need::Permission,
+            Need::Link,
+            Need::Port,
+            Need::Ipv4,
+            Need::Servers,
+        ];
         let state = self.lock();
         let mut faults = state.faults.iter();
         let found = faults.find(|(need, _)| !only_to_serve.contains(need));

@@ -49,6 +49,8 @@ struct TableInputs {
     logged: (u64, Option<Sizes>),
     /// The VIPs of the last table, each with the interface that announces it.
     announced: Vec<(IpAddr, IfaceId)>,
+    /// An IPv6-only interface, and an IPv4 VIP or server that the last table reaches through it.
+    without_ipv4: Option<(IfaceId, IpAddr)>,
     /// Configured interfaces that this ATM does not use. Each is logged only once.
     unknown_interfaces: BTreeSet<String>,
 }
@@ -113,6 +115,7 @@ impl Dataplane {
             view: None,
             logged: (0, None),
             announced: Vec::new(),
+            without_ipv4: None,
             unknown_interfaces: BTreeSet::new(),
         };
         Self {
@@ -135,12 +138,9 @@ impl Dataplane {
     /// `AtmPool`.
     pub(crate) fn ifaces(&self) -> Vec<IfaceEntry> {
         let all = self.interfaces.iter().zip(self.handle.interfaces());
-        let iface = |(name, iface): (&String, &Interface)| {
-            let own = [Some(iface.address.into()), iface.address6.map(IpAddr::V6)];
-            IfaceEntry {
-                interface: name.clone(),
-                addresses: own.into_iter().flatten().collect(),
-            }
+        let iface = |(name, iface): (&String, &Interface)| IfaceEntry {
+            interface: name.clone(),
+            addresses: iface.addresses().collect(),
         };
         all.map(iface).collect()
     }
@@ -214,10 +214,25 @@ impl Dataplane {
     /// Returns a source address that the engine uses but that is no longer assigned to this host.
     pub(crate) async fn lost_address(&self) -> Option<IpAddr> {
         let inputs = self.inputs.lock().await;
-        let own = &inputs.view.as_ref()?.own;
-        let used = self.handle.interfaces().iter();
-        used.map(|iface| iface.address.into())
-            .find(|used| !own.contains(used))
+        let view = inputs.view.as_ref()?;
+        let mut used = self.handle.interfaces().iter().enumerate();
+        used.find_map(|(at, iface)| {
+            let used = iface.addresses().next()?;
+            // The engine follows changes of the IPv6 address, so any other will do.
+            let seen = view.ifaces.get(at).and_then(|seen| seen.link.ours6.address);
+            let is_kept = match used {
+                IpAddr::V4(_) => view.own.contains(&used),
+                IpAddr::V6(_) => seen.is_some(),
+            };
+            (!is_kept).then_some(used)
+        })
+    }
+
+    /// Returns an IPv6-only interface that the table needs for IPv4, with the VIP or server that
+    /// needs it.
+    pub(crate) async fn without_ipv4(&self) -> Option<(&String, IpAddr)> {
+        let (IfaceId(iface), needed_by) = self.inputs.lock().await.without_ipv4?;
+        Some((self.interfaces.get(usize::from(iface))?, needed_by))
     }
 
     /// Reads the kernel's routes and addresses once. [`follow`](Self::follow) tracks later changes.
@@ -351,6 +366,7 @@ impl Dataplane {
             inputs.announced.push((*vip, iface.unwrap_or_default()));
         }
         table.vip_ifaces.clone_from(&inputs.announced);
+        inputs.without_ipv4 = find_without_ipv4(&table, self.handle.interfaces());
         let sizes = Sizes {
             vips: table.vips.len(),
             services: table.services.len(),
@@ -413,7 +429,13 @@ impl Dataplane {
         };
         for iface in (0..).map(IfaceId).take(self.interfaces.len().max(1)) {
             let ours = |address| self.is_ours(own, address);
-            let is_here = |address| next_hop.lookup(address) == Some(Hop { iface, address });
+            // The kernel may have got an IPv4 address, and its route, after the engine started.
+            let used = self.handle.interfaces().get(usize::from(iface.0));
+            let has_ipv4 = used.is_some_and(|used| used.address.is_some());
+            let is_here = |address: IpAddr| {
+                (has_ipv4 || address.is_ipv6())
+                    && next_hop.lookup(address) == Some(Hop { iface, address })
+            };
             let now = OtherAtms::from_state(state, others.ownership.as_ref(), ours, is_here);
             if others.last_sent.get(&iface) == Some(&now) {
                 continue;
@@ -433,7 +455,7 @@ impl Dataplane {
     /// Returns true if `address` is in `own` or is one of the engine's source addresses.
     fn is_ours(&self, own: &[IpAddr], address: IpAddr) -> bool {
         let mut ifaces = self.handle.interfaces().iter();
-        ifaces.any(|iface| address == IpAddr::V4(iface.address)) || own.contains(&address)
+        ifaces.any(|iface| iface.address.map(IpAddr::V4) == Some(address)) || own.contains(&address)
     }
 }
 
@@ -442,6 +464,20 @@ struct Sizes {
     vips: usize,
     services: usize,
     servers: usize,
+}
+
+/// Finds an IPv4 VIP or server on an interface that has only IPv6. Returns the interface, and the
+/// VIP or server.
+fn find_without_ipv4(table: &ForwardingTable, ifaces: &[Interface]) -> Option<(IfaceId, IpAddr)> {
+    let vips = table.vip_ifaces.iter().map(|(vip, iface)| (*iface, *vip));
+    let servers = table.servers.iter();
+    let servers = servers.filter_map(|server| Some((server.next_hop?.iface, server.address)));
+    vips.chain(servers).find(|(IfaceId(iface), address)| {
+        // The interfaces of a witness have no address at all.
+        let own = ifaces.get(usize::from(*iface));
+        let own = own.and_then(|own| own.addresses().next());
+        address.is_ipv4() && own.is_some_and(|own| own.is_ipv6())
+    })
 }
 
 /// Returns the source addresses that SNAT servers use for outbound connections through this ATM.

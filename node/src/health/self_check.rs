@@ -94,6 +94,10 @@ impl SelfCheck {
         let port = (!self.dataplane.engine().stats().has_port())
             .then(|| "its interface is missing or down".to_owned());
         readiness.set_fault(Need::Port, port);
+        let ipv4 = self.dataplane.without_ipv4().await.map(|(name, by)| {
+            format!("{by} needs IPv4 on {name}: give it an IPv4 address, and restart atmd")
+        });
+        readiness.set_fault(Need::Ipv4, ipv4);
         let hangs = self.node.store.busy_for() > WRITE_MAX;
         readiness.set_fault(Need::Disk, hangs.then(|| DISK_HANGS.to_owned()));
         let slow = self.dataplane.engine().offload_lack().into_iter();

@@ -1,7 +1,7 @@
 //! The [`Host`] of a witness, which votes and stores the log but never handles packets.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -131,7 +131,7 @@ impl Host for WitnessHost {
     ) -> Result<(Handle, SyncEvents), StartError> {
         let interface = Interface {
             mac: MacAddr([0; 6]),
-            address: Ipv4Addr::UNSPECIFIED,
+            address: None,
             prefix_len: 32,
             address6: None,
             link_local: None,
@@ -180,7 +180,7 @@ mod tests {
         let (engine, _events) = host.start_engine(config, Arc::default()).unwrap();
         let open = |port| {
             let key = ConnectionKey {
-                client: Ipv4Addr::LOCALHOST.into(),
+                client: std::net::Ipv4Addr::LOCALHOST.into(),
                 port,
                 service: VirtualServiceId(1),
                 vip_port: 80,

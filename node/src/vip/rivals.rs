@@ -84,7 +84,7 @@ fn notices(rivals: &[Rival]) -> BTreeSet<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{IpAddr, Ipv4Addr};
+    use std::net::IpAddr;
 
     use dataplane::MacAddr;
 
@@ -107,7 +107,7 @@ mod tests {
     fn forged_beacons_neither_flood_the_notices_nor_hide_a_yield() {
         let rival = |vip, host, is_yielded| Rival {
             vip: IpAddr::from([10, 0, 0, vip]),
-            address: Ipv4Addr::new(10, 0, 1, host),
+            address: IpAddr::from([10, 0, 1, host]),
             mac: MacAddr([2, 0, 0, 0, 0, host]),
             is_yielded,
         };

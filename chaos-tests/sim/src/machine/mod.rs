@@ -137,10 +137,10 @@ impl Machine {
 
     /// Returns a static kernel that has only the routes to the directly connected networks.
     fn kernel(&self) -> StaticNetwork {
-        let networks = self
-            .ifaces
-            .each_ref()
-            .map(|(interface, _)| (IpAddr::from(interface.address), interface.prefix_len));
+        let network = |(interface, _): &(Interface, SimPort)| {
+            Some((IpAddr::V4(interface.address?), interface.prefix_len))
+        };
+        let networks: Vec<_> = self.ifaces.iter().filter_map(network).collect();
         StaticNetwork(View {
             ifaces: vec![IfaceView::default(); IFACES],
             routes: Arc::new(RouteTable::connected(&networks)),
@@ -155,8 +155,8 @@ impl Host for Machine {
     }
 
     fn addresses(&self) -> Vec<IpAddr> {
-        let own = |(interface, _): &(Interface, SimPort)| interface.address.into();
-        self.ifaces.iter().map(own).collect()
+        let own = |(interface, _): &(Interface, SimPort)| interface.addresses();
+        self.ifaces.iter().flat_map(own).collect()
     }
 
     fn clock(&self) -> Arc<dyn dataplane::Clock> {

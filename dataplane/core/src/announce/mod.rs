@@ -201,7 +201,7 @@ impl Announcer {
     ) {
         let sender = Sender {
             rank: beacon.rank,
-            address: arp.sender,
+            address: beacon.address6.map_or(IpAddr::V4(arp.sender), IpAddr::V6),
             mac: arp.sender_mac,
         };
         for vip in beacon.vips() {

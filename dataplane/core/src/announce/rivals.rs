@@ -5,7 +5,7 @@
 //! that VIP. A forger therefore has to do what would take the VIP from any other host.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use dataplane_wire::beacon::{self, Rank};
@@ -29,7 +29,7 @@ const DEFEND_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Rival {
     pub vip: IpAddr,
     /// The ATM's own address on the VIP's network, as it states it.
-    pub address: Ipv4Addr,
+    pub address: IpAddr,
     pub mac: MacAddr,
     /// Whether this ATM leaves the VIP to the other group.
     pub is_yielded: bool,
@@ -39,7 +39,7 @@ pub struct Rival {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sender {
     pub(crate) rank: Rank,
-    pub(crate) address: Ipv4Addr,
+    pub(crate) address: IpAddr,
     pub(crate) mac: MacAddr,
 }
 
@@ -104,10 +104,13 @@ impl Rivals {
         };
         self.beacon_due = now + BEACON_INTERVAL;
         for (iface, nic) in ifaces.iter() {
+            let Some(own) = nic.interface.addresses().next() else {
+                continue;
+            };
             let vips = table.vips.iter().copied();
             let vips: Vec<IpAddr> = vips.filter(|vip| table.is_vip_on(iface, *vip)).collect();
             for vips in vips.chunks(beacon::VIPS_MAX) {
-                let frame = beacon::frame(nic.interface.mac, nic.interface.address, rank, vips);
+                let frame = beacon::frame(nic.interface.mac, own, rank, vips);
                 permit.transmit(iface, &frame, &[]);
             }
         }

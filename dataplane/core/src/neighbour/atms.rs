@@ -235,7 +235,7 @@ mod tests {
         let mut atms = atms(None, false);
         let interface = Interface {
             mac: mac(7),
-            address: [10, 0, 0, 7].into(),
+            address: Some([10, 0, 0, 7].into()),
             prefix_len: 24,
             address6: None,
             link_local: None,

@@ -74,7 +74,7 @@ impl Nic {
 
     pub(crate) fn has(&self, address: IpAddr) -> bool {
         match address {
-            IpAddr::V4(v4) => v4 == self.interface.address,
+            IpAddr::V4(v4) => Some(v4) == self.interface.address,
             IpAddr::V6(v6) => Some(v6) == self.interface.address6,
         }
     }

@@ -297,7 +297,10 @@ impl Routing {
     /// Returns whether this ATM may send neighbour requests. It may not if one of its own addresses
     /// is also a VIP, because an ARP request from that address would claim the VIP.
     pub(crate) fn may_solicit(&self) -> bool {
-        let mut ours = self.ifaces.iter().map(|(_, nic)| nic.interface.address);
+        let mut ours = self
+            .ifaces
+            .iter()
+            .filter_map(|(_, nic)| nic.interface.address);
         !ours.any(|address| self.table.is_vip(address.into()))
     }
 
@@ -378,7 +381,7 @@ impl Routing {
 fn tunnel(server: &CompiledServer, interface: &Interface) -> Result<Option<Tunnel>, DropReason> {
     Ok(match (server.method, server.address) {
         (ForwardingMethod::Tunnel, IpAddr::V4(destination)) => Some(Tunnel::V4 {
-            source: interface.address,
+            source: interface.address.ok_or(DropReason::NoOwnAddress)?,
             destination,
         }),
         (ForwardingMethod::Tunnel, IpAddr::V6(destination)) => Some(Tunnel::V6 {

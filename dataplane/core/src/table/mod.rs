@@ -21,9 +21,10 @@ use crate::{Hop, IfaceId, MacAddr};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interface {
     pub mac: MacAddr,
-    /// The source address of ARP requests and of IPv4 tunnel headers.
-    pub address: Ipv4Addr,
-    /// The prefix length of the connected network, 0..=32.
+    /// The source address of ARP requests and of IPv4 tunnel headers. `None` on an IPv6-only
+    /// network.
+    pub address: Option<Ipv4Addr>,
+    /// The prefix length of the connected IPv4 network, 0..=32.
     pub prefix_len: u8,
     /// The global IPv6 address, if any. It is the source of IPv6 tunnel headers.
     pub address6: Option<Ipv6Addr>,
@@ -34,13 +35,19 @@ pub struct Interface {
 }
 
 impl Interface {
+    /// Returns the IPv4 address and then the global IPv6 address, as far as the interface has them.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        let (v4, v6) = (self.address.map(IpAddr::V4), self.address6.map(IpAddr::V6));
+        v4.into_iter().chain(v6)
+    }
+
     /// Returns whether an address is on the connected network. IPv6 networks are assumed to be /64.
     pub(crate) fn is_near(&self, address: IpAddr) -> bool {
         match address {
-            IpAddr::V4(v4) => {
-                let differs = v4.to_bits() ^ self.address.to_bits();
+            IpAddr::V4(v4) => self.address.is_some_and(|own| {
+                let differs = v4.to_bits() ^ own.to_bits();
                 differs.leading_zeros() >= self.prefix_len.into()
-            }
+            }),
             IpAddr::V6(v6) => self
                 .address6
                 .is_some_and(|own| own.octets()[..8] == v6.octets()[..8]),

@@ -40,7 +40,7 @@ pub(super) fn backup() -> Rig {
     let mut rig = Rig::with(ForwardingTable::default(), 10, 100);
     rig.forwarder.add_iface(Interface {
         mac: ATM_BEHIND,
-        address: ATM_ADDRESS_BEHIND,
+        address: Some(ATM_ADDRESS_BEHIND),
         mtu: NARROW,
         ..interface()
     });

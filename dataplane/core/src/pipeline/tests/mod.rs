@@ -90,7 +90,7 @@ fn at(ms: u64) -> Instant {
 fn interface() -> Interface {
     Interface {
         mac: ATM,
-        address: ATM_ADDRESS,
+        address: Some(ATM_ADDRESS),
         prefix_len: 24,
         address6: None,
         link_local: None,

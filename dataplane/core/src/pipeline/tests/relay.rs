@@ -239,7 +239,7 @@ fn disagreeing_atms_make_no_loop() {
         for me in 0..3 {
             let interface = Interface {
                 mac: MACS[me],
-                address: ADDRESSES[me],
+                address: Some(ADDRESSES[me]),
                 ..interface()
             };
             let limits = Limits { pending_max: 1 };

@@ -73,7 +73,12 @@ fn has_claimed(rig: &Rig) -> bool {
 }
 
 fn beacon_of(rank: u8) -> Vec<u8> {
-    beacon::frame(OTHER_ATM, OTHER_ADDRESS, Rank([rank; 16]), &[VIP.into()])
+    beacon::frame(
+        OTHER_ATM,
+        OTHER_ADDRESS.into(),
+        Rank([rank; 16]),
+        &[VIP.into()],
+    )
 }
 
 fn claim(mac: MacAddr) -> Vec<u8> {
@@ -162,6 +167,35 @@ fn only_a_lower_rank_that_also_claims_the_vip_makes_a_group_yield() {
         }
         assert_eq!(answers(&mut rig, VIP.into()), expected, "{what}");
     }
+}
+
+#[test]
+fn an_atm_without_ipv4_names_itself_in_beacons_and_sends_no_arp_request() {
+    let own = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x20);
+    let interface = Interface {
+        mac: OTHER_ATM,
+        address: None,
+        address6: Some(own),
+        ..interface()
+    };
+    let mut old = Rig::with(ForwardingTable::default(), 1, 1);
+    old.forwarder = Forwarder::new(interface, Limits { pending_max: 1 }, &SEED);
+    let table = ForwardingTable {
+        vips: vec![VIP6.into()],
+        ..table()
+    };
+    old.forwarder.install(table, old.now);
+    old.forwarder.set_rank(Rank([1; 16]));
+    old.lease(1, at(3_600_000));
+    old.sleep(SECOND);
+    // The table's servers have IPv4 addresses. A request from 0.0.0.0 would be a probe for them.
+    let is_request = |frame: &Vec<u8>| frame[12..14] == [8, 6] && frame[20..22] == [0, 1];
+    assert!(!old.out.frames.iter().any(is_request));
+
+    let mut young = group(2, ATM, &[VIP6.into()]);
+    connect(&mut [&mut old, &mut young], 4);
+    assert!(!answers(&mut young, VIP6.into()));
+    assert_eq!(young.forwarder.rivals()[0].address, own);
 }
 
 #[test]
