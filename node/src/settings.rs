@@ -42,7 +42,8 @@ pub struct Settings {
     /// Whether established flows are offloaded to the BPF fast path.
     #[serde(default, with = "OffloadModeDef")]
     pub offload: OffloadMode,
-    /// The listen address for the other ATMs. All ATMs must use the same port.
+    /// The listen address for the other ATMs. All ATMs must use the same port. `[::]` stands for
+    /// all addresses of both IP versions.
     #[serde(default = "default_peer_listen")]
     pub peer_listen: SocketAddr,
     /// The listen address for /metrics, /livez and /readyz.
@@ -224,7 +225,7 @@ fn default_data_dir() -> PathBuf {
 }
 
 fn default_peer_listen() -> SocketAddr {
-    SocketAddr::from(([0, 0, 0, 0], 7410))
+    SocketAddr::from((std::net::Ipv6Addr::UNSPECIFIED, 7410))
 }
 
 fn default_key() -> PathBuf {
@@ -344,7 +345,7 @@ mod tests {
         let settings = load("interface = \"eth0\"").unwrap();
         assert_eq!(settings.interfaces, ["eth0"]);
         assert_eq!(settings.port, PortSetting::Ring);
-        assert_eq!(settings.peer_listen.to_string(), "0.0.0.0:7410");
+        assert_eq!(settings.peer_listen.to_string(), "[::]:7410");
         assert_eq!((settings.realtime, settings.lock_memory), (None, false));
     }
 

@@ -84,7 +84,7 @@ impl Prepared {
             .filter_map(|server| file.address(&server.host))
             .collect();
         let keyring = atm_keyring(settings, name, &file).await?;
-        let address = settings.peer_listen;
+        let address = peer_listen(settings, &file, name)?;
         let peers = host
             .listen(address, &settings.access, &keyring, [&atms, &servers])
             .await;
@@ -169,6 +169,24 @@ impl Prepared {
             data,
             events,
         })
+    }
+}
+
+/// Returns `peer_listen`. Fails if it lacks the IP version at which the others call the ATM `name`.
+pub(super) fn peer_listen(
+    settings: &Settings,
+    file: &ClusterFile,
+    name: &str,
+) -> Result<SocketAddr, ExitReason> {
+    let listen = settings.peer_listen;
+    let own = file.atms().into_iter().find(|(atm, _)| atm == name);
+    match own {
+        Some((_, own))
+            if own.is_ipv4() != listen.is_ipv4() && listen.ip() != Ipv6Addr::UNSPECIFIED =>
+        {
+            Err(ExitReason::ListenVersion(listen, own))
+        }
+        Some(_) | None => Ok(listen),
     }
 }
 

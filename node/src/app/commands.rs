@@ -1,7 +1,6 @@
 //! The options of `atmd` that do not start the daemon: `--check` and `--reload`.
 
 use std::io;
-use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use crate::cluster::peer::identity;
 use crate::cluster::peer::service::missing_programs;
 use crate::cluster::rpc::channels::admin_client;
 use crate::cluster_file::ClusterFile;
-use crate::host::{Host, KeyringError, Programs, realtime, user};
+use crate::host::{Host, KeyringError, Programs, listener, realtime, user};
 use crate::real_server::role;
 use crate::settings::Settings;
 
@@ -92,8 +91,8 @@ impl App {
 async fn check_atm(settings: &Settings, file: &ClusterFile, name: &str) -> Result<(), ExitReason> {
     atm_role::atm_keyring(settings, name, file).await?;
     identity::check_owner(&settings.data_dir, name)?;
-    let address = settings.peer_listen;
-    match TcpListener::bind(address) {
+    let address = atm_role::peer_listen(settings, file, name)?;
+    match listener::bind(address) {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse || !is_running(settings) => {
             return Err(ExitReason::Listen(address.to_string(), error));
         }

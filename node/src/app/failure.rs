@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use crate::cluster::peer::bootstrap::BootstrapError;
 use crate::cluster::peer::identity::DataDirError;
@@ -50,6 +50,8 @@ pub(crate) enum ExitReason {
     Snapshot(SnapshotError),
     /// A listening address is in use or is not local.
     Listen(String, io::Error),
+    /// `peer_listen` is of another IP version than this ATM's address in `AtmPool`.
+    ListenVersion(SocketAddr, IpAddr),
     Key(KeyringError),
     Engine(dataplane::StartError),
     Bootstrap(BootstrapError),
@@ -107,6 +109,7 @@ impl ExitReason {
             | Self::ClusterFile(_)
             | Self::NoPart
             | Self::NoInterface
+            | Self::ListenVersion(..)
             | Self::MissingPrograms(_)
             | Self::NotAllowed(_)
             | Self::NotReloaded(_)
@@ -209,6 +212,11 @@ impl fmt::Display for ExitReason {
             Self::Listen(address, error) => write!(
                 f,
                 "cannot listen on {address}: {error}; stop what uses it, or change peer_listen or admin_socket in atmd.toml"
+            ),
+            Self::ListenVersion(listen, own) => write!(
+                f,
+                "peer_listen in atmd.toml is {listen}, but the other hosts call this ATM at {own}: \
+                 write that address, or [::] for all addresses"
             ),
             Self::Key(error) => with_causes(f, error),
             Self::Engine(error) => with_causes(f, error),

@@ -68,7 +68,7 @@ impl Host for Linux {
     ) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
             let listener: Box<dyn Listener> =
-                Box::new(PeerListener::open(address, rules, keyring, known).await?);
+                Box::new(PeerListener::open(address, rules, keyring, known)?);
             Ok(listener)
         })
     }
@@ -87,9 +87,7 @@ impl Host for Linux {
     }
 
     fn listen_web(&self, address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
-        let listener = std::net::TcpListener::bind(address)?;
-        listener.set_nonblocking(true)?;
-        listener.try_into()
+        super::listener::bind(address)
     }
 
     fn disk_usage(&self, directory: &Path) -> Option<(u64, u64)> {

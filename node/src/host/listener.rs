@@ -12,14 +12,16 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::future::pending;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
 use futures_util::stream;
-use tokio::net::{TcpListener, TcpStream};
+use rustix::io::Errno;
+use rustix::net::sockopt::set_ipv6_v6only;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -66,6 +68,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The minimum interval between log messages about refused connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The length of the accept queue: enough for a thousand server agents that reconnect at once.
+const BACKLOG: u32 = 1024;
+
 static REFUSED: AtomicU64 = AtomicU64::new(0);
 
 /// Returns the number of connections refused since startup, for example by a limit or by the
@@ -76,6 +81,30 @@ pub(crate) fn refused() -> u64 {
 
 pub(crate) fn count_refusal() {
     REFUSED.fetch_add(1, Ordering::Relaxed);
+}
+
+/// Opens a TCP listener. `[::]` accepts both IP versions regardless of `net.ipv6.bindv6only`, and
+/// only IPv4 on a kernel without IPv6.
+pub(crate) fn bind(mut address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => match TcpSocket::new_v6() {
+            Err(error)
+                if address.ip().is_unspecified()
+                    && Errno::from_io_error(&error) == Some(Errno::AFNOSUPPORT) =>
+            {
+                address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+                TcpSocket::new_v4()?
+            }
+            socket => socket?,
+        },
+    };
+    if address.is_ipv6() {
+        set_ipv6_v6only(&socket, false)?;
+    }
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 type AcceptedConnection = RpcConnection<Box<dyn Stream>>;
@@ -123,7 +152,7 @@ enum ClientClass {
 }
 
 impl PeerListener {
-    pub(super) async fn open(
+    pub(super) fn open(
         address: SocketAddr,
         rules: &Rules,
         keyring: &Keyring,
@@ -133,7 +162,7 @@ impl PeerListener {
         let slots = Arc::new(Slots::new(all_max, atms));
         servers.iter().for_each(|server| slots.remember(*server));
         Ok(Self {
-            listener: TcpListener::bind(address).await?,
+            listener: bind(address)?,
             address,
             rules: rules.clone(),
             keyring: keyring.clone(),
@@ -427,9 +456,7 @@ mod tests {
     async fn silent_connections_do_not_lock_the_daemon_of_their_host_out() {
         let here = SocketAddr::from(([127, 0, 0, 1], 0));
         let (rules, keyring) = (Rules::default(), Keyring::default());
-        let mut acceptor = PeerListener::open(here, &rules, &keyring, [&[], &[here.ip()]])
-            .await
-            .unwrap();
+        let mut acceptor = PeerListener::open(here, &rules, &keyring, [&[], &[here.ip()]]).unwrap();
         let address = acceptor.listener.local_addr().unwrap();
         let mut all = Vec::new();
         let callers = async {
@@ -449,9 +476,7 @@ mod tests {
     async fn only_who_is_admitted_may_say_much_and_stay() {
         let here = ([127, 0, 0, 1], 0).into();
         let (rules, keyring) = (Rules::default(), Keyring::default());
-        let mut acceptor = PeerListener::open(here, &rules, &keyring, [&[], &[]])
-            .await
-            .unwrap();
+        let mut acceptor = PeerListener::open(here, &rules, &keyring, [&[], &[]]).unwrap();
         let address = acceptor.listener.local_addr().unwrap();
         let mut bytes = [b'P'; PROBATION_BYTES];
         for is_admitted in [true, false] {

@@ -68,6 +68,7 @@ impl Machine {
         std::fs::write(directory.join("clusterserver.conf"), configuration)?;
         let settings = format!(
             "name = {name:?}\ninterfaces = [\"sim0\", \"sim1\"]\n\
+             peer_listen = \"0.0.0.0:7410\"\n\
              cluster_config = {:?}\ndata_dir = {:?}\nkey = {:?}\n",
             directory.join("clusterserver.conf"),
             directory.join("data"),
