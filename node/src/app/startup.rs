@@ -155,6 +155,7 @@ impl Startup {
     fn new(shared: Resources, data: &DataDir, stop: CancellationToken) -> Self {
         let atms = peer_addrs_of(shared.file.atms(), shared.settings.peer_listen.port());
         let channels = Channels::new(Arc::clone(&shared.host), shared.keyring.clone());
+        let channels = channels.for_atm(&shared.name);
         channels.set_addresses(atms.iter().cloned());
         let peers = Peers::new(channels.clone());
         peers.set(atms.iter().filter(|atm| atm.name != shared.name).cloned());

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
+use dataplane::network;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
@@ -44,6 +45,11 @@ async fn open(uri: &Uri, from: Option<IpAddr>, keyring: &Keyring) -> io::Result<
         .authority()
         .ok_or_else(|| io::Error::other("an endpoint has a host"))?;
     let to: SocketAddr = to.as_str().parse().map_err(io::Error::other)?;
+    // The configuration may list a new address before this host has it.
+    let from = from.filter(|from| match from {
+        IpAddr::V4(_) => true,
+        IpAddr::V6(v6) => network::is_local(*v6),
+    });
     let Some(keys) = keyring.now() else {
         return Ok(Box::new(connect_privileged(from, to).await?));
     };

@@ -2,7 +2,7 @@
 //! defined in one place.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -44,6 +44,8 @@ pub(crate) struct Channels {
     host: Arc<dyn Host>,
     keyring: Keyring,
     atms: Arc<Mutex<BTreeMap<String, KnownAddresses>>>,
+    /// This host's name in `AtmPool`, if the channels belong to an ATM.
+    own: Option<String>,
 }
 
 /// The possible addresses of one ATM. The configuration often lists a new address before the ATM
@@ -63,7 +65,14 @@ impl Channels {
             host,
             keyring,
             atms,
+            own: None,
         }
+    }
+
+    /// Makes these the channels of the ATM `name`.
+    pub(crate) fn for_atm(self, name: &str) -> Self {
+        let own = Some(name.to_owned());
+        Self { own, ..self }
     }
 
     pub(crate) const fn keyring(&self) -> &Keyring {
@@ -130,7 +139,15 @@ impl Channels {
     /// Creates a channel to another ATM's Peer port. It connects on first use and reconnects after
     /// a failure.
     pub(crate) fn to_peer(&self, address: &str) -> Result<Channel, tonic::transport::Error> {
-        self.to(address, None, CONNECT_TIMEOUT, KEEPALIVE)
+        self.to(address, self.source6(address), CONNECT_TIMEOUT, KEEPALIVE)
+    }
+
+    /// Returns this ATM's configured address if both it and `to` are IPv6. The other ATMs know it
+    /// by that address, and the kernel may prefer an autoconfigured or temporary one (RFC 6724 §5).
+    fn source6(&self, to: &str) -> Option<IpAddr> {
+        let own: SocketAddr = self.find(self.own.as_ref()?, "").parse().ok()?;
+        let to: SocketAddr = to.parse().ok()?;
+        (own.is_ipv6() && to.is_ipv6()).then_some(own.ip())
     }
 
     /// Creates a channel from a server agent to an ATM's Peer port.
