@@ -272,7 +272,7 @@ async fn resolve(config: &Config) -> Result<BTreeMap<String, IpAddr>, ClusterFil
 }
 
 /// Picks one address for each name. Prefers an address on another ATM's subnet, then IPv4 over
-/// IPv6.
+/// IPv6, unless the ATMs have only IPv6 addresses.
 fn choose(
     config: &Config,
     found: &[(&str, Vec<IpAddr>)],
@@ -298,6 +298,7 @@ fn choose(
         let reachable = addresses.iter().filter(|address| is_reachable(**address));
         near.extend(reachable.map(|address| (atm.host.name(), network(address))));
     }
+    let has_ipv4 = near.iter().any(|(_, network)| network.is_some());
     let mut hosts = BTreeMap::new();
     for (name, addresses) in found {
         let is_near = |address| {
@@ -306,8 +307,8 @@ fn choose(
             network.is_some() && others.any(|(_, near)| *near == network)
         };
         let reachable = addresses.iter().filter(|address| is_reachable(**address));
-        let best =
-            reachable.min_by_key(|address| (!is_near(address), address.is_ipv6(), **address));
+        let best = reachable
+            .min_by_key(|address| (!is_near(address), address.is_ipv4() != has_ipv4, **address));
         let Some(best) = best else {
             return Err(ClusterFileError::Local {
                 name: (*name).to_owned(),
@@ -363,6 +364,18 @@ mod tests {
             "{refused}"
         );
         assert!(matches!(chosen(&[]), Err(ClusterFileError::Unresolved(_))));
+    }
+
+    #[test]
+    fn a_name_is_its_ipv6_address_if_the_atms_have_only_ipv6() {
+        let text = FILE.replace("far 10.1.0.11", "far far.my.org");
+        let both: [IpAddr; 2] = ["10.1.0.11", "fd00::11"].map(|address| address.parse().unwrap());
+        for (atms, expected) in [("AddAtm 10.1.0.", both[0]), ("AddAtm fd00::", both[1])] {
+            let text = text.replace("AddAtm 10.1.0.", atms);
+            let config = conf::check("test", &text).config.unwrap();
+            let hosts = choose(&config, &[("far.my.org", both.to_vec())]).unwrap();
+            assert_eq!(hosts["far.my.org"], expected);
+        }
     }
 
     #[tokio::test]
