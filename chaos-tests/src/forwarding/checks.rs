@@ -261,7 +261,7 @@ fn overhead(rig: &Rig) -> u16 {
     match (rig.scenario().has(Method::Tunnel), rig.scenario().family) {
         (false, _) => 0,
         (true, Family::V4) => 20,
-        (true, Family::V6) => 40,
+        (true, Family::V6 | Family::V6Only) => 40,
     }
 }
 

@@ -46,7 +46,7 @@ pub fn configuration(scenario: &Scenario) -> String {
         let [v4, v6] = PRIVATE.prefixes();
         let subnet = match family {
             Family::V4 => v4,
-            Family::V6 => v6,
+            Family::V6 | Family::V6Only => v6,
         };
         let _ = write!(text, "NAT\n Subnet {subnet}\n Gateway {gateway}\n");
         if scenario.path == Path::TwoNetworks {
@@ -91,8 +91,12 @@ pub fn configuration(scenario: &Scenario) -> String {
         text.push('\n');
     }
     text += "EndServerPool\nAtmPool ATMs\n";
+    let peers = match family {
+        Family::V4 | Family::V6 => Family::V4,
+        Family::V6Only => family,
+    };
     for atm in 1..=3 {
-        let _ = writeln!(text, " AddAtm {}", CLUSTER.host(atm));
+        let _ = writeln!(text, " AddAtm {}", address(peers, CLUSTER.host(atm)));
     }
     // No datagram may be lost, so the lease has to outlast the pauses of a busy machine.
     let timeout = CONNECTION_TIMEOUT.as_secs();
@@ -125,6 +129,6 @@ fn server_network(scenario: &Scenario, method: Method) -> Network {
 fn address(family: Family, v4: Ipv4Addr) -> IpAddr {
     match family {
         Family::V4 => v4.into(),
-        Family::V6 => twin(v4).into(),
+        Family::V6 | Family::V6Only => twin(v4).into(),
     }
 }

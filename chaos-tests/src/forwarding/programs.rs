@@ -81,7 +81,9 @@ fn served_addresses(
     match (method, scenario.family) {
         (Method::Tunnel | Method::Direct, _) => vips.to_vec(),
         (Method::Nat | Method::NatSource, Family::V4) => vec![host.address().into()],
-        (Method::Nat | Method::NatSource, Family::V6) => vec![host.address6().into()],
+        (Method::Nat | Method::NatSource, Family::V6 | Family::V6Only) => {
+            vec![host.address6().into()]
+        }
     }
 }
 

@@ -51,6 +51,15 @@ impl Rig {
 
     /// Starts `scenario` in a lab with the settings of `builder`.
     pub fn start_with(builder: Builder, scenario: &Scenario) -> Result<Self, RigError> {
+        Self::start_prepared(builder, scenario, |_| Ok(()))
+    }
+
+    /// As [`Self::start_with`], after `prepare` has changed the hosts.
+    pub fn start_prepared(
+        builder: Builder,
+        scenario: &Scenario,
+        prepare: impl FnOnce(&Lab) -> Result<(), LabError>,
+    ) -> Result<Self, RigError> {
         let builder = builder.conf(configuration(scenario));
         let builder = match scenario.path {
             Path::Flat => builder,
@@ -58,7 +67,7 @@ impl Rig {
             Path::ServerRouter => builder.servers_behind_router(None),
             Path::TwoNetworks => builder.networks(2),
         };
-        let cluster = Cluster::start_with(builder)?;
+        let cluster = Cluster::start_prepared(builder, prepare)?;
         Ok(Self {
             _programs: Programs::start(scenario, &cluster)?,
             cluster,

@@ -24,6 +24,8 @@ pub enum Method {
 pub enum Family {
     V4,
     V6,
+    /// IPv6, also between the ATMs. With IPv6 VIPs, no host has an IPv4 address.
+    V6Only,
 }
 
 /// Virtual addresses.
@@ -57,7 +59,7 @@ pub struct Scenario {
     pub path: Path,
 }
 
-use Family::{V4, V6};
+use Family::{V4, V6, V6Only};
 use Method::{Direct, Nat, NatSource, Tunnel};
 use Path::{ClientRouter, Flat, ServerRouter, TwoNetworks};
 
@@ -105,7 +107,7 @@ const fn row(servers: &'static [Method], vips: Vips, family: Family, path: Path)
 impl Scenario {
     /// Returns whether the scenario uses IPv6.
     pub fn has_ipv6(&self) -> bool {
-        self.family == V6 || self.vips != Vips::V4
+        self.family != V4 || self.vips != Vips::V4
     }
 
     /// Returns whether any server uses `method`.
@@ -127,7 +129,8 @@ impl fmt::Display for Scenario {
         match (self.vips, self.family) {
             (Vips::V4, V4) | (Vips::V6, V6) => {}
             (Vips::V6 | Vips::Both, V4) => write!(f, " to IPv4 servers")?,
-            (Vips::V4 | Vips::Both, V6) => write!(f, " to IPv6 servers")?,
+            (Vips::V6, V6Only) => write!(f, " only")?,
+            (Vips::V4 | Vips::Both, V6 | V6Only) => write!(f, " to IPv6 servers")?,
         }
         match self.path {
             Flat => Ok(()),

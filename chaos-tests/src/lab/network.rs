@@ -170,7 +170,9 @@ fn host_settings(host: &HostRecord, ipv6: bool, observes: bool) -> String {
         let _ = writeln!(batch, "link set {interface} up");
     }
     let mut address = |interface: &str, address: Ipv4Addr| {
-        let _ = writeln!(batch, "addr add {address}/{PREFIX_LENGTH} dev {interface}");
+        if !host.place.ipv6_only {
+            let _ = writeln!(batch, "addr add {address}/{PREFIX_LENGTH} dev {interface}");
+        }
         if ipv6 {
             let twin = twin(address);
             let _ = writeln!(
@@ -192,7 +194,9 @@ fn host_settings(host: &HostRecord, ipv6: bool, observes: bool) -> String {
             None => ["default", "default"].map(str::to_owned),
         };
         let [v4, v6] = to;
-        let _ = writeln!(batch, "route add {v4} via {}", route.via);
+        if !host.place.ipv6_only {
+            let _ = writeln!(batch, "route add {v4} via {}", route.via);
+        }
         if ipv6 {
             let _ = writeln!(batch, "route add {v6} via {}", twin(route.via));
         }

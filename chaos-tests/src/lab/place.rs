@@ -4,7 +4,7 @@
 //! Invariant: a host's IPv6 addresses are the twins of its IPv4 addresses, so one layout serves
 //! both versions.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -99,9 +99,20 @@ pub struct Place {
     /// The largest packet that a router forwards, in bytes. Larger ones get an ICMP error. `None`
     /// sets no extra limit.
     pub path_mtu: Option<u16>,
+    /// Whether the host has only the IPv6 twins of its addresses and routes.
+    pub ipv6_only: bool,
 }
 
 impl Place {
+    /// Returns `address` if the host has IPv4, and otherwise its twin.
+    pub(crate) fn assigned(&self, address: Ipv4Addr) -> IpAddr {
+        if self.ipv6_only {
+            twin(address).into()
+        } else {
+            address.into()
+        }
+    }
+
     /// Returns the name and segment of each interface.
     pub(crate) fn interfaces(&self) -> impl Iterator<Item = (String, Segment)> {
         let others = self.others.iter().map(|(segment, _)| *segment);

@@ -122,7 +122,8 @@ impl Plan {
     /// also an ATM.
     ///
     /// A server in the network of the NAT `Gateway` uses it as its only route. If there is a server
-    /// router, servers outside the ATMs' network go behind it.
+    /// router, servers outside the ATMs' network go behind it. If all ATMs, servers and VIPs are
+    /// written as IPv6 addresses, no host gets an IPv4 address.
     pub fn within(config: &Config, surroundings: &Surroundings) -> Result<Self, PlanError> {
         let mut addresses = Addresses::of_literals(config, surroundings)?;
         let mut plan = Self {
@@ -173,6 +174,13 @@ impl Plan {
         }
         plan.add_routers(&addresses, surroundings)?;
         plan.give_places(&addresses, surroundings)?;
+        let atms = config.atm_pool.atms.iter().map(|atm| &atm.host);
+        let mut written = atms.chain(config.servers.iter().map(|server| &server.host));
+        let ipv6_only = plan.vips.is_empty()
+            && written.all(|host| matches!(host, HostAddr::Address(IpAddr::V6(_))));
+        for host in &mut plan.hosts {
+            host.place.ipv6_only = ipv6_only;
+        }
         Ok(plan)
     }
 
@@ -313,6 +321,7 @@ impl Plan {
             .first()
             .map_or(DEFAULT_NETWORK, |a| Network::containing(*a));
         let routes = self.hosts.first().map(|host| host.place.routes.clone());
+        let ipv6_only = self.hosts.iter().any(|host| host.place.ipv6_only);
         let address = (first..=254)
             .map(|host| network.host(host))
             .find(|address| !taken.contains(address))
@@ -320,6 +329,7 @@ impl Plan {
         self.add(name.to_owned(), address, None, false)?;
         if let Some(added) = self.hosts.last_mut() {
             added.place.routes = routes.unwrap_or_default();
+            added.place.ipv6_only = ipv6_only;
         }
         Ok(())
     }
@@ -367,10 +377,12 @@ impl Plan {
     pub fn hosts_file(&self) -> String {
         let mut text = String::from("127.0.0.1 localhost\n");
         for host in &self.hosts {
-            let _ = writeln!(text, "{} {}", host.address, host.name);
+            let _ = writeln!(text, "{} {}", host.place.assigned(host.address), host.name);
         }
         for (name, address) in &self.names {
             if !self.hosts.iter().any(|h| h.name == *name) {
+                let owner = self.hosts.iter().find(|h| h.address == *address);
+                let address = owner.map_or(IpAddr::V4(*address), |h| h.place.assigned(*address));
                 let _ = writeln!(text, "{address} {name}");
             }
         }
@@ -392,13 +404,18 @@ pub fn atmd_toml(
         [only] => format!("interface = {only:?}"),
         several => format!("interfaces = {several:?}"),
     };
+    // An ATM with an IPv6 address keeps the default, which is all addresses.
+    let listen = match written.parse() {
+        Ok(IpAddr::V6(_)) => String::new(),
+        Ok(IpAddr::V4(_)) | Err(_) => format!("peer_listen = \"{address}:{PEER_PORT}\"\n"),
+    };
     format!(
         "name = {written:?}\n\
          {interfaces}\n\
          cluster_config = {conf:?}\n\
          data_dir = {data:?}\n\
          port = \"{port}\"\n\
-         peer_listen = \"{address}:{PEER_PORT}\"\n\
+         {listen}\
          key = {key:?}\n",
         conf = format!("{directory}/clusterserver.conf"),
         data = format!("{directory}/data"),

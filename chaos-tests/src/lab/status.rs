@@ -1,7 +1,7 @@
 //! The output of `lab status`. Programs read the JSON form, so keep its names stable.
 
 use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use serde::Serialize;
@@ -20,7 +20,7 @@ pub struct Status {
     /// Whether it stays until `lab down`.
     pub persistent: bool,
     /// Addresses of the virtual hosts.
-    pub vips: Vec<Ipv4Addr>,
+    pub vips: Vec<IpAddr>,
     pub hosts: Vec<HostStatus>,
     /// Names of the impairments in effect; see [`Lab::impair`].
     pub impairments: Vec<String>,
@@ -31,7 +31,7 @@ pub struct HostStatus {
     pub name: String,
     pub namespace: String,
     /// Address of `eth0`.
-    pub address: Ipv4Addr,
+    pub address: IpAddr,
     /// MAC of `eth0`.
     pub mac: String,
     /// `atm`, `server`, `atm+server`, `client`, `router`, `rogue`, or `other` for a host without a
@@ -119,7 +119,7 @@ impl Lab {
             .map(|(host, link)| HostStatus {
                 name: host.name.clone(),
                 namespace: host.namespace.clone(),
-                address: host.address,
+                address: host.place.assigned(host.address),
                 mac: format_mac(host.mac),
                 role: match (host.atm, host.server) {
                     (true, true) => "atm+server",
@@ -149,7 +149,7 @@ impl Lab {
             prefix: record.prefix.clone(),
             dir: record.dir.clone(),
             persistent: record.persistent,
-            vips: record.vips.clone(),
+            vips: record.virtual_addresses.clone(),
         })
     }
 }

@@ -65,7 +65,7 @@ pub enum DropReason {
     RecordRefused,
     /// There is no route, or the next hop's MAC address is not resolved yet.
     NoNeighbour,
-    /// The tunnel runs over IPv6, but this ATM has no IPv6 address.
+    /// This ATM has no address of the IP version that the tunnel runs over.
     NoOwnAddress,
     /// The server is this host, which requires the `tunnel` method. This happens if it has another
     /// method and an address that is not configured as an ATM's.

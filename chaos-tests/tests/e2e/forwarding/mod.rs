@@ -4,6 +4,7 @@ mod atm_is_server;
 mod failover;
 mod hairpin;
 mod interface_kinds;
+mod ipv6_only;
 mod ipvs;
 mod methods;
 mod path_mtu;
