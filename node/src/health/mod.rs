@@ -467,7 +467,7 @@ impl HealthTask {
         }
         self.judging = epoch.map(|epoch| {
             let (me, since) = (self.node.id, now);
-            (ActivePeriod { me, epoch, since }, Judge::new(now))
+            (ActivePeriod { me, epoch, since }, Judge::new(me, now))
         });
         self.scripts.begin_ownership();
         self.scripts_are_due = true;

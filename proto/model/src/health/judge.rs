@@ -1,7 +1,8 @@
 //! Turns each ATM's check results into reports, and all reports into verdicts. Does no IO.
 //!
-//! - A target is marked down if more than half of the ATMs with fresh reports see it as down, and
-//!   up if more than half see it as up. Otherwise it keeps its state.
+//! - The voters are the ATMs that have reported within [`SILENCE_MAX`] and have fresh results.
+//! - A target is up or down if at least half of the voters say so. Otherwise it keeps its state.
+//!   The active ATM breaks a tie, because the clients' packets take its path to the servers.
 //! - An ATM that reports but has no result for the target yet counts as an abstention.
 //! - An ATM that sees every target down, while another sees some up, has probably lost its own link
 //!   to the servers. It is marked as suspected and its votes are ignored. This applies even if most
@@ -9,6 +10,7 @@
 //! - A newly active ATM waits for reports from a majority, or for [`GRACE`], so that its own view
 //!   alone does not overturn earlier verdicts.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
@@ -25,6 +27,10 @@ pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a newly active ATM waits for reports from a majority of the ATMs: two report intervals
 /// plus a margin.
 pub const GRACE: Duration = Duration::from_secs(5);
+
+/// An ATM that has not reported for this long has no vote, however fresh its last results are. This
+/// allows for one lost report.
+pub const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The minimum number of targets that an ATM must report as down before it is suspected of having
 /// lost its link.
@@ -82,7 +88,7 @@ impl fmt::Display for DownReason {
     }
 }
 
-/// The result on which a majority of the ATMs agrees for one target.
+/// The result that wins the vote on one target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Majority {
     /// The reason given by the first ATM that reports the target down. `None` means up.
@@ -134,7 +140,11 @@ impl CheckObservation {
 /// Collects the reports of all ATMs during one epoch.
 #[derive(Clone, Debug)]
 pub struct Judge {
+    /// The active ATM, which breaks ties.
+    active: NodeId,
     began: Instant,
+    /// The time of each ATM's last report.
+    reported: BTreeMap<NodeId, Instant>,
     atms: BTreeMap<NodeId, BTreeMap<CheckTarget, CheckObservation>>,
 }
 
@@ -154,11 +164,15 @@ pub struct Judgement {
 }
 
 impl Judge {
-    /// Creates a judge for an epoch that begins at `now`.
+    /// Creates a judge for an epoch of the ATM `active` that begins at `now`.
     #[must_use]
-    pub const fn new(now: Instant) -> Self {
-        let atms = BTreeMap::new();
-        Self { began: now, atms }
+    pub const fn new(active: NodeId, now: Instant) -> Self {
+        Self {
+            active,
+            began: now,
+            reported: BTreeMap::new(),
+            atms: BTreeMap::new(),
+        }
     }
 
     /// Replaces all previous reports of `atm`.
@@ -168,6 +182,7 @@ impl Judge {
         reports: impl IntoIterator<Item = CheckReport>,
         now: Instant,
     ) {
+        self.reported.insert(atm, now);
         let before = self.atms.remove(&atm).unwrap_or_default();
         let check = reports.into_iter().map(|report| {
             let CheckReport { target, down, age } = report;
@@ -200,6 +215,7 @@ impl Judge {
         let fresh: BTreeMap<NodeId, BTreeMap<&CheckTarget, &CheckObservation>> = self
             .atms
             .iter()
+            .filter(|(atm, _)| self.is_reachable(**atm, now))
             .map(|(atm, reports)| {
                 let fresh = reports.iter().filter(|(target, check)| {
                     targets
@@ -224,28 +240,13 @@ impl Judge {
                 }
                 continue;
             }
-            let votes: Vec<&CheckObservation> = fresh
+            let votes = fresh
                 .iter()
                 .filter(|(atm, _)| !suspected.contains(atm))
-                .filter_map(|(_, reports)| reports.get(target).copied())
-                .collect();
-            let ups = votes.iter().filter(|check| check.is_up()).count();
-            let downs = votes.len() - ups;
-            let (votes, down) = if ups * 2 > voters {
-                (ups, None)
-            } else if downs * 2 > voters {
-                (downs, votes.iter().find_map(|check| check.down.clone()))
-            } else {
-                continue;
-            };
-            verdicts.insert(
-                target.clone(),
-                Majority {
-                    down,
-                    votes,
-                    voters,
-                },
-            );
+                .filter_map(|(atm, reports)| Some((*atm, *reports.get(target)?)));
+            if let Some(majority) = self.count(votes.collect(), voters) {
+                verdicts.insert(target.clone(), majority);
+            }
         }
         Judgement {
             verdicts,
@@ -253,6 +254,31 @@ impl Judge {
             cut_off,
             unchecked,
         }
+    }
+
+    fn is_reachable(&self, atm: NodeId, now: Instant) -> bool {
+        let last = self.reported.get(&atm);
+        last.is_some_and(|at| now <= *at + SILENCE_MAX)
+    }
+
+    /// Counts the votes on one target. `voters` includes the ATMs that abstain.
+    fn count(&self, votes: BTreeMap<NodeId, &CheckObservation>, voters: usize) -> Option<Majority> {
+        let ups = votes.values().filter(|check| check.is_up()).count();
+        let downs = votes.len() - ups;
+        let is_up = match ups.cmp(&downs) {
+            Ordering::Greater => true,
+            Ordering::Less => false,
+            Ordering::Equal => votes.get(&self.active)?.is_up(),
+        };
+        let (votes, down) = match is_up {
+            true => (ups, None),
+            false => (downs, votes.values().find_map(|check| check.down.clone())),
+        };
+        (votes * 2 >= voters).then_some(Majority {
+            down,
+            votes,
+            voters,
+        })
     }
 }
 
@@ -323,7 +349,7 @@ mod tests {
     /// Returns the verdicts for three targets in the notation of [`reports`], and the suspected
     /// ATMs.
     fn judged(all: &[&str]) -> (String, Vec<u64>) {
-        let mut judge = Judge::new(at(0));
+        let mut judge = Judge::new(NodeId(1), at(0));
         for (atm, text) in (1..).zip(all) {
             if !text.is_empty() {
                 judge.receive(NodeId(atm), reports(text, Duration::ZERO), at(1));
@@ -350,7 +376,19 @@ mod tests {
             ("all agree", &["++-", "++-", "++-"][..], "++-", vec![]),
             ("two of three", &["+--", "+--", "+++"], "+--", vec![]),
             ("one of three", &["-++", "+++", "+++"], "+++", vec![]),
-            ("a tie changes nothing", &["+-+", "+++"], "+.+", vec![]),
+            (
+                "the active ATM breaks a tie",
+                &["+-+", "++-"],
+                "+-+",
+                vec![],
+            ),
+            ("one of two abstains", &["..+", "+-+"], "+-+", vec![]),
+            (
+                "a tie without the active ATM",
+                &["", "+-+", "++-"],
+                "+..",
+                vec![],
+            ),
             ("one alone", &["+-."], "+-.", vec![]),
             (
                 "one who has not come to it yet",
@@ -388,7 +426,7 @@ mod tests {
             (
                 "one subject is not everything",
                 &["-..", "+..", ""],
-                "...",
+                "-..",
                 vec![],
             ),
         ] {
@@ -427,7 +465,7 @@ mod tests {
                 vec![1],
             ),
         ] {
-            let mut judge = Judge::new(at(0));
+            let mut judge = Judge::new(NodeId(1), at(0));
             for &(when, atm, found) in checks {
                 judge.receive(NodeId(atm), reports(found, Duration::ZERO), at(when));
             }
@@ -440,7 +478,7 @@ mod tests {
 
     #[test]
     fn a_new_active_atm_waits_for_a_majority_or_for_the_grace() {
-        let mut judge = Judge::new(at(0));
+        let mut judge = Judge::new(NodeId(1), at(0));
         judge.receive(NodeId(1), reports("--+", Duration::ZERO), at(1));
         assert_eq!(summarize(&judge, 3, at(2)).0, "...");
         assert_eq!(summarize(&judge, 3, at(5)).0, "--+", "the grace is over");
@@ -450,16 +488,26 @@ mod tests {
 
     #[test]
     fn stale_results_are_ignored() {
-        let mut judge = Judge::new(at(0));
-        judge.receive(NodeId(1), reports("--+", Duration::ZERO), at(1));
-        judge.receive(NodeId(2), reports("+++", Duration::from_secs(8)), at(1));
-        assert_eq!(summarize(&judge, 2, at(2)).0, "..+");
-        assert_eq!(
-            summarize(&judge, 2, at(8)).0,
-            "--+",
-            "the second is too old"
-        );
-        assert_eq!(summarize(&judge, 2, at(16)).0, "...");
+        let mut judge = Judge::new(NodeId(1), at(0));
+        for (seconds, verdicts) in [(1, "+++"), (8, "--+"), (16, "...")] {
+            for (atm, text, age) in [(1, "--+", 0), (2, "+++", 8), (3, "+++", 8)] {
+                let age = Duration::from_secs(age + seconds);
+                judge.receive(NodeId(atm), reports(text, age), at(seconds));
+            }
+            assert_eq!(summarize(&judge, 3, at(seconds)).0, verdicts);
+        }
+    }
+
+    #[test]
+    fn an_unreachable_atm_has_no_vote() {
+        let mut judge = Judge::new(NodeId(1), at(0));
+        for atm in [2, 3] {
+            judge.receive(NodeId(atm), reports("+++", Duration::ZERO), at(1));
+        }
+        for (seconds, verdicts) in [(6, "+++"), (7, "-++")] {
+            judge.receive(NodeId(1), reports("-++", Duration::ZERO), at(seconds));
+            assert_eq!(summarize(&judge, 3, at(seconds)).0, verdicts);
+        }
     }
 
     /// If results expired sooner, the last ATM to report would decide alone, even with a broken
@@ -468,7 +516,7 @@ mod tests {
     fn a_result_outlasts_one_lost_report() {
         let fresh_for = Duration::from_millis(300);
         let targets = (1..=2).map(|number| (target(number), fresh_for)).collect();
-        let (mut judge, next) = (Judge::new(at(0)), at(1) + 2 * REPORT_INTERVAL);
+        let (mut judge, next) = (Judge::new(NodeId(1), at(0)), at(1) + 2 * REPORT_INTERVAL);
         judge.receive(NodeId(1), reports("++", fresh_for / 2), at(1));
         judge.receive(NodeId(2), reports("--", Duration::ZERO), next);
         let judgement = judge.judge(&targets, 2, next);
@@ -483,7 +531,7 @@ mod tests {
 
     #[test]
     fn targets_without_results_are_unchecked() {
-        let mut judge = Judge::new(at(0));
+        let mut judge = Judge::new(NodeId(1), at(0));
         let targets = (1..=3).map(|number| (target(number), FRESH)).collect();
         for (seconds, unchecked) in [(2, vec![]), (10, vec![target(2)])] {
             for (atm, text) in [(1, "+.."), (2, "+.-")] {
@@ -496,7 +544,7 @@ mod tests {
 
     #[test]
     fn a_down_verdict_carries_the_reason_and_the_votes() {
-        let mut judge = Judge::new(at(0));
+        let mut judge = Judge::new(NodeId(1), at(0));
         for atm in [1, 2] {
             judge.receive(NodeId(atm), reports("-+.", Duration::ZERO), at(1));
         }
