@@ -8,6 +8,9 @@
 //!
 //! Health checks need neither a lease nor a sync record, because their source is this host's own
 //! address, so they look like traffic from any other client.
+//!
+//! A server on this host would reply to that address over `lo`, where the kernel resets the
+//! connection. Its checks come from the alias address instead, so the replies enter the TUN device.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
@@ -244,19 +247,20 @@ impl ProbeForwarder {
         };
         let mut target = None;
         let length = readdress(packet, |ends| {
-            // Ignore packets that other hosts have routed into the device.
+            // Of the packets from other addresses, accept only the replies of this host's server.
             let host = [IpAddr::V4(HOST4.0), IpAddr::V6(HOST6.0)];
             if !host.contains(&ends.source.ip()) {
-                return None;
+                return self.flows.translate_reply(ends);
             }
             let mut targets = targets.lock().unwrap_or_else(PoisonError::into_inner);
             let found = *target.insert(targets.at(ends.destination.ip())?);
-            let mut own = self
-                .ports
-                .get(port_towards(&self.ports, found.server))?
-                .own
-                .iter();
-            let own = *own.find(|own| own.is_ipv4() == found.vip.is_ipv4())?;
+            let own = &self.ports.get(port_towards(&self.ports, found.server))?.own;
+            let own = match own.contains(&found.server) {
+                true => ends.destination.ip(),
+                false => *own
+                    .iter()
+                    .find(|own| own.is_ipv4() == found.vip.is_ipv4())?,
+            };
             let vip = SocketAddr::new(found.vip, ends.destination.port());
             let now = Instant::now();
             let Some(port) = self.flows.port(ends, vip, now) else {
@@ -269,6 +273,10 @@ impl ProbeForwarder {
                 ..ends
             })
         });
+        if let (None, Some(length)) = (target, length) {
+            deliver_reply(&mut self.tun, &mut buffer[..VNET_HDR_LEN + length]);
+            return true;
+        }
         if let (Some(target), Some(packet)) =
             (target, length.and_then(|length| packet.get(..length)))
             && let at = port_towards(&self.ports, target.server)
@@ -288,24 +296,22 @@ impl ProbeForwarder {
         let Some(packet) = buffer.get_mut(ETHERNET_LEN..length) else {
             return true;
         };
-        let length = readdress(packet, |ends| {
-            let (check, at) = self.flows.check(ends, Instant::now())?;
-            Some(FiveTuple {
-                source: at,
-                destination: check,
-                ..ends
-            })
-        });
+        let length = readdress(packet, |ends| self.flows.translate_reply(ends));
         let Some(length) = length else {
             return true;
         };
-        // The TUN device expects a virtio-net header. An all-zero header requests no offloads.
         let begin = ETHERNET_LEN - VNET_HDR_LEN;
-        buffer[begin..ETHERNET_LEN].fill(0);
-        if let Err(error) = self.tun.write(&buffer[begin..ETHERNET_LEN + length]) {
-            debug!(%error, "cannot deliver a health check reply");
-        }
+        deliver_reply(&mut self.tun, &mut buffer[begin..ETHERNET_LEN + length]);
         true
+    }
+}
+
+/// Passes a translated reply to its check. `frame` begins with room for a virtio-net header.
+fn deliver_reply(tun: &mut Tun, frame: &mut [u8]) {
+    // An all-zero header requests no offloads.
+    frame[..VNET_HDR_LEN].fill(0);
+    if let Err(error) = tun.write(frame) {
+        debug!(%error, "cannot deliver a health check reply");
     }
 }
 
@@ -481,6 +487,16 @@ impl ProbeFlows {
         let flow = self.flows.get_mut(&key)?;
         flow.used = now;
         Some((flow.ends.source, flow.ends.destination))
+    }
+
+    /// Returns the 5-tuple with which a reply reaches its health check.
+    fn translate_reply(&mut self, reply: FiveTuple) -> Option<FiveTuple> {
+        let (check, at) = self.check(reply, Instant::now())?;
+        Some(FiveTuple {
+            source: at,
+            destination: check,
+            ..reply
+        })
     }
 
     fn expire(&mut self, now: Instant) {

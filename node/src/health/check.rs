@@ -56,8 +56,9 @@ struct ProbePathState {
     opened: Option<Instant>,
     /// The time and the error of the last failed attempt to open the path.
     failed: Option<(Instant, String)>,
-    /// The VIPs that cannot be checked at present, each with the reason.
-    lacking: BTreeMap<IpAddr, String>,
+    /// The VIPs that cannot be checked at present, each with the reason. The flag is true for the
+    /// path to a server on this host.
+    lacking: BTreeMap<(IpAddr, bool), String>,
     /// The time of the last reply from a VIP, per [`kind`] of path.
     worked: BTreeMap<(&'static str, bool), Instant>,
 }
@@ -142,8 +143,7 @@ impl Checks {
     ) -> Result<(), CheckError> {
         let (time, begun) = (spec.timeout, Instant::now());
         let is_slow = &mut history.is_slow;
-        // A server on this host cannot be reached through the probe path.
-        let vip = spec.vip.filter(|_| !self.addresses.contains(&spec.address));
+        let vip = spec.vip;
         let Some((vip, at)) = vip.and_then(|vip| Some((vip, self.probe_address(spec, vip)?)))
         else {
             return self.ask(spec, None, time, is_slow).await;
@@ -191,8 +191,17 @@ impl Checks {
     /// Records a reply from a VIP, which proves that the probe path works.
     fn note_reply(&self, spec: &CheckSpec, vip: IpAddr) {
         let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
-        path.lacking.remove(&vip);
-        path.worked.insert(kind(spec, vip), Instant::now());
+        path.lacking.remove(&(vip, self.is_local(spec)));
+        // The reply of this host's server has not crossed the network, so it proves nothing about
+        // the path to the others.
+        if !self.is_local(spec) {
+            path.worked.insert(kind(spec, vip), Instant::now());
+        }
+    }
+
+    /// Returns true if the server is on this host.
+    fn is_local(&self, spec: &CheckSpec) -> bool {
+        self.addresses.contains(&spec.address)
     }
 
     /// Decides the result for a server that replies at its own address, but has been silent at the
@@ -213,12 +222,12 @@ impl Checks {
         let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
         let peers = path.worked.get(&kind(spec, vip));
         if has_path && peers.is_some_and(|at| *at > since) {
-            path.lacking.remove(&vip);
+            path.lacking.remove(&(vip, self.is_local(spec)));
             return Err(not_at_vip(spec, vip, why));
         }
         if has_path {
             let why = format!("no server answers at {vip} by {method}: {why}");
-            path.lacking.insert(vip, why);
+            path.lacking.insert((vip, self.is_local(spec)), why);
             // Another program may have reconfigured the TUN device.
             if path.opened.is_some_and(|at| at.elapsed() >= RECREATE_AFTER) {
                 path.open = None;
@@ -230,7 +239,7 @@ impl Checks {
     /// Forgets the probe path errors of all VIPs except `vips`.
     pub(super) fn keep(&self, vips: &BTreeSet<IpAddr>) {
         let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
-        path.lacking.retain(|vip, _| vips.contains(vip));
+        path.lacking.retain(|(vip, _), _| vips.contains(vip));
     }
 
     /// Returns the probe address that reaches `vip` on the server in `spec`, or `None` if the probe
@@ -241,7 +250,7 @@ impl Checks {
         match found {
             Ok(at) => Some(at),
             Err(why) => {
-                path.lacking.insert(vip, why);
+                path.lacking.insert((vip, self.is_local(spec)), why);
                 None
             }
         }

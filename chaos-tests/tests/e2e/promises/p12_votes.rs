@@ -1,0 +1,79 @@
+//! Health verdicts with two ATMs that are also the servers, and a witness. No time is configured.
+
+use std::net::SocketAddr;
+
+use chaos_tests::cluster::{Cluster, OPEN_MAX, SETTLE_MAX, Status};
+use chaos_tests::lab::{LINES_PORT, Lab, ready, require_decapsulation, skipped};
+use chaos_tests::nemesis::Fault;
+use chaos_tests::services::{HttpServer, get};
+
+const HTTP_PORT: u16 = 80;
+const PAIR: [&str; 2] = ["atm1", "atm2"];
+
+fn configuration() -> String {
+    format!(
+        "Services\n Service lines tcp:{LINES_PORT} none\n Service web tcp:{HTTP_PORT} connect\n\
+         EndServices\n\
+         Servers\n Server atm1 10.1.0.1 tunnel\n Server atm2 10.1.0.2 tunnel\nEndServers\n\
+         ServerPool pool\n AddServer atm1 lines/1 web/1\n AddServer atm2 lines/1 web/1\n\
+         EndServerPool\n\
+         AtmPool ATMs\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\n AddAtm 10.1.0.3 witness\nEndAtmPool\n\
+         VirtualHost 10.1.0.100\n AddAtmPool ATMs\n AddServerPool pool\nEndVirtualHost\n"
+    )
+}
+
+/// Prints the reason and returns `None` if this machine cannot run the test.
+fn start() -> Option<Cluster> {
+    if !ready() {
+        return None;
+    }
+    if let Err(reason) = require_decapsulation() {
+        skipped(reason);
+        return None;
+    }
+    Some(Cluster::start_with(Lab::builder().conf(configuration())).unwrap())
+}
+
+/// Starts a web server that listens only on the VIP.
+fn serve(cluster: &Cluster, name: &str) -> HttpServer {
+    let host = cluster.lab().host(name).unwrap();
+    let address = SocketAddr::new(cluster.target(), HTTP_PORT);
+    let server = host.in_netns(|| HttpServer::start(address, name));
+    server.unwrap().unwrap()
+}
+
+/// Waits until an active ATM among `atms` reports that `web` is up on exactly the servers `up`.
+fn until_up(cluster: &Cluster, atms: &[&str], up: &[&str]) {
+    let atms: Vec<String> = atms.iter().map(|atm| (*atm).to_owned()).collect();
+    let holds = |status: &Status| {
+        let web = |name| status.server(name).unwrap().service("web").unwrap();
+        status.active.as_ref() == Some(&status.answered_by)
+            && PAIR
+                .iter()
+                .all(|name| web(name).healthy == up.contains(name))
+    };
+    let waited = cluster.wait_for(&format!("{up:?} are up"), &atms, SETTLE_MAX, holds);
+    waited.unwrap();
+}
+
+/// Returns the server of a new connection.
+fn ask(cluster: &Cluster) -> String {
+    let stream = cluster.connect(cluster.target(), HTTP_PORT, OPEN_MAX);
+    get(&stream.unwrap(), "/name").unwrap().server
+}
+
+#[test]
+fn daemons_that_listen_only_on_the_vip_come_up_and_a_dead_backup_loses_its_clients() {
+    let Some(cluster) = start() else { return };
+    until_up(&cluster, &PAIR, &[]);
+    let _servers = PAIR.map(|name| serve(&cluster, name));
+    until_up(&cluster, &PAIR, &PAIR);
+
+    let (active, _) = cluster.active().unwrap();
+    let backup = PAIR.into_iter().find(|name| *name != active).unwrap();
+    cluster.lab().inject(Fault::CUT, backup).unwrap();
+    until_up(&cluster, &[&active], &[&active]);
+    for _ in 0..4 {
+        assert_eq!(ask(&cluster), active);
+    }
+}
