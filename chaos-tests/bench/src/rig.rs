@@ -76,6 +76,7 @@ EndAtmPool
 const POOL: &str = "
 ServerPool poolN
   AddServer servN streams/1 echo/1 discard/1
+  CheckServerFrequency 30
 EndServerPool
 VirtualHost vipN
   Address 10.1.0.10N

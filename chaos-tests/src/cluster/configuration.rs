@@ -1,4 +1,4 @@
-//! Texts of `clusterserver.conf` with other heartbeats than the default.
+//! Texts of `clusterserver.conf` with other heartbeats than the lab's default.
 
 use std::time::Duration;
 

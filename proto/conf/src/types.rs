@@ -557,24 +557,26 @@ pub struct AddServer {
 }
 
 /// A `ServerPool` block: a group of servers that share health check settings.
+///
+/// A block that sets any check time has other defaults: 30 s, 10 s and `fall=1`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerPool {
     pub name: String,
     /// The pool's servers, in file order.
     pub servers: Vec<AddServer>,
-    /// `CheckServerFrequency`: the interval between pings of each server. Defaults to 30 s.
+    /// `CheckServerFrequency`: the interval between pings of each server. Defaults to 2 s.
     pub check_server_frequency: Duration,
-    /// `CheckServerTimeout`: the timeout of a ping. Defaults to 10 s.
+    /// `CheckServerTimeout`: the timeout of a ping. Defaults to 2 s.
     pub check_server_timeout: Duration,
-    /// `CheckPortFrequency`: the interval between checks of each service. Defaults to 30 s.
+    /// `CheckPortFrequency`: the interval between checks of each service. Defaults to 2 s.
     pub check_port_frequency: Duration,
-    /// `CheckPortTimeout`: the timeout of a service check. Defaults to 10 s.
+    /// `CheckPortTimeout`: the timeout of a service check. Defaults to 2 s.
     pub check_port_timeout: Duration,
     /// `rise=`: the number of consecutive successful checks that mark a server or service up, from
     /// 1 (the default) to 100.
     pub rise: u32,
     /// `fall=`: the number of consecutive failed checks that mark a server or service down, from 1
-    /// (the default) to 100.
+    /// to 100. Defaults to 2.
     pub fall: u32,
 }
 
@@ -590,7 +592,7 @@ impl ServerPool {
             check_port_frequency: bounds::CHECK_FREQUENCY_DEFAULT,
             check_port_timeout: bounds::CHECK_TIMEOUT_DEFAULT,
             rise: bounds::RISE_FALL_DEFAULT,
-            fall: bounds::RISE_FALL_DEFAULT,
+            fall: bounds::FALL_DEFAULT,
         }
     }
 }
@@ -605,6 +607,8 @@ pub struct AddAtm {
 }
 
 /// The `AtmPool` block: the cluster's ATMs, timers and limits.
+///
+/// A block that sets one of the two heartbeat settings has other defaults for them: 1 s and 3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AtmPool {
     pub name: String,
@@ -612,10 +616,10 @@ pub struct AtmPool {
     pub atms: Vec<AddAtm>,
     /// `SendArpDelay`: the interval between gratuitous ARPs. Defaults to 20 s.
     pub send_arp_delay: Duration,
-    /// `HeartBeatDelay`: the interval between heartbeats. Defaults to 1 s.
+    /// `HeartBeatDelay`: the interval between heartbeats. Defaults to 200 ms.
     pub heartbeat_delay: Duration,
     /// `MaxLostHeartbeats`: the number of missed heartbeats that triggers a failover. Defaults to
-    /// 3.
+    /// 5.
     pub max_lost_heartbeats: u32,
     /// `NumConnections`: the maximum number of live connections. Defaults to 250,000.
     pub num_connections: u32,

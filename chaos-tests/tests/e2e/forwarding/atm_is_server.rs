@@ -79,7 +79,8 @@ fn configuration(layout: &Layout) -> String {
     for server in ["on-atm1", "on-atm2", "on-atm3", "alone"] {
         writeln!(text, " AddServer {server} lines/1 http/1 closed/1").unwrap();
     }
-    text += "EndServerPool\nAtmPool ATMs\n";
+    // The HTTP servers start after the cluster, and must not be found down before that.
+    text += " CheckPortFrequency 30\nEndServerPool\nAtmPool ATMs\n";
     for atm in 1..=3 {
         writeln!(text, " AddAtm 10.1.0.{atm}").unwrap();
     }

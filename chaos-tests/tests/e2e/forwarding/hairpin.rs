@@ -53,7 +53,7 @@ fn configuration(at: fn(Ipv4Addr) -> IpAddr) -> String {
         let lines = if port == NAT_PORT { "" } else { "lines/1" };
         writeln!(text, " AddServer by{port} {lines} http{port}/1").unwrap();
     }
-    text += "EndServerPool\nAtmPool ATMs\n";
+    text += " CheckPortFrequency 30\nEndServerPool\nAtmPool ATMs\n";
     for atm in 1..=3 {
         writeln!(text, " AddAtm 10.1.0.{atm}").unwrap();
     }

@@ -5,9 +5,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::super::bounds::{
-    NUM_CONNECTIONS_MAX, PERSIST_MAX, PERSIST_MIN, RISE_FALL_DEFAULT, RISE_FALL_MAX,
-};
+use super::super::bounds::{NUM_CONNECTIONS_MAX, PERSIST_MAX, PERSIST_MIN, RISE_FALL_MAX};
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::findings::suggest;
@@ -107,12 +105,15 @@ impl<'a> Checker<'a> {
         self.chosen("tls=", options, &CheckTls::NAMES)
     }
 
-    /// Parses `rise=` or `fall=`, and returns the default if the option is absent or invalid.
-    pub(super) fn rise_or_fall(&mut self, option: &'static str, options: &LineOptions<'a>) -> u32 {
-        let given = options.get(option).copied().and_then(|word| {
+    /// Parses `rise=` or `fall=`, and returns `None` if the option is absent or invalid.
+    pub(super) fn rise_or_fall(
+        &mut self,
+        option: &'static str,
+        options: &LineOptions<'a>,
+    ) -> Option<u32> {
+        options.get(option).copied().and_then(|word| {
             self.accept(word, values::number(option, word.text, 1..=RISE_FALL_MAX))
-        });
-        given.unwrap_or(RISE_FALL_DEFAULT)
+        })
     }
 
     fn choice<T: Copy + Default>(

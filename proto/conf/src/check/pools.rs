@@ -5,10 +5,11 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::super::bounds::{
-    ATMS_MAX, CHECK_FREQUENCY_DEFAULT, CHECK_FREQUENCY_MIN, CHECK_MAX, CHECK_TIMEOUT_DEFAULT,
-    CHECK_TIMEOUT_MIN, CONNECTION_TIMEOUT_MAX, CONNECTION_TIMEOUT_MIN, HEARTBEAT_DELAY_MAX,
-    HEARTBEAT_DELAY_MIN, MAX_LOST_HEARTBEATS_MAX, MAX_LOST_HEARTBEATS_MIN, NUM_CONNECTIONS_MAX,
-    NUM_SERVERS_MAX, NUM_SERVICES_MAX, SEND_ARP_DELAY_MAX, SEND_ARP_DELAY_MIN,
+    ATMS_MAX, CHECK_FREQUENCY_CLASSIC, CHECK_FREQUENCY_MIN, CHECK_MAX, CHECK_TIMEOUT_CLASSIC,
+    CHECK_TIMEOUT_MIN, CONNECTION_TIMEOUT_MAX, CONNECTION_TIMEOUT_MIN, HEARTBEAT_DELAY_CLASSIC,
+    HEARTBEAT_DELAY_MAX, HEARTBEAT_DELAY_MIN, MAX_LOST_HEARTBEATS_CLASSIC, MAX_LOST_HEARTBEATS_MAX,
+    MAX_LOST_HEARTBEATS_MIN, NUM_CONNECTIONS_MAX, NUM_SERVERS_MAX, NUM_SERVICES_MAX,
+    RISE_FALL_DEFAULT, SEND_ARP_DELAY_MAX, SEND_ARP_DELAY_MIN,
 };
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
@@ -37,16 +38,24 @@ impl<'a> Checker<'a> {
         let options = self.options("ServerPool", POOL_OPTIONS, options);
         let singles = self.singles(&block.statements);
         let mut pool = ServerPool::named(name.map_or("", |word| word.text));
-        pool.rise = self.rise_or_fall("rise=", &options);
-        pool.fall = self.rise_or_fall("fall=", &options);
         let server = [
             Directive::CheckServerTimeout,
             Directive::CheckServerFrequency,
         ];
         let port = [Directive::CheckPortTimeout, Directive::CheckPortFrequency];
-        [pool.check_server_timeout, pool.check_server_frequency] =
-            self.check_times(&singles, server);
-        [pool.check_port_timeout, pool.check_port_frequency] = self.check_times(&singles, port);
+        // The quick defaults suit only each other, so a pool that sets any time gets none of them.
+        if server
+            .iter()
+            .chain(&port)
+            .any(|time| singles.contains_key(time))
+        {
+            [pool.check_server_timeout, pool.check_server_frequency] =
+                self.check_times(&singles, server);
+            [pool.check_port_timeout, pool.check_port_frequency] = self.check_times(&singles, port);
+            pool.fall = RISE_FALL_DEFAULT;
+        }
+        pool.rise = self.rise_or_fall("rise=", &options).unwrap_or(pool.rise);
+        pool.fall = self.rise_or_fall("fall=", &options).unwrap_or(pool.fall);
         let mut builder = PoolBuilder {
             pool,
             places: PoolSpans {
@@ -77,7 +86,7 @@ impl<'a> Checker<'a> {
         singles: &Singles<'_, 'a>,
         directives: [Directive; 2],
     ) -> [Duration; 2] {
-        let mut values = [CHECK_TIMEOUT_DEFAULT, CHECK_FREQUENCY_DEFAULT];
+        let mut values = [CHECK_TIMEOUT_CLASSIC, CHECK_FREQUENCY_CLASSIC];
         let [timeout, frequency] = &mut values;
         let errors = self.findings.errors();
         self.duration(
@@ -191,6 +200,12 @@ impl<'a> Checker<'a> {
         }
         let singles = self.singles(&block.statements);
         let mut pool = AtmPool::named(name.map_or("", |word| word.text));
+        // The quick defaults suit only each other: `HeartBeatDelay 1` alone must not mean 5 s.
+        let times = [Directive::HeartBeatDelay, Directive::MaxLostHeartbeats];
+        if times.iter().any(|time| singles.contains_key(time)) {
+            pool.heartbeat_delay = HEARTBEAT_DELAY_CLASSIC;
+            pool.max_lost_heartbeats = MAX_LOST_HEARTBEATS_CLASSIC;
+        }
         let arp = SEND_ARP_DELAY_MIN..=SEND_ARP_DELAY_MAX;
         let heartbeat = HEARTBEAT_DELAY_MIN..=HEARTBEAT_DELAY_MAX;
         let lost = MAX_LOST_HEARTBEATS_MIN..=MAX_LOST_HEARTBEATS_MAX;

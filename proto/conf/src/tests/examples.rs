@@ -162,3 +162,41 @@ fn three_atms_with_addresses_need_no_names() {
             .all(|server| server.method == ForwardingMethod::Tunnel)
     );
 }
+
+#[test]
+fn only_a_block_that_sets_no_time_gets_the_quick_defaults() {
+    let parse = |pool: &str, atms: &str| {
+        let text = format!(
+            "ServerPool p {pool}\nEndServerPool\nAtmPool a\nAddAtm 10.0.0.1\n{atms}\nEndAtmPool\n"
+        );
+        let config = crate::check("x", &text).config.unwrap();
+        let printed = crate::check("x", &crate::print(&config)).config;
+        assert_eq!(printed.as_ref(), Some(&config));
+        config
+    };
+    for (lines, seconds, fall) in [
+        ("", [2, 2, 2, 2], 2),
+        ("fall=1", [2, 2, 2, 2], 1),
+        ("\nCheckPortFrequency 20", [30, 10, 20, 10], 1),
+        ("fall=2\nCheckServerTimeout 3", [30, 3, 30, 10], 2),
+    ] {
+        let pool = parse(lines, "").server_pools.remove(0);
+        let times = [
+            pool.check_server_frequency,
+            pool.check_server_timeout,
+            pool.check_port_frequency,
+            pool.check_port_timeout,
+        ];
+        let found = (times.map(|time| time.as_secs()), pool.fall);
+        assert_eq!(found, (seconds, fall), "{lines}");
+    }
+    for (line, expected) in [
+        ("", (200, 5)),
+        ("HeartBeatDelay 50ms", (50, 3)),
+        ("MaxLostHeartbeats 4", (1_000, 4)),
+    ] {
+        let pool = parse("", line).atm_pool;
+        let found = (pool.heartbeat_delay.as_millis(), pool.max_lost_heartbeats);
+        assert_eq!(found, expected, "{line}");
+    }
+}
