@@ -70,7 +70,7 @@ const REASONS: &[(&str, &str)] = &[
     ),
     (
         "delay_before_retry",
-        "a failed check is repeated after CheckPortFrequency.",
+        "a failed check is repeated within 1 s, and the delay then doubles.",
     ),
     ("ops", "per-packet needs UDP, and direct or tunnel."),
 ];

@@ -12,7 +12,6 @@ use model::ids::ServerId;
 
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::MissedTickBehavior;
 
 use super::check::{Checks, History, phase};
 use super::error::{CheckError, Reason};
@@ -21,6 +20,10 @@ use crate::host::Programs;
 
 /// The capacity of the result queue. Checks wait while it is full.
 const RESULTS_MAX: usize = 256;
+
+/// The longest delay before a failed check is first repeated. This is keepalived's default
+/// `delay_before_retry`.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct CheckResult {
     target: CheckTarget,
@@ -203,12 +206,12 @@ async fn check_forever(
     results: mpsc::Sender<CheckResult>,
 ) {
     tokio::time::sleep(first).await;
-    let mut tick = tokio::time::interval(spec.frequency);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut schedule = Schedule::default();
     let mut history = History::default();
     loop {
-        tick.tick().await;
+        let begun = tokio::time::Instant::now();
         let outcome = checks.check(&spec, &mut history).await;
+        let next = begun + schedule.delay(outcome.is_ok(), spec.frequency, spec.fall);
         let result = CheckResult {
             target: target.clone(),
             spec: spec.clone(),
@@ -216,6 +219,55 @@ async fn check_forever(
         };
         if results.send(result).await.is_err() {
             return;
+        }
+        tokio::time::sleep_until(next).await;
+    }
+}
+
+/// Decides when one target is checked next.
+#[derive(Debug, Default)]
+struct Schedule {
+    /// The number of consecutive checks that did not pass.
+    failures: u32,
+    has_passed: bool,
+}
+
+impl Schedule {
+    /// Records a result, and returns the time from the start of that check to the start of the next.
+    ///
+    /// A failed check is repeated early until `fall` checks have failed, or if the target has never
+    /// passed and so may still be starting. The delay doubles each time, up to `frequency`.
+    fn delay(&mut self, passed: bool, frequency: Duration, fall: u32) -> Duration {
+        if passed {
+            (self.failures, self.has_passed) = (0, true);
+            return frequency;
+        }
+        let factor = 2_u32.saturating_pow(self.failures);
+        self.failures = self.failures.saturating_add(1);
+        if self.has_passed && self.failures >= fall {
+            return frequency;
+        }
+        let first = (frequency / 4).min(RETRY_DELAY_MAX);
+        first.saturating_mul(factor).min(frequency)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_check_is_repeated_early() {
+        for (seconds, fall, results, delays_ms) in [
+            (2, 2, "+--+-", [2_000, 500, 2_000, 2_000, 500]),
+            (30, 4, "+----", [30_000, 1_000, 2_000, 4_000, 30_000]),
+            (30, 1, "+--+-", [30_000; 5]),
+            (5, 1, "----+", [1_000, 2_000, 4_000, 5_000, 5_000]),
+        ] {
+            let (mut schedule, frequency) = (Schedule::default(), Duration::from_secs(seconds));
+            let delay = |sign| schedule.delay(sign == '+', frequency, fall).as_millis();
+            let delays: Vec<u128> = results.chars().map(delay).collect();
+            assert_eq!(delays, delays_ms, "{results} with fall={fall}");
         }
     }
 }
