@@ -345,8 +345,15 @@ impl Checks {
                 match &ended {
                     _ if ended.is_healthy() => Ok(()),
                     ProgramExit::NotStarted(error) => {
+                        // A lack of memory or descriptors passes, but a bad file needs an operator.
+                        let is_shortage = agents::is_local_error(error)
+                            && error.kind() != io::ErrorKind::PermissionDenied;
                         let error = error.to_string();
-                        Err(CheckError::Local(Reason::ProgramNotStarted { path, error }))
+                        let reason = Reason::ProgramNotStarted { path, error };
+                        Err(match is_shortage {
+                            true => CheckError::Local(reason),
+                            false => CheckError::Failed(reason),
+                        })
                     }
                     ProgramExit::Exited { .. }
                     | ProgramExit::Signalled { .. }
@@ -662,7 +669,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_that_is_missing_says_nothing_about_a_service() {
+    async fn a_program_that_is_missing_is_a_failed_check() {
         let missing = Some("/does/not/exist");
         let check = agent_check(Agent::User("mine".to_owned()), missing, 80, None);
         let checks = Checks::new(
@@ -674,7 +681,7 @@ mod tests {
             .check(&local(check, None), &mut History::default())
             .await;
         assert!(
-            matches!(&outcome, Err(CheckError::Local(why)) if why.to_string().contains("/does/not/exist cannot be started")),
+            matches!(&outcome, Err(CheckError::Failed(why)) if why.to_string().contains("/does/not/exist cannot be started")),
             "{outcome:?}"
         );
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// A failed check, classified by what it proves about the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum CheckError {
-    /// The server refused the connection or gave a bad response.
+    /// The server refused the connection or gave a bad response, or the check program is unusable.
     Failed(Reason),
     /// The server sent nothing at all.
     NoResponse(Reason),

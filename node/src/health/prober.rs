@@ -55,6 +55,12 @@ struct LastCheck {
     reason: Option<Reason>,
 }
 
+impl LastCheck {
+    const fn was_started(&self) -> bool {
+        !matches!(self.reason, Some(Reason::ProgramNotStarted { .. }))
+    }
+}
+
 impl Prober {
     pub(super) fn new(
         me: u64,
@@ -136,7 +142,12 @@ impl Prober {
                 return false;
             }
         };
-        self.unable.remove(&target);
+        match &outcome {
+            Err(reason @ Reason::ProgramNotStarted { .. }) => {
+                self.unable.insert(target.clone(), reason.clone())
+            }
+            Ok(()) | Err(_) => self.unable.remove(&target),
+        };
         let found = self.found.entry(target).or_insert_with(|| LastCheck {
             streak: Streak::default(),
             at: Instant::BOOT,
@@ -154,6 +165,7 @@ impl Prober {
         let mut statuses = self
             .found
             .values()
+            .filter(|found| found.was_started())
             .filter_map(|found| found.streak.up())
             .peekable();
         statuses.peek().is_some() && !statuses.any(|is_up| is_up)
@@ -180,7 +192,10 @@ impl Prober {
             let (down, age) = match (found, passes) {
                 (Some(found), Some(false)) => {
                     let diagnostic = found.reason.as_ref().map(Reason::to_string);
-                    let reason = DownReason::CheckFailed(diagnostic.unwrap_or_default());
+                    let reason = match found.was_started() {
+                        true => DownReason::CheckFailed(diagnostic.unwrap_or_default()),
+                        false => DownReason::NotStarted(diagnostic.unwrap_or_default()),
+                    };
                     (Some(reason), now.saturating_since(found.at))
                 }
                 _ if gone.contains(&target.server) => (Some(DownReason::AgentGone), Duration::ZERO),

@@ -35,6 +35,7 @@ pub(super) fn to_wire(
             up: report.down.is_none(),
             age_ms: u64::try_from(report.age.as_millis()).unwrap_or(u64::MAX),
             agent_gone: report.down == Some(DownReason::AgentGone),
+            not_started: matches!(report.down, Some(DownReason::NotStarted(_))),
             reason: report
                 .down
                 .map_or_else(String::new, |reason| reason.to_string()),
@@ -72,6 +73,9 @@ pub(super) fn from_wire(report: v1::ReportHealthRequest) -> PeerReport {
             down: match (observation.up, observation.agent_gone) {
                 (true, _) => None,
                 (false, true) => Some(DownReason::AgentGone),
+                (false, false) if observation.not_started => {
+                    Some(DownReason::NotStarted(cut(observation.reason)))
+                }
                 (false, false) => Some(DownReason::CheckFailed(cut(observation.reason))),
             },
             age: Duration::from_millis(observation.age_ms),
@@ -116,6 +120,7 @@ mod tests {
         let reports = vec![
             with(None),
             with(Some(DownReason::AgentGone)),
+            with(Some(DownReason::NotStarted("no such file".to_owned()))),
             report.clone(),
         ];
         let status = ScriptStatus {

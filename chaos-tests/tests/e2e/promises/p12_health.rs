@@ -259,8 +259,14 @@ fn a_check_that_others_can_change_is_not_run_and_status_says_what_to_do() {
     };
     allow(0o777);
     scene.until("status names the way out", is_reported);
+    scene.until("the check has failed", |status| {
+        let down = lines_of(status, "serv1").down.as_ref();
+        down.is_some_and(|down| down.reason.contains("cannot be started"))
+    });
     allow(0o755);
-    scene.until("the check runs again", |status| !is_reported(status));
+    scene.until("the check runs again", |status| {
+        !is_reported(status) && lines_of(status, "serv1").healthy
+    });
 }
 
 #[test]

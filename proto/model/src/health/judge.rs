@@ -75,6 +75,8 @@ impl Streak {
 pub enum DownReason {
     /// The check failed. The diagnostic text is for display only and is never parsed.
     CheckFailed(String),
+    /// The check program could not be started. This counts only if no ATM could start it.
+    NotStarted(String),
     /// The server agent has disappeared, and nothing else decapsulates the server's packets.
     AgentGone,
 }
@@ -82,7 +84,7 @@ pub enum DownReason {
 impl fmt::Display for DownReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::CheckFailed(diagnostic) => diagnostic,
+            Self::CheckFailed(diagnostic) | Self::NotStarted(diagnostic) => diagnostic,
             Self::AgentGone => AGENT_GONE_REASON,
         })
     }
@@ -134,6 +136,10 @@ struct CheckObservation {
 impl CheckObservation {
     const fn is_up(&self) -> bool {
         self.down.is_none()
+    }
+
+    const fn was_started(&self) -> bool {
+        !matches!(self.down, Some(DownReason::NotStarted(_)))
     }
 }
 
@@ -262,7 +268,16 @@ impl Judge {
     }
 
     /// Counts the votes on one target. `voters` includes the ATMs that abstain.
-    fn count(&self, votes: BTreeMap<NodeId, &CheckObservation>, voters: usize) -> Option<Majority> {
+    fn count(
+        &self,
+        mut votes: BTreeMap<NodeId, &CheckObservation>,
+        mut voters: usize,
+    ) -> Option<Majority> {
+        // A file that one ATM lacks must not take servers out of rotation (P11).
+        if votes.values().any(|check| check.was_started()) {
+            voters -= votes.values().filter(|check| !check.was_started()).count();
+            votes.retain(|_, check| check.was_started());
+        }
         let ups = votes.values().filter(|check| check.is_up()).count();
         let downs = votes.len() - ups;
         let is_up = match ups.cmp(&downs) {
@@ -331,12 +346,17 @@ mod tests {
         CheckTarget::new(ServerId(number), "web")
     }
 
-    /// Builds one ATM's reports from one character per target: `+` up, `-` down, `.` no result.
+    /// Builds one ATM's reports from one character per target: `+` up, `-` down, `!` the program
+    /// was not started, `.` no result.
     fn reports(text: &str, age: Duration) -> Vec<CheckReport> {
         let numbered = (1..).zip(text.chars()).filter(|(_, sign)| *sign != '.');
         let report = |(number, sign)| CheckReport {
             target: target(number),
-            down: (sign != '+').then(|| DownReason::CheckFailed("refused".to_owned())),
+            down: match sign {
+                '+' => None,
+                '!' => Some(DownReason::NotStarted("no such file".to_owned())),
+                _ => Some(DownReason::CheckFailed("refused".to_owned())),
+            },
             age,
         };
         numbered.map(report).collect()
@@ -389,6 +409,8 @@ mod tests {
                 "+..",
                 vec![],
             ),
+            ("no ATM has the program", &["!++", "!++"], "-++", vec![]),
+            ("one ATM has it", &["!!+", "!!+", "+-+"], "+-+", vec![]),
             ("one alone", &["+-."], "+-.", vec![]),
             (
                 "one who has not come to it yet",
