@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use conf::{Config, Diagnostic, Protocol, Replication, Scheduler};
 use dataplane_core::{FlowLabels, Load, ServiceCount};
-use model::health::{HOST, Mode, OverrideKey};
+use model::health::{CheckTarget, HOST, Mode, OverrideKey};
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::{ServerEntry, ServiceEntry, State};
 use proto::admin::v1;
@@ -261,7 +261,7 @@ pub(super) fn servers(
     health: &HealthDetails,
 ) -> Vec<v1::ServerStatus> {
     let uses = uses_by_server(state, loads);
-    let unchecked = health.unchecked.iter();
+    let unchecked = health.unchecked.iter().chain(state.pending());
     let unchecked: BTreeSet<(ServerId, &str)> = unchecked
         .map(|target| (target.server, target.service.as_str()))
         .collect();
@@ -293,7 +293,8 @@ pub(super) fn servers(
                 mode: mode_name(mode).into(),
                 weight_configured: configured.into(),
                 fallback,
-                unchecked: unchecked.contains(&(*id, service.name.as_str())),
+                unchecked: unchecked.contains(&(*id, service.name.as_str()))
+                    || state.pending().contains(&CheckTarget::new(*id, HOST)),
             });
         }
         v1::ServerStatus {

@@ -256,7 +256,7 @@ fn service_facts(
         Some(down) => (Effect::Blocks, down.reason.clone()),
         None if offer.unchecked => (
             Effect::Limits,
-            "no ATM has a check result: see the notices in `atmctl status`".to_owned(),
+            "no result yet: if this lasts, see the notices in `atmctl status`".to_owned(),
         ),
         None if is_checked => (Effect::None, "passed".to_owned()),
         None => (Effect::None, "none (`none` in its Service line)".to_owned()),

@@ -272,7 +272,8 @@ impl HealthTask {
                 state.targets()
             }
         });
-        self.prober.follow(&targets);
+        let pending = self.node.read(|state| state.pending().clone());
+        self.prober.follow(&targets, &pending);
         let fresh = targets.into_iter();
         self.fresh_for = fresh
             .map(|(target, spec)| (target, spec.fresh_for()))
@@ -393,8 +394,9 @@ impl HealthTask {
         self.view.lock().unchecked = judgement.unchecked;
         self.unproposed = self.node.read(|state| {
             let verdicts = judgement.verdicts.into_iter();
-            let unproposed = verdicts
-                .filter(|(target, verdict)| state.is_down(target) != verdict.down.is_some());
+            let unproposed = verdicts.filter(|(target, verdict)| {
+                state.is_down(target) != verdict.down.is_some() || state.pending().contains(target)
+            });
             unproposed.collect()
         });
     }

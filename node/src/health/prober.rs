@@ -25,6 +25,10 @@ const RESULTS_MAX: usize = 256;
 /// `delay_before_retry`.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
+/// The average time between the first checks of new servers. It keeps them below the 900 checks a
+/// second that the probe path can send to one port.
+const PENDING_SPACING: Duration = Duration::from_millis(2);
+
 pub(super) struct CheckResult {
     target: CheckTarget,
     /// The check specification that produced this result. The result is discarded if the target's
@@ -83,8 +87,13 @@ impl Prober {
         }
     }
 
-    /// Replaces the set of targets. Checks whose specification is unchanged keep running.
-    pub(super) fn follow(&mut self, specs: &BTreeMap<CheckTarget, CheckSpec>) {
+    /// Replaces the set of targets. Checks whose specification is unchanged keep running. The
+    /// `pending` targets get no clients until they pass, so they are checked at once.
+    pub(super) fn follow(
+        &mut self,
+        specs: &BTreeMap<CheckTarget, CheckSpec>,
+        pending: &BTreeSet<CheckTarget>,
+    ) {
         let vips = specs.values().filter_map(|spec| spec.vip);
         self.checks.keep(&vips.collect());
         let (found, unable) = (&mut self.found, &mut self.unable);
@@ -97,11 +106,16 @@ impl Prober {
             }
             stays
         });
+        let pending_spread = PENDING_SPACING * u32::try_from(pending.len()).unwrap_or(u32::MAX);
         for (target, spec) in specs {
             if self.running.contains_key(target) {
                 continue;
             }
-            let first = phase(spec.frequency, &(self.me, target));
+            let spread = match pending.contains(target) {
+                true => spec.frequency.min(pending_spread),
+                false => spec.frequency,
+            };
+            let first = phase(spread, &(self.me, target));
             let task = self.tasks.spawn(check_forever(
                 self.checks.clone(),
                 target.clone(),

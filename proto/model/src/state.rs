@@ -474,6 +474,11 @@ impl State {
         let services = renumber(&self.services, wanted_services(&current), |id| {
             services_in_use.contains(&id)
         })?;
+        let offered = self.offered_so_far();
+        let kept = servers.keys().copied();
+        let kept: BTreeSet<ServerId> = kept
+            .filter(|id| keeps_number(&self.servers, &servers, *id))
+            .collect();
         let failing = self.failing();
         self.down
             .retain(|down| keeps_number(&self.servers, &servers, down.server));
@@ -501,6 +506,7 @@ impl State {
         self.drop_stale_disabled_atms();
         self.keep_down(failing);
         self.drop_stale_verdicts();
+        self.mark_pending(&offered, |id| kept.contains(&id));
         self.drop_stale_overrides();
         let before = std::mem::take(&mut self.sticky_rules);
         let rules = self.compile_sticky_rules();

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use chaos_tests::cluster::{Cluster, OPEN_MAX, SETTLE_MAX, Status};
+use chaos_tests::cluster::{Cluster, OPEN_MAX, SETTLE_MAX, Status, eventually};
 use chaos_tests::lab::{LINES_PORT, Lab, ready, require_decapsulation, skipped};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::services::{HttpServer, get};
@@ -23,7 +23,7 @@ fn configuration() -> String {
 }
 
 /// Prints the reason and returns `None` if this machine cannot run the test.
-fn start() -> Option<Cluster> {
+fn start(text: String) -> Option<Cluster> {
     if !ready() {
         return None;
     }
@@ -31,7 +31,7 @@ fn start() -> Option<Cluster> {
         skipped(reason);
         return None;
     }
-    Some(Cluster::start_with(Lab::builder().conf(configuration())).unwrap())
+    Some(Cluster::start_with(Lab::builder().conf(text)).unwrap())
 }
 
 /// Starts a web server that listens only on the VIP.
@@ -44,7 +44,6 @@ fn serve(cluster: &Cluster, name: &str) -> HttpServer {
 
 /// Waits until an active ATM among `atms` reports that `web` is up on exactly the servers `up`.
 fn until_up(cluster: &Cluster, atms: &[&str], up: &[&str]) {
-    let atms: Vec<String> = atms.iter().map(|atm| (*atm).to_owned()).collect();
     let holds = |status: &Status| {
         let web = |name| status.server(name).unwrap().service("web").unwrap();
         status.active.as_ref() == Some(&status.answered_by)
@@ -52,7 +51,7 @@ fn until_up(cluster: &Cluster, atms: &[&str], up: &[&str]) {
                 .iter()
                 .all(|name| web(name).healthy == up.contains(name))
     };
-    let waited = cluster.wait_for(&format!("{up:?} are up"), &atms, SETTLE_MAX, holds);
+    let waited = cluster.wait_for(&format!("{up:?} are up"), atms, SETTLE_MAX, holds);
     waited.unwrap();
 }
 
@@ -64,7 +63,9 @@ fn ask(cluster: &Cluster) -> String {
 
 #[test]
 fn daemons_that_listen_only_on_the_vip_come_up_and_a_dead_backup_loses_its_clients() {
-    let Some(cluster) = start() else { return };
+    let Some(cluster) = start(configuration()) else {
+        return;
+    };
     until_up(&cluster, &PAIR, &[]);
     let _servers = PAIR.map(|name| serve(&cluster, name));
     until_up(&cluster, &PAIR, &PAIR);
@@ -76,4 +77,32 @@ fn daemons_that_listen_only_on_the_vip_come_up_and_a_dead_backup_loses_its_clien
     for _ in 0..4 {
         assert_eq!(ask(&cluster), active);
     }
+}
+
+#[test]
+fn a_server_that_joins_a_service_gets_clients_only_after_a_good_check() {
+    let all = configuration();
+    let first = all.replace("atm2 lines/1 web/1", "atm2 lines/1");
+    let Some(cluster) = start(first) else { return };
+    let until = |name: &str, healthy: bool| {
+        let what = format!("web on {name} is healthy: {healthy}");
+        let waited = cluster.wait_for(&what, &cluster.atms(), SETTLE_MAX, |status| {
+            let web = status.server(name).unwrap().service("web").unwrap();
+            web.healthy == healthy && !web.unchecked
+        });
+        waited.unwrap();
+    };
+    until("atm1", false);
+    let _old = serve(&cluster, "atm1");
+    until("atm1", true);
+
+    // With this `fall=`, the new server is not found down during the test.
+    let all = all.replace("\nServerPool pool", "\nServerPool pool fall=100");
+    assert_eq!(cluster.apply("atm1", &all, &[]).unwrap().code, Some(0));
+    for _ in 0..6 {
+        assert_eq!(ask(&cluster), "atm1");
+    }
+    let _new = serve(&cluster, "atm2");
+    until("atm2", true);
+    eventually("atm2 gets a client", SETTLE_MAX, || ask(&cluster) == "atm2").unwrap();
 }

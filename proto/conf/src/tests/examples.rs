@@ -169,8 +169,8 @@ fn only_a_block_that_sets_no_time_gets_the_quick_defaults() {
         let text = format!(
             "ServerPool p {pool}\nEndServerPool\nAtmPool a\nAddAtm 10.0.0.1\n{atms}\nEndAtmPool\n"
         );
-        let config = crate::check("x", &text).config.unwrap();
-        let printed = crate::check("x", &crate::print(&config)).config;
+        let config = check("x", &text).config.unwrap();
+        let printed = check("x", &print(&config)).config;
         assert_eq!(printed.as_ref(), Some(&config));
         config
     };

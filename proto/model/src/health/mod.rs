@@ -2,17 +2,19 @@
 //! `Down` scripts.
 //!
 //! A *check target* is either a server, which is pinged and has the empty service name [`HOST`], or
-//! one service of a server at one of its VIPs. A target without a verdict is up. [`judge`] derives
-//! verdicts from the ATMs' reports, which are not replicated.
+//! one service of a server at one of its VIPs. A target without a verdict is up, but a new
+//! server gets clients only after its first one (`pending.rs`). [`judge`] derives verdicts from
+//! the ATMs' reports, which are not replicated.
 
 mod events;
 pub mod judge;
 mod overrides;
+mod pending;
 mod scripts;
 mod targets;
 mod verdicts;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 pub use events::{ClusterEvent, EVENTS_MAX, EventKind, Events, TEXT_BYTES_MAX};
@@ -61,6 +63,8 @@ pub struct Outage {
 pub struct Health {
     /// Details for the targets that are down. Old snapshots may lack an entry.
     pub(crate) outages: BTreeMap<CheckTarget, Outage>,
+    /// The targets of new servers that have not had a verdict yet.
+    pub(crate) pending: BTreeSet<CheckTarget>,
     /// The admin states that operators have set.
     pub(crate) overrides: BTreeMap<OverrideKey, Override>,
     pub(crate) events: Events,
@@ -73,6 +77,7 @@ impl Health {
     /// Returns a copy with only the parts that the forwarding table needs.
     pub(crate) fn for_forwarding(&self) -> Self {
         Self {
+            pending: self.pending.clone(),
             overrides: self.overrides.clone(),
             ..Self::default()
         }

@@ -80,17 +80,34 @@ impl State {
 
     /// Returns the servers that get new connections of a virtual service, with their weights, in
     /// configuration order. A server with weight 0 gets only its sticky clients.
+    ///
+    /// A new server that awaits its first verdict is left out, unless no other can take clients.
     pub fn share(&self, service: VirtualServiceId) -> Vec<(ServerId, u16)> {
         let Some(entry) = self.services.get(&service) else {
             return Vec::new();
         };
+        let checked = self.share_among(service, entry, |server| !self.is_pending(server, entry));
+        if checked.iter().any(|(_, weight)| *weight > 0) {
+            return checked;
+        }
+        self.share_among(service, entry, |_| true)
+    }
+
+    fn share_among(
+        &self,
+        service: VirtualServiceId,
+        entry: &ServiceEntry,
+        is_eligible: impl Fn(ServerId) -> bool,
+    ) -> Vec<(ServerId, u16)> {
         let mut share: Vec<_> = self
             .offered(service)
             .into_iter()
+            .filter(|(server, _)| is_eligible(*server))
             .filter_map(|(server, weight)| self.effective_weight(server, entry, weight))
             .collect();
         if share.iter().all(|(_, weight)| *weight == 0)
             && let Some(fallback) = self.fallback(service)
+            && is_eligible(fallback)
             && let Some(taken) = self.effective_weight(fallback, entry, 1)
         {
             share.retain(|(server, _)| *server != fallback);
@@ -213,7 +230,8 @@ impl State {
             all.map(|name| (name.clone(), healthy(name))).collect()
         };
         let before = health(self);
-        if !self.set_down(target.clone(), !healthy) {
+        let was_pending = self.health.pending.remove(&target);
+        if !self.set_down(target.clone(), !healthy) && !was_pending {
             return Ok(Response::Changed(false));
         }
         let reason = bounded(reason);

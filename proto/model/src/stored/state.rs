@@ -31,6 +31,7 @@ impl Stored for State {
     fn to_form(&self) -> store::State {
         let Health {
             outages,
+            pending,
             overrides,
             events,
             runs,
@@ -70,6 +71,7 @@ impl Stored for State {
             servers: self.servers.iter().map(server).collect(),
             services: self.services.iter().map(service).collect(),
             down: self.down.iter().map(Stored::to_form).collect(),
+            pending: pending.iter().map(Stored::to_form).collect(),
             outages: outages
                 .iter()
                 .map(|(target, outage)| store::Outage {
@@ -134,6 +136,9 @@ impl Stored for State {
             services: all(form.services, service_from)?,
             down: from_forms::<CheckTarget>(form.down)?.into_iter().collect(),
             health: Health {
+                pending: from_forms::<CheckTarget>(form.pending)?
+                    .into_iter()
+                    .collect(),
                 outages: outages.collect::<Result<_, MalformedRecord>>()?,
                 overrides: all(form.overrides, override_from_form)?,
                 events: Events::restored(form.last_event, from_forms(form.events)?),

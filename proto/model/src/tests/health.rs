@@ -468,3 +468,54 @@ fn everything_is_checked_as_its_pool_says() {
     );
     assert_eq!(smtp.fresh_for().as_secs(), 17);
 }
+
+/// Returns [`FILE`] with another server for smtp, which gets the ID [`NEW`].
+fn with_new_server() -> String {
+    FILE.replace("EndServers", "  Server new 10.0.0.14 tunnel\nEndServers")
+        .replace("EndServerPool", "  AddServer new smtp/1\nEndServerPool")
+}
+
+const NEW: ServerId = ServerId(4);
+
+#[test]
+fn a_new_server_gets_clients_after_its_first_good_checks() {
+    let mut state = example();
+    assert!(state.pending().is_empty(), "the first version");
+    for _ in 0..2 {
+        config(&mut state, &with_new_server());
+        assert_eq!(state.share(SMTP), [(S1, 2), (S2, 1)]);
+        assert_eq!(state.for_forwarding().share(SMTP), [(S1, 2), (S2, 1)]);
+    }
+    assert_eq!(
+        verdict(&mut state, NEW, HOST, true),
+        Response::Changed(true)
+    );
+    assert_eq!(state.share(SMTP), [(S1, 2), (S2, 1)]);
+    verdict(&mut state, NEW, "smtp", true);
+    assert_eq!(state.share(SMTP), [(S1, 2), (S2, 1), (NEW, 1)]);
+    assert_eq!(state.script_runs().len(), 0, "it was never down");
+
+    // Only the added service of a known server waits.
+    config(
+        &mut state,
+        &with_new_server().replace("new smtp/1", "new smtp/1 imap/1"),
+    );
+    assert_eq!(state.share(SMTP), [(S1, 2), (S2, 1), (NEW, 1)]);
+    assert_eq!(state.share(IMAP), [(S1, 1)]);
+    verdict(&mut state, NEW, "imap", false);
+    assert!(state.pending().is_empty());
+    assert_eq!(state.share(IMAP), [(S1, 1)]);
+}
+
+#[test]
+fn an_unchecked_server_is_the_last_resort() {
+    let mut state = example();
+    config(&mut state, &with_new_server());
+    verdict(&mut state, S1, "smtp", false);
+    verdict(&mut state, S2, "smtp", false);
+    assert_eq!(state.share(SMTP), [(SORRY, 1)]);
+    verdict(&mut state, SORRY, "smtp", false);
+    assert_eq!(state.share(SMTP), [(NEW, 1)]);
+    config(&mut state, FILE);
+    assert!(state.pending().is_empty());
+}

@@ -1,0 +1,70 @@
+//! Keeps clients away from a server that joins a service, until its checks have passed.
+//!
+//! The servers of a new service, and so those of the first configuration, are not pending: there is
+//! no better server to send the clients to.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{CheckTarget, HOST};
+use crate::ids::ServerId;
+use crate::state::{ServiceEntry, State};
+
+/// The names of the services that each server offers, and [`HOST`], each with whether it is pending.
+pub(crate) type Offered = BTreeMap<ServerId, BTreeMap<String, bool>>;
+
+impl State {
+    /// Returns the targets of new servers that have not had a verdict yet.
+    pub fn pending(&self) -> &BTreeSet<CheckTarget> {
+        &self.health.pending
+    }
+
+    fn pending_of(&self, server: ServerId) -> impl Iterator<Item = &CheckTarget> {
+        let from_first = self.pending().range(CheckTarget::new(server, HOST)..);
+        from_first.take_while(move |target| target.server == server)
+    }
+
+    /// Returns true if a check that applies to the virtual service is pending on `server`.
+    pub(super) fn is_pending(&self, server: ServerId, service: &ServiceEntry) -> bool {
+        self.pending_of(server).any(|target| {
+            let is_here = target.vip.is_none_or(|vip| vip == service.vip);
+            target.service == HOST || (target.service == service.name && is_here)
+        })
+    }
+
+    /// Returns the offers of the current version, for [`mark_pending`](Self::mark_pending).
+    pub(crate) fn offered_so_far(&self) -> Offered {
+        let offers = self.servers.keys().filter_map(|id| {
+            let mut names = self.services_of(*id);
+            names.first()?;
+            names.insert(HOST.to_owned());
+            let names = names.into_iter().map(|name| {
+                let is_pending = self.pending_of(*id).any(|target| target.service == name);
+                (name, is_pending)
+            });
+            Some((*id, names.collect()))
+        });
+        offers.collect()
+    }
+
+    /// Determines the pending targets of a new version. `before` has the offers of the previous
+    /// version, and `is_kept` tells whether an ID still means the same server.
+    pub(crate) fn mark_pending(&mut self, before: &Offered, is_kept: impl Fn(ServerId) -> bool) {
+        let known: BTreeSet<&String> = before.values().flat_map(BTreeMap::keys).collect();
+        let is_pending = |target: &CheckTarget| {
+            let own = before
+                .get(&target.server)
+                .filter(|_| is_kept(target.server));
+            match own.and_then(|own| own.get(&target.service)) {
+                Some(was_pending) => *was_pending,
+                None if target.service == HOST => {
+                    let services = self.services_of(target.server);
+                    services.iter().any(|name| known.contains(name))
+                }
+                None => known.contains(&target.service),
+            }
+        };
+        let targets = self.targets().into_keys();
+        let pending = targets.filter(|target| !self.is_down(target) && is_pending(target));
+        self.health.pending = pending.collect();
+    }
+}
