@@ -90,7 +90,8 @@ pub fn configuration(scenario: &Scenario) -> String {
         }
         text.push('\n');
     }
-    text += "EndServerPool\nAtmPool ATMs\n";
+    // The services start after the cluster, and must not be found down before that.
+    text += " CheckPortFrequency 30\nEndServerPool\nAtmPool ATMs\n";
     let peers = match family {
         Family::V4 | Family::V6 => Family::V4,
         Family::V6Only => family,
