@@ -262,7 +262,7 @@ struct Schedule {
 }
 
 impl Schedule {
-    /// Records a result, and returns the time from the start of that check to the start of the next.
+    /// Records a result, and returns the time from that check's start to the next one's.
     ///
     /// A failed check is repeated early until `fall` checks have failed, or if the target has never
     /// passed and so may still be starting. The delay doubles each time, up to `frequency`.

@@ -38,8 +38,8 @@ pub const CHECK_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Default value for `rise=`, and for `fall=` in a pool that sets any check time. TurboLinux
 /// Cluster Server had neither option.
 pub const RISE_FALL_DEFAULT: u32 = 1;
-/// Default value for `fall=` in a pool that sets no check time. One lost ping must not take a server
-/// out of rotation.
+/// Default value for `fall=` in a pool that sets no check time. One lost ping must not take a
+/// server out of rotation.
 pub const FALL_DEFAULT: u32 = 2;
 /// Maximum value for `rise=` and `fall=`. A hundred checks take ten seconds at the shortest
 /// interval; for a longer delay, increase the interval.

@@ -9,7 +9,7 @@ use super::{CheckTarget, HOST};
 use crate::ids::ServerId;
 use crate::state::{ServiceEntry, State};
 
-/// The names of the services that each server offers, and [`HOST`], each with whether it is pending.
+/// Each server's service names and [`HOST`], each with whether it is pending.
 pub(crate) type Offered = BTreeMap<ServerId, BTreeMap<String, bool>>;
 
 impl State {
