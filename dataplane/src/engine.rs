@@ -463,20 +463,20 @@ impl Engine {
         }
     }
 
-    /// Applies an interface's new MAC address and MTU. The MTU is capped at the value it had when
-    /// the engine started.
+    /// Applies an interface's new MAC address and MTU.
     fn adopt(&mut self, iface: IfaceId, mac: MacAddr, mtu: u32) {
-        let Some(port) = self.ports.get(usize::from(iface.0)) else {
+        if usize::from(iface.0) >= self.ports.len() {
             return;
-        };
-        let most = port.opener.expected.mtu;
-        self.tx_queue.set_mac(iface, mac);
+        }
+        let mtu = u16::try_from(mtu).unwrap_or(u16::MAX);
+        let frame_len_max = port::ETHERNET_OVERHEAD + usize::from(mtu);
+        self.tx_queue.set_link(iface, mac, frame_len_max);
         if iface == IfaceId::FIRST
             && let Some(hairpin_tun) = &mut self.hairpin_tun
         {
             hairpin_tun.mac = mac;
+            hairpin_tun.set_mtu(mtu);
         }
-        let mtu = u16::try_from(mtu).map_or(most, |mtu| mtu.min(most));
         self.forwarder.set_link(iface, mac, mtu);
     }
 

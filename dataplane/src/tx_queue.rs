@@ -118,10 +118,23 @@ impl TxQueue {
         }
     }
 
-    pub(crate) fn set_mac(&mut self, iface: IfaceId, mac: MacAddr) {
+    /// Updates an interface's MAC address, and its maximum frame length in bytes.
+    pub(crate) fn set_link(&mut self, iface: IfaceId, mac: MacAddr, frame_len_max: usize) {
         if let Some(port) = self.ports.get_mut(usize::from(iface.0)) {
             port.mac = mac;
+            port.frame_len_max = frame_len_max;
+            port.outbox.set_frame_len_max(frame_len_max);
         }
+        let longest = self.frame_len_max();
+        if let Some(local_delivery) = &mut self.local_delivery {
+            local_delivery.set_frame_len_max(longest);
+        }
+    }
+
+    /// Returns the maximum frame length on any interface, in bytes.
+    fn frame_len_max(&self) -> usize {
+        let lengths = self.ports.iter().map(|port| port.frame_len_max);
+        lengths.max().unwrap_or_default()
     }
 
     /// Returns how many frames the kernel has accepted on each interface.
@@ -140,8 +153,7 @@ impl TxQueue {
         if self.local_delivery.is_some() {
             return;
         }
-        let longest = self.ports.iter().map(|port| port.frame_len_max).max();
-        match LocalDelivery::open(longest.unwrap_or_default(), self.gate.as_deref()) {
+        match LocalDelivery::open(self.frame_len_max(), self.gate.as_deref()) {
             Ok(local_delivery) => self.local_delivery = Some(local_delivery),
             Err(error) => {
                 warn!(%error, "local delivery unavailable: cannot open a raw socket");

@@ -12,6 +12,7 @@ use std::path::Path;
 
 use dataplane_core::{Frame, Interface, MacAddr, Offload};
 use dataplane_wire::ethernet::{self, Ethernet, HEADER_LEN as LINK_LEN};
+use dataplane_wire::ipv6;
 use tracing::warn;
 
 use crate::local::tun::Tun;
@@ -29,6 +30,8 @@ pub(crate) struct HairpinTun {
     tun: Tun,
     /// The MAC address of the first interface.
     pub(crate) mac: MacAddr,
+    /// The MTU of the first interface, in bytes.
+    mtu: u16,
     has_carrier: bool,
     /// The buffer for one packet. Its virtio-net header is overwritten with an Ethernet header.
     frame: Box<[u8]>,
@@ -53,9 +56,27 @@ impl HairpinTun {
         Ok(Self {
             tun,
             mac: interface.mac,
+            mtu: interface.mtu,
             has_carrier: false,
             frame: vec![0; ETHERNET_OVERHEAD + usize::from(interface.mtu)].into_boxed_slice(),
         })
+    }
+
+    /// Follows a change of the first interface's MTU.
+    pub(crate) fn set_mtu(&mut self, mtu: u16) {
+        if std::mem::replace(&mut self.mtu, mtu) == mtu {
+            return;
+        }
+        // With a smaller MTU, the kernel would discard the device's IPv6 settings and routes.
+        let mtu = mtu.max(ipv6::MTU_MIN);
+        // The buffer never shrinks, because longer packets may still be queued.
+        let frame_len = ETHERNET_OVERHEAD + usize::from(mtu);
+        if frame_len > self.frame.len() {
+            self.frame = vec![0; frame_len].into_boxed_slice();
+        }
+        if let Err(error) = set_mtu(DEVICE, mtu.into()) {
+            warn!(%error, device = DEVICE, mtu, "cannot set the MTU of the hairpin device");
+        }
     }
 
     /// Turns the carrier on while this ATM is active, and off otherwise.

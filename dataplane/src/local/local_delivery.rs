@@ -64,6 +64,11 @@ impl LocalDelivery {
         })
     }
 
+    /// Follows a change of the maximum frame length on any interface, in bytes.
+    pub(crate) fn set_frame_len_max(&mut self, frame_len_max: usize) {
+        self.outbox.set_frame_len_max(frame_len_max + OUTER_LEN_MAX);
+    }
+
     /// Creates an instance on which every send fails.
     #[cfg(test)]
     pub(crate) fn closed(frame_len_max: usize) -> Self {

@@ -24,7 +24,7 @@ pub(crate) enum Push {
 #[derive(Debug)]
 pub(crate) struct Outbox {
     /// The frames, stored back to back, each preceded by its virtio-net header. This buffer is
-    /// never reallocated.
+    /// reallocated only when the MTU grows.
     bytes: Vec<u8>,
     frame_len_max: usize,
     /// The end offset of each slot in `bytes`.
@@ -34,11 +34,21 @@ pub(crate) struct Outbox {
 impl Outbox {
     /// Creates an outbox for frames of up to `frame_len_max` bytes, including the Ethernet header.
     pub(crate) fn new(frame_len_max: usize) -> Self {
-        Self {
-            bytes: Vec::with_capacity((VNET_HDR_LEN + frame_len_max) * FRAMES_MAX + FRAME_LEN_MAX),
+        let mut outbox = Self {
+            bytes: Vec::new(),
             frame_len_max,
             ends: Vec::with_capacity(FRAMES_MAX),
-        }
+        };
+        outbox.set_frame_len_max(frame_len_max);
+        outbox
+    }
+
+    /// Changes the maximum length of further frames. The stored frames are kept.
+    pub(crate) fn set_frame_len_max(&mut self, frame_len_max: usize) {
+        let capacity = (VNET_HDR_LEN + frame_len_max) * FRAMES_MAX + FRAME_LEN_MAX;
+        self.bytes
+            .reserve_exact(capacity.saturating_sub(self.bytes.len()));
+        self.frame_len_max = frame_len_max;
     }
 
     /// Stores the concatenation of `head` and `body` as one frame that needs no offloads.
@@ -90,6 +100,17 @@ impl Outbox {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_larger_mtu_keeps_the_stored_frames_and_every_slot() {
+        let mut outbox = Outbox::new(100);
+        assert_eq!(outbox.push(&[1; 100], &[]), Push::Stored);
+        outbox.set_frame_len_max(9018);
+        for _ in 1..FRAMES_MAX {
+            assert_eq!(outbox.push(&[2; 9018], &[]), Push::Stored);
+        }
+        assert_eq!(outbox.frame(0), [1; 100]);
+    }
 
     #[test]
     fn frames_come_out_as_they_went_in_and_full_is_named() {

@@ -1,16 +1,18 @@
 //! Interfaces that fail, change or cannot be used.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use chaos_tests::cluster::eventually;
 use conf::ForwardingMethod::{Direct, Tunnel};
-use dataplane::network::Network;
+use dataplane::network::{LinkState, Network};
 use dataplane::{Count, EngineExit, Gone, OffloadMode, PortKind, StartError, boottime};
+use dataplane_core::IfaceId;
 use model::ids::Epoch;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
-use super::traffic::Stream;
-use super::{LIMIT, PORTS, Router, config, start_lab};
+use super::traffic::{Stream, decapsulate, serve_uploads, upload};
+use super::{LIMIT, PORTS, Router, config, set_mtu, start_lab};
 use crate::bare_lab::block_on;
 
 #[test]
@@ -31,6 +33,35 @@ fn a_link_that_goes_down_and_up_is_used_again_by_both_ports() {
         let reopened = boottime();
         router.wait_for("a new packet", || stats.last_transmit_at() > Some(reopened));
         assert_eq!(router.shutdown(), EngineExit::Shutdown);
+    }
+}
+
+#[test]
+fn the_engine_follows_the_mtu_up_and_down() {
+    for (port, mtu) in PORTS
+        .into_iter()
+        .flat_map(|port| [(port, 9000), (port, 1400)])
+    {
+        let Some(lab) = start_lab() else { return };
+        let router = Router::start(&lab, port, Tunnel);
+        router.grant(1);
+        set_mtu(&lab, mtu);
+        let network = lab.on("atm1", Network::read).unwrap();
+        let link = LinkState {
+            mac: network.link("eth0").unwrap().mac,
+            mtu: mtu.into(),
+            ..LinkState::default()
+        };
+        block_on(router.handle.set_link(IfaceId::FIRST, link)).unwrap();
+        block_on(router.handle.barrier()).unwrap();
+        let tunnel = decapsulate(&lab);
+        serve_uploads(&lab);
+        assert_eq!(lab.on("client", || upload(1 << 20).unwrap()), 1 << 20);
+        assert_eq!(tunnel.longest.load(Ordering::Relaxed), u64::from(mtu));
+        assert_eq!(router.count(Count::FrameBeyondMtu), 0);
+        let network = lab.on("atm1", Network::read).unwrap();
+        let hairpin = network.link("atmvip0");
+        assert!(hairpin.is_none_or(|link| link.mtu == u32::from(mtu)));
     }
 }
 

@@ -230,6 +230,16 @@ fn a_server_keeps_its_vip_and_its_tunnel(cluster: &Cluster) {
             "cat /proc/sys/net/ipv4/conf/all/rp_filter",
             "0",
         ),
+        (
+            &["ip", "link", "set", "eth0", "mtu", "1400"],
+            "nft list table inet atm_server",
+            "maxseg size set 1340",
+        ),
+        (
+            &["ip", "link", "set", "eth0", "mtu", "1500"],
+            "nft list table inet atm_server",
+            "maxseg size set 1440",
+        ),
     ] {
         server.capture_stdout(change.iter().copied()).unwrap();
         wait_until(&format!("{expected} after {change:?}"), SETTLE_MAX, || {

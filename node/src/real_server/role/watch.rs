@@ -81,6 +81,10 @@ fn discard(changes: Option<&UnixDatagram>) {
 /// requires restarting the role, if any.
 async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
     let host = HostNetwork::read(&role.plan.interface).await?;
+    if role.journal.table && host.mss(&role.plan).is_err() {
+        // The restart fails, and so reports the problem to the ATMs.
+        return Ok(Some(format!("the MTU of {}", role.plan.interface)));
+    }
     for device in role.tunnel.names() {
         let Some(link) = host.link(device) else {
             return Ok(Some(format!("the tunnel device {device}")));
@@ -109,6 +113,11 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
         }
         warn!(%vip, "VIP was removed externally: restoring it");
         host.add_vip(vip).await?;
+    }
+    if role.journal.table {
+        // The MSS in the rules follows the interface's MTU. Unchanged rules are not written again.
+        host.install_rules(&role.table, &role.plan, role.tunnel.in_kernel())
+            .await?;
     }
     Ok(None)
 }
