@@ -25,8 +25,10 @@ pub(crate) enum ExitReason {
     ClusterFile(ClusterFileError),
     /// The configuration lists this host neither as an ATM nor as a server.
     NoPart,
-    /// The configuration does not list this host, and the host has no IP address yet.
+    /// The configuration lists none of the addresses that this host has so far.
     NoAddress,
+    /// The data directory belongs to the ATM at this address, which this host does not have yet.
+    NoAtmAddress(IpAddr),
     /// `--recover` found no saved state.
     NothingToRecover(String),
     /// `--recover` named an ATM other than the one that owns the data directory.
@@ -138,7 +140,8 @@ impl ExitReason {
             Self::User(error) => error.exit_code(),
             Self::ServerRole(error) => error.exit_code(),
             Self::DataDir(_) | Self::Listen(..) | Self::Engine(_) => 69,
-            Self::StillServed(..) | Self::NotProbed(..) | Self::NoAddress => 69,
+            Self::StillServed(..) | Self::NotProbed(..) => 69,
+            Self::NoAddress | Self::NoAtmAddress(_) => 69,
             // The address may come late, for example by DHCP.
             Self::NoIpv4(_) => 69,
             Self::Runtime(_) => 71,
@@ -172,8 +175,13 @@ impl fmt::Display for ExitReason {
                  the host of an AddAtm or Server line",
             ),
             Self::NoAddress => f.write_str(
-                "this host has no address yet, and the configuration does not have its name: see `ip address`, or set name in \
-                 atmd.toml",
+                "this host is neither an ATM nor a server in the configuration, or does not have \
+                 its address yet: see `ip address`, or set name in atmd.toml",
+            ),
+            Self::NoAtmAddress(address) => write!(
+                f,
+                "this host was the ATM at {address}, and does not have that address yet: see `ip \
+                 address`; if it is no longer that ATM, move its data directory away"
             ),
             Self::NothingToRecover(name) => write!(
                 f,

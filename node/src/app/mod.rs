@@ -188,12 +188,19 @@ impl HostRoles {
             }
             file => Some(file?),
         };
-        // Without its address, a host that is ATM and server would take itself for a server only.
-        if !is_named && !has_address {
-            return Err(ExitReason::NoAddress);
-        }
-        if !is_named && !follows {
+        if !is_named && !follows && settings.name.is_some() {
             return Err(ExitReason::NoPart);
+        }
+        // Without its address, a host that is ATM and server would take itself for a server only.
+        if part.atm.is_none()
+            && let Some(address) = identity::member_address(&settings.data_dir)
+            && !own.addresses.contains(&address)
+        {
+            return Err(ExitReason::NoAtmAddress(address));
+        }
+        // At boot, any address may still be missing, whichever others the host has.
+        if !(is_named || (follows && has_address)) {
+            return Err(ExitReason::NoAddress);
         }
         Ok(Self {
             file,

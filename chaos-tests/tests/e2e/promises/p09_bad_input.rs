@@ -261,6 +261,32 @@ fn a_host_without_a_role_is_rejected() {
     bench.assert_nothing_left("atm1");
 }
 
+/// systemd starts the daemon again after 69, but not after 78.
+#[test]
+fn an_address_that_comes_late_allows_a_restart() {
+    let Some(bench) = Bench::new(1) else { return };
+    bench.change("atm1", "atmd.toml", |text| {
+        let lines = text.lines().filter(|line| !line.starts_with("name"));
+        lines.map(|line| format!("{line}\n")).collect()
+    });
+    let host = bench.lab.host("atm1").unwrap();
+    let set_address = |address: &str| {
+        let script = format!("ip -4 addr flush dev eth0 && ip addr add {address}/24 dev eth0");
+        host.capture_stdout(["sh", "-c", &script]).unwrap();
+    };
+    set_address("192.0.2.5");
+    bench.run("atm1").is(UNAVAILABLE, &["its address yet"]);
+    set_address("10.1.0.1");
+    bench.live_once("atm1");
+    // With the second address, the host must not start as a server only.
+    for other in ["192.0.2.5", "10.1.0.11"] {
+        set_address(other);
+        bench.run("atm1").is(UNAVAILABLE, &["the ATM at 10.1.0.1,"]);
+    }
+    set_address("10.1.0.1");
+    bench.live_once("atm1");
+}
+
 #[test]
 fn a_taken_port_is_named() {
     let Some(bench) = Bench::new(1) else { return };

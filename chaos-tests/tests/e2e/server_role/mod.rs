@@ -130,6 +130,23 @@ fn start_sets_everything_up_and_stop_puts_the_host_back() {
 }
 
 #[test]
+fn a_tunnel_is_set_up_again_when_the_address_comes_late() {
+    let Some(lab) = Hosts::start() else { return };
+    lab.server(&format!("ip addr del {SERVER}/24 dev eth0"));
+    lab.server("ip addr add 192.0.2.5/24 dev eth0");
+    lab.on_server(async || {
+        let Some(role) = start_or_skip(plan(&lab)).await else {
+            return;
+        };
+        lab.server(&format!("ip addr add {SERVER}/24 dev eth0"));
+        let gone = tokio::time::timeout(chaos_tests::cluster::SETTLE_MAX, role.keep()).await;
+        let expected = format!("the tunnel's address, which is now {SERVER}");
+        assert_eq!(gone.unwrap(), expected);
+        role.stop().await.unwrap();
+    });
+}
+
+#[test]
 fn a_direct_server_has_its_vips_and_its_silence_and_nothing_else() {
     let Some(lab) = Hosts::start() else { return };
     let before = lab.snapshot();

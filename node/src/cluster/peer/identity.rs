@@ -368,6 +368,13 @@ pub(crate) fn is_member(directory: &Path) -> bool {
     peek(directory).is_some_and(|identity| identity.member.is_some())
 }
 
+/// Returns the address with which the member in `directory` last ran. It needs no lock.
+pub(crate) fn member_address(directory: &Path) -> Option<IpAddr> {
+    peek(directory)
+        .filter(|identity| identity.member.is_some())?
+        .address
+}
+
 /// Fails if `directory` belongs to an ATM other than `name`. It works while a daemon holds the lock.
 pub(crate) fn check_owner(directory: &Path, name: &str) -> Result<(), DataDirError> {
     match peek(directory) {

@@ -102,6 +102,8 @@ pub struct ServerRole {
     journal_file: JournalFile,
     journal: Journal,
     tunnel: TunnelEndpoint,
+    /// The address of this host for which the tunnel was set up, if it had one.
+    local: Option<IpAddr>,
     table: NftTable,
     hairpin_routes: KeptHairpinRoutes,
 }
@@ -140,6 +142,7 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
                     HairpinRoutes::Network,
                     std::slice::from_ref(&plan.interface),
                 ),
+                local: host.local(plan.address),
                 plan,
                 journal_file,
                 journal,

@@ -85,6 +85,14 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
         // The restart fails, and so reports the problem to the ATMs.
         return Ok(Some(format!("the MTU of {}", role.plan.interface)));
     }
+    // The address may come late at boot, and a kernel tunnel accepts packets for only one address.
+    if role.plan.method == Method::Tunnel
+        && role.local != Some(role.plan.address)
+        && let Some(local) = host.local(role.plan.address)
+        && role.local != Some(local)
+    {
+        return Ok(Some(format!("the tunnel's address, which is now {local}")));
+    }
     for device in role.tunnel.names() {
         let Some(link) = host.link(device) else {
             return Ok(Some(format!("the tunnel device {device}")));
