@@ -607,15 +607,16 @@ impl Opener {
         if !found.link.up {
             return Err(Reopen::Later);
         }
-        if let Some(kernel) = &offload.kernel {
-            // Attach the egress gate again, because an interface loses it when it is recreated.
-            kernel
-                .attach_gate(Some(iface.0), &self.name)
-                .map_err(|_refused| Reopen::Later)?;
+        // Attach the egress gate again, because an interface loses it when it is recreated.
+        let kernel = offload.kernel.as_ref();
+        let has_gate = kernel.is_none_or(|it| it.attach_gate(Some(iface.0), &self.name).is_ok());
+        // Another program's qdisc must not keep the port closed. `TcFilters` reports and retries.
+        if !has_gate && !dataplane_bpf::uses_tc_filters() {
+            return Err(Reopen::Later);
         }
         let opened = port::open(self.kind, &found);
         let (receiver, sender) = opened.map_err(|_refused| Reopen::Later)?;
-        offload.start(iface, &self.name, found.link.index, &receiver);
+        offload.start(iface, &self.name, found.link.index, &receiver, has_gate);
         Ok((found.interface, receiver, sender))
     }
 }

@@ -147,7 +147,13 @@ pub fn start(
     for ((iface, config), (found, (_, port))) in
         (0..).zip(&config.ifaces).zip(found.iter().zip(&ifaces))
     {
-        offload.start(IfaceId(iface), &config.interface, found.link.index, &port.0);
+        offload.start(
+            IfaceId(iface),
+            &config.interface,
+            found.link.index,
+            &port.0,
+            true,
+        );
     }
     let hairpin_tun = found.first().and_then(|first| {
         let hairpin_tun = HairpinTun::open(&first.interface);
@@ -155,6 +161,7 @@ pub fn start(
             info!(%error, "no hairpin TUN device: this host cannot reach the VIPs while it is the active ATM");
         }).ok()
     });
+    let filter_keeper = offload.keep_filters()?;
     let name = config.ifaces.first().map_or("dp", |iface| &iface.interface);
     let name = format!("dp-{name}");
     let platform = Platform {
@@ -167,6 +174,7 @@ pub fn start(
     let thread = thread::Builder::new().name(name).spawn(move || {
         // A panic drops the sender without a value, which `closed` reports as `Panicked`.
         let end = engine.run();
+        drop(filter_keeper);
         exit_sender.send_replace(Some(end));
     })?;
     *handle
@@ -362,6 +370,12 @@ impl Handle {
     /// The text is meant to follow the ATM's name in a sentence.
     pub fn offload_lack(&self) -> Option<String> {
         self.shared.offload.lack()
+    }
+
+    /// Explains, for each interface that has lost its tc filters, why they cannot be restored. Each
+    /// text is meant to follow the ATM's name in a sentence.
+    pub fn lost_filters(&self) -> Vec<String> {
+        self.shared.offload.filters.failures()
     }
 
     /// Returns the statistics that can be read without a request to the engine.

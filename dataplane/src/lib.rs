@@ -22,6 +22,7 @@ pub mod network;
 mod offload;
 mod port;
 mod stats;
+mod tc_filters;
 mod trace;
 mod tx_queue;
 mod wake;

@@ -5,7 +5,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{io, thread};
 
-use dataplane_bpf::Kernel;
+use dataplane_bpf::{Kernel, uses_tc_filters};
 use dataplane_core::{FastPath, IfaceId};
 use model::planted::{self, Bug};
 use tokio::sync::oneshot;
@@ -14,6 +14,7 @@ use tracing::info;
 use crate::clock::boottime;
 use crate::handle::EngineConfig;
 use crate::port::Receiver;
+use crate::tc_filters::{FilterKeeper, TcFilters};
 
 /// The maximum number of flow entries in the kernel. At this size the map takes 64 MiB up front,
 /// plus 192 bytes per entry.
@@ -37,6 +38,7 @@ pub(crate) struct KernelOffload {
     /// The loaded BPF programs, or `None` if BPF is unavailable. Without them, the lease is checked
     /// only in user space.
     pub(crate) kernel: Option<Arc<Kernel>>,
+    pub(crate) filters: Arc<TcFilters>,
     mode: OffloadMode,
     /// A description of the first BPF setup step that failed, for the operator.
     lack: Mutex<Option<String>>,
@@ -113,21 +115,29 @@ impl KernelOffload {
             .unwrap_or_else(PoisonError::into_inner) = wrong_size;
     }
 
-    /// Enables the fast path on an interface whose port has just been opened.
+    /// Enables the fast path on an interface whose port has just been opened. Without
+    /// `has_gate`, it stays off until the gate has been restored.
     pub(crate) fn start(
         &self,
         IfaceId(iface): IfaceId,
         interface: &str,
         index: u32,
         port: &Receiver,
+        has_gate: bool,
     ) {
         let (Some(kernel), Some(socket)) = (self.fast_path(), port.fd()) else {
+            self.filters.watch(iface, interface, index, false);
             return;
         };
-        kernel.set_interface(iface, index);
-        if let Err(error) = kernel.attach_fast_path(iface, interface, socket) {
-            self.note(&format!("forwards in user space on {interface}"), &error);
+        if has_gate {
+            kernel.set_interface(iface, index);
         }
+        let attached = kernel.attach_fast_path(iface, interface, socket);
+        if let Err(error) = &attached {
+            self.note(&format!("forwards in user space on {interface}"), error);
+        }
+        self.filters
+            .watch(iface, interface, index, attached.is_ok());
         if self.mode == OffloadMode::Xdp
             && let Err(error) = kernel.attach_xdp(iface, interface)
         {
@@ -135,8 +145,16 @@ impl KernelOffload {
         }
     }
 
+    /// Starts restoring the tc filters, if this kernel uses any.
+    pub(crate) fn keep_filters(&self) -> io::Result<Option<FilterKeeper>> {
+        let kernel = self.kernel.clone().filter(|_| uses_tc_filters());
+        let keep = |kernel| Arc::clone(&self.filters).keep(kernel);
+        kernel.map(keep).transpose()
+    }
+
     /// Disables the fast path on an interface whose port has been closed.
     pub(crate) fn stop(&self, IfaceId(iface): IfaceId) {
+        self.filters.forget(iface);
         if let Some(kernel) = self.fast_path() {
             kernel.set_interface(iface, 0);
         }
@@ -189,6 +207,73 @@ mod tests {
         })
         .join()
         .unwrap();
+    }
+
+    #[test]
+    fn tc_filters_that_another_program_removes_are_restored() {
+        /// Makes uname(2) report Linux 2.6 (personality(2)), so that tcx is not used.
+        const UNAME26: libc::c_ulong = 0x2_0000;
+        thread::spawn(|| {
+            // SAFETY: this affects only the calling thread, and those that it starts.
+            unsafe { libc::personality(UNAME26) };
+            let usable = namespace().and_then(|()| attach(&Kernel::load(0, 0)?));
+            match usable {
+                Ok(()) if uses_tc_filters() => check_restoring(),
+                other => drop(writeln!(io::stderr(), "skipped: no tc filters: {other:?}")),
+            }
+        })
+        .join()
+        .unwrap();
+    }
+
+    fn check_restoring() {
+        let shell = |script: &str| {
+            let output = Command::new("sh").args(["-ec", script]).output().unwrap();
+            assert!(output.status.success(), "{script}: {output:?}");
+            String::from_utf8(output.stdout).unwrap()
+        };
+        let wait_for = |what: &str, condition: &dyn Fn() -> bool| {
+            let end = boottime() + Duration::from_secs(30);
+            while !condition() {
+                assert!(boottime() < end, "waited in vain for {what}");
+                thread::sleep(Duration::from_millis(100));
+            }
+        };
+        let has_all = || {
+            let show = "tc filter show dev other ingress; tc filter show dev other egress; \
+                        tc filter show dev lo egress";
+            shell(show).matches("direct-action").count() == 3
+        };
+        let config = EngineConfig {
+            ifaces: vec!["other".into()],
+            port: PortKind::Ring,
+            offload: OffloadMode::Auto,
+            limits: dataplane_core::Limits { pending_max: 10 },
+        };
+        let (handle, _events) = crate::start(config, Arc::default()).unwrap();
+        assert!(has_all());
+        for script in [
+            "tc qdisc del dev other clsact; tc qdisc del dev lo clsact",
+            "tc filter del dev other egress",
+            "tc filter del dev other ingress",
+        ] {
+            shell(script);
+            wait_for(script, &has_all);
+        }
+
+        // An `ingress` qdisc leaves no place for the gate. The port must be reopened nevertheless.
+        shell("printf 'qdisc del dev other clsact\\nqdisc add dev other ingress\\n' | tc -batch -");
+        wait_for("a report", &|| !handle.lost_filters().is_empty());
+        assert!(handle.lost_filters()[0].contains("replace it with `clsact`"));
+        shell("ip link set other down");
+        wait_for("a closed port", &|| !handle.stats().has_port());
+        shell("ip link set other up");
+        wait_for("an open port", &|| handle.stats().has_port());
+        wait_for("another report", &|| !handle.lost_filters().is_empty());
+        shell("tc qdisc del dev other ingress");
+        wait_for("the repair", &|| {
+            has_all() && handle.lost_filters().is_empty()
+        });
     }
 
     fn namespace() -> io::Result<()> {

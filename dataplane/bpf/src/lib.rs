@@ -33,6 +33,17 @@ pub const TX_MARK: u32 = 0x4154_4d01;
 /// the commonly used priority 1.
 const PRIORITY: u16 = 7;
 
+/// The handle of the fast path's tc filter, at the ingress hook.
+pub const FORWARD_HANDLE: u32 = 0x4154_0000;
+/// The handle of the gate's tc filter, at the egress hook.
+pub const GATE_HANDLE: u32 = 0x4154_0001;
+
+/// Returns whether programs are attached as filters of a `clsact` qdisc, which other programs may
+/// remove. From Linux 6.6 on they are tcx links, which belong to this process.
+pub fn uses_tc_filters() -> bool {
+    !KernelVersion::current().is_ok_and(|it| it >= KernelVersion::new(6, 6, 0))
+}
+
 /// The bytes of a `struct key` in atm.bpf.c.
 pub type FlowKeyBytes = [u8; 40];
 
@@ -144,10 +155,20 @@ impl Kernel {
         interface: &str,
         socket: BorrowedFd<'_>,
     ) -> io::Result<()> {
+        self.attach_forward(iface, interface)?;
         let mut programs = lock(&self.programs);
-        programs.attach("atm_forward", Some(iface), interface, TcAttachType::Ingress)?;
         let filter = programs.get("atm_filter", SocketFilter::load)?;
         filter.attach(socket).map_err(flatten_error)
+    }
+
+    /// Attaches only the tc program of the fast path, replacing any earlier one for `iface`.
+    pub fn attach_forward(&self, iface: u8, interface: &str) -> io::Result<()> {
+        lock(&self.programs).attach("atm_forward", Some(iface), interface, TcAttachType::Ingress)
+    }
+
+    /// Returns whether the last attempt to attach the gate to the loopback interface succeeded.
+    pub fn has_loopback_gate(&self) -> bool {
+        lock(&self.programs).links.contains_key(&("atm_gate", None))
     }
 
     /// Attaches the XDP program, which forwards packets that leave through the same interface.
@@ -293,9 +314,9 @@ impl Programs {
     ) -> io::Result<()> {
         self.links.remove(&(name, iface));
         let program = self.get(name, SchedClassifier::load)?;
-        let has_tcx = KernelVersion::current().is_ok_and(|it| it >= KernelVersion::new(6, 6, 0));
+        let has_tcx = !uses_tc_filters();
         let is_gate = hook == TcAttachType::Egress;
-        let handle = TcHandle::new(0x4154, is_gate.into());
+        let handle = TcHandle::from(if is_gate { GATE_HANDLE } else { FORWARD_HANDLE });
         let remove = |hook| {
             let filter = SchedClassifierLink::attached(interface, hook, PRIORITY, handle, None);
             filter.is_ok_and(|filter| filter.detach().is_ok())
@@ -317,13 +338,13 @@ impl Programs {
         let link = program
             .attach_with_options(interface, hook, options)
             .map_err(flatten_error)?;
+        let link = program.take_link(link).map_err(flatten_error)?;
         // An `ingress` qdisc accepts egress filters but runs them on incoming frames, which would
         // disable the gate.
         if !has_tcx && is_gate && remove(TcAttachType::Ingress) {
             let why = format!("{interface} has the qdisc `ingress`: replace it with `clsact`");
             return Err(io::Error::other(why));
         }
-        let link = program.take_link(link).map_err(flatten_error)?;
         self.links.insert((name, iface), Box::new(link));
         Ok(())
     }

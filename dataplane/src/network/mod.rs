@@ -26,6 +26,7 @@ use rtnetlink::packet_route::link::{
 };
 use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
 use rtnetlink::packet_route::route::{RouteMessage, RouteType};
+use rtnetlink::packet_route::tc::{TcHandle, TcMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::retry_on_intr;
 use rustix::net::netlink::SocketAddrNetlink;
@@ -315,6 +316,25 @@ pub(crate) fn neighbours(link: u32) -> io::Result<HashMap<IpAddr, MacAddr>> {
                 }
             }
             found.extend(address.zip(mac));
+        }
+        Ok(())
+    })
+}
+
+/// Returns whether a link's `clsact` qdisc has a filter with this handle at its egress hook, or else
+/// at its ingress hook. A link without such a qdisc has no filters.
+pub(crate) fn has_tc_filter(link: u32, egress: bool, handle: u32) -> io::Result<bool> {
+    let mut request = TcMessage::with_index(link.cast_signed());
+    request.header.parent = TcHandle::CLSACT;
+    request.header.parent.minor = if egress {
+        TcHandle::MIN_EGRESS
+    } else {
+        TcHandle::MIN_INGRESS
+    };
+    let request = RouteNetlinkMessage::GetTrafficFilter(request);
+    dump(request, |found: &mut bool, message| {
+        if let RouteNetlinkMessage::NewTrafficFilter(filter) = message {
+            *found |= u32::from(filter.header.handle) == handle;
         }
         Ok(())
     })

@@ -103,6 +103,9 @@ impl SelfCheck {
         let slow = self.dataplane.engine().offload_lack().into_iter();
         let slow = slow.map(|why| format!("{} {why}", self.node.local.name));
         readiness.advise("offload", slow.collect());
+        let lost = self.dataplane.engine().lost_filters().into_iter();
+        let lost = lost.map(|why| format!("{} {why}", self.node.local.name));
+        readiness.notice("tc-filters", lost.collect());
     }
 
     async fn switchover(&self, to: String, why: &str) {
