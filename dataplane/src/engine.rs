@@ -47,11 +47,9 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 const REOPEN_MIN: Duration = Duration::from_millis(20);
 const REOPEN_MAX: Duration = Duration::from_secs(1);
 
-/// The engine probes the other ATMs on an interface that has received nothing for this long. Must
-/// be less than [`WAIT_MAX`].
-const QUIET: Duration = Duration::from_millis(900);
-/// An interface is reported as deaf (unable to receive) after this many unanswered probes.
-const PROBES_MAX: u8 = 3;
+/// The time between two probes of an interface's neighbours. It is less than [`WAIT_MAX`], so that
+/// an idle engine probes each time it wakes up.
+const PROBE_INTERVAL: Duration = Duration::from_millis(900);
 
 /// A function that inspects the forwarder between two batches.
 pub(crate) type ReadFn = Box<dyn FnOnce(&Forwarder, Instant) + Send>;
@@ -144,8 +142,8 @@ pub(crate) struct OpenPort {
     pub(crate) frames: usize,
     /// The total number of frames passed to the core.
     pub(crate) received: u64,
-    /// The time of the last frame or probe, and the number of unanswered probes.
-    pub(crate) quiet: (Instant, u8),
+    /// The time of the last probe, and the number of frames that the kernel had dropped by then.
+    pub(crate) probed: (Instant, u64),
     pub(crate) opener: Opener,
 }
 
@@ -227,7 +225,6 @@ impl Engine {
         self.forwarder.set_lease(lease, now, &mut self.tx_queue);
         self.take_control(now, responses);
         self.traces.drop_ended();
-        self.watch_ifaces(now);
         let mut decide = |iface, frame: Frame<'_>, waited| {
             // Copy the headers first, because the core may rewrite the frame.
             let sample = self.traces.sample(frame.bytes);
@@ -260,6 +257,7 @@ impl Engine {
                 decide(IfaceId::FIRST, frame, Duration::ZERO);
             }
         }
+        self.probe_links(now);
         if self.forwarder.poll_timeout().is_some_and(|due| due <= now) {
             self.forwarder.handle_timeout(now, &mut self.tx_queue);
         }
@@ -300,22 +298,24 @@ impl Engine {
         (0..self.ports.len()).filter_map(|at| u8::try_from(at).ok().map(IfaceId))
     }
 
-    /// Detects interfaces that have a carrier but receive nothing, for example because a switch has
-    /// hung.
-    fn watch_ifaces(&mut self, now: Instant) {
-        let mut deaf = None;
+    /// Detects interfaces that have a carrier but do not reach their network, for example because a
+    /// switch has hung or a port is in the wrong VLAN.
+    fn probe_links(&mut self, now: Instant) {
         for (iface, port) in (0..).map(IfaceId).zip(&mut self.ports) {
-            let (since, probes) = port.quiet;
+            let (at, dropped_before) = port.probed;
             // An external port has no real network that would reply to a probe.
-            if port.frames > 0 || port.receiver.as_ref().and_then(Receiver::fd).is_none() {
-                port.quiet = (now, 0);
-            } else if now >= since + QUIET {
-                let asks = self.forwarder.ask_other_atms(iface);
-                port.quiet = (now, if asks { probes.saturating_add(1) } else { 0 });
+            if now < at + PROBE_INTERVAL || port.receiver.as_ref().and_then(Receiver::fd).is_none()
+            {
+                continue;
             }
-            deaf = deaf.or((port.quiet.1 > PROBES_MAX).then_some(iface));
+            let dropped = port.counters(0).missed.kernel_dropped;
+            port.probed = (now, dropped);
+            let has_dropped = dropped != dropped_before;
+            let silence = self
+                .forwarder
+                .probe_link(iface, has_dropped, &mut self.tx_queue);
+            self.stats.set_silence(iface, silence);
         }
-        self.stats.set_deaf_iface(deaf);
     }
 
     /// Receives on all interfaces and returns the number of frames. Closes a port that fails.

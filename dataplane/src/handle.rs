@@ -312,7 +312,7 @@ fn assemble(
             receiver: Some(receiver),
             frames: 0,
             received: 0,
-            quiet: (Instant::BOOT, 0),
+            probed: (Instant::BOOT, 0),
             opener: Opener::new(wanted, config.port, interface),
         });
     }

@@ -1,8 +1,9 @@
-//! The engine's statistics, which any thread can read without a lock.
+//! The engine's statistics, which any thread can read without a request to the engine.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 
-use dataplane_core::IfaceId;
+use dataplane_core::{IfaceId, Silence};
 use model::Instant;
 use model::ids::Epoch;
 
@@ -13,8 +14,8 @@ pub struct Stats {
     first_transmit: AtomicU64,
     last_transmit: AtomicU64,
     first_gratuitous_arp: AtomicU64,
-    /// The ID of an interface that has stopped receiving, plus one, or 0 if there is none.
-    deaf_iface: AtomicU64,
+    /// At most one for each interface. The engine locks this once a second for each.
+    silences: Mutex<Vec<Silence>>,
     counts: [AtomicU64; Count::ALL.len()],
 }
 
@@ -114,16 +115,16 @@ impl Stats {
         self.count(Count::PortFailures) <= self.count(Count::PortReopened)
     }
 
-    /// Returns an interface that has received nothing for four seconds, although the engine has
-    /// probed the other ATMs there.
-    pub fn deaf_iface(&self) -> Option<IfaceId> {
-        let number = self.deaf_iface.load(Ordering::Relaxed).checked_sub(1)?;
-        u8::try_from(number).ok().map(IfaceId)
+    /// Returns the interfaces on which another ATM has not replied for two seconds.
+    pub fn silences(&self) -> Vec<Silence> {
+        let silences = self.silences.lock();
+        silences.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(crate) fn set_deaf_iface(&self, iface: Option<IfaceId>) {
-        let stored = iface.map_or(0, |IfaceId(number)| u64::from(number) + 1);
-        self.deaf_iface.store(stored, Ordering::Relaxed);
+    pub(crate) fn set_silence(&self, iface: IfaceId, silence: Option<Silence>) {
+        let mut silences = self.silences.lock().unwrap_or_else(PoisonError::into_inner);
+        silences.retain(|silence| silence.iface != iface);
+        silences.extend(silence);
     }
 
     /// Returns the last epoch in which the engine sent a frame under a lease.

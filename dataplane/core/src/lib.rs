@@ -46,6 +46,7 @@ pub use model::lease::Lease;
 pub use nat::five_tuple::{FiveTuple, readdress};
 pub use neighbour::atms::{Claimant, OtherAtms};
 pub use neighbour::ifaces::{Hop, IfaceId};
+pub use neighbour::probe::Silence;
 pub use pipeline::{FlowLabels, Forwarder, Replacement};
 pub use sink::Sink;
 pub use table::{ForwardingTable, Interface, Limits, NextHop, RealServer, VirtualService};

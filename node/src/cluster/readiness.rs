@@ -23,7 +23,7 @@ pub(crate) enum Need {
     Permission,
     /// The interfaces that lead to IPv4 VIPs and servers have an IPv4 address.
     Ipv4,
-    /// The interfaces have a carrier and their addresses, and receive traffic.
+    /// The interfaces have a carrier and their addresses, and reach their neighbours.
     Link,
     /// The packet port is open.
     Port,

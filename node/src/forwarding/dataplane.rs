@@ -12,7 +12,7 @@ use std::sync::{Arc, PoisonError};
 use conf::ForwardingMethod;
 use dataplane::{FirewallSpec, Handle, IfaceCounters, NatServer, ProbePath};
 use dataplane_core::{
-    ForwardingTable, Hop, IfaceId, Interface, NextHop, OtherAtms, RealServer, Replacement,
+    ForwardingTable, Hop, IfaceId, Interface, NextHop, OtherAtms, RealServer, Replacement, Silence,
 };
 use futures_util::future::BoxFuture;
 use model::connections::ConnectionChange;
@@ -205,10 +205,14 @@ impl Dataplane {
             .collect()
     }
 
-    /// Returns the name of an interface that is not receiving any traffic, if there is one.
-    pub(crate) fn silent_interface(&self) -> Option<&String> {
-        let IfaceId(iface) = self.handle.stats().deaf_iface()?;
-        self.interfaces.get(usize::from(iface))
+    /// Returns the interfaces on which another ATM does not reply, each with its name.
+    pub(crate) fn silences(&self) -> Vec<(&str, Silence)> {
+        let named = |silence: Silence| {
+            let name = self.interfaces.get(usize::from(silence.iface.0))?;
+            Some((name.as_str(), silence))
+        };
+        let silences = self.handle.stats().silences().into_iter();
+        silences.filter_map(named).collect()
     }
 
     /// Returns a source address that the engine uses but that is no longer assigned to this host.

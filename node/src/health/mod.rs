@@ -12,6 +12,7 @@ mod prober;
 mod reports;
 mod scripts;
 pub(crate) mod self_check;
+mod silence;
 mod throttle;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -11,6 +11,7 @@ use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
 
 use super::HealthView;
+use super::silence::SilenceCheck;
 use crate::cluster::Node;
 use crate::cluster::readiness::Need;
 use crate::cluster::survey::{DISK_HANGS, WRITE_MAX};
@@ -57,9 +58,11 @@ impl SelfCheck {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let checking = async {
             let mut without_address = 0;
+            let mut silence = SilenceCheck::default();
             loop {
                 tick.tick().await;
-                self.update_readiness(&mut without_address).await;
+                self.update_readiness(&mut without_address, &mut silence)
+                    .await;
                 if let Some(why) = self.node.local.readiness.fault()
                     && self.node.is_active()
                     && let suspected = self.health.suspected()
@@ -80,12 +83,12 @@ impl SelfCheck {
         }
     }
 
-    async fn update_readiness(&self, without_address: &mut u32) {
+    async fn update_readiness(&self, without_address: &mut u32, silence: &mut SilenceCheck) {
         let readiness = &self.node.local.readiness;
         let without = self.dataplane.without_link().await;
         let link = (!without.is_empty()).then(|| format!("{} has no carrier", without.join(", ")));
-        let deaf = self.dataplane.silent_interface();
-        let deaf = deaf.map(|name| format!("{name} receives nothing, not even from other ATMs"));
+        let (deaf, unheard) = silence.run(&self.node, &self.dataplane).await;
+        readiness.notice("neighbours", unheard);
         let lost = self.dataplane.lost_address().await;
         *without_address = lost.map_or(0, |_| without_address.saturating_add(1));
         let lost = lost.filter(|_| *without_address > CHECKS_WITHOUT_ADDRESS);

@@ -2,12 +2,12 @@
 //! address as their only route out.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration_on, wait_until};
 use chaos_tests::forwarding::{Family, Path, Rig, SCENARIOS, none_lost};
-use chaos_tests::lab::{Lab, has_ipv6, ready};
+use chaos_tests::lab::{Lab, has_ipv6, in_namespace, ready};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Observer, Prober, active_periods};
 
@@ -156,6 +156,67 @@ fn an_atm_switches_over_when_its_public_interface_fails_with_carrier_up() {
         moved.unwrap();
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     }
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+/// Puts the public interfaces of `hosts` into another VLAN, where a host sends broadcasts.
+fn move_to_another_vlan(cluster: &Cluster, hosts: &[String]) {
+    let switch = cluster.lab().record().switch();
+    let mut commands = format!(
+        "-n {switch} link add other up type bridge forward_delay 0\n\
+         -n {switch} addr add 172.30.0.1/24 dev other\n"
+    );
+    for host in hosts {
+        commands += &format!("-n {switch} link set q-{host} master other\n");
+    }
+    ip(cluster, &hosts[0], &commands);
+    let socket = in_namespace(&switch, || UdpSocket::bind("172.30.0.1:0").unwrap()).unwrap();
+    socket.set_broadcast(true).unwrap();
+    std::thread::spawn(move || {
+        for _ in 0..5 * SETTLE_MAX.as_secs() {
+            // This fails once the lab is gone.
+            let _ = socket.send_to(b"noise", "172.30.0.255:9");
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    });
+}
+
+#[test]
+fn an_atm_in_the_wrong_vlan_switches_over() {
+    if !ready() {
+        return;
+    }
+    let cluster = cluster(3);
+    let lines = cluster.lines(CONNECTIONS).unwrap();
+    let (active, before) = cluster.active().unwrap();
+    move_to_another_vlan(&cluster, &[active]);
+    let moved = cluster.wait_for("a switchover", &cluster.atms(), SETTLE_MAX, |status| {
+        let faulty = status.atms.iter().filter(|atm| !atm.fault.is_empty());
+        faulty.count() == 1 && status.active.is_some() && status.active != before.active
+    });
+    moved.unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+/// The backups still reach each other, so only the client's replies show which side is at fault.
+#[test]
+fn the_active_atm_stays_when_its_backups_are_in_the_wrong_vlan() {
+    if !ready() {
+        return;
+    }
+    let cluster = cluster(3);
+    let lines = cluster.lines(CONNECTIONS).unwrap();
+    let (active, before) = cluster.active().unwrap();
+    move_to_another_vlan(&cluster, &cluster.others(&active));
+    let warning = format!("{} gets no reply from", cluster.name_of(&active).unwrap());
+    let warned = cluster.wait_for("a warning", &cluster.atms(), SETTLE_MAX, |status| {
+        status.notices.iter().any(|it| it.contains(&warning))
+    });
+    assert_eq!(warned.unwrap().epoch, before.epoch);
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
 }

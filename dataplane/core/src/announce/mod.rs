@@ -157,6 +157,10 @@ impl Announcer {
                 && !cx.ifaces.is_own_mac(arp.sender_mac)
             {
                 self.learn(cx, sender.into(), by(arp.sender_mac), now);
+                if arp.operation == Operation::Reply {
+                    cx.ifaces
+                        .record_reply(sender.into(), by(arp.sender_mac), link.destination);
+                }
                 if let Some(beacon) = Beacon::parse(packet) {
                     self.beacon(cx, iface, &arp, &beacon, now, out);
                 }
@@ -178,6 +182,8 @@ impl Announcer {
         if arp.operation == Operation::Reply || !is_to_us(cx.ifaces, iface, link) {
             return Ok(Verdict::Host);
         }
+        let probe = &mut cx.ifaces.get_mut(iface).probe;
+        probe.record_requester(sender.into());
         let mut permit = cx.gate.permit(now, out)?;
         if is_stale(waited) {
             return Err(DropReason::Stale);
@@ -261,6 +267,14 @@ impl Announcer {
             let nic = cx.ifaces.get_mut(iface);
             nic.neighbours.confirm(speaker.into(), link.source, now);
             nic.atms.confirm(speaker.into(), link.source, now);
+        }
+        if !asks {
+            let mac = link.source;
+            cx.ifaces
+                .record_reply(speaker.into(), L2Peer { mac, iface }, link.destination);
+        } else if concerns_vip {
+            let probe = &mut cx.ifaces.get_mut(iface).probe;
+            probe.record_requester(speaker.into());
         }
         if asks && neighbour.source.is_unspecified() && concerns_vip {
             // Duplicate address detection: another host wants to take the VIP (RFC 4862 §5.4.2).

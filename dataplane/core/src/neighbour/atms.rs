@@ -167,11 +167,9 @@ impl AtmNeighbours {
         (self.owner(from) == Claimant::Foreign).then_some(mac)
     }
 
-    /// Schedules an ARP request or neighbour solicitation for every other ATM. Returns `false` if
-    /// there are none.
-    pub(crate) fn solicit_all_soon(&mut self) -> bool {
-        (0..self.macs.len()).for_each(|position| self.neighbours.solicit_soon(position));
-        !self.macs.is_empty()
+    /// Returns the addresses of the other ATMs on this network.
+    pub(crate) fn addresses(&self) -> &[IpAddr] {
+        self.config.as_ref().map_or(&[], |config| &config.here)
     }
 
     pub(crate) const fn poll_timeout(&self) -> Option<Instant> {

@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 
 use crate::neighbour::Neighbours;
-use crate::neighbour::atms::AtmNeighbours;
+use crate::neighbour::atms::{AtmNeighbours, Claimant};
+use crate::neighbour::probe::LinkProbe;
 use crate::{Interface, MacAddr};
 
 /// The index of an interface in `interfaces` of atmd.toml.
@@ -54,6 +55,7 @@ pub(crate) struct Nic {
     /// The next hops towards servers and clients.
     pub(crate) neighbours: Neighbours,
     pub(crate) atms: AtmNeighbours,
+    pub(crate) probe: LinkProbe,
 }
 
 /// All interfaces of an ATM. There is always at least one.
@@ -69,6 +71,7 @@ impl Nic {
             interface,
             neighbours: Neighbours::default(),
             atms: AtmNeighbours::default(),
+            probe: LinkProbe::default(),
         }
     }
 
@@ -144,6 +147,18 @@ impl Ifaces {
 
     pub(crate) fn is_own_mac(&self, mac: MacAddr) -> bool {
         self.iter().any(|(_, nic)| nic.interface.mac == mac)
+    }
+
+    /// Records an ARP reply or a neighbour advertisement from `address`, in a frame to `to`.
+    pub(crate) fn record_reply(&mut self, address: IpAddr, from: L2Peer, to: MacAddr) {
+        if to != self.mac(from.iface) {
+            return;
+        }
+        let is_elsewhere = self.iter().any(|(iface, nic)| {
+            iface != from.iface && matches!(nic.atms.owner(from.mac), Claimant::Atm(_))
+        });
+        let probe = &mut self.get_mut(from.iface).probe;
+        probe.record_reply(address, from.mac, is_elsewhere);
     }
 
     /// Returns the interface to which `address` is assigned.

@@ -6,6 +6,7 @@
 
 pub(crate) mod atms;
 pub(crate) mod ifaces;
+pub(crate) mod probe;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

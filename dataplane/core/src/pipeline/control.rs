@@ -1,6 +1,6 @@
 //! The control interface of the forwarder: tables, sync records, the lease and timers.
 
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
@@ -9,8 +9,8 @@ use super::Forwarder;
 use crate::conntrack::{Flow, SyncState};
 use crate::gate::LeaseChange;
 use crate::{
-    Conflict, DropReason, Event, ForwardingTable, IfaceId, Lease, MacAddr, OtherAtms, Rank, Rival,
-    Sink,
+    Conflict, DropReason, Event, ForwardingTable, Hop, IfaceId, Lease, MacAddr, OtherAtms, Rank,
+    Rival, Silence, Sink,
 };
 
 impl Forwarder {
@@ -264,10 +264,45 @@ impl Forwarder {
         }
     }
 
-    /// Requests the MAC addresses of the other ATMs, so that a working interface receives some
-    /// traffic. Returns `false` if there is no other ATM on this interface.
-    pub fn ask_other_atms(&mut self, iface: IfaceId) -> bool {
-        self.routing.ifaces.get_mut(iface).atms.solicit_all_soon()
+    /// Asks the other ATMs on an interface for their MAC addresses, and also its routers and some
+    /// servers and clients if no ATM replies. Call this about once a second. Set `has_dropped` if
+    /// frames have been lost since the last call, because the replies may be among them.
+    ///
+    /// Returns the neighbours that have not replied to the last two calls, if an ATM is among them.
+    pub fn probe_link(
+        &mut self,
+        iface: IfaceId,
+        has_dropped: bool,
+        out: &mut impl Sink,
+    ) -> Option<Silence> {
+        /// One reply is enough, so a few servers stand for all.
+        const SERVERS_MAX: usize = 8;
+        if !self.routing.may_solicit() {
+            return None;
+        }
+        let table = &self.routing.table;
+        let default_routes: [IpAddr; 2] =
+            [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+        let routers = default_routes.map(|any| table.next_hop.lookup(any));
+        let is_here = |hop: &Hop| hop.iface == iface && !hop.address.is_unspecified();
+        let servers = table.remote_servers();
+        let servers = servers.filter_map(|server| table.next_hop.lookup(server));
+        let next_hops = routers.into_iter().flatten().filter(is_here);
+        let next_hops = next_hops.chain(servers.filter(is_here).take(SERVERS_MAX));
+        let nic = self.routing.ifaces.get_mut(iface);
+        if has_dropped {
+            nic.probe.reset();
+        }
+        let next_hops = next_hops.map(|hop| hop.address);
+        for (address, mac) in nic.probe.begin_round(nic.atms.addresses(), next_hops) {
+            if crate::gate::solicit(iface, &nic.interface, address, mac, out) {
+                self.counters.count_event(match address {
+                    IpAddr::V4(_) => Event::ArpRequest,
+                    IpAddr::V6(_) => Event::NeighbourSolicitation,
+                });
+            }
+        }
+        nic.probe.silence(iface)
     }
 
     /// Returns up to 64 other hosts that claim a VIP, oldest first.

@@ -468,6 +468,12 @@ impl ServiceTable {
         self.tunnel_ends.contains(&address.into())
     }
 
+    /// Returns the addresses of the servers on other hosts.
+    pub(crate) fn remote_servers(&self) -> impl Iterator<Item = IpAddr> {
+        let remote = self.servers.iter().filter(|server| !server.here);
+        remote.map(|server| server.address)
+    }
+
     pub(crate) fn server(&self, id: ServerId) -> Result<&CompiledServer, DropReason> {
         let at = self.servers_at.position(id.0);
         let server = at.and_then(|at| self.servers.get(at));

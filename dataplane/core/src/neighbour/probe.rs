@@ -1,0 +1,185 @@
+//! Finds out whether an interface is on its network, by asking its neighbours for their MAC
+//! addresses (ADR-0020).
+//!
+//! Invariant: only the reply of a host that was asked counts. Other frames also arrive in the wrong
+//! VLAN, and on a link that cannot send.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
+
+use crate::{IfaceId, MacAddr};
+
+/// A host is silent after this many rounds without a reply.
+const ROUNDS_MAX: u8 = 2;
+/// The number of remembered hosts that have asked for a VIP. One reply is enough.
+const REQUESTERS_MAX: usize = 4;
+
+/// The neighbours on one interface that have stopped replying.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Silence {
+    pub iface: IfaceId,
+    /// The addresses of the other ATMs that do not reply. There is at least one.
+    pub atms: Vec<IpAddr>,
+    /// Set if no ATM, router, server or client replies.
+    pub is_total: bool,
+}
+
+/// The probes of one interface.
+#[derive(Debug, Default)]
+pub(crate) struct LinkProbe {
+    atms: BTreeMap<IpAddr, ProbedAtm>,
+    /// The hosts other than ATMs that were asked in this round.
+    others: Vec<IpAddr>,
+    /// The latest hosts that have asked for a VIP, newest first. These are routers and clients.
+    requesters: VecDeque<IpAddr>,
+    /// The number of rounds that have begun since the last reply from any host.
+    rounds: u8,
+}
+
+#[derive(Debug, Default)]
+struct ProbedAtm {
+    mac: Option<MacAddr>,
+    /// The number of rounds that have begun since its last reply.
+    rounds: u8,
+}
+
+impl LinkProbe {
+    /// Begins a round. Returns the addresses to ask, each with its MAC address if the request can
+    /// be unicast. `next_hops` and the requesters are asked only if no ATM replied in the last
+    /// round: they show whether this interface is at fault or those of the other ATMs.
+    pub(crate) fn begin_round(
+        &mut self,
+        atms: &[IpAddr],
+        next_hops: impl Iterator<Item = IpAddr>,
+    ) -> Vec<(IpAddr, Option<MacAddr>)> {
+        self.atms.retain(|address, _| atms.contains(address));
+        self.others.clear();
+        if !self.atms.is_empty() && self.atms.values().all(|atm| atm.rounds > 0) {
+            let others = next_hops.chain(self.requesters.iter().copied());
+            self.others.extend(others.filter(|it| !atms.contains(it)));
+            self.others.sort_unstable();
+            self.others.dedup();
+        }
+        self.rounds = self.rounds.saturating_add(1);
+        let mut asked: Vec<_> = self.others.iter().map(|other| (*other, None)).collect();
+        for address in atms {
+            let atm = self.atms.entry(*address).or_default();
+            asked.push((*address, atm.mac.filter(|_| atm.rounds == 0)));
+            atm.rounds = atm.rounds.saturating_add(1);
+        }
+        asked
+    }
+
+    /// Forgets the missing replies, because this ATM may have dropped them itself.
+    pub(crate) fn reset(&mut self) {
+        self.rounds = 0;
+        self.atms.values_mut().for_each(|atm| atm.rounds = 0);
+    }
+
+    /// Records a reply that was addressed to this interface. `is_elsewhere` tells that `mac`
+    /// belongs to an ATM on another of our networks.
+    pub(crate) fn record_reply(&mut self, address: IpAddr, mac: MacAddr, is_elsewhere: bool) {
+        if let Some(atm) = self.atms.get_mut(&address) {
+            // Linux replies for all its addresses on every interface, so an ATM also replies if
+            // this interface has been moved to another of its networks.
+            if is_elsewhere && atm.mac.is_some_and(|known| known != mac) {
+                return;
+            }
+            (atm.mac, atm.rounds, self.rounds) = (Some(mac), 0, 0);
+        } else if self.others.contains(&address) {
+            self.rounds = 0;
+        }
+    }
+
+    /// Remembers a host that has asked for a VIP.
+    pub(crate) fn record_requester(&mut self, address: IpAddr) {
+        if !address.is_unspecified()
+            && !self.atms.contains_key(&address)
+            && !self.requesters.contains(&address)
+        {
+            self.requesters.truncate(REQUESTERS_MAX - 1);
+            self.requesters.push_front(address);
+        }
+    }
+
+    /// Returns the silent neighbours, or `None` if every ATM replies.
+    pub(crate) fn silence(&self, iface: IfaceId) -> Option<Silence> {
+        // The round that has just begun does not count.
+        let silent = self.atms.iter().filter(|(_, atm)| atm.rounds > ROUNDS_MAX);
+        let atms: Vec<IpAddr> = silent.map(|(address, _)| *address).collect();
+        (!atms.is_empty()).then_some(Silence {
+            iface,
+            atms,
+            is_total: self.rounds > ROUNDS_MAX,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ATMS: [u8; 2] = [2, 3];
+    const ROUTER: u8 = 254;
+    const CLIENT: u8 = 200;
+
+    fn address(host: u8) -> IpAddr {
+        [10, 0, 0, host].into()
+    }
+
+    fn mac(host: u8) -> MacAddr {
+        MacAddr([2, 0, 0, 0, 0, host])
+    }
+
+    /// Runs four rounds in which `replying` reply, whether they were asked or not. Returns the
+    /// number of silent ATMs, and whether nobody replies.
+    fn run(probe: &mut LinkProbe, replying: &[u8]) -> Option<(usize, bool)> {
+        let mut silence = None;
+        for _ in 0..4 {
+            probe.begin_round(&ATMS.map(address), [address(ROUTER)].into_iter());
+            silence = probe.silence(IfaceId::FIRST);
+            for host in replying {
+                probe.record_reply(address(*host), mac(*host), false);
+            }
+        }
+        silence.map(|silence| (silence.atms.len(), silence.is_total))
+    }
+
+    #[test]
+    fn the_silence_is_total_only_if_no_known_neighbour_replies() {
+        let mut probe = LinkProbe::default();
+        probe.record_requester(address(CLIENT));
+        for (replying, expected) in [
+            (&ATMS[..], None),
+            (&[2], Some((1, false))),
+            (&[ROUTER], Some((2, false))),
+            (&[CLIENT], Some((2, false))),
+            (&[77], Some((2, true))),
+            (&[], Some((2, true))),
+            (&ATMS, None),
+        ] {
+            assert_eq!(run(&mut probe, replying), expected, "{replying:?}");
+        }
+    }
+
+    #[test]
+    fn a_working_network_gets_only_unicast_requests_to_the_atms() {
+        let mut probe = LinkProbe::default();
+        run(&mut probe, &ATMS);
+        let asked = probe.begin_round(&ATMS.map(address), [address(ROUTER)].into_iter());
+        assert_eq!(asked, ATMS.map(|atm| (address(atm), Some(mac(atm)))));
+    }
+
+    #[test]
+    fn a_reply_from_another_network_of_an_atm_does_not_count() {
+        let mut probe = LinkProbe::default();
+        run(&mut probe, &ATMS);
+        run(&mut probe, &[]);
+        let mut is_total_after = |from| {
+            probe.record_reply(address(2), from, true);
+            probe.silence(IfaceId::FIRST).unwrap().is_total
+        };
+        assert!(is_total_after(mac(99)));
+        assert!(!is_total_after(mac(2)), "VLANs share a MAC address");
+    }
+}

@@ -1,0 +1,116 @@
+//! Decides what it means that other ATMs do not reply to ARP on an interface (ADR-0020).
+//!
+//! It means nothing unless such an ATM is running. If other hosts reply, the fault is elsewhere,
+//! and this ATM only warns. If nobody does, the interface is down.
+
+use std::collections::BTreeSet;
+
+use dataplane_core::Silence;
+use model::ids::NodeId;
+
+use crate::cluster::Node;
+use crate::cluster::peer::local_node::HelloPurpose;
+use crate::forwarding::dataplane::Dataplane;
+
+/// The number of consecutive self-checks after which a finding is reported, or a backup's fault is
+/// withdrawn. It spans more than one round of probes.
+const CHECKS: u32 = 3;
+
+/// The state of one ATM's interfaces across self-checks.
+#[derive(Debug, Default)]
+pub(super) struct SilenceCheck {
+    fault: Option<String>,
+    /// The number of consecutive self-checks that have contradicted `fault`.
+    contradicted: u32,
+    /// The number of consecutive self-checks that have had a warning.
+    warned: u32,
+}
+
+impl SilenceCheck {
+    /// Runs one self-check. Returns why an interface is down, and the warnings for operators.
+    pub(super) async fn run(
+        &mut self,
+        node: &Node,
+        dataplane: &Dataplane,
+    ) -> (Option<String>, BTreeSet<String>) {
+        let (mut fault, mut warnings) = (None, BTreeSet::new());
+        let reached = node.local.survey.reached();
+        let is_suspect = |(_, silence): &(&str, Silence)| {
+            reached.iter().any(|atm| is_silent(node, silence, *atm))
+        };
+        if dataplane.silences().iter().any(is_suspect) {
+            // The survey still lists an ATM that has just died, so ask again.
+            let responses = node.peers.hello(&node.local, HelloPurpose::Query).await;
+            let running = responses
+                .iter()
+                .filter_map(|(_, reply)| reply.as_ref().ok());
+            for atm in running {
+                for (interface, silence) in dataplane.silences() {
+                    if !is_silent(node, &silence, atm.node) {
+                        continue;
+                    }
+                    if silence.is_total {
+                        fault = Some(format!(
+                            "{interface} receives nothing from its neighbours, although other \
+                             ATMs are running: check its switch port and VLAN"
+                        ));
+                    } else if atm.fault.is_empty() {
+                        warnings.insert(format!(
+                            "{} gets no reply from {} on {interface}: check the switch ports and \
+                             VLANs of both",
+                            node.local.name, atm.name
+                        ));
+                    }
+                }
+            }
+        }
+        self.warned = self.warned.saturating_add(1);
+        if warnings.is_empty() {
+            self.warned = 0;
+        } else if self.warned < CHECKS {
+            warnings.clear();
+        }
+        (self.settle(fault, node.is_active()), warnings)
+    }
+
+    /// Delays changes of the fault. The active ATM is the last to report it and the first to
+    /// withdraw it, so that a network which fails or returns as a whole causes no switchover.
+    fn settle(&mut self, found: Option<String>, is_active: bool) -> Option<String> {
+        let needed = match (found.is_some(), is_active) {
+            (true, true) => 2 * CHECKS,
+            (false, true) => 1,
+            (_, false) => CHECKS,
+        };
+        self.contradicted += 1;
+        if found.is_some() == self.fault.is_some() || self.contradicted >= needed {
+            (self.fault, self.contradicted) = (found, 0);
+        }
+        self.fault.clone()
+    }
+}
+
+/// Returns whether the member with the node ID `atm` is among the silent ATMs.
+fn is_silent(node: &Node, silence: &Silence, atm: u64) -> bool {
+    node.state_machine.read(|state| {
+        let member = state.members().get(&NodeId(atm));
+        let ifaces = member.into_iter().flat_map(|member| &member.ifaces);
+        let mut addresses = ifaces.flat_map(|iface| &iface.addresses);
+        addresses.any(|address| silence.atms.contains(address))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_active_atm_reports_a_fault_last_and_withdraws_it_first() {
+        let checks_until = |is_active| {
+            let mut check = SilenceCheck::default();
+            [Some("down".to_owned()), None]
+                .map(|found| (1..20).find(|_| check.settle(found.clone(), is_active) == found))
+        };
+        assert_eq!(checks_until(true), [Some(6), Some(1)]);
+        assert_eq!(checks_until(false), [Some(3), Some(3)]);
+    }
+}
