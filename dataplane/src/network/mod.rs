@@ -321,8 +321,8 @@ pub(crate) fn neighbours(link: u32) -> io::Result<HashMap<IpAddr, MacAddr>> {
     })
 }
 
-/// Returns whether a link's `clsact` qdisc has a filter with this handle at its egress hook, or else
-/// at its ingress hook. A link without such a qdisc has no filters.
+/// Returns whether a link's `clsact` qdisc has a filter with this handle at its egress hook, or
+/// else at its ingress hook. A link without such a qdisc has no filters.
 pub(crate) fn has_tc_filter(link: u32, egress: bool, handle: u32) -> io::Result<bool> {
     let mut request = TcMessage::with_index(link.cast_signed());
     request.header.parent = TcHandle::CLSACT;
