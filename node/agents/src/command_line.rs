@@ -71,6 +71,10 @@ struct AgentArgs {
     #[arg(long, value_name = "STATUSES", default_value = "2xx,3xx")]
     expect: Statuses,
 
+    /// A text that the body must contain
+    #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    expect_body: Option<String>,
+
     /// Log in with the NAME:PASSWORD in this file, which only its owner may read
     #[arg(long, value_name = "FILE", value_parser = parse_login)]
     login: Option<Login>,
@@ -83,7 +87,7 @@ struct AgentArgs {
 /// Returns true if `agent` supports the named option.
 fn supports_option(agent: BuiltInAgent, option: &str) -> bool {
     match option {
-        "path" | "expect" => agent == BuiltInAgent::Http,
+        "path" | "expect" | "expect_body" => agent == BuiltInAgent::Http,
         "query" => agent == BuiltInAgent::Dns,
         "login" => agent != BuiltInAgent::Dns,
         "starttls" => agent.has_starttls(),
@@ -180,7 +184,7 @@ fn parse(
     let matches = command.clone().try_get_matches_from(argv)?;
     let was_given = |id: &&String| matches.value_source(id) == Some(ValueSource::CommandLine);
     if let Some(id) = foreign().find(was_given) {
-        let message = format!("{name} has no option --{id}");
+        let message = format!("{name} has no option --{}", id.replace('_', "-"));
         return Err(command.error(ErrorKind::UnknownArgument, message));
     }
     AgentArgs::from_arg_matches(&matches)
@@ -209,6 +213,8 @@ impl AgentArgs {
             verify: self.verify,
             path: self.path.clone(),
             expect: self.expect.clone(),
+            send: None,
+            expect_text: self.expect_body.clone().map(String::into_bytes),
             query: self.query.clone(),
             login: self.login.clone(),
         }

@@ -204,6 +204,29 @@ impl<'p> CheckSession<'p> {
         Err(step.failed(cause))
     }
 
+    /// Reads between one and `count` bytes, or none if the server has closed the connection.
+    ///
+    /// This restarts the limits on bytes and lines, so the caller has to bound the total.
+    pub(crate) async fn read_piece(
+        &mut self,
+        step: &Step,
+        count: usize,
+    ) -> Result<Vec<u8>, CheckFailure> {
+        (self.received, self.lines) = (0, 0);
+        if self.unread.is_empty()
+            && let Err(failure) = self.read_more(step).await
+            && !matches!(failure.cause, Cause::Closed(_))
+        {
+            return Err(failure);
+        }
+        Ok(self.take(count))
+    }
+
+    /// Records the start of a reply, for the error message if the check times out.
+    pub(crate) fn note_reply(&self, start: &[u8]) {
+        self.progress.set_reply(start);
+    }
+
     /// Removes and returns up to `count` buffered bytes.
     pub(crate) fn take(&mut self, count: usize) -> Vec<u8> {
         let rest = self.unread.split_off(count.min(self.unread.len()));

@@ -198,15 +198,32 @@ fn after(partial: &[u8]) -> String {
 
 /// Records the current step of a check, so that a timeout error can name it.
 #[derive(Default)]
-pub(crate) struct CurrentStep(Mutex<Option<Step>>);
+pub(crate) struct CurrentStep {
+    step: Mutex<Option<Step>>,
+    /// The quoted start of a reply in which the expected text has not appeared yet.
+    reply: Mutex<Option<String>>,
+}
 
 impl CurrentStep {
     pub(crate) fn set(&self, step: &Step) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(step.clone());
+        *self.step.lock().unwrap_or_else(PoisonError::into_inner) = Some(step.clone());
+    }
+
+    pub(crate) fn set_reply(&self, start: &[u8]) {
+        *self.reply.lock().unwrap_or_else(PoisonError::into_inner) = Some(quoted(start));
+    }
+
+    /// Returns the failure of a check that has used up its time limit.
+    pub(crate) fn timed_out(&self, limit: Duration) -> CheckFailure {
+        let reply = self.reply.lock().unwrap_or_else(PoisonError::into_inner);
+        self.step().failed(match reply.as_deref() {
+            Some(reply) => Cause::Response(format!("{reply}, until the timeout of {limit:?}")),
+            None => Cause::TimedOut(limit),
+        })
     }
 
     pub(crate) fn step(&self) -> Step {
-        let step = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let step = self.step.lock().unwrap_or_else(PoisonError::into_inner);
         step.clone().unwrap_or(Step::new("start", "a first step"))
     }
 }

@@ -12,7 +12,7 @@
 //!
 //! This crate depends on no other crate of the workspace. `protocol/` defines the requests and the
 //! valid responses, `connection.rs` does the IO, and `tls.rs` sets up TLS. The only other file that
-//! opens a socket is `protocol/dns.rs`, for UDP.
+//! opens a socket is `protocol/datagram.rs`, for UDP.
 //!
 //! # Certificates
 //!
@@ -104,7 +104,7 @@ pub async fn check_within(
             let left = limit.saturating_sub(begin.elapsed());
             finished.close(left.min(QUIT_TIMEOUT)).await
         }
-        Err(_elapsed) => Err(progress.step().failed(Cause::TimedOut(limit))),
+        Err(_elapsed) => Err(protocol::withhold(progress.timed_out(limit), options)),
     }
 }
 

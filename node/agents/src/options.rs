@@ -26,6 +26,11 @@ pub struct Options {
     pub path: String,
     /// The HTTP status codes that indicate a healthy server.
     pub expect: Statuses,
+    /// The text that `connect` sends. With a [`login`](Self::login), `{name}` and `{password}` in
+    /// it are replaced.
+    pub send: Option<Vec<u8>>,
+    /// The text that a healthy server's reply to `connect`, or its HTTP body, contains.
+    pub expect_text: Option<Vec<u8>>,
     /// The name that the DNS agent looks up.
     pub query: String,
     /// The credentials to log in with, if any.
@@ -41,6 +46,8 @@ impl Default for Options {
             verify: false,
             path: "/".to_owned(),
             expect: Statuses::default(),
+            send: None,
+            expect_text: None,
             // Resolvers answer this name locally (RFC 6761 §6.3), so the check does not depend on
             // their upstream servers.
             query: "localhost".to_owned(),

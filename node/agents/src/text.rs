@@ -2,7 +2,7 @@
 
 /// The maximum number of bytes to quote. This is enough for an error message, but keeps a hostile
 /// server from flooding the log.
-const QUOTE_BYTES_MAX: usize = 200;
+pub(crate) const QUOTE_BYTES_MAX: usize = 200;
 
 /// Quotes `bytes`, truncated to 200 bytes, and escapes everything except printable ASCII.
 pub(crate) fn quoted(bytes: &[u8]) -> String {

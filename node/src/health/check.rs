@@ -444,6 +444,12 @@ fn runner(check: &Check) -> Runner<'_> {
             {
                 options.expect = expect;
             }
+            let bytes = |text: &Option<String>| text.as_deref().and_then(conf::text_bytes);
+            options.send = bytes(&configured.send);
+            options.expect_text = match agent == agents::BuiltInAgent::Connect {
+                true => bytes(&configured.expect),
+                false => bytes(&configured.expect_body),
+            };
             Runner::Agent(agent, options)
         }
         (None, Some(program)) => Runner::Program(program),
@@ -498,6 +504,23 @@ mod tests {
             ("/health", Some("www.my.org"))
         );
         assert_eq!(options.expect.to_string(), "2xx,401");
+    }
+
+    #[test]
+    fn the_expected_text_is_that_of_the_agent() {
+        for (agent, expected) in [(Agent::Connect, "200"), (Agent::Http, "is up")] {
+            let mut check = agent_check(agent, None, 80, None);
+            if let Check::Agent { options, .. } = &mut check {
+                options.send = Some(r"PING\n".to_owned());
+                options.expect = Some("200".to_owned());
+                options.expect_body = Some("\"is up\"".to_owned());
+            }
+            let Runner::Agent(_, options) = runner(&check) else {
+                panic!("a program")
+            };
+            assert_eq!(options.send, Some(b"PING\n".to_vec()));
+            assert_eq!(options.expect_text, Some(expected.into()));
+        }
     }
 
     #[test]

@@ -269,6 +269,8 @@ pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "agent-path=",
     "server-name=",
     "expect=",
+    "expect-body=",
+    "send=",
     "agent-login=",
 ];
 pub(super) const POOL_OPTIONS: &[&str] = &["rise=", "fall="];

@@ -1,8 +1,8 @@
 //! Splits a configuration file into lines and tokens, and records their byte offsets. The lexer
 //! knows nothing about keywords.
 //!
-//! Invariant: a token is non-empty, lies on one line, and contains no space, `#` or control
-//! character.
+//! Invariant: a token is non-empty, lies on one line, and contains no control character. It
+//! contains a space or `#` only in a quoted value, as in `send="GET /"`.
 
 use std::ops::Range;
 
@@ -108,24 +108,37 @@ fn line<'a>(text: &'a str, start: usize, findings: &mut Findings) -> TokenLine<'
                 .help("remove it; words are separated by spaces or tabs, lines by line feeds"),
         );
     }
-    let content = text.split('#').next().unwrap_or_default();
     let mut words = TokenLine::new();
-    let mut from = 0;
-    for piece in content.split(is_blank) {
-        if !piece.is_empty() {
-            words.push(Token {
-                text: piece,
-                start: start + from,
-            });
-        }
-        // The separator may be a two-byte control character, such as U+0085.
-        from += piece.len();
-        from += content
-            .get(from..)
-            .and_then(|rest| rest.chars().next())
-            .map_or(0, char::len_utf8);
+    let mut rest = text.trim_start_matches(is_blank);
+    while !rest.is_empty() && !rest.starts_with('#') {
+        let (word, after) = rest.split_at(word_length(rest));
+        words.push(Token {
+            text: word,
+            start: start + text.len() - rest.len(),
+        });
+        rest = after.trim_start_matches(is_blank);
     }
     words
+}
+
+/// Returns the length in bytes of the token with which `text` begins.
+///
+/// A quote is special only as the first character of an option's value, so that paths in older
+/// files keep their meaning. If it is not closed, the token takes the rest of the line.
+fn word_length(text: &str) -> usize {
+    let after_key = text.trim_start_matches(|c: char| c.is_ascii_alphabetic() || c == '-');
+    let quoted = after_key.strip_prefix("=\"");
+    let rest = quoted.unwrap_or(text);
+    let (mut in_quotes, mut escaped) = (quoted.is_some(), false);
+    let end = rest.find(|character: char| {
+        if !in_quotes {
+            return is_blank(character) || character == '#';
+        }
+        in_quotes = escaped || character != '"';
+        escaped = !escaped && character == '\\';
+        character.is_control()
+    });
+    text.len() - rest.len() + end.unwrap_or(rest.len())
 }
 
 /// Returns true if `character` separates tokens. Control characters are treated as separators, so
@@ -160,6 +173,12 @@ mod tests {
             ),
             ("\u{feff}a\n", vec![vec![("a", 3)]]),
             ("ä ö\n", vec![vec![("ä", 0), ("ö", 3)]]),
+            (
+                r#"a="b \" #\\" c # "d""#,
+                vec![vec![(r#"a="b \" #\\""#, 0), ("c", 13)]],
+            ),
+            (r#"a="b # c"#, vec![vec![(r#"a="b # c"#, 0)]]),
+            (r#"/a="b c""#, vec![vec![(r#"/a="b"#, 0), (r#"c""#, 6)]]),
         ];
         for (source, expected) in cases {
             assert_eq!(texts(source), expected, "{source:?}");

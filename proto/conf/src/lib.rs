@@ -27,6 +27,7 @@ mod render;
 mod resolve;
 #[cfg(test)]
 mod tests;
+mod text;
 mod types;
 mod values;
 
@@ -43,5 +44,6 @@ pub use ports::Ports;
 pub use print::print;
 pub use render::render;
 pub use resolve::Problem;
+pub use text::text_bytes;
 pub use types::*;
 pub use values::{NAME_BYTES_MAX, PATH_BYTES_MAX};

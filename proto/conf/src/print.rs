@@ -173,6 +173,8 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
         path,
         server_name,
         expect,
+        expect_body,
+        send,
         login,
         at_vip,
     } = agent_options;
@@ -183,7 +185,9 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
     for (option, value) in [
         ("agent-path", path),
         ("server-name", server_name),
+        ("send", send),
         ("expect", expect),
+        ("expect-body", expect_body),
         ("agent-login", login),
     ] {
         if let Some(value) = value {

@@ -124,7 +124,9 @@ fn agents(config: &Config, names: &DeclaredNames<'_>, report: &mut FindingSink<'
 /// stay valid.
 fn check_built_in_agent(i: usize, service: &Service, report: &mut FindingSink<'_>) {
     let agent = &service.agent;
-    if service.protocol == Protocol::Udp && agent.is_tcp_only() {
+    let options = &service.agent_options;
+    let sends_text = *agent == Agent::Connect && options.send.is_some();
+    if service.protocol == Protocol::Udp && agent.is_tcp_only() && !sends_text {
         let message = format!(
             "the agent `{}` supports only TCP, and `{}` is a service over UDP: every check fails",
             agent.name(),
@@ -132,16 +134,16 @@ fn check_built_in_agent(i: usize, service: &Service, report: &mut FindingSink<'_
         );
         report(
             Finding::warning(Code::TcpOnlyAgent, ConfigPath::ServiceAgent(i), message)
-                .help("write `none`, or a `UserCheck` with a program that knows the service"),
+                .help("write `connect` with `send=`, `none`, or a `UserCheck` with a program that knows the service"),
         );
         return;
     }
-    // `connect` and `none` have already caused a warning that `tls=` has no effect.
-    if matches!(agent, Agent::Connect | Agent::None) {
+    // A plain `connect` and `none` have already caused a warning that `tls=` has no effect.
+    if *agent == Agent::None || (*agent == Agent::Connect && !options.exchanges_text()) {
         return;
     }
-    let built_in_agent =
-        matches!(agent, Agent::Http) || Agent::KNOWN_PROGRAMS.contains(&agent.name());
+    let built_in_agent = matches!(agent, Agent::Http | Agent::Connect)
+        || Agent::KNOWN_PROGRAMS.contains(&agent.name());
     let (why, help) = match (service.tls, service.protocol) {
         (Some(CheckTls::Implicit | CheckTls::StartTls), Protocol::Udp) => {
             ("there is no TLS over UDP", "remove the option")

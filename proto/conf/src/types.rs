@@ -174,7 +174,7 @@ impl Protocol {
 pub enum Agent {
     /// Sends an HTTP/1.1 request.
     Http,
-    /// Opens a TCP connection.
+    /// Opens a TCP connection, or exchanges the texts of `send=` and `expect=` over TCP or UDP.
     Connect,
     /// Performs no check, so the service is always considered up.
     None,
@@ -463,21 +463,35 @@ pub struct Service {
 }
 
 /// Options that control the request that a health check sends and the response that it accepts.
-/// Validation ensures that the agents can parse them.
+/// Validation ensures that the agents can parse them. Texts are kept as written; see
+/// [`text_bytes`](crate::text_bytes).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentOptions {
     /// `agent-path=`: the path to request over HTTP.
     pub path: Option<String>,
     /// `server-name=`: the host name for TLS SNI and the HTTP `Host` header.
     pub server_name: Option<String>,
-    /// `expect=`: the HTTP status codes that count as healthy, such as `2xx,401`.
+    /// `expect=`: with `connect`, the text that a healthy reply contains. Otherwise the HTTP status
+    /// codes that count as healthy, such as `2xx,401`.
     pub expect: Option<String>,
+    /// `expect-body=`: the text that the body of a healthy HTTP response contains.
+    pub expect_body: Option<String>,
+    /// `send=`: the text that `connect` sends.
+    pub send: Option<String>,
     /// `agent-login=`: the path of a file on each ATM that holds the user name and password for the
     /// check.
     pub login: Option<String>,
     /// `check=`: true to check servers at the VIPs, using their forwarding method, or false to
     /// check their own addresses. See [`Config::is_checked_at_vips`] for the default.
     pub at_vip: Option<bool>,
+}
+
+impl AgentOptions {
+    /// Returns true if `connect` does more with these options than open a connection.
+    #[must_use]
+    pub const fn exchanges_text(&self) -> bool {
+        self.send.is_some() || self.expect.is_some()
+    }
 }
 
 /// The FTP data port. Servers connect from it but do not listen on it (RFC 959 §5.2).

@@ -1,11 +1,8 @@
 //! The DNS check: one query (RFC 1035) over UDP, TCP (RFC 7766) or TLS (RFC 7858).
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::time::Duration;
-
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE};
-use tokio::net::UdpSocket;
 
+use super::datagram;
 use crate::agent::Target;
 use crate::connection::CheckSession;
 use crate::failure::{Cause, CheckFailure, CurrentStep, Step};
@@ -17,18 +14,9 @@ const QUERY: Step = Step::new(
     "an answer to the question with NOERROR or NXDOMAIN",
 );
 
-/// The retransmission interval for UDP queries. Resolvers also wait a second or more.
-const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum number of times a query is sent. The agent then keeps waiting for a response without
-/// retransmitting.
-const SENDS_MAX: u32 = 10;
 /// The maximum number of unrelated datagrams to ignore. A few may be late responses to an earlier
 /// user of the port, but more suggest an attack.
 const STRAY_MAX: u32 = 64;
-
-/// The receive buffer size, in bytes. A server may not send a larger response unless the client
-/// requests it (RFC 1035 §4.2.1, RFC 6891 §6.2.5). Longer datagrams are truncated.
-const DATAGRAM_BYTES_MAX: usize = 4096;
 
 /// Validates and parses a DNS name.
 pub(crate) fn checked_name(name: &str) -> Result<Name<'_>, BadOption> {
@@ -71,51 +59,22 @@ pub(super) async fn over_udp(
 ) -> Result<(), CheckFailure> {
     progress.set(&QUERY);
     let query = Query::new(&options.query)?;
-    let failed = |error| QUERY.failed(Cause::Io(error));
-    let any: IpAddr = match target.address {
-        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind(SocketAddr::new(any, 0))
-        .await
-        .map_err(failed)?;
-    // A connected socket ignores other senders and reports a closed port immediately.
-    socket
-        .connect(target.socket_address())
-        .await
-        .map_err(failed)?;
-    let mut asked = 0;
     let mut stray = 0;
-    let mut again = tokio::time::interval(RETRANSMIT_INTERVAL);
-    let mut datagram = vec![0; DATAGRAM_BYTES_MAX];
-    loop {
-        let due = async {
-            if asked < SENDS_MAX {
-                again.tick().await;
-            } else {
-                std::future::pending().await
-            }
-        };
-        let length = tokio::select! {
-            biased;
-            () = due => {
-                asked += 1;
-                socket.send(&query.bytes).await.map_err(failed)?;
-                continue;
-            }
-            received = socket.recv(&mut datagram) => received.map_err(failed)?,
-        };
-        match query.classify(&datagram[..length]) {
-            Classification::Healthy => return Ok(()),
-            Classification::Unhealthy(cause) => return Err(QUERY.failed(cause)),
-            Classification::Stray if stray < STRAY_MAX => stray += 1,
-            Classification::Stray => {
-                let said = quoted(&datagram[..length]);
-                let cause = format!("{said}, like {STRAY_MAX} before it to another question");
-                return Err(QUERY.failed(Cause::Response(cause)));
-            }
+    let judge = |reply: &[u8]| match query.classify(reply) {
+        Classification::Healthy => Some(Ok(())),
+        Classification::Unhealthy(cause) => Some(Err(cause)),
+        Classification::Stray if stray < STRAY_MAX => {
+            stray += 1;
+            None
         }
-    }
+        Classification::Stray => {
+            let said = quoted(reply);
+            let cause = format!("{said}, like {STRAY_MAX} before it to another question");
+            Some(Err(Cause::Response(cause)))
+        }
+    };
+    let outcome = datagram::exchange(target, &query.bytes, judge).await;
+    outcome.map_err(|cause| QUERY.failed(cause))
 }
 
 /// A DNS query and its encoded form.

@@ -1,12 +1,15 @@
-//! The HTTP/1.1 check (RFC 9112): sends one GET and reads the status line and headers.
+//! The HTTP/1.1 check (RFC 9112): sends one GET and reads the status line and headers. It
+//! reads the body only to search it for a text.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
 
+use super::search::Search;
 use crate::agent::Target;
 use crate::connection::CheckSession;
 use crate::failure::{Cause, CheckFailure, Step};
 use crate::options::{BadOption, Options, Tls};
+use crate::text::quoted;
 
 /// The start of a status line, up to the minor version.
 const HTTP_1: &[u8] = b"HTTP/1.";
@@ -37,12 +40,73 @@ pub(super) async fn run_check(
             ResponseHead::Incomplete => connection.read_more(&get).await?,
             // Skip interim responses such as 100 Continue and 103 Early Hints (RFC 9110 §15.2).
             ResponseHead::Complete(length, 100 | 102..=199) => drop(connection.take(length)),
-            ResponseHead::Complete(_, status) if options.expect.contains(status) => return Ok(()),
+            ResponseHead::Complete(length, status) if options.expect.contains(status) => {
+                let head = connection.take(length);
+                return check_body(connection, &head, status, options).await;
+            }
             ResponseHead::Complete(..) | ResponseHead::Invalid => {
                 return Err(get.answered(first_line(connection.unread())));
             }
         }
     }
+}
+
+/// Searches the body for the expected text, if there is one.
+async fn check_body(
+    connection: &mut CheckSession<'_>,
+    head: &[u8],
+    status: u16,
+    options: &Options,
+) -> Result<(), CheckFailure> {
+    let Some(text) = options.expect_text.as_deref() else {
+        return Ok(());
+    };
+    let step = Step {
+        name: "body",
+        expected: quoted(text).into(),
+    };
+    let mut search = Search::new(Some(text));
+    if search_body(connection, head, status, &step, &mut search).await? {
+        return Ok(());
+    }
+    Err(step.failed(search.not_found()))
+}
+
+/// Searches the body up to its end (RFC 9112 §6.3). Returns true if it has the expected text.
+async fn search_body(
+    connection: &mut CheckSession<'_>,
+    head: &[u8],
+    status: u16,
+    step: &Step,
+    search: &mut Search<'_>,
+) -> Result<bool, CheckFailure> {
+    if matches!(status, 204 | 304) {
+        return Ok(false);
+    }
+    let head = String::from_utf8_lossy(head).to_ascii_lowercase();
+    let field = |name: &str| head.lines().find_map(|line| line.strip_prefix(name));
+    if !field("transfer-encoding:").is_some_and(|value| value.contains("chunked")) {
+        let length = field("content-length:").and_then(|value| value.trim().parse().ok());
+        let length = length.unwrap_or(usize::MAX);
+        return search.read(connection, step, length).await;
+    }
+    // A chunk is a line with its size, the data and a line end (RFC 9112 §7.1).
+    loop {
+        let line = connection.line(step).await?;
+        let length = chunk_size(&line).ok_or_else(|| step.answered(&line))?;
+        if length == 0 {
+            return Ok(false);
+        }
+        if search.read(connection, step, length).await? {
+            return Ok(true);
+        }
+        connection.line(step).await?;
+    }
+}
+
+fn chunk_size(line: &[u8]) -> Option<usize> {
+    let digits = std::str::from_utf8(line).ok()?.split(';').next()?;
+    usize::from_str_radix(digits.trim(), 16).ok()
 }
 
 fn request(target: &Target, options: &Options) -> Result<String, BadOption> {

@@ -1,6 +1,8 @@
 //! The protocol clients. Each submodule defines the requests and valid responses of one protocol.
 
+mod datagram;
 mod dns;
+mod exchange;
 mod ftp;
 mod http;
 mod imap;
@@ -8,6 +10,7 @@ mod ldap;
 mod nntp;
 mod pop;
 mod reply;
+mod search;
 mod smtp;
 #[cfg(test)]
 mod tests;
@@ -45,7 +48,8 @@ pub(crate) async fn run_check<'p>(
 ) -> Finished<'p> {
     progress.set(&TRANSPORT);
     if target.transport == Transport::Udp {
-        return Finished::alone(over_udp(agent, target, options, progress).await);
+        let outcome = over_udp(agent, target, options, progress).await;
+        return Finished::alone(outcome.map_err(|failure| withhold(failure, options)));
     }
     if options.tls == Tls::StartTls && !agent.has_starttls() {
         let why = "this protocol has no request that starts TLS: choose TLS from the first byte (tls=implicit, --tls)";
@@ -56,11 +60,7 @@ pub(crate) async fn run_check<'p>(
         Err(failure) => return Finished::alone(Err(failure)),
     };
     let outcome = run_check_over(agent, &mut connection, target, options).await;
-    // Every reply but the greeting may follow the password, and so may echo it.
-    let outcome = outcome.map_err(|failure| match options.login {
-        Some(_) if failure.step.name != "greeting" => failure.without_text(),
-        Some(_) | None => failure,
-    });
+    let outcome = outcome.map_err(|failure| withhold(failure, options));
     let quit = match agent {
         BuiltInAgent::Http | BuiltInAgent::Connect | BuiltInAgent::Dns => &CLOSE,
         BuiltInAgent::Smtp | BuiltInAgent::Pop | BuiltInAgent::Ftp | BuiltInAgent::Nntp => &QUIT,
@@ -70,6 +70,15 @@ pub(crate) async fn run_check<'p>(
     Finished {
         outcome,
         closing: Some((connection, quit)),
+    }
+}
+
+/// Removes the server's text from a failure if it may contain the password. Every reply but the
+/// greeting may follow the password, and so may echo it.
+pub(crate) fn withhold(failure: CheckFailure, options: &Options) -> CheckFailure {
+    match options.login {
+        Some(_) if failure.step.name != "greeting" => failure.without_text(),
+        Some(_) | None => failure,
     }
 }
 
@@ -107,7 +116,7 @@ async fn run_check_over(
 ) -> Result<(), CheckFailure> {
     match agent {
         BuiltInAgent::Http => http::run_check(connection, target, options).await,
-        BuiltInAgent::Connect => Ok(()),
+        BuiltInAgent::Connect => exchange::over_tcp(connection, options).await,
         BuiltInAgent::Smtp => smtp::run_check(connection, target, options).await,
         BuiltInAgent::Pop => pop::run_check(connection, target, options).await,
         BuiltInAgent::Imap => imap::run_check(connection, target, options).await,
@@ -124,11 +133,16 @@ async fn over_udp(
     options: &Options,
     progress: &CurrentStep,
 ) -> Result<(), CheckFailure> {
+    const NO_TLS: &str = "there is no TLS over UDP here: use tcp";
     let why = match agent {
         BuiltInAgent::Dns if options.tls == Tls::None => {
             return dns::over_udp(target, options, progress).await;
         }
-        BuiltInAgent::Dns => "there is no TLS over UDP here: use tcp",
+        BuiltInAgent::Connect if options.send.is_some() && options.tls == Tls::None => {
+            return exchange::over_udp(target, options, progress).await;
+        }
+        BuiltInAgent::Dns => NO_TLS,
+        BuiltInAgent::Connect if options.send.is_some() => NO_TLS,
         BuiltInAgent::Http
         | BuiltInAgent::Connect
         | BuiltInAgent::Smtp

@@ -137,7 +137,7 @@ impl<'a> Checker<'a> {
     fn service(&mut self, statement: &ParsedStatement<'a>) {
         self.count(statement, 3, usize::MAX);
         let mut words = statement.arguments.iter().copied();
-        let (name, ports, agent) = (words.next(), words.next(), words.next());
+        let (name, ports, agent_word) = (words.next(), words.next(), words.next());
         let options = self.options(
             "Service",
             SERVICE_OPTIONS,
@@ -169,7 +169,10 @@ impl<'a> Checker<'a> {
         let max_per_client = self.max_per_client(&options);
         let fallback = options.get("fallback=").copied();
         let check_port = self.check_port(&options);
-        let agent_options = self.agent_options(&options);
+        let agent = agent_word.map_or(Agent::None, |word| {
+            Agent::built_in(word.text).unwrap_or_else(|| Agent::User(word.text.to_owned()))
+        });
+        let agent_options = self.agent_options(&agent, &options);
         let (protocol, ports) = ports
             .and_then(|word| self.protocol_and_ports(word))
             .unwrap_or((Protocol::Tcp, Ports::default()));
@@ -186,7 +189,7 @@ impl<'a> Checker<'a> {
         if !self.declare(NameKind::Service, name) {
             return;
         }
-        let agent_span = agent.map_or(name.span(), Token::span);
+        let agent_span = agent_word.map_or(name.span(), Token::span);
         self.places.services.push(ServiceSpans {
             name: name.span(),
             agent: agent_span,
@@ -194,10 +197,10 @@ impl<'a> Checker<'a> {
             fallback: fallback.unwrap_or(name).span(),
             per_packet: options.get("per-packet").unwrap_or(&name).span(),
         });
-        let agent = agent.map_or(Agent::None, |word| {
-            Agent::built_in(word.text).unwrap_or_else(|| Agent::User(word.text.to_owned()))
-        });
-        let sends_nothing = matches!(agent, Agent::Connect | Agent::None);
+        let is_connect = agent == Agent::Connect;
+        let sends_nothing = agent == Agent::None || (is_connect && !agent_options.exchanges_text());
+        let send = agent_options.send.as_deref();
+        let sends_password = send.is_some_and(|text| text.contains("{password}"));
         let is_http = match &agent {
             Agent::Http => true,
             Agent::User(name) => name == "httpAgent",
@@ -216,8 +219,13 @@ impl<'a> Checker<'a> {
             ),
             (
                 "agent-login=",
-                sends_nothing || agent == Agent::User("dnsAgent".to_owned()),
+                agent == Agent::None || agent == Agent::User("dnsAgent".to_owned()),
                 "this agent does not log in; remove the option",
+            ),
+            (
+                "agent-login=",
+                is_connect && !sends_password,
+                "write `{password}` in the text of `send=`, or remove the option",
             ),
             (
                 "agent-path=",
@@ -226,8 +234,18 @@ impl<'a> Checker<'a> {
             ),
             (
                 "expect=",
+                !is_http && !is_connect,
+                "only `http` and `connect` compare the reply with it; remove the option",
+            ),
+            (
+                "expect-body=",
                 !is_http,
-                "only `http` receives a status code; remove the option",
+                "only `http` receives a body; `connect` takes `expect=`",
+            ),
+            (
+                "send=",
+                !is_connect,
+                "only `connect` sends a text; use that agent, or remove the option",
             ),
             (
                 "check-port=",

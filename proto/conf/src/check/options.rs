@@ -10,7 +10,8 @@ use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::findings::suggest;
 use super::super::lex::Token;
-use super::super::types::{AgentOptions, CheckTls, OnDown, Replication, Scheduler};
+use super::super::text;
+use super::super::types::{Agent, AgentOptions, CheckTls, OnDown, Replication, Scheduler};
 use super::super::values::{self, ValueError};
 use super::Checker;
 
@@ -163,7 +164,11 @@ impl<'a> Checker<'a> {
         self.accept(word, values::port(word.text))
     }
 
-    pub(super) fn agent_options(&mut self, options: &LineOptions<'a>) -> AgentOptions {
+    pub(super) fn agent_options(
+        &mut self,
+        agent: &Agent,
+        options: &LineOptions<'a>,
+    ) -> AgentOptions {
         let at_vip = self.chosen("check=", options, &[("server", false), ("vip", true)]);
         let mut given = |option: &str, check: fn(&str) -> Result<(), ValueError>| {
             let word = *options.get(option)?;
@@ -173,7 +178,12 @@ impl<'a> Checker<'a> {
         AgentOptions {
             path: given("agent-path=", values::http_path),
             server_name: given("server-name=", values::server_name),
-            expect: given("expect=", values::statuses),
+            expect: match agent {
+                Agent::Connect => given("expect=", text::validate),
+                Agent::Http | Agent::None | Agent::User(_) => given("expect=", values::statuses),
+            },
+            expect_body: given("expect-body=", text::validate),
+            send: given("send=", text::validate),
             login: given("agent-login=", values::login),
             at_vip,
         }

@@ -77,6 +77,8 @@ prop_compose! {
             path: given("/health"),
             server_name: given("www.my.org"),
             expect: given("2xx,401"),
+            expect_body: given("ready"),
+            send: given(r#""a \"b\" #\r\n""#),
             login: given("/etc/check.login"),
             at_vip: told.then_some(udp),
         };

@@ -265,6 +265,8 @@ impl Stored for Service {
             agent_path: agent_options.path.clone(),
             server_name: agent_options.server_name.clone(),
             expect: agent_options.expect.clone(),
+            expect_body: agent_options.expect_body.clone(),
+            send: agent_options.send.clone(),
             agent_login: agent_options.login.clone(),
             check_at_vip: agent_options.at_vip,
         }
@@ -295,6 +297,8 @@ impl Stored for Service {
                 path: form.agent_path,
                 server_name: form.server_name,
                 expect: form.expect,
+                expect_body: form.expect_body,
+                send: form.send,
                 login: form.agent_login,
                 at_vip: form.check_at_vip,
             },

@@ -6,5 +6,6 @@ mod files;
 mod login;
 mod mail;
 mod server;
+mod texts;
 mod tls;
 mod web;

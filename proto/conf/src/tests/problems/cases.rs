@@ -500,6 +500,41 @@ pub(crate) const CASES: &[Case] = &[
         "udp:80 http tls=implicit",
         &[(Code::TcpOnlyAgent, "http")],
     ),
+    (
+        "tcp:143 imapAgent",
+        r#"udp:7 connect send="a b" expect=b"#,
+        &[],
+    ),
+    (
+        "tcp:143 imapAgent",
+        r#"tcp:143 connect expect="* OK" tls=implicit"#,
+        &[],
+    ),
+    (
+        "tcp:143 imapAgent",
+        r#"tcp:143 http expect=200 expect-body="is up""#,
+        &[],
+    ),
+    (
+        "tcp:143 imapAgent",
+        "udp:7 Connect expect=b",
+        &[(Code::TcpOnlyAgent, "Connect")],
+    ),
+    (
+        "tcp:143 imapAgent",
+        r"tcp:143 connect send=a\q",
+        &[(Code::BadOptionValue, r"a\q")],
+    ),
+    (
+        "tcp:143 imapAgent",
+        "tcp:143 http send=hello",
+        &[(Code::OptionWithoutEffect, "hello")],
+    ),
+    (
+        "tcp:143 imapAgent",
+        "tcp:143 connect send=hello agent-login=/login",
+        &[(Code::OptionWithoutEffect, "/login")],
+    ),
     ("tcp:143 imapAgent", "udp:53 dnsAgent", &[]),
     ("tcp:143 imapAgent", "udp:853 dnsAgent", &[]),
     ("tcp:143 imapAgent", "udp:853 dnsAgent tls=none", &[]),

@@ -1,0 +1,56 @@
+//! A request and its reply over UDP.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use tokio::net::UdpSocket;
+
+use crate::agent::Target;
+use crate::failure::Cause;
+
+/// The retransmission interval for requests. DNS resolvers also wait a second or more.
+const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of times a request is sent. The agent then keeps waiting for a reply without
+/// retransmitting.
+const SENDS_MAX: u32 = 10;
+
+/// The receive buffer size, in bytes. A DNS server may not send a larger response unless the client
+/// requests it (RFC 1035 §4.2.1, RFC 6891 §6.2.5). Longer datagrams are truncated.
+const DATAGRAM_BYTES_MAX: usize = 4096;
+
+/// Sends `request` until `judge` returns a result for one of the replies.
+pub(super) async fn exchange(
+    target: &Target,
+    request: &[u8],
+    mut judge: impl FnMut(&[u8]) -> Option<Result<(), Cause>>,
+) -> Result<(), Cause> {
+    let any: IpAddr = match target.address {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind(SocketAddr::new(any, 0))
+        .await
+        .map_err(Cause::Io)?;
+    // A connected socket ignores other senders and reports a closed port immediately.
+    socket
+        .connect(target.socket_address())
+        .await
+        .map_err(Cause::Io)?;
+    let mut sent = 0;
+    let mut again = tokio::time::interval(RETRANSMIT_INTERVAL);
+    let mut datagram = vec![0; DATAGRAM_BYTES_MAX];
+    loop {
+        let length = tokio::select! {
+            biased;
+            _ = again.tick(), if sent < SENDS_MAX => {
+                sent += 1;
+                socket.send(request).await.map_err(Cause::Io)?;
+                continue;
+            }
+            received = socket.recv(&mut datagram) => received.map_err(Cause::Io)?,
+        };
+        if let Some(outcome) = judge(&datagram[..length]) {
+            return outcome;
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! The `connect` check: sends a text, expects a text, or both. With neither, an open TCP connection
+//! is enough.
+
+use std::borrow::Cow;
+
+use super::datagram;
+use super::search::Search;
+use crate::agent::Target;
+use crate::connection::CheckSession;
+use crate::failure::{CheckFailure, CurrentStep, Step};
+use crate::options::Options;
+use crate::text::quoted;
+
+pub(super) async fn over_tcp(
+    connection: &mut CheckSession<'_>,
+    options: &Options,
+) -> Result<(), CheckFailure> {
+    if options.send.is_none() && options.expect_text.is_none() {
+        return Ok(());
+    }
+    let step = step(options);
+    connection.send(&step, &request(options)).await?;
+    // Wait for the first byte here, so that a close without a reply is reported as such.
+    connection.read_more(&step).await?;
+    let mut search = search(options);
+    if search.read(connection, &step, usize::MAX).await? {
+        return Ok(());
+    }
+    Err(step.failed(search.not_found()))
+}
+
+/// Judges the first datagram that the server replies with.
+pub(super) async fn over_udp(
+    target: &Target,
+    options: &Options,
+    progress: &CurrentStep,
+) -> Result<(), CheckFailure> {
+    let (step, request) = (step(options), request(options));
+    progress.set(&step);
+    let judge = |reply: &[u8]| {
+        let mut search = search(options);
+        Some(match search.feed(reply) {
+            Ok(false) if options.expect_text.is_some() => Err(search.not_found()),
+            outcome => outcome.map(drop),
+        })
+    };
+    let outcome = datagram::exchange(target, &request, judge).await;
+    outcome.map_err(|cause| step.failed(cause))
+}
+
+fn step(options: &Options) -> Step {
+    let text = options.expect_text.as_deref();
+    Step {
+        name: "reply",
+        expected: text.map_or(Cow::Borrowed("any data"), |text| quoted(text).into()),
+    }
+}
+
+/// Without an expected text, the search is for the empty text, which any reply contains.
+fn search(options: &Options) -> Search<'_> {
+    Search::new(Some(options.expect_text.as_deref().unwrap_or_default()))
+}
+
+/// Returns the text to send, with the user name and the password filled in.
+fn request(options: &Options) -> Vec<u8> {
+    let mut rest = options.send.as_deref().unwrap_or_default();
+    let Some(login) = &options.login else {
+        return rest.to_vec();
+    };
+    let [name, password] = login.name_and_password();
+    let mut request = Vec::new();
+    while let Some((first, others)) = rest.split_first() {
+        if let Some(after) = rest.strip_prefix(b"{name}") {
+            request.extend_from_slice(name.as_bytes());
+            rest = after;
+        } else if let Some(after) = rest.strip_prefix(b"{password}") {
+            request.extend_from_slice(password.as_bytes());
+            rest = after;
+        } else {
+            request.push(*first);
+            rest = others;
+        }
+    }
+    request
+}
