@@ -35,7 +35,7 @@ pub(crate) fn translate(
     let kinds = match udp {
         true => [
             "MISC_CHECK",
-            "DNS_CHECK",
+            "DNS_CHECK|UDP_CHECK",
             "HTTP_GET|SSL_GET|SMTP_CHECK|TCP_CHECK",
             "PING_CHECK",
         ],
@@ -48,7 +48,7 @@ pub(crate) fn translate(
     };
     let checker = kinds
         .iter()
-        .find_map(|kinds| real.list(kinds).first().copied())?;
+        .find_map(|kinds| real.list(kinds).into_iter().find(|it| !is_one_way(it)))?;
     let (kind, scopes) = (checker.take(0), [checker, real, service]);
     let mut options = Vec::new();
     let (agent, retries) = match kind {
@@ -57,6 +57,10 @@ pub(crate) fn translate(
         "DNS_CHECK" => {
             checker.remark("Changed: dnsAgent asks for `localhost`, and fails if that is refused.");
             (CheckAgent::BuiltIn("dnsAgent"), 3)
+        }
+        "UDP_CHECK" => {
+            options = translate_datagram(checker);
+            (CheckAgent::BuiltIn("connect"), 1)
         }
         _ if udp => {
             checker.remark("Left out: only a program of your own can check a UDP service by TCP.");
@@ -110,6 +114,70 @@ pub(crate) fn translate(
     })
 }
 
+/// Returns true for a `UDP_CHECK` that lacks a request or needs no reply. `connect` needs both.
+fn is_one_way(checker: &Statement) -> bool {
+    let payload = checker.list("payload").last().copied().and_then(parse_hex);
+    checker.word(0) == "UDP_CHECK"
+        && (payload.is_none() || checker.list("require_reply").is_empty())
+}
+
+fn translate_datagram(checker: &Statement) -> Vec<String> {
+    let mut options = Vec::new();
+    for (keyword, option) in [("payload", "send"), ("require_reply", "expect")] {
+        let Some(line) = checker.find(keyword) else {
+            continue;
+        };
+        line.take(line.words.len() - 1);
+        match parse_hex(line) {
+            Some(text) => options.push(format!("{option}={text}")),
+            None if line.words.len() == 1 => {}
+            None => line.remark("Changed: any reply passes, because expect= has no wildcards."),
+        }
+    }
+    options
+}
+
+/// Converts the hexadecimal arguments of a line to a text of `clusterserver.conf`.
+fn parse_hex(line: &Statement) -> Option<String> {
+    let digits = line.words[1..].concat().replace(' ', "");
+    let byte = |pair: &[u8]| {
+        let is_byte = pair.len() == 2 && pair.iter().all(u8::is_ascii_hexdigit);
+        u8::from_str_radix(std::str::from_utf8(pair).ok().filter(|_| is_byte)?, 16).ok()
+    };
+    let bytes: Option<Vec<u8>> = digits.as_bytes().chunks(2).map(byte).collect();
+    quote(&bytes?)
+}
+
+/// Translates a `regex` that only looks for a fixed text.
+fn translate_regex(url: &Statement) -> Option<String> {
+    let line = url.find("regex")?;
+    let mut characters = line.word(1).bytes();
+    let mut text = Vec::new();
+    while let Some(character) = characters.next() {
+        text.push(match character {
+            b'\\' => characters.next().filter(u8::is_ascii_punctuation)?,
+            special if b"^$.[|()?*+{".contains(&special) => return None,
+            plain => plain,
+        });
+    }
+    if !url.list("regex_no_match|regex_options").is_empty() {
+        return None;
+    }
+    let text = quote(&text)?;
+    line.take(1);
+    Some(format!("expect-body={text}"))
+}
+
+/// Writes bytes as a quoted text. Returns `None` if there are none, or too many for one line.
+fn quote(bytes: &[u8]) -> Option<String> {
+    /// Two texts of this length fit into a line, even if every byte is escaped.
+    const BYTES_MAX: usize = 400;
+    let escaped = bytes.escape_ascii().to_string().replace("\\'", "'");
+    (1..=BYTES_MAX)
+        .contains(&bytes.len())
+        .then(|| format!("\"{escaped}\""))
+}
+
 fn translate_program(checker: &Statement) -> CheckAgent {
     let Some(command) = checker.find("misc_path") else {
         return CheckAgent::Missing;
@@ -156,7 +224,8 @@ fn translate_url([checker, real, service]: [&Statement; 3]) -> Vec<String> {
         statuses.push("2xx".to_owned());
     }
     let expect = Some(format!("expect={}", statuses.join(",")));
-    [path, host.map(|host| format!("server-name={host}")), expect]
+    let host = host.map(|host| format!("server-name={host}"));
+    [path, host, expect, translate_regex(url)]
         .into_iter()
         .flatten()
         .collect()

@@ -62,7 +62,7 @@ const REASONS: &[(&str, &str)] = &[
     ("virtual_server_group", "no service uses this group."),
     (
         "digest regex",
-        "`http` judges the status only. A UserCheck can judge the page.",
+        "expect-body= looks for a fixed text. A UserCheck can judge the page in other ways.",
     ),
     (
         "url HTTP_GET SSL_GET TCP_CHECK SMTP_CHECK DNS_CHECK MISC_CHECK",

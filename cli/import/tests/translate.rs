@@ -32,6 +32,32 @@ fn translates_ipvsadm() {
 }
 
 #[test]
+fn fixed_texts_of_checks_are_translated() {
+    let url = |lines: &str| format!("HTTP_GET {{ url {{\n{lines}\n}} }}");
+    let udp = |lines: &str| format!("protocol UDP\nreal_server ::2 7 {{ UDP_CHECK {{\n{lines}\n}}");
+    let tcp = |lines: &str| format!("real_server ::2 7 {{ {}", url(lines));
+    for (block, expected) in [
+        (
+            tcp(r#"regex "it's up\.""#),
+            r#"2xx expect-body="it's up." "#,
+        ),
+        (tcp("regex up.*"), "http scheduler=wrr expect=2xx check="),
+        (tcp("regex down\nregex_no_match"), "expect=2xx check="),
+        (
+            udp("payload 50 00ff\nrequire_reply 4f4B"),
+            r#"connect scheduler=wrr send="P\x00\xff" expect="OK" "#,
+        ),
+        (udp("payload 50\nrequire_reply"), r#"send="P" check="#),
+        (udp("payload 50\nrequire_reply 4fXX"), "has no wildcards"),
+        (udp("payload 50"), "udp:7 none"),
+    ] {
+        let text = format!("virtual_server ::9 7 {{\nlvs_sched rr\n{block} }}\n}}");
+        let source = from_keepalived(&write("texts", &text)).unwrap().source;
+        assert!(source.contains(expected), "{text}\n{source}");
+    }
+}
+
+#[test]
 fn an_unknown_word_is_reported_wherever_it_stands() {
     let text = include_str!("files/conf.d/services.conf")
         .replace("include servers", include_str!("files/conf.d/servers"))
