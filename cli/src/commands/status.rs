@@ -257,6 +257,8 @@ fn state(service: &v1::ServerServiceStatus) -> Cell {
         (true, "draining" | "draining-all", _) => Cell::new("draining", Tone::Warning),
         (true, "disabled", _) => Cell::new("disabled", Tone::Warning),
         _ if service.unchecked => Cell::new("unchecked", Tone::Warning),
+        _ if service.role == "second-primary" => Cell::new(&service.role, Tone::Warning),
+        _ if !service.role.is_empty() => Cell::new(&service.role, Tone::Plain),
         (true, _, true) => Cell::new("fallback", Tone::Plain),
         (true, _, false) => Cell::new("up", Tone::Plain),
     }

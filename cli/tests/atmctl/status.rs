@@ -109,6 +109,7 @@ fn example() -> v1::GetStatusResponse {
                     servers_accepting: 1,
                     servers_configured: 1,
                     only_server: "serv1".into(),
+                    single_writer: false,
                 }],
             },
             v1::VirtualHostStatus {

@@ -214,6 +214,7 @@ impl AgentArgs {
             path: self.path.clone(),
             expect: self.expect.clone(),
             send: None,
+            standby_text: None,
             expect_text: self.expect_body.clone().map(String::into_bytes),
             query: self.query.clone(),
             login: self.login.clone(),

@@ -56,6 +56,7 @@ impl CheckFailure {
             Cause::Io(error) => is_local_error(error),
             Cause::Local(_) => true,
             Cause::Response(_)
+            | Cause::Standby
             | Cause::Closed(_)
             | Cause::Tls(_)
             | Cause::TimedOut(_)
@@ -79,6 +80,7 @@ impl CheckFailure {
             }
             Cause::TimedOut(_) | Cause::Local(_) => false,
             Cause::Response(_)
+            | Cause::Standby
             | Cause::Closed(_)
             | Cause::Tls(_)
             | Cause::LineTooLong
@@ -104,6 +106,7 @@ impl CheckFailure {
             Cause::Closed(_) => Cause::Closed(Vec::new()),
             Cause::Unencrypted(_) => Cause::Unencrypted(WITHHELD.to_owned()),
             harmless @ (Cause::Io(_)
+            | Cause::Standby
             | Cause::Tls(_)
             | Cause::TimedOut(_)
             | Cause::LineTooLong
@@ -159,6 +162,9 @@ pub enum Cause {
     /// The server sent an unexpected response, stored here quoted and escaped.
     #[error("the answer was {0}")]
     Response(String),
+    /// The server works, but is not the primary.
+    #[error("the server is a standby")]
+    Standby,
     /// The server closed the connection. Holds any incomplete line or message that it had sent.
     #[error("the server closed the connection{}", after(.0))]
     Closed(Vec<u8>),

@@ -31,6 +31,10 @@ pub struct Options {
     pub send: Option<Vec<u8>>,
     /// The text that a healthy server's reply to `connect`, or its HTTP body, contains.
     pub expect_text: Option<Vec<u8>>,
+    /// The text by which a standby server is recognised, in the reply to `connect` or anywhere in
+    /// an HTTP response. If it comes before the expected text, the check ends with
+    /// [`Cause::Standby`](crate::Cause::Standby).
+    pub standby_text: Option<Vec<u8>>,
     /// The name that the DNS agent looks up.
     pub query: String,
     /// The credentials to log in with, if any.
@@ -48,6 +52,7 @@ impl Default for Options {
             expect: Statuses::default(),
             send: None,
             expect_text: None,
+            standby_text: None,
             // Resolvers answer this name locally (RFC 6761 §6.3), so the check does not depend on
             // their upstream servers.
             query: "localhost".to_owned(),

@@ -84,6 +84,15 @@ impl ProgramExit {
     pub fn is_healthy(&self) -> bool {
         matches!(self, Self::Exited { code: 0, .. })
     }
+
+    /// Returns true if the program exited, with any status, and its kept output contains `text`.
+    #[must_use]
+    pub fn has_printed(&self, text: &[u8]) -> bool {
+        let Self::Exited { output, .. } = self else {
+            return false;
+        };
+        text.is_empty() || output.bytes.windows(text.len()).any(|part| part == text)
+    }
 }
 
 impl fmt::Display for ProgramExit {

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use conf::{Config, Diagnostic, Protocol, Replication, Scheduler};
 use dataplane_core::{FlowLabels, Load, ServiceCount};
-use model::health::{CheckTarget, HOST, Mode, OverrideKey};
+use model::health::{CheckTarget, HOST, Mode, OverrideKey, Role};
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::{ServerEntry, ServiceEntry, State};
 use proto::admin::v1;
@@ -228,10 +228,11 @@ fn virtual_service(
         port: entry.ports.first().into(),
         ports: entry.ports.to_string(),
         per_packet: settings.is_some_and(|service| service.per_packet),
+        single_writer: settings.is_some_and(conf::Service::is_single_writer),
         connections,
         idle_connections,
         vip: entry.vip.to_string(),
-        servers_up: u32::try_from(state.serving(*id).len()).unwrap_or(u32::MAX),
+        servers_up: u32::try_from(state.healthy_servers(*id).len()).unwrap_or(u32::MAX),
         scheduler: settings
             .map_or("", |service| scheduler(service.scheduler))
             .into(),
@@ -254,6 +255,9 @@ pub(super) fn accepting(state: &State, service: VirtualServiceId) -> Vec<ServerI
     weighted.map(|(server, _)| server).collect()
 }
 
+/// The role of a server that reports that it is a primary, but is not the writer.
+pub(super) const SECOND_PRIMARY: &str = "second-primary";
+
 /// Lists the servers with their services. A removed server is listed while it has connections.
 pub(super) fn servers(
     state: &State,
@@ -268,8 +272,8 @@ pub(super) fn servers(
     let server_status = |(id, entry): (&ServerId, &ServerEntry)| {
         let mut services: Vec<v1::ServerServiceStatus> = Vec::new();
         let mut places: BTreeMap<&String, usize> = BTreeMap::new();
-        for (service, usage) in uses.get(id).into_iter().flatten() {
-            let Some(service) = state.services().get(service) else {
+        for (service_id, usage) in uses.get(id).into_iter().flatten() {
+            let Some(service) = state.services().get(service_id) else {
                 continue;
             };
             let (connections, idle_connections) = (usage.load.live.into(), usage.load.idle.into());
@@ -282,7 +286,16 @@ pub(super) fn servers(
             let (mode, set_weight) = state.admin_state(&entry.name, &service.name);
             let fallback = usage.is_fallback && usage.weight.is_none();
             let configured = usage.weight.unwrap_or(u16::from(fallback));
+            let role = match state.role(*id, &service.name) {
+                Some(Role::Primary) if state.writer(*service_id) != Some(*id) => SECOND_PRIMARY,
+                role => role.map_or("", Role::as_str),
+            };
+            let lacks_role = role.is_empty()
+                && usage.weight.is_some()
+                && state.is_single_writer(&service.name)
+                && state.is_healthy(*id, &service.name);
             services.push(v1::ServerServiceStatus {
+                role: role.into(),
                 name: service.name.clone(),
                 healthy: state.is_healthy(*id, &service.name),
                 weight: set_weight.unwrap_or(configured).into(),
@@ -293,7 +306,8 @@ pub(super) fn servers(
                 mode: mode_name(mode).into(),
                 weight_configured: configured.into(),
                 fallback,
-                unchecked: unchecked.contains(&(*id, service.name.as_str()))
+                unchecked: lacks_role
+                    || unchecked.contains(&(*id, service.name.as_str()))
                     || state.pending().contains(&CheckTarget::new(*id, HOST)),
             });
         }

@@ -262,8 +262,20 @@ fn service_facts(
         None => (Effect::None, "none (`none` in its Service line)".to_owned()),
     };
     facts.push(fact(name, "check", effect, text));
+    facts.extend(role_fact(offer));
     facts.push(fact(name, "packets", Effect::None, frames.to_string()));
     facts
+}
+
+/// Describes the server's role in a single-writer service, if it has one.
+fn role_fact(offer: &v1::ServerServiceStatus) -> Option<v1::ServerFact> {
+    let (effect, text) = match offer.role.as_str() {
+        "primary" => (Effect::None, "the primary"),
+        "standby" => (Effect::Blocks, "a standby"),
+        convert::SECOND_PRIMARY => (Effect::Blocks, "a primary, but not the chosen one"),
+        _ => return None,
+    };
+    Some(fact(&offer.name, "role", effect, text))
 }
 
 /// Counts the forwarded and dropped frames of one service on one server.

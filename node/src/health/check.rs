@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use agents::program::{Call, Privileges, ProgramExit, ProgramLimits};
-use agents::{Options, Tls, Transport};
+use agents::{Cause, Options, Tls, Transport};
 use conf::{Agent, CheckTls, Program, Protocol, is_built_in_program};
 use dataplane::ProbePath;
-use model::health::{Check, CheckSpec};
+use model::health::{Check, CheckSpec, Role};
 use tokio::sync::Semaphore;
 
 use super::error::{CheckError, Reason};
@@ -136,11 +136,12 @@ impl Checks {
     }
 
     /// Checks a target once. Time spent waiting for a slot does not count towards the timeout.
+    /// Returns the server's role if the service has a single writer.
     pub(super) async fn check(
         &self,
         spec: &CheckSpec,
         history: &mut History,
-    ) -> Result<(), CheckError> {
+    ) -> Result<Option<Role>, CheckError> {
         let (time, begun) = (spec.timeout, Instant::now());
         let is_slow = &mut history.is_slow;
         let vip = spec.vip;
@@ -161,24 +162,24 @@ impl Checks {
         let own = self.ask(spec, None, time / 2, &mut is_slow_there);
         let mut asked = pin!(self.ask(spec, Some((vip, at)), time, is_slow));
         let (at_vip, own) = match tokio::time::timeout(time / 2, &mut asked).await {
-            Ok(Ok(())) => (Ok(()), Ok(())),
+            Ok(Ok(role)) => (Ok(role), Ok(role)),
             Ok(failed) => (failed, own.await),
             Err(_) => tokio::join!(asked, own),
         };
         match (at_vip, own) {
-            (Ok(()), _) => {
+            (Ok(role), _) => {
                 history.fails_since = None;
                 self.note_reply(spec, vip);
-                Ok(())
+                Ok(role)
             }
-            (Err(CheckError::Failed(why)), Ok(())) => {
+            (Err(CheckError::Failed(why)), Ok(_)) => {
                 history.fails_since = None;
                 self.note_reply(spec, vip);
                 Err(not_at_vip(spec, vip, why))
             }
-            (Err(CheckError::NoResponse(why)), Ok(())) => {
+            (Err(CheckError::NoResponse(why)), Ok(role)) => {
                 let since = *history.fails_since.get_or_insert(begun);
-                self.silent_at_vip(spec, vip, why, since)
+                self.silent_at_vip(spec, vip, why, since).map(|()| role)
             }
             (Err(CheckError::Failed(_) | CheckError::NoResponse(_)), own) => {
                 history.fails_since = None;
@@ -303,14 +304,16 @@ impl Checks {
         vip: Option<(IpAddr, IpAddr)>,
         time: Duration,
         is_slow: &mut bool,
-    ) -> Result<(), CheckError> {
+    ) -> Result<Option<Role>, CheckError> {
         let (port, protocol) = match &spec.check {
             // Pings need no concurrency slot, because they share their sockets.
-            Check::Ping => return self.pinger.ping(spec.address, time).await,
+            Check::Ping => return self.pinger.ping(spec.address, time).await.map(|()| None),
             Check::Agent { port, protocol, .. } => (*port, *protocol),
         };
         let address = vip.map_or(spec.address, |(_, at)| at);
         let at = agent_target(address, port, protocol);
+        let standby = spec.standby_text();
+        let passed = standby.is_some().then_some(Role::Primary);
         match runner(&spec.check) {
             Runner::Agent(agent, mut options) => {
                 if let Some(path) = login(&spec.check) {
@@ -323,14 +326,20 @@ impl Checks {
                     options.login = Some(found);
                 }
                 options.known_as = vip.map(|(vip, _)| vip);
+                options.standby_text = standby;
                 let check = agents::check_within(agent, &at, &options, time);
                 let done = self.own.within(time, is_slow, check).await;
-                done.map_err(|failure| match failure.is_local_error() {
-                    true => CheckError::Local(Reason::Agent(failure.to_string())),
-                    false if failure.was_answered() => {
-                        CheckError::Failed(Reason::Agent(failure.to_string()))
-                    }
-                    false => CheckError::NoResponse(Reason::Agent(failure.to_string())),
+                let Err(failure) = done else {
+                    return Ok(passed);
+                };
+                if matches!(failure.cause, Cause::Standby) {
+                    return Ok(Some(Role::Standby));
+                }
+                let reason = Reason::Agent(failure.to_string());
+                Err(match failure.is_local_error() {
+                    true => CheckError::Local(reason),
+                    false if failure.was_answered() => CheckError::Failed(reason),
+                    false => CheckError::NoResponse(reason),
                 })
             }
             Runner::Program(Program { path, user }) => {
@@ -343,7 +352,10 @@ impl Checks {
                 let ended = self.external.within(time, is_slow, run).await;
                 let path = path.clone();
                 match &ended {
-                    _ if ended.is_healthy() => Ok(()),
+                    _ if standby.is_some_and(|text| ended.has_printed(&text)) => {
+                        Ok(Some(Role::Standby))
+                    }
+                    _ if ended.is_healthy() => Ok(passed),
                     ProgramExit::NotStarted(error) => {
                         // A lack of memory or descriptors passes, but a bad file needs an operator.
                         let is_shortage = agents::is_local_error(error)
@@ -665,7 +677,7 @@ mod tests {
             assert_eq!(checks.probe_path_error(), None);
             assert_eq!(
                 checks.check(&service, &mut History::default()).await,
-                Ok(())
+                Ok(None)
             );
             assert_eq!(checks.probe_path_error().as_deref(), Some(why));
         }

@@ -24,8 +24,9 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use model::command::{Command, Control, Response};
 use model::health::judge::{CheckReport, Judge, Majority, REPORT_INTERVAL};
+use model::health::role_votes::RoleVotes;
 use model::health::{CheckTarget, EventKind, HOST, ScriptStep};
-use model::ids::{ConfigNumber, Epoch, NodeId};
+use model::ids::{ConfigNumber, Epoch, NodeId, ServerId};
 use model::state::Ineligibility;
 use openraft::async_runtime::WatchReceiver;
 use proto::peer::v1;
@@ -130,6 +131,7 @@ impl HealthView {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ProposalKey {
     CheckTarget(CheckTarget),
+    Role(ServerId, String),
     Run(u64),
     ActivePeriod(Epoch),
     Blocks,
@@ -159,6 +161,8 @@ struct HealthTask {
     /// The active period and the judge that tallies health reports. `Some` only while this ATM
     /// holds the lease.
     judging: Option<(ActivePeriod, Judge)>,
+    /// The roles that the ATMs report while this one is active.
+    role_votes: RoleVotes,
     announced: Option<Epoch>,
     /// Verdicts from the last judgement that wait for a free proposal slot.
     unproposed: BTreeMap<CheckTarget, Majority>,
@@ -197,6 +201,7 @@ pub(crate) async fn run(
         events: 0,
         scripts_are_due: false,
         judging: None,
+        role_votes: RoleVotes::new(node.clock.now()),
         announced: None,
         unproposed: BTreeMap::new(),
         proposals: FuturesUnordered::new(),
@@ -281,6 +286,7 @@ impl HealthTask {
             .collect();
         // Discard queued verdicts, because server IDs may differ in the new configuration.
         self.unproposed.clear();
+        self.role_votes = RoleVotes::new(self.node.clock.now());
         self.report.request();
         self.judgement.request();
     }
@@ -311,6 +317,7 @@ impl HealthTask {
         }
         if self.judgement.try_start(now) {
             self.judge();
+            self.propose_roles(ownership);
         }
         self.propose_verdicts(ownership);
     }
@@ -402,6 +409,29 @@ impl HealthTask {
         });
     }
 
+    /// Proposes the roles that differ from the replicated state. Any that find no free slot are
+    /// proposed after the next judgement.
+    fn propose_roles(&mut self, ownership: ActivePeriod) {
+        let (atms, now) = (self.node.peers.now().len() + 1, self.node.clock.now());
+        let mut roles = self.role_votes.count(&self.fresh_for, atms, now);
+        self.node.read(|state| {
+            roles.retain(|(server, service, role)| {
+                state.is_healthy(*server, service) && state.role(*server, service) != Some(*role)
+            });
+        });
+        for (server, service, role) in roles {
+            let key = ProposalKey::Role(server, service.clone());
+            let change = Control::SetRole {
+                epoch: ownership.epoch,
+                server,
+                service,
+                role,
+                at_ms: self.node.unix_ms(),
+            };
+            self.propose(key, change);
+        }
+    }
+
     /// Proposes queued verdicts while there are free slots.
     fn propose_verdicts(&mut self, ownership: ActivePeriod) {
         while self.proposals.len() < PROPOSALS_MAX
@@ -472,6 +502,7 @@ impl HealthTask {
             let (me, since) = (self.node.id, now);
             (ActivePeriod { me, epoch, since }, Judge::new(me, now))
         });
+        self.role_votes = RoleVotes::new(now);
         self.scripts.begin_ownership();
         self.scripts_are_due = true;
         self.unproposed.clear();
@@ -490,6 +521,8 @@ impl HealthTask {
         if let Some((ownership, judge)) = &mut self.judging {
             let reports = self.prober.reports(&self.servers.gone());
             judge.receive(ownership.me, reports, self.node.clock.now());
+            self.role_votes
+                .receive(ownership.me, self.prober.roles(), self.node.clock.now());
             self.judgement.request();
             return;
         }
@@ -513,7 +546,7 @@ impl HealthTask {
         let version = self.version.unwrap_or(ConfigNumber(0));
         let statuses = self.scripts.statuses();
         let reports = self.prober.reports(&self.servers.gone());
-        let report = reports::to_wire(address, version, reports, statuses);
+        let report = reports::to_wire(address, version, reports, self.prober.roles(), statuses);
         self.reporting = Some(Box::pin(async move {
             if let Err(status) = other.report(report, REPORT_TIMEOUT).await {
                 debug!(to = other.name, %status, "health report not delivered");
@@ -542,6 +575,10 @@ impl HealthTask {
             let is_checked = |report: &CheckReport| self.fresh_for.contains_key(&report.target);
             arrived.reports.retain(is_checked);
             judge.receive(arrived.from, arrived.reports, self.node.clock.now());
+            let mut roles = arrived.roles;
+            roles.retain(|report| self.fresh_for.contains_key(&report.target));
+            self.role_votes
+                .receive(arrived.from, roles, self.node.clock.now());
             self.judgement.request();
         }
     }
@@ -573,7 +610,7 @@ impl HealthTask {
             self.announced = Some(*epoch);
         }
         self.scripts_are_due = true;
-        if let ProposalKey::CheckTarget(_) = key {
+        if let ProposalKey::CheckTarget(_) | ProposalKey::Role(..) = key {
             // Judge again: a rejected verdict may still apply, or the reports may have changed.
             self.judgement.request();
         }
@@ -599,6 +636,21 @@ impl HealthTask {
                     server = name,
                     service, vip, healthy, reason, "health changed"
                 );
+            }
+            (
+                Control::SetRole {
+                    server,
+                    service,
+                    role,
+                    ..
+                },
+                Some(Response::Changed(true)),
+            ) => {
+                let name = self.node.read(|state| {
+                    let known = state.servers().get(server);
+                    known.map(|known| known.name.clone())
+                });
+                info!(server = name, service, role = role.as_str(), "role changed");
             }
             (
                 Control::Script {

@@ -7,7 +7,8 @@ use std::time::Duration;
 use dataplane::Clock;
 use model::Instant;
 use model::health::judge::{CheckReport, DownReason, Streak};
-use model::health::{CheckSpec, CheckTarget};
+use model::health::role_votes::RoleReport;
+use model::health::{CheckSpec, CheckTarget, Role};
 use model::ids::ServerId;
 
 use tokio::sync::mpsc;
@@ -34,7 +35,7 @@ pub(super) struct CheckResult {
     /// The check specification that produced this result. The result is discarded if the target's
     /// specification has since changed.
     spec: CheckSpec,
-    outcome: Result<(), CheckError>,
+    outcome: Result<Option<Role>, CheckError>,
 }
 
 /// Owns the check tasks and their results.
@@ -57,6 +58,8 @@ struct LastCheck {
     at: Instant,
     /// The cause of the latest check's failure, if it failed.
     reason: Option<Reason>,
+    /// The role that the latest check found, if it passed and the service has a single writer.
+    role: Option<Role>,
 }
 
 impl LastCheck {
@@ -137,7 +140,8 @@ impl Prober {
         }
     }
 
-    /// Records a check result. Returns true if it changes whether this ATM considers the target up.
+    /// Records a check result. Returns true if it changes whether this ATM considers the target up,
+    /// or its role.
     pub(super) fn note(&mut self, result: CheckResult) -> bool {
         let CheckResult {
             target,
@@ -148,7 +152,7 @@ impl Prober {
             return false;
         }
         let outcome = match outcome {
-            Ok(()) => Ok(()),
+            Ok(role) => Ok(role),
             Err(CheckError::Failed(reason) | CheckError::NoResponse(reason)) => Err(reason),
             // Keep the previous result. The judge ignores it once it is stale.
             Err(CheckError::Local(reason)) => {
@@ -160,18 +164,33 @@ impl Prober {
             Err(reason @ Reason::ProgramNotStarted { .. }) => {
                 self.unable.insert(target.clone(), reason.clone())
             }
-            Ok(()) | Err(_) => self.unable.remove(&target),
+            Ok(_) | Err(_) => self.unable.remove(&target),
         };
         let found = self.found.entry(target).or_insert_with(|| LastCheck {
             streak: Streak::default(),
             at: Instant::BOOT,
             reason: None,
+            role: None,
         });
-        let before = found.streak.up();
+        let before = (found.streak.up(), found.role);
         found.at = self.clock.now();
         found.streak.note(outcome.is_ok(), spec.rise, spec.fall);
+        found.role = outcome.as_ref().ok().copied().flatten();
         found.reason = outcome.err();
-        found.streak.up() != before
+        (found.streak.up(), found.role) != before
+    }
+
+    /// Reports the roles that the latest checks of single-writer services found.
+    pub(super) fn roles(&self) -> Vec<RoleReport> {
+        let now = self.clock.now();
+        let roles = self.found.iter().filter_map(|(target, found)| {
+            Some(RoleReport {
+                role: found.role?,
+                target: target.clone(),
+                age: now.saturating_since(found.at),
+            })
+        });
+        roles.collect()
     }
 
     /// Returns true if there is at least one result and no target is up.

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use model::health::judge::{CheckReport, DownReason};
-use model::health::{CheckTarget, TEXT_BYTES_MAX};
+use model::health::role_votes::RoleReport;
+use model::health::{CheckTarget, Role, TEXT_BYTES_MAX};
 use model::ids::{ConfigNumber, NodeId, ServerId};
 use prost::bytes::Bytes;
 use proto::peer::v1;
@@ -16,6 +17,7 @@ pub(super) struct PeerReport {
     /// The configuration version that the server IDs refer to.
     pub(crate) version: ConfigNumber,
     pub(crate) reports: Vec<CheckReport>,
+    pub(crate) roles: Vec<RoleReport>,
     pub(crate) scripts: Vec<ScriptStatus>,
 }
 
@@ -24,6 +26,7 @@ pub(super) fn to_wire(
     (group, leader, from): (Bytes, u64, u64),
     version: ConfigNumber,
     reports: Vec<CheckReport>,
+    roles: Vec<RoleReport>,
     scripts: Vec<ScriptStatus>,
 ) -> v1::ReportHealthRequest {
     let observations = reports.into_iter().map(|report| {
@@ -41,6 +44,15 @@ pub(super) fn to_wire(
                 .map_or_else(String::new, |reason| reason.to_string()),
         }
     });
+    let roles = roles
+        .into_iter()
+        .map(|RoleReport { target, role, age }| v1::RoleObservation {
+            server: target.server.0.into(),
+            service: target.service,
+            vip: target.vip.map(|vip| vip.to_string()).unwrap_or_default(),
+            primary: role == Role::Primary,
+            age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+        });
     let scripts = scripts.into_iter().map(|status| v1::ScriptStatus {
         run: status.run,
         ended: status.ended,
@@ -51,6 +63,7 @@ pub(super) fn to_wire(
         from,
         config_version: version.0,
         observations: observations.collect(),
+        roles: roles.collect(),
         scripts: scripts.collect(),
     }
 }
@@ -60,16 +73,8 @@ pub(super) fn to_wire(
 pub(super) fn from_wire(report: v1::ReportHealthRequest) -> PeerReport {
     let observations = report.observations.into_iter();
     let reports = observations.filter_map(|observation| {
-        let target = CheckTarget {
-            server: ServerId(u16::try_from(observation.server).ok()?),
-            service: observation.service,
-            vip: match observation.vip.as_str() {
-                "" => None,
-                vip => Some(vip.parse().ok()?),
-            },
-        };
         Some(CheckReport {
-            target,
+            target: target(observation.server, observation.service, &observation.vip)?,
             down: match (observation.up, observation.agent_gone) {
                 (true, _) => None,
                 (false, true) => Some(DownReason::AgentGone),
@@ -77,6 +82,16 @@ pub(super) fn from_wire(report: v1::ReportHealthRequest) -> PeerReport {
                     Some(DownReason::NotStarted(cut(observation.reason)))
                 }
                 (false, false) => Some(DownReason::CheckFailed(cut(observation.reason))),
+            },
+            age: Duration::from_millis(observation.age_ms),
+        })
+    });
+    let roles = report.roles.into_iter().filter_map(|observation| {
+        Some(RoleReport {
+            target: target(observation.server, observation.service, &observation.vip)?,
+            role: match observation.primary {
+                true => Role::Primary,
+                false => Role::Standby,
             },
             age: Duration::from_millis(observation.age_ms),
         })
@@ -89,8 +104,20 @@ pub(super) fn from_wire(report: v1::ReportHealthRequest) -> PeerReport {
         from: NodeId(report.from),
         version: ConfigNumber(report.config_version),
         reports: reports.collect(),
+        roles: roles.collect(),
         scripts: scripts.collect(),
     }
+}
+
+fn target(server: u32, service: String, vip: &str) -> Option<CheckTarget> {
+    Some(CheckTarget {
+        server: ServerId(u16::try_from(server).ok()?),
+        service,
+        vip: match vip {
+            "" => None,
+            vip => Some(vip.parse().ok()?),
+        },
+    })
 }
 
 fn cut(mut text: String) -> String {
@@ -127,10 +154,16 @@ mod tests {
             run: 3,
             ended: Some("exit status 0".to_owned()),
         };
+        let roles = [Role::Primary, Role::Standby].map(|role| RoleReport {
+            target: report.target.clone(),
+            role,
+            age: report.age,
+        });
         let mut wire = to_wire(
             (Bytes::new(), 1, 2),
             ConfigNumber(9),
             reports.clone(),
+            roles.to_vec(),
             vec![status.clone()],
         );
         wire.observations.push(v1::HealthObservation {
@@ -142,6 +175,7 @@ mod tests {
             (arrived.from, arrived.version),
             (NodeId(2), ConfigNumber(9))
         );
+        assert_eq!(arrived.roles, roles);
         assert_eq!((arrived.reports, arrived.scripts), (reports, vec![status]));
     }
 }

@@ -121,6 +121,8 @@ codes! {
     SourceWithoutNat = "source-without-nat",
     /// `per-packet` is set on a TCP service, or on a service that a `nat` server offers.
     PerPacketNotPossible = "per-packet-not-possible",
+    /// A service with `standby=` has a fallback, or a check that cannot tell the roles apart.
+    StandbyNotPossible = "standby-not-possible",
     /// A server with method `direct` is also an ATM.
     DirectToAtm = "direct-to-atm",
     /// A server with method `nat` is also an ATM.

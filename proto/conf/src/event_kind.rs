@@ -53,10 +53,14 @@ pub enum EventKind {
     ConfigConfirmed,
     /// A configuration version was reverted because it was not confirmed in time.
     ConfigReverted,
+    /// A server of a single-writer service was found to be a primary or a standby.
+    RoleChanged,
+    /// Another server gets the connections of a single-writer service.
+    WriterChanged,
 }
 
 impl EventKind {
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 25] = [
         Self::ServerDown,
         Self::ServerUp,
         Self::ServiceDown,
@@ -80,6 +84,8 @@ impl EventKind {
         Self::ClientsForgotten,
         Self::ConfigConfirmed,
         Self::ConfigReverted,
+        Self::RoleChanged,
+        Self::WriterChanged,
     ];
 
     /// Returns the event kind's kebab-case name. The name is stable, so scripts may depend on it.
@@ -109,6 +115,8 @@ impl EventKind {
             Self::ClientsForgotten => "clients-forgotten",
             Self::ConfigConfirmed => "config-confirmed",
             Self::ConfigReverted => "config-reverted",
+            Self::RoleChanged => "role-changed",
+            Self::WriterChanged => "writer-changed",
         }
     }
 }

@@ -271,6 +271,7 @@ pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "expect=",
     "expect-body=",
     "send=",
+    "standby=",
     "agent-login=",
 ];
 pub(super) const POOL_OPTIONS: &[&str] = &["rise=", "fall="];

@@ -175,6 +175,7 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
         expect,
         expect_body,
         send,
+        standby,
         login,
         at_vip,
     } = agent_options;
@@ -188,6 +189,7 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
         ("send", send),
         ("expect", expect),
         ("expect-body", expect_body),
+        ("standby", standby),
         ("agent-login", login),
     ] {
         if let Some(value) = value {

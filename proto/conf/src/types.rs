@@ -478,6 +478,9 @@ pub struct AgentOptions {
     pub expect_body: Option<String>,
     /// `send=`: the text that `connect` sends.
     pub send: Option<String>,
+    /// `standby=`: the text by which a check recognises a standby server. See
+    /// [`Service::is_single_writer`].
+    pub standby: Option<String>,
     /// `agent-login=`: the path of a file on each ATM that holds the user name and password for the
     /// check.
     pub login: Option<String>,
@@ -498,6 +501,12 @@ impl AgentOptions {
 const FTP_DATA: u16 = 20;
 
 impl Service {
+    /// Returns true if only one server at a time gets connections: the primary (ADR-0029).
+    #[must_use]
+    pub const fn is_single_writer(&self) -> bool {
+        self.agent_options.standby.is_some()
+    }
+
     /// Returns the port to health-check: `check-port=` if set, or else the lowest port that servers
     /// listen on.
     #[must_use]

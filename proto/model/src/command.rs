@@ -10,8 +10,8 @@ use std::time::Duration;
 use crate::Prefix;
 use crate::blocks::{BLOCKS_MAX, Block};
 use crate::connections::{BadRecord, CHANGE_LEN, ConnectionChange, ConnectionKey};
-use crate::health::{AdminState, CheckTarget, EventKind, OverrideKey, ScriptStep};
-use crate::ids::{ConfigNumber, Epoch, NodeId};
+use crate::health::{AdminState, CheckTarget, EventKind, OverrideKey, Role, ScriptStep};
+use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId};
 use crate::level::{Level, UnknownLevel};
 use crate::revoked::{REVOKED_MAX, RevokedKey};
 use crate::state::{ConfigVersion, MemberEntry};
@@ -107,6 +107,16 @@ pub enum Control {
         at_ms: u64,
         /// A human-readable description of the check result that led to the verdict.
         reason: String,
+    },
+    /// Records the role of a server in a single-writer service, as the ATMs' checks found it.
+    SetRole {
+        /// The proposer's epoch.
+        epoch: Epoch,
+        server: ServerId,
+        service: String,
+        role: Role,
+        /// Unix time in milliseconds, from the proposer's wall clock.
+        at_ms: u64,
     },
     /// Sets the admin state or weight of a server, or of one of its services.
     SetAdminState {

@@ -259,6 +259,13 @@ impl State {
                     reason,
                 },
             ),
+            Command::Control(Control::SetRole {
+                epoch,
+                server,
+                service,
+                role,
+                at_ms,
+            }) => self.set_role(epoch, (server, service), role, at_ms),
             Command::Control(Control::SetAdminState {
                 key,
                 action,
@@ -282,6 +289,9 @@ impl State {
                 Ok(Response::Noted(true))
             }
         };
+        if matches!(response, Ok(Response::Applied(_) | Response::Changed(true))) {
+            self.choose_writers();
+        }
         debug_assert_eq!(self.violations(), []);
         response.unwrap_or_else(Response::Refused)
     }
@@ -486,6 +496,9 @@ impl State {
         let failing: Vec<_> = failing
             .filter(|((server, _), _)| keeps_number(&self.servers, &servers, *server))
             .collect();
+        self.health
+            .roles
+            .retain(|(server, _), _| keeps_number(&self.servers, &servers, *server));
         self.sticky.retain(|service, server| {
             keeps_number(&self.services, &services, service)
                 && keeps_number(&self.servers, &servers, server)
@@ -506,6 +519,7 @@ impl State {
         self.drop_stale_disabled_atms();
         self.keep_down(failing);
         self.drop_stale_verdicts();
+        self.drop_stale_roles();
         self.mark_pending(&offered, |id| kept.contains(&id));
         self.drop_stale_overrides();
         let before = std::mem::take(&mut self.sticky_rules);

@@ -58,7 +58,8 @@ fn step(options: &Options) -> Step {
 
 /// Without an expected text, the search is for the empty text, which any reply contains.
 fn search(options: &Options) -> Search<'_> {
-    Search::new(Some(options.expect_text.as_deref().unwrap_or_default()))
+    let expected = options.expect_text.as_deref().unwrap_or_default();
+    Search::new(Some(expected), options.standby_text.as_deref())
 }
 
 /// Returns the text to send, with the user name and the password filled in.

@@ -40,36 +40,46 @@ pub(super) async fn run_check(
             ResponseHead::Incomplete => connection.read_more(&get).await?,
             // Skip interim responses such as 100 Continue and 103 Early Hints (RFC 9110 §15.2).
             ResponseHead::Complete(length, 100 | 102..=199) => drop(connection.take(length)),
-            ResponseHead::Complete(length, status) if options.expect.contains(status) => {
+            ResponseHead::Complete(length, status) => {
                 let head = connection.take(length);
-                return check_body(connection, &head, status, options).await;
+                return check_response(connection, &get, &head, status, options).await;
             }
-            ResponseHead::Complete(..) | ResponseHead::Invalid => {
+            ResponseHead::Invalid => {
                 return Err(get.answered(first_line(connection.unread())));
             }
         }
     }
 }
 
-/// Searches the body for the expected text, if there is one.
-async fn check_body(
+/// Judges the status, and searches the response for the texts of the options.
+async fn check_response(
     connection: &mut CheckSession<'_>,
+    get: &Step,
     head: &[u8],
     status: u16,
     options: &Options,
 ) -> Result<(), CheckFailure> {
-    let Some(text) = options.expect_text.as_deref() else {
-        return Ok(());
-    };
-    let step = Step {
-        name: "body",
-        expected: quoted(text).into(),
-    };
-    let mut search = Search::new(Some(text));
-    if search_body(connection, head, status, &step, &mut search).await? {
-        return Ok(());
+    let is_healthy = options.expect.contains(status);
+    let expected = options.expect_text.as_deref().filter(|_| is_healthy);
+    // A standby typically responds with an error status, so any response is searched for its text.
+    let standby = options.standby_text.as_deref();
+    let in_head = Search::new(None, standby).feed(head);
+    in_head.map_err(|cause| get.failed(cause))?;
+    if expected.is_some() || standby.is_some() {
+        let step = Step {
+            name: "body",
+            expected: expected.map_or(Cow::Borrowed("its end"), |text| quoted(text).into()),
+        };
+        let mut search = Search::new(expected, standby);
+        let is_found = search_body(connection, head, status, &step, &mut search).await?;
+        if expected.is_some() && !is_found {
+            return Err(step.failed(search.not_found()));
+        }
     }
-    Err(step.failed(search.not_found()))
+    match is_healthy {
+        true => Ok(()),
+        false => Err(get.answered(first_line(head))),
+    }
 }
 
 /// Searches the body up to its end (RFC 9112 §6.3). Returns true if it has the expected text.

@@ -11,6 +11,7 @@ const SEARCHED_BYTES_MAX: usize = 1 << 20;
 /// The state of the search in one reply.
 pub(super) struct Search<'o> {
     expected: Option<&'o [u8]>,
+    standby: Option<&'o [u8]>,
     /// The latest bytes, in which a match may have begun.
     window: Vec<u8>,
     /// The first bytes, for error messages.
@@ -19,9 +20,10 @@ pub(super) struct Search<'o> {
 }
 
 impl<'o> Search<'o> {
-    pub(super) const fn new(expected: Option<&'o [u8]>) -> Self {
+    pub(super) const fn new(expected: Option<&'o [u8]>, standby: Option<&'o [u8]>) -> Self {
         Self {
             expected,
+            standby,
             window: Vec::new(),
             start: Vec::new(),
             searched: 0,
@@ -50,17 +52,22 @@ impl<'o> Search<'o> {
         Ok(false)
     }
 
-    /// Searches the next piece of the reply. Returns true if it completes the expected text.
+    /// Searches the next piece of the reply. Returns true if it completes the expected text, and
+    /// fails with [`Cause::Standby`] if it completes that of a standby first.
     pub(super) fn feed(&mut self, piece: &[u8]) -> Result<bool, Cause> {
         // The extra byte makes `quoted` mark the text as truncated.
         let room = QUOTE_BYTES_MAX + 1 - self.start.len();
         self.start.extend(piece.iter().take(room));
-        let longest = self.expected.map_or(0, <[u8]>::len);
+        let texts = self.expected.into_iter().chain(self.standby);
+        let longest = texts.map(<[u8]>::len).max().unwrap_or(0);
         self.window
             .drain(..self.window.len().saturating_sub(longest));
         for byte in piece {
             self.window.push(*byte);
             let is_complete = |text: &[u8]| self.window.ends_with(text);
+            if self.standby.is_some_and(is_complete) {
+                return Err(Cause::Standby);
+            }
             if self.expected.is_some_and(is_complete) {
                 return Ok(true);
             }

@@ -15,6 +15,7 @@ use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::problem::Kind;
 use proto::admin::v1::{Assessment, AtmStatus, GetStatusResponse, Problem, VirtualServiceStatus};
 
+use super::convert::SECOND_PRIMARY;
 use crate::cluster::readiness::Warning;
 
 /// The fewest voters whose majority survives the loss of one.
@@ -136,12 +137,18 @@ impl Problems {
             if service.servers_accepting == 0 {
                 let text = match service.servers_up {
                     0 => format!("no server of {name} is up at {vip}"),
+                    _ if service.single_writer => {
+                        format!("no primary of {name} takes connections at {vip}")
+                    }
                     _ => format!(
                         "every server of {name} that is up at {vip} is drained, disabled or has \
                          weight 0"
                     ),
                 };
                 self.add(Kind::NoServer, "", &subject, text);
+            } else if service.single_writer && service.servers_up > 1 {
+                // A standby can be promoted.
+                continue;
             } else if !only_server.is_empty() && (had_more || on_atms.contains(only_server)) {
                 let text = format!("only {only_server} takes new connections of {name} at {vip}");
                 self.add(Kind::LastServer, only_server, &subject, text);
@@ -158,6 +165,11 @@ impl Problems {
                 let (kind, state) = match (offer.healthy, &offer.down) {
                     (false, _) => (Kind::ServerDown, "is down"),
                     (true, Some(_)) => (Kind::ServerDown, "is down at some VIPs"),
+                    (true, None) if offer.role == SECOND_PRIMARY => (
+                        Kind::SecondPrimary,
+                        "is a second primary and gets no connections: make it a standby, or \
+                         disable the other primary",
+                    ),
                     (true, None) if offer.unchecked => (Kind::ServerUnchecked, "is not checked"),
                     (true, None) => continue,
                 };
@@ -201,6 +213,7 @@ const fn level(kind: Kind) -> Level {
         | Kind::LastServer
         | Kind::ServerUnchecked
         | Kind::ServerSilent
+        | Kind::SecondPrimary
         | Kind::Notice => Level::Warning,
     }
 }

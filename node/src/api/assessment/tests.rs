@@ -96,6 +96,30 @@ fn healthy_servers_that_take_no_connections_are_critical() {
 }
 
 #[test]
+fn a_standby_is_no_problem_but_two_primaries_or_none_are() {
+    let with_roles = |status: &mut GetStatusResponse, roles: [&str; 2]| {
+        web(status).single_writer = true;
+        leave_only(status, "serv1");
+        for (server, role) in status.servers.iter_mut().zip(roles) {
+            server.services[0].role = role.into();
+        }
+    };
+    expect(Level::Ok, &[], |it| with_roles(it, ["primary", "standby"]));
+    expect(Level::Warning, &[Kind::SecondPrimary], |status| {
+        with_roles(status, ["primary", SECOND_PRIMARY]);
+    });
+    expect(Level::Warning, &[Kind::LastServer], |status| {
+        with_roles(status, ["primary", ""]);
+        web(status).servers_up = 1;
+    });
+    let summary = expect(Level::Critical, &[Kind::NoServer], |status| {
+        with_roles(status, ["standby", "standby"]);
+        web(status).servers_accepting = 0;
+    });
+    assert!(summary.starts_with("no primary of web"), "{summary}");
+}
+
+#[test]
 fn a_conflict_is_one_problem_however_many_atms_see_it() {
     expect(Level::Critical, &[Kind::VipConflict], |status| {
         status.conflicts = vec![v1::Conflict::default(); 3];

@@ -184,6 +184,7 @@ impl<'a> Checker<'a> {
             },
             expect_body: given("expect-body=", text::validate),
             send: given("send=", text::validate),
+            standby: given("standby=", text::validate),
             login: given("agent-login=", values::login),
             at_vip,
         }

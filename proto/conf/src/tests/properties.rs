@@ -78,6 +78,7 @@ prop_compose! {
             server_name: given("www.my.org"),
             expect: given("2xx,401"),
             expect_body: given("ready"),
+            standby: given("replica").filter(|_| matches!(agent, 0 | 1 | 3)),
             send: given(r#""a \"b\" #\r\n""#),
             login: given("/etc/check.login"),
             at_vip: told.then_some(udp),

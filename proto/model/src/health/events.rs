@@ -44,6 +44,11 @@ impl Events {
         self.last
     }
 
+    /// Returns the time of the latest event in Unix milliseconds, or 0 if it is unknown.
+    pub(crate) fn last_at_ms(&self) -> u64 {
+        self.kept.back().map_or(0, |event| event.at_ms)
+    }
+
     /// Returns the retained events whose number is greater than `after`, oldest first.
     pub fn since(&self, after: u64) -> impl Iterator<Item = &ClusterEvent> {
         self.kept.iter().filter(move |event| event.number > after)

@@ -10,9 +10,11 @@ mod events;
 pub mod judge;
 mod overrides;
 mod pending;
+pub mod role_votes;
 mod scripts;
 mod targets;
 mod verdicts;
+mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,6 +24,8 @@ pub use overrides::{AdminState, Mode, Override, OverrideKey};
 pub use scripts::{Begun, RUNS_MAX, ScriptRun, ScriptStep};
 pub use targets::{Check, CheckSpec};
 pub(crate) use verdicts::HealthVerdict;
+pub use writers::Role;
+pub(crate) use writers::{RoleEntry, Standing};
 
 use crate::ids::ServerId;
 
@@ -71,6 +75,8 @@ pub struct Health {
     /// Pending and running scripts, by run number.
     pub(crate) runs: BTreeMap<u64, ScriptRun>,
     pub(crate) next_run: u64,
+    /// The roles in single-writer services, by server and service name.
+    pub(crate) roles: BTreeMap<(ServerId, String), RoleEntry>,
 }
 
 impl Health {
@@ -79,6 +85,7 @@ impl Health {
         Self {
             pending: self.pending.clone(),
             overrides: self.overrides.clone(),
+            roles: self.roles.clone(),
             ..Self::default()
         }
     }

@@ -47,6 +47,15 @@ pub struct CheckSpec {
 }
 
 impl CheckSpec {
+    /// Returns the text by which a standby is recognised, if the service has a single writer.
+    #[must_use]
+    pub fn standby_text(&self) -> Option<Vec<u8>> {
+        match &self.check {
+            Check::Ping => None,
+            Check::Agent { options, .. } => conf::text_bytes(options.standby.as_deref()?),
+        }
+    }
+
     /// Returns how long a check result stays fresh. The period allows for one missed check plus a
     /// timeout of the next.
     #[must_use]

@@ -105,6 +105,10 @@ impl State {
             .filter(|(server, _)| is_eligible(*server))
             .filter_map(|(server, weight)| self.effective_weight(server, entry, weight))
             .collect();
+        if self.is_single_writer(&entry.name) {
+            let writer = self.writer(service);
+            share.retain(|(server, _)| Some(*server) == writer);
+        }
         if share.iter().all(|(_, weight)| *weight == 0)
             && let Some(fallback) = self.fallback(service)
             && is_eligible(fallback)
@@ -144,17 +148,36 @@ impl State {
         named.map(|(id, _)| *id).collect()
     }
 
-    /// Returns the healthy servers of a virtual service, regardless of admin state, sorted.
+    /// Returns the servers that may keep clients of a virtual service, regardless of admin state,
+    /// sorted. These are the healthy ones, but only the writer if the service has a single one.
     pub fn serving(&self, service: VirtualServiceId) -> Vec<ServerId> {
+        let mut servers = self.healthy_servers(service);
+        let entry = self.services.get(&service);
+        if entry.is_some_and(|entry| self.is_single_writer(&entry.name)) {
+            let writer = self.writer(service);
+            servers.retain(|server| Some(*server) == writer);
+        }
+        servers
+    }
+
+    /// Returns the healthy servers of a virtual service, regardless of admin state and role,
+    /// sorted.
+    pub fn healthy_servers(&self, service: VirtualServiceId) -> Vec<ServerId> {
         let mut servers = self.offering(service);
         let entry = self.services.get(&service);
         servers.retain(|server| entry.is_some_and(|entry| self.serves(*server, entry)));
         servers
     }
 
-    /// Returns the servers that are down and whose connections to this service must be reset,
-    /// sorted.
+    /// Returns the servers whose connections to this service must be reset, sorted.
     pub fn reset(&self, service: VirtualServiceId) -> Vec<ServerId> {
+        let mut servers = self.not_writers(service);
+        servers.extend(self.reset_on_down(service));
+        servers.into_iter().collect()
+    }
+
+    /// Returns the servers that are down, if the service has `on-down=reset`.
+    fn reset_on_down(&self, service: VirtualServiceId) -> Vec<ServerId> {
         let (Some(entry), Some(current)) = (self.services.get(&service), &self.current) else {
             return Vec::new();
         };

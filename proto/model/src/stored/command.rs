@@ -90,6 +90,19 @@ impl Stored for Control {
                 at_ms,
                 reason,
             }),
+            Self::SetRole {
+                epoch,
+                server,
+                service,
+                role,
+                at_ms,
+            } => Change::SetRole(store::SetRole {
+                epoch: epoch.0,
+                server: server.0.into(),
+                service,
+                role: role.to_number(),
+                at_ms,
+            }),
             Self::SetAdminState {
                 key,
                 action,
@@ -181,6 +194,13 @@ impl Stored for Control {
                 healthy: verdict.healthy,
                 at_ms: verdict.at_ms,
                 reason: verdict.reason,
+            },
+            Change::SetRole(set) => Self::SetRole {
+                epoch: Epoch(set.epoch),
+                server: ServerId(narrow(set.server, "server")?),
+                service: set.service,
+                role: Named::from_number(set.role)?,
+                at_ms: set.at_ms,
             },
             Change::SetAdminState(given) => Self::SetAdminState {
                 key: required::<OverrideKey>(given.target, "target")?,

@@ -267,6 +267,7 @@ impl Stored for Service {
             expect: agent_options.expect.clone(),
             expect_body: agent_options.expect_body.clone(),
             send: agent_options.send.clone(),
+            standby: agent_options.standby.clone(),
             agent_login: agent_options.login.clone(),
             check_at_vip: agent_options.at_vip,
         }
@@ -299,6 +300,7 @@ impl Stored for Service {
                 expect: form.expect,
                 expect_body: form.expect_body,
                 send: form.send,
+                standby: form.standby,
                 login: form.agent_login,
                 at_vip: form.check_at_vip,
             },

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use prost::Message;
 
-use crate::health::EventKind;
+use crate::health::{EventKind, Role, Standing};
 use conf::{CheckTls, ForwardingMethod, OnDown, Ports, Protocol, Replication, Scheduler};
 
 /// An error from decoding a stored message.
@@ -152,5 +152,8 @@ named! {
     ForwardingMethod = Direct Tunnel Nat;
     EventKind = ServerDown ServerUp ServiceDown ServiceUp AdminStateSet AdminStateCleared ScriptStarted ScriptEnded ScriptRestarted
         ScriptRefused Active ClientsBlocked ClientsUnblocked ConfigApplied Switchover AtmForgotten
-        AtmJoined AtmLeft AtmStateSet KeyRevoked ClientsForgotten ConfigConfirmed ConfigReverted;
+        AtmJoined AtmLeft AtmStateSet KeyRevoked ClientsForgotten ConfigConfirmed ConfigReverted
+        RoleChanged WriterChanged;
+    Role = Primary Standby;
+    Standing = Writer Waiting Replaced Standby;
 }

@@ -15,7 +15,7 @@ use super::{
 use crate::confirmed_commit::ConfirmedCommit;
 use crate::health::{
     Begun, CheckTarget, ClusterEvent, Events, Health, Mode, Outage, Override, OverrideKey,
-    ScriptRun,
+    RoleEntry, ScriptRun,
 };
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
@@ -36,6 +36,7 @@ impl Stored for State {
             events,
             runs,
             next_run,
+            roles,
         } = &self.health;
         let versions = self.versions.iter();
         let members = self.members.iter();
@@ -85,6 +86,7 @@ impl Stored for State {
             events: events.since(0).map(Stored::to_form).collect(),
             next_run: *next_run,
             runs: runs.iter().map(run).collect(),
+            roles: roles.iter().map(role).collect(),
             blocks: self.blocks.iter().map(stored_block).collect(),
             revoked: self.revoked.iter().map(stored_revoked).collect(),
         }
@@ -144,6 +146,7 @@ impl Stored for State {
                 events: Events::restored(form.last_event, from_forms(form.events)?),
                 runs: all(form.runs, run_from)?,
                 next_run: form.next_run,
+                roles: all(form.roles, role_from)?,
             },
             blocks: all(form.blocks, block_from)?,
             revoked: all(form.revoked, revoked_from)?,
@@ -304,6 +307,26 @@ fn service_from(form: store::Service) -> Result<(VirtualServiceId, ServiceEntry)
         configured: form.configured,
     };
     Ok((VirtualServiceId(narrow(form.id, "id")?), entry))
+}
+
+fn role(((server, service), entry): (&(ServerId, String), &RoleEntry)) -> store::ServerRole {
+    store::ServerRole {
+        server: server.0.into(),
+        service: service.clone(),
+        standing: entry.standing.to_number(),
+        since_event: entry.since_event,
+        confirmed: entry.confirmed,
+    }
+}
+
+fn role_from(form: store::ServerRole) -> Result<((ServerId, String), RoleEntry), MalformedRecord> {
+    let entry = RoleEntry {
+        standing: Named::from_number(form.standing)?,
+        since_event: form.since_event,
+        confirmed: form.confirmed,
+    };
+    let server = ServerId(narrow(form.server, "server")?);
+    Ok(((server, form.service), entry))
 }
 
 fn override_to_form((key, entry): (&OverrideKey, &Override)) -> store::Override {

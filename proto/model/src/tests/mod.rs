@@ -5,3 +5,4 @@ mod health;
 mod lease_simulation;
 mod state_properties;
 mod stored_bytes;
+mod writers;

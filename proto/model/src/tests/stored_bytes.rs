@@ -214,7 +214,8 @@ fn commands() -> Vec<(&'static str, Command)> {
     let texts = "server-down server-up service-down service-up ordered order-dropped script-begun \
         script-ended script-again script-refused active clients-blocked \
         clients-unblocked config-applied handed-over atm-forgotten atm-joined atm-left \
-        atm-ordered key-revoked clients-forgotten config-confirmed config-reverted";
+        atm-ordered key-revoked clients-forgotten config-confirmed config-reverted \
+        role-changed writer-changed";
     let mut texts = texts.split(' ');
     let mut note = |kind| Control::Note {
         at_ms: 5_000,

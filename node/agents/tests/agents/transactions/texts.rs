@@ -154,3 +154,29 @@ async fn http_searches_the_body() {
     let expect = |options: &mut Options| options.expect_text = Some(b"is up".to_vec());
     play_all(BuiltInAgent::Http, "", cases.map(|it| it.with(expect))).await;
 }
+
+#[tokio::test]
+async fn a_standby_is_told_from_a_primary_and_from_a_failure() {
+    const STANDBY: &str = "the server is a standby";
+    let standby = |options: &mut Options| options.standby_text = Some(b"replica".to_vec());
+    let cases = [
+        healthy("a primary", replying("+PONG, with a replica")),
+        failing("a standby", replying("replica of +PONG"), STANDBY),
+    ];
+    let cases = cases.map(|it| it.with(ping).with(standby));
+    play_all(BuiltInAgent::Connect, "PING", cases).await;
+    let response = |status: &str, body: &str| {
+        let length = body.len();
+        responding(&format!(
+            "HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n{body}"
+        ))
+    };
+    let cases = [
+        healthy("a primary", response("200 OK", "primary")),
+        failing("a good status", response("200 OK", "a replica"), STANDBY),
+        failing("a bad status", response("503 No", "a replica"), STANDBY),
+        failing("in the head", response("503 replica", ""), STANDBY),
+        failing("stopped", response("503 No", "stopped"), "503 No"),
+    ];
+    play_all(BuiltInAgent::Http, "", cases.map(|it| it.with(standby))).await;
+}

@@ -310,6 +310,8 @@ function judgeOffer(server, offer) {
   if (offer.down) return condition("partly down", "bad", reason);
   if (offer.mode !== "enabled") return condition(offer.mode, "warn", adminState && `by ${adminState.by}`);
   if (offer.unchecked) return condition("unchecked", "warn");
+  if (offer.role === "second-primary") return condition("second primary", "warn");
+  if (offer.role) return condition(offer.role, offer.role === "primary" ? "good" : "plain");
   if (offer.fallback) return condition("fallback", "plain");
   return offer.weight === 0 ? condition("weight 0", "warn") : condition("up", "good");
 }

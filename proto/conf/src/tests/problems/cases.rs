@@ -535,6 +535,32 @@ pub(crate) const CASES: &[Case] = &[
         "tcp:143 connect send=hello agent-login=/login",
         &[(Code::OptionWithoutEffect, "/login")],
     ),
+    (
+        "tcp:143 imapAgent",
+        "tcp:143 connect expect=master standby=slave",
+        &[],
+    ),
+    ("tcp:143 imapAgent", "tcp:143 mine standby=yes", &[]),
+    (
+        "tcp:143 imapAgent",
+        "tcp:143 imapAgent standby=yes",
+        &[(Code::StandbyNotPossible, "imapAgent")],
+    ),
+    (
+        "tcp:143 imapAgent",
+        "tcp:143 Connect standby=slave",
+        &[(Code::StandbyNotPossible, "Connect")],
+    ),
+    (
+        "tcp:143 imapAgent",
+        "tcp:143 Connect expect=role standby=role:slave",
+        &[(Code::StandbyNotPossible, "Connect")],
+    ),
+    (
+        "tcp:143 imapAgent",
+        "tcp:143 http standby=replica fallback=serv1",
+        &[(Code::StandbyNotPossible, "serv1")],
+    ),
     ("tcp:143 imapAgent", "udp:53 dnsAgent", &[]),
     ("tcp:143 imapAgent", "udp:853 dnsAgent", &[]),
     ("tcp:143 imapAgent", "udp:853 dnsAgent tls=none", &[]),

@@ -1,0 +1,171 @@
+//! Tests of single-writer services: which server gets the connections, and whose are reset.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::command::{Command, Control, Response};
+use crate::health::Role::{Primary, Standby};
+use crate::health::{AdminState, CheckTarget, OverrideKey, Role};
+use crate::ids::{Epoch, NodeId, ServerId};
+use crate::state::State;
+
+const FILE: &str = "\
+Services\n  Service db tcp:6379 connect expect=master standby=slave check=server sticky\nEndServices\n\
+Servers\n  Server s1 10.0.0.11 tunnel\n  Server s2 10.0.0.12 tunnel\n  Server s3 10.0.0.13 tunnel\nEndServers\n\
+ServerPool p\n  AddServer s1 db/1\n  AddServer s2 db/1\n  AddServer s3 db/1\nEndServerPool\n\
+AtmPool a\n  AddAtm 10.0.0.1\nEndAtmPool\n\
+VirtualHost db\n  Address 10.0.0.100\n  Address 2001:db8::100\n  AddAtmPool a\n  AddServerPool p\nEndVirtualHost\n";
+
+struct Cluster(State);
+
+impl Cluster {
+    /// Starts with three healthy servers that have not reported a role.
+    fn new(file: &str) -> Self {
+        let mut cluster = Self(State::default());
+        cluster.configure(file).apply(Control::BeginEpoch {
+            node: NodeId(1),
+            name: "10.0.0.1".to_owned(),
+            term: 1,
+            lease: Duration::from_secs(1),
+        });
+        for target in cluster.0.targets().into_keys() {
+            cluster.verdict(target, true);
+        }
+        cluster
+    }
+
+    /// Starts with s1 as the primary, and two standbys.
+    fn running() -> Self {
+        let mut cluster = Self::new(FILE);
+        cluster.role(1, Primary).role(2, Standby).role(3, Standby);
+        cluster
+    }
+
+    fn apply(&mut self, control: Control) -> &mut Self {
+        let response = self.0.apply(Command::Control(control));
+        assert!(!matches!(response, Response::Refused(_)), "{response:?}");
+        assert_eq!(State::decode(&self.0.encode()).unwrap(), self.0);
+        self
+    }
+
+    fn configure(&mut self, file: &str) -> &mut Self {
+        self.apply(Control::apply_text(file, BTreeMap::new(), None, "root").unwrap())
+    }
+
+    fn role(&mut self, server: u16, role: Role) -> &mut Self {
+        self.apply(Control::SetRole {
+            epoch: Epoch(1),
+            server: ServerId(server),
+            service: "db".to_owned(),
+            role,
+            at_ms: 1,
+        })
+    }
+
+    fn verdict(&mut self, target: CheckTarget, healthy: bool) -> &mut Self {
+        self.apply(Control::Verdict {
+            epoch: Epoch(1),
+            target,
+            healthy,
+            at_ms: 1,
+            reason: String::new(),
+        })
+    }
+
+    fn health(&mut self, server: u16, healthy: bool) -> &mut Self {
+        self.verdict(CheckTarget::new(ServerId(server), "db"), healthy)
+    }
+
+    fn admin(&mut self, server: u16, action: AdminState) -> &mut Self {
+        self.apply(Control::SetAdminState {
+            key: OverrideKey {
+                server: format!("s{server}"),
+                service: "db".to_owned(),
+            },
+            action,
+            by: "root".to_owned(),
+            at_ms: 1,
+        })
+    }
+
+    /// Asserts which servers get connections at every VIP, and whose connections are reset.
+    #[track_caller]
+    fn expect(&self, writer: &[u16], reset: &[u16]) {
+        let state = self.0.for_forwarding();
+        let numbers = |ids: Vec<ServerId>| ids.iter().map(|id| id.0).collect::<Vec<_>>();
+        for service in state.services().keys().copied() {
+            let share = state.share(service).into_iter().map(|it| it.0).collect();
+            assert_eq!(numbers(share), writer, "new connections");
+            assert_eq!(numbers(state.serving(service)), writer, "reused ports");
+            assert_eq!(numbers(state.reset(service)), reset, "resets");
+        }
+    }
+}
+
+#[test]
+fn a_switchover_moves_new_connections_and_resets_the_old_ones() {
+    let mut cluster = Cluster::running();
+    cluster.expect(&[1], &[2, 3]);
+    assert!(cluster.0.is_healthy(ServerId(2), "db"));
+    cluster.role(1, Standby).expect(&[], &[1, 2, 3]);
+    cluster.role(2, Primary).expect(&[2], &[1, 3]);
+}
+
+#[test]
+fn of_two_primaries_the_first_keeps_the_connections() {
+    let mut cluster = Cluster::new(FILE);
+    cluster
+        .role(3, Primary)
+        .role(1, Primary)
+        .expect(&[3], &[1, 2]);
+    let another_vip = "  Address 10.0.0.101\n  AddAtmPool";
+    cluster.configure(&FILE.replace("  AddAtmPool", another_vip));
+    cluster.expect(&[3], &[1, 2]);
+    cluster.role(3, Standby).expect(&[1], &[2, 3]);
+}
+
+/// <https://github.com/haproxy/haproxy/issues/51>
+#[test]
+fn a_server_that_returns_has_to_report_its_role_again() {
+    let mut cluster = Cluster::running();
+    cluster
+        .health(1, false)
+        .role(1, Primary)
+        .expect(&[], &[2, 3]);
+    cluster.health(1, true).expect(&[], &[2, 3]);
+    cluster.role(1, Primary).expect(&[1], &[2, 3]);
+}
+
+/// Redis restarts as a master: <https://github.com/mdevilliers/redishappy/issues/57>
+#[test]
+fn connections_do_not_move_back_to_a_former_writer_by_themselves() {
+    let mut cluster = Cluster::running();
+    cluster
+        .health(1, false)
+        .role(2, Primary)
+        .expect(&[2], &[1, 3]);
+    cluster
+        .health(1, true)
+        .role(1, Primary)
+        .expect(&[2], &[1, 3]);
+    cluster.health(2, false).expect(&[], &[1, 3]);
+    cluster.admin(2, AdminState::Disable).expect(&[1], &[2, 3]);
+    cluster.health(2, true).role(2, Primary);
+    cluster.admin(2, AdminState::Enable).expect(&[1], &[2, 3]);
+    // Having been a standby, it has the data again.
+    cluster.role(2, Standby).role(2, Primary);
+    cluster.health(1, false).expect(&[2], &[1, 3]);
+}
+
+#[test]
+fn making_a_service_single_writer_spares_the_connections_of_its_primary() {
+    let plain = FILE.replace(" standby=slave", "");
+    let mut cluster = Cluster::new(&plain);
+    cluster.expect(&[1, 2, 3], &[]);
+    cluster.configure(FILE).expect(&[], &[]);
+    cluster.role(2, Standby).expect(&[], &[2]);
+    cluster.role(1, Primary).expect(&[1], &[2, 3]);
+    cluster.configure(&plain);
+    assert_eq!(cluster.0.role(ServerId(1), "db"), None);
+    assert_eq!(cluster.0.reset(crate::ids::VirtualServiceId(1)), []);
+}
