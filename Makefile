@@ -23,10 +23,10 @@ SEED ?= 1
 SEEDS ?= 100
 
 .PHONY: acceptance bench bench-engine bench-failover bpf bpf-check buf bugs bugs-e2e build chaos \
-  check clang contracts deb deb-tools demo deny dns fresh ftp gate instructions ipvs-fixtures \
-  lint mail-packages peers planted release-api sim test test-capture test-clients test-console \
-  test-full test-guest test-import test-monitoring test-notify test-offload-off test-package \
-  test-pnet test-slow tools
+  check clang contracts databases deb deb-tools demo deny dns fresh ftp gate instructions \
+  ipvs-fixtures lint mail-packages peers planted release-api sim test test-capture test-clients \
+  test-console test-full test-guest test-import test-monitoring test-notify test-offload-off \
+  test-package test-pnet test-slow tools
 
 # Takes PROGRAM:PACKAGE pairs. As root, installs the packages of the missing programs; otherwise,
 # names them.
@@ -79,7 +79,7 @@ test-full:
 # Slow tests load the machine or use short heartbeats, so they run one at a time. Functions named
 # child_* are processes that other tests start.
 test-slow: TEST_THREADS = 1
-test-slow: tools dns ftp mail-packages build
+test-slow: tools databases dns ftp mail-packages build
 	$(CARGO_TEST) --tests -- --ignored --skip child_ $(ONLY)
 
 # tshark checks every frame that the tests of the forwarding core emit.
@@ -277,6 +277,10 @@ dns:
 # A real FTP server, for the tests of services with several ports.
 ftp:
 	$(call install,vsftpd:vsftpd curl:curl python3:python3)
+
+# The databases of docs/how-to/single-writer.md.
+databases:
+	$(call install,pg_ctlcluster:postgresql redis-server:redis-server)
 
 # The mail daemons and clients of the demo and the tutorial.
 mail-packages:

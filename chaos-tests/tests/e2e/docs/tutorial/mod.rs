@@ -6,6 +6,7 @@ mod machines;
 mod pages;
 mod player;
 
+use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
@@ -80,6 +81,31 @@ fn a_web_farm_is_built_and_looked_after() {
             play(&lab, blocks, None);
         }
     }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn postgresql_and_redis_have_a_single_writer() {
+    if !can_play() {
+        return;
+    }
+    let programs = [
+        "/usr/lib/postgresql/15/bin/postgres",
+        "/usr/bin/redis-server",
+    ];
+    if !programs.iter().all(|program| Path::new(program).exists()) {
+        skipped("packages are missing; as root: apt-get install postgresql-15 redis-server");
+        return;
+    }
+    let pages = [WEB_FARM[0], "docs/how-to/single-writer.md"];
+    let pages = pages.map(|page| blocks(&pages::read(page)).expect(page));
+    let lab = machines::start_web_farm(&pages[0]).unwrap();
+    for blocks in &pages {
+        play(&lab, blocks, None);
+    }
+    // The shared memory of a killed PostgreSQL would outlive the lab.
+    let stop = blocks("```sh host=serv1\npg_ctlcluster 15 main stop\n```\n").unwrap();
+    play(&lab, &stop, None);
 }
 
 #[test]
