@@ -3,12 +3,19 @@
 //! Invariant: the counts match the live entries of the connection table. When a service first gets
 //! a limit, its existing connections are counted incrementally, and clients may exceed the limit
 //! until that scan is complete.
+//!
+//! A client's FIN may end its connection or only its own half, and with `tunnel` and `direct` the
+//! ATM never sees the server's FIN. The client's later acknowledgements tell the two apart
+//! (ADR-0016, "Half-closed connections").
 
 use std::collections::{BTreeMap, btree_map};
 
+use model::Instant;
 use model::ids::VirtualServiceId;
 
-use super::{Connection, Flow, Paged};
+use super::entry::FlowState;
+use super::{Connection, Connections, Flow, Paged};
+use crate::DropReason;
 
 /// The number of entries counted in one scan step, which takes about 100 µs.
 const SLICE: u32 = 256;
@@ -20,7 +27,10 @@ pub(super) struct Clients {
     /// The entry ID at which the next scan step begins.
     next: Option<u32>,
     /// The counts for services that no longer have a limit. They are freed incrementally.
-    unused: Vec<btree_map::IntoIter<Flow, u32>>,
+    unused: Vec<btree_map::IntoIter<Flow, Count>>,
+    /// The latest acknowledgement number of each closing connection, by entry ID. The entries have
+    /// no room for it.
+    acknowledged: BTreeMap<u32, u32>,
 }
 
 #[derive(Debug, Default)]
@@ -29,7 +39,69 @@ struct Counts {
     end: u32,
     /// The connection count per client. This is a B-tree, because resizing a hash table would stall
     /// forwarding.
-    by_client: BTreeMap<Flow, u32>,
+    by_client: BTreeMap<Flow, Count>,
+}
+
+/// The connections of one client to one service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Count {
+    live: u32,
+    half_closed: u32,
+    finishing: u32,
+}
+
+impl Count {
+    /// Returns the field that counts connections in `state`, if any does.
+    fn field(&mut self, state: FlowState) -> Option<&mut u32> {
+        if state == FlowState::HalfClosed {
+            Some(&mut self.half_closed)
+        } else if state == FlowState::Finishing {
+            Some(&mut self.finishing)
+        } else {
+            state.is_live().then_some(&mut self.live)
+        }
+    }
+
+    /// Returns the number of connections that are known to be in use.
+    const fn in_use(self) -> u32 {
+        self.live + self.half_closed
+    }
+}
+
+impl Connections {
+    /// Checks whether a client's segment shows that a connection goes on after the client's FIN.
+    /// Call this after [`touch`](Self::touch), for services whose clients have a `limit`.
+    ///
+    /// # Errors
+    /// `ClientFull` if it does, and the client already has twice its limit in use.
+    pub(crate) fn check_half_close(
+        &mut self,
+        id: u32,
+        acknowledgement: u32,
+        limit: u32,
+        now: Instant,
+    ) -> Result<(), DropReason> {
+        let Some(entry) = self.get(id).filter(|entry| entry.state.is_closing()) else {
+            return Ok(());
+        };
+        let before = self.clients.acknowledged.get(&id);
+        let state = match before.map(|before| acknowledgement.wrapping_sub(*before).cast_signed()) {
+            None => FlowState::Finishing,
+            Some(..=0) => return Ok(()),
+            // The server's FIN takes one sequence number (RFC 9293 §3.4).
+            Some(1) => FlowState::Closing,
+            Some(2..) => FlowState::HalfClosed,
+        };
+        if state == FlowState::HalfClosed
+            && entry.state != state
+            && self.clients.count(entry.flow).in_use() >= limit.saturating_mul(2)
+        {
+            return Err(DropReason::ClientFull);
+        }
+        self.clients.acknowledged.insert(id, acknowledgement);
+        self.set_state(id, state, now);
+        Ok(())
+    }
 }
 
 impl Clients {
@@ -60,9 +132,8 @@ impl Clients {
         for (id, entry) in (first..end).map_while(|id| Some((id, entries.get(id as usize)?))) {
             if let Some(counts) = self.services.get_mut(&entry.flow.service())
                 && id >= counts.end
-                && entry.state.is_live()
             {
-                *counts.by_client.entry(entry.flow.client_key()).or_insert(0) += 1;
+                counts.change(entry.flow, FlowState::Gone, entry.state);
             }
         }
         self.next = Some(end).filter(|end| (*end as usize) < entries.len());
@@ -71,33 +142,50 @@ impl Clients {
         }
     }
 
-    /// Returns how many live connections this flow's client has to its service.
+    /// Returns how many connections count towards the limit of this flow's client. Those that it
+    /// has just closed count only if it is known to keep using half-closed connections.
     pub(super) fn get(&self, flow: Flow) -> u32 {
-        let counts = self.services.get(&flow.service());
-        *counts
-            .and_then(|counts| counts.by_client.get(&flow.client_key()))
-            .unwrap_or(&0)
-    }
-
-    pub(super) fn add(&mut self, id: u32, flow: Flow) {
-        if let Some(counts) = self.counts_with(id, flow) {
-            *counts.entry(flow.client_key()).or_insert(0) += 1;
+        let count = self.count(flow);
+        match count.half_closed {
+            0 => count.in_use(),
+            _ => count.in_use() + count.finishing,
         }
     }
 
-    pub(super) fn remove(&mut self, id: u32, flow: Flow) {
-        if let Some(counts) = self.counts_with(id, flow)
-            && let Some(count) = counts.get_mut(&flow.client_key())
+    /// Updates the counts for a connection's change of state.
+    #[inline]
+    pub(super) fn change(&mut self, id: u32, flow: Flow, before: FlowState, after: FlowState) {
+        if before.is_closing() && !after.is_closing() {
+            self.acknowledged.remove(&id);
+        }
+        if let Some(counts) = self.services.get_mut(&flow.service())
+            && id < counts.end
         {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&flow.client_key());
-            }
+            counts.change(flow, before, after);
         }
     }
 
-    fn counts_with(&mut self, id: u32, flow: Flow) -> Option<&mut BTreeMap<Flow, u32>> {
-        let counts = self.services.get_mut(&flow.service())?;
-        (id < counts.end).then_some(&mut counts.by_client)
+    fn count(&self, flow: Flow) -> Count {
+        let counts = self.services.get(&flow.service());
+        let count = counts.and_then(|counts| counts.by_client.get(&flow.client_key()));
+        count.copied().unwrap_or_default()
+    }
+}
+
+impl Counts {
+    fn change(&mut self, flow: Flow, before: FlowState, after: FlowState) {
+        if (before.is_live() && after.is_live()) || before == after {
+            return;
+        }
+        let count = self.by_client.entry(flow.client_key()).or_default();
+        if let Some(field) = count.field(before) {
+            *field = field.saturating_sub(1);
+        }
+        if let Some(field) = count.field(after) {
+            *field += 1;
+        }
+        if *count == Count::default() {
+            self.by_client.remove(&flow.client_key());
+        }
     }
 }

@@ -30,6 +30,9 @@ const MOMENT: Duration = Duration::from_millis(500);
 /// A closed connection cannot be evicted for this long after its last packet, so that the final ACK
 /// and a retransmitted FIN get through.
 pub(super) const GRACE: Duration = Duration::from_secs(1);
+/// A half-closed connection counts towards its client's limit for this long after its last packet.
+/// The acknowledgements of a download are less than one round trip apart.
+pub(super) const LINGER: Duration = Duration::from_secs(1);
 
 /// The key of a connection: client address and port, VIP port and virtual service, packed into
 /// three words for fast hashing.
@@ -122,6 +125,11 @@ pub(crate) enum FlowState {
     Idle,
     /// The client's FIN was seen; the server may still send.
     Closing,
+    /// As `Closing`, within [`LINGER`] of the FIN. Only for services with `max-per-client=`.
+    Finishing,
+    /// As `Closing`, and the client is still acknowledging data. Only for services with
+    /// `max-per-client=`.
+    HalfClosed,
     /// An RST was seen.
     Reset,
     /// The close record is being replicated. `seen` is the time at which it was requested.
@@ -139,7 +147,7 @@ impl FlowState {
             Self::Established => "established",
             Self::Inherited => "inherited",
             Self::Idle => "idle",
-            Self::Closing => "closing",
+            Self::Closing | Self::Finishing | Self::HalfClosed => "closing",
             Self::Reset => "reset",
             Self::Leaving => "leaving",
         }
@@ -151,6 +159,16 @@ impl FlowState {
             self,
             Self::Pending | Self::HalfOpen | Self::Exchange | Self::Established
         )
+    }
+
+    /// Returns whether the state becomes `Closing` after [`LINGER`] without a packet.
+    pub(super) const fn lingers(self) -> bool {
+        matches!(self, Self::Finishing | Self::HalfClosed)
+    }
+
+    /// Returns whether the client has closed its half of the connection.
+    pub(super) const fn is_closing(self) -> bool {
+        self.lingers() || matches!(self, Self::Closing)
     }
 
     /// Returns whether the connection keeps a sticky client on its server.
@@ -168,6 +186,7 @@ impl FlowState {
             (Self::Idle, Protocol::Udp) => Some(ExpiryQueue::IdleUdp),
             (Self::Leaving, _) => Some(ExpiryQueue::Leaving),
             (Self::Gone | Self::Pending | Self::Established | Self::Inherited, _) => None,
+            (Self::Finishing | Self::HalfClosed, _) => None,
         }
     }
 
@@ -289,7 +308,7 @@ impl Connection {
 
     /// Returns whether a FIN or an RST has closed the connection.
     pub(crate) const fn is_over(&self) -> bool {
-        matches!(self.state, FlowState::Closing | FlowState::Reset)
+        self.state.is_closing() || matches!(self.state, FlowState::Reset)
     }
 
     /// Returns whether the FIN or RST that closed the connection may have been forged. The entry
@@ -329,19 +348,22 @@ impl Connection {
                 SegmentKind::Fin(_) | SegmentKind::Reset,
             ) if self.trust != Trust::Full => self.state,
             (Protocol::Tcp, _, SegmentKind::Syn) if self.may_be_alive() => FlowState::Established,
+            (Protocol::Tcp, state, SegmentKind::Ack | SegmentKind::Fin(_))
+                if state.is_closing() =>
+            {
+                state
+            }
             (Protocol::Tcp, _, SegmentKind::Fin(_)) => FlowState::Closing,
             (Protocol::Tcp, _, SegmentKind::Reset) => FlowState::Reset,
-            (Protocol::Tcp, FlowState::Closing, SegmentKind::Ack) => FlowState::Closing,
-            (Protocol::Tcp, FlowState::Closing, SegmentKind::Data(end))
-                if self.sequence.wrapping_sub(end) < REPEATED_MAX =>
+            (Protocol::Tcp, state, SegmentKind::Data(end))
+                if state.is_closing() && self.sequence.wrapping_sub(end) < REPEATED_MAX =>
             {
-                FlowState::Closing
+                state
             }
-            (
-                Protocol::Tcp,
-                FlowState::HalfOpen | FlowState::Closing | FlowState::Reset | FlowState::Leaving,
-                SegmentKind::Syn,
-            ) => FlowState::HalfOpen,
+            (Protocol::Tcp, FlowState::HalfOpen | FlowState::Leaving, SegmentKind::Syn) => {
+                FlowState::HalfOpen
+            }
+            (Protocol::Tcp, _, SegmentKind::Syn) if self.is_over() => FlowState::HalfOpen,
             (Protocol::Tcp, _, SegmentKind::Syn | SegmentKind::Data(_) | SegmentKind::Ack) => {
                 FlowState::Established
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use model::Instant;
 
 use super::Connections;
-use super::entry::{FlowState, GRACE, HOLD_MAX};
+use super::entry::{FlowState, GRACE, HOLD_MAX, LINGER};
 use super::wheel::ExpiryQueue;
 use crate::FlowKey;
 
@@ -156,6 +156,14 @@ impl Connections {
             self.sync_last_use(id, now, &last_use);
             let Some(entry) = self.get(id) else { continue };
             let (waits, over, seen) = (entry.waits(), entry.is_over(), entry.seen);
+            if entry.state.lingers() {
+                if seen + LINGER > now {
+                    self.wheel.schedule(id, seen + LINGER);
+                } else {
+                    self.set_state(id, FlowState::Closing, seen);
+                }
+                continue;
+            }
             let stays = self.offers.contains(&entry.offer());
             let end = seen + if waits { HOLD_MAX } else { self.timeout };
             if end > now {

@@ -34,7 +34,7 @@ use crate::neighbour::ifaces::L2Peer;
 use crate::{DropReason, FastPath, FlowKey, HashSeed, Limits, Offload};
 use clients::Clients;
 pub(crate) use entry::{Connection, Flow, SegmentKind, SyncState};
-use entry::{FlowState, GRACE, HOLD_MAX};
+use entry::{FlowState, GRACE, HOLD_MAX, LINGER};
 pub(crate) use expiry::Expiry;
 use held::HeldPackets;
 use index::Index;
@@ -488,8 +488,8 @@ impl Connections {
         self.clients.set_services(services);
     }
 
-    /// Returns how many live connections this flow's client has, or 0 if its service is not
-    /// counted.
+    /// Returns how many connections count towards the limit of this flow's client, or 0 if its
+    /// service has no limit.
     pub(crate) fn client_count(&self, flow: Flow) -> u32 {
         self.clients.get(flow)
     }
@@ -651,6 +651,7 @@ impl Connections {
                 self.wheel.append(id, queue);
             }
             None if state == FlowState::Pending => self.wheel.schedule(id, seen + HOLD_MAX),
+            None if state.lingers() => self.wheel.schedule(id, seen + LINGER),
             _ => self.wheel.schedule(id, seen + self.timeout),
         }
     }
@@ -665,11 +666,7 @@ impl Connections {
         after: FlowState,
     ) {
         self.loads.change((flow.service(), server), before, after);
-        match (before.is_live(), after.is_live()) {
-            (false, true) => self.clients.add(id, flow),
-            (true, false) => self.clients.remove(id, flow),
-            (true, true) | (false, false) => {}
-        }
+        self.clients.change(id, flow, before, after);
         self.pending += usize::from(after == FlowState::Pending);
         self.pending -= usize::from(before == FlowState::Pending);
         match (before.is_open(), after.is_open()) {

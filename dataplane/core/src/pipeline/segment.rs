@@ -94,6 +94,10 @@ impl Forwarder {
         let was_open = self.flows.connections.is_open(id);
         // Refresh the connection even if this packet is later dropped, because the client is alive.
         self.flows.connections.touch(id, segment.kind, now);
+        if let Some(limit) = service.max_per_client {
+            let connections = &mut self.flows.connections;
+            connections.check_half_close(id, segment.acknowledgement, limit, now)?;
+        }
         if resets && !segment.resets() {
             // The server is down, so mark the connection as reset. Further segments get an RST
             // until the entry expires.

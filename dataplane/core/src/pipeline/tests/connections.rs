@@ -636,6 +636,78 @@ fn a_client_has_so_many_connections_at_most() {
     assert_eq!(rig.packet(&other), Verdict::Transmit);
 }
 
+/// Returns an active ATM whose clients may have two connections to `UNREPLICATED`.
+fn limited_to_two() -> Rig {
+    let mut table = table();
+    table.applied_index = 2;
+    table.services[2].max_per_client = Some(2);
+    let mut rig = Rig::active();
+    rig.forwarder.install(table, rig.now);
+    rig.sleep(Duration::ZERO);
+    rig
+}
+
+/// Sends a segment that acknowledges the server's bytes up to `number`.
+fn acknowledge(rig: &mut Rig, port: u16, flags: u8, number: u32) -> Verdict {
+    let mut packet = tcp(port, UNREPLICATED, flags, b"");
+    packet.payload[8..12].copy_from_slice(&number.to_be_bytes());
+    rig.packet(&packet.with(Packet::set_tcp_checksum))
+}
+
+fn open_and_send_fin(rig: &mut Rig, port: u16) {
+    for flags in [SYN, ACK, FIN | ACK] {
+        let verdict = acknowledge(rig, port, flags, u32::MAX);
+        assert_eq!(verdict, Verdict::Transmit, "port {port}");
+    }
+}
+
+#[test]
+fn half_closed_connections_count_while_the_client_acknowledges_data() {
+    let full = Verdict::Drop(DropReason::ClientFull);
+    let mut rig = limited_to_two();
+    open_and_send_fin(&mut rig, 1);
+    open_and_send_fin(&mut rig, 2);
+    assert_eq!(acknowledge(&mut rig, 1, ACK, 10), Verdict::Transmit);
+    assert_eq!(acknowledge(&mut rig, 3, SYN, 0), full, "2 may go on too");
+    for number in 2..12 {
+        rig.sleep(Duration::from_millis(500));
+        for port in [1, 2] {
+            let verdict = acknowledge(&mut rig, port, ACK, number * 10);
+            assert_eq!(verdict, Verdict::Transmit);
+        }
+        assert_eq!(acknowledge(&mut rig, 3, SYN, 0), full);
+    }
+    // The first ends with the server's FIN, and the second falls silent.
+    assert_eq!(acknowledge(&mut rig, 1, ACK, 111), Verdict::Transmit);
+    assert_eq!(acknowledge(&mut rig, 3, SYN, 0), Verdict::Transmit);
+    assert_eq!(acknowledge(&mut rig, 4, SYN, 0), full);
+    rig.sleep(Duration::from_millis(1200));
+    assert_eq!(acknowledge(&mut rig, 4, SYN, 0), Verdict::Transmit);
+}
+
+#[test]
+fn closed_connections_do_not_count_whichever_side_closed_first() {
+    let mut rig = limited_to_two();
+    for port in 1..=20 {
+        open_and_send_fin(&mut rig, port);
+        if port % 2 == 0 {
+            assert_eq!(acknowledge(&mut rig, port, ACK, 0), Verdict::Transmit);
+        }
+    }
+}
+
+#[test]
+fn a_burst_of_half_closed_connections_is_cut_to_twice_the_limit() {
+    let mut rig = limited_to_two();
+    (1..=20).for_each(|port| open_and_send_fin(&mut rig, port));
+    for number in [1000, 2000] {
+        let mut passes =
+            |port: &u16| acknowledge(&mut rig, *port, ACK, number) == Verdict::Transmit;
+        let running: Vec<u16> = (1..=20).filter(&mut passes).collect();
+        assert_eq!(running, [1, 2, 3, 4]);
+    }
+}
+
 #[test]
 fn connections_that_come_and_go_while_clients_are_counted_count_once() {
     let mut table = table();
