@@ -23,9 +23,12 @@ use crate::{DropReason, IfaceId, MacAddr, Malformed, Sink, Verdict};
 
 /// The TTL of the outer header, which is the default of RFC 1700.
 const TTL: u8 = 64;
-/// The smallest accepted GSO segment size, in bytes. Linux never uses a smaller one
+/// The smallest accepted TCP segment size of a GSO frame, in bytes. Linux never uses a smaller one
 /// (`TCP_MIN_SND_MSS`), and the minimum limits a frame to 1,364 segments.
 const SEGMENT_MIN: usize = 48;
+/// The most datagrams in one UDP GSO frame, which may be of any size. Linux puts at most 128 into a
+/// frame (`UDP_MAX_SEGMENTS`). The limit is the same as for TCP.
+const DATAGRAMS_MAX: usize = 1364;
 /// The longest headers of a frame: Ethernet, outer IP, and inner IP and TCP with all options.
 const HEAD_MAX: usize = ethernet::HEADER_LEN
     + ipv6::HEADER_LEN
@@ -206,10 +209,11 @@ fn datagrams<B: Deref<Target = [u8]>>(
     mtu: usize,
 ) -> Result<SendPlan, PlanError> {
     let unsupported = Err(PlanError::Drop(DropReason::UnsupportedOffload));
-    if packet.protocol() != ipv4::UDP || packet.is_fragment() || segment < SEGMENT_MIN {
+    let headers = packet.header().len() + udp::HEADER_LEN;
+    let is_too_many = segment == 0 || packet.len() > headers + segment * DATAGRAMS_MAX;
+    if packet.protocol() != ipv4::UDP || packet.is_fragment() || is_too_many {
         return unsupported;
     }
-    let headers = packet.header().len() + udp::HEADER_LEN;
     if packet.len() <= headers + segment {
         whole(packet, mtu)
     } else if headers + segment <= mtu {

@@ -63,6 +63,32 @@ fn a_first_flight_in_one_frame_is_cut_when_it_leaves() {
 }
 
 #[test]
+fn datagrams_in_one_frame_may_be_of_any_size_but_not_of_any_number() {
+    for (segment, bytes, count) in [
+        (40, 160, 4),
+        (1, 128, 128),
+        (1, 1364, 1364),
+        (1, 1365, 0),
+        (0, 160, 0),
+    ] {
+        let mut rig = udp_rig(Replication::None);
+        let frame = Packet::udp((CLIENT, 1), (VIP, UDP), &vec![7; bytes]).frame(ROUTER, ATM);
+        let offload = Offload {
+            gso: Gso::Udp { segment },
+            ..Offload::default()
+        };
+        let expected = match count {
+            0 => Verdict::Drop(DropReason::UnsupportedOffload),
+            _ => Verdict::Transmit,
+        };
+        assert_eq!(rig.raw_with(&frame, offload), expected, "{segment}");
+        let lengths: Vec<_> = rig.sent().iter().map(Vec::len).collect();
+        let length = 14 + 20 + 20 + 8 + usize::from(segment);
+        assert_eq!(lengths, vec![length; count]);
+    }
+}
+
+#[test]
 fn async_goes_at_once_and_is_recorded_and_none_is_not() {
     let mut rig = Rig::active();
     assert_eq!(rig.packet(&tcp(1, ASYNC, SYN, b"")), Verdict::Transmit);

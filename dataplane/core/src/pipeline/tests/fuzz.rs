@@ -205,7 +205,9 @@ fn frames_max(input: &Input) -> usize {
     };
     let len = packet.header_len + packet.payload.len();
     let piece = match input.offload.gso {
-        Gso::Tcp { segment } | Gso::Udp { segment } => usize::from(segment).max(PIECE_MIN),
+        Gso::Tcp { segment } => usize::from(segment).max(PIECE_MIN),
+        // Datagrams may be smaller, but no more numerous than segments.
+        Gso::Udp { segment } => usize::from(segment).max(len / 1400).max(1),
         Gso::None | Gso::Other(_) => usize::MAX,
     };
     // Subtract up to 40 bytes of tunnel header, 60 each of IP and TCP, and 8 for fragment
