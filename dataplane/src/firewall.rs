@@ -5,6 +5,9 @@
 //! Without the rules, a host with `ip_forward=1` or with a VIP on `lo` would send resets, redirects
 //! or ICMP errors to clients, or forward replies untranslated.
 //!
+//! That hook runs before the kernel passes a frame on to a VLAN or macvlan device. The rules skip
+//! such frames, as the engine does. If the ATM uses that device too, it has its own rules.
+//!
 //! The rules let ARP through, and also neighbour solicitations, which go to a multicast address
 //! (RFC 4291 §2.7.1). A unicast solicitation to a VIP (RFC 4861 §7.3.3) is dropped after the engine
 //! has seen it.
@@ -19,6 +22,15 @@ use conf::{Ports, Protocol};
 
 use crate::local::probe_path::PROBE_PORTS;
 
+/// Accepts the frames that belong to another device on top of the interface. VLAN 0 only carries a
+/// priority (IEEE 802.1Q).
+const OTHER_DEVICES: &str =
+    "    meta pkttype other accept\n    vlan id != 0 accept\n    ether type 8021ad accept\n";
+
+/// The most connections to NAT servers' own addresses that are tracked, per interface and IP
+/// version. Further ones get no replies.
+const DIRECT_MAX: u32 = 65_535;
+
 /// The traffic to hide from the kernel. The lists may be unordered and contain duplicates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FirewallSpec {
@@ -28,7 +40,8 @@ pub struct FirewallSpec {
     pub nat_servers: Vec<NatServer>,
     /// These servers' outbound connections are dropped, because the forwarder translates them.
     pub outbound: Vec<IpAddr>,
-    /// This host's addresses, which the `outbound` servers may still reach.
+    /// The addresses of this host and of the other ATMs. The `outbound` servers may still reach
+    /// them, and health checks come from them.
     pub own: Vec<IpAddr>,
     /// Whether to drop replies to the checks of a [`ProbePath`](crate::ProbePath). The kernel would
     /// reset those connections.
@@ -48,61 +61,27 @@ pub struct NatServer {
 }
 
 impl FirewallSpec {
-    /// Returns an nftables transaction that atomically replaces the firewall on an interface.
+    /// Returns an nftables transaction that atomically replaces the [`firewall_table`] of an
+    /// interface.
     pub fn ruleset(&self, interface: &str) -> String {
-        let has = |ip: &str, address: &IpAddr| address.is_ipv4() == (ip == "ip");
-        let mut rules = String::new();
+        let mut rules = String::from(OTHER_DEVICES);
         for ip in ["ip", "ip6"] {
-            if let Some(vips) = set(
-                self.vips.iter().copied().filter(|vip| has(ip, vip)),
-                IpAddr::to_string,
-            ) {
-                rules += &format!("    {ip} daddr {vips} counter drop\n");
-                if self.probes {
-                    let (first, last) = (PROBE_PORTS.start(), PROBE_PORTS.end());
-                    rules += &format!(
-                        "    {ip} saddr {vips} meta l4proto {{ tcp, udp }} th dport {first}-{last} counter drop\n"
-                    );
-                }
-            }
-        }
-        for ip in ["ip", "ip6"] {
-            // Merge the ports of each server, because nft rejects overlapping ranges.
-            let mut replies: BTreeMap<_, BTreeMap<IpAddr, Ports>> = BTreeMap::new();
-            for server in self.nat_servers.iter().filter(|it| has(ip, &it.address)) {
-                let alike = replies.entry((server.protocol, server.checked_from));
-                let ports = alike.or_default().entry(server.address).or_default();
-                *ports = ports.with(&server.ports);
-            }
-            for ((protocol, checked_from), servers) in replies {
-                let word = match protocol {
-                    Protocol::Tcp => "tcp",
-                    Protocol::Udp => "udp",
-                };
-                let sources = servers.iter().flat_map(|(from, ports)| {
-                    let ranges = ports.ranges();
-                    ranges.map(|range| (*from, *range.start(), *range.end()))
-                });
-                let sources = set(sources, |(from, first, last)| match last - first {
-                    0 => format!("{from} . {first}"),
-                    _ => format!("{from} . {first}-{last}"),
-                });
-                let elsewhere =
-                    checked_from.map_or(String::new(), |own| format!(" {ip} daddr != {own}"));
-                if let Some(sources) = sources {
-                    rules += &format!(
-                        "    {ip} saddr . {word} sport {sources}{elsewhere} counter drop\n"
-                    );
-                }
-            }
-        }
-        for ip in ["ip", "ip6"] {
-            let address_set = |all: &[IpAddr]| {
-                let all = all.iter().copied().filter(|address| has(ip, address));
-                set(all.collect::<Vec<_>>().into_iter(), IpAddr::to_string)
+            let Some(vips) = addresses(ip, &self.vips) else {
+                continue;
             };
-            if let Some(servers) = address_set(&self.outbound) {
-                let elsewhere = address_set(&self.own)
+            rules += &format!("    {ip} daddr {vips} counter drop\n");
+            if let Some(own) = addresses(ip, &self.own).filter(|_| self.probes) {
+                let (first, last) = (PROBE_PORTS.start(), PROBE_PORTS.end());
+                rules += &format!(
+                    "    {ip} saddr {vips} {ip} daddr {own} meta l4proto {{ tcp, udp }} th dport {first}-{last} counter drop\n"
+                );
+            }
+        }
+        // The engine translates no broadcast or multicast packet.
+        rules += "    meta pkttype != host accept\n";
+        for ip in ["ip", "ip6"] {
+            if let Some(servers) = addresses(ip, &self.outbound) {
+                let elsewhere = addresses(ip, &self.own)
                     .map_or(String::new(), |own| format!(" {ip} daddr != {own}"));
                 rules += &format!(
                     "    {ip} saddr {servers}{elsewhere} meta l4proto {{ tcp, udp }} counter drop\n"
@@ -119,12 +98,122 @@ impl FirewallSpec {
              type filter hook ingress device \"{interface}\" priority -500; policy accept;\n{rules}  }}\n}}\n"
         )
     }
+
+    /// Returns an nftables transaction that atomically replaces the [`nat_table`] of an interface,
+    /// or only deletes it if there is no NAT server.
+    ///
+    /// The table drops what the servers send from their services' ports, unless it replies to a
+    /// packet that the kernel itself has sent or routed to the server. The engine's frames bypass
+    /// the postrouting hook, so they never count as such.
+    pub fn nat_ruleset(&self, interface: &str) -> String {
+        let table = nat_table(interface);
+        let deletion = format!("table {table} {{}}\ndelete table {table}\n");
+        if self.nat_servers.is_empty() {
+            return deletion;
+        }
+        let (mut tracking, mut replies, mut requests) =
+            (String::new(), String::new(), String::new());
+        for ip in ["ip", "ip6"] {
+            tracking += &direct_connections(ip);
+            // Merge the ports of each server, because nft rejects overlapping ranges.
+            let mut groups: BTreeMap<_, BTreeMap<IpAddr, Ports>> = BTreeMap::new();
+            for server in self.nat_servers.iter().filter(|it| has(ip, it.address)) {
+                let alike = groups.entry((server.protocol, server.checked_from));
+                let ports = alike.or_default().entry(server.address).or_default();
+                *ports = ports.with(&server.ports);
+            }
+            for ((protocol, checked_from), servers) in groups {
+                let word = match protocol {
+                    Protocol::Tcp => "tcp",
+                    Protocol::Udp => "udp",
+                };
+                let ends = servers.iter().flat_map(|(from, ports)| {
+                    let ranges = ports.ranges();
+                    ranges.map(|range| (*from, *range.start(), *range.end()))
+                });
+                let ends = set(ends, |(from, first, last)| match last - first {
+                    0 => format!("{from} . {first}"),
+                    _ => format!("{from} . {first}-{last}"),
+                });
+                let Some(ends) = ends else { continue };
+                let [to, from] = ["daddr", "saddr"].map(|end| {
+                    checked_from.map_or(String::new(), |own| format!(" {ip} {end} != {own}"))
+                });
+                replies += &format!("    {ip} saddr . {word} sport {ends}{to} goto {ip}_reply\n");
+                requests +=
+                    &format!("    {ip} daddr . {word} dport {ends}{from} goto {ip}_request\n");
+            }
+        }
+        format!(
+            "{deletion}table {table} {{\n{tracking}  chain in {{\n    \
+             type filter hook ingress device \"{interface}\" priority -499; policy accept;\n\
+             {OTHER_DEVICES}    meta pkttype != host accept\n{replies}  }}\n  chain out {{\n    \
+             type filter hook postrouting priority srcnat + 1; policy accept;\n    \
+             oifname != \"{interface}\" accept\n{requests}  }}\n}}\n"
+        )
+    }
 }
 
-/// Returns the family and name of an interface's firewall table. Bytes that are invalid in an nft
-/// identifier are written in hexadecimal.
+/// Returns the sets and chains that track the kernel's connections to NAT servers. The kernel's own
+/// connection tracking would apply to all of the host's traffic.
+///
+/// A client may reuse its port for a connection to the VIP. The SYN-ACK of that connection answers
+/// no SYN in the set `opening`, and so ends the earlier one. The timeouts are those of RFC 5382
+/// REQ-5 and RFC 4787 REQ-5, and one minute after a close.
+fn direct_connections(ip: &str) -> String {
+    let address = if ip == "ip" { "ipv4_addr" } else { "ipv6_addr" };
+    let kind = format!(
+        "type inet_proto . {address} . inet_service . {address} . inet_service; \
+         size {DIRECT_MAX}; flags dynamic, timeout;"
+    );
+    let request = format!("meta l4proto . {ip} daddr . th dport . {ip} saddr . th sport");
+    let reply = format!("meta l4proto . {ip} saddr . th sport . {ip} daddr . th dport");
+    format!(
+        "  set {ip}_opening {{ {kind} timeout 3s; }}
+  set {ip}_direct {{ {kind} timeout 124m; }}
+  chain {ip}_request {{
+    meta l4proto udp update @{ip}_direct {{ {request} timeout 2m }} accept
+    tcp flags & syn != 0 update @{ip}_opening {{ {request} }}
+    tcp flags & syn == 0 delete @{ip}_opening {{ {request} }}
+    tcp flags & (syn | fin | rst) != 0 update @{ip}_direct {{ {request} timeout 1m }} accept
+    tcp flags & psh != 0 update @{ip}_direct {{ {request} }} accept
+    add @{ip}_direct {{ {request} }}
+  }}
+  chain {ip}_reply {{
+    tcp flags & syn != 0 {reply} @{ip}_opening update @{ip}_direct {{ {reply} }} accept
+    tcp flags & syn != 0 delete @{ip}_direct {{ {reply} }}
+    tcp flags & syn != 0 counter drop
+    {reply} @{ip}_direct accept
+    counter drop
+  }}
+"
+    )
+}
+
+/// Returns whether `address` is of the IP version that nft calls `ip`.
+fn has(ip: &str, address: IpAddr) -> bool {
+    address.is_ipv4() == (ip == "ip")
+}
+
+/// Formats the addresses of one IP version as a set, if there are any.
+fn addresses(ip: &str, all: &[IpAddr]) -> Option<String> {
+    let all = all.iter().copied().filter(|address| has(ip, *address));
+    set(all, IpAddr::to_string)
+}
+
+/// Returns the family and name of the table that hides the VIPs on an interface.
 pub fn firewall_table(interface: &str) -> String {
-    let mut name = String::from("netdev atm_guard_");
+    table_name("netdev atm_guard_", interface)
+}
+
+/// Returns the family and name of the table that hides the replies of NAT servers on an interface.
+pub fn nat_table(interface: &str) -> String {
+    table_name("inet atm_nat_", interface)
+}
+
+/// Bytes that are invalid in an nft identifier are written in hexadecimal.
+fn table_name(prefix: &str, interface: &str) -> String {
+    let mut name = String::from(prefix);
     for byte in interface.bytes() {
         if byte.is_ascii_alphanumeric() || byte == b'_' {
             name.push(char::from(byte));
@@ -192,11 +281,12 @@ mod tests {
         assert_eq!(rules(&spec(&["::1:2"])), ["ip6 daddr { ::1:2 }"]);
         let probing = FirewallSpec {
             probes: true,
+            own: vec![[10, 0, 0, 2].into()],
             ..spec(&["10.0.0.1"])
         };
         assert_eq!(
             rules(&probing)[1],
-            "ip saddr { 10.0.0.1 } meta l4proto { tcp, udp } th dport 61000-65534"
+            "ip saddr { 10.0.0.1 } ip daddr { 10.0.0.2 } meta l4proto { tcp, udp } th dport 61000-65534"
         );
     }
 
@@ -238,10 +328,12 @@ mod tests {
             server("10.0.0.9", Protocol::Udp, 53, near),
             server("fd00::9", Protocol::Tcp, 80, None),
         ];
+        let text = spec.nat_ruleset("e0");
+        let replies = text.lines().filter(|line| line.ends_with("_reply"));
+        let replies = replies.filter_map(|line| Some(line.trim().split_once(" goto ")?.0));
         assert_eq!(
-            rules(&spec),
+            replies.collect::<Vec<_>>(),
             [
-                "ip daddr { 10.0.0.1 }",
                 "ip saddr . tcp sport { 10.0.0.9 . 25, 10.0.0.9 . 80, 10.0.0.10 . 80 } ip daddr != 10.0.0.2",
                 "ip saddr . tcp sport { 10.1.0.9 . 80 } ip daddr != 10.1.0.2",
                 "ip saddr . udp sport { 10.0.0.9 . 53 } ip daddr != 10.0.0.2",

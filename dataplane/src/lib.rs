@@ -32,7 +32,7 @@ pub use clock::{Clock, SystemClock, boottime};
 pub use dataplane_core::{IfaceId, MacAddr};
 pub use engine::{EngineExit, EngineSnapshot, IfaceCounters};
 pub use events::{EventSender, SyncEvent, SyncEvents};
-pub use firewall::{FirewallSpec, NatServer, firewall_table};
+pub use firewall::{FirewallSpec, NatServer, firewall_table, nat_table};
 pub use handle::{
     EngineConfig, Gone, Handle, IfaceConfig, StartError, Stepper, start, start_stepped,
 };

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::sync::{Mutex, PoisonError};
 
 use dataplane::network::{HairpinRoutes, source_towards};
-use dataplane::{FirewallSpec, SolicitedNodes, firewall_table};
+use dataplane::{FirewallSpec, SolicitedNodes, firewall_table, nat_table};
 use futures_util::future::{BoxFuture, join_all};
 use tracing::warn;
 
@@ -24,10 +24,11 @@ pub(super) struct KernelFirewall {
     hairpin_routes: KeptHairpinRoutes,
 }
 
-/// The firewall table and multicast memberships of one interface.
+/// The firewall tables and multicast memberships of one interface.
 struct FirewallIface {
     interface: String,
     table: NftTable,
+    nat_table: NftTable,
     groups: Mutex<Groups>,
 }
 
@@ -43,6 +44,7 @@ impl KernelFirewall {
         let ifaces = interfaces.iter().map(|interface| FirewallIface {
             interface: interface.clone(),
             table: NftTable::new(&firewall_table(interface), None),
+            nat_table: NftTable::new(&nat_table(interface), None),
             groups: Mutex::new(Groups {
                 joined: SolicitedNodes::new(interface),
                 failure: None,
@@ -61,8 +63,13 @@ impl FirewallIface {
         // The kernel silently drops an interface's rules when the interface is deleted. Including
         // the index in the script forces a rewrite when it is recreated.
         let index = interface_index(&self.interface).unwrap_or(0);
-        let rules = spec.ruleset(&self.interface);
-        let _logged = self.table.put(format!("# {index}\n{rules}")).await;
+        let [rules, nat_rules] = [FirewallSpec::ruleset, FirewallSpec::nat_ruleset]
+            .map(|rules| format!("# {index}\n{}", rules(spec, &self.interface)));
+        let _logged = tokio::join!(self.table.put(rules), self.nat_table.put(nat_rules));
+    }
+
+    fn tables(&self) -> [&NftTable; 2] {
+        [&self.table, &self.nat_table]
     }
 
     fn join_groups(&self, vips: &[IpAddr]) {
@@ -98,7 +105,8 @@ impl HostFirewall for KernelFirewall {
 
     fn keep(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            let tables = join_all(self.ifaces.iter().map(|iface| iface.table.keep()));
+            let tables: Vec<_> = self.ifaces.iter().flat_map(FirewallIface::tables).collect();
+            let tables = join_all(tables.into_iter().map(NftTable::keep));
             tokio::select! {
                 _ = tables => {}
                 () = self.hairpin_routes.keep() => {}
@@ -110,8 +118,10 @@ impl HostFirewall for KernelFirewall {
         Box::pin(async move {
             self.hairpin_routes.put(Vec::new()).await;
             for iface in &self.ifaces {
-                if let Err(error) = iface.table.remove().await {
-                    warn!(%error, "cannot remove the VIP firewall table");
+                for table in iface.tables() {
+                    if let Err(error) = table.remove().await {
+                        warn!(%error, "cannot remove the VIP firewall table");
+                    }
                 }
             }
         })

@@ -1,11 +1,15 @@
 //! The host firewall keeps the kernel from replying for a VIP, and leaves ARP alone.
 
+use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
+use chaos_tests::cluster::{SETTLE_MAX, wait_until};
 use conf::Protocol;
 use dataplane::{FirewallSpec, NatServer, firewall_table};
 
+use super::traffic::open_channel;
+use super::vlan::frame;
 use super::{PORT, start_lab};
 use crate::bare_lab::{ATM, BareLab, CLIENT, SERVER, VIP};
 
@@ -62,6 +66,9 @@ fn the_kernel_does_not_forward_replies_of_nat_servers() {
     lab.run("atm1", &format!("ip route add {far} via {CLIENT}"));
     lab.run("serv1", &format!("ip route add {far} via {ATM}"));
     lab.sysctl("atm1", "ipv4/ip_forward", "1");
+    for device in ["all", "eth0"] {
+        lab.sysctl("atm1", &format!("ipv4/conf/{device}/send_redirects"), "0");
+    }
 
     let bind = |host, address: Ipv4Addr, port: u16| {
         lab.on(host, || UdpSocket::bind((address, port)).unwrap())
@@ -95,7 +102,7 @@ fn the_kernel_does_not_forward_replies_of_nat_servers() {
         ],
         ..FirewallSpec::default()
     };
-    lab.exec("atm1", &["nft", &spec.ruleset("eth0")]);
+    lab.exec("atm1", &["nft", &spec.nat_ruleset("eth0")]);
     // The reply would arrive first if it were not dropped.
     service.send_to(b"reply", (far, 9000)).unwrap();
     other.send_to(b"other port", (far, 9000)).unwrap();
@@ -103,6 +110,69 @@ fn the_kernel_does_not_forward_replies_of_nat_servers() {
     // Replies to health checks still reach the host.
     service.send_to(b"check", (ATM, 9000)).unwrap();
     assert_eq!(receive(&at_atm), "check");
+
+    // A client may reach the server's own address through the ATM's kernel.
+    let through_the_kernel = |action: &str| {
+        let route = format!("ip route {action} {SERVER} via {ATM} src {far}");
+        lab.run("client", &route);
+    };
+    through_the_kernel("add");
+    at_client.send_to(b"request", (SERVER, 53)).unwrap();
+    assert_eq!(receive(&service), "request");
+    service.send_to(b"routed", (far, 9000)).unwrap();
+    assert_eq!(receive(&at_client), "routed");
+
+    // Both connections use the same port. The second bypasses the kernel, as the engine's do.
+    lab.sysctl("client", "ipv4/ip_local_port_range", "40000 40000");
+    let connect = |limit_ms| {
+        let limit = Duration::from_millis(limit_ms);
+        lab.on("client", || {
+            TcpStream::connect_timeout(&(SERVER, 80).into(), limit)
+        })
+    };
+    let listen = || lab.on("serv1", || TcpListener::bind((SERVER, 80)).unwrap());
+    let listener = listen();
+    let mut routed = connect(5000).unwrap();
+    let (mut accepted, _) = listener.accept().unwrap();
+    accepted.write_all(b"x").unwrap();
+    routed.write_all(b"unread").unwrap();
+    routed.read_exact(&mut [0]).unwrap();
+    accepted.peek(&mut [0]).unwrap();
+    // Closing with unread data resets the connection, which frees the port at once.
+    drop(accepted);
+    assert!(routed.read(&mut [0]).is_err());
+    drop(routed);
+    through_the_kernel("del");
+    lab.run(
+        "client",
+        &format!("ip route add {SERVER} dev eth0 src {far}"),
+    );
+    assert_eq!(connect(700).unwrap_err().kind(), ErrorKind::TimedOut);
+    // nft 1.0.6 accepts some rules that it cannot print.
+    lab.run("atm1", "nft list ruleset");
+}
+
+/// A frame with only a priority tag is the interface's own, unlike one of a VLAN.
+#[test]
+fn the_firewall_skips_frames_for_devices_on_top_of_the_interface() {
+    let Some(lab) = start_lab() else { return };
+    protect(&lab, &[VIP.into()]);
+    let (mut sender, _) = open_channel(&lab, "client");
+    let mut send = |frame: &[u8]| sender.send_to(frame, None).unwrap().unwrap();
+    let mut for_a_macvlan = frame(None);
+    for_a_macvlan[5] ^= 0x80;
+    send(&for_a_macvlan);
+    send(&frame(Some((9, 0))));
+    for _ in 0..3 {
+        send(&frame(Some((0, 5))));
+        send(&frame(None));
+    }
+    let list = format!("nft list table {}", firewall_table("eth0"));
+    let dropped = || {
+        let rules = lab.run("atm1", &list);
+        rules.contains("packets 6 ").then_some(()).ok_or(rules)
+    };
+    wait_until("exactly six dropped frames", SETTLE_MAX, dropped).unwrap();
 }
 
 fn connects(lab: &BareLab, vip: IpAddr, limit_ms: u64) -> bool {

@@ -37,7 +37,7 @@ fn both_ports_count_and_ignore_frames_of_another_vlan() {
 }
 
 /// Builds a frame from the client to the ATM. The tag is a VLAN identifier and a priority.
-fn frame(tag: Option<(u16, u8)>) -> Vec<u8> {
+pub(super) fn frame(tag: Option<(u16, u8)>) -> Vec<u8> {
     let mut header = vec![0; if tag.is_some() { 18 } else { 14 }];
     let mut ethernet = MutableEthernetPacket::new(&mut header).unwrap();
     ethernet.set_destination(ATM_MAC);
