@@ -43,10 +43,11 @@ const DEVICE: &str = "atmchk0";
 /// (RFC 8200, section 5).
 const MTU: u16 = 1280;
 
-/// This host's address and prefix length in each alias network. The networks are reserved for
-/// benchmarking and are never routed (RFC 2544, RFC 5180).
-const HOST4: (Ipv4Addr, u8) = (Ipv4Addr::new(198, 18, 0, 1), 15);
-const HOST6: (Ipv6Addr, u8) = (Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 1), 48);
+/// This host's address and prefix length in each alias network. The host cannot reach other users
+/// of these networks, so they are arbitrary parts of reserved ranges (RFC 1112 §4, RFC 5180). The
+/// usual choice, 198.18.0.0/15, is in use in many private networks.
+const HOST4: (Ipv4Addr, u8) = (Ipv4Addr::new(247, 84, 0, 1), 15);
+const HOST6: (Ipv6Addr, u8) = (Ipv6Addr::new(0x2001, 2, 0, 0x4154, 0, 0, 0, 1), 110);
 
 /// The number of alias addresses in the IPv4 network.
 const TARGETS_MAX: usize = (1 << 17) - 3;
@@ -537,11 +538,11 @@ mod tests {
             assert_eq!((target.server, target.vip), (server, vip));
             address.to_string()
         };
-        assert_eq!(through("10.0.0.11", "10.0.0.100"), "198.18.0.2");
-        assert_eq!(through("10.0.0.12", "10.0.0.100"), "198.18.0.3");
-        assert_eq!(through("10.0.0.11", "fd00::100"), "2001:2::4");
-        assert_eq!(through("10.0.0.11", "10.0.0.100"), "198.18.0.2");
-        for nobody in ["198.18.0.1", "198.18.0.9", "10.0.0.11", "fd00::1"] {
+        assert_eq!(through("10.0.0.11", "10.0.0.100"), "247.84.0.2");
+        assert_eq!(through("10.0.0.12", "10.0.0.100"), "247.84.0.3");
+        assert_eq!(through("10.0.0.11", "fd00::100"), "2001:2:0:4154::4");
+        assert_eq!(through("10.0.0.11", "10.0.0.100"), "247.84.0.2");
+        for nobody in ["247.84.0.1", "247.84.0.9", "10.0.0.11", "fd00::1"] {
             let found = path.0.lock().unwrap().at(nobody.parse().unwrap());
             assert_eq!(found, None, "{nobody}");
         }
@@ -552,8 +553,8 @@ mod tests {
         let (mut flows, now) = (ProbeFlows::default(), Instant::now());
         let vip: SocketAddr = "10.0.0.100:80".parse().unwrap();
         // Two servers are checked from the same local port.
-        let first = ends("198.18.0.1:40000", "198.18.0.2:80");
-        let second = ends("198.18.0.1:40000", "198.18.0.3:80");
+        let first = ends("247.84.0.1:40000", "247.84.0.2:80");
+        let second = ends("247.84.0.1:40000", "247.84.0.3:80");
         let ports = [first, second, first].map(|ends| flows.port(ends, vip, now).unwrap());
         assert_eq!(ports, [61_000, 61_001, 61_000]);
         for (ends, port) in [(first, 61_000), (second, 61_001)] {
@@ -575,7 +576,7 @@ mod tests {
         let vip: SocketAddr = "10.0.0.100:80".parse().unwrap();
         let ask = |flows: &mut ProbeFlows, number: u32, now| {
             let address = Ipv4Addr::from_bits(HOST4.0.to_bits() + 1 + number);
-            let ends = ends("198.18.0.1:40000", &format!("{address}:80"));
+            let ends = ends("247.84.0.1:40000", &format!("{address}:80"));
             flows.port(ends, vip, now)
         };
         let room = u32::try_from(PROBE_PORTS.len()).unwrap();
