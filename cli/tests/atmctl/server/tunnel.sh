@@ -26,14 +26,15 @@ done
 sysctl -w net/ipv4/conf/all/rp_filter=0
 
 # The kernel decapsulates tunnel packets.
-ip link show dev atmtun0 > /dev/null 2>&1 || ip link add atmtun0 type ipip local 10.1.0.11
+# The chain `steer` passes only ours to this address, so other tunnels keep working.
+ip link show dev atmtun0 > /dev/null 2>&1 || ip link add atmtun0 type ipip local 240.65.84.77
 ip link set atmtun0 mtu 1480
 sysctl -w net/ipv4/conf/atmtun0/rp_filter=0
 sysctl -w net/ipv6/conf/atmtun0/addr_gen_mode=1
 sysctl -w net/ipv6/conf/atmtun0/accept_dad=0
 sysctl -w net/ipv6/conf/atmtun0/accept_ra=0
 sysctl -w net/ipv6/conf/atmtun0/disable_ipv6=0
-ip link show dev atmtun1 > /dev/null 2>&1 || ip link add atmtun1 type sit local 10.1.0.11
+ip link show dev atmtun1 > /dev/null 2>&1 || ip link add atmtun1 type sit local 240.65.84.77
 ip link set atmtun1 mtu 1480
 sysctl -w net/ipv4/conf/atmtun1/rp_filter=0
 sysctl -w net/ipv6/conf/atmtun1/addr_gen_mode=1
@@ -65,9 +66,15 @@ table inet atm_server {
     type ipv4_addr
     elements = { 10.1.0.1, 10.1.0.2 }
   }
+  chain steer {
+    type filter hook input priority 1000000; policy accept;
+    ip protocol 4 @th,128,32 { 0x0a010064 } ip saddr @atms ip daddr set 240.65.84.77 accept
+    ip protocol 4 @th,128,32 { 0x0a010064 } counter name outer_source
+    ip protocol 41 @th,192,128 { 0x20010db8000000000000000000000100 } ip saddr @atms ip daddr set 240.65.84.77 accept
+    ip protocol 41 @th,192,128 { 0x20010db8000000000000000000000100 } counter name outer_source
+  }
   chain tunnel {
     type filter hook prerouting priority raw; policy accept;
-    ip protocol { 4, 41 } ip saddr != @atms counter name outer_source drop
     iifname { "atmtun0", "atmtun1" } ip daddr != @vips counter name inner_destination drop
     iifname { "atmtun0", "atmtun1" } ip6 daddr != @vips6 counter name inner_destination drop
   }

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use dataplane::Tun;
 use dataplane::network::{self, KernelTunnel};
+use model::server::TUNNEL_LOCAL;
 use model::server::nft::Devices;
 
 use super::decapsulate::Decapsulator;
@@ -64,10 +65,10 @@ fn in_kernel(plan: &Plan, host: &HostNetwork) -> Result<Option<Devices>, ServerR
         Some(IpAddr::V6(local)) => {
             add(TUNNEL_DEVICE, KernelTunnel::Ip6tnl(local))?.then_some(Devices::Ip6tnl)
         }
-        Some(IpAddr::V4(local)) if add(TUNNEL_DEVICE, KernelTunnel::Ipip(local))? => {
+        Some(IpAddr::V4(_)) if add(TUNNEL_DEVICE, KernelTunnel::Ipip(TUNNEL_LOCAL))? => {
             if !plan.has_ipv6() {
                 Some(Devices::Ipip)
-            } else if add(TUNNEL_DEVICE_6IN4, KernelTunnel::Sit(local))? {
+            } else if add(TUNNEL_DEVICE_6IN4, KernelTunnel::Sit(TUNNEL_LOCAL))? {
                 Some(Devices::IpipAndSit)
             } else {
                 network::remove_link(TUNNEL_DEVICE)

@@ -1,11 +1,12 @@
 //! Generates a server's nftables table, which clamps the advertised TCP MSS and filters the packets
 //! of the tunnel.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use conf::Ports;
 
-use super::{Mss, ServicePorts, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4};
+use super::{Mss, ServicePorts, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, TUNNEL_LOCAL};
 
 /// Family and name of the server's table. No other nftables table is modified.
 pub const TABLE: &str = "inet atm_server";
@@ -56,17 +57,6 @@ impl Devices {
             IpAddr::V4(_) => Self::Ipip,
         }
     }
-
-    /// Returns an nft expression that matches the packets for these devices, and the outer address
-    /// family. Other protocols are left alone, as they may belong to an unrelated tunnel.
-    fn carriers(self) -> (&'static str, &'static str) {
-        match self {
-            Self::Ipip => ("ip protocol 4", "ip"),
-            Self::IpipAndSit => ("ip protocol { 4, 41 }", "ip"),
-            // Match on `l4proto`, which skips IPv6 extension headers.
-            Self::Ip6tnl => ("meta nfproto ipv6 meta l4proto { 4, 41 }", "ip6"),
-        }
-    }
 }
 
 /// Returns an nft script that replaces the table atomically. Its first two lines delete the table
@@ -86,17 +76,19 @@ pub fn ruleset(rules: &ServerRules<'_>) -> String {
     }
     text += "  }\n";
     if let Some(tunnel) = rules.kernel_tunnel {
-        let (carried, ip) = tunnel.devices.carriers();
+        let in_ipv6 = tunnel.devices == Devices::Ip6tnl;
         text += "  counter inner_destination { }\n  counter outer_source { }\n";
         text += &set(
             "atms",
-            if ip == "ip" { "ipv4_addr" } else { "ipv6_addr" },
+            if in_ipv6 { "ipv6_addr" } else { "ipv4_addr" },
             tunnel.atms,
         );
+        text += &if in_ipv6 {
+            sender_filter(tunnel, &v4, &v6)
+        } else {
+            steering(tunnel, &v4, &v6)
+        };
         text += "  chain tunnel {\n    type filter hook prerouting priority raw; policy accept;\n";
-        if !tunnel.atms.is_empty() {
-            text += &format!("    {carried} {ip} saddr != @atms counter name outer_source drop\n");
-        }
         for inside in ["ip daddr != @vips", "ip6 daddr != @vips6"] {
             text += &format!(
                 "    iifname {{ \"{TUNNEL_DEVICE}\", \"{TUNNEL_DEVICE_6IN4}\" }} {inside} counter name \
@@ -106,6 +98,67 @@ pub fn ruleset(rules: &ServerRules<'_>) -> String {
         text += "  }\n";
     }
     text + &port_filter(rules.ports) + "}\n"
+}
+
+/// Returns the chain that steers the ATMs' packets for a VIP to our IPv4 tunnel devices, which
+/// listen on [`TUNNEL_LOCAL`]. At the host's real address, they would take the packets of any
+/// tunnel without a fixed remote end, such as Calico's `tunl0`.
+///
+/// The chain runs after reassembly, and after the host's own firewall has seen the real address.
+fn steering(tunnel: TunnelFilter<'_>, v4: &[IpAddr], v6: &[IpAddr]) -> String {
+    let mut text =
+        "  chain steer {\n    type filter hook input priority 1000000; policy accept;\n".to_owned();
+    for (protocol, field, vips) in inner_destinations(v4, v6) {
+        let ours = format!("    ip protocol {protocol} {field} {vips}");
+        if tunnel.atms.is_empty() {
+            text += &format!("{ours} ip daddr set {TUNNEL_LOCAL}\n");
+        } else {
+            text += &format!("{ours} ip saddr @atms ip daddr set {TUNNEL_LOCAL} accept\n");
+            text += &format!("{ours} counter name outer_source\n");
+        }
+    }
+    text + "  }\n"
+}
+
+/// Returns the chains that drop IPv6 tunnel packets for a VIP unless they come from an ATM. A first
+/// fragment that is too short to show its inner destination is dropped too.
+///
+/// The inner address is matched in a separate chain, because nft 1.0.6 crashes when it lists a rule
+/// with both `meta l4proto 4` and `@th`.
+fn sender_filter(tunnel: TunnelFilter<'_>, v4: &[IpAddr], v6: &[IpAddr]) -> String {
+    if tunnel.atms.is_empty() {
+        return String::new();
+    }
+    let (mut chains, mut rules) = (String::new(), String::new());
+    for (protocol, field, vips) in inner_destinations(v4, v6) {
+        chains += &format!(
+            "  chain inner{protocol} {{\n    frag frag-off != 0 accept\n    \
+             {field} != {vips} accept\n    counter name outer_source drop\n  }}\n"
+        );
+        rules += &format!("    ip6 saddr != @atms meta l4proto {protocol} goto inner{protocol}\n");
+    }
+    format!(
+        "{chains}  chain senders {{\n    \
+         type filter hook input priority raw; policy accept;\n{rules}  }}\n"
+    )
+}
+
+/// Returns, for each IP version that has VIPs, its protocol number, the place of the destination in
+/// the inner header, and the VIPs as a set of integers. nft has no names for inner headers.
+fn inner_destinations(v4: &[IpAddr], v6: &[IpAddr]) -> Vec<(u8, &'static str, String)> {
+    let number = |vip: &IpAddr| match vip {
+        IpAddr::V4(vip) => format!("{:#010x}", vip.to_bits()),
+        IpAddr::V6(vip) => format!("{:#034x}", vip.to_bits()),
+    };
+    let versions = [(4, "@th,128,32", v4), (41, "@th,192,128", v6)].into_iter();
+    versions
+        .filter(|(_, _, vips)| !vips.is_empty())
+        .map(|(protocol, field, vips)| {
+            let numbers: BTreeSet<String> = vips.iter().map(number).collect();
+            let numbers: Vec<String> = numbers.into_iter().collect();
+            (protocol, field, format!("{{ {} }}", numbers.join(", ")))
+        })
+        .collect()
 }
 
 /// Returns the chain that lets out of the tunnel only what an ATM would forward, because the outer
@@ -224,17 +277,17 @@ mod tests {
             (
                 Devices::Ipip,
                 "10.1.0.1",
-                "    ip protocol 4 ip saddr != @atms counter",
+                "ip protocol 4 @th,128,32 { 0x0a010064, 0x0a010065 } ip saddr @atms ip daddr set",
             ),
             (
                 Devices::IpipAndSit,
                 "10.1.0.1",
-                "    ip protocol { 4, 41 } ip saddr != @atms counter",
+                "41 @th,192,128 { 0x20010db8000000000000000000000100 } ip saddr @atms ip daddr set",
             ),
             (
                 Devices::Ip6tnl,
                 "2001:db8::1",
-                "    meta nfproto ipv6 meta l4proto { 4, 41 } ip6 saddr != @atms counter",
+                "ip6 saddr != @atms meta l4proto 41 goto inner41",
             ),
         ] {
             let text = guarded(&[atm], devices);
@@ -246,7 +299,7 @@ mod tests {
                 assert!(text.contains(rule), "{rule} in {text}");
             }
             let anyone = guarded(&[], devices);
-            assert!(!anyone.contains("!= @atms"), "{anyone}");
+            assert!(!anyone.contains("@atms"), "{anyone}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Constants and size calculations for the server role: device names, MTU, MSS and sysctl values.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 /// Maximum number of VIPs on one server. Each VIP adds a comparison per packet, and a line to the
 /// server agent's journal, which is always rewritten in full.
@@ -12,6 +12,10 @@ pub const TUNNEL_DEVICE: &str = "atmtun0";
 
 /// Name of the additional `sit` device that the kernel needs to decapsulate IPv6 in IPv4.
 pub const TUNNEL_DEVICE_6IN4: &str = "atmtun1";
+
+/// The local address of the kernel's IPv4 tunnel devices. It is reserved (RFC 1112 §4) and on no
+/// interface, so they receive only the packets that the server's nftables table steers there.
+pub const TUNNEL_LOCAL: Ipv4Addr = Ipv4Addr::new(240, 65, 84, 77);
 
 /// The `arp_ignore` values that suppress ARP replies for a VIP on `lo` (ip-sysctl.rst). Value 2 is
 /// a stricter form of 1, and 8 suppresses all replies. Value 3 would still reply for a VIP.

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use super::nft::{self, Devices, ServerRules, TunnelFilter};
 use super::{
     ARP_ANNOUNCE, ARP_IGNORE, ARP_IGNORE_SILENT, Method, ServerPart, TUNNEL_DEVICE,
-    TUNNEL_DEVICE_6IN4, TUNNEL_IPV6, VIPS_MAX, can_be_vip, mss, tunnel_mtu,
+    TUNNEL_DEVICE_6IN4, TUNNEL_IPV6, TUNNEL_LOCAL, VIPS_MAX, can_be_vip, mss, tunnel_mtu,
 };
 
 /// The file that holds the original sysctl values until they are restored. A reboot clears the file
@@ -212,6 +212,12 @@ impl SetupScript<'_> {
         let (local, ipv6) = (self.part.address, self.has_ipv6());
         let mtu = tunnel_mtu(self.mtu, local, ipv6);
         let mut text = "\n# The kernel decapsulates tunnel packets.\n".to_owned();
+        let local = if local.is_ipv4() {
+            text += "# The chain `steer` passes only ours to this address, so other tunnels keep working.\n";
+            TUNNEL_LOCAL.into()
+        } else {
+            local
+        };
         for (device, kind) in self.devices() {
             _ = write!(
                 text,
@@ -325,14 +331,14 @@ mod tests {
                 "arp_ignore=1",
                 "arp_announce=2",
                 "all/rp_filter=0",
-                "ip link add atmtun0 type ipip local 10.1.0.11\n",
+                "ip link add atmtun0 type ipip local 240.65.84.77\n",
                 "ip link set atmtun0 mtu 1480",
-                "ip link add atmtun1 type sit local 10.1.0.11\n",
+                "ip link add atmtun1 type sit local 240.65.84.77\n",
                 "addr_gen_mode=1",
                 "elements = { 10.1.0.100 }",
                 "maxseg size set 1440",
                 "maxseg size set 1420",
-                "ip saddr != @atms",
+                "ip saddr @atms",
                 "ip link set atmtun0 up",
                 "ip link set atmtun1 up",
                 "ip addr replace 10.1.0.100/32 dev lo\n",
