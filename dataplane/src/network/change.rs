@@ -9,7 +9,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage::{
     DelAddress, DelLink, NewAddress, NewLink, SetLink,
 };
 use rtnetlink::packet_route::address::{
-    AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo,
+    AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
 };
 use rtnetlink::packet_route::link::Ip6TunnelFlags;
 use rtnetlink::{LinkIp6Tnl, LinkIpIp, LinkSit, LinkUnspec};
@@ -40,6 +40,7 @@ pub(crate) fn add_address(link: &str, address: IpAddr, prefix_len: u8) -> io::Re
 
 /// Adds a VIP to the link with this index. Returns `false` if it was there already.
 ///
+/// An IPv4 VIP has host scope, so `arp_ignore=3` hides it and it is never chosen as a source.
 /// An IPv6 VIP skips duplicate address detection, because the ATM owns it. It is deprecated from
 /// the start (RFC 4862 section 5.5.4), so the host does not use it for outgoing connections.
 pub fn add_vip(link: u32, vip: IpAddr) -> io::Result<bool> {
@@ -52,6 +53,8 @@ pub fn add_vip(link: u32, vip: IpAddr) -> io::Result<bool> {
         message
             .attributes
             .push(AddressAttribute::CacheInfo(lifetime));
+    } else {
+        message.header.scope = AddressScope::Host;
     }
     unless(libc::EEXIST, apply(NewAddress(message), CREATE))
 }

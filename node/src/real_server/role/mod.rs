@@ -182,7 +182,7 @@ fn planned(
         return Ok(journal);
     }
     journal.addresses = host.missing(&plan.vips)?;
-    journal.sysctls = sysctl::plan(&plan.interface, plan.method)?;
+    journal.sysctls = sysctl::plan(plan, &journal.addresses)?;
     journal.tunnel = tunnelled;
     journal.tunnel_6in4 = tunnelled && plan.address.is_ipv4() && plan.has_ipv6();
     journal.table = tunnelled;

@@ -5,12 +5,15 @@
 //! filter. Only the tunnel device gets IPv6 settings, and they disappear with it.
 
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use model::server::{ARP_ANNOUNCE, ARP_IGNORE, ARP_IGNORE_SILENT, TUNNEL_IPV6};
+use model::server::{
+    ARP_ANNOUNCE, ARP_IGNORE, ARP_IGNORE_HOST_SCOPE, ARP_IGNORE_SILENT, TUNNEL_IPV6,
+};
 use serde::{Deserialize, Serialize};
 
-use super::{Method, ServerRoleError, TUNNEL_DEVICE};
+use super::{Method, Plan, ServerRoleError, TUNNEL_DEVICE};
 
 /// A change to one sysctl.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -29,6 +32,7 @@ pub(super) struct Setting {
 #[serde(rename_all = "snake_case")]
 pub(super) enum SysctlKey {
     /// When set to 1, the host only answers ARP requests for addresses of the receiving interface.
+    /// When set to 3, it answers for all addresses but those with host scope.
     ArpIgnore,
     /// When set to 2, the host's ARP requests use the best local address for the target, and never
     /// a VIP on `lo`.
@@ -70,42 +74,61 @@ impl Setting {
     }
 }
 
-/// Returns the sysctl changes that `method` needs, in an order that is safe to apply.
-pub(super) fn plan(interface: &str, method: Method) -> Result<Vec<Setting>, ServerRoleError> {
+/// Returns the sysctl changes that `plan` needs, in an order that is safe to apply. `added` are the
+/// VIPs that the role itself puts on `lo`.
+pub(super) fn plan(plan: &Plan, added: &[IpAddr]) -> Result<Vec<Setting>, ServerRoleError> {
+    let (interface, method) = (plan.interface.as_str(), plan.method);
     let mut settings = Vec::new();
     if method == Method::Nat {
         return Ok(settings);
     }
+    let mut vips = plan.vips.iter();
+    let by_scope = vips.all(|vip| vip.is_ipv6() || added.contains(vip))
+        && can_hide_by_scope(&read_all(SysctlKey::ArpIgnore)?);
     for name in ["all", interface] {
         for key in [SysctlKey::ArpIgnore, SysctlKey::ArpAnnounce] {
-            settings.extend(raised(name, key, read(name, key)?));
+            settings.extend(raised(name, key, read(name, key)?, by_scope));
         }
     }
     if method == Method::Direct {
         let key = SysctlKey::AcceptLocal;
-        settings.extend(raised(interface, key, read(interface, key)?));
+        settings.extend(raised(interface, key, read(interface, key)?, by_scope));
     }
     if method == Method::Tunnel {
-        let names = interfaces()?;
-        let mut values = Vec::with_capacity(names.len());
-        for name in names {
-            match read(&name, SysctlKey::RpFilter) {
-                Ok(value) => values.push((name, value)),
-                // The interface went away since the directory was read.
-                Err(ServerRoleError::Sysctl { source, .. })
-                    if source.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
-            }
-        }
-        settings.extend(open_reverse_path(values));
+        settings.extend(open_reverse_path(read_all(SysctlKey::RpFilter)?));
     }
     Ok(settings)
 }
 
+/// Returns the value of `key` for every interface, `all` and `default`.
+fn read_all(key: SysctlKey) -> Result<Vec<(String, i32)>, ServerRoleError> {
+    let mut values = Vec::new();
+    for name in interfaces()? {
+        match read(&name, key) {
+            Ok(value) => values.push((name, value)),
+            // The interface went away since the directory was read.
+            Err(ServerRoleError::Sysctl { source, .. })
+                if source.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(values)
+}
+
+/// Returns whether `arp_ignore` may be 3 on `all`. The larger value applies, so 3 would override an
+/// interface's stricter 1 or 2.
+fn can_hide_by_scope(values: &[(String, i32)]) -> bool {
+    let is_set = |(name, value): &(String, i32)| name == "all" && *value == ARP_IGNORE_HOST_SCOPE;
+    values.iter().any(is_set) || !values.iter().any(|(_, value)| matches!(value, 1 | 2))
+}
+
 /// Returns the change that a server needs for `key`, or `None` if the value `before` is sufficient.
-fn raised(interface: &str, key: SysctlKey, before: i32) -> Option<Setting> {
+/// `by_scope` hides the VIPs from ARP by their scope, and nothing else.
+fn raised(interface: &str, key: SysctlKey, before: i32, by_scope: bool) -> Option<Setting> {
     let after = match key {
         SysctlKey::ArpIgnore if ARP_IGNORE_SILENT.contains(&before) => return None,
+        SysctlKey::ArpIgnore if by_scope && before == ARP_IGNORE_HOST_SCOPE => return None,
+        SysctlKey::ArpIgnore if by_scope => ARP_IGNORE_HOST_SCOPE,
         SysctlKey::ArpIgnore => ARP_IGNORE,
         SysctlKey::ArpAnnounce if before >= ARP_ANNOUNCE => return None,
         SysctlKey::ArpAnnounce => ARP_ANNOUNCE,
@@ -264,7 +287,7 @@ mod tests {
 
     #[test]
     fn arp_settings_are_raised_only_where_they_would_speak_for_a_vip() {
-        let after = |key, before| raised("all", key, before).map(|setting| setting.after);
+        let after = |key, before| raised("all", key, before, false).map(|setting| setting.after);
         for (before, expected) in [(0, Some(1)), (1, None), (2, None), (3, Some(1)), (8, None)] {
             assert_eq!(
                 after(SysctlKey::ArpIgnore, before),
@@ -278,6 +301,20 @@ mod tests {
                 expected,
                 "arp_announce {before}"
             );
+        }
+    }
+
+    #[test]
+    fn hiding_by_scope_never_overrides_a_stricter_interface() {
+        for (all, eth1, expected) in [
+            (0, 0, true),
+            (0, 8, true),
+            (0, 1, false),
+            (2, 0, false),
+            (3, 1, true),
+        ] {
+            let found = can_hide_by_scope(&values(&[("all", all), ("eth1", eth1)]));
+            assert_eq!(found, expected, "all {all}, eth1 {eth1}");
         }
     }
 

@@ -106,7 +106,7 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
     }
     // A changed sysctl needs a restart, because the new value may affect the settings of every
     // interface.
-    if let Some(setting) = sysctl::plan(&role.plan.interface, role.plan.method)?.first() {
+    if let Some(setting) = sysctl::plan(&role.plan, &role.journal.addresses)?.first() {
         return Ok(Some(format!("the setting {}", setting.path().display())));
     }
     if !host.loopback.up {

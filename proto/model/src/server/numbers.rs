@@ -18,8 +18,12 @@ pub const TUNNEL_DEVICE_6IN4: &str = "atmtun1";
 pub const TUNNEL_LOCAL: Ipv4Addr = Ipv4Addr::new(240, 65, 84, 77);
 
 /// The `arp_ignore` values that suppress ARP replies for a VIP on `lo` (ip-sysctl.rst). Value 2 is
-/// a stricter form of 1, and 8 suppresses all replies. Value 3 would still reply for a VIP.
+/// a stricter form of 1, and 8 suppresses all replies.
 pub const ARP_IGNORE_SILENT: [i32; 3] = [1, 2, 8];
+
+/// The `arp_ignore` value that hides only addresses with host scope, such as the VIPs that `atmd`
+/// adds. The host keeps replying for all its other addresses.
+pub const ARP_IGNORE_HOST_SCOPE: i32 = 3;
 
 /// The `arp_ignore` value to set if the current one is unsuitable. The host then replies only for
 /// addresses of the receiving interface.
