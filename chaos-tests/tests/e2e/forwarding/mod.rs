@@ -2,6 +2,7 @@
 
 mod atm_is_server;
 mod failover;
+mod foreign_traffic;
 mod hairpin;
 mod interface_kinds;
 mod ipv6_only;
