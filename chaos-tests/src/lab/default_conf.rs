@@ -98,6 +98,7 @@ fn set_services(config: &mut Config) {
         fallback: None,
         on_down: Default::default(),
         max_per_client: None,
+        slow_start: None,
         silent: false,
         tls: Default::default(),
         per_packet: false,

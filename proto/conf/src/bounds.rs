@@ -103,3 +103,8 @@ pub const PERSIST_DEFAULT: Duration = Duration::from_secs(300);
 pub const PERSIST_MIN: Duration = Duration::from_secs(1);
 /// Maximum value for `persist=`: one week.
 pub const PERSIST_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Minimum value for `slow-start=`. A shorter time would have no noticeable effect.
+pub const SLOW_START_MIN: Duration = Duration::from_secs(1);
+/// Maximum value for `slow-start=`: one hour.
+pub const SLOW_START_MAX: Duration = Duration::from_secs(3600);

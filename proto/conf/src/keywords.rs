@@ -266,6 +266,7 @@ pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "check-port=",
     "per-packet",
     "max-per-client=",
+    "slow-start=",
     "agent-path=",
     "server-name=",
     "expect=",

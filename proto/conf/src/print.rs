@@ -120,6 +120,7 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
         fallback,
         on_down,
         max_per_client,
+        slow_start,
         silent,
         tls,
         per_packet,
@@ -156,6 +157,9 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
     }
     if *on_down != OnDown::default() {
         write!(text, " on-down={}", on_down.as_str())?;
+    }
+    if let Some(duration) = slow_start {
+        write!(text, " slow-start={}", print_duration(*duration))?;
     }
     if let Some(most) = max_per_client {
         write!(text, " max-per-client={most}")?;

@@ -452,6 +452,8 @@ pub struct Service {
     pub on_down: OnDown,
     /// `max-per-client=`: the maximum number of live connections per client address.
     pub max_per_client: Option<u32>,
+    /// `slow-start=`: the time in which a returning server reaches its full weight.
+    pub slow_start: Option<Duration>,
     /// `reject=silent`: drop packets of unknown connections without sending a reply.
     pub silent: bool,
     /// `tls=`: the TLS mode of the health check. By default, TLS is used if the checked port is the

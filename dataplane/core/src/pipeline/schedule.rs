@@ -23,9 +23,8 @@ pub(super) fn pick_server(
         return Ok(server);
     }
     let (client, port) = (flow.client(), flow.port());
-    let picked = service.picker.pick(client, port, |server| {
-        connections.load(flow.service(), server)
-    })?;
+    let load = |server| connections.load(flow.service(), server);
+    let picked = service.pick((client, port), load, now)?;
     // Avoid connecting a server to itself through the VIP: a mail server would report a loop.
     let is_itself = table.server(picked)?.address == client;
     if !is_itself && !nat::is_taken(table, connections, flow, picked, now) {

@@ -50,11 +50,20 @@ impl Lookup {
 
     /// Returns the first server other than `picked` at or after the hash's slot, if there is one.
     pub(super) fn next(&self, hash: u64, picked: ServerId) -> Option<ServerId> {
+        self.find(hash, |server| server != picked)
+    }
+
+    /// Returns the first candidate at or after the hash's slot, if there is one.
+    pub(super) fn find(
+        &self,
+        hash: u64,
+        is_candidate: impl Fn(ServerId) -> bool,
+    ) -> Option<ServerId> {
         let (before, behind) = self
             .places
             .split_at_checked(hash::below(hash, PLACES) as usize)?;
         let mut places = behind.iter().chain(before);
-        places.find(|server| **server != picked).copied()
+        places.find(|server| is_candidate(**server)).copied()
     }
 }
 

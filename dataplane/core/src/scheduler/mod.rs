@@ -5,6 +5,7 @@
 
 mod hash;
 mod lookup;
+mod slow_start;
 #[cfg(test)]
 mod tests;
 mod wlc;
@@ -18,6 +19,7 @@ use model::ids::ServerId;
 use crate::DropReason;
 use lookup::Lookup;
 pub(crate) use lookup::LookupTables;
+pub(crate) use slow_start::{FULL, SlowStart};
 use wlc::Wlc;
 use wrr::Wrr;
 
@@ -86,6 +88,36 @@ impl Picker {
             Self::Sh(lookup) => lookup.pick(hash::client(CLIENT, client, None)),
         }
         .ok_or(DropReason::NoServer)
+    }
+
+    /// Like [`pick`](Self::pick), if each server has only `percent` of its weight. At least one
+    /// must have all of it.
+    ///
+    /// A server is a candidate for that percentage of the connections: those whose `draw`, a number
+    /// below [`FULL`], is lower. A reduced weight alone would not do for `wlc`, which gives an idle
+    /// server every brief connection whatever its weight, and it would need a new lookup table for
+    /// each step. The hashing schedulers draw from the client's hash instead, so that a client
+    /// stays with a server whose percentage rises.
+    pub(crate) fn pick_reduced(
+        &mut self,
+        (client, port): (IpAddr, u16),
+        draw: u8,
+        load: impl Fn(ServerId) -> u32,
+        percent: impl Fn(ServerId) -> u8,
+    ) -> Option<ServerId> {
+        let drawn = |server| Some(percent(server)).filter(|percent| *percent > draw);
+        let by_hash = |lookup: &Lookup, port| {
+            let hash = hash::client(CLIENT, client, port);
+            // The upper half of the hash selects the slot.
+            let draw = hash::below(hash << 32, FULL.into());
+            lookup.find(hash, |server| u32::from(percent(server)) > draw)
+        };
+        match self {
+            Self::Wrr(wrr) => wrr.pick_among(|server, _| drawn(server).is_some()),
+            Self::Wlc(wlc) => wlc.pick_among(load, drawn),
+            Self::Maglev(lookup) => by_hash(lookup, Some(port)),
+            Self::Sh(lookup) => by_hash(lookup, None),
+        }
     }
 
     /// Picks a server other than `picked`, if there is one.

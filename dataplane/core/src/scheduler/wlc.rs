@@ -27,29 +27,42 @@ impl Wlc {
     /// Returns the least loaded server, or `None` if all weights are zero. `load` returns a
     /// server's number of live connections.
     pub(super) fn pick(&mut self, load: impl Fn(ServerId) -> u32) -> Option<ServerId> {
-        let load = |server, weight| WeightedLoad {
-            connections: i64::from(load(server)),
-            weight,
+        self.pick_among(load, |_| Some(1))
+    }
+
+    /// Returns the least loaded server among those that have a `factor`, which multiplies their
+    /// weight and must not be 0.
+    pub(super) fn pick_among(
+        &mut self,
+        load: impl Fn(ServerId) -> u32,
+        factor: impl Fn(ServerId) -> Option<u8>,
+    ) -> Option<ServerId> {
+        let load = |server, weight: i64| {
+            Some(WeightedLoad {
+                connections: i64::from(load(server)),
+                weight: weight * i64::from(factor(server)?),
+            })
         };
         let least = self
             .turns
             .weights()
-            .map(|(server, weight)| load(server, weight))
+            .filter_map(|(server, weight)| load(server, weight))
             .reduce(|least, other| if other.is_less(least) { other } else { least })?;
-        self.turns
-            .pick_among(|server, weight| !least.is_less(load(server, weight)))
+        self.turns.pick_among(|server, weight| {
+            load(server, weight).is_some_and(|load| !least.is_less(load))
+        })
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 struct WeightedLoad {
     connections: i64,
-    /// The server's weight, in the range 1..=65535.
+    /// The server's weight times its factor, in the range 1..2^24.
     weight: i64,
 }
 
 impl WeightedLoad {
-    /// Compares connections per weight by cross-multiplying. The products stay below 2^48.
+    /// Compares connections per weight by cross-multiplying. The products stay below 2^56.
     const fn is_less(self, other: Self) -> bool {
         self.connections * other.weight < other.connections * self.weight
     }

@@ -61,6 +61,7 @@ impl ForwardingTable {
                     .unwrap_or_default(),
                 silent: silent_host || settings.is_some_and(|service| service.silent),
                 max_per_client: settings.and_then(|service| service.max_per_client),
+                slow_start: settings.and_then(|service| service.slow_start),
                 share: state.share(*id),
                 offering: state.offering(*id),
                 serving: state.serving(*id),

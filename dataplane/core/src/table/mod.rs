@@ -3,6 +3,7 @@
 
 mod blocked;
 mod compile;
+mod rotation;
 pub(crate) mod services;
 
 use std::fmt;
@@ -168,6 +169,8 @@ pub struct VirtualService {
     pub silent: bool,
     /// The limit on live connections per client, if any.
     pub max_per_client: Option<u32>,
+    /// The time in which a server that returns to `share` reaches its full weight, if any.
+    pub slow_start: Option<Duration>,
     /// The healthy servers in rotation with their weights, in configuration order. A server of
     /// weight 0 takes only its sticky clients.
     pub share: Vec<(ServerId, u16)>,

@@ -12,7 +12,7 @@ use model::ids::{ServerId, VirtualServiceId};
 use crate::conntrack::Flow;
 use crate::hashing::{ConfigMap, ConfigSet};
 use crate::neighbour::ifaces::Ifaces;
-use crate::scheduler::{LookupTables, Picker};
+use crate::scheduler::{LookupTables, Picker, SlowStart};
 use crate::table::blocked::Blocklist;
 use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer};
 
@@ -75,6 +75,7 @@ pub(crate) struct CompiledService {
     pub(crate) silent: bool,
     pub(crate) max_per_client: Option<u32>,
     pub(crate) picker: Picker,
+    pub(super) slow_start: SlowStart,
 }
 
 /// A [`RealServer`] with the index of its next hop in the neighbour table.
@@ -143,7 +144,10 @@ impl ServiceTable {
                     before.get(&service.id).map(|service| &service.picker),
                     &mut tables,
                 ),
+                slow_start: SlowStart::default(),
             })
+            .zip(&table.services)
+            .map(|(compiled, new)| compiled.resume(new, before.get(&new.id).copied(), now))
             .collect();
         let mut by_port = ConfigMap::default();
         let mut by_range = Vec::new();
@@ -572,7 +576,18 @@ impl CompiledService {
 
     /// Returns whether the server takes connections from new clients.
     pub(crate) fn takes(&self, server: ServerId) -> bool {
+        self.has_weight(server)
+    }
+
+    /// Returns whether the table gives the server a weight above 0.
+    pub(super) fn has_weight(&self, server: ServerId) -> bool {
         self.weight(server).is_some_and(|weight| weight > 0)
+    }
+
+    /// Returns the servers to which the table gives a weight above 0.
+    pub(super) fn weighted(&self) -> impl Iterator<Item = ServerId> {
+        let weighted = self.share.iter().filter(|(_, weight)| *weight > 0);
+        weighted.map(|(server, _)| *server)
     }
 
     /// Returns whether the server is healthy, even if it takes no new connections.

@@ -167,6 +167,7 @@ impl<'a> Checker<'a> {
         let (on_down, tls) = (self.on_down(&options), self.tls(&options));
         let silent = self.silent(&options);
         let max_per_client = self.max_per_client(&options);
+        let slow_start = self.slow_start(&options);
         let fallback = options.get("fallback=").copied();
         let check_port = self.check_port(&options);
         let agent = agent_word.map_or(Agent::None, |word| {
@@ -280,6 +281,7 @@ impl<'a> Checker<'a> {
             fallback: fallback.map(|word| word.text.to_owned()),
             on_down,
             max_per_client,
+            slow_start,
             silent,
             tls,
             per_packet: options.contains_key("per-packet"),

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::super::bounds::{NUM_CONNECTIONS_MAX, PERSIST_MAX, PERSIST_MIN, RISE_FALL_MAX};
+use super::super::bounds::{
+    NUM_CONNECTIONS_MAX, PERSIST_MAX, PERSIST_MIN, RISE_FALL_MAX, SLOW_START_MAX, SLOW_START_MIN,
+};
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::findings::suggest;
@@ -156,6 +158,14 @@ impl<'a> Checker<'a> {
         self.accept(
             word,
             values::duration("persist=", word.text, PERSIST_MIN..=PERSIST_MAX),
+        )
+    }
+
+    pub(super) fn slow_start(&mut self, options: &LineOptions<'a>) -> Option<Duration> {
+        let word = *options.get("slow-start=")?;
+        self.accept(
+            word,
+            values::duration("slow-start=", word.text, SLOW_START_MIN..=SLOW_START_MAX),
         )
     }
 

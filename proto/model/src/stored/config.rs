@@ -240,6 +240,7 @@ impl Stored for Service {
             fallback,
             on_down,
             max_per_client,
+            slow_start,
             silent,
             tls,
             per_packet,
@@ -260,6 +261,7 @@ impl Stored for Service {
             tls: tls.map(Named::to_number),
             silent: *silent,
             max_per_client: *max_per_client,
+            slow_start_ms: slow_start.map(millis),
             check_port: check_port.map(Into::into),
             per_packet: *per_packet,
             agent_path: agent_options.path.clone(),
@@ -288,6 +290,7 @@ impl Stored for Service {
             on_down: Named::from_number(form.on_down)?,
             silent: form.silent,
             max_per_client: form.max_per_client,
+            slow_start: form.slow_start_ms.map(Duration::from_millis),
             tls: form.tls.map(Named::from_number).transpose()?,
             check_port: form
                 .check_port

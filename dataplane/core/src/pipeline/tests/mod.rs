@@ -30,6 +30,7 @@ mod resets;
 mod reuse;
 mod rewriting;
 mod rivals;
+mod slow_start;
 mod sticky;
 mod translation;
 
@@ -118,6 +119,7 @@ fn table() -> ForwardingTable {
             .collect(),
         reset: vec![],
         max_per_client: None,
+        slow_start: None,
         offering: share.iter().map(|&(server, _)| ServerId(server)).collect(),
         serving: share.iter().map(|&(server, _)| ServerId(server)).collect(),
     };

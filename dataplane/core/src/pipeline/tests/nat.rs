@@ -40,6 +40,7 @@ pub(super) fn nat_table() -> ForwardingTable {
             share: vec![(ServerId(server), 1)],
             reset: vec![],
             max_per_client: None,
+            slow_start: None,
             offering: vec![ServerId(server)],
             serving: vec![ServerId(server)],
         });
@@ -257,6 +258,7 @@ fn a_successor_gives_out_no_port_twice() {
         share: vec![(ServerId(3), 1)],
         reset: vec![],
         max_per_client: None,
+        slow_start: None,
         offering: vec![ServerId(3)],
         serving: vec![ServerId(3)],
     });
@@ -314,6 +316,7 @@ fn the_same_client_and_port_through_another_vip_is_refused_by_name() {
         share: vec![(ServerId(2), 1)],
         reset: vec![],
         max_per_client: None,
+        slow_start: None,
         offering: vec![ServerId(2)],
         serving: vec![ServerId(2)],
     });

@@ -1,0 +1,75 @@
+//! Slow start: raises the weight of a server that has returned to a service, from 1 % to 100 %
+//! (ADR-0014).
+//!
+//! Every ATM installs the same tables at about the same time, so a failover continues the ramp
+//! although it is not replicated.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use model::Instant;
+use model::ids::ServerId;
+
+/// The percentage of its weight that a server normally has.
+pub(crate) const FULL: u8 = 100;
+
+/// The step between draws. It is coprime to [`FULL`] and near its golden section, so that 100 draws
+/// take each value once, and consecutive ones lie far apart.
+const STEP: u8 = 61;
+
+/// The servers of one virtual service that are starting slowly.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SlowStart {
+    /// The value of `slow-start=`, or zero.
+    duration: Duration,
+    begun: BTreeMap<ServerId, Instant>,
+    draw: u8,
+}
+
+impl SlowStart {
+    /// Follows a new table, in which only the servers that satisfy `takes` get new clients.
+    pub(crate) fn configure(
+        &mut self,
+        duration: Option<Duration>,
+        takes: impl Fn(ServerId) -> bool,
+        now: Instant,
+    ) {
+        // A longer duration must not revive a ramp that has ended.
+        self.expire(now);
+        self.duration = duration.unwrap_or_default();
+        self.begun.retain(|server, _| takes(*server));
+    }
+
+    /// Starts a server's ramp, if the service has `slow-start=`.
+    pub(crate) fn begin(&mut self, server: ServerId, now: Instant) {
+        if !self.duration.is_zero() {
+            self.begun.insert(server, now);
+        }
+    }
+
+    /// Forgets the servers that have reached their full weight.
+    pub(crate) fn expire(&mut self, now: Instant) {
+        self.begun
+            .retain(|_, begun| now.saturating_since(*begun) < self.duration);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.begun.is_empty()
+    }
+
+    /// Returns the percentage of its weight that a server has, in `1..=FULL`.
+    pub(crate) fn percent(&self, server: ServerId, now: Instant) -> u8 {
+        let percent = self.begun.get(&server).and_then(|begun| {
+            let elapsed = now.saturating_since(*begun).as_millis();
+            let percent = (elapsed * u128::from(FULL)).checked_div(self.duration.as_millis())?;
+            u8::try_from(percent).ok()
+        });
+        percent.map_or(FULL, |percent| percent.clamp(1, FULL))
+    }
+
+    /// Returns the next of a sequence of evenly spread numbers below [`FULL`].
+    pub(crate) const fn draw(&mut self) -> u8 {
+        self.draw = (self.draw + STEP) % FULL;
+        self.draw
+    }
+}
