@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use dataplane_core::{
     Conflict, Counters, Forwarder, ForwardingTable, Frame, IfaceId, Interface, Load, MacAddr,
-    OtherAtms, Rank, Replacement, Rival,
+    OtherAtms, Outlier, Rank, Replacement, Rival,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
@@ -88,6 +88,8 @@ pub struct EngineSnapshot {
     pub conflicts: Vec<Conflict>,
     /// The VIPs that another group of ATMs has, too.
     pub rivals: Vec<Rival>,
+    /// The servers at which the handshakes of clients do not complete.
+    pub outliers: Vec<Outlier>,
 }
 
 /// The frame counters of one interface.
@@ -506,6 +508,7 @@ impl Engine {
                 loads: self.forwarder.loads(),
                 conflicts: self.forwarder.conflicts().to_vec(),
                 rivals: self.forwarder.rivals(),
+                outliers: self.forwarder.outliers(self.clock.now()),
             });
         }
     }

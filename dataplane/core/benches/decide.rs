@@ -403,6 +403,7 @@ fn table(scenario: &Scenario, connections_max: usize) -> ForwardingTable {
             share: (0..SERVERS).map(|id| (ServerId(id.into()), 1)).collect(),
             reset: vec![],
             max_per_client: None,
+            passive_checks: false,
             slow_start: None,
             offering: (0..SERVERS).map(|id| ServerId(id.into())).collect(),
             serving: (0..SERVERS).map(|id| ServerId(id.into())).collect(),

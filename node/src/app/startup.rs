@@ -468,6 +468,8 @@ impl Startup {
         ));
         tasks.spawn(members::run(node()));
         tasks.spawn(rivals::run(node(), shared.conflicts.clone()));
+        let engine = shared.dataplane.engine().clone();
+        tasks.spawn(health::passive::run(node(), engine));
         let data_dir = shared.settings.data_dir.clone();
         tasks.spawn(survey::run(node(), host(), data_dir));
         tasks.spawn(self_check::run(node(), dataplane(), health, switchovers));

@@ -7,6 +7,7 @@
 
 mod check;
 mod error;
+pub(crate) mod passive;
 mod ping;
 mod prober;
 mod reports;

@@ -267,6 +267,7 @@ pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "per-packet",
     "max-per-client=",
     "slow-start=",
+    "observe=",
     "agent-path=",
     "server-name=",
     "expect=",

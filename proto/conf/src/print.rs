@@ -121,6 +121,7 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
         on_down,
         max_per_client,
         slow_start,
+        passive_checks,
         silent,
         tls,
         per_packet,
@@ -157,6 +158,9 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
     }
     if *on_down != OnDown::default() {
         write!(text, " on-down={}", on_down.as_str())?;
+    }
+    if !*passive_checks {
+        write!(text, " observe=none")?;
     }
     if let Some(duration) = slow_start {
         write!(text, " slow-start={}", print_duration(*duration))?;

@@ -454,6 +454,8 @@ pub struct Service {
     pub max_per_client: Option<u32>,
     /// `slow-start=`: the time in which a returning server reaches its full weight.
     pub slow_start: Option<Duration>,
+    /// False with `observe=none`: servers stay in rotation even if handshakes do not complete.
+    pub passive_checks: bool,
     /// `reject=silent`: drop packets of unknown connections without sending a reply.
     pub silent: bool,
     /// `tls=`: the TLS mode of the health check. By default, TLS is used if the checked port is the

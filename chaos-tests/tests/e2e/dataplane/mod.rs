@@ -173,6 +173,7 @@ fn table(method: ForwardingMethod) -> ForwardingTable {
             share: vec![(server, 1)],
             reset: vec![],
             max_per_client: None,
+            passive_checks: false,
             slow_start: None,
             offering: vec![server],
             serving: vec![server],

@@ -183,6 +183,13 @@ impl Sticky {
         }
     }
 
+    /// Returns whether this flow's client is sticky, and has had a connection get beyond its SYN.
+    pub(crate) fn has_completed_handshake(&self, flow: Flow) -> bool {
+        let key = self.rules.key(flow.service(), flow.client());
+        let client = key.and_then(|key| self.clients.get(&key));
+        client.is_some_and(|client| client.handshake == Handshake::Completed)
+    }
+
     /// Lets a client expire without its persistence time, unless it has ever completed a handshake.
     pub(super) fn fail_handshake(&mut self, flow: Flow, now: Instant) {
         if let Some(key) = self.rules.key(flow.service(), flow.client())

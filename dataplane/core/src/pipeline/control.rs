@@ -96,12 +96,14 @@ impl Forwarder {
                 self.flows
                     .drop_held(&mut self.counters, DropReason::NotActive);
                 self.flows.connections.end_ownership();
+                self.routing.table.forget_outliers();
             }
             LeaseChange::NewEpoch => {
                 self.fast_path().invalidate_all();
                 self.flows
                     .drop_held(&mut self.counters, DropReason::LeaseExpired);
                 self.flows.connections.begin_ownership(now);
+                self.routing.table.forget_outliers();
                 self.flows
                     .scan_some(&self.routing.table, &mut self.counters);
                 self.nat.seed_ports(lease.map_or(0, |lease| lease.epoch.0));

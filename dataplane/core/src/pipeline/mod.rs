@@ -14,6 +14,7 @@ mod control;
 mod emitter;
 mod flows;
 mod fragments;
+mod handshakes;
 mod held;
 mod offload;
 mod outbound;

@@ -17,6 +17,7 @@ pub(super) fn pick_server(
     now: Instant,
 ) -> Result<ServerId, DropReason> {
     let service = table.service_mut_of(flow.service())?;
+    service.end_ejections(now);
     if let Some(server) = connections.sticky.server(flow)
         && service.is_healthy(server)
     {
@@ -32,6 +33,7 @@ pub(super) fn pick_server(
     }
     let service = table.service_mut_of(flow.service())?;
     let another = service.picker.pick_another(picked, client, port);
+    let another = another.filter(|server| service.takes(*server));
     Ok(another.unwrap_or(picked))
 }
 

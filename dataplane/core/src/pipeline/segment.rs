@@ -88,13 +88,21 @@ impl Forwarder {
             Protocol::Udp => service.per_packet || !service.is_healthy(binding.server),
         };
         let resets = segment.protocol == Protocol::Tcp && service.resets(binding.server);
+        let max_per_client = service.max_per_client;
+        if service.observes(segment.kind)
+            && !moves
+            && self.flows.connections.is_starting(id)
+            && let Some(other) = self.observe_handshake(id, segment.kind, now)
+        {
+            return self.open(frame, packet, flow, other, Some(id), now, permit);
+        }
         if moves && let Some(moved) = self.reschedule(id, frame, packet, flow, now, permit) {
             return moved;
         }
         let was_open = self.flows.connections.is_open(id);
         // Refresh the connection even if this packet is later dropped, because the client is alive.
         self.flows.connections.touch(id, segment.kind, now);
-        if let Some(limit) = service.max_per_client {
+        if let Some(limit) = max_per_client {
             let connections = &mut self.flows.connections;
             connections.check_half_close(id, segment.acknowledgement, limit, now)?;
         }

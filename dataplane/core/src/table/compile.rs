@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use conf::{ForwardingMethod, Ports};
+use conf::{ForwardingMethod, Ports, Protocol};
 use model::ids::ServerId;
 use model::state::{ServiceEntry, State};
 
@@ -62,6 +62,8 @@ impl ForwardingTable {
                 silent: silent_host || settings.is_some_and(|service| service.silent),
                 max_per_client: settings.and_then(|service| service.max_per_client),
                 slow_start: settings.and_then(|service| service.slow_start),
+                passive_checks: entry.protocol == Protocol::Tcp
+                    && settings.is_some_and(|service| service.passive_checks),
                 share: state.share(*id),
                 offering: state.offering(*id),
                 serving: state.serving(*id),

@@ -171,6 +171,8 @@ pub struct VirtualService {
     pub max_per_client: Option<u32>,
     /// The time in which a server that returns to `share` reaches its full weight, if any.
     pub slow_start: Option<Duration>,
+    /// Set if servers are ejected when handshakes do not complete. Only TCP has handshakes.
+    pub passive_checks: bool,
     /// The healthy servers in rotation with their weights, in configuration order. A server of
     /// weight 0 takes only its sticky clients.
     pub share: Vec<(ServerId, u16)>,

@@ -1,4 +1,4 @@
-//! Picks among the servers of a service, some of which may have less than their configured weight.
+//! Picks among the servers of a service, some of which may be starting slowly or be ejected.
 
 use std::net::IpAddr;
 
@@ -6,6 +6,7 @@ use model::Instant;
 use model::ids::ServerId;
 
 use super::services::CompiledService;
+use crate::conntrack::{Flow, SegmentKind};
 use crate::scheduler::FULL;
 use crate::{DropReason, VirtualService};
 
@@ -20,7 +21,38 @@ impl CompiledService {
             }
         }
         self.slow_start = slow_start;
+        let observed = old.filter(|_| new.passive_checks);
+        let mut outliers = observed.map(|old| old.outliers.clone()).unwrap_or_default();
+        outliers.configure(self.weighted().count(), |server| self.has_weight(server));
+        self.outliers = outliers;
         self
+    }
+
+    /// Returns whether the passive checks need to see such a segment of a half-open connection.
+    pub(crate) fn observes(&self, kind: SegmentKind) -> bool {
+        self.outliers.has_failures() || (kind == SegmentKind::Syn && self.passive_checks)
+    }
+
+    /// Records a repeated SYN, and returns whether the connection should move to another server.
+    pub(crate) fn note_repeat(&mut self, flow: Flow, server: ServerId, now: Instant) -> bool {
+        self.has_weight(server) && self.outliers.note_repeat(flow, server, now)
+    }
+
+    /// Returns the servers whose ejection is over to the rotation.
+    pub(crate) fn end_ejections(&mut self, now: Instant) {
+        self.outliers
+            .expire(now, |server| self.slow_start.begin(server, now));
+    }
+
+    /// Picks a server that is neither suspect nor ejected, if there is one.
+    pub(crate) fn pick_for_trial(
+        &mut self,
+        client: (IpAddr, u16),
+        load: impl Fn(ServerId) -> u32,
+        now: Instant,
+    ) -> Option<ServerId> {
+        let suspects = self.outliers.suspects(now);
+        self.pick_except(&suspects, client, load, now)
     }
 
     /// Picks the server for a new connection. `load` returns a server's live connections.
@@ -30,25 +62,26 @@ impl CompiledService {
         load: impl Fn(ServerId) -> u32,
         now: Instant,
     ) -> Result<ServerId, DropReason> {
-        if self.slow_start.is_empty() {
+        let ejected: Vec<ServerId> = self.outliers.ejected().collect();
+        if self.slow_start.is_empty() && ejected.is_empty() {
             return self.picker.pick(client.0, client.1, load);
         }
         self.slow_start.expire(now);
-        self.pick_except(|_| false, client, load, now)
+        self.pick_except(&ejected, client, load, now)
             .ok_or(DropReason::NoServer)
     }
 
-    /// Picks a server that is not `excluded`, if there is one.
+    /// Picks a server that is not in the sorted list `excluded`, if there is one.
     fn pick_except(
         &mut self,
-        excluded: impl Fn(ServerId) -> bool,
+        excluded: &[ServerId],
         client: (IpAddr, u16),
         load: impl Fn(ServerId) -> u32,
         now: Instant,
     ) -> Option<ServerId> {
         let draw = self.slow_start.draw();
         let slow_start = &self.slow_start;
-        let percent = |server| match excluded(server) {
+        let percent = |server: ServerId| match excluded.binary_search(&server).is_ok() {
             true => 0,
             false => slow_start.percent(server, now),
         };

@@ -12,6 +12,7 @@ use model::ids::{ServerId, VirtualServiceId};
 use crate::conntrack::Flow;
 use crate::hashing::{ConfigMap, ConfigSet};
 use crate::neighbour::ifaces::Ifaces;
+use crate::outliers::Outliers;
 use crate::scheduler::{LookupTables, Picker, SlowStart};
 use crate::table::blocked::Blocklist;
 use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer};
@@ -76,6 +77,8 @@ pub(crate) struct CompiledService {
     pub(crate) max_per_client: Option<u32>,
     pub(crate) picker: Picker,
     pub(super) slow_start: SlowStart,
+    pub(super) passive_checks: bool,
+    pub(crate) outliers: Outliers,
 }
 
 /// A [`RealServer`] with the index of its next hop in the neighbour table.
@@ -145,6 +148,8 @@ impl ServiceTable {
                     &mut tables,
                 ),
                 slow_start: SlowStart::default(),
+                passive_checks: service.passive_checks,
+                outliers: Outliers::default(),
             })
             .zip(&table.services)
             .map(|(compiled, new)| compiled.resume(new, before.get(&new.id).copied(), now))
@@ -380,6 +385,17 @@ impl ServiceTable {
             .map(|(_, id)| *id)
     }
 
+    pub(crate) fn services(&self) -> &[CompiledService] {
+        &self.services
+    }
+
+    /// Discards the results of the passive checks, which only the active ATM can keep up to date.
+    pub(crate) fn forget_outliers(&mut self) {
+        for service in &mut self.services {
+            service.outliers.clear();
+        }
+    }
+
     pub(crate) fn service(&self, at: usize) -> Result<&CompiledService, DropReason> {
         self.services.get(at).ok_or(DropReason::NoService)
     }
@@ -571,12 +587,12 @@ impl CompiledService {
     /// Returns whether the server is in rotation, even with weight 0. Sticky clients and UDP flows
     /// stay on such a server.
     pub(crate) fn is_healthy(&self, server: ServerId) -> bool {
-        self.weight(server).is_some()
+        self.weight(server).is_some() && !self.outliers.is_ejected(server)
     }
 
     /// Returns whether the server takes connections from new clients.
     pub(crate) fn takes(&self, server: ServerId) -> bool {
-        self.has_weight(server)
+        self.has_weight(server) && !self.outliers.is_ejected(server)
     }
 
     /// Returns whether the table gives the server a weight above 0.

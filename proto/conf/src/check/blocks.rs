@@ -168,6 +168,7 @@ impl<'a> Checker<'a> {
         let silent = self.silent(&options);
         let max_per_client = self.max_per_client(&options);
         let slow_start = self.slow_start(&options);
+        let passive_checks = self.passive_checks(&options);
         let fallback = options.get("fallback=").copied();
         let check_port = self.check_port(&options);
         let agent = agent_word.map_or(Agent::None, |word| {
@@ -177,6 +178,13 @@ impl<'a> Checker<'a> {
         let (protocol, ports) = ports
             .and_then(|word| self.protocol_and_ports(word))
             .unwrap_or((Protocol::Tcp, Ports::default()));
+        if let (Protocol::Udp, Some(value)) = (protocol, options.get("observe=")) {
+            let message = "`observe=` has no effect on a service over UDP";
+            self.findings.push(
+                Finding::warning(Code::OptionWithoutEffect, value.span(), message)
+                    .help("only TCP has handshakes; remove the option"),
+            );
+        }
         if let (Protocol::Udp, OnDown::Reset, Some(value)) =
             (protocol, on_down, options.get("on-down="))
         {
@@ -282,6 +290,7 @@ impl<'a> Checker<'a> {
             on_down,
             max_per_client,
             slow_start,
+            passive_checks,
             silent,
             tls,
             per_packet: options.contains_key("per-packet"),

@@ -161,6 +161,11 @@ impl<'a> Checker<'a> {
         )
     }
 
+    /// Returns false if the line has `observe=none`.
+    pub(super) fn passive_checks(&mut self, options: &LineOptions<'a>) -> bool {
+        !self.choice("observe=", options, &[("layer4", false), ("none", true)])
+    }
+
     pub(super) fn slow_start(&mut self, options: &LineOptions<'a>) -> Option<Duration> {
         let word = *options.get("slow-start=")?;
         self.accept(

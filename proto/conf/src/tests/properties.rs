@@ -69,9 +69,10 @@ prop_compose! {
         ranges in vec((0..900_u16, 0..100_u16), 0..6),
         check_port in option::of(1..=u16::MAX),
         per_packet in any::<bool>(),
-        (max_per_client, slow_start) in (
+        (max_per_client, slow_start, observed) in (
             option::of(1..=4_000_000_u32),
             option::of(milliseconds(1_000..3_600_001)),
+            any::<bool>(),
         ),
         told in any::<bool>(),
     ) -> Service {
@@ -99,6 +100,7 @@ prop_compose! {
         let (scheduler, replication) = (scheduler.1, replication.1);
         let (on_down, tls) = (on_down.1, tls.map(|tls| tls.1));
         Service {
+            passive_checks: observed || udp,
             name, protocol, ports, agent, check_port, sticky, slow_start, scheduler, replication, persist, mask, on_down, tls, silent,
             fallback: None, per_packet: per_packet && udp, max_per_client, agent_options,
         }

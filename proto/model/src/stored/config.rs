@@ -241,6 +241,7 @@ impl Stored for Service {
             on_down,
             max_per_client,
             slow_start,
+            passive_checks,
             silent,
             tls,
             per_packet,
@@ -262,6 +263,7 @@ impl Stored for Service {
             silent: *silent,
             max_per_client: *max_per_client,
             slow_start_ms: slow_start.map(millis),
+            no_passive_checks: !*passive_checks,
             check_port: check_port.map(Into::into),
             per_packet: *per_packet,
             agent_path: agent_options.path.clone(),
@@ -291,6 +293,7 @@ impl Stored for Service {
             silent: form.silent,
             max_per_client: form.max_per_client,
             slow_start: form.slow_start_ms.map(Duration::from_millis),
+            passive_checks: !form.no_passive_checks,
             tls: form.tls.map(Named::from_number).transpose()?,
             check_port: form
                 .check_port

@@ -32,6 +32,7 @@ fn rig() -> Rig {
             share: vec![(ServerId(0), 1)],
             reset: vec![],
             max_per_client: None,
+            passive_checks: false,
             slow_start: None,
             offering: vec![ServerId(0)],
             serving: vec![ServerId(0)],

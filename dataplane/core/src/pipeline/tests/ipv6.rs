@@ -40,6 +40,7 @@ pub(super) fn table6() -> ForwardingTable {
         share: vec![(ServerId(server), 1)],
         reset: vec![],
         max_per_client: None,
+        passive_checks: false,
         slow_start: None,
         offering: vec![ServerId(server)],
         serving: vec![ServerId(server)],

@@ -19,6 +19,7 @@ mod local_delivery;
 mod nat;
 mod oracle;
 mod outbound;
+mod outliers;
 mod own_hosts;
 mod packets;
 mod path_mtu;
@@ -119,6 +120,7 @@ fn table() -> ForwardingTable {
             .collect(),
         reset: vec![],
         max_per_client: None,
+        passive_checks: false,
         slow_start: None,
         offering: share.iter().map(|&(server, _)| ServerId(server)).collect(),
         serving: share.iter().map(|&(server, _)| ServerId(server)).collect(),

@@ -34,6 +34,7 @@ fn table() -> ForwardingTable {
             share: vec![],
             reset: vec![],
             max_per_client: None,
+            passive_checks: false,
             slow_start: None,
             // SNAT works with any forwarding method.
             offering: vec![ServerId(0)],

@@ -1,0 +1,56 @@
+//! Feeds the passive checks (`outliers`) with the client's side of TCP handshakes, which is all
+//! that passes through the ATM with `tunnel` and `direct`.
+
+use model::Instant;
+use model::ids::ServerId;
+
+use super::Forwarder;
+use crate::Outlier;
+use crate::conntrack::{SegmentKind, SyncState};
+
+impl Forwarder {
+    /// Returns the servers at which handshakes do not complete. Only the active ATM has any.
+    pub fn outliers(&self, now: Instant) -> Vec<Outlier> {
+        let services = self.routing.table.services().iter();
+        let outliers = services.flat_map(|service| service.outliers.report(service.id, now));
+        outliers.collect()
+    }
+
+    /// Observes a client's segment on a half-open connection, before it changes the state. Returns
+    /// the server to which the connection should move, if any.
+    #[cold]
+    pub(super) fn observe_handshake(
+        &mut self,
+        id: u32,
+        kind: SegmentKind,
+        now: Instant,
+    ) -> Option<ServerId> {
+        let connections = &self.flows.connections;
+        let entry = connections.get(id)?;
+        let (flow, server) = (entry.flow, entry.binding.server);
+        let service = self.routing.table.service_mut_of(flow.service()).ok()?;
+        match kind {
+            SegmentKind::Ack | SegmentKind::Data(_) | SegmentKind::Fin(_) => {
+                service.outliers.note_handshake(flow, server, now);
+                None
+            }
+            SegmentKind::Reset => None,
+            // The SYN is a duplicate, and the reply to the first may still be in flight.
+            SegmentKind::Syn if entry.is_busy(now) => None,
+            SegmentKind::Syn => {
+                let should_move = service.note_repeat(flow, server, now);
+                // The SYN may be forged, so suspicion alone must not move a real sticky client.
+                let sticks = connections.sticky.has_completed_handshake(flow)
+                    && !service.outliers.is_ejected(server);
+                // The record for the old server must not be logged after that for the new one.
+                if !should_move || sticks || entry.record == SyncState::Requested {
+                    return None;
+                }
+                let load = |server| connections.load(flow.service(), server);
+                let other = service.pick_for_trial((flow.client(), flow.port()), load, now)?;
+                service.outliers.begin_trial(flow, server, now);
+                Some(other)
+            }
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Tells operators about the servers at which the handshakes of clients do not complete.
+//!
+//! The engine detects and ejects them (`dataplane_core::Outlier`). This module only observes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dataplane::Handle;
+use dataplane_core::Outlier;
+use model::state::State;
+
+use crate::cluster::Node;
+
+/// The interval at which the notices are updated.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The most outliers that get a notice of their own.
+const NOTICES_MAX: usize = 16;
+
+/// Keeps the notices up to date until shutdown, or until the engine stops.
+pub(crate) async fn run(node: Arc<Node>, engine: Handle) {
+    let reporting = async {
+        while let Ok(snapshot) = engine.snapshot().await {
+            let notices = node.read(|state| notices(state, &snapshot.outliers));
+            node.local.readiness.notice("handshakes", notices);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        // Another task reports that the engine has ended.
+        std::future::pending::<()>().await;
+    };
+    tokio::select! {
+        () = node.stop.cancelled() => {}
+        () = reporting => {}
+    }
+}
+
+fn notices(state: &State, outliers: &[Outlier]) -> BTreeSet<String> {
+    let notice = |outlier: &Outlier| {
+        let server = &state.servers().get(&outlier.server)?.name;
+        let service = state.services().get(&outlier.service)?;
+        let effect = if outlier.is_kept {
+            "it stays in rotation, because no more than half of the servers are taken out"
+        } else {
+            "it is taken out and tried again from time to time"
+        };
+        Some(format!(
+            "clients cannot complete handshakes with {} on {server} at {}, but can with other \
+             servers; {effect}: check its route to the clients and its firewall",
+            service.name, service.vip
+        ))
+    };
+    let listed = outliers.iter().take(NOTICES_MAX).filter_map(notice);
+    let more = (outliers.len() > NOTICES_MAX)
+        .then(|| "clients cannot complete handshakes with more servers than are listed".to_owned());
+    listed.chain(more).collect()
+}
