@@ -73,11 +73,11 @@ struct flow_entry {
 	__u32 epoch, generation, counter;
 	__u16 mtu;
 	__u8 iface_in, iface_out;
-	__u16 link_in[6], link_out[6];
+	__u16 link_in[3], link_out[6];
+	__u8 action, zero;
 	// The translated addresses and ports, or the tunnel's endpoints.
 	struct addresses addresses;
 	__u32 ports;
-	__u8 action, checks_sender, zero[2];
 };
 
 union transport {
@@ -165,7 +165,7 @@ INLINE bool is_sealed(const struct work *work)
 	const __u64 *key = (const void *)&work->key, *entry = (const void *)&work->entry;
 	__u64 seal = 0;
 #pragma unroll
-	for (int at = 0; at < 15; at++)
+	for (int at = 0; at < 14; at++)
 		seal = ((seal << 23 | seal >> 41) ^ (at < 5 ? key[at] : entry[at - 3])) * 0x2545f491;
 	return seal == work->entry.seal;
 }
@@ -239,8 +239,7 @@ INLINE bool decide(struct work *work, void *frame, long (*load)(void *, __u32, v
 	*entry = *found;
 	asm volatile("" ::: "memory");
 	if (!is_sealed(work) || shared->interfaces[entry->iface_in] != work->interface_in ||
-	    !is_same_address(work->in.link, entry->link_in) ||
-	    (entry->checks_sender && !is_same_address(work->in.link + 3, entry->link_in + 3)))
+	    !is_same_address(work->in.link, entry->link_in))
 		return false;
 	// Leave UDP GSO frames to user space, because the server would decapsulate one as a single large
 	// datagram.

@@ -48,7 +48,7 @@ pub fn uses_tc_filters() -> bool {
 pub type FlowKeyBytes = [u8; 40];
 
 /// The bytes of a `struct flow_entry` in atm.bpf.c.
-pub type FlowEntryBytes = [u8; 96];
+pub type FlowEntryBytes = [u8; 88];
 
 /// `BPF_F_NO_PREALLOC`. The flags of the map of flow entries must match those in atm.bpf.c.
 const NO_PREALLOC: u32 = 1;

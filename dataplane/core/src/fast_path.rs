@@ -6,6 +6,7 @@
 //! one connection withdraws its entries, and a change that may affect many connections starts a new
 //! generation.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroU32};
 
@@ -26,7 +27,7 @@ use crate::{Counters, FiveTuple, FlowLabels, IfaceId, MacAddr};
 pub type FlowKey = [u8; 40];
 
 /// The action for a flow, laid out as the value of the BPF map.
-pub type FlowEntry = [u8; 96];
+pub type FlowEntry = [u8; 88];
 
 /// The flow entries of one forwarder. None are created until [`enable`](Self::enable) is called.
 #[derive(Debug, Default)]
@@ -37,6 +38,9 @@ pub struct FastPath {
     /// allocated on first use.
     installed: [Vec<Vec<Option<NonZeroU32>>>; 2],
     shapes: Interner<EntryShape>,
+    /// The connections whose entry holds the client's own MAC address, by client. Such clients come
+    /// and go too often to start a new generation for each.
+    on_link: BTreeSet<(IpAddr, u32)>,
     /// The updates that the kernel has not received yet, in order.
     changes: Vec<(FlowKey, Option<FlowEntry>)>,
     /// The key of each kernel counter, and the counter's value when it was last read.
@@ -114,8 +118,8 @@ pub(crate) struct FlowSpec {
     pub(crate) tuple: FiveTuple,
     pub(crate) iface: IfaceId,
     pub(crate) ours: MacAddr,
-    /// If set, the entry matches only frames from this MAC address.
-    pub(crate) sender: Option<MacAddr>,
+    /// Set if the next hop is the client itself.
+    pub(crate) is_on_link: bool,
     /// Set if the kernel cannot forward this packet. The flow then stays in user space, so that
     /// later packets do not overtake it.
     pub(crate) no_offload: bool,
@@ -184,6 +188,9 @@ impl FastPath {
             self.shapes.release(number);
         }
         *installed = Some(self.shapes.intern(new));
+        if flow_spec.is_on_link {
+            self.on_link.insert((owner.0.client(), id));
+        }
         let entry = (!flow_spec.no_offload).then(|| flow_spec.entry(self.generation, counter));
         self.changes.push((key(&flow_spec.tuple), entry));
         Some(())
@@ -201,8 +208,15 @@ impl FastPath {
         }
     }
 
+    /// Returns the connections whose entries hold the MAC address of this on-link client.
+    pub(crate) fn on_link(&self, client: IpAddr) -> impl Iterator<Item = u32> {
+        let entries = self.on_link.range((client, 0)..=(client, u32::MAX));
+        entries.map(|(_, id)| *id)
+    }
+
     /// Removes all entries of a connection.
     pub(crate) fn remove(&mut self, id: u32, owner: EntryOwner) {
+        self.on_link.remove(&(owner.0.client(), id));
         let pages = self
             .installed
             .iter_mut()
@@ -308,21 +322,20 @@ impl FlowSpec {
         let unbroken = egress
             .outer_mtu
             .saturating_sub(egress.tunnel.map_or(0, Tunnel::overhead));
-        let contents: [u8; 80] = join(&[
+        let contents: [u8; 72] = join(&[
             &self.epoch.0.to_le_bytes()[..4],
             &generation.to_le_bytes(),
             &counter.to_le_bytes(),
             &egress.mtu.min(unbroken).to_le_bytes(),
             &[self.iface.0, egress.iface.0],
             &self.ours.0,
-            &self.sender.unwrap_or_default().0,
             &egress.next_hop.unwrap_or_default().0,
             &egress.source.0,
+            &[action, 0],
             &encode(tuple),
-            &[action, self.sender.is_some().into()],
         ]);
         // Add a checksum so that the BPF program's `is_sealed` can detect a partly written entry.
-        let sealed: [u8; 120] = join(&[&key(&self.tuple), &contents]);
+        let sealed: [u8; 112] = join(&[&key(&self.tuple), &contents]);
         let seal = sealed.as_chunks().0.iter().fold(0_u64, |seal, word| {
             (seal.rotate_left(23) ^ u64::from_le_bytes(*word)).wrapping_mul(0x2545_f491)
         });

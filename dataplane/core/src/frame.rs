@@ -80,6 +80,12 @@ pub(crate) struct FrameInfo {
 }
 
 impl FrameInfo {
+    /// Returns whether this host sent the frame to itself (ADR-0017).
+    #[inline(always)]
+    pub(crate) fn is_local(self) -> bool {
+        self.link.source == self.link.destination
+    }
+
     /// Returns the frame's previous hop.
     pub(crate) fn sender(self) -> L2Peer {
         L2Peer {

@@ -18,8 +18,9 @@ use model::lease::Lease;
 use model::planted::{self, Bug};
 use model::sticky::StickyKey;
 
+use crate::neighbour::UNRESOLVED;
 use crate::neighbour::ifaces::L2Hop;
-use crate::{DropReason, FlowKey, IfaceId, Interface, MacAddr, Sink, TsoParams};
+use crate::{Counters, DropReason, Event, FlowKey, IfaceId, Interface, MacAddr, Sink, TsoParams};
 
 /// The effect of setting the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,18 +137,19 @@ impl<S: Sink> TxPermit<'_, S> {
 /// Sends an ARP request or a neighbour solicitation for `target`, by unicast if its MAC address is
 /// `known`. This needs no lease, because the source is the ATM's own address and not a VIP.
 ///
-/// Returns `false` if the interface has no address of that family.
+/// Does nothing if the interface has no address of that family.
 pub(crate) fn solicit<S: Sink>(
     iface: IfaceId,
     interface: &Interface,
     target: IpAddr,
     known: Option<MacAddr>,
     out: &mut S,
-) -> bool {
+    counters: &mut Counters,
+) {
     match target {
         IpAddr::V4(target) => {
             let Some(sender) = interface.address else {
-                return false;
+                return;
             };
             let request = Arp {
                 operation: Operation::Request,
@@ -158,16 +160,84 @@ pub(crate) fn solicit<S: Sink>(
             };
             let request = request.frame(known.unwrap_or(MacAddr::BROADCAST));
             out.transmit(iface, &request, &[]);
+            counters.count_event(Event::ArpRequest);
         }
         IpAddr::V6(target) => {
             let Some(source) = interface.link_local.or(interface.address6) else {
-                return false;
+                return;
             };
             let solicitation = nd::solicitation(interface.mac, source, target, known);
             out.transmit(iface, &solicitation, &[]);
+            counters.count_event(Event::NeighbourSolicitation);
         }
     }
-    true
+}
+
+/// A sink that passes everything on, except the IP packets for [`UNRESOLVED`] next hops. The caller
+/// queues those, and needs a new permit to send them.
+#[derive(Debug)]
+pub(crate) struct Resolving<'a, S> {
+    out: &'a mut S,
+    pub(crate) unresolved: Vec<(IfaceId, Vec<u8>)>,
+}
+
+impl<'a, S> Resolving<'a, S> {
+    pub(crate) const fn new(out: &'a mut S) -> Self {
+        Self {
+            out,
+            unresolved: Vec::new(),
+        }
+    }
+
+    #[cold]
+    fn keep(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
+        self.unresolved.push((iface, [head, body].concat()));
+    }
+}
+
+impl<S: Sink> Sink for Resolving<'_, S> {
+    #[inline(always)]
+    fn transmit(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
+        if is_unresolved(head) {
+            self.keep(iface, head, body);
+        } else {
+            self.out.transmit(iface, head, body);
+        }
+    }
+
+    fn transmit_tso(&mut self, iface: IfaceId, head: &[u8], body: &[u8], tso: TsoParams) -> bool {
+        !is_unresolved(head) && self.out.transmit_tso(iface, head, body, tso)
+    }
+
+    fn relay(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
+        self.out.relay(iface, head, body);
+    }
+
+    fn deliver(&mut self, head: &[u8], body: &[u8]) {
+        self.out.deliver(head, body);
+    }
+
+    fn last_use(&self, key: &FlowKey) -> Option<Instant> {
+        self.out.last_use(key)
+    }
+
+    fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
+        self.out.open(key, binding)
+    }
+
+    fn close(&mut self, key: ConnectionKey) -> bool {
+        self.out.close(key)
+    }
+
+    fn unstick(&mut self, key: StickyKey) -> bool {
+        self.out.unstick(key)
+    }
+}
+
+#[inline(always)]
+fn is_unresolved(head: &[u8]) -> bool {
+    head.first_chunk::<{ ethernet::HEADER_LEN }>()
+        .is_some_and(|link| link[..6] == UNRESOLVED.0 && word(link, 12) != ethernet::ARP)
 }
 
 /// Runs `send` with a permit that can only send IP packets to one other ATM. This needs no lease,

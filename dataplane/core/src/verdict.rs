@@ -63,8 +63,10 @@ pub enum DropReason {
     HoldExpired,
     /// The frame was held, but the replicated state rejected its sync record.
     RecordRefused,
-    /// There is no route, or the next hop's MAC address is not resolved yet.
+    /// There is no route to the server, or the next hop's MAC address is not resolved.
     NoNeighbour,
+    /// The packet is from a server behind NAT, and this ATM has no route to its destination.
+    NoRoute,
     /// This ATM has no address of the IP version that the tunnel runs over.
     NoOwnAddress,
     /// The server is this host, which requires the `tunnel` method. This happens if it has another
@@ -151,7 +153,8 @@ impl DropReason {
             Self::AlreadyHeld => "its connection waits for its record, and holds as much as it may",
             Self::HoldExpired => "its connection's record was not committed in time",
             Self::RecordRefused => "its connection's record was refused",
-            Self::NoNeighbour => "the MAC address of the next hop to the server is not known",
+            Self::NoNeighbour => "the MAC address of the next hop is not known",
+            Self::NoRoute => "from a server behind NAT, and this ATM has no route to the client",
             Self::NoOwnAddress => "this ATM has no address of the tunnel's IP version",
             Self::NotByTunnel => "its server is this very host, which is reached by tunnel only",
             Self::UnknownServer => "its connection's server is not in the forwarding table",
@@ -262,6 +265,7 @@ verdicts! {
     HoldExpired "hold-expired"
     RecordRefused "record-refused"
     NoNeighbour "no-neighbour"
+    NoRoute "no-route"
     NoOwnAddress "no-own-address"
     NotByTunnel "not-by-tunnel"
     UnknownServer "unknown-server"

@@ -220,8 +220,8 @@ impl Replay {
             .forwarder
             .receive(iface, whole(bytes), Duration::ZERO, now, &mut sink);
         let labels = self.forwarder.labels();
-        if verdict == Verdict::Held {
-            // An outbound connection resolves its next hop while its sync record is pending.
+        if ![Verdict::Host, Verdict::Drop(DropReason::ForeignClaim)].contains(&verdict) {
+            // The frame may have started the resolution of a next hop.
             self.forwarder.handle_timeout(now, &mut sink);
         }
         self.settle(now, &mut sink);

@@ -1,7 +1,7 @@
 //! A copy of the kernel's routing table, for looking up next hops.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use dataplane_core::{Hop, IfaceId};
@@ -82,6 +82,16 @@ impl RouteTable {
         self.len += 1;
         routes.insert(prefix, (metric, action));
         Ok(())
+    }
+
+    /// Returns the routers that the routes lead to.
+    pub fn routers(&self) -> BTreeSet<Hop> {
+        let routes = self.by_length.values().flat_map(BTreeMap::values);
+        let routers = routes.filter_map(|(_, action)| match action {
+            RouteAction::Via(router) => Some(*router),
+            RouteAction::OnLink(_) | RouteAction::Nowhere => None,
+        });
+        routers.collect()
     }
 
     /// Returns the next hop towards an address, or `None` if it is unreachable.
@@ -200,6 +210,7 @@ mod tests {
         ] {
             let table = table(&routes);
             assert_eq!(address(&table, "10.1.1.1"), Some(ip("10.0.0.1")));
+            assert_eq!(table.routers(), [Hop::from(ip("10.0.0.1"))].into());
         }
     }
 

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use super::convert::{self, Loads};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
+use crate::forwarding::unroutable::UnroutableClients;
 use crate::host::{self, Host};
 use crate::timing::Timing;
 
@@ -42,6 +43,7 @@ pub(crate) async fn watch_limits(
     host: Arc<dyn Host>,
     data: PathBuf,
 ) {
+    let mut unroutable = UnroutableClients::default();
     loop {
         let mut limits = Vec::new();
         // Only the active ATM knows which connections are idle and could be evicted.
@@ -66,6 +68,10 @@ pub(crate) async fn watch_limits(
             .readiness
             .notice("limits", notices.chain(needs_restart(&node)).collect());
         published.send_replace(limits);
+        let notice = unroutable.notice(&node.local.name, &dataplane).await;
+        node.local
+            .readiness
+            .notice("routes", notice.into_iter().collect());
         tokio::time::sleep(INTERVAL).await;
     }
 }

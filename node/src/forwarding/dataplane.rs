@@ -355,6 +355,9 @@ impl Dataplane {
             None => Some(address.into()),
         });
         let own = view.map_or_else(|| self.host.addresses(), |view| view.own.clone());
+        // An ARP request for one of this host's own addresses would be an announcement.
+        let routers = view.into_iter().flat_map(|view| view.routes.routers());
+        let next_hop = next_hop.with_routers(routers.filter(|hop| !own.contains(&hop.address)));
         let next = next_hop.clone();
         let mut table = ForwardingTable::compile(&last.state, last.index, next, |address| {
             self.is_ours(&own, address)

@@ -3,3 +3,4 @@
 mod batcher;
 pub(crate) mod dataplane;
 pub(crate) mod replicator;
+pub(crate) mod unroutable;

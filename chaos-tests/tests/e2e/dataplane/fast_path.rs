@@ -83,7 +83,7 @@ fn the_map_follows_the_limit_and_a_lost_entry_counts_as_just_used() {
     for (now, max) in [(1, 4), (2, 200), (3, 2)] {
         kernel.resize(max, || now).unwrap();
         assert_eq!(kernel.last_use(&[0; 40]), Some(now));
-        let stored = (0..=u8::MAX).filter(|key| kernel.set_entry(&[*key; 40], Some(&[0; 96])));
+        let stored = (0..=u8::MAX).filter(|key| kernel.set_entry(&[*key; 40], Some(&[0; 88])));
         assert_eq!(stored.count(), max as usize);
     }
     assert!(kernel.resize(u32::MAX, || 4).is_err());

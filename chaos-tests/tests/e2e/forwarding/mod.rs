@@ -10,5 +10,6 @@ mod ipvs;
 mod methods;
 mod path_mtu;
 mod pnet;
+mod replies;
 mod stale_neighbours;
 mod two_networks;

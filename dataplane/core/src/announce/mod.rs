@@ -161,6 +161,9 @@ impl Announcer {
                     cx.ifaces
                         .record_reply(sender.into(), by(arp.sender_mac), link.destination);
                 }
+                if link.destination == cx.ifaces.mac(iface) {
+                    add_client(cx, sender.into(), by(arp.sender_mac), now);
+                }
                 if let Some(beacon) = Beacon::parse(packet) {
                     self.beacon(cx, iface, &arp, &beacon, now, out);
                 }
@@ -179,6 +182,7 @@ impl Announcer {
             self.watch_claim(cx, target.into(), by(arp.sender_mac), now);
         }
         self.learn(cx, sender.into(), by(arp.sender_mac), now);
+        add_client(cx, sender.into(), by(arp.sender_mac), now);
         if arp.operation == Operation::Reply || !is_to_us(cx.ifaces, iface, link) {
             return Ok(Verdict::Host);
         }
@@ -276,6 +280,10 @@ impl Announcer {
             let probe = &mut cx.ifaces.get_mut(iface).probe;
             probe.record_requester(speaker.into());
         }
+        if concerns_vip || link.destination == cx.ifaces.mac(iface) {
+            let mac = neighbour.link.unwrap_or(link.source);
+            add_client(cx, speaker.into(), L2Peer { mac, iface }, now);
+        }
         if asks && neighbour.source.is_unspecified() && concerns_vip {
             // Duplicate address detection: another host wants to take the VIP (RFC 4862 §5.4.2).
             let mac = link.source;
@@ -367,6 +375,15 @@ impl Announcer {
         if !self.conflicts.record_claim(vip, mac, claimant, now) {
             cx.counters.count_event(Event::ConflictIgnored);
         }
+    }
+}
+
+/// Creates an entry for a host that asks for a VIP or addresses this ATM, because it will probably
+/// need a reply soon (RFC 826, RFC 4861 §7.2.3).
+fn add_client(cx: &mut Context<'_>, address: IpAddr, L2Peer { mac, iface }: L2Peer, now: Instant) {
+    if cx.table.is_on_link(address, iface) {
+        let neighbours = &mut cx.ifaces.get_mut(iface).neighbours;
+        neighbours.add_client(address, mac, now);
     }
 }
 

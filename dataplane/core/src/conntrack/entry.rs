@@ -13,7 +13,6 @@ use super::sequence::Trust;
 use super::wheel::ExpiryQueue;
 use crate::conntrack::packed::Packed;
 use crate::fast_path::EntryOwner;
-use crate::neighbour::ifaces::L2Peer;
 
 /// How long a connection's first packets may wait for its sync record. After 1 s the client
 /// retransmits its SYN (RFC 6298 §2.1), which starts a new attempt.
@@ -246,8 +245,9 @@ pub(crate) struct Connection {
     pub(crate) binding: Binding,
     /// The five-tuple of the server's packets, if they pass through the ATM.
     pub(super) reverse_key: Option<Packed>,
-    /// The previous hop of the client's last frame in this epoch. Set only if `reverse_key` is set.
-    pub(super) client_hop: Option<L2Peer>,
+    /// Set once a packet has shown that the client is on this host, which no route tells
+    /// (ADR-0017).
+    pub(super) is_local: bool,
     pub(super) protocol: Protocol,
     pub(super) state: FlowState,
     pub(crate) record: SyncState,
@@ -380,7 +380,7 @@ mod tests {
             flow: Flow::new([192, 0, 2, 1].into(), 1, VirtualServiceId(1), 1),
             binding: ServerId(1).into(),
             reverse_key: None,
-            client_hop: None,
+            is_local: false,
             protocol,
             state,
             record: SyncState::Local,

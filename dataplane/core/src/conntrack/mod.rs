@@ -20,6 +20,7 @@ mod sticky;
 mod wheel;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -30,7 +31,6 @@ use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 
 use crate::hashing::ConfigSet;
-use crate::neighbour::ifaces::L2Peer;
 use crate::{DropReason, FastPath, FlowKey, HashSeed, Limits, Offload};
 use clients::Clients;
 pub(crate) use entry::{Connection, Flow, SegmentKind, SyncState};
@@ -420,11 +420,7 @@ impl Connections {
             self.fast_path.withdraw(id, entry.owner());
         }
         self.by_reverse_key.remove(id, entry);
-        let added = peer.is_none_or(|peer| self.by_reverse_key.add(peer, id, &mut self.entries));
-        if peer.is_none() || !added {
-            self.entries[id as usize].client_hop = None;
-        }
-        added
+        peer.is_none_or(|peer| self.by_reverse_key.add(peer, id, &mut self.entries))
     }
 
     /// Returns up to `len` ids starting at `first`, including those of free entries.
@@ -442,23 +438,29 @@ impl Connections {
             .collect()
     }
 
-    /// Records the next hop towards the client, if the connection has a reverse key.
-    #[inline(always)]
-    pub(crate) fn set_client_hop(&mut self, id: u32, from: L2Peer) {
+    /// Records that a connection's client is on this host.
+    #[cold]
+    pub(crate) fn set_local(&mut self, id: u32) {
         if let Some(entry) = self.entries.get_mut(id as usize)
-            && entry.reverse_key.is_some()
-            && entry.client_hop != Some(from)
+            && !std::mem::replace(&mut entry.is_local, true)
         {
-            entry.client_hop = Some(from);
-            if entry.is_established() {
-                self.fast_path.withdraw(id, entry.owner());
-            }
+            self.fast_path.withdraw(id, entry.owner());
         }
     }
 
-    /// Returns the next hop towards the client, if it was learned in this epoch.
-    pub(crate) fn client_hop(&self, id: u32) -> Option<L2Peer> {
-        self.get(id)?.client_hop.filter(|_| !self.scan.is_stale(id))
+    /// Returns whether a connection's client is known to be on this host.
+    pub(crate) fn is_local(&self, id: u32) -> bool {
+        self.get(id).is_some_and(|entry| entry.is_local)
+    }
+
+    /// Withdraws the flow entries that hold the MAC address of an on-link client.
+    pub(crate) fn withdraw_client(&mut self, client: IpAddr) {
+        let ids: Vec<u32> = self.fast_path.on_link(client).collect();
+        for id in ids {
+            if let Some(owner) = self.get(id).map(Connection::owner) {
+                self.fast_path.remove(id, owner);
+            }
+        }
     }
 
     /// Updates a connection for a packet from its server, which refreshes or resets it.
@@ -597,7 +599,7 @@ impl Connections {
             flow,
             binding,
             reverse_key: None,
-            client_hop: None,
+            is_local: false,
             protocol,
             state: FlowState::Gone,
             record,

@@ -175,7 +175,7 @@ impl Connections {
         if self.scan.is_stale(id) {
             let entry = &mut self.entries[id as usize];
             // Another connection may have taken these ports while this ATM was not active.
-            (entry.client_hop, entry.trust) = (None, Trust::None);
+            entry.trust = Trust::None;
             // The log refuses the batches of earlier epochs (ADR-0002).
             if entry.record == SyncState::CloseRequested {
                 entry.record = SyncState::Committed;

@@ -28,6 +28,11 @@ pub enum Event {
     NeighbourSolicitation,
     /// A next hop stopped replying, and its MAC address was forgotten.
     NeighbourLost,
+    /// An outgoing frame was discarded, because its next hop was not resolved in time or had too
+    /// many frames queued.
+    UnresolvedDiscarded,
+    /// A NAT connection was committed, and this ATM has no route to its client.
+    ClientUnroutable,
     /// A router reported a smaller MTU for the tunnel to a server.
     PathMtuLearned,
     /// A host other than an ATM claimed a VIP, or any host did while this ATM held the lease.
@@ -69,6 +74,8 @@ impl Event {
         Self::UnsolicitedAdvertisement,
         Self::NeighbourSolicitation,
         Self::NeighbourLost,
+        Self::UnresolvedDiscarded,
+        Self::ClientUnroutable,
         Self::PathMtuLearned,
         Self::ForeignClaim,
         Self::RefusalSent,
@@ -95,6 +102,8 @@ impl Event {
             Self::UnsolicitedAdvertisement => "unsolicited-advertisement",
             Self::NeighbourSolicitation => "neighbour-solicitation",
             Self::NeighbourLost => "neighbour-lost",
+            Self::UnresolvedDiscarded => "unresolved-discarded",
+            Self::ClientUnroutable => "client-unroutable",
             Self::PathMtuLearned => "path-mtu-learned",
             Self::ForeignClaim => "foreign-claim",
             Self::RefusalSent => "refusal-sent",

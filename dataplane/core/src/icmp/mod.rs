@@ -158,7 +158,7 @@ impl IcmpResponder {
     ///
     /// The error's source address is the packet's destination, if that is a VIP or a full NAT
     /// address. Otherwise it is the servers' gateway address, as for a router (RFC 1812 §4.3.2.4).
-    /// Returns `false` if there is no gateway, or if the next hop to the sender is unresolved.
+    /// Returns `false` if there is no gateway, or if the sender is unreachable.
     fn send_error<B: Deref<Target = [u8]>, S: Sink>(
         &mut self,
         routing: &mut Routing,

@@ -186,7 +186,7 @@ impl AtmNeighbours {
         counters: &mut Counters,
     ) {
         self.neighbours
-            .solicit(iface, interface, now, out, counters);
+            .solicit(iface, interface, |_| false, now, out, counters);
     }
 
     fn position(&self, address: IpAddr) -> Option<usize> {

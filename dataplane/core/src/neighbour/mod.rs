@@ -1,8 +1,10 @@
 //! Resolves the MAC addresses of next hops with ARP (RFC 826) and neighbour discovery (RFC 4861).
 //! Backups resolve them too, so that they can forward immediately after a failover.
 //!
-//! Every next hop towards a server has an entry. Next hops towards clients, which NAT replies need,
-//! are resolved on demand, up to [`ON_DEMAND_MAX`].
+//! Every router, and every next hop towards a server, has a permanent entry. Clients on the link
+//! are resolved on demand, and their entries expire (ADR-0011).
+//!
+//! Invariant: only ARP and neighbour discovery supply MAC addresses. No IP packet does.
 
 pub(crate) mod atms;
 pub(crate) mod ifaces;
@@ -16,7 +18,7 @@ use model::Instant;
 
 use crate::counters::{Counters, Event};
 use crate::hashing::ConfigMap;
-use crate::{IfaceId, Interface, MacAddr, Sink, gate};
+use crate::{DropReason, IfaceId, Interface, MacAddr, Sink, gate};
 
 /// The time between requests for an unresolved address. Replies on a LAN take microseconds, but a
 /// server may be rebooting, and one request a second is negligible.
@@ -37,25 +39,52 @@ const TRIES_MAX: u8 = 3;
 const BATCH: usize = 64;
 const BATCH_PAUSE: Duration = Duration::from_millis(10);
 
-/// The maximum number of on-demand entries for routers, and separately for on-link clients. If
-/// there is no room, a client is resolved when a later packet needs it.
-const ON_DEMAND_MAX: usize = 1024;
-/// An on-demand entry is removed after being unused for this long.
-const ON_DEMAND_IDLE: Duration = Duration::from_secs(60);
+/// The maximum number of resolved clients: four times the limit of Linux (`gc_thresh3`). Beyond it,
+/// a new client replaces one that has not been needed lately.
+const CLIENTS_MAX: usize = 4096;
+/// The number of clients among which the one to replace is chosen.
+const VICTIMS: usize = 8;
+/// A client is no longer refreshed after being unused for this long.
+const CLIENT_IDLE: Duration = Duration::from_secs(60);
+/// The maximum number of clients that are being resolved. Packets with forged sources can fill only
+/// this table, and cause at most 2,560 broadcasts a second.
+const PENDING_MAX: usize = 256;
+/// No further frame is queued for an unresolved next hop once this many bytes are. That is room for
+/// TCP's initial window (RFC 6928), and about 4 MiB for all clients.
+const QUEUE_BYTES_MAX: usize = 16 * 1024;
+
+/// The destination of a frame whose next hop is being resolved. [`gate::Resolving`] keeps such a
+/// frame off the wire.
+pub(crate) const UNRESOLVED: MacAddr = MacAddr::ZERO;
 
 /// The neighbour table of one interface. Entry indexes are stable until the next `install`.
 #[derive(Debug, Default)]
 pub(crate) struct Neighbours {
     all: Vec<NeighbourEntry>,
     by_address: ConfigMap<IpAddr, usize>,
-    /// The on-demand entries of routers, then those of on-link clients. Packets with forged sources
-    /// can fill only the second table, and the first is served before it.
-    on_demand: [BTreeMap<IpAddr, (NeighbourEntry, Instant)>; 2],
+    /// The resolved clients, each with the time until which it is worth refreshing.
+    clients: BTreeMap<IpAddr, (NeighbourEntry, Instant)>,
+    /// The clients that are being resolved.
+    pending: BTreeMap<IpAddr, NeighbourEntry>,
+    changes: Changes,
     /// The earliest `due` of any entry, or the end of the pause after a batch.
     next: Option<Instant>,
 }
 
-#[derive(Clone, Debug)]
+/// The changes of a neighbour table that the forwarder has yet to act on.
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    /// The queued frames whose next hop has replied, with its MAC address filled in.
+    pub(crate) released: Vec<Vec<u8>>,
+    /// The number of frames that were discarded instead.
+    pub(crate) discarded: usize,
+    /// Set if a permanent entry has lost or changed its MAC address.
+    pub(crate) has_moved: bool,
+    /// The clients whose MAC address was forgotten or has changed.
+    pub(crate) moved_clients: Vec<IpAddr>,
+}
+
+#[derive(Debug)]
 struct NeighbourEntry {
     address: IpAddr,
     mac: Option<MacAddr>,
@@ -66,89 +95,169 @@ struct NeighbourEntry {
     unanswered: u8,
     asked: Instant,
     due: Instant,
+    /// The frames that wait for the MAC address (RFC 1122 §2.3.2.2, RFC 4861 §7.2.2).
+    queue: Vec<Vec<u8>>,
+}
+
+impl NeighbourEntry {
+    const fn new(address: IpAddr, now: Instant) -> Self {
+        Self {
+            address,
+            mac: None,
+            claimed: None,
+            unanswered: 0,
+            asked: Instant::BOOT,
+            due: now,
+            queue: Vec::new(),
+        }
+    }
+
+    const fn is_absent(&self) -> bool {
+        self.unanswered >= TRIES_MAX
+    }
+
+    fn learn(&mut self, mac: MacAddr, now: Instant, changes: &mut Changes) {
+        if self.mac.is_some_and(|known| known != mac) {
+            if self.claimed.replace(mac).is_none() {
+                self.unanswered = 0;
+                self.due = now.max(self.asked + RETRY_DOUBTED);
+            }
+            return;
+        }
+        self.mac = Some(mac);
+        self.claimed = None;
+        self.unanswered = 0;
+        self.due = now + REFRESH;
+        for mut frame in std::mem::take(&mut self.queue) {
+            if let Some(destination) = frame.first_chunk_mut() {
+                *destination = mac.0;
+            }
+            changes.released.push(frame);
+        }
+    }
+
+    /// Replaces a MAC address that has stopped replying with the one that claimed the IP address,
+    /// or forgets it. Returns whether it did either.
+    fn give_up(&mut self, now: Instant, counters: &mut Counters) -> bool {
+        if !self.is_absent() || self.mac.is_none() {
+            return false;
+        }
+        self.mac = self.claimed.take();
+        if self.mac.is_some() {
+            self.unanswered = 0;
+            self.due = now + REFRESH;
+        } else {
+            counters.count_event(Event::NeighbourLost);
+        }
+        true
+    }
+
+    fn discard_queue(&mut self, changes: &mut Changes) {
+        changes.discarded += std::mem::take(&mut self.queue).len();
+    }
 }
 
 impl Neighbours {
-    /// Sets the next hops for a new forwarding table. Existing entries are kept, and new ones are
-    /// scheduled for immediate resolution.
+    /// Sets the permanent entries for a new forwarding table. Existing entries are kept, and new
+    /// ones are scheduled for immediate resolution.
     pub(crate) fn install(&mut self, next_hops: impl Iterator<Item = IpAddr>, now: Instant) {
-        let mut old = std::mem::take(self);
-        self.on_demand = std::mem::take(&mut old.on_demand);
+        let old = self.all.drain(..).map(|entry| (entry.address, entry));
+        let mut old: BTreeMap<_, _> = old.collect();
+        self.by_address.clear();
         for address in next_hops {
             self.by_address.entry(address).or_insert_with(|| {
                 let known = old
-                    .by_address
-                    .get(&address)
-                    .and_then(|&at| old.all.get(at))
-                    .cloned();
-                self.all.push(known.unwrap_or(NeighbourEntry {
-                    address,
-                    mac: None,
-                    claimed: None,
-                    unanswered: 0,
-                    asked: Instant::BOOT,
-                    due: now,
-                }));
+                    .remove(&address)
+                    .or_else(|| self.pending.remove(&address))
+                    .or_else(|| self.clients.remove(&address).map(|(entry, _)| entry));
+                self.all
+                    .push(known.unwrap_or(NeighbourEntry::new(address, now)));
                 self.all.len() - 1
             });
+        }
+        for entry in old.values_mut() {
+            entry.discard_queue(&mut self.changes);
         }
         self.next = self.earliest();
     }
 
     /// Returns the MAC address of a next hop towards a client, or starts resolving it and returns
-    /// `None`.
-    pub(crate) fn resolve(
-        &mut self,
-        address: IpAddr,
-        is_router: bool,
-        now: Instant,
-    ) -> Option<MacAddr> {
+    /// [`UNRESOLVED`]. Fails if the next hop does not reply, or if too many are being resolved.
+    pub(crate) fn resolve(&mut self, address: IpAddr, now: Instant) -> Result<MacAddr, DropReason> {
         if let Some(position) = self.position(address) {
-            let mac = self.mac(position);
-            if mac.is_none() {
-                self.solicit_soon(position);
+            if let Some(mac) = self.mac(position) {
+                return Ok(mac);
             }
-            return mac;
-        }
-        if let Some((neighbour, needed)) = self.on_demand_mut(address) {
-            *needed = now;
-            if neighbour.mac.is_none() {
-                neighbour.due = neighbour.due.min(neighbour.asked + RETRY_WANTED);
-                let due = neighbour.due;
-                self.next = Some(self.next.map_or(due, |next| next.min(due)));
-                return None;
+            self.solicit_soon(position);
+            if self.is_absent(address) {
+                return Err(DropReason::NoNeighbour);
             }
-            return neighbour.mac;
+        } else if let Some((entry, needed)) = self.clients.get_mut(&address) {
+            *needed = now + CLIENT_IDLE;
+            return entry.mac.ok_or(DropReason::NoNeighbour);
+        } else if !self.pending.contains_key(&address) {
+            if self.is_flooded() {
+                return Err(DropReason::NoNeighbour);
+            }
+            self.pending
+                .insert(address, NeighbourEntry::new(address, now));
+            self.wake_at(now);
         }
-        let on_demand = &mut self.on_demand[usize::from(!is_router)];
-        if on_demand.len() < ON_DEMAND_MAX {
-            let neighbour = NeighbourEntry {
-                address,
-                mac: None,
-                claimed: None,
-                unanswered: 0,
-                asked: Instant::BOOT,
-                due: now,
-            };
-            on_demand.insert(address, (neighbour, now));
-            self.next = Some(self.next.map_or(now, |next| next.min(now)));
-        }
-        None
+        Ok(UNRESOLVED)
     }
 
-    fn on_demand_mut(&mut self, address: IpAddr) -> Option<&mut (NeighbourEntry, Instant)> {
-        let mut tables = self.on_demand.iter_mut();
-        tables.find_map(|table| table.get_mut(&address))
+    /// Returns whether there is no room to resolve another client.
+    #[inline]
+    pub(crate) fn is_flooded(&self) -> bool {
+        self.pending.len() >= PENDING_MAX
+    }
+
+    /// Returns whether `address` has an entry of any kind.
+    pub(crate) fn has(&self, address: IpAddr) -> bool {
+        self.position(address).is_some()
+            || self.clients.contains_key(&address)
+            || self.pending.contains_key(&address)
+    }
+
+    /// Keeps a frame until the next hop at `address` is resolved. Returns `false` if there is no
+    /// room.
+    pub(crate) fn enqueue(&mut self, address: IpAddr, frame: Vec<u8>) -> bool {
+        let entry = match self.by_address.get(&address) {
+            Some(&at) => self.all.get_mut(at).filter(|entry| entry.mac.is_none()),
+            None => self.pending.get_mut(&address),
+        };
+        match entry {
+            Some(entry) if entry.queue.iter().map(Vec::len).sum::<usize>() < QUEUE_BYTES_MAX => {
+                entry.queue.push(frame);
+                true
+            }
+            Some(_) | None => false,
+        }
+    }
+
+    /// Discards all queued frames.
+    pub(crate) fn discard_queues(&mut self) {
+        for entry in self.all.iter_mut().chain(self.pending.values_mut()) {
+            entry.discard_queue(&mut self.changes);
+        }
+    }
+
+    /// Returns the changes since the last call.
+    pub(crate) fn take_changes(&mut self) -> Changes {
+        std::mem::take(&mut self.changes)
+    }
+
+    fn wake_at(&mut self, due: Instant) {
+        self.next = Some(self.next.map_or(due, |next| next.min(due)));
     }
 
     fn earliest(&self) -> Option<Instant> {
-        let on_demand = self.on_demand.iter().flat_map(BTreeMap::values);
-        let on_demand = on_demand.map(|(neighbour, _)| neighbour.due);
-        let all = self.all.iter().map(|neighbour| neighbour.due);
-        all.chain(on_demand).min()
+        let clients = self.clients.values().map(|(entry, _)| entry);
+        let all = self.all.iter().chain(self.pending.values()).chain(clients);
+        all.map(|entry| entry.due).min()
     }
 
-    /// Returns the index of the entry for `address`, ignoring on-demand entries.
+    /// Returns the index of the permanent entry for `address`.
     pub(crate) fn position(&self, address: IpAddr) -> Option<usize> {
         self.by_address.get(&address).copied()
     }
@@ -158,11 +267,11 @@ impl Neighbours {
         self.all.get(position)?.mac
     }
 
-    /// Returns whether the next hop at `address` has left [`TRIES_MAX`] requests unanswered.
-    /// On-demand entries are ignored.
+    /// Returns whether the next hop at `address` has left [`TRIES_MAX`] requests unanswered. Only
+    /// permanent entries count.
     pub(crate) fn is_absent(&self, address: IpAddr) -> bool {
         let neighbour = self.position(address).and_then(|at| self.all.get(at));
-        neighbour.is_some_and(|neighbour| neighbour.unanswered >= TRIES_MAX)
+        neighbour.is_some_and(NeighbourEntry::is_absent)
     }
 
     /// Schedules an early request for the entry at index `position`, because a packet needs it.
@@ -175,31 +284,50 @@ impl Neighbours {
 
     /// Updates an existing entry from any ARP or neighbour discovery packet.
     pub(crate) fn learn(&mut self, address: IpAddr, mac: MacAddr, now: Instant) {
-        let neighbour = match self.by_address.get(&address) {
+        if self.pending.contains_key(&address) {
+            return self.add_client(address, mac, now);
+        }
+        let entry = match self.by_address.get(&address) {
             Some(&at) => self.all.get_mut(at),
-            None => self.on_demand_mut(address).map(|(neighbour, _)| neighbour),
+            None => self.clients.get_mut(&address).map(|(entry, _)| entry),
         };
-        let Some(neighbour) = neighbour else { return };
-        if neighbour.mac.is_some_and(|known| known != mac) {
-            if neighbour.claimed.replace(mac).is_none() {
-                neighbour.unanswered = 0;
-                neighbour.due = now.max(neighbour.asked + RETRY_DOUBTED);
-                let due = neighbour.due;
-                self.next = Some(self.next.map_or(due, |next| next.min(due)));
-            }
+        if let Some(entry) = entry.filter(|_| mac != UNRESOLVED) {
+            entry.learn(mac, now, &mut self.changes);
+            let due = entry.due;
+            self.wake_at(due);
+        }
+    }
+
+    /// Adds a resolved client, unless `address` has a permanent or a resolved entry.
+    pub(crate) fn add_client(&mut self, address: IpAddr, mac: MacAddr, now: Instant) {
+        if mac == UNRESOLVED
+            || self.position(address).is_some()
+            || self.clients.contains_key(&address)
+        {
             return;
         }
-        neighbour.mac = Some(mac);
-        neighbour.claimed = None;
-        neighbour.unanswered = 0;
-        neighbour.due = now + REFRESH;
+        if self.clients.len() >= CLIENTS_MAX {
+            let following = self.clients.range(address..).chain(&self.clients);
+            let victim = following.take(VICTIMS).min_by_key(|(_, (_, until))| *until);
+            if let Some((&victim, _)) = victim {
+                self.clients.remove(&victim);
+                self.changes.moved_clients.push(victim);
+            }
+        }
+        let (mut entry, needed) = match self.pending.remove(&address) {
+            Some(entry) => (entry, now + CLIENT_IDLE),
+            None => (NeighbourEntry::new(address, now), now),
+        };
+        entry.learn(mac, now, &mut self.changes);
+        self.wake_at(entry.due);
+        self.clients.insert(address, (entry, needed));
     }
 
     /// Refreshes an entry if `mac` is its known address, and otherwise does nothing.
     pub(crate) fn confirm(&mut self, address: IpAddr, mac: MacAddr, now: Instant) {
         let known = match self.position(address) {
             Some(position) => self.mac(position),
-            None => self.on_demand_mut(address).and_then(|(it, _)| it.mac),
+            None => self.clients.get(&address).and_then(|(entry, _)| entry.mac),
         };
         if known == Some(mac) {
             self.learn(address, mac, now);
@@ -211,58 +339,70 @@ impl Neighbours {
         self.next
     }
 
-    /// Sends up to [`BATCH`] requests that are due. Returns whether any entry, other than an
-    /// on-demand one, lost or changed its MAC address.
+    /// Removes the entries that have expired, and sends up to [`BATCH`] requests that are due.
+    /// `is_offloaded` tells whether the kernel forwards to a client, which keeps its entry in use.
     pub(crate) fn solicit<S: Sink>(
         &mut self,
         iface: IfaceId,
         interface: &Interface,
+        is_offloaded: impl Fn(IpAddr) -> bool,
         now: Instant,
         out: &mut S,
         counters: &mut Counters,
-    ) -> bool {
+    ) {
         if self.next.is_none_or(|next| next > now) {
-            return false;
+            return;
         }
-        let mut gave_up = false;
-        for table in &mut self.on_demand {
-            table.retain(|_, (_, needed)| *needed + ON_DEMAND_IDLE > now);
-        }
-        let on_demand = self.on_demand.iter_mut().flat_map(BTreeMap::values_mut);
-        let on_demand = on_demand.map(|(neighbour, _)| neighbour);
-        for neighbour in self
-            .all
-            .iter_mut()
-            .chain(on_demand)
-            .filter(|neighbour| neighbour.due <= now)
-            .take(BATCH)
-        {
-            if neighbour.unanswered >= TRIES_MAX && neighbour.mac.is_some() {
-                gave_up |= self.by_address.contains_key(&neighbour.address);
-                neighbour.mac = neighbour.claimed.take();
-                if neighbour.mac.is_some() {
-                    neighbour.unanswered = 0;
-                    neighbour.due = now + REFRESH;
-                    continue;
-                }
-                counters.count_event(Event::NeighbourLost);
-            }
-            if gate::solicit(iface, interface, neighbour.address, neighbour.mac, out) {
-                counters.count_event(match neighbour.address {
-                    IpAddr::V4(_) => Event::ArpRequest,
-                    IpAddr::V6(_) => Event::NeighbourSolicitation,
-                });
-            }
-            neighbour.unanswered = neighbour.unanswered.saturating_add(1);
-            neighbour.asked = now;
-            neighbour.due = now
-                + match neighbour.claimed {
+        self.expire(is_offloaded, now, counters);
+        let permanent = self.all.iter_mut().map(|entry| (entry, false));
+        let pending = self.pending.values_mut().map(|entry| (entry, true));
+        let clients = self.clients.values_mut().map(|(entry, _)| (entry, false));
+        let entries = permanent.chain(pending).chain(clients);
+        for (entry, is_pending) in entries.filter(|(entry, _)| entry.due <= now).take(BATCH) {
+            gate::solicit(iface, interface, entry.address, entry.mac, out, counters);
+            entry.unanswered = entry.unanswered.saturating_add(1);
+            entry.asked = now;
+            entry.due = now
+                + match entry.claimed {
                     Some(_) => RETRY_DOUBTED,
+                    None if is_pending || !entry.queue.is_empty() => RETRY_WANTED,
                     None => RETRY,
                 };
         }
         let due = self.earliest();
         self.next = due.map(|due| due.max(now + BATCH_PAUSE));
-        gave_up
+    }
+
+    /// Gives up the entries that have not replied in time, and removes the unused clients.
+    fn expire(
+        &mut self,
+        is_offloaded: impl Fn(IpAddr) -> bool,
+        now: Instant,
+        counters: &mut Counters,
+    ) {
+        let changes = &mut self.changes;
+        let has_failed = |entry: &NeighbourEntry| entry.due <= now && entry.is_absent();
+        for entry in self.all.iter_mut().filter(|entry| has_failed(entry)) {
+            entry.discard_queue(changes);
+            changes.has_moved |= entry.give_up(now, counters);
+        }
+        self.pending.retain(|_, entry| {
+            if has_failed(entry) {
+                entry.discard_queue(changes);
+            }
+            !has_failed(entry)
+        });
+        self.clients.retain(|&address, (entry, needed)| {
+            if entry.due > now {
+                return true;
+            }
+            if is_offloaded(address) {
+                *needed = now + CLIENT_IDLE;
+            }
+            if entry.give_up(now, counters) {
+                changes.moved_clients.push(address);
+            }
+            entry.mac.is_some() && *needed > now
+        });
     }
 }

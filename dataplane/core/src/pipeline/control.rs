@@ -7,7 +7,7 @@ use model::connections::{ConnectionChange, ConnectionKey};
 
 use super::Forwarder;
 use crate::conntrack::{Flow, SyncState};
-use crate::gate::LeaseChange;
+use crate::gate::{LeaseChange, Resolving};
 use crate::{
     Conflict, DropReason, Event, ForwardingTable, Hop, IfaceId, Lease, MacAddr, OtherAtms, Rank,
     Rival, Silence, Sink,
@@ -92,6 +92,7 @@ impl Forwarder {
         match self.gate.set(lease) {
             LeaseChange::None => {}
             LeaseChange::Gone => {
+                self.discard_unresolved(now, out);
                 self.fast_path().invalidate_all();
                 self.flows
                     .drop_held(&mut self.counters, DropReason::NotActive);
@@ -99,6 +100,7 @@ impl Forwarder {
                 self.routing.table.forget_outliers();
             }
             LeaseChange::NewEpoch => {
+                self.discard_unresolved(now, out);
                 self.fast_path().invalidate_all();
                 self.flows
                     .drop_held(&mut self.counters, DropReason::LeaseExpired);
@@ -126,6 +128,12 @@ impl Forwarder {
     /// Applies committed sync records in log order, on the active ATM and on backups alike. If the
     /// lease is held, it also sends the packets that were waiting for these records.
     pub fn commit(&mut self, changes: &[ConnectionChange], now: Instant, out: &mut impl Sink) {
+        let mut out = Resolving::new(out);
+        self.apply_records(changes, now, &mut out);
+        self.queue_unresolved(out.unresolved);
+    }
+
+    fn apply_records(&mut self, changes: &[ConnectionChange], now: Instant, out: &mut impl Sink) {
         for change in changes {
             let key = match change {
                 ConnectionChange::Open(key, _) | ConnectionChange::Close(key) => key,
@@ -137,6 +145,11 @@ impl Forwarder {
             };
             let flow = Flow::from_key(key);
             let known = self.flows.connections.find_current(flow);
+            if let ConnectionChange::Open(_, binding) = *change
+                && self.routing.lacks_route_back(flow, binding)
+            {
+                self.counters.count_event(Event::ClientUnroutable);
+            }
             match (*change, known) {
                 (ConnectionChange::Open(_, binding), Some(id)) => {
                     self.flows.drop_if_rebound(
@@ -239,12 +252,14 @@ impl Forwarder {
         if self.routing.may_solicit() {
             for (iface, nic) in self.routing.ifaces.iter_mut() {
                 let (interface, counters) = (&nic.interface, &mut self.counters);
-                if nic.neighbours.solicit(iface, interface, now, out, counters) {
-                    self.flows.connections.fast_path.invalidate_all();
-                }
+                let fast_path = &self.flows.connections.fast_path;
+                let is_offloaded = |client| fast_path.on_link(client).next().is_some();
+                nic.neighbours
+                    .solicit(iface, interface, is_offloaded, now, out, counters);
                 nic.atms.solicit(iface, interface, now, out, counters);
             }
         }
+        self.apply_neighbour_changes(now, out);
         if self.routing.path_mtus.expire(now) {
             self.fast_path().invalidate_all();
         }
@@ -297,12 +312,7 @@ impl Forwarder {
         }
         let next_hops = next_hops.map(|hop| hop.address);
         for (address, mac) in nic.probe.begin_round(nic.atms.addresses(), next_hops) {
-            if crate::gate::solicit(iface, &nic.interface, address, mac, out) {
-                self.counters.count_event(match address {
-                    IpAddr::V4(_) => Event::ArpRequest,
-                    IpAddr::V6(_) => Event::NeighbourSolicitation,
-                });
-            }
+            crate::gate::solicit(iface, &nic.interface, address, mac, out, &mut self.counters);
         }
         nic.probe.silence(iface)
     }

@@ -11,10 +11,8 @@ use super::FlowLabels;
 use super::fragments::FragmentTarget;
 use crate::conntrack::{Connections, Expiry, Flow, SyncState};
 use crate::fragments::{Bounds, Fragments};
-use crate::frame::FrameInfo;
 use crate::gate::{Gate, TxPermit};
 use crate::nat;
-use crate::routing::{Path, Routing};
 use crate::table::services::ServiceTable;
 use crate::transport::Segment;
 use crate::{Counters, DropReason, Event, HashSeed, Limits, Sink};
@@ -55,22 +53,6 @@ impl FlowTracker {
         let services = table.former_services(vip.0, protocol, vip.1);
         let mut flows = services.map(|service| Flow::new(client.0, client.1, service, vip.1));
         flows.find(is_known).map_or(now, Ok)
-    }
-
-    /// Records the next hop towards the client, if the server's replies pass through this ATM.
-    #[inline(always)]
-    pub(super) fn learn_client_hop(
-        &mut self,
-        routing: &Routing,
-        id: u32,
-        path: &Path,
-        frame: FrameInfo,
-    ) {
-        if (path.translation.is_some() || routing.table.has_snat_servers())
-            && routing.came_directly(frame)
-        {
-            self.connections.set_client_hop(id, frame.sender());
-        }
     }
 
     /// Updates a connection for a packet from the side that did not open it. An RST from there

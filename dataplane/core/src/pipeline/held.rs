@@ -75,7 +75,7 @@ impl FlowTracker {
     ) -> Result<Path, DropReason> {
         let binding = self.connections.binding(id)?;
         if routing.table.is_outbound(flow) {
-            routing.reverse_path(flow, binding, self.connections.client_hop(id), now)
+            routing.reverse_path(flow, binding, false, now)
         } else {
             routing.path(flow, binding)
         }

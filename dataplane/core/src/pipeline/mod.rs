@@ -16,6 +16,7 @@ mod flows;
 mod fragments;
 mod handshakes;
 mod held;
+mod neighbours;
 mod offload;
 mod outbound;
 mod relay;
@@ -44,7 +45,7 @@ use crate::announce::{Announcer, Context};
 use crate::conntrack::{Flow, Load, Progress};
 use crate::fragments::part::FragmentInfo;
 use crate::frame::{FrameInfo, is_stale};
-use crate::gate::{Gate, TxPermit};
+use crate::gate::{Gate, Resolving, TxPermit};
 use crate::icmp::IcmpResponder;
 use crate::nat::NatState;
 use crate::neighbour::ifaces::Nic;
@@ -123,7 +124,11 @@ impl Forwarder {
         out: &mut impl Sink,
     ) -> Verdict {
         self.labels = FlowLabels::default();
-        let verdict = self.classify(iface, frame, waited, now, out);
+        let mut out = Resolving::new(out);
+        let verdict = self.classify(iface, frame, waited, now, &mut out);
+        if !out.unresolved.is_empty() {
+            self.queue_unresolved(out.unresolved);
+        }
         self.counters.count(verdict, self.labels);
         verdict
     }
@@ -214,7 +219,9 @@ impl Forwarder {
                     gate: &self.gate,
                     counters: &mut self.counters,
                 };
-                return self.announcer.receive(&mut cx, frame, packet, now, out);
+                let verdict = self.announcer.receive(&mut cx, frame, packet, now, out);
+                self.apply_neighbour_changes(now, out);
+                return verdict;
             }
             _ => return Verdict::Host,
         };
@@ -241,6 +248,12 @@ impl Forwarder {
                 self.fast_path().invalidate_all();
             }
             return Verdict::Host;
+        }
+        if self.routing.ifaces.get(iface).neighbours.is_flooded()
+            && let Some(source) = source
+        {
+            self.routing
+                .solicit_sender(&mut self.counters, source, frame, now, out);
         }
         let decided = match self.gate.permit(now, out) {
             Ok(mut permit) => self.handle_vip_packet(frame, packet, now, &mut permit),

@@ -7,6 +7,7 @@ use dataplane_wire::ip::Ip;
 use super::Forwarder;
 use crate::fast_path::{Direction, FlowSpec};
 use crate::frame::FrameInfo;
+use crate::neighbour::UNRESOLVED;
 use crate::routing::Path;
 use crate::transport::Segment;
 use crate::{FastPath, FiveTuple, Gso};
@@ -48,18 +49,17 @@ impl Forwarder {
             .table
             .find_service(service.vip, service.protocol, flow.vip_port());
         let owner = owner.and_then(|at| self.routing.table.service(at)).ok()?;
-        // Do not offload flows that use the routing table, because their next hop is refreshed only
-        // while user space forwards to it.
-        let client_hop = self.flows.connections.client_hop(id);
-        let follows_routes =
-            service.outbound || (direction == Direction::ToClient && client_hop.is_none());
-        let is_own = self.routing.ifaces.is_own_mac(path.egress.next_hop?)
+        let next_hop = path.egress.next_hop.filter(|mac| *mac != UNRESOLVED)?;
+        let is_own = self.routing.ifaces.is_own_mac(next_hop)
             || self.routing.ifaces.is_own_mac(frame.link.source);
-        let may_learn = path.translation.is_some() || self.routing.table.has_snat_servers();
-        let was_relayed = may_learn && !self.routing.came_directly(frame);
-        if owner.id != service.id || follows_routes || is_own || was_relayed {
+        if owner.id != service.id || service.outbound || is_own {
             return None;
         }
+        let is_on_link = direction == Direction::ToClient
+            && self
+                .routing
+                .table
+                .is_on_link(flow.client(), path.egress.iface);
         let segment = Segment::parse(packet).ok()?;
         let flow_spec = FlowSpec {
             epoch: self.gate.lease()?.epoch,
@@ -71,9 +71,7 @@ impl Forwarder {
             },
             iface: frame.iface,
             ours: frame.link.destination,
-            sender: client_hop
-                .filter(|_| direction == Direction::ToServer)
-                .map(|back| back.mac),
+            is_on_link,
             no_offload: packet.is_fragment() || matches!(frame.offload.gso, Gso::Udp { .. }),
             egress: path.egress,
             translation: path.translation,

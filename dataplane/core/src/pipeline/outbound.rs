@@ -79,7 +79,7 @@ impl Forwarder {
         // resolving the next hop.
         if let Ok(egress) = self
             .routing
-            .egress_to_client(packet.destination(), None, now)
+            .egress_to_client(packet.destination(), false, now)
             && let Err(PlanError::TooBig) = rewrite::plan(packet, frame.offload, &egress)
         {
             return self.icmp.send_too_big(
@@ -145,9 +145,6 @@ impl Forwarder {
             .ok_or(DropReason::NoConnection)?;
         let binding = entry.binding;
         self.flows.touch_reverse(id, segment, now);
-        if self.routing.came_directly(frame) {
-            self.flows.connections.set_client_hop(id, frame.sender());
-        }
         if packet.ttl() <= 1 {
             return self
                 .icmp

@@ -212,8 +212,8 @@ impl Forwarder {
             Some(segment) => self.flows.touch_reverse(id, &segment, now),
             None => {}
         }
-        let client_hop = self.flows.connections.client_hop(id);
-        let path = self.routing.reverse_path(flow, binding, client_hop, now)?;
+        let is_local = self.flows.connections.is_local(id);
+        let path = self.routing.reverse_path(flow, binding, is_local, now)?;
         let piece = if segment.is_some() {
             Piece::WithHeader
         } else {
@@ -256,10 +256,10 @@ impl Forwarder {
         let (flow, mut permit) = self.permit_for(id, frame, now, out)?;
         let binding = self.flows.connections.binding(id)?;
         let reply = nat::reverse_translation(&self.routing.table, flow, binding)?;
-        let client_hop = self.flows.connections.client_hop(id);
+        let is_local = self.flows.connections.is_local(id);
         let egress = self
             .routing
-            .egress_to_client(flow.client(), client_hop, now)?;
+            .egress_to_client(flow.client(), is_local, now)?;
         // Rewrite the source too, because the router that sent the error may have a private
         // address.
         let translation = Some((reply, reply.reversed()));

@@ -116,7 +116,9 @@ impl Forwarder {
         }
         let path = self.path_to_server(flow, binding);
         let path = path.as_ref().map_err(|reason| *reason)?;
-        self.flows.learn_client_hop(&self.routing, id, path, frame);
+        if frame.is_local() {
+            self.flows.connections.set_local(id);
+        }
         if path.translation.is_some() && packet.ttl() <= 1 {
             return self
                 .icmp
@@ -390,7 +392,9 @@ impl Forwarder {
                 .set_initial_sequence(id, first.sequence);
         }
         self.flows.link(&self.routing.table, &mut self.counters, id);
-        self.flows.learn_client_hop(&self.routing, id, &path, frame);
+        if frame.is_local() {
+            self.flows.connections.set_local(id);
+        }
         let sticky = &mut self.flows.connections.sticky;
         sticky.set(flow, server, false, true, now);
         if hold {

@@ -2,7 +2,7 @@
 
 mod path_mtus;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use conf::ForwardingMethod;
@@ -15,19 +15,23 @@ use model::ids::ServerId;
 
 use crate::conntrack::Flow;
 use crate::frame::FrameInfo;
-use crate::limiter::Limiter;
+use crate::gate;
+use crate::limiter::{Limiter, SenderLimiter};
 use crate::nat;
 use crate::nat::translate::Translation;
 use crate::neighbour::ifaces::{Ifaces, L2Hop, L2Peer};
 use crate::rewrite::{Egress, Tunnel};
 use crate::table::services::{CompiledServer, ServiceTable};
-use crate::{Counters, DropReason, Event, ForwardingTable, Hop, IfaceId, Interface};
+use crate::{Counters, DropReason, Event, ForwardingTable, Hop, IfaceId, Interface, Sink};
 use path_mtus::PathMtus;
 
 /// Limits how often a smaller path MTU invalidates the fast path, because ICMP errors are easy to
 /// forge.
 const NARROWING_INTERVAL: Duration = Duration::from_secs(10);
 const NARROWING_BURST: u32 = 8;
+/// During a flood, each MAC address gets at most 10 requests a second for the sources that it uses.
+const SOLICIT_INTERVAL: Duration = Duration::from_millis(100);
+const SOLICIT_BURST: u32 = 10;
 
 /// The egress route of a flow, and its NAT rewrite if it has one.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +49,7 @@ pub(crate) struct Routing {
     /// Set while flow entries in the kernel may have a larger MTU than their path.
     has_stale_mtu: bool,
     narrowing_limit: Limiter,
+    solicit_limit: SenderLimiter,
 }
 
 impl Routing {
@@ -55,6 +60,7 @@ impl Routing {
             path_mtus: PathMtus::default(),
             has_stale_mtu: false,
             narrowing_limit: Limiter::new(NARROWING_INTERVAL, NARROWING_BURST),
+            solicit_limit: SenderLimiter::new(SOLICIT_INTERVAL, SOLICIT_BURST),
         }
     }
 
@@ -153,48 +159,34 @@ impl Routing {
     }
 
     /// Returns the path from a server behind NAT to its client, or to the remote host of an
-    /// outbound connection.
+    /// outbound connection. `is_local` is set if the client is on this host.
     pub(crate) fn reverse_path(
         &mut self,
         flow: Flow,
         binding: Binding,
-        client_hop: Option<L2Peer>,
+        is_local: bool,
         now: Instant,
     ) -> Result<Path, DropReason> {
         let translation = nat::reverse_translation(&self.table, flow, binding)?;
-
-        // Prefer the routing table for outbound connections: routes may change while the remote
-        // host is idle.
-        let by_routes = match client_hop {
-            Some(_) if self.table.is_outbound(flow) => {
-                self.egress_to_client(flow.client(), None, now)
-            }
-            _ => Err(DropReason::NoNeighbour),
-        };
-        let egress =
-            by_routes.or_else(|_| self.egress_to_client(flow.client(), client_hop, now))?;
         Ok(Path {
-            egress,
+            egress: self.egress_to_client(flow.client(), is_local, now)?,
             translation: Some(translation),
         })
     }
 
-    /// Returns the egress towards a client. Uses `client_hop` if it is known, and otherwise looks
-    /// the client up in the kernel's routing table.
+    /// Returns the egress towards a client. Its next hop may be
+    /// [`UNRESOLVED`](crate::neighbour::UNRESOLVED).
     pub(crate) fn egress_to_client(
         &mut self,
         client: IpAddr,
-        client_hop: Option<L2Peer>,
+        is_local: bool,
         now: Instant,
     ) -> Result<Egress, DropReason> {
-        let l2_peer = match client_hop {
-            Some(l2_peer) => Some(l2_peer),
-            None => match self.ifaces.find_by_address(client) {
-                Some(iface) => Some(self.ifaces.ours(iface)),
-                None => self.next_l2_peer(client, now),
-            },
+        let L2Peer { mac, iface } = if is_local {
+            self.ifaces.ours(IfaceId::FIRST)
+        } else {
+            self.resolve(client, self.table.next_hop.lookup(client), now)?
         };
-        let L2Peer { mac, iface } = l2_peer.ok_or(DropReason::NoNeighbour)?;
         let interface = &self.ifaces.get(iface).interface;
         Ok(Egress {
             iface,
@@ -206,33 +198,91 @@ impl Routing {
         })
     }
 
-    /// Looks up the next hop for an address in the kernel's routing table. Returns `None` if there
-    /// is no route, or while the next hop is being resolved.
-    fn next_l2_peer(&mut self, to: IpAddr, now: Instant) -> Option<L2Peer> {
-        let Hop { iface, address } = self.table.next_hop.lookup(to)?;
-        let neighbours = &mut self.ifaces.get_mut(iface).neighbours;
-        let mac = neighbours.resolve(address, address != to, now)?;
-        Some(L2Peer { mac, iface })
+    /// Returns the destination of frames for the address `to`, whose next hop is `hop`.
+    fn resolve(
+        &mut self,
+        to: IpAddr,
+        hop: Option<Hop>,
+        now: Instant,
+    ) -> Result<L2Peer, DropReason> {
+        if let Some(iface) = self.ifaces.find_by_address(to) {
+            return Ok(self.ifaces.ours(iface));
+        }
+        let Hop { iface, address } = hop.ok_or(DropReason::NoRoute)?;
+        let mac = self
+            .ifaces
+            .get_mut(iface)
+            .neighbours
+            .resolve(address, now)?;
+        Ok(L2Peer { mac, iface })
     }
 
-    /// Returns the next hop for a reply to `sender`. This is the frame's source, unless an ATM
-    /// relayed the frame, in which case the routing table is used. Returns `None` if the hop is
-    /// unresolved.
+    /// Returns the next hop towards an address. A link-local address is reached on `zone`, because
+    /// every interface has a route to it (RFC 4007 §6).
+    pub(crate) fn hop_to(&self, address: IpAddr, zone: IfaceId) -> Option<Hop> {
+        match address {
+            IpAddr::V6(v6) if v6.is_unicast_link_local() => Some(Hop {
+                iface: zone,
+                address,
+            }),
+            IpAddr::V4(_) | IpAddr::V6(_) => self.table.next_hop.lookup(address),
+        }
+    }
+
+    /// Returns the next hop for the ATM's own reply to a packet from `sender`, or `None` if it is
+    /// unreachable.
+    ///
+    /// Without a route, the reply goes back the way that the packet came. That needs no state, and
+    /// an ATM with only DSR servers would otherwise need a route just for path MTU discovery.
     pub(crate) fn reply_hop(
         &mut self,
         sender: IpAddr,
         frame: FrameInfo,
         now: Instant,
     ) -> Option<L2Hop> {
-        if self.came_directly(frame) {
-            return Some(self.ifaces.hop(frame.sender()));
+        // A DSR server sends from the VIP, which no route leads back to.
+        let hop = self.hop_to(sender, frame.iface);
+        let hop = hop.filter(|_| !self.table.is_vip(sender));
+        let peer = if frame.is_local() || (hop.is_none() && self.came_directly(frame)) {
+            frame.sender()
+        } else {
+            self.resolve(sender, hop, now).ok()?
+        };
+        Some(self.ifaces.hop(peer))
+    }
+
+    /// Returns whether a connection's replies pass through this ATM, which has no route for them.
+    pub(crate) fn lacks_route_back(&self, flow: Flow, binding: Binding) -> bool {
+        let server = self.table.server(binding.server);
+        server.is_ok_and(|server| server.method == ForwardingMethod::Nat || server.uses_snat)
+            && self.table.next_hop.lookup(flow.client()).is_none()
+            && !self.is_atm_address(flow.client())
+    }
+
+    /// Asks a frame's sender, by unicast, whether it has the on-link address `source`. This needs
+    /// no entry, so it finds real clients while forged sources fill the table of unresolved ones.
+    #[cold]
+    pub(crate) fn solicit_sender<S: Sink>(
+        &mut self,
+        counters: &mut Counters,
+        source: IpAddr,
+        frame: FrameInfo,
+        now: Instant,
+        out: &mut S,
+    ) {
+        let L2Peer { mac, iface } = frame.sender();
+        let nic = self.ifaces.get(iface);
+        let [a, b, c, d, e, f] = mac.0;
+        let sender = Ipv6Addr::from_bits(u64::from_be_bytes([0, 0, a, b, c, d, e, f]).into());
+        if self.table.is_on_link(source, iface)
+            && !nic.neighbours.has(source)
+            && !frame.is_local()
+            && !mac.is_group()
+            && self.may_solicit()
+            && self.solicit_limit.take(sender.into(), now)
+        {
+            gate::solicit(iface, &nic.interface, source, Some(mac), out, counters);
         }
-        let egress = self.egress_to_client(sender, None, now).ok()?;
-        Some(L2Hop {
-            iface: egress.iface,
-            ours: egress.source,
-            to: egress.next_hop?,
-        })
     }
 
     /// Returns whether a frame came directly from a host or router, rather than through another

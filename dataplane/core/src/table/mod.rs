@@ -95,7 +95,7 @@ pub struct ForwardingTable {
     pub atms: Vec<IpAddr>,
     /// The servers that may use SNAT, and those that still have outbound connections.
     pub snat_servers: Vec<ServerId>,
-    /// The routing table, for packets from NAT servers to clients.
+    /// The routing table, for everything that the ATM sends to clients.
     pub next_hop: NextHop,
     /// The rules that keep a client on one server.
     pub sticky: StickyRules,
@@ -117,17 +117,37 @@ pub struct ForwardingTable {
 
 /// A routing table, as a function from a destination to its next hop.
 #[derive(Clone)]
-pub struct NextHop(Arc<dyn Fn(IpAddr) -> Option<Hop> + Send + Sync>);
+pub struct NextHop {
+    rule: Arc<dyn Fn(IpAddr) -> Option<Hop> + Send + Sync>,
+    routers: Arc<[Hop]>,
+}
 
 impl NextHop {
     /// Wraps a lookup function, which must be fast and must always give the same result.
     pub fn new(rule: impl Fn(IpAddr) -> Option<Hop> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(rule))
+        Self {
+            rule: Arc::new(rule),
+            routers: Arc::default(),
+        }
+    }
+
+    /// Lists all routers that the function can return. Every ATM keeps them resolved, and the fast
+    /// path relies on that.
+    #[must_use]
+    pub fn with_routers(self, routers: impl IntoIterator<Item = Hop>) -> Self {
+        Self {
+            routers: routers.into_iter().collect(),
+            ..self
+        }
+    }
+
+    pub(crate) fn routers(&self) -> &[Hop] {
+        &self.routers
     }
 
     /// Returns the next hop towards an address, or `None` if there is no route.
     pub fn lookup(&self, address: IpAddr) -> Option<Hop> {
-        (self.0)(address)
+        (self.rule)(address)
     }
 }
 

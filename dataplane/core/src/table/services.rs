@@ -109,6 +109,7 @@ impl ServiceTable {
     ) -> Self {
         for (iface, nic) in ifaces.iter_mut() {
             let next_hops = table.servers.iter().filter_map(|server| server.next_hop);
+            let next_hops = next_hops.chain(table.next_hop.routers().iter().copied());
             let here = next_hops.filter(|next_hop| next_hop.iface == iface);
             nic.neighbours.install(here.map(|hop| hop.address), now);
         }
@@ -295,6 +296,14 @@ impl ServiceTable {
             }
         };
         never || self.is_vip(source)
+    }
+
+    /// Returns whether a client with this address would be reached on `iface` without a router.
+    pub(crate) fn is_on_link(&self, address: IpAddr, iface: IfaceId) -> bool {
+        let is_link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
+        let hop = self.next_hop.lookup(address);
+        let is_direct = hop.is_some_and(|hop| hop.iface == iface && hop.address == address);
+        (is_link_local || is_direct) && !self.is_martian(address)
     }
 
     /// Returns whether a server opened this connection to the outside.

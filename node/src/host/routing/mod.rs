@@ -1,7 +1,7 @@
-//! Monitors the kernel's routes to the servers and this host's addresses.
+//! Monitors the kernel's routes and this host's addresses.
 //!
-//! The dataplane resolves neighbours itself, but takes each server's interface and gateway from the
-//! kernel. `dataplane::network` reads that state, and this module decides when to read it again.
+//! The dataplane resolves neighbours itself, but takes each destination's interface and router from
+//! the kernel. `dataplane::network` reads that state, and this module decides when to do so.
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -244,6 +244,7 @@ fn next_hops_are_resolved_at_once_also_on_a_backup() {
     let mut rig = Rig {
         oracle: KernelOracle::default(),
         forwarder: Forwarder::new(interface(), limits, &SEED),
+        has_proxy_arp: true,
         out: Capture::default(),
         now: at(0),
     };

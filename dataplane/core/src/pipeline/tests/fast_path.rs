@@ -10,7 +10,7 @@ use crate::testing::{FIN, Packet6, RST};
 
 impl Rig {
     /// Returns whether both tc and XDP forward this frame.
-    fn is_offloaded(&mut self, frame: &[u8]) -> bool {
+    pub(super) fn is_offloaded(&mut self, frame: &[u8]) -> bool {
         let sent = self
             .oracle
             .run(&mut self.forwarder, IfaceId::FIRST, frame, self.now);
@@ -104,16 +104,15 @@ proptest! {
 #[test]
 fn any_change_of_path_withdraws_the_flow_entry() {
     type Change = fn(&mut Rig);
-    fn send(rig: &mut Rig, flags: u8, router: MacAddr) {
+    fn send(rig: &mut Rig, flags: u8) {
         assert_eq!(
-            rig.raw(&tcp(1, NAT, flags, b"").frame(router, ATM)),
+            rig.raw(&tcp(1, NAT, flags, b"").frame(ROUTER, ATM)),
             Verdict::Transmit
         );
     }
-    let changes: [(&str, Change); 10] = [
-        ("FIN", |rig| send(rig, FIN | ACK, ROUTER)),
-        ("RST", |rig| send(rig, RST, ROUTER)),
-        ("another router", |rig| send(rig, ACK, MacAddr([2; 6]))),
+    let changes: [(&str, Change); 9] = [
+        ("FIN", |rig| send(rig, FIN | ACK)),
+        ("RST", |rig| send(rig, RST)),
         ("a table", |rig| {
             rig.forwarder.install(nat::nat_table(), rig.now)
         }),

@@ -1,7 +1,6 @@
 //! Tests that a flood does not use up what other clients need.
 
 use super::*;
-use crate::{Hop, OtherAtms};
 
 const CLOSED: u16 = 9;
 
@@ -48,40 +47,4 @@ fn a_client_can_trace_the_route_during_a_flood() {
         }
         assert_eq!(rig.packet(&probe(CLIENT)), Verdict::TimeExceeded);
     }
-}
-
-/// The reply to a relayed packet follows the routing table, so its next hop must be resolved.
-#[test]
-fn forged_neighbours_do_not_keep_a_router_from_being_resolved() {
-    const NEXT_HOP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
-    let mut rig = Rig::active();
-    let next_hop = NextHop::new(|to| {
-        let address = if to == CLIENT { NEXT_HOP.into() } else { to };
-        Some(Hop::from(address))
-    });
-    let routed = ForwardingTable {
-        next_hop,
-        ..table()
-    };
-    rig.forwarder.install(routed, rig.now);
-    let other = Ipv4Addr::new(10, 1, 0, 11);
-    let others = OtherAtms {
-        here: vec![other.into()],
-        ..OtherAtms::default()
-    };
-    rig.forwarder
-        .set_other_atms(IfaceId::FIRST, others, rig.now);
-    let here = |mac, address| arp((mac, ATM), 2, (mac, address), (ATM, ATM_ADDRESS));
-    assert_eq!(rig.raw(&here(OTHER_ATM, other)), Verdict::Host);
-    let ping = |from| Packet::icmp(from, VIP, 8, 0, [0; 4], b"ping").frame(OTHER_ATM, ATM);
-    let [_, many] = floods();
-    for source in many.into_iter().chain([CLIENT]) {
-        assert_eq!(rig.raw(&ping(source)), drop(DropReason::NoNeighbour));
-    }
-    rig.sent();
-    rig.tick();
-    let asks = |frame: &Vec<u8>| arp_of(frame).get_target_proto_addr() == NEXT_HOP;
-    assert!(rig.sent().iter().any(asks), "in the first batch");
-    assert_eq!(rig.raw(&here(ROUTER, NEXT_HOP)), Verdict::Host);
-    assert_eq!(rig.raw(&ping(CLIENT)), Verdict::Replied);
 }

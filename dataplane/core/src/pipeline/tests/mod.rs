@@ -31,6 +31,7 @@ mod resets;
 mod reuse;
 mod rewriting;
 mod rivals;
+mod routes;
 mod slow_start;
 mod sticky;
 mod translation;
@@ -190,6 +191,8 @@ struct Rig {
     out: Capture,
     oracle: KernelOracle,
     now: Instant,
+    /// Set if on-link clients are resolved to the router without any ARP frames.
+    has_proxy_arp: bool,
 }
 
 impl Rig {
@@ -204,6 +207,7 @@ impl Rig {
             out: Capture::default(),
             oracle: KernelOracle::default(),
             now: at(0),
+            has_proxy_arp: true,
         };
         rig.forwarder.install(table, rig.now);
         rig
@@ -299,6 +303,9 @@ impl Rig {
         offload: Offload,
         waited: Duration,
     ) -> Verdict {
+        if self.has_proxy_arp {
+            self.introduce_clients(bytes);
+        }
         let before = self.oracle.run(&mut self.forwarder, iface, bytes, self.now);
         let sent = self.out.frames.len();
         let frame = Frame {
@@ -321,6 +328,28 @@ impl Rig {
             }
         }
         verdict
+    }
+
+    /// Resolves `CLIENT`, and the sender of an IP packet from the router, if the table has them on
+    /// the link. The router thus acts as a proxy for them (RFC 1027), and tests that are not about
+    /// routes need no ARP.
+    fn introduce_clients(&mut self, frame: &[u8]) {
+        use dataplane_wire::ethernet::{self, Ethernet};
+        use dataplane_wire::{ipv4, ipv6};
+
+        let sender = Ethernet::parse(frame).filter(|(link, _)| link.source == ROUTER);
+        let sender = sender.and_then(|(link, packet)| match link.ethertype {
+            ethernet::IPV4 => ipv4::source(packet).map(IpAddr::V4),
+            ethernet::IPV6 => ipv6::source(packet).map(IpAddr::V6),
+            _ => None,
+        });
+        let routing = &mut self.forwarder.routing;
+        for client in sender.into_iter().chain([CLIENT.into()]) {
+            if routing.table.is_on_link(client, IfaceId::FIRST) {
+                let neighbours = &mut routing.ifaces.get_mut(IfaceId::FIRST).neighbours;
+                neighbours.add_client(client, ROUTER, self.now);
+            }
+        }
     }
 
     fn raw(&mut self, bytes: &[u8]) -> Verdict {

@@ -182,33 +182,6 @@ fn replies_need_the_lease_and_must_be_fresh() {
 }
 
 #[test]
-fn after_a_failover_the_client_is_found_by_the_routes() {
-    let mut rig = Rig::backup();
-    let mut nat = table();
-    nat.applied_index = 2;
-    nat.next_hop = NextHop::new(|_| Some(IpAddr::from(GATEWAY).into()));
-    rig.forwarder.install(nat, rig.now);
-    rig.commit(&[ConnectionChange::Open(key(9, 5), ServerId(2).into())]);
-    rig.lease(1, at(3_600_000));
-    rig.sent();
-    let reply = from_server((CLIENT, 9), NAT, ACK, b"first word").frame(SERVER_MAC, ATM);
-    assert_eq!(rig.raw(&reply), drop(DropReason::NoNeighbour));
-    rig.tick();
-    let asked = rig.sent();
-    assert!(
-        asked.iter().any(|frame| frame[12..14] == [8, 6]
-            && arp_of(frame).get_operation() == ArpOperations::Request
-            && arp_of(frame).get_target_proto_addr() == GATEWAY),
-        "the router is asked for"
-    );
-    let arp_reply = arp((ROUTER, ATM), 2, (ROUTER, GATEWAY), (ATM, ATM_ADDRESS));
-    assert_eq!(rig.raw(&arp_reply), Verdict::Host);
-    assert_eq!(rig.raw(&reply), Verdict::Transmit);
-    let to_client = Packet::tcp((VIP, NAT), (CLIENT, 9), ACK, b"first word");
-    assert_eq!(rig.sent(), [onward(to_client, ROUTER)]);
-}
-
-#[test]
 fn full_nat_gives_every_connection_a_port_of_its_own() {
     let mut rig = rig();
     let mut ports = Vec::new();

@@ -109,11 +109,6 @@ fn a_relayed_packet_is_rejected_via_the_routing_table() {
     rig.sent();
     let relayed = tcp(1, CLOSED, SYN, b"").frame(OTHER_ATM, ATM);
     assert_eq!(rig.raw(&relayed), drop(DropReason::NoService));
-    assert_eq!(rig.sent().len(), 0, "the way is not known yet");
-    rig.sleep(Duration::from_millis(100));
-    assert_eq!(rig.raw(&here(ROUTER, CLIENT)), Verdict::Host);
-    rig.sent();
-    assert_eq!(rig.raw(&relayed), drop(DropReason::NoService));
     let ping = Packet::icmp(CLIENT, VIP, 8, 0, [0; 4], b"ping");
     assert_eq!(rig.raw(&ping.frame(OTHER_ATM, ATM)), Verdict::Replied);
     let sent = rig.sent();

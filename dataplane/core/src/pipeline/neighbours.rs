@@ -1,0 +1,70 @@
+//! Queues the frames for next hops that are being resolved, and applies the changes of the
+//! neighbour tables to those frames and to the fast path.
+
+use std::net::IpAddr;
+
+use dataplane_wire::ethernet::{self, Ethernet};
+use dataplane_wire::{ipv4, ipv6};
+use model::Instant;
+
+use super::Forwarder;
+use crate::{Event, IfaceId, Sink};
+
+impl Forwarder {
+    /// Queues each frame at the neighbour entry of its next hop.
+    #[cold]
+    pub(super) fn queue_unresolved(&mut self, frames: Vec<(IfaceId, Vec<u8>)>) {
+        for (iface, frame) in frames {
+            let hop = destination(&frame).and_then(|to| self.routing.hop_to(to, iface));
+            let is_queued = hop.is_some_and(|hop| {
+                let neighbours = &mut self.routing.ifaces.get_mut(hop.iface).neighbours;
+                neighbours.enqueue(hop.address, frame)
+            });
+            if !is_queued {
+                self.counters.count_event(Event::UnresolvedDiscarded);
+            }
+        }
+    }
+
+    /// Sends the frames whose next hop has replied, and withdraws the flow entries whose next hop
+    /// has moved.
+    pub(super) fn apply_neighbour_changes(&mut self, now: Instant, out: &mut impl Sink) {
+        for (iface, nic) in self.routing.ifaces.iter_mut() {
+            let mut changes = nic.neighbours.take_changes();
+            match self.gate.permit(now, out) {
+                Ok(mut permit) => {
+                    for frame in &changes.released {
+                        permit.transmit(iface, frame, &[]);
+                    }
+                }
+                Err(_) => changes.discarded += changes.released.len(),
+            }
+            for _frame in 0..changes.discarded {
+                self.counters.count_event(Event::UnresolvedDiscarded);
+            }
+            if changes.has_moved {
+                self.flows.connections.fast_path.invalidate_all();
+            }
+            for client in changes.moved_clients {
+                self.flows.connections.withdraw_client(client);
+            }
+        }
+    }
+
+    /// Discards the queued frames, so that none outlives its epoch.
+    pub(super) fn discard_unresolved(&mut self, now: Instant, out: &mut impl Sink) {
+        for (_, nic) in self.routing.ifaces.iter_mut() {
+            nic.neighbours.discard_queues();
+        }
+        self.apply_neighbour_changes(now, out);
+    }
+}
+
+fn destination(frame: &[u8]) -> Option<IpAddr> {
+    match Ethernet::parse(frame)? {
+        (link, packet) if link.ethertype == ethernet::IPV4 => {
+            ipv4::destination(packet).map(IpAddr::V4)
+        }
+        (_, packet) => ipv6::destination(packet).map(IpAddr::V6),
+    }
+}
