@@ -20,6 +20,10 @@ const REPEATS_MIN: u32 = 3;
 /// another server worked did not fail because of an outage that all servers had.
 const RETRANSMISSION: Duration = Duration::from_secs(1);
 
+/// The time for which a server must have been suspect before a known sticky client is tried
+/// elsewhere. That costs the client its session, and its SYN may be forged.
+const STICKY_PATIENCE: Duration = Duration::from_secs(30);
+
 /// The number of successful trials that eject a server, and the time that they must span. A burst
 /// of lost packets is shorter.
 const RESCUES_MIN: u32 = 3;
@@ -169,6 +173,14 @@ impl Outliers {
         }
         self.trials.retain(|trial| now < trial.until);
         self.trials.len() < TRIALS_MAX && self.trials.iter().all(|trial| trial.flow != flow)
+    }
+
+    /// Returns whether even the known sticky clients of a suspect may be moved.
+    pub(crate) fn releases_sticky_clients(&self, server: ServerId, now: Instant) -> bool {
+        self.servers.get(&server).is_some_and(|failures| {
+            let since = failures.others_worked;
+            failures.is_outlier || since.is_some_and(|at| now >= at + STICKY_PATIENCE)
+        })
     }
 
     /// Records that a connection is moved away from `from`, as [`note_repeat`](Self::note_repeat)

@@ -39,9 +39,8 @@ impl Forwarder {
             SegmentKind::Syn if entry.is_busy(now) => None,
             SegmentKind::Syn => {
                 let should_move = service.note_repeat(flow, server, now);
-                // The SYN may be forged, so suspicion alone must not move a real sticky client.
                 let sticks = connections.sticky.has_completed_handshake(flow)
-                    && !service.outliers.is_ejected(server);
+                    && !service.outliers.releases_sticky_clients(server, now);
                 // The record for the old server must not be logged after that for the new one.
                 if !should_move || sticks || entry.record == SyncState::Requested {
                     return None;

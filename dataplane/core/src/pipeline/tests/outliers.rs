@@ -186,18 +186,18 @@ fn a_flood_that_is_aimed_at_one_server_and_repeats_its_syns_ejects_nothing() {
 }
 
 #[test]
-fn forged_syns_do_not_move_a_sticky_client() {
+fn a_known_sticky_client_is_moved_only_after_half_a_minute() {
     let mut site = Site::new("sticky", "tunnel", 2);
     let (victim, _) = site.new_client();
     let own = site.send((victim, 1), SYN);
     site.send((victim, 1), ACK);
     let other = site.new_client().0;
-    for port in 2..20 {
+    for port in 2..34 {
         assert_ne!(site.send((other, port), SYN), own);
         site.send((other, port), ACK);
         site.send((victim, port), SYN);
         site.pass(SECOND);
-        assert_eq!(site.send((victim, port), SYN), own);
+        assert_eq!(site.send((victim, port), SYN) == own, port < 33, "{port}");
     }
 }
 
