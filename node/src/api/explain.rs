@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use conf::Agent;
-use dataplane_core::{MacAddr, ServiceCount, Verdict};
+use dataplane_core::{MacAddr, Outlier, ServiceCount, Verdict};
 use model::health::judge::DownReason;
 use model::health::{CheckTarget, HOST};
 use model::ids::{ServerId, VirtualServiceId};
@@ -95,7 +95,7 @@ pub(super) async fn explain_server(
             &now.verdicts.by_service(),
         );
         let offer = server.services.iter().find(|offer| offer.name == service);
-        let facts = match offer {
+        let mut facts = match offer {
             Some(offer) => service_facts(offer, is_checked(&state, service), &frames),
             None => vec![fact(
                 service,
@@ -104,6 +104,7 @@ pub(super) async fn explain_server(
                 "no AddServer line of a ServerPool that a VirtualHost uses offers it",
             )],
         };
+        facts.extend(handshake_facts(&state, (*id, service), &now.outliers));
         let is_chosen = state.services().iter().any(|(at, entry)| {
             let share = || state.share(*at).into_iter();
             entry.name == service && share().any(|(server, weight)| server == *id && weight > 0)
@@ -265,6 +266,25 @@ fn service_facts(
     facts.extend(role_fact(offer));
     facts.push(fact(name, "packets", Effect::None, frames.to_string()));
     facts
+}
+
+/// Describes the VIPs at which the passive checks have found the server failing.
+fn handshake_facts(
+    state: &State,
+    (server, service): (ServerId, &str),
+    outliers: &[Outlier],
+) -> Vec<v1::ServerFact> {
+    let own = outliers.iter().filter(|outlier| outlier.server == server);
+    let facts = own.filter_map(|outlier| {
+        let entry = state.services().get(&outlier.service)?;
+        let (effect, result) = match outlier.is_kept {
+            true => (Effect::Blocks, "but it stays in rotation"),
+            false => (Effect::Limits, "so it is only tried from time to time"),
+        };
+        let text = format!("they do not complete at {}, {result}", entry.vip);
+        (entry.name == service).then(|| fact(service, "handshakes", effect, text))
+    });
+    facts.collect()
 }
 
 /// Describes the server's role in a single-writer service, if it has one.

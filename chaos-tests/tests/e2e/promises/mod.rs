@@ -20,5 +20,6 @@ mod p11_clock_faults;
 mod p11_disk_faults;
 mod p11_everyday_faults;
 mod p12_health;
+mod p12_passive_checks;
 mod p12_votes;
 mod p13_ok_means_ok;

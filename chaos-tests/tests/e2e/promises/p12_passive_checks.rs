@@ -1,0 +1,76 @@
+//! A server that passes its checks, but whose replies do not reach the client.
+
+use std::time::Duration;
+
+use chaos_tests::cluster::{SETTLE_MAX, wait_until};
+use chaos_tests::forwarding::{Family, Method, Path, Rig, Scenario, Vips};
+use chaos_tests::lab::{ready, skipped};
+
+/// Long enough for one retransmission of the SYN.
+const CONNECT_MAX: Duration = Duration::from_millis(1_800);
+
+const WARNING: &str = "clients cannot complete handshakes with http on serv1";
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_nat_server_without_a_way_back_is_taken_out_and_returns() {
+    is_taken_out_and_returns(&[Method::Nat, Method::Nat], true);
+}
+
+#[test]
+fn a_tunnel_server_without_a_way_back_is_taken_out() {
+    is_taken_out_and_returns(&[Method::Tunnel, Method::Direct], false);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_direct_server_without_a_way_back_is_taken_out_and_returns() {
+    is_taken_out_and_returns(&[Method::Direct, Method::Tunnel], true);
+}
+
+/// Cuts the first server off from the client. With `repair`, it also waits for its return.
+fn is_taken_out_and_returns(servers: &'static [Method], repair: bool) {
+    let scenario = Scenario {
+        servers,
+        vips: Vips::V4,
+        family: Family::V4,
+        path: Path::Flat,
+    };
+    if !ready() {
+        return;
+    }
+    if let Some(reason) = Rig::lacks(&scenario) {
+        skipped(reason);
+        return;
+    }
+    let rig = Rig::start(&scenario).unwrap();
+    let (cluster, lab) = (rig.cluster(), rig.cluster().lab());
+    let route = |verb: &str| {
+        let client = lab.host("client").unwrap().address();
+        let command = format!("ip route {verb} blackhole {client}");
+        let server = lab.host("serv1").unwrap();
+        server.capture_stdout(command.split(' ')).unwrap();
+    };
+    let connect = || cluster.connect(cluster.target(), 80, CONNECT_MAX).is_ok();
+    let until_warned = |expected: bool| {
+        let poll = || {
+            let _connected = [connect(), connect()];
+            let output = cluster.atmctl("atm1", &["status", "--check"]).unwrap();
+            let warns = output.code != Some(0) && output.stdout.contains(WARNING);
+            (warns == expected).then_some(()).ok_or(output.stdout)
+        };
+        wait_until(&format!("status warns: {expected}"), 3 * SETTLE_MAX, poll).unwrap();
+    };
+
+    route("add");
+    until_warned(true);
+    let patient = || cluster.connect(cluster.target(), 80, SETTLE_MAX).is_ok();
+    assert!((0..10).all(|_| patient()));
+    let explained = cluster.atmctl("atm1", &["server", "explain", "serv1"]);
+    let explained = explained.unwrap().stdout;
+    assert!(explained.contains("they do not complete"), "{explained}");
+    if repair {
+        route("del");
+        until_warned(false);
+    }
+}
