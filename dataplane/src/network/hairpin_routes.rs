@@ -3,8 +3,8 @@
 //!
 //! The kernel consults the `local` routing table first, and on a server that table contains the
 //! VIPs. This module inserts a policy rule ahead of it, which directs locally generated packets
-//! (`iif lo`) to a separate table with one route per VIP. Packets from other hosts do not match the
-//! rule.
+//! (`iif lo`) to a separate table with one route per VIP. Further rules do the same for the host's
+//! guests, such as containers. Packets from the network match none of them.
 //!
 //! Invariant: a rule for the table `local` exists at every moment, even after a crash.
 
@@ -13,14 +13,16 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 
+use model::server::ROUTING_MARK;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
     RouteVia,
 };
-use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage};
 
+use super::guests::Guests;
 use super::message::RouteAttributes;
 use super::table::masked;
 use super::{Link, Network, all_routes, apply, dump, family, routes};
@@ -54,9 +56,12 @@ struct VipRoute {
 }
 
 /// A policy rule that this module manages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum PolicyRule {
+    /// A rule for the packets that this host sends.
     Ours(HairpinRoutes, Option<IpProtocol>),
+    /// A rule for the packets of guests: those from one link, or else those with `ROUTING_MARK`.
+    Guests(HairpinRoutes, Option<String>),
     /// The rule for the table `local`.
     Local,
 }
@@ -70,10 +75,21 @@ impl HairpinRoutes {
         }
     }
 
+    /// Returns the family and name of the nftables table for the host's guests.
+    pub const fn nft_table(self) -> &'static str {
+        match self {
+            Self::Engine => "inet atm_guests_7412",
+            Self::Network => "inet atm_guests_7411",
+        }
+    }
+
     /// Installs routes for exactly these VIPs, and repairs any changes made by other programs. A
     /// VIP is skipped if `interfaces` have no route to it or no source address for it. Blocks for a
     /// few milliseconds.
-    pub fn keep(self, interfaces: &[String], vips: &[IpAddr]) -> io::Result<()> {
+    ///
+    /// If the host has guests, returns the transaction for [`nft_table`](Self::nft_table), which
+    /// the caller must install.
+    pub fn keep(self, interfaces: &[String], vips: &[IpAddr]) -> io::Result<Option<String>> {
         let network = Network::read()?;
         let links = interfaces.iter().filter_map(|name| network.link(name));
         let links: Vec<&Link> = links.collect();
@@ -92,16 +108,20 @@ impl HairpinRoutes {
                 },
             })
         });
-        self.update_routes(&vip_routes.collect()).map(drop)
+        let vip_routes: BTreeSet<VipRoute> = vip_routes.collect();
+        let sources = vip_routes.iter().map(|route| (route.vip, route.source));
+        let guests = Guests::find(interfaces, sources)?;
+        self.update_routes(&vip_routes, &guests)?;
+        Ok(guests.ruleset(self))
     }
 
     /// Removes all routes and rules that [`keep`](Self::keep) installed, even in another process.
     /// Returns whether there were any.
     pub fn remove(self) -> io::Result<bool> {
-        self.update_routes(&BTreeSet::new())
+        self.update_routes(&BTreeSet::new(), &Guests::default())
     }
 
-    fn update_routes(self, wanted: &BTreeSet<VipRoute>) -> io::Result<bool> {
+    fn update_routes(self, wanted: &BTreeSet<VipRoute>, guests: &Guests) -> io::Result<bool> {
         let _lock = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let table = self.table();
         let found: BTreeSet<VipRoute> = dump(all_routes(), |found: &mut BTreeSet<_>, message| {
@@ -125,13 +145,13 @@ impl HairpinRoutes {
         let mut changed = !found.is_empty();
         for ipv6 in [false, true] {
             let is_wanted = wanted.iter().any(|route| route.vip.is_ipv6() == ipv6);
-            changed |= self.update_rules(ipv6, is_wanted)?;
+            changed |= self.update_rules(ipv6, is_wanted, guests)?;
         }
         Ok(changed)
     }
 
     /// Updates the policy rules for one address family. Returns whether anything changed.
-    fn update_rules(self, ipv6: bool, is_wanted: bool) -> io::Result<bool> {
+    fn update_rules(self, ipv6: bool, is_wanted: bool, guests: &Guests) -> io::Result<bool> {
         let found = match rules(ipv6) {
             Ok(found) => found,
             // Listing IPv6 rules fails if the kernel has no IPv6 support.
@@ -148,8 +168,8 @@ impl HairpinRoutes {
             // Ignore additional rules for the `local` table at other priorities.
             *step != PolicyRule::Local || at == priority
         });
-        let steps: Vec<PolicyRule> = here.clone().map(|(_, step, _)| *step).collect();
-        let wanted = self.order(&steps, ipv6, is_wanted);
+        let steps: Vec<PolicyRule> = here.clone().map(|(_, step, _)| step.clone()).collect();
+        let wanted = self.order(&steps, ipv6, is_wanted, guests);
         if steps == wanted {
             return Ok(false);
         }
@@ -169,10 +189,16 @@ impl HairpinRoutes {
     }
 
     /// Returns the rules that should replace `found`, in order.
-    fn order(self, found: &[PolicyRule], ipv6: bool, is_wanted: bool) -> Vec<PolicyRule> {
+    fn order(
+        self,
+        found: &[PolicyRule],
+        ipv6: bool,
+        is_wanted: bool,
+        guests: &Guests,
+    ) -> Vec<PolicyRule> {
         let standing = found.iter().filter_map(|step| match step {
             PolicyRule::Ours(hairpin_routes, _) => Some(*hairpin_routes),
-            PolicyRule::Local => None,
+            PolicyRule::Guests(..) | PolicyRule::Local => None,
         });
         let mut hairpin_routes: BTreeSet<Self> = standing.collect();
         hairpin_routes.remove(&self);
@@ -183,12 +209,29 @@ impl HairpinRoutes {
             let protocols = hairpin_routes.protocols(ipv6).into_iter();
             protocols.map(move |protocol| PolicyRule::Ours(hairpin_routes, protocol))
         });
-        ours.chain([PolicyRule::Local]).collect()
+        let standing = found.iter().filter_map(|step| match step {
+            PolicyRule::Guests(routes, link) => (*routes != self).then(|| (*routes, link.clone())),
+            PolicyRule::Ours(..) | PolicyRule::Local => None,
+        });
+        let mut for_guests: BTreeSet<_> = standing.collect();
+        if guests.use_version(ipv6) {
+            let links = match self {
+                Self::Engine => vec![None],
+                Self::Network => guests.links.iter().cloned().map(Some).collect(),
+            };
+            for_guests.extend(links.into_iter().map(|link| (self, link)));
+        }
+        let for_guests = for_guests.into_iter();
+        let for_guests = for_guests.map(|(routes, link)| PolicyRule::Guests(routes, link));
+        ours.chain(for_guests).chain([PolicyRule::Local]).collect()
     }
 
     /// Returns the IP protocols that the policy rules match. The `Engine` rules list explicit
     /// protocols so that they do not affect the reverse path filter, whose route lookups have no
     /// protocol. Otherwise the filter would reject servers' replies from the network.
+    ///
+    /// All IPv6 rules list protocols and ports. Netfilter tests whether an IPv6 address is local by
+    /// a route lookup without ports, and Docker publishes ports only on addresses that pass.
     fn protocols(self, ipv6: bool) -> Vec<Option<IpProtocol>> {
         let icmp = if ipv6 {
             IpProtocol::Other(libc::IPPROTO_ICMPV6)
@@ -196,8 +239,10 @@ impl HairpinRoutes {
             IpProtocol::Icmp
         };
         match self {
-            Self::Engine => [IpProtocol::Tcp, IpProtocol::Udp, icmp].map(Some).to_vec(),
-            Self::Network => vec![None],
+            Self::Network if !ipv6 => vec![None],
+            Self::Engine | Self::Network => {
+                [IpProtocol::Tcp, IpProtocol::Udp, icmp].map(Some).to_vec()
+            }
         }
     }
 }
@@ -339,6 +384,7 @@ fn rules(ipv6: bool) -> io::Result<Vec<(u32, PolicyRule, RuleMessage)>> {
 impl PolicyRule {
     fn from_message(rule: &RuleMessage) -> Option<(u32, Self)> {
         let (table, mut priority, mut protocol) = (table_of(rule), 0, None);
+        let mut link = None;
         // The kernel's own rule for `local` matches all packets.
         let mut for_all = rule.header.src_len == 0 && rule.header.dst_len == 0;
         for attribute in &rule.attributes {
@@ -346,6 +392,9 @@ impl PolicyRule {
                 priority = *found;
             } else if let RuleAttribute::IpProtocol(found) = attribute {
                 protocol = Some(*found);
+                for_all = false;
+            } else if let RuleAttribute::Iifname(found) = attribute {
+                link = Some(found.clone());
                 for_all = false;
             } else {
                 for_all &= matches!(
@@ -361,7 +410,8 @@ impl PolicyRule {
             .into_iter()
             .find(|hairpin_routes| hairpin_routes.table() == table);
         let step = match ours {
-            Some(hairpin_routes) => Self::Ours(hairpin_routes, protocol),
+            Some(routes) if link.as_deref() == Some("lo") => Self::Ours(routes, protocol),
+            Some(routes) => Self::Guests(routes, link),
             None if table == LOCAL_TABLE && for_all => Self::Local,
             None => return None,
         };
@@ -383,8 +433,24 @@ impl PolicyRule {
             Self::Ours(hairpin_routes, protocol) => {
                 let from_here = RuleAttribute::Iifname("lo".to_owned());
                 message.attributes.push(from_here);
+                if ipv6 && matches!(protocol, Some(IpProtocol::Tcp | IpProtocol::Udp)) {
+                    // The kernel accepts no range that includes 65535.
+                    let (start, end) = (1, u16::MAX - 1);
+                    let ports = RuleAttribute::DestinationPortRange(RulePortRange { start, end });
+                    message.attributes.push(ports);
+                }
                 let protocol = protocol.map(RuleAttribute::IpProtocol);
                 message.attributes.extend(protocol);
+                hairpin_routes.table()
+            }
+            Self::Guests(hairpin_routes, link) => {
+                message.attributes.extend(match link {
+                    Some(link) => vec![RuleAttribute::Iifname(link)],
+                    None => vec![
+                        RuleAttribute::FwMark(ROUTING_MARK),
+                        RuleAttribute::FwMask(ROUTING_MARK),
+                    ],
+                });
                 hairpin_routes.table()
             }
         };

@@ -4,6 +4,7 @@
 //! A read normally dumps all objects of one kind. Only this module makes such requests.
 
 mod change;
+mod guests;
 mod hairpin_routes;
 mod message;
 mod table;

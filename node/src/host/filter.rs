@@ -163,7 +163,8 @@ impl TableInner {
     /// Rewrites the table if another process changed it. Returns false if the caller should retry
     /// after a delay.
     fn restore(&self, state: &mut TableState) -> bool {
-        if state.wanted.is_none() || self.is_intact(state) {
+        // Read the notifications even if no table is wanted, or the socket would stay readable.
+        if self.is_intact(state) || state.wanted.is_none() {
             return true;
         }
         if !state.failing {

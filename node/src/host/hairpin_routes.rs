@@ -1,4 +1,4 @@
-//! Maintains the routes for this host's own traffic to the VIPs as the network changes (ADR-0017).
+//! Maintains the way to the VIPs for this host and its guests as the network changes (ADR-0017).
 
 use std::io;
 use std::net::IpAddr;
@@ -8,10 +8,12 @@ use std::time::Duration;
 use dataplane::network::HairpinRoutes;
 use rtnetlink::MulticastGroup;
 use tokio::net::UnixDatagram;
+use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::changes::subscribe;
+use super::filter::NftTable;
 
 /// The delay after a change, which lets a burst of changes be handled together.
 const SETTLE: Duration = Duration::from_millis(50);
@@ -22,7 +24,7 @@ const REST: u32 = 4;
 const RETRY: Duration = Duration::from_secs(10);
 
 /// The netlink groups whose changes can remove or invalidate the hairpin routes.
-const GROUPS: [MulticastGroup; 7] = [
+const GROUPS: [MulticastGroup; 9] = [
     MulticastGroup::Link,
     MulticastGroup::Ipv4Ifaddr,
     MulticastGroup::Ipv6Ifaddr,
@@ -30,6 +32,8 @@ const GROUPS: [MulticastGroup; 7] = [
     MulticastGroup::Ipv6Route,
     MulticastGroup::Ipv4Rule,
     MulticastGroup::Ipv6Rule,
+    MulticastGroup::Ipv4Netconf,
+    MulticastGroup::Ipv6Netconf,
 ];
 
 /// A managed set of hairpin routes. They stay in the kernel after this value is dropped.
@@ -38,6 +42,8 @@ pub(crate) struct KeptHairpinRoutes {
     hairpin_routes: HairpinRoutes,
     interfaces: Vec<String>,
     wanted: Arc<Mutex<Wanted>>,
+    /// The nftables rules for guests.
+    table: NftTable,
     /// Receives netlink notifications. Subscribed before the first route is installed.
     changes: OnceLock<io::Result<UnixDatagram>>,
 }
@@ -47,6 +53,8 @@ struct Wanted {
     vips: Vec<IpAddr>,
     /// Set after a failed attempt, so that the failure is logged only once.
     failing: bool,
+    /// Set while the nftables table is known to be absent. A killed process may have left one.
+    is_table_absent: bool,
 }
 
 impl KeptHairpinRoutes {
@@ -56,6 +64,7 @@ impl KeptHairpinRoutes {
             hairpin_routes,
             interfaces: interfaces.to_vec(),
             wanted: Arc::default(),
+            table: NftTable::new(hairpin_routes.nft_table(), None),
             changes: OnceLock::new(),
         }
     }
@@ -69,6 +78,10 @@ impl KeptHairpinRoutes {
     /// Repairs the routes whenever the network changes. Never returns. Cancel-safe: a later call
     /// sees any changes made in between.
     pub(crate) async fn keep(&self) {
+        tokio::join!(self.keep_routes(), self.table.keep());
+    }
+
+    async fn keep_routes(&self) {
         let Ok(changes) = self.changes() else {
             return std::future::pending().await;
         };
@@ -96,11 +109,12 @@ impl KeptHairpinRoutes {
     async fn run(&self, change: impl FnOnce(&mut Wanted) + Send + 'static) -> bool {
         let _from_now_on = self.changes();
         let (hairpin_routes, interfaces) = (self.hairpin_routes, self.interfaces.clone());
-        let wanted = Arc::clone(&self.wanted);
+        let (wanted, table) = (Arc::clone(&self.wanted), self.table.clone());
         let done = tokio::task::spawn_blocking(move || {
             let mut wanted = wanted.lock().unwrap_or_else(PoisonError::into_inner);
             change(&mut wanted);
             let done = hairpin_routes.keep(&interfaces, &wanted.vips);
+            let done = done.map(|rules| Handle::current().block_on(wanted.install(&table, rules)));
             let failed_before = std::mem::replace(&mut wanted.failing, done.is_err());
             match &done {
                 Err(error) if !failed_before => {
@@ -115,5 +129,19 @@ impl KeptHairpinRoutes {
         });
         // The task is cancelled only during runtime shutdown.
         done.await.unwrap_or(false)
+    }
+}
+
+impl Wanted {
+    /// Installs the rules for guests, or removes them if there are none.
+    async fn install(&mut self, table: &NftTable, rules: Option<String>) {
+        let was_absent = std::mem::replace(&mut self.is_table_absent, rules.is_none());
+        match rules {
+            // The table logs a failure, and tries again.
+            Some(rules) => drop(table.put(rules).await),
+            None if was_absent => {}
+            // This fails on a host without nftables, which has no table either.
+            None => drop(table.remove().await),
+        }
     }
 }

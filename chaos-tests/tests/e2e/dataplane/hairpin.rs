@@ -47,19 +47,26 @@ fn rules_are_installed_in_order_and_removed_completely() {
     };
     let remove = |routes: HairpinRoutes| lab.on("serv1", || routes.remove().unwrap());
     let before = rules();
-    let expected = [(&before[0], "icmp"), (&before[1], "ipv6-icmp")].map(|(before, icmp)| {
-        let [tcp, udp, icmp] = ["tcp", "udp", icmp].map(|protocol| {
-            format!("0:\tfrom all iif lo ipproto {protocol} lookup 7412 proto kernel")
-        });
-        let network = "0:\tfrom all iif lo lookup 7411 proto kernel".to_owned();
-        vec![tcp, udp, icmp, network, before[0].clone()]
-    });
+    let rule = |packets: &str, table: u32| {
+        format!("0:\tfrom all iif lo {packets}lookup {table} proto kernel")
+    };
+    let v4 = ["ipproto tcp ", "ipproto udp ", "ipproto icmp "];
+    let v6 = [
+        "ipproto tcp dport 1-65534 ",
+        "ipproto udp dport 1-65534 ",
+        "ipproto ipv6-icmp ",
+    ];
+    let all = |packets: [&str; 3], table| packets.map(|packets| rule(packets, table)).to_vec();
+    let expected = [
+        [all(v4, 7412), vec![rule("", 7411)], before[0].clone()].concat(),
+        [all(v6, 7412), all(v6, 7411), before[1].clone()].concat(),
+    ];
     for order in [
         [HairpinRoutes::Engine, HairpinRoutes::Network],
         [HairpinRoutes::Network, HairpinRoutes::Engine],
     ] {
         lab.on("serv1", || order.map(install));
-        assert_eq!(rules().map(|all| all[..5].to_vec()), expected, "{order:?}");
+        assert_eq!(rules(), expected, "{order:?}");
         assert_eq!(order.map(remove), [true, true]);
         assert_eq!(rules(), before, "{order:?}");
     }

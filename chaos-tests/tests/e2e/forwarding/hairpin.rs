@@ -1,6 +1,7 @@
 //! Hairpinning (ADR-0017): every ATM and server can use the VIPs like any other client, whichever
-//! server handles the connection.
+//! server handles the connection. So can their containers, and a container can be the service.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -9,11 +10,15 @@ use std::time::Duration;
 use chaos_tests::cluster::{Cluster, LINES_INTERVAL, OPEN_MAX, SETTLE_MAX, on_every_address};
 use chaos_tests::demo::{MailServers, builder, mail_lacks};
 use chaos_tests::lab::{
-    Host, LINES_PORT, Lab, connector, has_ipv6, ready, require_decapsulation, skipped, twin,
+    Host, LINES_PORT, Lab, connector, has_ipv6, in_namespace, ready, require_decapsulation,
+    skipped, twin,
 };
 use chaos_tests::lines::{Client, Options};
 use chaos_tests::observer::Observer;
 use chaos_tests::services::{HttpServer, content, digest, get, put};
+use nix::sys::socket::{getsockopt, sockopt::TcpMaxSeg};
+
+use super::container::Container;
 
 /// One server per forwarding method, each with a port that only it serves. The first runs on an
 /// ATM.
@@ -35,6 +40,14 @@ const BULK_BYTES: usize = 300_000;
 const LINES: usize = 8;
 /// Services are checked every 30 s.
 const SERVED_MAX: Duration = Duration::from_secs(90);
+
+/// The part that containers play in a test. Each ATM and each server has one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Containers {
+    None,
+    Clients,
+    Services,
+}
 
 fn configuration(at: fn(Ipv4Addr) -> IpAddr) -> String {
     let mut text = format!("NAT\n Gateway {}\nEndNAT\nServices\n", at(GATEWAY));
@@ -64,15 +77,16 @@ fn configuration(at: fn(Ipv4Addr) -> IpAddr) -> String {
     )
 }
 
-fn on<T: Send>(host: &Host<'_>, work: impl FnOnce() -> io::Result<T> + Send) -> T {
-    let done = host.in_netns(work).unwrap();
-    done.unwrap_or_else(|error| panic!("on {}: {error}", host.name()))
+fn on<T: Send>(namespace: &str, work: impl FnOnce() -> io::Result<T> + Send) -> T {
+    let done = in_namespace(namespace, work).unwrap();
+    done.unwrap_or_else(|error| panic!("in {namespace}: {error}"))
 }
 
-/// Checks a small request, a bulk upload and a bulk download from `host` to every service.
-fn uses_every_service(host: &Host<'_>, vip: IpAddr) {
+/// Checks a small request, a bulk upload and a bulk download to every service, from `namespace` on
+/// `host`.
+fn uses_every_service(host: &Host<'_>, namespace: &str, vip: IpAddr) {
     let (own, up) = (host.address(), content(1, BULK_BYTES));
-    for (server, _, port) in SERVERS {
+    for (server, method, port) in SERVERS {
         if port == NAT_PORT && own == server {
             continue;
         }
@@ -81,7 +95,12 @@ fn uses_every_service(host: &Host<'_>, vip: IpAddr) {
             let opened = TcpStream::connect_timeout(&to, OPEN_MAX);
             opened.map_err(|error| io::Error::new(error.kind(), format!("{to}: {error}")))
         };
-        let replies = on(host, || {
+        if method == "tunnel" && host.name() == "client" {
+            let mss = on(namespace, || Ok(getsockopt(&open()?, TcpMaxSeg)?));
+            let room = if vip.is_ipv4() { 1440 } else { 1400 };
+            assert!(mss <= room, "{to} has an MSS of {mss}");
+        }
+        let replies = on(namespace, || {
             let down = get(&open()?, &format!("/content/2/{BULK_BYTES}"))?;
             Ok([get(&open()?, "/name")?, put(&open()?, &up)?, down])
         });
@@ -95,7 +114,7 @@ fn uses_every_service(host: &Host<'_>, vip: IpAddr) {
     }
 }
 
-fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr) {
+fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr, containers: Containers) {
     if !ready() {
         return;
     }
@@ -106,13 +125,25 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr) {
         return skipped("this kernel has no IPv6");
     }
     // The services start before the daemons, or the first health check could mark them down.
-    let mut http = Vec::new();
+    let (mut http, mut boxes) = (Vec::new(), BTreeMap::new());
     let cluster = Cluster::start_prepared(Lab::builder().conf(configuration(at)), |lab| {
         let hosts = lab.hosts();
+        for host in hosts
+            .iter()
+            .filter(|host| host.is_atm() || host.is_server())
+        {
+            if containers != Containers::None {
+                boxes.insert(host.name().to_owned(), Container::start(host));
+            }
+        }
         for (address, _, port) in SERVERS {
             let host = hosts.iter().find(|host| host.address() == address).unwrap();
             let (listen, name) = (on_every_address(port), address.to_string());
-            http.push(on(host, || HttpServer::start(listen, &name)));
+            let namespace = match containers {
+                Containers::Services => boxes[host.name()].publish(host, port),
+                Containers::None | Containers::Clients => host.namespace(),
+            };
+            http.push(on(namespace, || HttpServer::start(listen, &name)));
         }
         Ok(())
     });
@@ -132,12 +163,17 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr) {
         }
     }
     let observer = Observer::start(cluster.lab()).unwrap();
+    let namespace_of = |host: &Host<'_>| match boxes.get(host.name()) {
+        Some(container) if containers == Containers::Clients => container.namespace().to_owned(),
+        _ => host.namespace().to_owned(),
+    };
     let lines: Vec<Client> = hosts
         .iter()
         .map(|host| {
             let to = SocketAddr::from((at(VIP), LINES_PORT));
             let options = Options::new(LINES, LINES_INTERVAL);
-            let client = Client::open(options, connector(host.namespace(), to, OPEN_MAX)).unwrap();
+            let client =
+                Client::open(options, connector(&namespace_of(host), to, OPEN_MAX)).unwrap();
             let opened = client.wait_open(OPEN_MAX);
             assert!(opened, "{}: {:#?}", host.name(), client.snapshot());
             client
@@ -149,7 +185,7 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr) {
         for (host, lines) in hosts.iter().zip(&lines) {
             let flow = cluster.wait_until_all_flow(lines, SETTLE_MAX);
             flow.unwrap_or_else(|error| panic!("{active} is active, {}: {error}", host.name()));
-            uses_every_service(host, at(VIP));
+            uses_every_service(host, &namespace_of(host), at(VIP));
         }
     }
     for (host, lines) in hosts.iter().zip(lines) {
@@ -165,18 +201,42 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr) {
             let ours = rules.contains("lookup 741");
             assert!(!ours, "{} after its end: {rules}", host.name());
         }
+        let tables = host.capture_stdout(["nft", "list", "tables"]).unwrap();
+        assert!(!tables.contains("atm_"), "{}: {tables}", host.name());
     }
 }
 
 #[test]
 fn every_host_uses_every_service_by_ipv4() {
-    every_host_uses_every_service(IpAddr::V4);
+    every_host_uses_every_service(IpAddr::V4, Containers::None);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn every_host_uses_every_service_by_ipv6() {
-    every_host_uses_every_service(|address| twin(address).into());
+    every_host_uses_every_service(|address| twin(address).into(), Containers::None);
+}
+
+#[test]
+fn containers_use_every_service_by_ipv4() {
+    every_host_uses_every_service(IpAddr::V4, Containers::Clients);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn containers_use_every_service_by_ipv6() {
+    every_host_uses_every_service(|address| twin(address).into(), Containers::Clients);
+}
+
+#[test]
+fn containers_serve_behind_published_ports_by_ipv4() {
+    every_host_uses_every_service(IpAddr::V4, Containers::Services);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn containers_serve_behind_published_ports_by_ipv6() {
+    every_host_uses_every_service(|address| twin(address).into(), Containers::Services);
 }
 
 /// Makes postfix relay one user's mail by SMTP to mail.my.org, as if the mailbox were remote.

@@ -1,6 +1,7 @@
 //! Every forwarding method and network layout, with real clients and servers.
 
 mod atm_is_server;
+mod container;
 mod failover;
 mod foreign_traffic;
 mod hairpin;

@@ -55,8 +55,8 @@ table inet atm_server {
     type ipv6_addr
     elements = { 2001:db8::100 }
   }
-  chain output {
-    type filter hook output priority mangle; policy accept;
+  chain clamp {
+    type filter hook postrouting priority 110; policy accept;
     ip saddr @vips tcp flags & syn == syn tcp option maxseg size > 1440 tcp option maxseg size set 1440
     ip6 saddr @vips6 tcp flags & syn == syn tcp option maxseg size > 1420 tcp option maxseg size set 1420
   }

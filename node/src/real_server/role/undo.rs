@@ -30,6 +30,10 @@ pub(super) async fn undo(journal: &Journal, table: &NftTable) -> Undone {
             source,
         });
         undone.note(removed, || "hairpin routes removed".to_owned());
+        // A `direct` server needs no nftables, so a failure to run nft is not an error here.
+        let guests = HairpinRoutes::Network.nft_table();
+        let removed = NftTable::new(guests, None).remove().await.unwrap_or(false);
+        undone.note(Ok(removed), || format!("nft table {guests} removed"));
     }
     if journal.table {
         undone.note(table.remove().await.map_err(Into::into), || {

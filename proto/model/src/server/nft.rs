@@ -68,8 +68,9 @@ pub fn ruleset(rules: &ServerRules<'_>) -> String {
     text += &set("vips", "ipv4_addr", &v4);
     text += &set("vips6", "ipv6_addr", &v6);
     // Clamp the MSS on the server, because the packets that advertise it bypass the ATM: SYN-ACKs,
-    // and the SYN of an FTP data connection from the VIP.
-    text += "  chain output {\n    type filter hook output priority mangle; policy accept;\n";
+    // and the SYN of an FTP data connection from the VIP. The chain follows NAT (priority 100),
+    // which gives the packets of a container behind a published port the VIP as their source.
+    text += "  chain clamp {\n    type filter hook postrouting priority 110; policy accept;\n";
     text += &clamp("ip saddr @vips", rules.mss.v4);
     if let Some(mss) = rules.mss.v6 {
         text += &clamp("ip6 saddr @vips6", mss);
@@ -257,7 +258,7 @@ mod tests {
             clamps,
             "table inet atm_server\ndelete table inet atm_server\ntable inet atm_server {\n  set vips {\n    type \
              ipv4_addr\n    elements = { 10.1.0.100, 10.1.0.101 }\n  }\n  set vips6 {\n    type ipv6_addr\n    \
-             elements = { 2001:db8::100 }\n  }\n  chain output {\n    type filter hook output priority mangle; policy \
+             elements = { 2001:db8::100 }\n  }\n  chain clamp {\n    type filter hook postrouting priority 110; policy \
              accept;\n    ip saddr @vips tcp flags & syn == syn tcp option maxseg size > 1440 tcp option \
              maxseg size set 1440\n    ip6 saddr @vips6 tcp flags & syn == syn tcp option maxseg size > 1420 \
              tcp option maxseg size set 1420\n  }\n"

@@ -33,9 +33,13 @@ pub const ARP_IGNORE: i32 = 1;
 /// and never a VIP on `lo`.
 pub const ARP_ANNOUNCE: i32 = 2;
 
-/// Sysctls for a tunnel device that receives IPv6 but has no address. They disable link-local
-/// addresses (`addr_gen_mode` 1), duplicate address detection and router solicitations, so the
-/// device sends nothing (ip-sysctl.rst).
+/// The bit of the packet mark with which our nftables rules influence a route lookup. They restore
+/// it right after the lookup. Docker, Kubernetes, Calico, Cilium and Tailscale use higher bits.
+pub const ROUTING_MARK: u32 = 0x20;
+
+/// Sysctls for a tunnel device that receives IPv6. They disable generated link-local addresses
+/// (`addr_gen_mode` 1), duplicate address detection and router solicitations, so the device sends
+/// nothing (ip-sysctl.rst).
 pub const TUNNEL_IPV6: [(&str, i32); 4] = [
     ("addr_gen_mode", 1),
     ("accept_dad", 0),

@@ -1,0 +1,150 @@
+//! Gives the host's guests the same way to the VIPs as the host itself (ADR-0017).
+//!
+//! A guest is a container, a virtual machine or a VPN client whose packets this host routes. A host
+//! without guests gets none of these rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::{fs, io};
+
+use model::server::ROUTING_MARK;
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
+
+use super::{HairpinRoutes, dump};
+use crate::local::probe_path::PROBE_PORTS;
+
+/// The maximum number of guest links. On a server each costs a policy rule, and the kernel walks
+/// the rules for every route lookup. A Kubernetes node has at most 110 pods by default.
+const LINKS_MAX: usize = 256;
+
+/// The links that lead to guests, and the VIPs that the guests can reach.
+#[derive(Debug, Default)]
+pub(super) struct Guests {
+    /// The names of the links.
+    pub(super) links: BTreeSet<String>,
+    /// The VIPs, grouped by the address from which this host connects to them.
+    vips: BTreeMap<IpAddr, Vec<IpAddr>>,
+}
+
+impl Guests {
+    /// Finds the guests behind all links but `interfaces`. `routes` yields each VIP with this
+    /// host's source address for it. VIPs of an IP version that the host does not forward are left
+    /// out.
+    pub(super) fn find(
+        interfaces: &[String],
+        routes: impl Iterator<Item = (IpAddr, IpAddr)>,
+    ) -> io::Result<Self> {
+        let forwards = ["ipv4", "ipv6"].map(|family| {
+            let value = fs::read_to_string(format!("/proc/sys/net/{family}/conf/all/forwarding"));
+            value.is_ok_and(|value| value.trim() != "0")
+        });
+        let mut vips: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (vip, source) in routes.filter(|(vip, _)| forwards[usize::from(vip.is_ipv6())]) {
+            vips.entry(source).or_default().push(vip);
+        }
+        if vips.is_empty() {
+            return Ok(Self::default());
+        }
+        let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
+        let links = dump(request, |links: &mut BTreeSet<String>, message| {
+            if let RouteNetlinkMessage::NewLink(link) = message
+                && links.len() < LINKS_MAX
+            {
+                links.extend(guest_link(link).filter(|name| !interfaces.contains(name)));
+            }
+            Ok(())
+        })?;
+        Ok(Self { links, vips })
+    }
+
+    /// Returns whether any guest can reach a VIP of this IP version.
+    pub(super) fn use_version(&self, ipv6: bool) -> bool {
+        !self.links.is_empty() && self.vips.keys().any(|source| source.is_ipv6() == ipv6)
+    }
+
+    /// Returns an nftables transaction that replaces the table of `routes`, or `None` if there are
+    /// no guests.
+    pub(super) fn ruleset(&self, routes: HairpinRoutes) -> Option<String> {
+        if self.links.is_empty() {
+            return None;
+        }
+        let last_port = PROBE_PORTS.start() - 1;
+        let [mut source_nat, mut mark, mut unmark, mut untrack] = [const { String::new() }; 4];
+        for (source, vips) in &self.vips {
+            let (ip, bracketed) = match source {
+                IpAddr::V4(_) => ("ip", source.to_string()),
+                IpAddr::V6(_) => ("ip6", format!("[{source}]")),
+            };
+            let vips: Vec<String> = vips.iter().map(IpAddr::to_string).collect();
+            let to_vips = format!("{ip} daddr {{ {} }}", vips.join(", "));
+            let from_guests = format!("    iifname @guests {to_vips}");
+            source_nat += &format!(
+                "{from_guests} meta l4proto {{ tcp, udp }} snat {ip} to \
+                 {bracketed}:1024-{last_port}\n{from_guests} snat {ip} to {source}\n"
+            );
+            mark += &format!("{from_guests} meta mark set meta mark | {ROUTING_MARK:#x}\n");
+            unmark += &format!(
+                "{from_guests} meta mark set meta mark & {:#x}\n",
+                !ROUTING_MARK
+            );
+            untrack += &format!(
+                "    iif != lo {ip} saddr {source} {to_vips} meta l4proto {{ tcp, udp }} \
+                 th sport <= {last_port} notrack\n"
+            );
+        }
+        // This chain precedes the host's own masquerading, which would end a connection when a
+        // failover changes its outgoing device, and might choose a VIP as the source.
+        let mut chains = chain("source", "nat hook postrouting priority 90", &source_nat);
+        match routes {
+            // The policy rule matches a mark instead of the link, so that a strict reverse path
+            // filter still expects the replies from the network.
+            HairpinRoutes::Engine => {
+                chains += &chain("select", "filter hook prerouting priority 1000", &mark);
+                chains += &chain("routed", "filter hook forward priority -1000", &unmark);
+                chains += &chain("local", "filter hook input priority -1000", &unmark);
+            }
+            // The ATM may choose this very server. If the connection were tracked a second time,
+            // the replies would not be translated back to the guest.
+            HairpinRoutes::Network => {
+                chains += &chain("returned", "filter hook prerouting priority raw", &untrack);
+            }
+        }
+        let table = routes.nft_table();
+        let links: Vec<String> = self.links.iter().map(|it| format!("\"{it}\"")).collect();
+        Some(format!(
+            "table {table} {{}}\ndelete table {table}\ntable {table} {{\n  set guests {{\n    \
+             type ifname\n    elements = {{ {} }}\n  }}\n{chains}}}\n",
+            links.join(", ")
+        ))
+    }
+}
+
+fn chain(name: &str, kind: &str, rules: &str) -> String {
+    format!("  chain {name} {{\n    type {kind}; policy accept;\n{rules}  }}\n")
+}
+
+/// Returns the name of a link if it is of a kind that leads to guests. Ports of a bridge, our own
+/// devices and names that nft cannot quote are left out.
+fn guest_link(link: LinkMessage) -> Option<String> {
+    let (mut name, mut is_virtual, mut is_port) = (None, false, false);
+    for attribute in link.attributes {
+        if let LinkAttribute::IfName(found) = attribute {
+            name = Some(found);
+        } else if let LinkAttribute::LinkInfo(infos) = attribute {
+            is_virtual = infos.iter().any(|info| {
+                matches!(
+                    info,
+                    LinkInfo::Kind(
+                        InfoKind::Bridge | InfoKind::Veth | InfoKind::Tun | InfoKind::Wireguard
+                    )
+                )
+            });
+        } else {
+            is_port |= matches!(attribute, LinkAttribute::Controller(_));
+        }
+    }
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    let is_usable = |name: &String| !name.starts_with("atm") && name.bytes().all(is_plain);
+    name.filter(|name| is_virtual && !is_port && is_usable(name))
+}
