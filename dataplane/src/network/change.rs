@@ -38,6 +38,12 @@ pub(crate) fn add_address(link: &str, address: IpAddr, prefix_len: u8) -> io::Re
     )
 }
 
+/// Adds a /32 or /128 address to a link, unless the link has it already.
+pub fn ensure_address(link: &str, address: IpAddr) -> io::Result<()> {
+    let prefix_len = if address.is_ipv4() { 32 } else { 128 };
+    unless(libc::EEXIST, add_address(link, address, prefix_len)).map(drop)
+}
+
 /// Adds a VIP to the link with this index. Returns `false` if it was there already.
 ///
 /// An IPv4 VIP has host scope, so `arp_ignore=3` hides it and it is never chosen as a source.

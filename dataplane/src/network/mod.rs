@@ -40,7 +40,8 @@ use tracing::debug;
 
 pub(crate) use change::add_address;
 pub use change::{
-    KernelTunnel, add_tunnel, add_vip, remove_link, remove_vip, set_down, set_mtu, set_up,
+    KernelTunnel, add_tunnel, add_vip, ensure_address, remove_link, remove_vip, set_down, set_mtu,
+    set_up,
 };
 pub use hairpin_routes::{HairpinRoutes, has_policies};
 pub use table::RouteTable;

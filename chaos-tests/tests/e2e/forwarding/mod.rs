@@ -2,6 +2,7 @@
 
 mod atm_is_server;
 mod container;
+mod daemons;
 mod failover;
 mod foreign_traffic;
 mod hairpin;

@@ -34,6 +34,8 @@ sysctl -w net/ipv6/conf/atmtun0/addr_gen_mode=1
 sysctl -w net/ipv6/conf/atmtun0/accept_dad=0
 sysctl -w net/ipv6/conf/atmtun0/accept_ra=0
 sysctl -w net/ipv6/conf/atmtun0/disable_ipv6=0
+ip addr replace 127.74.11.1 dev atmtun0
+ip addr replace fe80::7411 dev atmtun0
 ip link show dev atmtun1 > /dev/null 2>&1 || ip link add atmtun1 type sit local 240.65.84.77
 ip link set atmtun1 mtu 1480
 sysctl -w net/ipv4/conf/atmtun1/rp_filter=0
@@ -41,6 +43,8 @@ sysctl -w net/ipv6/conf/atmtun1/addr_gen_mode=1
 sysctl -w net/ipv6/conf/atmtun1/accept_dad=0
 sysctl -w net/ipv6/conf/atmtun1/accept_ra=0
 sysctl -w net/ipv6/conf/atmtun1/disable_ipv6=0
+ip addr replace 127.74.11.1 dev atmtun1
+ip addr replace fe80::7411 dev atmtun1
 
 # Clamp the MSS to fit the tunnel, and accept tunnel packets from ATMs to services only.
 nft -f - << 'END'
@@ -88,6 +92,14 @@ table inet atm_server {
     icmp type { destination-unreachable, time-exceeded, parameter-problem } accept
     icmpv6 type < 128 accept
     counter name inner_port drop
+  }
+  chain reroute {
+    type route hook output priority -1000; policy accept;
+    oifname "atmtun0" ip protocol udp ip daddr != 224.0.0.0/3 meta mark set meta mark ^ 0x20
+  }
+  chain rerouted {
+    type filter hook output priority -999; policy accept;
+    oifname "atmtun0" ip protocol udp ip daddr != 224.0.0.0/3 meta mark set meta mark ^ 0x20
   }
 }
 END

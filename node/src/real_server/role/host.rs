@@ -40,6 +40,11 @@ impl HostNetwork {
         self.network.link(name)
     }
 
+    pub(super) fn has_address(&self, link: &Link, address: IpAddr) -> bool {
+        let mut all = self.network.addresses_of(link.index);
+        all.any(|found| found.address == address)
+    }
+
     /// Adds a VIP to `lo`, and waits up to two seconds until the kernel accepts packets for it.
     pub(super) async fn add_vip(&self, vip: IpAddr) -> Result<(), ServerRoleError> {
         let failed = || refused(format!("put the VIP {vip} on lo"));

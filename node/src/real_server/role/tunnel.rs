@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use dataplane::Tun;
 use dataplane::network::{self, KernelTunnel};
-use model::server::TUNNEL_LOCAL;
+use model::server::{TUNNEL_ADDRESSES, TUNNEL_LOCAL};
 use model::server::nft::Devices;
 
 use super::decapsulate::Decapsulator;
@@ -136,7 +136,13 @@ fn names(kernel: Option<Devices>) -> &'static [&'static str] {
     }
 }
 
-/// Sets the MTU and the sysctls of `devices` for the VIPs of `plan`.
+/// Returns the addresses that each tunnel device must have.
+pub(super) fn addresses(plan: &Plan) -> impl Iterator<Item = IpAddr> {
+    let all = TUNNEL_ADDRESSES.into_iter();
+    all.filter(|address| address.is_ipv4() || plan.has_ipv6())
+}
+
+/// Sets the MTU, the sysctls and the addresses of `devices` for the VIPs of `plan`.
 pub(super) fn prepare(
     devices: &[&str],
     plan: &Plan,
@@ -148,6 +154,11 @@ pub(super) fn prepare(
         network::set_mtu(device, mtu)
             .map_err(refused(format!("give the link {device} the MTU {mtu}")))?;
         sysctl::prepare_tunnel(device, plan.has_ipv6())?;
+        for address in addresses(plan) {
+            network::ensure_address(device, address).map_err(refused(format!(
+                "give the link {device} the address {address}"
+            )))?;
+        }
     }
     Ok(())
 }

@@ -97,7 +97,9 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
         let Some(link) = host.link(device) else {
             return Ok(Some(format!("the tunnel device {device}")));
         };
-        let is_ready = link.up && link.mtu == host.tunnel_mtu(&role.plan);
+        let is_ready = link.up
+            && link.mtu == host.tunnel_mtu(&role.plan)
+            && tunnel::addresses(&role.plan).all(|address| host.has_address(link, address));
         if !is_ready || !sysctl::is_tunnel_ready(device) {
             warn!(device, "tunnel device was changed externally: restoring it");
             tunnel::prepare(&[device], &role.plan, &host)?;

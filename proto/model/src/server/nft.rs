@@ -1,12 +1,12 @@
-//! Generates a server's nftables table, which clamps the advertised TCP MSS and filters the packets
-//! of the tunnel.
+//! Generates a server's nftables table, which clamps the advertised TCP MSS, filters the packets of
+//! the tunnel, and keeps replies out of it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use conf::Ports;
 
-use super::{Mss, ServicePorts, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, TUNNEL_LOCAL};
+use super::{Mss, ROUTING_MARK, ServicePorts, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, TUNNEL_LOCAL};
 
 /// Family and name of the server's table. No other nftables table is modified.
 pub const TABLE: &str = "inet atm_server";
@@ -98,7 +98,7 @@ pub fn ruleset(rules: &ServerRules<'_>) -> String {
         }
         text += "  }\n";
     }
-    text + &port_filter(rules.ports) + "}\n"
+    text + &port_filter(rules.ports) + &reply_router() + "}\n"
 }
 
 /// Returns the chain that steers the ATMs' packets for a VIP to our IPv4 tunnel devices, which
@@ -181,6 +181,22 @@ fn port_filter(ports: &ServicePorts) -> String {
             icmpv6 type < 128 accept\n    counter name inner_port drop\n  }\n"
 }
 
+/// Returns the chains that send UDP replies by the routing table instead of into the tunnel device.
+/// WireGuard and others reply through the device on which the request arrived (IP_PKTINFO), which
+/// the kernel obeys for IPv4. A changed mark makes it route the packet again without that device,
+/// and the second chain changes the mark back.
+fn reply_router() -> String {
+    let chain = |(name, kind, priority): (&str, &str, i32)| {
+        format!(
+            "  chain {name} {{\n    type {kind} hook output priority {priority}; policy accept;\n    \
+             oifname \"{TUNNEL_DEVICE}\" ip protocol udp ip daddr != 224.0.0.0/3 \
+             meta mark set meta mark ^ {ROUTING_MARK:#x}\n  }}\n"
+        )
+    };
+    let chains = [("reroute", "route", -1000), ("rerouted", "filter", -999)];
+    chains.map(chain).concat()
+}
+
 fn port_list(ports: &Ports) -> String {
     ports.to_string().replace(',', ", ")
 }
@@ -251,7 +267,8 @@ mod tests {
         });
         let (clamps, filter) = text.split_once("  counter inner_port").unwrap();
         assert!(
-            filter.contains("tcp dport { 20, 21, 30000-30100 } accept") && !filter.contains("udp"),
+            filter.contains("tcp dport { 20, 21, 30000-30100 } accept")
+                && !filter.contains("udp dport"),
             "{filter}"
         );
         assert_eq!(

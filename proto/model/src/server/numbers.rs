@@ -1,6 +1,6 @@
 //! Constants and size calculations for the server role: device names, MTU, MSS and sysctl values.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Maximum number of VIPs on one server. Each VIP adds a comparison per packet, and a line to the
 /// server agent's journal, which is always rewritten in full.
@@ -36,6 +36,14 @@ pub const ARP_ANNOUNCE: i32 = 2;
 /// The bit of the packet mark with which our nftables rules influence a route lookup. They restore
 /// it right after the lookup. Docker, Kubernetes, Calico, Cilium and Tailscale use higher bits.
 pub const ROUTING_MARK: u32 = 0x20;
+
+/// The addresses of a tunnel device; the second only if it receives IPv6. dnsmasq closes a TCP
+/// connection that arrives through a device without an address of the same IP version. Their scopes
+/// keep the kernel from using them as the source of a packet to another host.
+pub const TUNNEL_ADDRESSES: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(127, 74, 11, 1)),
+    IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0x7411)),
+];
 
 /// Sysctls for a tunnel device that receives IPv6. They disable generated link-local addresses
 /// (`addr_gen_mode` 1), duplicate address detection and router solicitations, so the device sends

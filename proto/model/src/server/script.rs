@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use super::nft::{self, Devices, ServerRules, TunnelFilter};
 use super::{
-    ARP_ANNOUNCE, ARP_IGNORE, ARP_IGNORE_SILENT, Method, ServerPart, TUNNEL_DEVICE,
+    ARP_ANNOUNCE, ARP_IGNORE, ARP_IGNORE_SILENT, Method, ServerPart, TUNNEL_ADDRESSES, TUNNEL_DEVICE,
     TUNNEL_DEVICE_6IN4, TUNNEL_IPV6, TUNNEL_LOCAL, VIPS_MAX, can_be_vip, mss, tunnel_mtu,
 };
 
@@ -232,6 +232,9 @@ impl SetupScript<'_> {
             } else {
                 // `-e` ignores the missing key on a kernel without IPv6.
                 _ = writeln!(text, "sysctl -e -w net/ipv6/conf/{device}/disable_ipv6=1");
+            }
+            for address in TUNNEL_ADDRESSES.iter().filter(|it| ipv6 || it.is_ipv4()) {
+                _ = writeln!(text, "ip addr replace {address} dev {device}");
             }
         }
         text += "\n# Clamp the MSS to fit the tunnel, and accept tunnel packets ";
