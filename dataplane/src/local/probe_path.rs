@@ -82,6 +82,9 @@ struct ProbeTargets {
     targets: Vec<ProbeTarget>,
     /// The last time that a check found no free source port.
     exhausted_at: Option<Instant>,
+    /// For an alias and port, the latest UDP reply that came from another address than the VIP: its
+    /// source and time.
+    wrong_sources: HashMap<SocketAddr, (IpAddr, Instant)>,
     /// Set when the forwarding thread has stopped.
     ended: bool,
 }
@@ -136,6 +139,14 @@ impl ProbePath {
     /// deletes the TUN device.
     pub fn is_open(&self) -> bool {
         !self.0.lock().unwrap_or_else(PoisonError::into_inner).ended
+    }
+
+    /// Returns the address from which a UDP service has replied instead of the VIP, if it has done
+    /// so after `since`. `alias` is the alias address and port that the check was sent to.
+    pub fn wrong_source(&self, alias: SocketAddr, since: Instant) -> Option<IpAddr> {
+        let targets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (source, at) = targets.wrong_sources.get(&alias)?;
+        (*at >= since).then_some(*source)
     }
 
     /// Returns the alias address that reaches `vip` through `server`. The alias has the same
@@ -255,6 +266,13 @@ impl ProbeForwarder {
             }
             let mut targets = targets.lock().unwrap_or_else(PoisonError::into_inner);
             let found = *target.insert(targets.at(ends.destination.ip())?);
+            // This host's server has let the kernel choose the source of its reply, which for a
+            // client would be the server's own address.
+            if let Some(alias) = self.flows.alias_of_stray(ends) {
+                let reply = (found.server, Instant::now());
+                targets.wrong_sources.insert(alias, reply);
+                return None;
+            }
             let own = &self.ports.get(port_towards(&self.ports, found.server))?.own;
             let own = match own.contains(&found.server) {
                 true => ends.destination.ip(),
@@ -297,7 +315,18 @@ impl ProbeForwarder {
         let Some(packet) = buffer.get_mut(ETHERNET_LEN..length) else {
             return true;
         };
-        let length = readdress(packet, |ends| self.flows.translate_reply(ends));
+        let length = readdress(packet, |ends| {
+            let translated = self.flows.translate_reply(ends);
+            if translated.is_none()
+                && let Some(alias) = self.flows.alias_of_stray(ends)
+                && let Some(targets) = self.targets.upgrade()
+            {
+                let mut targets = targets.lock().unwrap_or_else(PoisonError::into_inner);
+                let reply = (ends.source.ip(), Instant::now());
+                targets.wrong_sources.insert(alias, reply);
+            }
+            translated
+        });
         let Some(length) = length else {
             return true;
         };
@@ -446,6 +475,8 @@ struct ProbeFlows {
     /// The translated source port of each health check connection, keyed by its untranslated
     /// 5-tuple.
     ports: HashMap<FiveTuple, u16>,
+    /// The latest UDP check that was given each source port.
+    udp_checks: HashMap<u16, FiveTuple>,
     next: u16,
     swept: Option<Instant>,
 }
@@ -476,6 +507,9 @@ impl ProbeFlows {
             }
             self.flows.insert(key, ProbeFlow { ends, used: now });
             self.ports.insert(ends, port);
+            if ends.protocol == Protocol::Udp {
+                self.udp_checks.insert(port, ends);
+            }
             return Some(port);
         }
         None
@@ -498,6 +532,15 @@ impl ProbeFlows {
             destination: check,
             ..reply
         })
+    }
+
+    /// Finds the alias of the UDP check that a reply would belong to if it came from the VIP.
+    fn alias_of_stray(&self, reply: FiveTuple) -> Option<SocketAddr> {
+        let check = self.udp_checks.get(&reply.destination.port())?;
+        let fits = reply.protocol == Protocol::Udp
+            && reply.source.port() == check.destination.port()
+            && self.ports.contains_key(check);
+        fits.then_some(check.destination)
     }
 
     fn expire(&mut self, now: Instant) {

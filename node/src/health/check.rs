@@ -166,6 +166,13 @@ impl Checks {
             Ok(failed) => (failed, own.await),
             Err(_) => tokio::join!(asked, own),
         };
+        if at_vip.is_err()
+            && let Some(address) = self.wrong_source(spec, at, begun)
+        {
+            history.fails_since = None;
+            self.note_reply(spec, vip);
+            return Err(CheckError::Failed(Reason::WrongSource { vip, address }));
+        }
         match (at_vip, own) {
             (Ok(role), _) => {
                 history.fails_since = None;
@@ -187,6 +194,21 @@ impl Checks {
             }
             (Err(ownership @ CheckError::Local(_)), _) => Err(ownership),
         }
+    }
+
+    /// Returns the address from which a UDP service has replied to a check at the probe address
+    /// `at` after `since`, if that was not the VIP.
+    fn wrong_source(&self, spec: &CheckSpec, at: IpAddr, since: Instant) -> Option<IpAddr> {
+        let Check::Agent {
+            port,
+            protocol: Protocol::Udp,
+            ..
+        } = &spec.check
+        else {
+            return None;
+        };
+        let path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
+        path.open.as_ref()?.wrong_source((at, *port).into(), since)
     }
 
     /// Records a reply from a VIP, which proves that the probe path works.

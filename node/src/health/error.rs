@@ -33,6 +33,12 @@ pub(super) enum Reason {
     ProgramNotStarted { path: String, error: String },
     #[error("{path}: {exit}")]
     ProgramFailed { path: String, exit: String },
+    /// A UDP service replies from an address that its clients have not asked.
+    #[error(
+        "replies from {address} instead of {vip}: make it listen on the VIP (unbound: \
+         interface-automatic, BIND: listen-on, CoreDNS: bind, OpenVPN: multihome)"
+    )]
+    WrongSource { vip: IpAddr, address: IpAddr },
     /// The service works, but clients cannot reach it.
     #[error("answers at its own address, not at {vip} by {method}: {cause}")]
     NotAtVip {

@@ -162,3 +162,31 @@ fn dnsmasq_with_its_default_settings_serves_udp_and_tcp() {
         }
     }
 }
+
+#[test]
+fn a_check_finds_a_daemon_that_replies_from_its_own_address() {
+    let Some(cluster) = start(IpAddr::V4, "dnsAgent") else {
+        return;
+    };
+    for (address, _, port) in SERVERS {
+        let socket = listen(&server(&cluster, address), VIP.into(), port);
+        thread::spawn(move || {
+            let mut message = [0; 512];
+            while let Ok((length, client)) = socket.recv_from(&mut message) {
+                // With the QR bit, a query is an empty answer (RFC 1035 §4.1.1).
+                message[2] |= 0x80;
+                let _lost = socket.send_to(&message[..length], client);
+            }
+        });
+    }
+    for (address, _, port) in SERVERS {
+        let expected = format!("replies from {address} instead of {VIP}: make it listen");
+        let found = cluster.wait_for(&expected, &cluster.atms(), SETTLE_MAX, |status| {
+            let offers = status.servers.iter().flat_map(|server| &server.services);
+            let offers = offers.filter(|it| it.name == format!("udp{port}") && !it.healthy);
+            let mut failures = offers.filter_map(|offer| offer.down.as_ref());
+            failures.any(|down| down.reason.contains(&expected))
+        });
+        found.unwrap();
+    }
+}
