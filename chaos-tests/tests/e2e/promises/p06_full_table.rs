@@ -193,21 +193,30 @@ fn flood(to: SocketAddr, rate: u32, stop: &AtomicBool, sent: &AtomicU64) -> io::
     Ok(())
 }
 
-/// A SYN flood must not evict a real handshake before its round trip completes.
 #[test]
 fn new_clients_connect_during_a_flood_of_syns() {
-    const RATE: u32 = 20_000;
+    connect_during_a_flood(1_000);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn new_clients_connect_during_a_flood_that_needs_most_of_the_machine() {
+    connect_during_a_flood(20_000);
+}
+
+/// A flood of `rate` SYNs a second must not evict a real handshake before its round trip completes.
+fn connect_during_a_flood(rate: u32) {
     const CLIENTS: usize = 100;
     if !ready() {
         return;
     }
     let _lock = heavy_load_lock();
-    let cluster = cluster(100_000);
+    let cluster = cluster(5 * rate);
     let to = SocketAddr::from((cluster.target(), LINES_PORT));
     let (stop, sent) = (AtomicBool::new(false), AtomicU64::new(0));
     let connected = thread::scope(|scope| {
         let flooding = scope.spawn(|| {
-            let flood = || flood(to, RATE, &stop, &sent);
+            let flood = || flood(to, rate, &stop, &sent);
             cluster.lab().in_netns("client", flood).unwrap().unwrap();
         });
         // A quarter of the table is half-open after 1.3 s.
