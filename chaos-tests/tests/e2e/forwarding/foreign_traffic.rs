@@ -66,9 +66,11 @@ const BESIDE_TUNNELS: &[Traffic] = &[
     Traffic {
         name: "an IPIP tunnel without a fixed remote end, from the ATM to a server",
         setup: "atm1 ip link add pods type ipip local 10.1.0.1; ip link set pods up
-            atm1 ip addr add 10.5.0.1/32 dev pods; ip route add 10.5.0.2 via 10.1.0.11 dev pods onlink
+            atm1 ip addr add 10.5.0.1/32 dev pods
+            atm1 ip route add 10.5.0.2 via 10.1.0.11 dev pods onlink
             serv1 ip link add pods type ipip local 10.1.0.11; ip link set pods up
-            serv1 ip addr add 10.5.0.2/32 dev pods; ip route add 10.5.0.1 via 10.1.0.1 dev pods onlink",
+            serv1 ip addr add 10.5.0.2/32 dev pods
+            serv1 ip route add 10.5.0.1 via 10.1.0.1 dev pods onlink",
         from: "atm1",
         to: ("serv1", "10.5.0.2"),
     },

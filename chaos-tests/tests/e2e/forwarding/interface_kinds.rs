@@ -5,7 +5,7 @@ use std::fs;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration_on, wait_until};
 use chaos_tests::lab::{Lab, LabError, ready, skipped};
-use dataplane::firewall_table;
+use dataplane::{firewall_table, nat_table};
 
 const CONNECTIONS: usize = 40;
 
@@ -101,10 +101,15 @@ fn not_ready(cluster: &Cluster, atm: &str) -> Option<String> {
 
 /// Succeeds if the host firewall on `interface` has dropped a packet, which proves it is in effect.
 fn is_guarded(cluster: &Cluster, atm: &str, interface: &str) -> Result<(), String> {
-    let table = firewall_table(interface);
-    let list = ["nft", "list", "table"].into_iter();
     let host = cluster.lab().host(atm).unwrap();
-    let rules = host.capture_stdout(list.chain(table.split(' '))).unwrap();
+    let [vips, rules] = [firewall_table(interface), nat_table(interface)].map(|table| {
+        let list = ["nft", "list", "table"].into_iter();
+        host.capture_stdout(list.chain(table.split(' '))).unwrap()
+    });
+    // Only the replies of NAT servers arrive on this interface, so the VIPs' rules count nothing.
+    if !vips.contains(&format!("device \"{interface}\"")) {
+        return Err(vips);
+    }
     let mut counts = rules.split("packets ").skip(1);
     let has_dropped = counts.any(|count| !count.starts_with("0 "));
     has_dropped.then_some(()).ok_or(rules)
