@@ -117,6 +117,10 @@ fn address_message(link: u32, address: IpAddr, prefix_len: u8) -> AddressMessage
     let mut message = AddressMessage::default();
     message.header.family = family(address.is_ipv6());
     (message.header.index, message.header.prefix_len) = (link, prefix_len);
+    // Unlike ip(8), the kernel would give a loopback address global scope.
+    if address.is_loopback() {
+        message.header.scope = AddressScope::Host;
+    }
     message.attributes = vec![
         AddressAttribute::Local(address),
         AddressAttribute::Address(address),

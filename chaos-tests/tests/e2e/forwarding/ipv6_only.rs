@@ -151,8 +151,9 @@ fn serves_and_survives(rig: &Rig) {
         assert_eq!(check(rig), Ok(None), "{name}");
     }
     for host in cluster.lab().hosts() {
-        let found = run(cluster.lab(), host.name(), "ip -4 addr show scope global");
-        assert_eq!(found, "", "{}", host.name());
+        let found = run(cluster.lab(), host.name(), "ip -4 -oneline addr");
+        let is_loopback = |line: &str| line.contains(" 127.0.0.1/8 ");
+        assert!(found.lines().all(is_loopback), "{}: {found}", host.name());
     }
     assert_eq!(none_lost(rig, Fault::KILL), Ok(None));
 }

@@ -7,8 +7,8 @@ use std::net::IpAddr;
 
 use dataplane::Tun;
 use dataplane::network::{self, KernelTunnel};
-use model::server::{TUNNEL_ADDRESSES, TUNNEL_LOCAL};
 use model::server::nft::Devices;
+use model::server::{TUNNEL_ADDRESSES, TUNNEL_LOCAL};
 
 use super::decapsulate::Decapsulator;
 use super::error::refused;
@@ -139,7 +139,11 @@ fn names(kernel: Option<Devices>) -> &'static [&'static str] {
 /// Returns the addresses that each tunnel device must have.
 pub(super) fn addresses(plan: &Plan) -> impl Iterator<Item = IpAddr> {
     let all = TUNNEL_ADDRESSES.into_iter();
-    all.filter(|address| address.is_ipv4() || plan.has_ipv6())
+    all.filter(|address| {
+        plan.vips
+            .iter()
+            .any(|vip| vip.is_ipv4() == address.is_ipv4())
+    })
 }
 
 /// Sets the MTU, the sysctls and the addresses of `devices` for the VIPs of `plan`.

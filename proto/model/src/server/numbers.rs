@@ -37,7 +37,7 @@ pub const ARP_ANNOUNCE: i32 = 2;
 /// it right after the lookup. Docker, Kubernetes, Calico, Cilium and Tailscale use higher bits.
 pub const ROUTING_MARK: u32 = 0x20;
 
-/// The addresses of a tunnel device; the second only if it receives IPv6. dnsmasq closes a TCP
+/// The addresses of a tunnel device, each only with a VIP of its IP version. dnsmasq closes a TCP
 /// connection that arrives through a device without an address of the same IP version. Their scopes
 /// keep the kernel from using them as the source of a packet to another host.
 pub const TUNNEL_ADDRESSES: [IpAddr; 2] = [

@@ -8,8 +8,9 @@ use std::net::IpAddr;
 
 use super::nft::{self, Devices, ServerRules, TunnelFilter};
 use super::{
-    ARP_ANNOUNCE, ARP_IGNORE, ARP_IGNORE_SILENT, Method, ServerPart, TUNNEL_ADDRESSES, TUNNEL_DEVICE,
-    TUNNEL_DEVICE_6IN4, TUNNEL_IPV6, TUNNEL_LOCAL, VIPS_MAX, can_be_vip, mss, tunnel_mtu,
+    ARP_ANNOUNCE, ARP_IGNORE, ARP_IGNORE_SILENT, Method, ServerPart, TUNNEL_ADDRESSES,
+    TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, TUNNEL_IPV6, TUNNEL_LOCAL, VIPS_MAX, can_be_vip, mss,
+    tunnel_mtu,
 };
 
 /// The file that holds the original sysctl values until they are restored. A reboot clears the file
@@ -233,7 +234,9 @@ impl SetupScript<'_> {
                 // `-e` ignores the missing key on a kernel without IPv6.
                 _ = writeln!(text, "sysctl -e -w net/ipv6/conf/{device}/disable_ipv6=1");
             }
-            for address in TUNNEL_ADDRESSES.iter().filter(|it| ipv6 || it.is_ipv4()) {
+            let ipv4 = self.part.vips.iter().any(IpAddr::is_ipv4);
+            let is_needed = |it: &&IpAddr| if it.is_ipv4() { ipv4 } else { ipv6 };
+            for address in TUNNEL_ADDRESSES.iter().filter(is_needed) {
                 _ = writeln!(text, "ip addr replace {address} dev {device}");
             }
         }
