@@ -330,15 +330,14 @@ impl Rig {
         verdict
     }
 
-    /// Resolves `CLIENT`, and the sender of an IP packet from the router, if the table has them on
-    /// the link. The router thus acts as a proxy for them (RFC 1027), and tests that are not about
+    /// Resolves `CLIENT` and the sender of an IP packet to the router, if the table has them on the
+    /// link. The router thus acts as a proxy for them (RFC 1027), and tests that are not about
     /// routes need no ARP.
     fn introduce_clients(&mut self, frame: &[u8]) {
         use dataplane_wire::ethernet::{self, Ethernet};
         use dataplane_wire::{ipv4, ipv6};
 
-        let sender = Ethernet::parse(frame).filter(|(link, _)| link.source == ROUTER);
-        let sender = sender.and_then(|(link, packet)| match link.ethertype {
+        let sender = Ethernet::parse(frame).and_then(|(link, packet)| match link.ethertype {
             ethernet::IPV4 => ipv4::source(packet).map(IpAddr::V4),
             ethernet::IPV6 => ipv6::source(packet).map(IpAddr::V6),
             _ => None,
