@@ -1,4 +1,4 @@
-//! Clusters in which no host has an IPv4 address.
+//! Clusters in which no host has an IPv4 address, and the limits of mixing IP versions.
 
 use std::fs;
 
@@ -142,6 +142,31 @@ fn an_ipv4_address_that_comes_after_the_start_is_a_fault() {
         "ip addr add 192.168.7.242/24 dev eth1",
     );
     wait_for_problem(&cluster, "needs IPv4 on eth1");
+}
+
+#[test]
+fn the_default_peer_port_accepts_ipv4_despite_bindv6only() {
+    if !can_run() {
+        return;
+    }
+    let scenario = Scenario {
+        vips: Vips::V4,
+        family: Family::V4,
+        ..TUNNEL
+    };
+    let use_default = |lab: &Lab| {
+        for atm in lab.hosts().into_iter().filter(|host| host.is_atm()) {
+            let set = || fs::write("/proc/sys/net/ipv6/bindv6only", "1");
+            atm.in_netns(set)?.unwrap();
+            let path = atm.dir().join("atmd.toml");
+            let settings = fs::read_to_string(&path).unwrap();
+            fs::write(path, settings.replace("peer_listen", "#peer_listen")).unwrap();
+        }
+        Ok(())
+    };
+    let builder = Lab::builder().conf(configuration(&scenario));
+    let cluster = Cluster::start_prepared(builder, use_default).unwrap();
+    wait_until_ok(&cluster, "atm1", &[]);
 }
 
 fn serves_and_survives(rig: &Rig) {
