@@ -95,7 +95,8 @@ fn a_restarted_atm_catches_up_without_preempting() {
 }
 
 /// Prints the addresses, links and sysctls of a host.
-const SETTINGS: &str = "ip -o -4 addr show | sed 's/ valid_lft.*//'; ip -o link show | cut -d: -f2 | cut -d@ -f1; \
+const SETTINGS: &str = "ip -o -4 addr show | sed 's/^[0-9]*: //; s/ valid_lft.*//'; \
+                        ip -o link show | cut -d: -f2 | cut -d@ -f1; \
                         cd /proc/sys/net/ipv4/conf && grep . */arp_ignore */arp_announce */rp_filter */accept_local";
 
 /// Prints the packet filter rules of a host.
