@@ -160,6 +160,9 @@ impl Announcer {
                 if arp.operation == Operation::Reply {
                     cx.ifaces
                         .record_reply(sender.into(), by(arp.sender_mac), link.destination);
+                } else {
+                    let probe = &mut cx.ifaces.get_mut(iface).probe;
+                    probe.record_request(sender.into(), arp.sender_mac);
                 }
                 if link.destination == cx.ifaces.mac(iface) {
                     add_client(cx, sender.into(), by(arp.sender_mac), now);

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use crate::neighbour::Neighbours;
-use crate::neighbour::atms::{AtmNeighbours, Claimant};
+use crate::neighbour::atms::AtmNeighbours;
 use crate::neighbour::probe::LinkProbe;
 use crate::{Interface, MacAddr};
 
@@ -154,11 +154,8 @@ impl Ifaces {
         if to != self.mac(from.iface) {
             return;
         }
-        let is_elsewhere = self.iter().any(|(iface, nic)| {
-            iface != from.iface && matches!(nic.atms.owner(from.mac), Claimant::Atm(_))
-        });
         let probe = &mut self.get_mut(from.iface).probe;
-        probe.record_reply(address, from.mac, is_elsewhere);
+        probe.record_reply(address, from.mac);
     }
 
     /// Returns the interface to which `address` is assigned.

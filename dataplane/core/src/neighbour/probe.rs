@@ -76,13 +76,19 @@ impl LinkProbe {
         self.atms.values_mut().for_each(|atm| atm.rounds = 0);
     }
 
-    /// Records a reply that was addressed to this interface. `is_elsewhere` tells that `mac`
-    /// belongs to an ATM on another of our networks.
-    pub(crate) fn record_reply(&mut self, address: IpAddr, mac: MacAddr, is_elsewhere: bool) {
+    /// Records an ARP request. Only that changes the known MAC address for an ATM's IPv4 address.
+    pub(crate) fn record_request(&mut self, address: IpAddr, mac: MacAddr) {
         if let Some(atm) = self.atms.get_mut(&address) {
-            // Linux replies for all its addresses on every interface, so an ATM also replies if
-            // this interface has been moved to another of its networks.
-            if is_elsewhere && atm.mac.is_some_and(|known| known != mac) {
+            atm.mac = Some(mac);
+        }
+    }
+
+    /// Records a reply that was addressed to this interface.
+    pub(crate) fn record_reply(&mut self, address: IpAddr, mac: MacAddr) {
+        if let Some(atm) = self.atms.get_mut(&address) {
+            // Linux replies for all its IPv4 addresses on every interface, so an ATM also replies
+            // if this interface has been moved to another of its networks.
+            if address.is_ipv4() && atm.mac.is_some_and(|known| known != mac) {
                 return;
             }
             (atm.mac, atm.rounds, self.rounds) = (Some(mac), 0, 0);
@@ -139,7 +145,7 @@ mod tests {
             probe.begin_round(&ATMS.map(address), [address(ROUTER)].into_iter());
             silence = probe.silence(IfaceId::FIRST);
             for host in replying {
-                probe.record_reply(address(*host), mac(*host), false);
+                probe.record_reply(address(*host), mac(*host));
             }
         }
         silence.map(|silence| (silence.atms.len(), silence.is_total))
@@ -175,11 +181,11 @@ mod tests {
         let mut probe = LinkProbe::default();
         run(&mut probe, &ATMS);
         run(&mut probe, &[]);
-        let mut is_total_after = |from| {
-            probe.record_reply(address(2), from, true);
-            probe.silence(IfaceId::FIRST).unwrap().is_total
-        };
-        assert!(is_total_after(mac(99)));
-        assert!(!is_total_after(mac(2)), "VLANs share a MAC address");
+        probe.record_reply(address(2), mac(99));
+        assert!(probe.silence(IfaceId::FIRST).unwrap().is_total);
+        // An ATM whose MAC address has really changed sends its own probes from there.
+        probe.record_request(address(2), mac(99));
+        probe.record_reply(address(2), mac(99));
+        assert!(!probe.silence(IfaceId::FIRST).unwrap().is_total);
     }
 }
