@@ -215,6 +215,8 @@ impl Replay {
             return Ok(Explained::unseen(Outcome::OtherVlan));
         };
         let mut sink = ReplaySink::new(captured.time, emit);
+        let is_server = |address| self.forwarder.next_hop(address).is_some();
+        self.network.learn_client(bytes, is_server);
         let before = *self.forwarder.counters().all_held_dropped();
         let verdict = self
             .forwarder

@@ -6,8 +6,12 @@ use std::net::IpAddr;
 use dataplane_wire::MacAddr;
 use dataplane_wire::arp::{Arp, Operation};
 use dataplane_wire::ethernet::{self, Ethernet};
-use dataplane_wire::ipv6::Ipv6;
+use dataplane_wire::ipv4;
+use dataplane_wire::ipv6::{self, Ipv6};
 use dataplane_wire::nd::{self, Neighbour};
+
+/// Clients beyond this number get generated MAC addresses.
+const HOSTS_MAX: usize = 1 << 20;
 
 /// The MAC addresses of the simulated hosts.
 #[derive(Clone, Debug, Default)]
@@ -20,6 +24,25 @@ impl SimulatedHosts {
     /// [`mac`](Self::mac).
     pub(crate) const fn new(given: BTreeMap<IpAddr, MacAddr>) -> Self {
         Self { given }
+    }
+
+    /// Gives the sender of a captured IP packet the frame's source address, unless it has one
+    /// already or `is_server`. A capture has no routing table, and this sends the replies to the
+    /// client's router.
+    pub(crate) fn learn_client(&mut self, frame: &[u8], is_server: impl Fn(IpAddr) -> bool) {
+        let Some((link, packet)) = Ethernet::parse(frame) else {
+            return;
+        };
+        let source = match link.ethertype {
+            ethernet::IPV4 => ipv4::source(packet).map(IpAddr::V4),
+            ethernet::IPV6 => ipv6::source(packet).map(IpAddr::V6),
+            _ => None,
+        };
+        if let Some(client) = source.filter(|source| !is_server(*source))
+            && self.given.len() < HOSTS_MAX
+        {
+            self.given.entry(client).or_insert(link.source);
+        }
     }
 
     /// Returns a host's MAC address. The default is 02:00 followed by the last four bytes of the
