@@ -192,12 +192,12 @@ fn a_known_sticky_client_is_moved_only_after_half_a_minute() {
     let own = site.send((victim, 1), SYN);
     site.send((victim, 1), ACK);
     let other = site.new_client().0;
-    for port in 2..34 {
+    for port in 2..35 {
         assert_ne!(site.send((other, port), SYN), own);
         site.send((other, port), ACK);
         site.send((victim, port), SYN);
         site.pass(SECOND);
-        assert_eq!(site.send((victim, port), SYN) == own, port < 33, "{port}");
+        assert_eq!(site.send((victim, port), SYN) == own, port < 34, "{port}");
     }
 }
 
