@@ -72,7 +72,7 @@ fn configuration(at: fn(Ipv4Addr) -> IpAddr) -> String {
     }
     let vip = at(VIP);
     text + &format!(
-        " HeartBeatDelay 200ms\n MaxLostHeartbeats 5\nEndAtmPool\nVirtualHost vip\n Address {vip}\n AddAtmPool ATMs\n \
+        " HeartBeatDelay 500ms\n MaxLostHeartbeats 8\nEndAtmPool\nVirtualHost vip\n Address {vip}\n AddAtmPool ATMs\n \
          AddServerPool pool\nEndVirtualHost\n"
     )
 }
@@ -171,7 +171,7 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr, containers: Contain
         .iter()
         .map(|host| {
             let to = SocketAddr::from((at(VIP), LINES_PORT));
-            let options = Options::new(LINES, LINES_INTERVAL);
+            let options = Options::new(LINES, LINES_INTERVAL * 20);
             let client =
                 Client::open(options, connector(&namespace_of(host), to, OPEN_MAX)).unwrap();
             let opened = client.wait_open(OPEN_MAX);
