@@ -218,6 +218,7 @@ fn every_host_uses_every_service_by_ipv6() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn containers_use_every_service_by_ipv4() {
     every_host_uses_every_service(IpAddr::V4, Containers::Clients);
 }
@@ -229,6 +230,7 @@ fn containers_use_every_service_by_ipv6() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn containers_serve_behind_published_ports_by_ipv4() {
     every_host_uses_every_service(IpAddr::V4, Containers::Services);
 }
