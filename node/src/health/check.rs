@@ -116,6 +116,10 @@ pub(super) struct History {
 }
 
 /// The implementation of a check.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "never stored, and usually an agent"
+)]
 enum Runner<'t> {
     Agent(agents::BuiltInAgent, Options),
     Program(&'t Program),

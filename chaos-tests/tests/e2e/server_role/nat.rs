@@ -47,7 +47,7 @@ fn nat_report(lab: &Hosts, gateway: IpAddr) -> String {
         lab.assert_unchanged(&before, "in the role");
         role.update(Plan {
             vips: vec![VIP],
-            ..plan(&lab)
+            ..plan(lab)
         })
         .await
         .unwrap();

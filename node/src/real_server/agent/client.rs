@@ -31,7 +31,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) enum AtmEvent {
     /// The ATM with this address sent a plan and the source addresses of its packets.
-    Plan(IpAddr, NodePlan, Vec<IpAddr>),
+    Plan(IpAddr, Box<NodePlan>, Vec<IpAddr>),
     /// The connection to the ATM with this address was lost.
     Disconnected(IpAddr),
 }
@@ -144,7 +144,7 @@ impl AtmClient {
             if last_state.replace(is_known).is_none() && is_known {
                 info!(atm = %self.atm, version = plan.version.0, "server agent connected to ATM");
             }
-            let event = AtmEvent::Plan(self.atm, plan, sends_from);
+            let event = AtmEvent::Plan(self.atm, Box::new(plan), sends_from);
             if self.events.send(event).await.is_err() {
                 return Ok(());
             }

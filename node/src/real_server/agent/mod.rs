@@ -252,7 +252,7 @@ impl AgentTask {
             AtmEvent::Plan(from, plan, sends_from) => {
                 let is_new = self.is_new_sender(from, &sends_from);
                 self.senders.insert(from, sends_from);
-                self.selector.receive(from, plan) || is_new
+                self.selector.receive(from, *plan) || is_new
             }
             AtmEvent::Disconnected(from) => self.selector.disconnect(from),
         };

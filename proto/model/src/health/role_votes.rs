@@ -28,6 +28,9 @@ pub struct RoleVotes {
     atms: BTreeMap<NodeId, (Instant, Vec<RoleReport>)>,
 }
 
+/// The role that each ATM last found for one server, and the time of that check.
+type Ballots = BTreeMap<NodeId, (Instant, Role)>;
+
 impl RoleVotes {
     /// Starts without any reports at `now`.
     #[must_use]
@@ -53,8 +56,7 @@ impl RoleVotes {
         if self.atms.len() * 2 <= atms && now < self.began + GRACE {
             return Vec::new();
         }
-        let mut votes: BTreeMap<(ServerId, &str), BTreeMap<NodeId, (Instant, Role)>> =
-            BTreeMap::new();
+        let mut votes: BTreeMap<(ServerId, &str), Ballots> = BTreeMap::new();
         for (atm, (arrived, reports)) in &self.atms {
             if now > *arrived + SILENCE_MAX {
                 continue;
@@ -72,7 +74,7 @@ impl RoleVotes {
                 }
             }
         }
-        let majority = |voters: &BTreeMap<NodeId, (Instant, Role)>| {
+        let majority = |voters: &Ballots| {
             [Role::Primary, Role::Standby].into_iter().find(|wanted| {
                 // An older result may predate the role that the previous active ATM committed.
                 let current = voters.values().filter(|(at, _)| *at >= self.began);

@@ -11,6 +11,7 @@ use conf::{Agent, AgentOptions, CheckTls, ForwardingMethod, Program, Protocol, S
 
 /// The kind of check for a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "most checks are of services")]
 pub enum Check {
     /// An ICMP echo request to the server.
     Ping,
