@@ -190,17 +190,29 @@ impl State {
     fn successor(&self, service: VirtualServiceId, name: &str) -> Option<ServerId> {
         let mut roles = self.roles(service);
         roles.retain(|(server, _)| self.is_in_rotation(*server, service, name));
-        let has_writer = roles.iter().any(|(_, it)| it.standing == Standing::Writer);
-        let (best, _) = roles.into_iter().find(|(_, entry)| {
+        let (best, _) = roles.into_iter().find(|(server, entry)| {
             entry.confirmed
                 && match entry.standing {
                     Standing::Writer | Standing::Waiting => true,
                     // An outage of the writer must not send clients back to stale data.
-                    Standing::Replaced => !has_writer,
+                    Standing::Replaced => !self.has_writer_beside(*server, name),
                     Standing::Standby => false,
                 }
         })?;
         (self.writer(service) != Some(best)).then_some(best)
+    }
+
+    /// Returns true if the service has a writer in rotation at any VIP that `server` serves. A
+    /// standing holds for all VIPs, so a promotion at one of them would displace that writer.
+    fn has_writer_beside(&self, server: ServerId, name: &str) -> bool {
+        let mut services = self.services.iter().filter(|(_, it)| it.name == name);
+        services.any(|(id, _)| {
+            let roles = self.roles(*id);
+            roles.iter().any(|(other, _)| *other == server)
+                && roles.iter().any(|(other, it)| {
+                    it.standing == Standing::Writer && self.is_in_rotation(*other, *id, name)
+                })
+        })
     }
 
     /// Returns true unless the server is drained or disabled, or has weight 0.

@@ -124,6 +124,18 @@ fn of_two_primaries_the_first_keeps_the_connections() {
     cluster.role(3, Standby).expect(&[1], &[2, 3]);
 }
 
+#[test]
+fn a_replaced_primary_does_not_return_by_way_of_a_vip_of_its_own() {
+    let own = "ServerPool q\n  AddServer s1 db/1\nEndServerPool\n\
+        VirtualHost 10.0.0.101\n  AddAtmPool a\n  AddServerPool q\nEndVirtualHost\n";
+    let mut cluster = Cluster::new(&(FILE.to_owned() + own));
+    cluster.role(1, Primary).role(2, Standby).health(1, false);
+    cluster.role(2, Primary).health(1, true).role(1, Primary);
+    let mut services = cluster.0.services().iter();
+    let (shared, _) = services.find(|(_, it)| it.virtual_host == "db").unwrap();
+    assert_eq!(cluster.0.serving(*shared), [ServerId(2)]);
+}
+
 /// <https://github.com/haproxy/haproxy/issues/51>
 #[test]
 fn a_server_that_returns_has_to_report_its_role_again() {
