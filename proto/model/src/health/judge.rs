@@ -277,6 +277,9 @@ impl Judge {
         if votes.values().any(|check| check.was_started()) {
             voters -= votes.values().filter(|check| !check.was_started()).count();
             votes.retain(|_, check| check.was_started());
+        } else if votes.len() < voters {
+            // An ATM that has not tried yet may be able to start the program.
+            return None;
         }
         let ups = votes.values().filter(|check| check.is_up()).count();
         let downs = votes.len() - ups;
@@ -411,6 +414,7 @@ mod tests {
             ),
             ("no ATM has the program", &["!++", "!++"], "-++", vec![]),
             ("one ATM has it", &["!!+", "!!+", "+-+"], "+-+", vec![]),
+            ("one has not tried", &["!++", ".++"], ".++", vec![]),
             ("one alone", &["+-."], "+-.", vec![]),
             (
                 "one who has not come to it yet",
