@@ -145,8 +145,17 @@ fn give_directory(path: &Path, user: &User) -> Result<(), UserError> {
     let is_ours = names.iter().all(|name| name == "lost+found")
         || names
             .iter()
-            .any(|name| LOCKS.iter().chain(&KEY_STATE).any(|ours| name == ours));
-    if !is_ours || !is_roots_alone(&found) {
+            .filter(|name| LOCKS.iter().chain(&KEY_STATE).any(|ours| name == ours))
+            // In /var and /run, `lock` is a directory or a link.
+            .any(|name| {
+                directory
+                    .join(name)
+                    .symlink_metadata()
+                    .is_ok_and(|it| it.is_file())
+            });
+    let mut links = path.ancestors().flat_map(Path::symlink_metadata);
+    let is_redirected = links.any(|link| link.is_symlink() && link.uid() != 0);
+    if !is_ours || is_redirected || !is_roots_alone(&found) {
         return Err(UserError::ForeignDirectory(
             user.name.clone(),
             path.to_owned(),
@@ -206,7 +215,14 @@ mod tests {
         symlink(top.path(), at("old/link")).unwrap();
         let foreign = give_directory(&at("old"), &user);
         assert!(matches!(foreign, Err(UserError::ForeignDirectory(..))));
+        fs::create_dir_all(at("var/lock")).unwrap();
+        let foreign = give_directory(&at("var"), &user);
+        assert!(matches!(foreign, Err(UserError::ForeignDirectory(..))));
         let lock = File::create(at("old/lock")).unwrap();
+        symlink(at("old"), at("planted")).unwrap();
+        lchown(at("planted"), Some(user.uid.as_raw()), None).unwrap();
+        let redirected = give_directory(&at("planted"), &user);
+        assert!(matches!(redirected, Err(UserError::ForeignDirectory(..))));
         lock.lock().unwrap();
         let in_use = give_directory(&at("old"), &user);
         assert!(matches!(in_use, Err(UserError::Directory(..))));
