@@ -53,12 +53,20 @@ struct Tracked {
 }
 
 /// The file as it was before any pending edit. It is stored, so that an edit survives a restart.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Baseline {
     /// The last version that the file matched. `None` if the ATM started with this file and has
     /// never seen it in force.
     version: Option<ConfigNumber>,
     digest: ConfigDigest,
+}
+
+/// The stored form of a [`Baseline`]. It holds the text, because another release may print the same
+/// configuration differently and so compute another digest.
+#[derive(Serialize, Deserialize)]
+struct StoredBaseline {
+    version: Option<ConfigNumber>,
+    source: Arc<str>,
 }
 
 #[derive(Clone)]
@@ -103,11 +111,16 @@ impl Baseline {
 
     /// Returns `None` if the baseline is missing or damaged. The file then counts as not edited.
     fn load(directory: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(directory.join(BASELINE)).ok()?).ok()
+        let bytes = fs::read(directory.join(BASELINE)).ok()?;
+        let StoredBaseline { version, source } = serde_json::from_slice(&bytes).ok()?;
+        let digest = parse(BASELINE, source.as_bytes()).ok()?.digest;
+        Some(Self { version, digest })
     }
+}
 
-    fn save(self, directory: &Path) -> io::Result<()> {
-        fs::write(directory.join(BASELINE), serde_json::to_vec(&self)?)
+impl StoredBaseline {
+    fn save(&self, directory: &Path) -> io::Result<()> {
+        fs::write(directory.join(BASELINE), serde_json::to_vec(self)?)
     }
 }
 
@@ -126,9 +139,11 @@ impl Reloader {
     ///
     /// A file that was edited before this process started is applied as soon as the other ATMs have
     /// it, too. So a rolling restart applies a file that was copied to all hosts, but the reboot of
-    /// one host does not apply an edit that was left unfinished there.
+    /// one host does not apply an edit that was left unfinished there. Any newer version cancels
+    /// the wait.
     pub(crate) async fn run(&self, admin: &AdminService, mut hangups: mpsc::Receiver<()>) {
         let mut at_start = self.read().await.ok().map(|(file, _)| file.digest);
+        let mut first_version = None;
         loop {
             if let Ok(api) = admin.api()
                 && let Some((number, compared)) = self.compare(&api.node).await
@@ -136,6 +151,7 @@ impl Reloader {
                 let edited = compared.ok().filter(|(file, state)| {
                     matches!(state, FileState::Edited | FileState::Conflicting)
                         && at_start == Some(file.digest)
+                        && *first_version.get_or_insert(number) == number
                 });
                 at_start = edited.as_ref().map(|(file, _)| file.digest);
                 if let Some((file, _)) = edited
@@ -240,11 +256,8 @@ impl Reloader {
         let applied = admin.apply_config(Request::new(request)).await?;
         let applied = applied.into_inner();
         // Record the match now, because the next edit may come before the next poll.
-        let baseline = Baseline {
-            version: Some(ConfigNumber(applied.version)),
-            digest: file.digest,
-        };
-        self.set_baseline(&mut *self.tracked.lock().await, baseline)
+        let version = Some(ConfigNumber(applied.version));
+        self.set_baseline(&mut *self.tracked.lock().await, version, file)
             .await;
         Ok(v1::ReloadConfigResponse {
             version: applied.version,
@@ -285,10 +298,8 @@ impl Reloader {
         self.local.set_unapplied_file(unapplied);
         let (path, name) = (self.settings.cluster_config.display(), &self.local.name);
         let notice = match &compared {
-            Ok((_, FileState::InForce)) => {
-                let version = Some(number);
-                self.set_baseline(&mut tracked, Baseline { version, digest })
-                    .await;
+            Ok((file, FileState::InForce)) => {
+                self.set_baseline(&mut tracked, Some(number), file).await;
                 None
             }
             Ok((_, FileState::Outdated)) => None,
@@ -327,23 +338,30 @@ impl Reloader {
             let stored = host::blocking(&*self.host, move || Baseline::load(&directory));
             tracked.baseline = stored.await.ok().flatten();
         }
-        let baseline = tracked.baseline.unwrap_or(Baseline {
-            version: None,
-            digest: file.digest,
-        });
-        self.set_baseline(&mut tracked, baseline).await;
+        let baseline = match tracked.baseline {
+            Some(baseline) => baseline,
+            None => self.set_baseline(&mut tracked, None, &file).await,
+        };
         Ok((file, baseline))
     }
 
-    async fn set_baseline(&self, tracked: &mut Tracked, baseline: Baseline) {
-        if tracked.baseline.replace(baseline) == Some(baseline) {
-            return;
+    async fn set_baseline(
+        &self,
+        tracked: &mut Tracked,
+        version: Option<ConfigNumber>,
+        file: &ValidFile,
+    ) -> Baseline {
+        let (digest, source) = (file.digest, Arc::clone(&file.source));
+        let baseline = Baseline { version, digest };
+        if tracked.baseline.replace(baseline) != Some(baseline) {
+            let stored = StoredBaseline { version, source };
+            let directory = self.settings.data_dir.clone();
+            let saved = host::blocking(&*self.host, move || stored.save(&directory));
+            if let Err(error) = saved.await.flatten() {
+                warn!(%error, "cannot save which version the configuration file is based on");
+            }
         }
-        let directory = self.settings.data_dir.clone();
-        let saved = host::blocking(&*self.host, move || baseline.save(&directory));
-        if let Err(error) = saved.await.flatten() {
-            warn!(%error, "cannot save which version the configuration file is based on");
-        }
+        baseline
     }
 }
 
