@@ -12,6 +12,11 @@ use super::player::has_nfs;
 /// A stand-in for systemd, which cannot run as the first process of a namespace here.
 const SYSTEMCTL: &str = include_str!("systemctl.sh");
 
+/// Gives the machine a TUN device node with the mode that udev sets, which the unprivileged daemon
+/// needs. The node of the machine that runs the tests is left as it is.
+const OPEN_TUN: &str = "if [ \"$(stat -c %a /dev/net/tun)\" != 666 ]; then\n\
+    mount -t tmpfs tmpfs /dev/net\nmknod -m 666 /dev/net/tun c 10 200\nfi\n";
+
 /// The mount point of `packaging/` on each machine.
 const PACKAGING: &str = "/mnt/packaging";
 
@@ -110,7 +115,7 @@ fn start_machine(
         hostname: format!("{host}.my.org"),
         binds,
         setup: format!(
-            "set -eu\n{network}mkdir -p /usr/local/sbin\n\
+            "set -eu\n{network}{OPEN_TUN}mkdir -p /usr/local/sbin\n\
              cat > /usr/local/sbin/systemctl <<'END-OF-FILE'\n{SYSTEMCTL}END-OF-FILE\n\
              chmod 755 /usr/local/sbin/systemctl\n\
              ln -sf systemctl /usr/local/sbin/journalctl\n"
