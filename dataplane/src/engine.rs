@@ -369,7 +369,7 @@ impl Engine {
             let all = [Some(waker), hairpin_tun]
                 .into_iter()
                 .chain(sockets.clone());
-            // Where a descriptor is missing, poll a placeholder that requests no events, so that
+            // Poll a placeholder that requests no events in place of a missing descriptor, so that
             // the indices stay aligned.
             let all = all.map(|fd| match fd {
                 Some(fd) => PollFd::from_borrowed_fd(fd, PollFlags::IN),

@@ -259,7 +259,7 @@ impl ProbeForwarder {
         };
         let mut target = None;
         let length = readdress(packet, |ends| {
-            // Of the packets from other addresses, accept only the replies of this host's server.
+            // Accept a packet from another address only if it is a reply of this host's server.
             let host = [IpAddr::V4(HOST4.0), IpAddr::V6(HOST6.0)];
             if !host.contains(&ends.source.ip()) {
                 return self.flows.translate_reply(ends);
