@@ -1,6 +1,6 @@
 //! Decides what it means that other ATMs do not reply to ARP on an interface (ADR-0020).
 //!
-//! It means nothing unless such an ATM is running. If other hosts reply, the fault is elsewhere,
+//! A silent ATM counts only if it is running. If other hosts reply, the fault is elsewhere,
 //! and this ATM only warns. If nobody does, the interface is down.
 
 use std::collections::BTreeSet;

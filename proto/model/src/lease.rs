@@ -64,7 +64,7 @@ pub struct LeaseRules {
     /// Arrival time of the latest append from any leader.
     last_append: Option<Instant>,
     /// The latest time at which this process may have supported a lease, or knows that another did.
-    /// It is the maximum of the inputs (a) to (d) to the vote age in ADR-0001.
+    /// A vote's age counts from this instant, the latest of (a) to (d) in ADR-0001.
     last_supported: Instant,
     /// The highest term in which this process has voted. Leases of lower terms are never extended
     /// again.

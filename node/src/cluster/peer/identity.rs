@@ -375,7 +375,7 @@ pub(crate) fn member_address(directory: &Path) -> Option<IpAddr> {
         .address
 }
 
-/// Fails if `directory` belongs to an ATM other than `name`. It works while a daemon holds the lock.
+/// Fails if `directory` belongs to an ATM other than `name`. Takes no lock.
 pub(crate) fn check_owner(directory: &Path, name: &str) -> Result<(), DataDirError> {
     match peek(directory) {
         Some(identity) if identity.name != name => Err(DataDirError::Foreign {
