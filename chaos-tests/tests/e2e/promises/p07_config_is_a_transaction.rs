@@ -95,6 +95,12 @@ fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
         "moved or lost"
     );
 
+    // A server that joins a service gets no clients until its first checks have passed.
+    let checked = cluster.wait_for("the checks of serv4", &[&active], SETTLE_MAX, |status| {
+        let lines = status.server("serv4").and_then(|it| it.service("lines"));
+        lines.is_some_and(|it| it.healthy && !it.unchecked)
+    });
+    checked.unwrap();
     let newer = cluster.lines(30).unwrap();
     let servers = newer.snapshot().servers;
     assert_eq!(servers.get("serv1"), None, "{servers:?}");
