@@ -14,6 +14,7 @@ mod counters_docs;
 mod engine;
 mod events;
 mod firewall;
+mod floating;
 mod handle;
 mod lease_cell;
 mod local;
@@ -33,6 +34,7 @@ pub use dataplane_core::{IfaceId, MacAddr};
 pub use engine::{EngineExit, EngineSnapshot, IfaceCounters};
 pub use events::{EventSender, SyncEvent, SyncEvents};
 pub use firewall::{FirewallSpec, NatServer, firewall_table, nat_table};
+pub use floating::{FloatingAddress, FloatingReport, FloatingSpec};
 pub use handle::{
     EngineConfig, Gone, Handle, IfaceConfig, StartError, Stepper, start, start_stepped,
 };

@@ -385,6 +385,7 @@ impl Startup {
             store: store.clone(),
             state_machine: state_machine.clone(),
             lease,
+            floating_epoch: Default::default(),
             why_elected: WhyElected::default(),
             timing,
             is_portless: file.has_witness(&self.shared.name),

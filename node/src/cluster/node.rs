@@ -6,11 +6,12 @@ use std::time::Duration;
 use dataplane::Clock;
 use model::command::{Command, Control, Response};
 use model::health::EventKind;
-use model::ids::NodeId;
+use model::ids::{Epoch, NodeId};
 use model::state::State;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use prost::bytes::Bytes;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
@@ -39,6 +40,9 @@ pub(crate) struct Node {
     pub(crate) store: LogStore,
     pub(crate) state_machine: StateMachine,
     pub(crate) lease: LeaseKeeper,
+    /// The epoch for which the kernel has been given the floating addresses, routes and rules, or
+    /// `None` once they are removed. It follows the lease even if there are no such addresses.
+    pub(crate) floating_epoch: watch::Sender<Option<Epoch>>,
     pub(crate) why_elected: WhyElected,
     /// Heartbeat and lease intervals. They are fixed until the process restarts.
     pub(crate) timing: Timing,

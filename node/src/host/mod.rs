@@ -34,8 +34,8 @@ use std::time::Duration;
 
 use dataplane::network::Network;
 use dataplane::{
-    Clock, EngineConfig, FirewallSpec, Handle, LeaseCell, MacAddr, ProbePath, StartError,
-    SyncEvents,
+    Clock, EngineConfig, FirewallSpec, FloatingReport, FloatingSpec, Handle, LeaseCell, MacAddr,
+    ProbePath, StartError, SyncEvents,
 };
 use futures_util::future::BoxFuture;
 use model::state::IfaceEntry;
@@ -142,6 +142,12 @@ pub trait Host: Send + Sync {
     /// Returns the firewall for these interfaces, with no rules installed yet.
     fn firewall(&self, interfaces: &[String]) -> Box<dyn HostFirewall>;
 
+    /// Returns the manager of the floating addresses on these interfaces. Its fence follows the
+    /// lease of `engine`. The default does nothing.
+    fn floating(&self, _interfaces: &[String], _engine: &Handle) -> Box<dyn HostFloating> {
+        Box::new(static_network::NoFloating)
+    }
+
     /// Opens the path for health checks that are addressed to a VIP. See [`ProbePath::open`].
     fn probe_path(&self, _ifaces: &[IfaceEntry]) -> io::Result<ProbePath> {
         Err(io::ErrorKind::Unsupported.into())
@@ -193,6 +199,24 @@ pub trait HostFirewall: Send + Sync {
 
     /// Removes the firewall rules and hairpin routes.
     fn remove(&self) -> BoxFuture<'_, ()>;
+}
+
+/// Keeps the floating addresses, routes and rules in the kernel, and fences them (ADR-0030). All
+/// of that stays after this value is dropped.
+///
+/// The kernel replies to ARP and neighbour solicitations for an address that it has. The engine
+/// only announces it.
+pub trait HostFloating: Send + Sync {
+    /// Fences exactly the addresses of `spec`, adds those that are held or renews their lifetime,
+    /// and removes all others. The default spec removes everything, the fence last.
+    fn put(&self, spec: FloatingSpec) -> BoxFuture<'_, FloatingReport>;
+
+    /// Removes all addresses, routes and rules, also those of an earlier process. The fence stays.
+    fn withdraw(&self) -> BoxFuture<'_, FloatingReport>;
+
+    /// Waits until [`put`](Self::put) must be repeated, because the network has changed or a
+    /// lifetime needs renewing. Cancel-safe.
+    fn due(&self) -> BoxFuture<'_, ()>;
 }
 
 /// Limits on how much of the Raft log is kept in addition to the snapshot.

@@ -2,10 +2,10 @@
 
 use std::future::{pending, ready};
 
-use dataplane::FirewallSpec;
+use dataplane::{FirewallSpec, FloatingReport, FloatingSpec};
 use futures_util::future::BoxFuture;
 
-use super::{HostFirewall, Routes, View};
+use super::{HostFirewall, HostFloating, Routes, View};
 
 /// A network whose routes and addresses never change, and whose firewall does nothing.
 pub struct StaticNetwork(pub View);
@@ -31,5 +31,22 @@ impl HostFirewall for StaticNetwork {
 
     fn remove(&self) -> BoxFuture<'_, ()> {
         Box::pin(ready(()))
+    }
+}
+
+/// A host whose kernel never gets a floating address.
+pub(super) struct NoFloating;
+
+impl HostFloating for NoFloating {
+    fn put(&self, _: FloatingSpec) -> BoxFuture<'_, FloatingReport> {
+        self.withdraw()
+    }
+
+    fn withdraw(&self) -> BoxFuture<'_, FloatingReport> {
+        Box::pin(ready(FloatingReport::default()))
+    }
+
+    fn due(&self) -> BoxFuture<'_, ()> {
+        Box::pin(pending())
     }
 }

@@ -46,10 +46,14 @@ pub enum Bug {
     HalfDoneChange,
     /// A newly active ATM announces the servers' gateway address but not the VIPs.
     GatewayAlone,
+    /// The kernel does not fence floating addresses, so only a running `atmd` withdraws them.
+    NoFence,
+    /// An ATM keeps its floating addresses after its lease has ended, and does not fence them.
+    AddressKept,
 }
 
 impl Bug {
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 17] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -65,6 +69,8 @@ impl Bug {
         Self::WitnessClaims,
         Self::HalfDoneChange,
         Self::GatewayAlone,
+        Self::NoFence,
+        Self::AddressKept,
     ];
 
     /// Returns the name that `--bug` and the environment variable `ATM_PLANTED` accept.
@@ -86,6 +92,8 @@ impl Bug {
             Self::WitnessClaims => "witness-claims",
             Self::HalfDoneChange => "half-done-change",
             Self::GatewayAlone => "gateway-alone",
+            Self::NoFence => "no-fence",
+            Self::AddressKept => "address-kept",
         }
     }
 }

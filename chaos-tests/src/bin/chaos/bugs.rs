@@ -106,6 +106,8 @@ const fn faults_for(bug: Bug) -> &'static str {
         | Bug::NumberReused
         | Bug::WitnessClaims
         | Bug::HalfDoneChange
+        | Bug::NoFence
+        | Bug::AddressKept
         | Bug::GatewayAlone => "process",
     }
 }

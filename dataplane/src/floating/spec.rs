@@ -1,0 +1,39 @@
+//! The floating addresses, routes and rules that a host should have, and the outcome.
+
+use std::net::IpAddr;
+
+use conf::{Route, Rule};
+use model::server::ServicePorts;
+
+/// The wanted state of one host's kernel.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FloatingSpec {
+    /// All floating addresses of the cluster. Each is fenced, whether or not this host holds it.
+    pub addresses: Vec<FloatingAddress>,
+    /// Empty unless this ATM is active.
+    pub routes: Vec<Route>,
+    /// Empty unless this ATM is active.
+    pub rules: Vec<Rule>,
+}
+
+/// One floating address on one host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FloatingAddress {
+    pub address: IpAddr,
+    pub prefix_len: u8,
+    /// The configured interface. The default is the one on the address's network, or the first.
+    pub device: Option<String>,
+    /// Whether the kernel should have the address.
+    pub is_held: bool,
+    /// The ports from which a server on this host replies without a lease.
+    pub server_ports: ServicePorts,
+}
+
+/// The differences that remain between a [`FloatingSpec`] and the kernel.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FloatingReport {
+    /// One clause for each address, route or rule that is not as wanted.
+    pub failures: Vec<String>,
+    /// The reason why the kernel does not enforce the lease, if it does not.
+    pub unfenced: Option<String>,
+}
