@@ -25,7 +25,14 @@ impl Tun {
         let nonblocking = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).custom_flags(nonblocking);
-        let file = options.open("/dev/net/tun")?;
+        let file = options.open("/dev/net/tun").map_err(|error| {
+            if error.kind() != io::ErrorKind::PermissionDenied {
+                return error;
+            }
+            // The daemon does not run as root, and creating a device still needs CAP_NET_ADMIN.
+            let remedy = "/dev/net/tun needs mode 0666, as udev sets it";
+            io::Error::new(error.kind(), format!("{error}; {remedy}"))
+        })?;
         // SAFETY: `ifreq` is a C struct of integers and a union of plain data; all zeroes is a
         // valid value.
         let mut request: libc::ifreq = unsafe { mem::zeroed() };
