@@ -116,6 +116,9 @@ struct Up {
     /// Put a router with this MTU in front of the servers that --conf places in another network.
     #[arg(long, value_name = "MTU", requires = "conf")]
     server_router: Option<u16>,
+    /// Add the host `gateway` as the ATMs' default gateway and tie-breaker. `--atms 2` implies it.
+    #[arg(long, conflicts_with = "scenario")]
+    gateway: bool,
     /// Build the hosts without starting atmd.
     #[arg(long)]
     no_daemons: bool,
@@ -157,6 +160,10 @@ enum FaultVerb {
     CutPeers,
     /// Drop all frames between this ATM and the servers and clients.
     CutClients,
+    /// Drop all frames between this ATM and the host `gateway`.
+    CutGateway,
+    /// Drop the TCP traffic between this ATM and the other ATMs on the Peer port.
+    BlockPeerPort,
     /// Drop all frames from the host.
     Mute,
     /// Drop all frames to the host.
@@ -182,6 +189,8 @@ impl FaultVerb {
             Self::Cut => Fault::CUT,
             Self::CutPeers => Fault::CUT_PEERS,
             Self::CutClients => Fault::CUT_CLIENTS,
+            Self::CutGateway => Fault::CUT_GATEWAY,
+            Self::BlockPeerPort => Fault::BLOCK_PEER_PORT,
             Self::LinkDown => Fault::LINK_DOWN,
             Self::Mute => Fault::Host(HostFault::Mute),
             Self::Deaf => Fault::Host(HostFault::Deaf),
@@ -285,6 +294,9 @@ fn up(up: Up) -> Result<ExitCode, LabError> {
     }
     if let Some(mtu) = up.server_router {
         builder = builder.servers_behind_router(Some(mtu));
+    }
+    if up.gateway || up.atms == 2 {
+        builder = builder.gateway();
     }
     if up.no_daemons {
         builder = builder.without_daemons();

@@ -145,6 +145,7 @@ fn words(kind: Kind) -> &'static str {
         Kind::ArpRequest => "sent an ARP request from the VIP",
         Kind::Tunnelled => "forwarded a packet by tunnel",
         Kind::Direct => "forwarded a packet directly",
+        Kind::Sourced => "sent a packet from the floating address",
         Kind::Relayed => "relayed a packet",
     }
 }

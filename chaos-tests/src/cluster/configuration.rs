@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::lab::{LabError, default_configuration, read_configuration};
+use crate::lab::{LabError, default_configuration, read_configuration, with_tie_breaker};
 
 /// HeartBeatDelay and MaxLostHeartbeats that outlast the pauses of a busy machine, and so let
 /// several clusters run side by side.
@@ -11,6 +11,12 @@ const STEADY: (Duration, u32) = (Duration::from_millis(200), 5);
 /// Returns a configuration that fails over after a second of silence. Most tests use this one.
 pub fn steady_configuration(atms: usize, servers: usize) -> Result<String, LabError> {
     steady_configuration_on(1, atms, servers)
+}
+
+/// Returns [`steady_configuration`] for two ATMs whose tie-breaker is the default gateway. The lab
+/// needs [`Builder::gateway`](crate::lab::Builder::gateway).
+pub fn pair_configuration(servers: usize) -> Result<String, LabError> {
+    Ok(with_tie_breaker(&steady_configuration(2, servers)?)?)
 }
 
 /// Returns [`steady_configuration`] for a lab with `networks` networks.

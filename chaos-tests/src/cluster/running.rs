@@ -11,12 +11,12 @@ use std::time::Duration;
 use proto::admin::v1::ListConnectionsResponse;
 use serde::de::DeserializeOwned;
 
-use super::configuration::steady_configuration;
+use super::configuration::{pair_configuration, steady_configuration};
 use super::error::ClusterError;
 use super::status::{AtmStatus, Status};
 use super::wait::wait_until;
 use crate::injectors::Injectors;
-use crate::lab::{ATMD, Builder, LINES_PORT, Lab, LabError, has_ipv6, program};
+use crate::lab::{ATMD, Builder, Host, LINES_PORT, Lab, LabError, has_ipv6, program};
 use crate::lines::{Server, ServerArgs};
 
 /// Time limit for a new cluster to elect an active ATM on a busy machine.
@@ -39,6 +39,11 @@ impl Cluster {
     pub fn start() -> Result<Self, ClusterError> {
         let text = steady_configuration(3, 3)?;
         Self::start_with(Lab::builder().conf(text))
+    }
+
+    /// Like [`Self::start`], with two ATMs and the host `gateway` as their tie-breaker.
+    pub fn start_pair() -> Result<Self, ClusterError> {
+        Self::start_with(Lab::builder().gateway().conf(pair_configuration(3)?))
     }
 
     /// Like [`Self::start`], with a custom lab. It always gets a client and daemons.
@@ -107,18 +112,7 @@ impl Cluster {
         let atmctl = program("atmctl")?;
         let lab = builder.client().without_daemons().start()?;
         prepare(&lab)?;
-        let mut servers = Vec::new();
-        for host in lab.hosts().iter().filter(|host| host.is_server()) {
-            let args = ServerArgs {
-                listen: on_every_address(LINES_PORT),
-                name: host.name().to_owned(),
-            };
-            let server = host.in_netns(|| Server::start(args))?;
-            servers.push(server.map_err(|error| ClusterError::Workload {
-                what: format!("serve lines on {}", host.name()),
-                source: std::io::Error::other(error),
-            })?);
-        }
+        let servers = serve_lines(&lab, |host| host.is_server())?;
         for host in lab
             .hosts()
             .iter()
@@ -143,6 +137,11 @@ impl Cluster {
 
     pub fn lab(&self) -> &Lab {
         &self.lab
+    }
+
+    /// Serves `lines` on each ATM that is not a server, for the clients of floating addresses.
+    pub fn serve_lines_on_atms(&self) -> Result<Vec<Server>, ClusterError> {
+        serve_lines(&self.lab, |host| host.is_atm() && !host.is_server())
     }
 
     /// Returns the first VIP of either IP version.
@@ -359,6 +358,26 @@ impl Cluster {
             .map(|b| String::from_utf8_lossy(&b).into_owned())
             .unwrap_or_default())
     }
+}
+
+/// Starts a server for `lines`, named after its host, on each host that `is_chosen` selects.
+fn serve_lines(lab: &Lab, is_chosen: fn(&Host<'_>) -> bool) -> Result<Vec<Server>, ClusterError> {
+    let serve = |host: Host<'_>| {
+        let args = ServerArgs {
+            listen: on_every_address(LINES_PORT),
+            name: host.name().to_owned(),
+        };
+        let server = host.in_netns(|| Server::start(args))?;
+        server.map_err(|error| ClusterError::Workload {
+            what: format!("serve lines on {}", host.name()),
+            source: std::io::Error::other(error),
+        })
+    };
+    lab.hosts()
+        .into_iter()
+        .filter(is_chosen)
+        .map(serve)
+        .collect()
 }
 
 /// Returns the wildcard address that accepts both IP versions, where the kernel has IPv6.

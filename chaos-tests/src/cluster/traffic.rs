@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use super::error::ClusterError;
@@ -23,12 +23,22 @@ pub const OPEN_MAX: Duration = Duration::from_secs(15);
 impl Cluster {
     /// Opens `count` connections with lines both ways, and returns once all were welcomed.
     pub fn lines(&self, count: usize) -> Result<Client, ClusterError> {
+        self.lines_to(self.target(), count)
+    }
+
+    /// Like [`Self::lines`], to the address `to`.
+    pub fn lines_to(&self, to: IpAddr, count: usize) -> Result<Client, ClusterError> {
         let options = Options::new(count, LINES_INTERVAL);
-        let client =
-            Client::open(options, self.connector()?).map_err(|source| ClusterError::Workload {
-                what: "open connections".to_owned(),
-                source,
-            })?;
+        let from = self.lab().host("client")?;
+        let connect = connector(
+            from.namespace(),
+            SocketAddr::from((to, LINES_PORT)),
+            OPEN_MAX,
+        );
+        let client = Client::open(options, connect).map_err(|source| ClusterError::Workload {
+            what: "open connections".to_owned(),
+            source,
+        })?;
         if client.wait_open(OPEN_MAX) {
             return Ok(client);
         }

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use super::configuration::read_configuration;
+use super::configuration::{read_configuration, with_tie_breaker};
 use super::default_conf::default_configuration;
 use super::error::LabError;
 use super::handle::{Lab, Owned, tail};
@@ -41,6 +41,7 @@ pub struct Builder {
     servers: usize,
     around: Surroundings,
     rogue: bool,
+    gateway: bool,
     further: Vec<String>,
     names: Vec<(String, String)>,
     switch: Option<u64>,
@@ -59,6 +60,7 @@ impl Default for Builder {
             servers: 3,
             around: Surroundings::default(),
             rogue: false,
+            gateway: false,
             further: Vec::new(),
             names: Vec::new(),
             switch: None,
@@ -115,6 +117,13 @@ impl Builder {
     /// Adds the host `rogue`, which has no part in the cluster.
     pub fn rogue(mut self) -> Self {
         self.rogue = true;
+        self
+    }
+
+    /// Adds the host `gateway` as the ATMs' default gateway, unless a router already is. It answers
+    /// ARP and forwards nothing. The generated configuration makes it the tie-breaker.
+    pub fn gateway(mut self) -> Self {
+        self.gateway = true;
         self
     }
 
@@ -189,10 +198,13 @@ impl Builder {
         end_stale_labs();
         let (file, text) = match &self.conf {
             Some((file, text)) => (file.clone(), text.clone()),
-            None => (
-                "clusterserver.conf".to_owned(),
-                default_configuration(self.atms, self.servers, self.around.ifaces)?,
-            ),
+            None => {
+                let mut text = default_configuration(self.atms, self.servers, self.around.ifaces)?;
+                if self.gateway {
+                    text = with_tie_breaker(&text)?;
+                }
+                ("clusterserver.conf".to_owned(), text)
+            }
         };
         let mut plan = Plan::within(&read_configuration(&file, &text)?, &self.around)?;
         if self.rogue {
@@ -200,6 +212,9 @@ impl Builder {
         }
         for name in &self.further {
             plan.add_further(name)?;
+        }
+        if self.gateway {
+            plan.add_gateway()?;
         }
         for (host, name) in &self.names {
             plan.add_name(host, name)?;
@@ -263,6 +278,7 @@ impl Builder {
             vips: plan.vips.clone(),
             gateway: plan.gateway,
             virtual_addresses: plan.virtual_addresses.clone(),
+            floating: plan.floating.clone(),
             namespace_inodes: Vec::new(),
             processes: Vec::new(),
         };

@@ -1,8 +1,12 @@
-//! Parses a lab's configuration, and reads and writes marker comments in it.
+//! Parses a lab's configuration, and edits it.
 
-use conf::{Config, Severity, check, render};
+use std::net::IpAddr;
+
+use conf::{Config, Severity, TieBreaker, check, print, render};
 
 use super::error::PlanError;
+use super::place::PREFIX_LENGTH_V6;
+use super::plan::PREFIX_LENGTH;
 
 /// Parses `text`, calling it `file` in errors. Ignores warnings.
 pub fn read_configuration(file: &str, text: &str) -> Result<Config, PlanError> {
@@ -15,6 +19,26 @@ pub fn read_configuration(file: &str, text: &str) -> Result<Config, PlanError> {
             .collect();
         PlanError::Invalid(render(&errors, file, text, false))
     })
+}
+
+/// Returns `text` with the default gateway as its tie-breaker. See
+/// [`Builder::gateway`](super::Builder::gateway).
+pub fn with_tie_breaker(text: &str) -> Result<String, PlanError> {
+    let mut config = read_configuration("generated", text)?;
+    config.atm_pool.tie_breaker = TieBreaker::Gateway;
+    Ok(print(&config))
+}
+
+/// Returns `text` with a floating address for each of `addresses`.
+pub fn with_floating(text: &str, addresses: &[IpAddr]) -> String {
+    let block = |address: &IpAddr| {
+        let length = match address {
+            IpAddr::V4(_) => PREFIX_LENGTH,
+            IpAddr::V6(_) => PREFIX_LENGTH_V6,
+        };
+        format!("\nVirtualHost {address}/{length}\nEndVirtualHost\n")
+    };
+    text.to_owned() + &addresses.iter().map(block).collect::<String>()
 }
 
 /// Returns the value of the comment `# NAME VALUE`, if there is one.

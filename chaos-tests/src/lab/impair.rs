@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::error::LabError;
 use super::handle::Lab;
 use super::network::{self, bridge_port, bridge_ports, format_mac};
+use super::plan::PEER_PORT;
 use super::record::Record;
 
 /// 100 %, in parts per million.
@@ -35,6 +36,8 @@ pub enum Frames {
     Announcements,
     /// Frames whose packet is longer than this many bytes. A GSO frame is measured unsegmented.
     LongerThan(u16),
+    /// TCP segments from or to the Peer port.
+    PeerPort,
 }
 
 /// Random effects on frames. The default has no effect.
@@ -303,6 +306,9 @@ fn match_of(record: &Record, frames: Frames) -> Vec<String> {
     match frames {
         Frames::All => vec![String::new()],
         Frames::LongerThan(bytes) => vec![format!("meta length > {bytes} ")],
+        Frames::PeerPort => ["sport", "dport"]
+            .map(|end| format!("tcp {end} {PEER_PORT} "))
+            .to_vec(),
         Frames::Announcements => record
             .vips
             .iter()

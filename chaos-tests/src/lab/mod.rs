@@ -36,7 +36,7 @@ mod teardown;
 mod testing;
 
 pub use builder::Builder;
-pub use configuration::{note, read_configuration, with_note};
+pub use configuration::{note, read_configuration, with_floating, with_note, with_tie_breaker};
 pub use decapsulation::{NoDecapsulation, kernel_has_ipip, require_decapsulation};
 pub use default_conf::{ATMS_MAX, LINES_PORT, NETWORKS_MAX, SERVERS_MAX, default_configuration};
 pub use error::{LabError, PlanError, with_causes};
@@ -52,7 +52,7 @@ pub use place::{
     twin_of,
 };
 pub use plan::{
-    CLIENT_ROUTER_NAME, HostPlan, PEER_PORT, PREFIX_LENGTH, Plan, ROGUE_NAME, Router,
+    CLIENT_ROUTER_NAME, GATEWAY_NAME, HostPlan, PEER_PORT, PREFIX_LENGTH, Plan, ROGUE_NAME, Router,
     SERVER_ROUTER_NAME, Surroundings, atmd_toml,
 };
 pub(crate) use privileges::tool;

@@ -250,12 +250,15 @@ table netdev observer {
 /// are copied as well.
 fn mirror(record: &Record) -> String {
     let mut text = String::from("\ntable netdev mirror {\n");
+    let floating = record.floating.iter().filter(|address| address.is_ipv6());
+    let floating = floating.map(|address| format!("  ip6 saddr {address} dup to \"p-obs\"\n"));
+    let floating: String = floating.collect();
     for host in record.hosts.iter().filter(|h| h.atm) {
         let _ = write!(
             text,
             " chain {name} {{\n  type filter hook ingress devices = {{ {ports} }} priority -500; policy accept;\n  \
              ether type {{ arp, ip }} dup to \"p-obs\"\n  \
-             icmpv6 type nd-neighbor-advert dup to \"p-obs\"\n }}\n",
+             icmpv6 type nd-neighbor-advert dup to \"p-obs\"\n{floating} }}\n",
             name = host.name,
             ports = bridge_ports(host).collect::<Vec<_>>().join(", "),
         );

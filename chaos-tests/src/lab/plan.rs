@@ -36,6 +36,9 @@ const ROGUE: u8 = 201;
 /// Host part of the first host outside the cluster.
 const FIRST_FURTHER: u8 = 31;
 
+/// Host part of the default gateway that leads nowhere.
+const DEFAULT_GATEWAY: u8 = 252;
+
 /// Host part of the servers' router on the cluster's side.
 const SERVER_ROUTER: u8 = 253;
 const ROUTER: u8 = 254;
@@ -48,6 +51,9 @@ pub(crate) const CLIENT_NAME: &str = "client";
 
 /// Name of the host that has no part in the cluster.
 pub const ROGUE_NAME: &str = "rogue";
+
+/// Name of the ATMs' default gateway in a lab without routers.
+pub const GATEWAY_NAME: &str = "gateway";
 
 /// Name of the router between the clients and the cluster.
 pub const CLIENT_ROUTER_NAME: &str = "router";
@@ -87,6 +93,8 @@ pub struct Plan {
     pub gateway: Option<Ipv4Addr>,
     /// All addresses of the virtual hosts, in file order.
     pub virtual_addresses: Vec<IpAddr>,
+    /// Those of [`Self::virtual_addresses`] that the active ATM has in its kernel.
+    pub floating: Vec<IpAddr>,
     /// The address of each name in the configuration.
     pub names: BTreeMap<String, Ipv4Addr>,
 }
@@ -131,17 +139,18 @@ impl Plan {
             vips: Vec::new(),
             gateway: addresses.gateway,
             virtual_addresses: Vec::new(),
+            floating: Vec::new(),
             names: BTreeMap::new(),
         };
 
         for virtual_host in &config.virtual_hosts {
+            let first = plan.virtual_addresses.len();
             if let (HostAddr::Address(IpAddr::V6(vip)), true) =
                 (&virtual_host.host, virtual_host.addresses.is_empty())
             {
+                // An IPv6 VIP needs no place in the IPv4 network.
                 plan.virtual_addresses.push((*vip).into());
-                continue; // An IPv6 VIP needs no place in the IPv4 network.
-            }
-            if virtual_host.addresses.is_empty() {
+            } else if virtual_host.addresses.is_empty() {
                 let vip = addresses.resolve(&virtual_host.host, FIRST_VIP, &mut plan.names)?;
                 plan.vips.push(vip);
                 plan.virtual_addresses.push(vip.into());
@@ -155,6 +164,9 @@ impl Plan {
                 ) {
                     plan.names.insert(name.clone(), vip);
                 }
+            }
+            if virtual_host.is_floating {
+                plan.floating.extend(&plan.virtual_addresses[first..]);
             }
         }
         for (n, atm) in config.atm_pool.atms.iter().enumerate() {
@@ -295,6 +307,27 @@ impl Plan {
     /// Adds the host `rogue`.
     pub(crate) fn add_rogue(&mut self) -> Result<(), PlanError> {
         self.add_neighbour(ROGUE_NAME, ROGUE)
+    }
+
+    /// Adds the host `gateway` as the ATMs' default gateway, unless a router already is.
+    pub(crate) fn add_gateway(&mut self) -> Result<(), PlanError> {
+        let has_default = |atm: &HostPlan| atm.place.routes.iter().any(|it| it.to.is_none());
+        let Some(atm) = self.hosts.first().filter(|atm| !has_default(atm)) else {
+            return Ok(());
+        };
+        let mut others = atm.place.others.iter();
+        let outside = others.find(|(segment, _)| *segment == Segment::Cluster);
+        let outside = outside.map_or(atm.address, |(_, address)| *address);
+        let via = Network::containing(outside).host(DEFAULT_GATEWAY);
+        let ipv6_only = atm.place.ipv6_only;
+        self.add(GATEWAY_NAME.to_owned(), via, None, false)?;
+        for host in &mut self.hosts {
+            host.place.ipv6_only = ipv6_only;
+            if host.atm {
+                host.place.routes.push(Route { to: None, via });
+            }
+        }
+        Ok(())
     }
 
     /// Adds a host of this name that has no part in the cluster.

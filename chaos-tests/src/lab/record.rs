@@ -83,6 +83,9 @@ pub struct Record {
     /// All addresses of the virtual hosts, in file order.
     #[serde(default)]
     pub virtual_addresses: Vec<IpAddr>,
+    /// Those of [`Self::virtual_addresses`] that the active ATM has in its kernel.
+    #[serde(default)]
+    pub floating: Vec<IpAddr>,
     pub hosts: Vec<HostRecord>,
     /// Inode of each of its network namespaces, the switch's included.
     pub namespace_inodes: Vec<u64>,

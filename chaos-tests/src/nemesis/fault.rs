@@ -85,6 +85,9 @@ impl Fault {
     pub const CUT: Self = Self::Host(HostFault::SilentCut);
     pub const CUT_PEERS: Self = Self::Host(HostFault::PeersCut);
     pub const CUT_CLIENTS: Self = Self::Host(HostFault::ClientsCut);
+    pub const CUT_GATEWAY: Self = Self::Host(HostFault::GatewayCut);
+    pub const BLOCK_PEER_PORT: Self = Self::Host(HostFault::PeerPortBlocked);
+    pub const CRASH: Self = Self::Host(HostFault::Crash);
     pub const LINK_DOWN: Self = Self::Host(HostFault::LinkDown);
     pub const SWITCHOVER: Self = Self::Operation(OperationFault::Failover { to: None });
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::ClusterError;
 use crate::injectors::HOLDER;
-use crate::lab::{Frames, Impairment, LabError, PPM, ROGUE_NAME, Signal, format_mac};
+use crate::lab::{Frames, GATEWAY_NAME, Impairment, LabError, PPM, ROGUE_NAME, Signal, format_mac};
 use crate::observer::{RawPort, gratuitous_arp};
 use crate::worker::Worker;
 
@@ -35,6 +35,10 @@ pub enum HostFault {
     ClientsCut,
     /// Cuts an ATM off from the other ATMs. Clients and servers still reach it.
     PeersCut,
+    /// Drops the Peer traffic between an ATM and the other ATMs, as a firewall would. ARP passes.
+    PeerPortBlocked,
+    /// Cuts an ATM off from the host `gateway`, its tie-breaker.
+    GatewayCut,
     /// Drops every frame that the host sends.
     Mute,
     /// Drops every frame that is sent to the host.
@@ -76,6 +80,8 @@ impl HostFault {
         let label = match self {
             Self::SilentCut | Self::Crash => "cut",
             Self::PeersCut => "peers",
+            Self::PeerPortBlocked => "port",
+            Self::GatewayCut => "gateway",
             Self::ClientsCut => "clients",
             Self::Mute => "mute",
             Self::Deaf => "deaf",
@@ -97,6 +103,8 @@ impl Inject for HostFault {
             Self::SilentCut => ("silent-cut", Impact::Tolerated),
             Self::ClientsCut => ("clients-cut", Impact::Tolerated),
             Self::PeersCut => ("peers-cut", Impact::Tolerated),
+            Self::PeerPortBlocked => ("peer-port-blocked", Impact::Tolerated),
+            Self::GatewayCut => ("gateway-cut", Impact::Tolerated),
             Self::Mute => ("mute", Impact::Tolerated),
             Self::Deaf => ("deaf", Impact::Tolerated),
             Self::Lossy => ("lossy", Impact::Tolerated),
@@ -137,6 +145,19 @@ impl Inject for HostFault {
                     cut.to
                         .retain(|host| atms.contains(host) == (*self == Self::PeersCut));
                     both_ways(cut)
+                })
+            }
+            Self::PeerPortBlocked => {
+                let (atms, frames) = (nemesis.roster().atms, Frames::PeerPort);
+                isolate(injection, undo, |mut cut| {
+                    cut.to.retain(|host| atms.contains(host));
+                    both_ways(Impairment { frames, ..cut })
+                })
+            }
+            Self::GatewayCut => {
+                let to = [GATEWAY_NAME.to_owned()];
+                isolate(injection, undo, |cut| {
+                    both_ways(Impairment::cut(&cut.from, &to))
                 })
             }
             Self::Mute => isolate(injection, undo, |cut| vec![cut]),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
+use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -19,7 +20,7 @@ use super::split_brain::{active_periods, detect};
 use crate::checkers::{Outcome, Verdict, check_single_owner};
 use crate::clock::realtime_ns;
 use crate::history::{self, HARNESS, Op, facts};
-use crate::lab::{Lab, LabError, OBSERVER_INTERFACE, in_namespace};
+use crate::lab::{Lab, LabError, OBSERVER_INTERFACE, in_namespace, twin_of};
 use crate::worker::{Worker, lock};
 
 /// Most events kept: 160 MB at 40 bytes each, or 100 s at 40,000 packets per second. More make the
@@ -112,18 +113,14 @@ impl Observer {
     pub fn start(lab: &Lab) -> Result<Self, LabError> {
         let record = lab.record();
         let atms = || record.hosts.iter().filter(|host| host.atm);
-        let twins = record.virtual_addresses.iter().filter_map(|vip| match vip {
-            std::net::IpAddr::V4(_) => None,
-            std::net::IpAddr::V6(vip) => crate::lab::twin_of(*vip),
-        });
+        let as_ipv4 = |vip: &IpAddr| match *vip {
+            IpAddr::V4(vip) => Some(vip),
+            IpAddr::V6(vip) => twin_of(vip),
+        };
+        let vips = record.virtual_addresses.iter().filter_map(as_ipv4);
         let scope = Scope {
-            vips: record
-                .vips
-                .iter()
-                .copied()
-                .chain(twins)
-                .chain(record.gateway)
-                .collect(),
+            vips: vips.chain(record.gateway).collect(),
+            floating: record.floating.iter().filter_map(as_ipv4).collect(),
             atms: atms().map(|host| host.mac).collect(),
             addresses: atms().map(|host| host.address).collect(),
         };

@@ -44,6 +44,8 @@ pub enum Kind {
     Tunnelled,
     /// A packet for the VIP, not encapsulated, on its way to a server.
     Direct,
+    /// A packet whose source is a floating address.
+    Sourced,
     /// A packet for the VIP that implies no ownership. It is relayed to another ATM, or the ATM
     /// itself is the client, as in a health check.
     Relayed,
@@ -63,6 +65,8 @@ pub struct Flow {
 #[derive(Clone, Debug, Default)]
 pub struct Scope {
     pub vips: Vec<Ipv4Addr>,
+    /// Those of `vips` that are floating addresses. An IPv6 address is given by its twin.
+    pub floating: Vec<Ipv4Addr>,
     /// MAC addresses of the ATMs.
     pub atms: Vec<Mac>,
     /// IPv4 addresses of the ATMs.
@@ -81,7 +85,13 @@ pub fn classify(frame: &[u8], at: u64, scope: &Scope) -> Option<Event> {
     let (vip, kind, flow) = match ethernet.get_ethertype() {
         EtherTypes::Arp => arp(ethernet.payload()).map(|(vip, kind)| (vip, kind, None))?,
         EtherTypes::Ipv6 => {
-            advertisement(ethernet.payload()).map(|(vip, kind)| (vip, kind, None))?
+            let sourced = || {
+                let source = twin_of(Ipv6Packet::new(ethernet.payload())?.get_source())?;
+                let is_floating = scope.floating.contains(&source);
+                is_floating.then_some((source, Kind::Sourced))
+            };
+            let (vip, kind) = advertisement(ethernet.payload()).or_else(sourced)?;
+            (vip, kind, None)
         }
         EtherTypes::Ipv4 => {
             let (mut header, mut payload) = ipv4(ethernet.payload())?;
@@ -95,7 +105,11 @@ pub fn classify(frame: &[u8], at: u64, scope: &Scope) -> Option<Event> {
             if scope.addresses.contains(&header.get_source()) {
                 kind = Kind::Relayed;
             }
-            (header.get_destination(), kind, flow(&header, payload))
+            if scope.floating.contains(&header.get_source()) {
+                (header.get_source(), Kind::Sourced, None)
+            } else {
+                (header.get_destination(), kind, flow(&header, payload))
+            }
         }
         _ => return None,
     };
@@ -165,6 +179,7 @@ mod tests {
     use crate::observer::probe::{arp_request, gratuitous_arp};
 
     const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
+    const FLOATING: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 80);
     const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 200);
     const ATM: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 1);
     const A: Mac = [2, 0, 10, 1, 0, 1];
@@ -173,7 +188,8 @@ mod tests {
 
     fn scope() -> Scope {
         Scope {
-            vips: vec![VIP],
+            vips: vec![VIP, FLOATING],
+            floating: vec![FLOATING],
             atms: vec![A, B],
             addresses: vec![ATM],
         }
@@ -189,6 +205,11 @@ mod tests {
         packet.extend(destination.octets());
         packet.extend(payload);
         packet
+    }
+
+    fn ipv6_from(source: Ipv4Addr) -> Vec<u8> {
+        let addresses = [source, CLIENT].map(|address| crate::lab::twin(address).octets());
+        [&[0x60, 0, 0, 0, 0, 0, 17, 64][..], addresses.as_flattened()].concat()
     }
 
     fn ethernet(to: Mac, kind: u16, payload: &[u8]) -> Vec<u8> {
@@ -267,6 +288,21 @@ mod tests {
                 None,
             ),
             ("IPv6", ethernet(SERVER, 0x86dd, &inner), None),
+            (
+                "from a floating address",
+                ethernet(SERVER, 0x0800, &ip_from(FLOATING, 50, CLIENT, &[])),
+                Some(Kind::Sourced),
+            ),
+            (
+                "from a floating IPv6 address",
+                ethernet(SERVER, 0x86dd, &ipv6_from(FLOATING)),
+                Some(Kind::Sourced),
+            ),
+            (
+                "the reply of an ATM that is also a server",
+                ethernet(SERVER, 0x0800, &ip_from(VIP, 6, CLIENT, &ports)),
+                None,
+            ),
         ] {
             assert_eq!(kind(&frame), expected, "{name}");
         }

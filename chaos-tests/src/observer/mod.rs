@@ -5,7 +5,7 @@
 //! [`split_brains`] analyses the capture.
 //!
 //! A capture proves something only while the ATMs have a reason to send, so keep a client or a
-//! [`Prober`] running.
+//! [`Prober`] running. For a floating address, a [`Sender`] does the same for the ATMs' kernels.
 
 mod capture;
 mod event;
@@ -15,7 +15,7 @@ mod split_brain;
 
 pub use capture::{EVENTS_MAX, Observation, Observer};
 pub use event::{Event, Flow, Kind, Mac, Scope, classify};
-pub use probe::{PROBER_MAC, Prober, arp_request, gratuitous_arp};
+pub use probe::{PROBER_MAC, Prober, Sender, arp_request, gratuitous_arp};
 pub use raw::RawPort;
 pub(crate) use raw::link_address;
 pub use split_brain::{

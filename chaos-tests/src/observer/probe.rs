@@ -1,17 +1,18 @@
-//! Builds ARP frames, and sends periodic requests for a VIP so that every ATM that considers itself
-//! active replies.
+//! Builds ARP frames, and gives every ATM that considers itself active a reason to send.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use pnet_packet::arp::{ArpHardwareTypes, ArpOperation, ArpOperations, MutableArpPacket};
 use pnet_packet::ethernet::EtherTypes;
+use pnet_packet::ip::IpNextHeaderProtocols::Icmpv6;
+use pnet_packet::util::ipv6_checksum;
 
 use super::event::Mac;
 use super::raw::RawPort;
-use crate::lab::{Lab, LabError};
+use crate::lab::{Host, Lab, LabError, twin};
 use crate::worker::Worker;
 
 /// The prober's MAC address. No host has it, so replies do not change the client's neighbour table.
@@ -20,17 +21,25 @@ pub const PROBER_MAC: Mac = [0x02, 0xff, 0, 0, 0, 1];
 /// Host part of the prober's source address. The lab assigns it last.
 const PROBER_HOST: u8 = 254;
 
-/// Sends ARP requests for a VIP from the client's interface until it is dropped.
+/// The port of the discard service (RFC 863).
+const DISCARD_PORT: u16 = 9;
+
+/// Sends ARP requests or neighbour solicitations for a VIP from the client until it is dropped.
 pub struct Prober {
     _worker: Worker,
 }
 
 impl Prober {
     /// Sends a request for `vip` every `interval`.
-    pub fn start(lab: &Lab, vip: Ipv4Addr, interval: Duration) -> Result<Self, LabError> {
+    pub fn start(lab: &Lab, vip: impl Into<IpAddr>, interval: Duration) -> Result<Self, LabError> {
         let port = RawPort::open(lab.host("client")?.namespace(), "eth0")?;
-        let [a, b, c, _] = vip.octets();
-        let request = arp_request(PROBER_MAC, Ipv4Addr::new(a, b, c, PROBER_HOST), vip);
+        let request = match vip.into() {
+            IpAddr::V4(vip) => {
+                let [a, b, c, _] = vip.octets();
+                arp_request(PROBER_MAC, Ipv4Addr::new(a, b, c, PROBER_HOST), vip)
+            }
+            IpAddr::V6(vip) => solicitation(vip),
+        };
         let ask = move |stop: &AtomicBool| {
             while !stop.load(Ordering::Relaxed) {
                 // A full queue loses one request, and the next follows soon.
@@ -41,6 +50,68 @@ impl Prober {
         let worker = Worker::start("prober", ask).map_err(LabError::io("start a thread"))?;
         Ok(Self { _worker: worker })
     }
+}
+
+/// A program on each ATM that binds a floating address as soon as it can. From then on it sends
+/// from that address to the client, whether or not its ATM is active, until it is dropped.
+pub struct Sender {
+    _workers: Vec<Worker>,
+}
+
+impl Sender {
+    /// Sends a datagram from `address` every `interval`.
+    pub fn start(lab: &Lab, address: IpAddr, interval: Duration) -> Result<Self, LabError> {
+        let client = lab.host("client")?.address();
+        let client = match address {
+            IpAddr::V4(_) => IpAddr::V4(client),
+            IpAddr::V6(_) => IpAddr::V6(twin(client)),
+        };
+        let start = |atm: Host<'_>| {
+            let send = move |stop: &AtomicBool| {
+                let mut socket = None;
+                while !stop.load(Ordering::Relaxed) {
+                    match &socket {
+                        None => socket = UdpSocket::bind((address, 0)).ok(),
+                        // Sending fails while the address is fenced or gone.
+                        Some(socket) => drop(socket.send_to(&[0], (client, DISCARD_PORT))),
+                    }
+                    thread::sleep(interval);
+                }
+            };
+            Worker::start_inside(atm.namespace(), "sender", send)
+        };
+        let atms = lab.hosts().into_iter().filter(Host::is_atm);
+        Ok(Self {
+            _workers: atms.map(start).collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+/// Builds the prober's multicast neighbour solicitation for `target` (RFC 4861 §4.3).
+fn solicitation(target: Ipv6Addr) -> Vec<u8> {
+    let source = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, PROBER_HOST.into());
+    let [.., high, low] = target.segments();
+    let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | high, low);
+    let mut message = [
+        &[135, 0, 0, 0, 0, 0, 0, 0][..],
+        &target.octets(),
+        &[1, 1],
+        &PROBER_MAC,
+    ]
+    .concat();
+    let checksum = ipv6_checksum(&message, 1, &[], &source, &group, Icmpv6);
+    message[2..4].copy_from_slice(&checksum.to_be_bytes());
+    [
+        &[0x33, 0x33][..],
+        &group.octets()[12..],
+        &PROBER_MAC,
+        &EtherTypes::Ipv6.0.to_be_bytes(),
+        &[0x60, 0, 0, 0, 0, 32, Icmpv6.0, 255],
+        &source.octets(),
+        &group.octets(),
+        &message,
+    ]
+    .concat()
 }
 
 /// Builds a broadcast ARP request for `target` (RFC 826).

@@ -4,6 +4,10 @@
 //! an ATM that is not the holder is a split brain. Two ATMs that announce in turn would look like a
 //! series of failovers, so it is also reported if an ATM regains the VIP within
 //! [`OWNERSHIP_NS_MIN`] of losing it.
+//!
+//! The kernel of a new owner may use a floating address before `atmd` has announced it. That is
+//! accepted only if the announcement follows within [`ANNOUNCEMENT_NS_MAX`], and no other ATM sends
+//! in between.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -14,6 +18,9 @@ use super::event::{Event, Kind, Mac};
 
 /// Shortest time in which a VIP can leave an ATM and return, which takes two elections.
 const OWNERSHIP_NS_MIN: u64 = 100_000_000;
+
+/// Longest time from the start of a lease to its first announcement, on a busy machine.
+const ANNOUNCEMENT_NS_MAX: u64 = 1_000_000_000;
 
 /// Most split brains reported. A broken lease would produce one per packet.
 pub const SPLIT_BRAINS_MAX: usize = 1000;
@@ -83,6 +90,8 @@ pub struct Detector {
     current: BTreeMap<Ipv4Addr, ActivePeriod>,
     holders: BTreeMap<Ipv4Addr, Mac>,
     lost: BTreeMap<(Ipv4Addr, Mac), u64>,
+    /// The first frame from the kernel of an ATM that has yet to announce the address.
+    unannounced: BTreeMap<Ipv4Addr, SplitBrain>,
     found: Vec<SplitBrain>,
 }
 
@@ -96,6 +105,13 @@ impl Detector {
             _ => self
                 .over
                 .extend(self.current.insert(event.vip, ActivePeriod::begin(event))),
+        }
+        if let Some(early) = self.unannounced.remove(&event.vip) {
+            if early.other != event.source || event.at > early.at + ANNOUNCEMENT_NS_MAX {
+                self.report(early);
+            } else if event.kind != Kind::GratuitousArp {
+                self.unannounced.insert(event.vip, early);
+            }
         }
         let holder = *self.holders.entry(event.vip).or_insert(event.source);
         if holder == event.source {
@@ -111,21 +127,33 @@ impl Detector {
         } else {
             Some(Evidence::Sent(event.kind))
         };
-        if let Some(kind) = contradiction
-            && self.found.len() < SPLIT_BRAINS_MAX
-        {
-            self.found.push(SplitBrain {
-                at: event.at,
-                vip: event.vip,
-                holder,
-                other: event.source,
-                kind,
-            });
+        let Some(kind) = contradiction else { return };
+        let found = SplitBrain {
+            at: event.at,
+            vip: event.vip,
+            holder,
+            other: event.source,
+            kind,
+        };
+        if matches!(event.kind, Kind::Sourced | Kind::ArpRequest) {
+            self.unannounced.entry(event.vip).or_insert(found);
+        } else {
+            self.report(found);
+        }
+    }
+
+    fn report(&mut self, found: SplitBrain) {
+        if self.found.len() < SPLIT_BRAINS_MAX {
+            self.found.push(found);
         }
     }
 
     /// Returns the periods, sorted by start, and the first [`SPLIT_BRAINS_MAX`] split brains.
     pub fn end(mut self) -> (Vec<ActivePeriod>, Vec<SplitBrain>) {
+        for early in std::mem::take(&mut self.unannounced).into_values() {
+            self.report(early);
+        }
+        self.found.sort_by_key(|found| found.at);
         self.over.extend(self.current.into_values());
         self.over.sort_by_key(|period| period.first);
         (self.over, self.found)
@@ -166,8 +194,8 @@ mod tests {
         [2, 0, 0, 0, 0, u8::try_from(name).unwrap()]
     }
 
-    /// Parses events such as `A0!` (gratuitous ARP by A at 0 ms), `B5?` (reply), `A7>` (tunnelled)
-    /// and `A7=` (relayed).
+    /// Parses events such as `A0!` (gratuitous ARP by A at 0 ms), `B5?` (reply), `A7>` (tunnelled),
+    /// `A7<` (from a floating address) and `A7=` (relayed).
     fn parse(text: &str) -> Vec<Event> {
         let event = |word: &str| {
             let (name, rest) = word.split_at(1);
@@ -180,6 +208,7 @@ mod tests {
                     "!" => Kind::GratuitousArp,
                     "?" => Kind::ArpReply,
                     ">" => Kind::Tunnelled,
+                    "<" => Kind::Sourced,
                     "=" => Kind::Relayed,
                     other => panic!("{other}"),
                 },
@@ -209,6 +238,10 @@ mod tests {
             (
                 "failover by a third",
                 "A0! A5> B1000! B1001> C2000! C2001> C2020!",
+            ),
+            (
+                "the kernel is faster",
+                "A0! A5< B1000< B1001< B1002! B1003<",
             ),
             ("there and back", "A0! A5> B1000! B1001> A1100! A1101>"),
             (
@@ -242,6 +275,21 @@ mod tests {
                 "forwards before it claims",
                 "A0! A5> B10> B11!",
                 vec![(10, Sent(Kind::Tunnelled))],
+            ),
+            (
+                "the kernel of a stopped ATM goes on",
+                "A0! A5< B1000! A1001< B1002< A1003<",
+                vec![(1001, Sent(Kind::Sourced)), (1003, Sent(Kind::Sourced))],
+            ),
+            (
+                "the kernel sends while the holder does",
+                "A0! B5< A6< B7!",
+                vec![(5, Sent(Kind::Sourced))],
+            ),
+            (
+                "the kernel sends long before the announcement",
+                "A0! B5< B2000!",
+                vec![(5, Sent(Kind::Sourced))],
             ),
             (
                 "a holder never announced",

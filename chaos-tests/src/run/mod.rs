@@ -15,6 +15,7 @@ mod progress;
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 pub use error::RunError;
@@ -25,8 +26,9 @@ pub use options::{Faults, Options, UnknownFault};
 use crate::cluster::{Cluster, fast_configuration, only_lines};
 use crate::history::{Op, Recorder};
 use crate::injectors::Injectors;
-use crate::lab::{ATMD, Lab, program};
+use crate::lab::{ATMD, Lab, LabError, program, with_floating, with_tie_breaker};
 use crate::nemesis::{Family, Schedule};
+use crate::observer::Sender;
 use crate::workload::{self, LOG_FILTER, Workloads};
 use live::Live;
 use progress::Screen;
@@ -39,6 +41,12 @@ const HEALED_MAX: Duration = Duration::from_secs(60);
 
 /// How long new connections are opened into the healed cluster.
 const AFTER: Duration = Duration::from_secs(1);
+
+/// The floating address of a pair, and the interval at which each ATM sends from it.
+const FLOATING: (IpAddr, Duration) = (
+    IpAddr::V4(Ipv4Addr::new(10, 1, 0, 80)),
+    Duration::from_millis(5),
+);
 
 /// Runs `schedule` and checks the history. The lab is down when this returns.
 pub fn run(
@@ -75,6 +83,8 @@ fn play(
         ..workload::Options::new(schedule.seed, time)
     };
     let workloads = Workloads::start(cluster.lab(), &recorder, &workloads)?;
+    let sender = || Sender::start(cluster.lab(), FLOATING.0, FLOATING.1);
+    let _sender = (options.atms == 2).then(sender).transpose()?;
     let screen = Screen::new(time);
     let mut live = Live::new(workloads, screen, interrupt.clone());
     faults::inject(schedule, &cluster, &recorder, &mut live);
@@ -103,9 +113,15 @@ const TCP: [(&str, &str); 2] = [
 ];
 
 fn start(options: &Options, schedule: &Schedule, families: &[Family]) -> Result<Cluster, RunError> {
-    let conf = only_lines(&fast_configuration(options.atms, SERVERS)?)?;
+    let mut conf = only_lines(&fast_configuration(options.atms, SERVERS)?)?;
+    let mut builder = Lab::builder();
+    if options.atms == 2 {
+        conf = with_tie_breaker(&conf).map_err(LabError::from)?;
+        conf = with_floating(&conf, &[FLOATING.0]);
+        builder = builder.gateway();
+    }
     let settings = format!("log = {LOG_FILTER:?}\nlog_format = \"json\"\n");
-    let mut builder = Lab::builder()
+    builder = builder
         .conf(conf)
         .rogue()
         .dir(options.report.join("lab"))

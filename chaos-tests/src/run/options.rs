@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::ValueEnum as _;
 
-use crate::nemesis::{Bounds, Family, Schedule, generate};
+use crate::nemesis::{Bounds, Family, Schedule, generate, generate_for_pair};
 
 /// The lease of [`fast_configuration`](crate::cluster::fast_configuration): 0.9 of three heartbeats
 /// of 50 ms.
@@ -14,6 +14,7 @@ const LEASE_MS: u64 = 135;
 
 #[derive(Clone, Debug)]
 pub struct Options {
+    /// The number of ATMs. Two get a tie-breaker and a floating address.
     pub atms: usize,
     /// The report directory.
     pub report: PathBuf,
@@ -96,6 +97,10 @@ impl Faults {
                 Chosen::Family(_) => None,
             })
             .collect();
+        let generate = match atms {
+            2 => generate_for_pair,
+            _ => generate,
+        };
         if names.is_empty() {
             let families = if families.is_empty() {
                 mixed(seed)

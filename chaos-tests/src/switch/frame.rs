@@ -7,8 +7,12 @@ use std::sync::Arc;
 use pnet_packet::Packet as _;
 use pnet_packet::arp::ArpPacket;
 use pnet_packet::ethernet::{EtherTypes, EthernetPacket};
+use pnet_packet::ip::IpNextHeaderProtocols::Tcp;
+use pnet_packet::ipv4::Ipv4Packet;
+use pnet_packet::ipv6::Ipv6Packet;
+use pnet_packet::tcp::TcpPacket;
 
-use crate::lab::Frames;
+use crate::lab::{Frames, PEER_PORT};
 
 /// `struct virtio_net_hdr` (VIRTIO 1.2 §5.1.6), without the number of buffers.
 pub(super) const VNET_HEADER_LEN: usize = 10;
@@ -52,6 +56,23 @@ impl Frame {
                     })
             }
             Frames::LongerThan(bytes) => ethernet.payload().len() > usize::from(bytes),
+            Frames::PeerPort => tcp_ports(&ethernet).is_some_and(|it| it.contains(&PEER_PORT)),
         }
     }
+}
+
+/// Returns the source and destination port if `ethernet` carries TCP.
+fn tcp_ports(ethernet: &EthernetPacket<'_>) -> Option<[u16; 2]> {
+    let packet = ethernet.payload();
+    let header_len = match ethernet.get_ethertype() {
+        EtherTypes::Ipv4 => Ipv4Packet::new(packet)
+            .filter(|ip| ip.get_next_level_protocol() == Tcp)
+            .map(|ip| usize::from(ip.get_header_length()) * 4),
+        EtherTypes::Ipv6 => Ipv6Packet::new(packet)
+            .filter(|ip| ip.get_next_header() == Tcp)
+            .map(|_| Ipv6Packet::minimum_packet_size()),
+        _ => None,
+    };
+    let tcp = TcpPacket::new(packet.get(header_len?..)?)?;
+    Some([tcp.get_source(), tcp.get_destination()])
 }

@@ -31,7 +31,7 @@ pub(crate) struct Args {
 /// Options shared by `run` and `replay`.
 #[derive(clap::Args)]
 pub(crate) struct Setting {
-    /// Number of ATMs
+    /// Number of ATMs; two get a tie-breaker, and one fault at a time
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]
     atms: u8,
     /// Directory of the report [default: target/chaos/run-SEED, or replay-SEED]

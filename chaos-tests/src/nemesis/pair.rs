@@ -1,0 +1,92 @@
+//! Generates random schedules for two ATMs with a tie-breaker.
+//!
+//! A pair survives one fault at a time. Unlike a larger cluster, it makes no promise if both ATMs
+//! reach the tie-breaker and not each other, so no fault here drops ARP between the ATMs alone.
+
+use rand::prelude::*;
+use rand_pcg::Pcg64;
+
+use super::fault::{Family, Fault, TargetedFault};
+use super::inject::Bounds;
+use super::schedule::{STEPS_MAX, Schedule};
+use super::target::Target;
+use crate::lab::GATEWAY_NAME;
+
+/// Quiet time at the start, while the workloads get going.
+const START_MS: u64 = 1_000;
+
+/// The longest fault.
+const LASTS_MS_MAX: u64 = 4_000;
+
+/// Time between two faults, in which the ATMs find each other and merge their state.
+const CALM_MS: (u64, u64) = (4_000, 6_000);
+
+/// The faults of one ATM.
+const FAULTS: [Fault; 10] = [
+    Fault::KILL,
+    Fault::STOP,
+    Fault::TERMINATE,
+    Fault::RESTART,
+    Fault::CRASH,
+    Fault::LINK_DOWN,
+    Fault::CUT,
+    Fault::BLOCK_PEER_PORT,
+    Fault::CUT_GATEWAY,
+    Fault::SWITCHOVER,
+];
+
+/// Like [`generate`](super::generate()), for a lab with two ATMs and the host `gateway`.
+pub fn generate_for_pair(
+    seed: u64,
+    families: &[Family],
+    bounds: &Bounds,
+    length_ms: u64,
+) -> Schedule {
+    let mut rng = Pcg64::seed_from_u64(seed);
+    let mut schedule = Schedule::new(seed, length_ms);
+    let mut now = START_MS;
+    while now + CALM_MS.0 < length_ms && schedule.steps.len() + 2 <= STEPS_MAX {
+        let atm = bounds.some_atm(&mut rng);
+        let of_atm = FAULTS.map(|fault| TargetedFault::new(atm.clone(), fault));
+        let dead_tie_breaker = TargetedFault::new(Target::Host(GATEWAY_NAME.into()), Fault::CUT);
+        let all = of_atm.into_iter().chain([dead_tie_breaker]);
+        let all = all.filter(|fault| families.contains(&fault.family()));
+        let Some(fault) = all.choose(&mut rng) else {
+            break;
+        };
+        // A third of the faults end at about the time at which the other ATM takes over.
+        let longest = match rng.random_ratio(1, 3) {
+            true => 3 * bounds.lease_ms,
+            false => LASTS_MS_MAX,
+        };
+        let until = (now + rng.random_range(1..=longest)).min(length_ms - CALM_MS.0);
+        schedule.add(now, until, fault);
+        now = until + rng.random_range(CALM_MS.0..=CALM_MS.1);
+    }
+    schedule
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn a_pair_gets_each_of_its_faults_and_one_at_a_time() {
+        let bounds = Bounds {
+            atms: 2,
+            servers: 3,
+            lease_ms: 135,
+            switch: false,
+            rogue: false,
+            keys: false,
+        };
+        let schedule = generate_for_pair(1, &Family::ALL, &bounds, 1_800_000);
+        schedule.check().unwrap();
+        let faults = schedule.faults();
+        assert!(faults.windows(2).all(|two| two[0].3 < two[1].2));
+        let names: BTreeSet<_> = faults.iter().map(|fault| fault.1.name()).collect();
+        assert_eq!(names.len(), FAULTS.len(), "{names:?}");
+    }
+}
