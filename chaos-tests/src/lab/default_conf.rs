@@ -116,6 +116,7 @@ fn set_servers(config: &mut Config, servers: usize) {
             host: address(10 + n),
             method: ForwardingMethod::Tunnel,
             source: None,
+            port: None,
             noping: false,
         })
         .collect();

@@ -127,7 +127,7 @@ impl Plan {
     }
 
     /// Lays `config` out. The n-th ATM is `atm<n>`, and the n-th server is `serv<n>` unless it is
-    /// also an ATM.
+    /// also an ATM or an earlier server.
     ///
     /// A server in the network of the NAT `Gateway` uses it as its only route. If there is a server
     /// router, servers outside the ATMs' network go behind it. If all ATMs, servers and VIPs are
@@ -367,7 +367,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Adds a host, or the role of server to the ATM that already has this address.
+    /// Adds a host, or the role of server to the ATM or server that already has this address.
     fn add(
         &mut self,
         name: String,
@@ -383,7 +383,7 @@ impl Plan {
             });
         }
         if let Some(same) = self.hosts.iter_mut().find(|h| h.address == address) {
-            if !atm && same.atm && !same.server && host.is_some() {
+            if !atm && (same.atm || same.server) && host.is_some() {
                 same.server = true;
                 return Ok(());
             }

@@ -108,12 +108,16 @@ fn table(found: &v1::ListConnectionsResponse) -> Table<8> {
             true => "-".to_owned(),
             false => format_age(ms),
         };
+        let server = match connection.server_port {
+            0 => connection.server.clone(),
+            port => format!("{}:{port}", connection.server),
+        };
         table.push([
             (&connection.protocol).into(),
             (&connection.client).into(),
             (&connection.vip).into(),
             (&connection.service).into(),
-            (&connection.server).into(),
+            server.into(),
             or_dash(&connection.state).into(),
             time(connection.idle_ms).into(),
             time(connection.age_ms).into(),

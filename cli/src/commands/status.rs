@@ -228,10 +228,15 @@ fn servers(status: &v1::GetStatusResponse) -> Table<8> {
         Column::Right("IDLE"),
     ]);
     for server in &status.servers {
+        let address = match server.port {
+            0 => server.address.clone(),
+            port if server.address.contains(':') => format!("[{}]:{port}", server.address),
+            port => format!("{}:{port}", server.address),
+        };
         for service in &server.services {
             table.push([
                 (&server.name).into(),
-                (&server.address).into(),
+                (&address).into(),
                 (&server.method).into(),
                 (&service.name).into(),
                 state(service),
@@ -242,7 +247,7 @@ fn servers(status: &v1::GetStatusResponse) -> Table<8> {
         }
         if server.services.is_empty() {
             let [a, b, c, d, e] = [ABSENT; 5].map(Cell::from);
-            let (name, address) = ((&server.name).into(), (&server.address).into());
+            let (name, address) = ((&server.name).into(), (&address).into());
             table.push([name, address, (&server.method).into(), a, b, c, d, e]);
         }
     }

@@ -376,6 +376,7 @@ fn table(scenario: &Scenario, connections_max: usize) -> ForwardingTable {
             here: false,
             method: scenario.method,
             source: None,
+            port: None,
         }
     });
     ForwardingTable {

@@ -56,10 +56,18 @@ const PAGE: usize = 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct EntryShape {
     protocol: Protocol,
-    /// The source and destination endpoints. An address of `None` stands for the client, and each
-    /// port is stored as an index into [`ports`].
-    tuple: [(Option<IpAddr>, usize); 2],
+    /// The source and destination endpoints. An address of `None` stands for the client.
+    tuple: [(Option<IpAddr>, ShapePort); 2],
     generation: u32,
+}
+
+/// A port in an [`EntryShape`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum ShapePort {
+    /// A port of the connection, as an index into [`ports`].
+    Own(usize),
+    /// A server's `port=`, which is the same for all of its connections.
+    Fixed(u16),
 }
 
 /// The connection data needed to rebuild a flow key from an `EntryShape`. A connection's flow
@@ -72,21 +80,26 @@ fn ports((flow, binding): EntryOwner) -> [u16; 3] {
 }
 
 impl EntryShape {
-    fn new(tuple: &FiveTuple, owner: EntryOwner, generation: u32) -> Option<Self> {
+    fn new(tuple: &FiveTuple, owner: EntryOwner, generation: u32) -> Self {
         let end = |end: SocketAddr| {
-            let port = ports(owner).iter().position(|port| *port == end.port())?;
-            Some((Some(end.ip()).filter(|ip| *ip != owner.0.client()), port))
+            let own = ports(owner).iter().position(|port| *port == end.port());
+            let port = own.map_or(ShapePort::Fixed(end.port()), ShapePort::Own);
+            (Some(end.ip()).filter(|ip| *ip != owner.0.client()), port)
         };
-        Some(Self {
+        Self {
             protocol: tuple.protocol,
-            tuple: [end(tuple.source)?, end(tuple.destination)?],
+            tuple: [end(tuple.source), end(tuple.destination)],
             generation,
-        })
+        }
     }
 
     fn key(&self, owner: EntryOwner) -> FlowKey {
         let [source, destination] = self.tuple.map(|(address, port)| {
-            SocketAddr::new(address.unwrap_or(owner.0.client()), ports(owner)[port])
+            let port = match port {
+                ShapePort::Own(at) => ports(owner)[at],
+                ShapePort::Fixed(port) => port,
+            };
+            SocketAddr::new(address.unwrap_or(owner.0.client()), port)
         });
         key(&FiveTuple {
             protocol: self.protocol,
@@ -173,7 +186,7 @@ impl FastPath {
     ) -> Option<()> {
         let counter = self.counter(flow_spec)?;
         let generation = self.generation | if flow_spec.no_offload { NO_OFFLOAD } else { 0 };
-        let new = EntryShape::new(&flow_spec.tuple, owner, generation)?;
+        let new = EntryShape::new(&flow_spec.tuple, owner, generation);
         let (pages, page) = (&mut self.installed[direction as usize], id as usize / PAGE);
         pages.resize_with(pages.len().max(page + 1), Vec::new);
         pages[page].resize(PAGE, None);

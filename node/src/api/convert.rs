@@ -314,6 +314,7 @@ pub(super) fn servers(
         v1::ServerStatus {
             name: entry.name.clone(),
             address: entry.address.to_string(),
+            port: entry.port.map_or(0, u32::from),
             method: method(entry.method).into(),
             services,
             down: finding(state, health, *id, HOST),

@@ -51,11 +51,11 @@ pub(super) async fn explain_server(
 
     let health = health.details();
     let mut known = convert::servers(&state, &now.loads, &health);
-    known.retain(|server| server.name == name);
     servers.add_reports(&mut known);
-    let mut found = state.servers().iter();
-    let found = found.find(|(_, entry)| entry.name == name);
-    let (Some(server), Some((id, entry))) = (known.pop(), found) else {
+    // After a change of its line, a server's former entry stays while it has connections.
+    let all = known.into_iter().zip(state.servers());
+    let named = all.filter(|(server, _)| server.name == name);
+    let Some((server, (id, entry))) = named.max_by_key(|(_, (_, entry))| entry.configured) else {
         return Err(errors::try_again("the configuration has just changed"));
     };
     let route = dataplane.route_to(entry.address).await;
@@ -185,6 +185,10 @@ fn server_facts(
         ServerRoute::Via(router) => (Effect::None, format!("by the router {router}")),
     };
     facts.push(fact("", "route", effect, text));
+    if server.port != 0 {
+        let text = format!("NAT sends its connections to port {}", server.port);
+        facts.push(fact("", "port", Effect::None, text));
+    }
     if let ServerRoute::Via(next_hop) = route {
         facts.push(match mac {
             Some(mac) => fact(

@@ -220,13 +220,15 @@ fn connection(
     progress: Option<Progress>,
 ) -> Option<v1::Connection> {
     let service = state.services().get(&key.service)?;
+    let server = state.servers().get(&server)?;
     let millis = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Some(v1::Connection {
         protocol: convert::protocol(service.protocol).into(),
         client: SocketAddr::new(key.client, key.port).to_string(),
         vip: SocketAddr::new(service.vip, key.vip_port).to_string(),
         service: service.name.clone(),
-        server: state.servers().get(&server)?.name.clone(),
+        server: server.name.clone(),
+        server_port: server.port.map_or(0, u32::from),
         state: progress.map_or("", |progress| progress.state).into(),
         idle_ms: progress.map_or(0, |progress| millis(progress.idle)),
         age_ms: progress.map_or(0, |progress| millis(progress.age)),

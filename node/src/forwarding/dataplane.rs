@@ -516,7 +516,10 @@ fn nat_servers(state: &State) -> Vec<NatServer> {
             replies_via_atm.then(|| NatServer {
                 address: server.address,
                 protocol: service.protocol,
-                ports: service.ports.with(&service.former_ports),
+                ports: match server.port {
+                    Some(port) => port.into(),
+                    None => service.ports.with(&service.former_ports),
+                },
                 checked_from: None,
             })
         })

@@ -446,6 +446,7 @@ fn runner(check: &Check) -> Runner<'_> {
         options: configured,
         protocol,
         port,
+        service_port,
     } = check
     else {
         // Callers handle pings themselves. A plain connect is a harmless default.
@@ -464,6 +465,9 @@ fn runner(check: &Check) -> Runner<'_> {
     match (ours, program) {
         (Some(agent), _) => {
             let mut options = Options::usual(agent, transport(*protocol), *port);
+            if options.tls == Tls::None {
+                options.tls = Tls::usual(agent, transport(*protocol), *service_port);
+            }
             if let Some(tls) = tls {
                 options.tls = match tls {
                     CheckTls::None => Tls::None,
@@ -523,7 +527,20 @@ mod tests {
             options: AgentOptions::default(),
             protocol: Protocol::Tcp,
             port,
+            service_port: port,
         }
+    }
+
+    #[test]
+    fn https_is_checked_with_tls_at_another_port_too() {
+        let mut check = agent_check(Agent::Http, None, 443, None);
+        if let Check::Agent { port, .. } = &mut check {
+            *port = 8443;
+        }
+        let Runner::Agent(_, options) = runner(&check) else {
+            panic!("{check:?} needs no program");
+        };
+        assert_eq!(options.tls, Tls::Implicit);
     }
 
     #[test]

@@ -119,6 +119,8 @@ codes! {
     OutboundFrom = "outbound-from",
     /// A server has `source=`, but its method is not `nat`.
     SourceWithoutNat = "source-without-nat",
+    /// A server has `port=`, but its method is not `nat` or one of its services has several ports.
+    PortNotPossible = "port-not-possible",
     /// `per-packet` is set on a TCP service, or on a service that a `nat` server offers.
     PerPacketNotPossible = "per-packet-not-possible",
     /// A service with `standby=` has a fallback, or a check that cannot tell the roles apart.

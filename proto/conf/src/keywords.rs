@@ -144,7 +144,7 @@ impl Directive {
                 "Service <name> tcp:<ports>|udp:<ports> <agent>|http|connect|none [sticky] [per-packet] [key=value ...]"
             }
             Self::Server => {
-                "Server <name> <host-or-ip> direct|tunnel|nat [source=<address>] [noping]"
+                "Server <name> <host-or-ip> direct|tunnel|nat [port=<port>] [source=<address>] [noping]"
             }
             Self::AddServer => "AddServer <server> <service>/<weight> ...",
             Self::CheckServerFrequency => "CheckServerFrequency <duration>",
@@ -277,7 +277,7 @@ pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "agent-login=",
 ];
 pub(super) const POOL_OPTIONS: &[&str] = &["rise=", "fall="];
-pub(super) const SERVER_OPTIONS: &[&str] = &["source=", "noping"];
+pub(super) const SERVER_OPTIONS: &[&str] = &["port=", "source=", "noping"];
 pub(super) const ATM_OPTIONS: &[&str] = &["witness"];
 pub(super) const VIRTUAL_HOST_OPTIONS: &[&str] = &["reject="];
 

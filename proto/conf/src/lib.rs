@@ -25,6 +25,7 @@ mod print;
 mod references;
 mod render;
 mod resolve;
+mod server_port;
 mod single_writer;
 #[cfg(test)]
 mod tests;

@@ -33,6 +33,8 @@ pub enum ConfigPath {
     ServerMethod(usize),
     /// A server's `source=` address, by its index in `servers`.
     ServerSource(usize),
+    /// A server's `port=`, by its index in `servers`.
+    ServerPort(usize),
     /// A server pool's name, by its index in `server_pools`.
     ServerPool(usize),
     /// The server name on an `AddServer` line. Holds the pool index and the server's index within
@@ -87,6 +89,7 @@ pub(super) struct ServerSpans {
     pub(super) host: Span,
     pub(super) method: Span,
     pub(super) source: Span,
+    pub(super) port: Span,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -133,6 +136,7 @@ impl SourceMap {
             ConfigPath::ServerHost(i) => Some(&self.servers.get(i)?.host),
             ConfigPath::ServerMethod(i) => Some(&self.servers.get(i)?.method),
             ConfigPath::ServerSource(i) => Some(&self.servers.get(i)?.source),
+            ConfigPath::ServerPort(i) => Some(&self.servers.get(i)?.port),
             ConfigPath::ServerPool(i) => Some(&self.server_pools.get(i)?.name),
             ConfigPath::AddServer(pool, server) => Some(&add_server(pool, server)?.server),
             ConfigPath::Offer(pool, server, offer) => add_server(pool, server)?.offers.get(offer),

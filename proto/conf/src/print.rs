@@ -213,9 +213,13 @@ fn write_server(text: &mut String, server: &Server) -> fmt::Result {
         host,
         method,
         source,
+        port,
         noping,
     } = server;
     write!(text, "  Server {name} {host} {}", method.as_str())?;
+    if let Some(port) = port {
+        write!(text, " port={port}")?;
+    }
     if let Some(source) = source {
         write!(text, " source={source}")?;
     }

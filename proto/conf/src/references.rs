@@ -9,6 +9,7 @@ use super::findings::suggest;
 use super::nat::Nat;
 use super::per_packet;
 use super::places::ConfigPath;
+use super::server_port;
 use super::single_writer;
 use super::types::{AddServer, Agent, CheckTls, Config, ForwardingMethod, Protocol, Service};
 
@@ -45,6 +46,7 @@ pub(super) fn check(config: &Config, report: &mut FindingSink<'_>) {
     nat(config, report);
     outbound(config, &names, report);
     per_packet::check(config, report);
+    server_port::check(config, report);
     single_writer::check(config, report);
     sizes(config, report);
 }

@@ -355,7 +355,10 @@ fn offers(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
             let Some((place, method, name)) = view.server(offered) else {
                 continue;
             };
-            let Some(first) = seen.insert((offered.service, place, method), offered) else {
+            let server = view.config.servers.get(offered.server);
+            let port = server.and_then(|server| server.port);
+            let port = port.or_else(|| Some(view.service(offered)?.ports.first()));
+            let Some(first) = seen.insert((offered.service, place, method, port), offered) else {
                 continue;
             };
             if !reported.insert(offered.offer) {
@@ -377,7 +380,7 @@ fn offers(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
             report(
                 Finding::error(Code::DuplicateOffer, offered.offer, message)
                     .related(first.offer, "first offered here")
-                    .help("one address would count as two servers; add up the weights in one line"),
+                    .help("one address and port would count as two servers; add up the weights in one line"),
             );
         }
     }

@@ -511,15 +511,17 @@ impl Service {
         self.agent_options.standby.is_some()
     }
 
-    /// Returns the port to health-check: `check-port=` if set, or else the lowest port that servers
-    /// listen on.
+    /// Returns the port to health-check: `check-port=` if set, or else `server_port`, which is the
+    /// server's `port=`, or else the lowest port that servers listen on.
     #[must_use]
-    pub fn checked_port(&self) -> u16 {
+    pub fn checked_port(&self, server_port: Option<u16>) -> u16 {
         let mut listening = self.ports.without(&FTP_DATA.into());
         if listening.is_empty() {
             listening = self.ports.clone();
         }
-        self.check_port.unwrap_or_else(|| listening.first())
+        self.check_port
+            .or(server_port)
+            .unwrap_or_else(|| listening.first())
     }
 }
 
@@ -555,7 +557,7 @@ impl ForwardingMethod {
     }
 }
 
-/// A line of the form `Server <name> <host> direct|tunnel|nat [source=<address>] [noping]`.
+/// A line of the form `Server <name> <host> direct|tunnel|nat [options]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
     pub name: String,
@@ -564,6 +566,9 @@ pub struct Server {
     /// `source=`: the address that replaces the client's in packets to the server (full NAT). Valid
     /// only with `nat`.
     pub source: Option<IpAddr>,
+    /// `port=`: the port that replaces the service's in packets to the server. Valid only with
+    /// `nat`, and only for services with one port.
+    pub port: Option<u16>,
     /// `noping`: skip the ping check.
     pub noping: bool,
 }

@@ -119,12 +119,13 @@ impl State {
         if service.is_outbound() {
             return None;
         }
+        let (address, port) = server.endpoint(key.vip_port);
         Some(ServerTuple {
             source: server.source?,
             source_port: binding.source_port?,
-            server: server.address,
+            server: address,
             protocol: service.protocol,
-            port: key.vip_port,
+            port,
         })
     }
 

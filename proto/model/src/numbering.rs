@@ -22,8 +22,19 @@ pub(crate) trait Numbered: Clone {
 impl Numbered for ServerEntry {
     const WHAT: &'static str = "server";
     fn is_same(&self, other: &Self) -> bool {
-        (&self.name, self.address, self.method, self.source)
-            == (&other.name, other.address, other.method, other.source)
+        (
+            &self.name,
+            self.address,
+            self.method,
+            self.source,
+            self.port,
+        ) == (
+            &other.name,
+            other.address,
+            other.method,
+            other.source,
+            other.port,
+        )
     }
     fn is_configured(&self) -> bool {
         self.configured

@@ -20,7 +20,7 @@ pub struct ServerTuple {
     /// The server's address.
     pub server: IpAddr,
     pub protocol: Protocol,
-    /// The destination port on the server, which equals the port on the VIP.
+    /// The destination port on the server: its `port=`, or else the port on the VIP.
     pub port: u16,
 }
 

@@ -172,8 +172,17 @@ pub struct ServerEntry {
     /// The source address for full NAT. If it is set, each connection to the server has a source
     /// port.
     pub source: Option<IpAddr>,
+    /// The port on which the server listens, if NAT replaces the port of the service.
+    pub port: Option<u16>,
     /// Whether the server is in the current configuration.
     pub configured: bool,
+}
+
+impl ServerEntry {
+    /// Returns the address and port at which the server gets connections to `vip_port`.
+    pub fn endpoint(&self, vip_port: u16) -> (IpAddr, u16) {
+        (self.address, self.port.unwrap_or(vip_port))
+    }
 }
 
 /// A virtual service. The entry is kept while the service is configured or has connections.

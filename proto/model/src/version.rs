@@ -91,6 +91,7 @@ fn server_entry(current: &Current, server: &conf::Server) -> Option<ServerEntry>
         address: current.address(&server.host)?,
         method: server.method,
         source: server.source,
+        port: server.port,
         configured: true,
     })
 }

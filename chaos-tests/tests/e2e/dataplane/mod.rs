@@ -185,6 +185,7 @@ fn table(method: ForwardingMethod) -> ForwardingTable {
             here: false,
             method,
             source: None,
+            port: None,
         }],
         connections_max: 10_000,
         connection_timeout: Duration::from_secs(30),

@@ -10,6 +10,7 @@ mod interface_kinds;
 mod ipv6_only;
 mod ipvs;
 mod methods;
+mod nat_ports;
 mod path_mtu;
 mod pnet;
 mod replies;

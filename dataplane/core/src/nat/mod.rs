@@ -225,7 +225,7 @@ pub(crate) fn reverse_key(
         protocol: service.protocol,
         // A tunnel or DSR server replies from the VIP.
         server: if is_nat { server.address } else { service.vip },
-        server_port: flow.vip_port(),
+        server_port: server.port.unwrap_or(flow.vip_port()),
         peer,
         peer_port,
     })

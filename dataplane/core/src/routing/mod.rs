@@ -85,7 +85,7 @@ impl Routing {
                 .map(|(source, port)| (source, port.get()));
             Some(Translation {
                 source,
-                destination: Some((server.address, flow.vip_port())),
+                destination: Some((server.address, server.port.unwrap_or(flow.vip_port()))),
             })
         } else {
             None

@@ -2,8 +2,8 @@
 //! Balancer", NSDI 2016, §3.4). A client's hash selects a slot, which names the server. Few other
 //! slots change when a server joins or leaves.
 //!
-//! A table depends only on the servers' addresses and weights, not on their ids, so all ATMs build
-//! the same one.
+//! A table depends only on the servers' addresses, ports and weights, not on their ids, so all ATMs
+//! build the same one.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -80,9 +80,13 @@ impl LookupTables {
         self.all.insert(Arc::clone(&lookup.share), lookup.clone());
     }
 
-    /// Derives each server's hash seed from its IP address. Servers not listed here use their ID.
-    pub(crate) fn set_addresses(&mut self, servers: impl Iterator<Item = (ServerId, IpAddr)>) {
-        let seeds = servers.map(|(id, address)| (id, hash::client(SEED, address, None)));
+    /// Derives each server's hash seed from its IP address and its `port=`. Servers not listed here
+    /// use their ID.
+    pub(crate) fn set_addresses(
+        &mut self,
+        servers: impl Iterator<Item = (ServerId, (IpAddr, Option<u16>))>,
+    ) {
+        let seeds = servers.map(|(id, (address, port))| (id, hash::client(SEED, address, port)));
         self.seeds = seeds.collect();
     }
 
@@ -264,7 +268,8 @@ mod tests {
     /// differently.
     #[test]
     fn numbers_do_not_matter_where_addresses_are_known() {
-        let address = |last: u16| IpAddr::from([10, 0, 0, last.to_be_bytes()[1]]);
+        // The first and the third server are one host, and have the same weight.
+        let address = |n: u8| (IpAddr::from([10, 0, 0, n % 2]), (n == 3).then_some(8080));
         let table = |numbers: [u16; 3]| {
             let servers = numbers.map(ServerId);
             let mut tables = LookupTables::default();

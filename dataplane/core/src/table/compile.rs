@@ -81,6 +81,7 @@ impl ForwardingTable {
                 here,
                 method: current.reached_by(entry.method, entry.address),
                 source: entry.source,
+                port: entry.port,
             }
         });
         let servers: Vec<RealServer> = servers.collect();

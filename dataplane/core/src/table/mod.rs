@@ -220,4 +220,6 @@ pub struct RealServer {
     pub method: ForwardingMethod,
     /// The source address of packets to this server, if it uses full NAT.
     pub source: Option<IpAddr>,
+    /// The port on which the server listens, if NAT replaces the port of the service.
+    pub port: Option<u16>,
 }

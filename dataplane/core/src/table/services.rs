@@ -35,7 +35,7 @@ pub(crate) struct ServiceTable {
     services_at: IdIndex,
     /// The source addresses of server packets that pass through the ATM.
     behind_nat: ConfigSet<AddressKey>,
-    /// The service ports of each NAT server, by address and protocol.
+    /// The ports on which the NAT servers listen, by address and protocol.
     nat_ports: ConfigMap<ServiceKey, Ports>,
     has_snat_servers: bool,
     /// The addresses of all ATMs.
@@ -88,6 +88,8 @@ pub(crate) struct CompiledServer {
     pub(crate) method: ForwardingMethod,
     /// The source address of packets to this server, if it uses full NAT.
     pub(crate) source: Option<IpAddr>,
+    /// The port on which the server listens, if NAT replaces the port of the service.
+    pub(crate) port: Option<u16>,
     /// The interface of the server's next hop.
     pub(crate) iface: IfaceId,
     /// The next hop's index in the neighbour table of `iface`, or `None` if there is no next hop.
@@ -124,7 +126,7 @@ impl ServiceTable {
             table
                 .servers
                 .iter()
-                .map(|server| (server.id, server.address)),
+                .map(|server| (server.id, (server.address, server.port))),
         );
         let services: Vec<CompiledService> = table
             .services
@@ -205,7 +207,11 @@ impl ServiceTable {
                     let ports = nat_ports
                         .entry(ServiceKey::new(server.address, service.protocol, 0))
                         .or_default();
-                    *ports = ports.with(&service.ports);
+                    *ports = ports.with(
+                        &server
+                            .port
+                            .map_or_else(|| service.ports.clone(), Ports::from),
+                    );
                 }
             }
         }
@@ -257,11 +263,13 @@ impl ServiceTable {
                         here,
                         method,
                         source,
+                        port,
                     } = server;
                     CompiledServer {
                         address,
                         method,
                         source,
+                        port,
                         iface: next_hop.map_or(IfaceId::FIRST, |next_hop| next_hop.iface),
                         neighbour: next_hop.and_then(|Hop { iface, address }| {
                             ifaces.get(iface).neighbours.position(address)
@@ -472,6 +480,7 @@ impl ServiceTable {
                 server.address,
                 server.method,
                 server.source,
+                server.port,
                 server.uses_snat,
             )
         };

@@ -170,7 +170,7 @@ impl<'a> Checker<'a> {
         let slow_start = self.slow_start(&options);
         let passive_checks = self.passive_checks(&options);
         let fallback = options.get("fallback=").copied();
-        let check_port = self.check_port(&options);
+        let check_port = self.port_option("check-port=", &options);
         let agent = agent_word.map_or(Agent::None, |word| {
             Agent::built_in(word.text).unwrap_or_else(|| Agent::User(word.text.to_owned()))
         });
@@ -335,6 +335,7 @@ impl<'a> Checker<'a> {
         let host = self.host(host_word);
         let method = method_word.map_or(ForwardingMethod::Tunnel, |word| self.method(word));
         let source = self.source(&options);
+        let port = self.port_option("port=", &options);
         let Some(name) = name else { return };
         if self.declare(NameKind::Server, name) {
             self.places.servers.push(ServerSpans {
@@ -342,6 +343,7 @@ impl<'a> Checker<'a> {
                 host: host_word.unwrap_or(name).span(),
                 method: method_word.unwrap_or(name).span(),
                 source: options.get("source=").unwrap_or(&name).span(),
+                port: options.get("port=").unwrap_or(&name).span(),
             });
             let noping = options.contains_key("noping");
             self.draft.servers.push(Server {
@@ -349,6 +351,7 @@ impl<'a> Checker<'a> {
                 host,
                 method,
                 source,
+                port,
                 noping,
             });
         }

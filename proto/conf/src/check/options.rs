@@ -174,8 +174,8 @@ impl<'a> Checker<'a> {
         )
     }
 
-    pub(super) fn check_port(&mut self, options: &LineOptions<'a>) -> Option<u16> {
-        let word = *options.get("check-port=")?;
+    pub(super) fn port_option(&mut self, option: &str, options: &LineOptions<'a>) -> Option<u16> {
+        let word = *options.get(option)?;
         self.accept(word, values::port(word.text))
     }
 

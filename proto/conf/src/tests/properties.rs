@@ -262,6 +262,7 @@ prop_compose! {
                 method,
                 // Use only a few source addresses, so that servers share them.
                 source: has_source.then(|| Ipv4Addr::new(10, 6, 0, u8::from(i % 3 == 0)).into()),
+                port: None,
                 noping: *noping,
             }
         });

@@ -149,7 +149,7 @@ impl State {
             server: known.name.clone(),
             service: service.name.clone(),
             address: known.address,
-            port: service.checked_port(),
+            port: service.checked_port(known.port),
             protocol: service.protocol,
             begun: None,
         };

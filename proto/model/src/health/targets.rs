@@ -26,6 +26,9 @@ pub enum Check {
         options: AgentOptions,
         protocol: Protocol,
         port: u16,
+        /// The port that would be checked without the server's `port=`. NAT does not change the
+        /// protocol, so this port implies TLS just as `port` does.
+        service_port: u16,
     },
 }
 
@@ -135,7 +138,8 @@ impl State {
                     tls: service.tls,
                     options: service.agent_options.clone(),
                     protocol: service.protocol,
-                    port: service.checked_port(),
+                    port: service.checked_port(known.port),
+                    service_port: service.checked_port(None),
                 },
                 address: known.address,
                 vip: None,

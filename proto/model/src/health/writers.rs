@@ -92,9 +92,10 @@ impl State {
             let others = roles.filter(|(_, entry)| entry.standing != Standing::Waiting);
             return others.map(|(server, _)| server).collect();
         };
-        // Compare addresses, because a server gets a new ID if its name or its method changes.
+        // Compare endpoints, because a server gets a new ID if its name or its method changes.
+        let port = self.services.get(&service).map_or(0, |it| it.ports.first());
         let servers = self.servers.iter();
-        let others = servers.filter(|(_, server)| server.address != writer.address);
+        let others = servers.filter(|(_, server)| server.endpoint(port) != writer.endpoint(port));
         others.map(|(id, _)| *id).collect()
     }
 

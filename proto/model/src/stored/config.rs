@@ -346,6 +346,7 @@ impl Stored for Server {
             host,
             method,
             source,
+            port,
             noping,
         } = self;
         store::ServerLine {
@@ -353,6 +354,7 @@ impl Stored for Server {
             host: Some(host.to_form()),
             method: method.to_number(),
             source: source.map(to_bytes),
+            port: port.map(Into::into),
             noping: *noping,
         }
     }
@@ -363,6 +365,7 @@ impl Stored for Server {
             host: required(form.host, "host")?,
             method: Named::from_number(form.method)?,
             source: form.source.as_deref().map(address).transpose()?,
+            port: form.port.map(|port| narrow(port, "port")).transpose()?,
             noping: form.noping,
         })
     }

@@ -268,6 +268,7 @@ fn server((id, entry): (&ServerId, &ServerEntry)) -> store::Server {
         address: to_bytes(entry.address),
         method: entry.method.to_number(),
         source: entry.source.map(to_bytes),
+        port: entry.port.map(Into::into),
         configured: entry.configured,
     }
 }
@@ -278,6 +279,7 @@ fn server_from(form: store::Server) -> Result<(ServerId, ServerEntry), Malformed
         address: address(&form.address)?,
         method: Named::from_number(form.method)?,
         source: form.source.as_deref().map(address).transpose()?,
+        port: form.port.map(|port| narrow(port, "port")).transpose()?,
         configured: form.configured,
     };
     Ok((ServerId(narrow(form.id, "id")?), entry))

@@ -103,6 +103,20 @@ impl Cluster {
 }
 
 #[test]
+fn a_standby_on_another_port_of_the_writers_host_is_reset() {
+    let file = FILE
+        .replace("  Address 2001:db8::100\n", "")
+        .replace("10.0.0.11 tunnel", "10.0.0.11 nat source=10.0.0.90")
+        .replace(
+            "10.0.0.12 tunnel",
+            "10.0.0.11 nat source=10.0.0.90 port=6380",
+        );
+    let mut cluster = Cluster::new(&file);
+    cluster.role(1, Primary).role(2, Standby).role(3, Standby);
+    cluster.expect(&[1], &[2, 3]);
+}
+
+#[test]
 fn a_switchover_moves_new_connections_and_resets_the_old_ones() {
     let mut cluster = Cluster::running();
     cluster.expect(&[1], &[2, 3]);

@@ -259,6 +259,7 @@ fn next_hops_are_resolved_at_once_also_on_a_backup() {
             here: false,
             method: ForwardingMethod::Tunnel,
             source: None,
+            port: None,
         })
         .collect();
     rig.forwarder.install(table, rig.now);

@@ -66,6 +66,7 @@ pub(super) fn table6() -> ForwardingTable {
             here: false,
             method,
             source: None,
+            port: None,
         });
     }
     table

@@ -17,6 +17,7 @@ mod ipv6;
 mod lease;
 mod local_delivery;
 mod nat;
+mod nat_ports;
 mod oracle;
 mod outbound;
 mod outliers;
@@ -133,6 +134,7 @@ fn table() -> ForwardingTable {
         here: false,
         method,
         source: None,
+        port: None,
     };
     ForwardingTable {
         applied_index: 1,

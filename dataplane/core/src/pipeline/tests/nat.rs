@@ -53,6 +53,7 @@ pub(super) fn nat_table() -> ForwardingTable {
         here: false,
         method: ForwardingMethod::Nat,
         source: Some(SOURCE.into()),
+        port: None,
     });
     table
 }
@@ -244,6 +245,7 @@ fn a_successor_gives_out_no_port_twice() {
         here: false,
         method: ForwardingMethod::Nat,
         source: Some(SOURCE.into()),
+        port: None,
     });
     rig.forwarder.install(nat, rig.now);
     // The previous active ATM has taken the ports at which this epoch starts.

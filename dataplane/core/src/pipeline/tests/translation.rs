@@ -319,6 +319,7 @@ fn ipv6_by_nat() {
         here: false,
         method: ForwardingMethod::Nat,
         source: None,
+        port: None,
     });
     rig.forwarder.install(table, rig.now);
     let error_frame =

@@ -138,6 +138,11 @@ const formatClock = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" }).fo
 const formatDay = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" }).format;
 const plural = (count, noun) => `${formatCount(count)} ${noun}${count === 1 ? "" : "s"}`;
 
+function endpoint({ address, port }) {
+  if (!port) return address;
+  return address.includes(":") ? `[${address}]:${port}` : `${address}:${port}`;
+}
+
 function formatDuration(ms) {
   const units = [["h", HOUR_MS], ["min", MINUTE_MS], ["s", 1000]];
   const [unit, size] = units.find(([, size]) => ms >= size) ?? ["ms", 1];
@@ -470,7 +475,7 @@ function renderMap() {
     const load = plural(sum(server.services.map((offer) => offer.connections)), "connection");
     return {
       id: `to-${server.name}`, name: server.name, ...judgeServer(server),
-      details: [`${server.address} · ${load}`],
+      details: [`${endpoint(server)} · ${load}`],
       rate: rateOf((path) => path.server === server.name),
     };
   });
@@ -646,7 +651,7 @@ function serverCard(server) {
   });
   const isOut = server.services.some((offer) => offer.mode !== "enabled");
   const title = el("span.row", server.name, badge(judgeServer(server)),
-    el("span.note", `${server.address} · ${server.method}`));
+    el("span.note", `${endpoint(server)} · ${server.method}`));
   const actions = el("div.row", { role: "group", "aria-label": server.name },
     actionButton("viewer", "Explain", () => explainServer(server)),
     actionButton("operator", "Weight", () => askWeight(server)),

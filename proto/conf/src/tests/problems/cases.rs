@@ -639,6 +639,13 @@ pub(crate) const CASES: &[Case] = &[
         "tunnel source=10.1.0.50",
         &[(Code::SourceWithoutNat, "10.1.0.50")],
     ),
+    ("nat noping", "nat port=8080 source=10.1.0.50", &[]),
+    ("nat noping", "nat port=0", &[(Code::BadPort, "0")]),
+    (
+        "nat noping",
+        "direct port=8080",
+        &[(Code::PortNotPossible, "8080")],
+    ),
     // Settings that are inconsistent with each other.
     (
         "  Gateway 10.1.0.254\n",

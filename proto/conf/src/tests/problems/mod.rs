@@ -143,6 +143,30 @@ fn codes(checked: &CheckedFile) -> Vec<Code> {
 }
 
 #[test]
+fn a_host_may_offer_a_service_once_on_each_port() {
+    let with = |first: &str, second: &str| {
+        let servers = format!("nat{first}\n  Server serv3 10.1.0.12 nat{second}");
+        let text = BASE.replace("nat noping", &servers);
+        text.replace("EndServerPool", "  AddServer serv3 imap/1\nEndServerPool")
+    };
+    let found = |text: &str| codes(&check("ports", text));
+    let valid = with("", " port=8143");
+    let config = check("ports", &valid).config.unwrap();
+    assert_eq!(config.servers[2].port, Some(8143));
+    assert_eq!(check("printed", &print(&config)).config, Some(config));
+    assert_eq!(found(&with(" port=8143", " port=8144")), []);
+    for (first, second) in [(" port=8143", " port=8143"), ("", " port=143")] {
+        assert_eq!(found(&with(first, second)), [Code::DuplicateOffer]);
+    }
+    for (from, to) in [
+        ("tcp:143", "tcp:143,993"),
+        ("tcp:25 mine", "tcp:25-26 mine fallback=serv3"),
+    ] {
+        assert_eq!(found(&valid.replace(from, to)), [Code::PortNotPossible]);
+    }
+}
+
+#[test]
 fn an_empty_file_is_told_what_it_needs() {
     for source in ["", "\n\n", "# nothing\n"] {
         assert_eq!(

@@ -228,6 +228,49 @@ fn another_source_address_is_another_server() {
 }
 
 #[test]
+fn another_port_is_another_server_and_has_its_own_source_ports() {
+    let with = |port: u16| {
+        let all = text("", &ALL, &["10.1.0.100"], 100);
+        all.replace("10.1.0.11 nat", &format!("10.1.0.11 nat port={port}"))
+    };
+    let mut state = state(&with(2525));
+    let old = key("192.0.2.1", 1);
+    assert_eq!(open(&mut state, old, binding(1, 7)), Ok(()));
+    configure(&mut state, &with(2526));
+    let entries = [1, 4].map(|id| &state.servers()[&ServerId(id)]);
+    let entries = entries.map(|entry| (entry.port, entry.configured));
+    assert_eq!(entries, [(Some(2525), false), (Some(2526), true)]);
+    assert_eq!(state.connections().get(&old), Some(binding(1, 7)));
+    assert_eq!(open(&mut state, key("192.0.2.1", 2), binding(4, 7)), Ok(()));
+    assert_eq!(State::decode(&state.encode()).unwrap(), state);
+}
+
+#[test]
+fn services_that_lead_to_one_port_share_its_source_ports() {
+    let text = text("", &["serv1/1"], &["10.1.0.100"], 100)
+        .replace(" nat", " nat port=2525")
+        .replace(
+            "EndServices",
+            "  Service submission tcp:587 connect\nEndServices",
+        )
+        .replace("smtp/1", "smtp/1 submission/1");
+    let mut state = state(&text);
+    let first = key("192.0.2.1", 1);
+    let second = ConnectionKey {
+        service: VirtualServiceId(2),
+        vip_port: 587,
+        ..first
+    };
+    assert_eq!(open(&mut state, first, binding(1, 7)), Ok(()));
+    assert_eq!(
+        open(&mut state, second, binding(1, 7)),
+        Err(Refusal::SourcePortTaken)
+    );
+    close(&mut state, first);
+    assert_eq!(open(&mut state, second, binding(1, 7)), Ok(()));
+}
+
+#[test]
 fn a_snapshot_that_gives_a_port_out_twice_is_refused() {
     let mut state = state(&text("", &ALL, &["10.1.0.100"], 100));
     assert_eq!(open(&mut state, key("192.0.2.1", 1), binding(1, 7)), Ok(()));
