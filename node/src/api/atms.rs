@@ -10,7 +10,7 @@ use proto::admin::v1;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Code, Status};
 
-use super::commit::{author, check_revision, commit, refusal_status};
+use super::commit::{author, check_revision, commit, refusal_status, require_group};
 use super::relay::CHANGE_TIMEOUT;
 use super::{convert, errors};
 use crate::cluster::Node;
@@ -48,6 +48,10 @@ pub(super) async fn failover(
                 "this is epoch {epoch}, not {asked}: {name} is active; nothing was changed"
             )));
         }
+    }
+    if node.is_alone() {
+        let why = "this ATM serves alone, so no other can take over; see `atmctl status`";
+        return Err(Status::failed_precondition(why));
     }
     let (respond_to, wait) = oneshot::channel();
     let to = (!request.to.is_empty()).then_some(request.to);
@@ -94,6 +98,7 @@ pub(super) async fn forget_atm(
 ) -> Result<v1::ForgetAtmResponse, Status> {
     let by = author(node, &request.comment)?;
     let name = atm_name(node, &request.name);
+    require_group(node)?;
     check_revision(node, request.expected_revision).await?;
     let (member, voters, at) = {
         let metrics = node.raft.metrics();

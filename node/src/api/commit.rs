@@ -35,8 +35,21 @@ pub(super) async fn commit_command(
     outcome.map_err(|error| match error {
         ProposeError::NotLeader(why) => errors::try_again(why),
         ProposeError::Raft(why) => Status::unavailable(why),
+        ProposeError::Alone => refused_alone(),
         ProposeError::Timeout(_) => Status::deadline_exceeded(late),
     })
+}
+
+/// Fails at once if this ATM serves alone, for a change that needs the group.
+pub(super) fn require_group(node: &Node) -> Result<(), Status> {
+    if node.is_alone() {
+        return Err(refused_alone());
+    }
+    Ok(())
+}
+
+fn refused_alone() -> Status {
+    Status::failed_precondition(ProposeError::Alone.to_string())
 }
 
 /// Checks the expected revision in advance, for changes that span several log entries and so cannot
@@ -51,8 +64,12 @@ pub(super) async fn check_revision(node: &Node, expected: u64) -> Result<(), Sta
 }
 
 /// Waits until the leader has applied everything that was acknowledged before the call. A quorum
-/// confirms that there is no newer leader (ReadIndex; Raft dissertation, section 6.4).
+/// confirms that there is no newer leader (ReadIndex; Raft dissertation, section 6.4). An ATM that
+/// serves alone has applied its whole log, and has nobody to ask.
 pub(super) async fn await_linearizable(node: &Node) -> Result<(), Status> {
+    if node.is_alone() {
+        return Ok(());
+    }
     let confirmed = node.raft.ensure_linearizable(ReadPolicy::ReadIndex);
     match tokio::time::timeout(READ_TIMEOUT, confirmed).await {
         Ok(Ok(_)) => Ok(()),

@@ -12,7 +12,7 @@ use model::state::{ConfigVersion, Ineligibility};
 use proto::admin::v1;
 use tonic::Status;
 
-use super::commit::{author, commit, refusal_status};
+use super::commit::{author, commit, refusal_status, require_group};
 use super::{convert, errors};
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::HelloPurpose;
@@ -31,6 +31,13 @@ pub(super) async fn apply_config(
             "confirm_within_ms",
             "from 1 s to 1 day",
         ));
+    }
+    let is_in_force = node.read(|state| {
+        let version = state.versions().last_key_value();
+        version.is_some_and(|(_, version)| version.source == request.source)
+    });
+    if !request.dry_run && !is_in_force {
+        require_group(node)?;
     }
     let parsed = ClusterFile::parse("source", request.source).await;
     let (file, found) = parsed.map_err(|error| match error {

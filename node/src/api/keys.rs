@@ -32,7 +32,7 @@ pub(super) async fn revoke_key(
         let why = "1 to 40 hexadecimal digits, as `atmctl pki show` prints them";
         return Err(errors::invalid_field("serial", why));
     };
-    if !node.raft.is_leader() {
+    if !node.raft.is_leader() && !node.is_alone() {
         return await_revocation(node, &serial).await;
     }
     let key = RevokedKey {
@@ -149,8 +149,8 @@ async fn save_revocations(node: &Node) {
     let _reported = node.channels.keyring().save().await;
 }
 
-/// Commits the revocations that this host knows from an earlier group. Returns a notice if the
-/// group refuses one.
+/// Commits the revocations that this host knows from an earlier group, or from serving alone.
+/// Returns a notice if the group refuses one.
 async fn restore_revocations(node: &Node) -> Option<String> {
     let mut notice = None;
     for (serial, revocation) in node.channels.keyring().revoked().iter() {

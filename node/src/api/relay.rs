@@ -47,7 +47,11 @@ pub(super) enum Leadership {
     Unknown,
 }
 
+/// Returns the ATM that handles requests. An ATM that serves alone handles them itself.
 pub(super) fn leadership(node: &Node) -> Leadership {
+    if node.is_alone() {
+        return Leadership::Mine;
+    }
     let metrics = node.raft.metrics();
     let metrics = metrics.borrow_watched();
     let Some(id) = metrics.current_leader else {

@@ -74,7 +74,8 @@ async fn report_of(node: &Node, atm: &Atm) -> Result<v1::AtmReport, String> {
 
 /// Hashes the state at one applied index. This is as slow as a snapshot, so it uses its own thread.
 pub(super) async fn digest(node: &Node) -> Result<v1::GetDigestResponse, Status> {
-    let (state, applied_index) = node.state_machine.state();
+    let machine = &node.state_machine;
+    let (state, applied_index) = machine.read_at(|state, index| (state.clone(), index));
     let digest = tokio::task::spawn_blocking(move || state.digest())
         .await
         .map_err(|_ended| errors::try_again("this ATM is shutting down"))?;

@@ -38,9 +38,7 @@ pub(crate) async fn run_housekeeping(
             changed = state_watches.changed() => if changed.is_err() { return },
             _ = tick.tick() => trim_log(&node, log_limits).await,
         }
-        let state_watch = state_watches.borrow_and_update().clone();
-        let number = state_watch.config;
-        let level = node.read(State::level);
+        let (number, level) = node.read_group(|state| (state.config_number(), state.level()));
         let directory = {
             let mut data = data.lock().unwrap_or_else(PoisonError::into_inner);
             if data
@@ -59,7 +57,7 @@ pub(crate) async fn run_housekeeping(
 
 /// Limits the size of the log in bytes. Only entries that a snapshot covers can be purged.
 async fn trim_log(node: &Node, room: LogLimits) {
-    let connections = node.read(|state| state.connections().len() as u64);
+    let connections = node.read_group(|state| state.connections().len() as u64);
     let limit = room.bytes.max(connections * LOG_BYTES_PER_CONNECTION);
     let metrics = node.raft.metrics().borrow_watched().clone();
     let mut matched = metrics
@@ -85,7 +83,7 @@ async fn trim_log(node: &Node, room: LogLimits) {
 
 /// Saves the current configuration for the next start. Returns false if the caller should retry.
 async fn save_version(node: &Node, host: &dyn Host, directory: PathBuf) -> bool {
-    let found = node.read(|state| {
+    let found = node.read_group(|state| {
         let (current, (_, version)) = (state.current()?, state.versions().last_key_value()?);
         let applied = Control::ApplyConfig {
             version: version.clone(),

@@ -88,7 +88,7 @@ impl Members {
     fn update_peers(&self) {
         let wanted = self
             .node
-            .read(|state| peer_addrs(state, self.node.peer_port));
+            .read_group(|state| peer_addrs(state, self.node.peer_port));
         let members = self.node.state_machine.members().into_iter();
         let members = members.filter(|(id, _)| *id != self.node.id.0);
         let members = members.map(|(_, atm)| atm.peer_addr());
@@ -110,14 +110,14 @@ impl Members {
                 ..peer_addr
             })
             .collect();
-        if !peers.is_empty() || self.node.read(|state| state.current().is_some()) {
+        if !peers.is_empty() || self.node.read_group(|state| state.current().is_some()) {
             self.node.peers.set(peers);
         }
     }
 
     /// Records in the readiness state whether this ATM is allowed to become active.
     fn update_permission(&self) {
-        let (bar, wanted) = self.node.read(|state| {
+        let (bar, wanted) = self.node.read_group(|state| {
             let bar = state
                 .ineligibility(&self.node.local.name)
                 .map(|bar| bar.to_string());
@@ -147,7 +147,7 @@ impl Members {
     fn view(&self, metrics: &Metrics) -> Option<(MembershipView, Option<LogId>)> {
         let wanted = self
             .node
-            .read(|state| peer_addrs(state, self.node.peer_port));
+            .read_group(|state| peer_addrs(state, self.node.peer_port));
         let metrics = metrics.borrow_watched();
         let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
         let membership = &metrics.membership_config;
@@ -300,7 +300,7 @@ impl Members {
             return (1..).map(NodeId).find(free).unwrap_or_default();
         }
         let last = view.members.last_key_value().map_or(0, |(id, _)| id.0);
-        let next = self.node.read(|state| state.next_node());
+        let next = self.node.read_group(|state| state.next_node());
         next.max(NodeId(last + 1))
     }
 

@@ -1,5 +1,6 @@
 //! The Raft group of the ATMs: consensus, membership, the lease and the RPC layer.
 
+mod fork;
 pub(crate) mod lease;
 pub(crate) mod members;
 mod node;

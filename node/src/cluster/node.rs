@@ -66,12 +66,25 @@ pub(crate) enum ProposeError {
     /// The commit timed out. The command may still be committed later.
     #[error("no quorum within {0:?}")]
     Timeout(Duration),
+    /// This ATM serves alone, and the command needs the group. Nothing was changed.
+    #[error(
+        "this ATM serves alone, so it accepts no change of the configuration or of the ATMs; start \
+         the other ATMs, or repair the network between them (if their disks are lost, `atmd \
+         --recover` makes a new group)"
+    )]
+    Alone,
 }
 
 impl Node {
-    /// Runs `read` on the replicated state. No entry is applied in the meantime.
+    /// Runs `read` on the replicated state, or on its fork while this ATM serves alone. No entry is
+    /// applied in the meantime.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         self.state_machine.read(read)
+    }
+
+    /// Runs `read` on Raft's own state, whether or not there is a fork.
+    pub(crate) fn read_group<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        self.state_machine.read_group(read)
     }
 
     /// Returns true while this ATM holds an unexpired lease.
@@ -80,9 +93,10 @@ impl Node {
     }
 
     /// Returns true once the local replica contains this ATM's registration for the current run.
-    /// Until then, the replica may be arbitrarily stale.
+    /// Until then, the replica may be arbitrarily stale. An ATM that serves alone has nobody to
+    /// catch up with.
     pub(crate) fn has_caught_up(&self) -> bool {
-        self.local.is_registered()
+        self.is_alone() || self.local.is_registered()
     }
 
     /// Returns why this ATM cannot serve clients or, if it is a witness or disabled, why it cannot
@@ -107,9 +121,9 @@ impl Node {
         known.map_or_else(|| format!("node {}", member.0), |atm| atm.name.clone())
     }
 
-    /// Commits a command, and returns the state machine's response and the entry's log index.
-    /// This only succeeds on the leader.
-    pub(crate) fn propose(
+    /// Commits a command through Raft, whether or not there is a fork. Returns the state machine's
+    /// response and the entry's log index. This only succeeds on the leader.
+    pub(crate) fn propose_to_group(
         &self,
         command: &Command,
         timeout: Duration,

@@ -2,7 +2,7 @@
 
 use crate::command::{Refusal, Response};
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
-use crate::ids::Epoch;
+use crate::ids::{Epoch, ServerId};
 use crate::source_ports::ServerTuple;
 use crate::state::{ServerEntry, State};
 use crate::sticky::StickyKey;
@@ -39,6 +39,14 @@ impl State {
                 ConnectionChange::Unstick(client) => {
                     self.sticky.remove(&client);
                     accepted.push(change);
+                }
+                ConnectionChange::Stick(client, server) => {
+                    let is_masked = self.sticky_key(client.service, client.client) == Some(client);
+                    accepted.push(if is_masked && self.bind_client(client, server).is_ok() {
+                        change
+                    } else {
+                        ConnectionChange::Unstick(client)
+                    });
                 }
             }
         }
@@ -135,10 +143,14 @@ impl State {
         let Some(client) = self.sticky_rules.key(key.service, key.client) else {
             return Ok(());
         };
+        self.bind_client(client, binding.server)
+    }
+
+    fn bind_client(&mut self, client: StickyKey, server: ServerId) -> Result<(), StickyKey> {
         let has_room =
             self.sticky.get(&client).is_some() || self.sticky.len() < self.connections_max();
-        if has_room && self.sticky_rules.allows(key.service, binding.server) {
-            self.sticky.set(client, binding.server);
+        if has_room && self.sticky_rules.allows(client.service, server) {
+            self.sticky.set(client, server);
             Ok(())
         } else {
             self.sticky.remove(&client);

@@ -13,6 +13,7 @@ use crate::connections::{BadRecord, CHANGE_LEN, ConnectionChange, ConnectionKey}
 use crate::health::{AdminState, CheckTarget, EventKind, OverrideKey, Role, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId};
 use crate::level::{Level, UnknownLevel};
+use crate::merge::Merge;
 use crate::revoked::{REVOKED_MAX, RevokedKey};
 use crate::state::{ConfigVersion, MemberEntry};
 use crate::stored::{MalformedRecord, Stored};
@@ -158,6 +159,9 @@ pub enum Control {
         serial: String,
         key: RevokedKey,
     },
+    /// Takes over what changed while the active ATM served alone, except for connections and sticky
+    /// clients. Applying it twice changes nothing.
+    Merge(Box<Merge>),
     /// Adds an entry to the event log, and changes nothing else.
     Note {
         /// Unix time in milliseconds, from the proposer's wall clock.

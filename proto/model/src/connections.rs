@@ -57,6 +57,9 @@ pub enum ConnectionChange {
     Close(ConnectionKey),
     /// Removes a sticky client's entry once `persist=` has elapsed since its last connection.
     Unstick(StickyKey),
+    /// Binds a sticky client to a server, whether or not it has a connection. Only the merge of a
+    /// [`Fork`](crate::fork::Fork) needs this.
+    Stick(StickyKey, ServerId),
 }
 
 /// Size of an encoded change in bytes. The size is fixed, so batches need no length prefix per
@@ -71,16 +74,14 @@ pub struct BadRecord(pub u8);
 const OPEN: u8 = 1;
 const CLOSE: u8 = 2;
 const UNSTICK: u8 = 3;
-/// The record kind for a sticky table entry. It appears only in snapshots, because in the log an
-/// `OPEN` record implies the entry.
 const STICK: u8 = 4;
 
 impl ConnectionChange {
-    /// Returns the affected connection, or `None` for an `Unstick`.
+    /// Returns the affected connection, or `None` for the record of a sticky client.
     pub const fn key(&self) -> Option<&ConnectionKey> {
         match self {
             Self::Open(key, _) | Self::Close(key) => Some(key),
-            Self::Unstick(_) => None,
+            Self::Unstick(_) | Self::Stick(..) => None,
         }
     }
 
@@ -94,6 +95,7 @@ impl ConnectionChange {
             Self::Open(key, binding) => fields(OPEN, *binding, key),
             Self::Close(key) => fields(CLOSE, ServerId(0).into(), key),
             Self::Unstick(key) => fields(UNSTICK, ServerId(0).into(), &portless(*key)),
+            Self::Stick(key, server) => fields(STICK, (*server).into(), &portless(*key)),
         }
     }
 
@@ -104,6 +106,7 @@ impl ConnectionChange {
             OPEN => Ok(Self::Open(key, binding)),
             CLOSE => Ok(Self::Close(key)),
             UNSTICK => Ok(Self::Unstick(sticky(key))),
+            STICK => Ok(Self::Stick(sticky(key), binding.server)),
             kind => Err(BadRecord(kind)),
         }
     }
@@ -241,6 +244,13 @@ impl ConnectionTable {
             .into_shards()
             .zip(self.bindings6.into_shards())
             .flat_map(merge)
+    }
+
+    /// Returns the keys that are in only one of the tables, or have different bindings.
+    pub(crate) fn changed_keys(&self, other: &Self) -> impl Iterator<Item = ConnectionKey> {
+        let four = self.bindings4.changed_keys(&other.bindings4);
+        let six = self.bindings6.changed_keys(&other.bindings6);
+        four.into_iter().map(Key4::widen).chain(six)
     }
 
     /// Returns the number of live connections per service and server.
@@ -423,9 +433,13 @@ mod tests {
     }
 
     #[test]
-    fn only_snapshots_have_sticky_records_and_only_logs_have_ends() {
+    fn both_have_sticky_records_but_only_logs_have_ends() {
         let stuck = SnapshotRecord::Sticky(sticky(key(0)), ServerId(1)).encode();
-        assert_eq!(ConnectionChange::decode(&stuck), Err(BadRecord(STICK)));
+        let stick = ConnectionChange::Stick(sticky(key(0)), ServerId(1));
+        assert_eq!(
+            (ConnectionChange::decode(&stuck), stick.encode()),
+            (Ok(stick), stuck)
+        );
         let closed = ConnectionChange::Close(key(1)).encode();
         assert_eq!(
             SnapshotRecord::decode(&closed).err(),

@@ -50,10 +50,14 @@ pub enum Bug {
     NoFence,
     /// An ATM keeps its floating addresses after its lease has ended, and does not fence them.
     AddressKept,
+    /// An ATM that goes alone leaves out the entries of its log that it has not applied yet.
+    ForkWithoutTail,
+    /// An ATM that served alone returns to its group without committing what it did meanwhile.
+    MergeSkipped,
 }
 
 impl Bug {
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 19] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -71,6 +75,8 @@ impl Bug {
         Self::GatewayAlone,
         Self::NoFence,
         Self::AddressKept,
+        Self::ForkWithoutTail,
+        Self::MergeSkipped,
     ];
 
     /// Returns the name that `--bug` and the environment variable `ATM_PLANTED` accept.
@@ -94,6 +100,8 @@ impl Bug {
             Self::GatewayAlone => "gateway-alone",
             Self::NoFence => "no-fence",
             Self::AddressKept => "address-kept",
+            Self::ForkWithoutTail => "fork-without-tail",
+            Self::MergeSkipped => "merge-skipped",
         }
     }
 }

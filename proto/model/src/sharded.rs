@@ -96,6 +96,23 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
         Some(value)
     }
 
+    /// Returns the keys that are in only one of the maps, or have different values. Shards that the
+    /// maps still share are skipped, so the comparison with a recent clone is cheap.
+    pub(crate) fn changed_keys(&self, other: &Self) -> Vec<K>
+    where
+        V: PartialEq,
+    {
+        let mut keys = Vec::new();
+        for (own, other) in self.shards.iter().zip(other.shards.iter()) {
+            if !Arc::ptr_eq(own, other) {
+                let differs = |(key, value): &&(K, V)| other.get(key) != Some(*value);
+                let added = other.iter().filter(|(key, _)| own.get(key).is_none());
+                keys.extend(own.iter().filter(differs).chain(added).map(|(key, _)| *key));
+            }
+        }
+        keys
+    }
+
     /// Keeps only the entries for which `keep` returns true. Unchanged shards stay shared.
     pub(crate) fn retain(&mut self, mut keep: impl FnMut(&K, V) -> bool) {
         for slot in Arc::make_mut(&mut self.shards) {

@@ -293,6 +293,7 @@ impl State {
             }
             Command::Control(Control::EndBlocks { at_ms }) => Ok(self.end_old_blocks(at_ms)),
             Command::Control(Control::Revoke { serial, key }) => self.revoke(serial, key),
+            Command::Control(Control::Merge(merge)) => self.merge(*merge),
             Command::Control(Control::Note { at_ms, kind, text }) => {
                 self.health.events.add(at_ms, kind, ("", ""), text);
                 Ok(Response::Noted(true))

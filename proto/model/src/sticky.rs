@@ -163,6 +163,11 @@ impl StickyTable {
         self.servers.into_shards().flatten()
     }
 
+    /// Returns the clients that are in only one of the tables, or have different servers.
+    pub(crate) fn changed_keys(&self, other: &Self) -> Vec<StickyKey> {
+        self.servers.changed_keys(&other.servers)
+    }
+
     /// Returns the number of sticky clients per service and server.
     pub fn counts(&self) -> &BTreeMap<(VirtualServiceId, ServerId), u64> {
         &self.counts

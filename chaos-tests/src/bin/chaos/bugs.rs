@@ -108,6 +108,8 @@ const fn faults_for(bug: Bug) -> &'static str {
         | Bug::HalfDoneChange
         | Bug::NoFence
         | Bug::AddressKept
+        | Bug::ForkWithoutTail
+        | Bug::MergeSkipped
         | Bug::GatewayAlone => "process",
     }
 }

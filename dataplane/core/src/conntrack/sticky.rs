@@ -219,6 +219,22 @@ impl Sticky {
         let Some(key) = self.rules.key(flow.service(), flow.client()) else {
             return;
         };
+        self.bind(key, server, recorded, in_table, now);
+    }
+
+    /// Applies a committed stick record. The client's connections stay counted.
+    pub(crate) fn stick(&mut self, key: StickyKey, server: ServerId, now: Instant) {
+        self.bind(key, server, true, false, now);
+    }
+
+    fn bind(
+        &mut self,
+        key: StickyKey,
+        server: ServerId,
+        recorded: bool,
+        in_table: bool,
+        now: Instant,
+    ) {
         self.forget_if_ended(key);
         if let Some(client) = self.clients.get_mut(&key) {
             client.server = Some(server);

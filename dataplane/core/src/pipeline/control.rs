@@ -142,6 +142,10 @@ impl Forwarder {
                     self.flows.connections.sticky.unstick(*client);
                     continue;
                 }
+                ConnectionChange::Stick(client, server) => {
+                    self.flows.connections.sticky.stick(*client, *server, now);
+                    continue;
+                }
             };
             let flow = Flow::from_key(key);
             let known = self.flows.connections.find_current(flow);
@@ -192,7 +196,8 @@ impl Forwarder {
                     self.flows
                         .apply_close(&self.gate, &mut self.counters, id, now, out)
                 }
-                (ConnectionChange::Close(_), None) | (ConnectionChange::Unstick(_), _) => {}
+                (ConnectionChange::Close(_), None)
+                | (ConnectionChange::Unstick(_) | ConnectionChange::Stick(..), _) => {}
             }
         }
     }

@@ -279,7 +279,7 @@ impl LocalNode {
             let node = NodeId(part.member.node);
             let wanted = self.entry();
             part.state_machine
-                .read(|state| state.members().get(&node) == Some(&wanted))
+                .read_group(|state| state.members().get(&node) == Some(&wanted))
         })
     }
 
@@ -333,7 +333,7 @@ impl LocalNode {
         let part = self.participation.get()?;
         // An ATM that is being removed may not know it yet.
         let stays = |name: &str| {
-            let wanted = part.state_machine.read(|state| peer_addrs(state, 0));
+            let wanted = part.state_machine.read_group(|state| peer_addrs(state, 0));
             wanted.is_empty() || wanted.iter().any(|peer_addr| peer_addr.name == name)
         };
         let voters: BTreeSet<u64> = {
@@ -417,7 +417,7 @@ impl Participation {
         let node = NodeId(request.node);
         let is_older = self
             .state_machine
-            .read(|state| state.is_old_copy(node, request.start_count, &request.start_id));
+            .read_group(|state| state.is_old_copy(node, request.start_count, &request.start_id));
         let is_shorter = request.last_log_index.is_some_and(|end| {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -433,7 +433,7 @@ impl Participation {
 
     /// Explains to the operator why the ATM `name` has not been admitted yet.
     fn join_refusal(&self, name: &str, was_damaged: bool) -> String {
-        let is_configured = self.state_machine.read(|state| {
+        let is_configured = self.state_machine.read_group(|state| {
             let atms = state.current().map(|current| &current.config.atm_pool.atms);
             let mut atms = atms.into_iter().flatten();
             atms.any(|atm| atm.host.to_string() == name)
@@ -563,7 +563,7 @@ impl HelloHandler for LocalNode {
                 // duplicates so that the log does not grow.
                 let known = part
                     .state_machine
-                    .read(|state| state.members().get(&node) == Some(&member));
+                    .read_group(|state| state.members().get(&node) == Some(&member));
                 if !known {
                     // A rejected registration shows up in the member status of a later response.
                     let _refused = part.register(node, member).await;

@@ -4,6 +4,11 @@
 //! Invariant: each entry's changes are passed to [`Applied`], in log order, before openraft sees
 //! the entry as applied. A data plane barrier after an applied entry therefore proves that the
 //! forwarding table contains everything up to that entry (P3).
+//!
+//! While this ATM serves alone, readers and the data plane see a fork instead (`machine/fork.rs`).
+//! openraft and the snapshots never do (P4).
+
+mod fork;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
@@ -17,6 +22,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{Stream, TryStreamExt};
 use model::command::{Command, Control, Response};
 use model::connections::ConnectionChange;
+use model::fork::Fork;
 use model::ids::{ConfigNumber, NodeId};
 use model::state::{Ownership, State};
 use openraft::entry::RaftEntry;
@@ -112,15 +118,21 @@ struct MachineShared {
     /// older one must not be written last.
     writing: tokio::sync::Mutex<()>,
     state_watch: watch::Sender<StateWatch>,
+    /// Held from a change of either state until the data plane has it, so that the data plane gets
+    /// the changes of one state at a time, in order.
+    delivering: tokio::sync::Mutex<()>,
+    forking: fork::Forking,
 }
 
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct Core {
     state: State,
     applied: Option<LogId>,
     membership: StoredMembership,
     /// The ownership that the current one replaced. It is not part of a snapshot.
     predecessor: Option<Ownership>,
+    /// The state on which this ATM works while it serves alone.
+    fork: Option<Fork>,
 }
 
 impl StateMachine {
@@ -149,19 +161,27 @@ impl StateMachine {
                 snapshot_path,
                 writing: Default::default(),
                 state_watch: watch::Sender::default(),
+                delivering: Default::default(),
+                forking: fork::Forking::open(directory),
             }),
         };
         state_machine.publish_state().await;
         Ok(state_machine)
     }
 
-    /// Runs `read` on the state. It must be quick, because it blocks applying entries.
+    /// Runs `read` on the state in use, which is the fork while there is one. It must be quick,
+    /// because it blocks applying entries.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(self.core().in_use())
+    }
+
+    /// Runs `read` on Raft's own state, whether or not there is a fork. It must be quick.
+    pub(crate) fn read_group<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         read(&self.core().state)
     }
 
-    /// Runs `read` on the state and its last applied index. It must be quick, because it blocks
-    /// applying entries.
+    /// Runs `read` on Raft's own state and its last applied index. It must be quick, because it
+    /// blocks applying entries.
     pub(crate) fn read_at<T>(&self, read: impl FnOnce(&State, u64) -> T) -> T {
         let core = self.core();
         read(&core.state, index(core.applied))
@@ -180,15 +200,16 @@ impl StateMachine {
         core.state.was_member(NodeId(node)) && core.membership.get_node(&node).is_none()
     }
 
-    /// Returns a copy of the state and its applied index. The connection table is copy-on-write.
+    /// Returns a copy of the state in use, and Raft's applied index. The connection table is
+    /// copy-on-write.
     pub(crate) fn state(&self) -> (State, u64) {
         let core = self.core();
-        (core.state.clone(), index(core.applied))
+        (core.in_use().clone(), index(core.applied))
     }
 
     /// Encodes a command at the group's format level, so that every member can decode it.
     pub(crate) fn stored(&self, command: &Command) -> StoredCommand {
-        let level = self.read(State::level);
+        let level = self.read_group(State::level);
         StoredCommand(command.encode(level).into())
     }
 
@@ -281,15 +302,13 @@ impl StateMachine {
     }
 
     fn announce(&self) {
-        let state_watch = {
-            let core = self.core();
-            StateWatch {
-                config: core.state.config_number(),
-                ownership: core.state.ownership().cloned(),
-                events: core.state.events().last(),
-            }
-        };
+        // Raft and the fork announce concurrently, so the state is read under the channel's lock.
         self.shared.state_watch.send_if_modified(|last| {
+            let state_watch = self.read(|state| StateWatch {
+                config: state.config_number(),
+                ownership: state.ownership().cloned(),
+                events: state.events().last(),
+            });
             let changed = *last != state_watch;
             *last = state_watch;
             changed
@@ -302,6 +321,7 @@ impl StateMachine {
         id: LogId,
         payload: EntryPayload<StoredCommand, u64, super::Atm>,
     ) -> io::Result<Response> {
+        let _delivering = self.shared.delivering.lock().await;
         let command = match payload {
             EntryPayload::Blank => {
                 self.core().applied = Some(id);
@@ -319,7 +339,7 @@ impl StateMachine {
             // diverge.
             EntryPayload::Normal(stored) => Command::decode(&stored.0).map_err(io::Error::other)?,
         };
-        let (response, table) = {
+        let (response, delivery) = {
             let mut core = self.core();
             if let Command::Control(Control::BeginEpoch { term, .. }) = &command {
                 let before = core.state.ownership().cloned();
@@ -341,27 +361,57 @@ impl StateMachine {
                     .map(|ownership| ownership.name.as_str());
                 trace!(target: "lease", epoch = epoch.0, atm, index = id.index(), now_ns, "begun");
             }
+            let delivery = match core.fork {
+                Some(_) => Delivery::Nothing,
+                None => Delivery::after(&response, &core.state),
+            };
+            (response, delivery)
+        };
+        self.deliver(delivery, id.index()).await;
+        Ok(response)
+    }
+
+    async fn deliver(&self, delivery: Delivery, index: u64) {
+        let packets = &self.shared.packets;
+        match delivery {
+            Delivery::Nothing => {}
+            Delivery::Ownership(state) => packets.ownership(&state).await,
+            Delivery::Table(state) => packets.table(&state, index).await,
+            Delivery::Connections(changes) => packets.connections(changes).await,
+        }
+    }
+}
+
+/// The part of a command's effect that the data plane needs.
+enum Delivery {
+    Nothing,
+    Ownership(Box<State>),
+    Table(Box<State>),
+    Connections(Vec<ConnectionChange>),
+}
+
+impl Delivery {
+    /// Derives the delivery from a command's response and the resulting state.
+    fn after(response: &Response, state: &State) -> Self {
+        match response {
+            Response::EpochBegun { .. } | Response::EpochEnded => {
+                Self::Ownership(Box::new(state.for_forwarding()))
+            }
             // A registration may change a member's interface addresses, which are part of the
             // forwarding table.
-            let ifaces = matches!(response, Response::Registered) && core.state.current().is_some();
-            let changed =
-                ifaces || matches!(response, Response::Applied(_) | Response::Changed(true));
-            let table = changed.then(|| core.state.clone());
-            (response, table)
-        };
-        if matches!(response, Response::EpochBegun { .. } | Response::EpochEnded) {
-            let delivery = self.shared.packets.ownership(&self.core().state);
-            delivery.await;
+            Response::Registered if state.current().is_none() => Self::Nothing,
+            Response::Registered | Response::Applied(_) | Response::Changed(true) => {
+                Self::Table(Box::new(state.for_forwarding()))
+            }
+            Response::Connections { accepted, .. } if !accepted.is_empty() => {
+                Self::Connections(accepted.clone())
+            }
+            Response::None
+            | Response::Changed(false)
+            | Response::Noted(_)
+            | Response::Connections { .. }
+            | Response::Refused(_) => Self::Nothing,
         }
-        if let Some(state) = table {
-            self.shared.packets.table(&state, id.index()).await;
-        }
-        if let Response::Connections { accepted, .. } = &response
-            && !accepted.is_empty()
-        {
-            self.shared.packets.connections(accepted.clone()).await;
-        }
-        Ok(response)
     }
 }
 
@@ -409,8 +459,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             snapshot_file::write(&path, &meta, &bytes)
         })
         .await?;
-        *self.core() = core;
-        self.publish_state().await;
+        let _delivering = self.shared.delivering.lock().await;
+        {
+            let mut known = self.core();
+            let fork = known.fork.take();
+            *known = Core { fork, ..core };
+        }
+        if !self.is_forked() {
+            self.publish_state().await;
+        }
         Ok(())
     }
 
@@ -433,12 +490,11 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
         blocking(&*self.shared.host, move || {
             // The state is copy-on-write, so every shard modified while this clone exists is
             // copied. Drop the clone before the slow disk sync.
-            let core = state_machine.core().clone();
-            let meta = SnapshotMeta {
-                last_log_id: core.applied,
-                last_membership: core.membership.clone(),
+            let (state, meta) = {
+                let core = state_machine.core();
+                (core.state.clone(), core.meta())
             };
-            snapshot_file::write_parts(&path, &meta, move |write| core.state.encode_to(write))?;
+            snapshot_file::write_parts(&path, &meta, move |write| state.encode_to(write))?;
             Ok(Snapshot {
                 meta,
                 // Leave the image empty, because openraft reads the data through
@@ -457,6 +513,18 @@ impl Core {
             applied: meta.last_log_id,
             membership: meta.last_membership,
             predecessor: None,
+            fork: None,
+        }
+    }
+
+    fn in_use(&self) -> &State {
+        self.fork.as_ref().map_or(&self.state, Fork::state)
+    }
+
+    fn meta(&self) -> SnapshotMeta {
+        SnapshotMeta {
+            last_log_id: self.applied,
+            last_membership: self.membership.clone(),
         }
     }
 

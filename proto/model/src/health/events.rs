@@ -1,6 +1,6 @@
 //! The replicated event log: a bounded history of changes to servers, services and clients.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 pub use conf::EventKind;
 
@@ -14,7 +14,7 @@ pub const TEXT_BYTES_MAX: usize = 240;
 /// An entry in the event log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterEvent {
-    /// The sequence number, which starts at 1 and has no gaps.
+    /// The sequence number, which starts at 1. It skips only events that a merge no longer had.
     pub number: u64,
     /// The time of the event in Unix milliseconds on the proposing ATM's wall clock, or 0 if
     /// unknown.
@@ -28,6 +28,14 @@ pub struct ClusterEvent {
     /// state, which must be identical on all ATMs (P4). Changing the wording of a released version
     /// therefore requires a new format level.
     pub text: String,
+}
+
+impl ClusterEvent {
+    /// Returns everything but the number.
+    fn content(&self) -> (u64, [&str; 4]) {
+        let texts = [self.kind.as_str(), &self.server, &self.service, &self.text];
+        (self.at_ms, texts)
+    }
 }
 
 /// The last [`EVENTS_MAX`] events.
@@ -82,6 +90,18 @@ impl Events {
     pub(crate) fn restored(last: u64, kept: Vec<ClusterEvent>) -> Self {
         let kept = kept.into();
         Self { last, kept }
+    }
+
+    /// Appends those of `events` that are not in the log yet. The last number becomes at least
+    /// `last`, so that a reader of the log from which they come misses no later event.
+    pub(crate) fn merge(&mut self, mut events: Vec<ClusterEvent>, last: u64) {
+        let known: BTreeSet<_> = self.kept.iter().map(ClusterEvent::content).collect();
+        events.retain(|event| !known.contains(&event.content()));
+        self.last = self.last.max(last.saturating_sub(events.len() as u64));
+        for event in events {
+            let target = (event.server.as_str(), event.service.as_str());
+            self.add(event.at_ms, event.kind, target, event.text);
+        }
     }
 
     pub(crate) fn add(

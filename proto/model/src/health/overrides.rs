@@ -177,7 +177,7 @@ impl State {
     }
 
     /// Returns true if the configuration has the server and, if one is named, the service on it.
-    fn is_configured(&self, key: &OverrideKey) -> bool {
+    pub(crate) fn is_configured(&self, key: &OverrideKey) -> bool {
         let Some(current) = &self.current else {
             return false;
         };

@@ -142,6 +142,7 @@ impl Stored for Control {
             }),
             Self::EndBlocks { at_ms } => Change::EndBlocks(store::EndBlocks { at_ms }),
             Self::Revoke { serial, key } => Change::Revoke(stored_revoked((&serial, &key))),
+            Self::Merge(merge) => Change::Merge(merge.to_form()),
             Self::Note { at_ms, kind, text } => Change::Note(store::Note {
                 at_ms,
                 kind: kind.to_number(),
@@ -241,6 +242,7 @@ impl Stored for Control {
                 let (serial, key) = revoked_from(revoked)?;
                 Self::Revoke { serial, key }
             }
+            Change::Merge(merge) => Self::Merge(Box::new(Stored::from_form(merge)?)),
             Change::Note(note) => Self::Note {
                 at_ms: note.at_ms,
                 kind: Named::from_number(note.kind)?,

@@ -19,6 +19,7 @@ use crate::health::{
 };
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
+use crate::merge::Merge;
 use crate::offers::Offers;
 use crate::state::{
     ConfigVersion, Current, IfaceEntry, MemberEntry, Ownership, ServerEntry, ServiceEntry, State,
@@ -73,14 +74,7 @@ impl Stored for State {
             services: self.services.iter().map(service).collect(),
             down: self.down.iter().map(Stored::to_form).collect(),
             pending: pending.iter().map(Stored::to_form).collect(),
-            outages: outages
-                .iter()
-                .map(|(target, outage)| store::Outage {
-                    target: Some(target.to_form()),
-                    since_ms: outage.since_ms,
-                    reason: outage.reason.clone(),
-                })
-                .collect(),
+            outages: outages.iter().map(outage).collect(),
             overrides: overrides.iter().map(override_to_form).collect(),
             last_event: events.last(),
             events: events.since(0).map(Stored::to_form).collect(),
@@ -111,13 +105,6 @@ impl Stored for State {
             let member = required::<MemberEntry>(numbered.member, "member")?;
             Ok((NodeId(numbered.node), member))
         });
-        let outages = form.outages.into_iter().map(|found| {
-            let outage = Outage {
-                since_ms: found.since_ms,
-                reason: found.reason,
-            };
-            Ok((required::<CheckTarget>(found.target, "target")?, outage))
-        });
         let mut state = Self {
             level: Level(narrow(form.format_level, "format_level")?),
             current,
@@ -141,7 +128,7 @@ impl Stored for State {
                 pending: from_forms::<CheckTarget>(form.pending)?
                     .into_iter()
                     .collect(),
-                outages: outages.collect::<Result<_, MalformedRecord>>()?,
+                outages: all(form.outages, outage_from)?,
                 overrides: all(form.overrides, override_from_form)?,
                 events: Events::restored(form.last_event, from_forms(form.events)?),
                 runs: all(form.runs, run_from)?,
@@ -156,6 +143,66 @@ impl Stored for State {
         state.sticky_rules = state.compile_sticky_rules();
         Ok(state)
     }
+}
+
+impl Stored for Merge {
+    type Form = store::Merge;
+
+    fn to_form(&self) -> store::Merge {
+        store::Merge {
+            epoch: self.epoch.0,
+            version: self.version.0,
+            servers: self.servers.iter().map(server).collect(),
+            services: self.services.iter().map(service).collect(),
+            judged: forms(&self.judged),
+            outages: self.outages.iter().map(outage).collect(),
+            roles: self.roles.iter().map(role).collect(),
+            runs: self.runs.iter().map(run).collect(),
+            next_run: self.next_run,
+            administered: self.administered.iter().cloned().collect(),
+            overrides: self.overrides.iter().map(override_to_form).collect(),
+            unblocked: forms(&self.unblocked),
+            blocks: self.blocks.iter().map(stored_block).collect(),
+            events: forms(&self.events),
+            last_event: self.last_event,
+        }
+    }
+
+    fn from_form(form: store::Merge) -> Result<Self, MalformedRecord> {
+        Ok(Self {
+            epoch: Epoch(form.epoch),
+            version: ConfigNumber(form.version),
+            servers: all(form.servers, server_from)?,
+            services: all(form.services, service_from)?,
+            judged: from_forms(form.judged)?,
+            outages: all(form.outages, outage_from)?,
+            roles: all(form.roles, role_from)?,
+            runs: all(form.runs, run_from)?,
+            next_run: form.next_run,
+            administered: form.administered.into_iter().collect(),
+            overrides: all(form.overrides, override_from_form)?,
+            unblocked: from_forms(form.unblocked)?,
+            blocks: all(form.blocks, block_from)?,
+            events: from_forms(form.events)?,
+            last_event: form.last_event,
+        })
+    }
+}
+
+fn outage((target, outage): (&CheckTarget, &Outage)) -> store::Outage {
+    store::Outage {
+        target: Some(target.to_form()),
+        since_ms: outage.since_ms,
+        reason: outage.reason.clone(),
+    }
+}
+
+fn outage_from(form: store::Outage) -> Result<(CheckTarget, Outage), MalformedRecord> {
+    let outage = Outage {
+        since_ms: form.since_ms,
+        reason: form.reason,
+    };
+    Ok((required(form.target, "target")?, outage))
 }
 
 /// Converts a stored list into a map.

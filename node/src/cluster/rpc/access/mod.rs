@@ -247,8 +247,10 @@ impl Access {
                 } else {
                     who.role == needed
                 };
-                // The key may have been revoked while this ATM was down.
-                if is_allowed && who.role >= Role::Viewer && !self.local.is_registered() {
+                // The key may have been revoked while this ATM was down. An ATM that serves alone
+                // has nobody to learn that from, and must stay operable.
+                let is_stale = || !self.local.is_registered() && !self.state_machine.is_forked();
+                if is_allowed && who.role >= Role::Viewer && is_stale() {
                     return Err(self.not_caught_up());
                 }
                 if is_allowed {

@@ -1,0 +1,199 @@
+//! Lets an ATM work on a local fork of the replicated state while it serves alone, and merges that
+//! fork when its group is back (ADR-0031).
+//!
+//! Invariant: Raft gets only ordinary commands from its leader, so P4 and P7 hold throughout.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use model::command::{BATCH_CHANGES_MAX, Command, Control, Response};
+use model::connections::ConnectionChange;
+use model::fork::{Fork, administered_by};
+use model::ids::Epoch;
+use model::merge::Merger;
+use model::planted::{self, Bug};
+use tokio::time::error::Elapsed;
+use tokio::time::{Instant, timeout_at};
+use tracing::{info, warn};
+
+use super::raft::StateMachine;
+use super::{Node, ProposeError};
+
+/// The timeout for each entry of a merge. New connections wait this long at most if the group is
+/// lost again during the last step.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The longest that a change of an admin state waits for the disk.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The most rounds in which a merge catches up while new connections go on. Each is much shorter
+/// than the one before, unless the group commits records more slowly than they come.
+const ROUNDS_MAX: usize = 8;
+
+impl Node {
+    /// Returns true while this ATM works on a fork.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.state_machine.is_forked()
+    }
+
+    /// Forks the state, with every entry of the local log, and installs the fork in the dataplane.
+    /// From then on, `read`, `state_machine.watch()` and `propose` use it. An existing fork stays.
+    pub(crate) async fn fork_state(&self) -> Result<(), ProposeError> {
+        let forked = self.state_machine.fork(&self.store).await;
+        forked.map_err(|error| ProposeError::Raft(format!("cannot fork the state: {error}")))
+    }
+
+    /// Commits a command, and returns the state machine's response and the entry's log index. This
+    /// only succeeds on the leader, or on an ATM that serves alone. That applies the command to its
+    /// fork, and refuses changes of the configuration and the members.
+    pub(crate) fn propose(
+        &self,
+        command: &Command,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<(Response, u64), ProposeError>> + use<> {
+        let (machine, command) = (self.state_machine.clone(), command.clone());
+        let to_group = self.propose_to_group(&command, timeout);
+        async move {
+            let deadline = Instant::now() + timeout;
+            let late = || ProposeError::Timeout(timeout);
+            if machine.is_forked() {
+                if !Fork::accepts(&command) {
+                    return Err(ProposeError::Alone);
+                }
+                let applied = apply_to_fork(&machine, &command, deadline).await;
+                // The fork may have been merged meanwhile.
+                if let Some(applied) = applied.map_err(|_| late())? {
+                    return Ok(applied);
+                }
+            }
+            if !may_move_to_fork(&command) {
+                return to_group.await;
+            }
+            tokio::select! {
+                biased;
+                () = machine.forked() => {}
+                outcome = to_group => return outcome,
+            }
+            let applied = apply_to_fork(&machine, &command, deadline).await;
+            applied.ok().flatten().ok_or_else(late)
+        }
+    }
+
+    /// Commits what the fork has changed, and drops it. Call this on the Raft leader, once it owns
+    /// `epoch` in the group's state. New connections wait only for the last, small step.
+    ///
+    /// After an error or a cancellation, the fork stays, and the call can be repeated.
+    pub(crate) async fn rejoin(&self, epoch: Epoch) -> Result<(), ProposeError> {
+        let (machine, began) = (&self.state_machine, Instant::now());
+        if planted::is(Bug::MergeSkipped) {
+            self.discard_fork().await;
+        }
+        let Some((fork, group)) = machine.fork_and_group() else {
+            return Ok(());
+        };
+        let merger = Arc::new(Merger::new(fork.state(), &group));
+        // Once this is applied, so are all entries of an earlier attempt.
+        self.commit_merge(&merger.command(&fork, &group, epoch))
+            .await?;
+        drop((fork, group));
+        let (mut merged, mut records) = (None::<Fork>, 0);
+        for _ in 0..ROUNDS_MAX {
+            let Some((fork, group)) = machine.fork_and_group() else {
+                return Ok(());
+            };
+            let (merger, before) = (Arc::clone(&merger), merged.take());
+            let compare = move || {
+                let before = before.as_ref().map(Fork::state);
+                (merger.records(fork.state(), &group, before), fork)
+            };
+            let compared = machine.compute(compare).await;
+            let (changes, fork) =
+                compared.map_err(|error| ProposeError::Raft(error.to_string()))?;
+            self.commit_records(epoch, &changes).await?;
+            (merged, records) = (Some(fork), records + changes.len());
+            if changes.len() <= BATCH_CHANGES_MAX {
+                break;
+            }
+        }
+
+        let (turn, paused) = (machine.fork_turn().await, Instant::now());
+        let Some((fork, group)) = machine.fork_and_group() else {
+            return Ok(());
+        };
+        let before = merged.as_ref().map(Fork::state);
+        let changes = merger.records(fork.state(), &group, before);
+        self.commit_records(epoch, &changes).await?;
+        self.commit_merge(&merger.command(&fork, &group, epoch))
+            .await?;
+        machine.drop_fork(Some(turn), merger.keeps_ids()).await;
+        info!(
+            records = records + changes.len(),
+            elapsed_ms = began.elapsed().as_millis(),
+            paused_ms = paused.elapsed().as_millis(),
+            "merged the changes that were made while alone"
+        );
+        let _freed = machine.compute(move || drop((merged, fork, group))).await;
+        Ok(())
+    }
+
+    /// Drops the fork without a merge, and installs Raft's state again: another ATM serves.
+    pub(crate) async fn discard_fork(&self) {
+        self.state_machine.drop_fork(None, false).await;
+    }
+
+    async fn commit_records(
+        &self,
+        epoch: Epoch,
+        records: &[ConnectionChange],
+    ) -> Result<(), ProposeError> {
+        let mut lost = 0;
+        for batch in records.chunks(BATCH_CHANGES_MAX) {
+            let changes = batch.to_vec();
+            let command = Command::Connections { epoch, changes };
+            if let Response::Connections { refused, .. } = self.commit_merge(&command).await? {
+                lost += refused.len();
+            }
+        }
+        if lost > 0 {
+            warn!(
+                connections = lost,
+                "the group refused connections that were opened while alone"
+            );
+        }
+        Ok(())
+    }
+
+    async fn commit_merge(&self, command: &Command) -> Result<Response, ProposeError> {
+        let (response, _) = self.propose_to_group(command, MERGE_TIMEOUT).await?;
+        if let Response::Refused(refusal) = response {
+            let why = format!("the group refused the merge: {refusal}");
+            return Err(ProposeError::Raft(why));
+        }
+        Ok(response)
+    }
+}
+
+/// Applies a command to the fork. Returns `None` if there is none.
+async fn apply_to_fork(
+    machine: &StateMachine,
+    command: &Command,
+    deadline: Instant,
+) -> Result<Option<(Response, u64)>, Elapsed> {
+    let applied = timeout_at(deadline, machine.apply_to_fork(command.clone())).await?;
+    if applied.is_some() && administered_by(command).is_some() {
+        // The change is in force even if the disk hangs.
+        let _late = tokio::time::timeout(SAVE_TIMEOUT, machine.save_fork()).await;
+    }
+    Ok(applied)
+}
+
+/// Returns true if a command that waits for a quorum is applied to a fork as soon as there is one.
+/// The fork may have it from the log already, but a duplicate does no harm. An epoch stays with
+/// Raft, because its proposer takes success for the consent of a quorum.
+fn may_move_to_fork(command: &Command) -> bool {
+    Fork::accepts(command)
+        && !matches!(
+            command,
+            Command::Control(Control::BeginEpoch { .. } | Control::EndEpoch { .. })
+        )
+}

@@ -1,0 +1,216 @@
+//! Switches the readers and the data plane between Raft's own state and a local fork (ADR-0031).
+//!
+//! Invariant: the data plane has exactly one of the two states. Every step that changes this runs
+//! in a task of its own, so that a caller that is cancelled cannot leave it half done.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use model::command::{Command, Response};
+use model::fork::Fork;
+use model::ids::NodeId;
+use model::planted::{self, Bug};
+use model::state::State;
+use openraft::EntryPayload;
+use openraft::entry::RaftEntry;
+use tokio::sync::{Mutex, OwnedMutexGuard, watch};
+use tracing::{info, warn};
+
+use super::{Delivery, StateMachine, index};
+use crate::cluster::raft::{LogStore, snapshot_file};
+use crate::host;
+
+/// The file in the data directory with the admin states that were set on the last fork.
+const SAVED: &str = "alone";
+
+/// The right to change the fork. The end of a merge holds it, so that the fork stands still.
+type Turn = OwnedMutexGuard<()>;
+
+/// The parts of the state machine that only a fork needs.
+pub(super) struct Forking {
+    exists: watch::Sender<bool>,
+    turn: Arc<Mutex<()>>,
+    path: PathBuf,
+    /// The latest [`Fork::saved`]. It is kept in memory, so that a takeover needs no disk.
+    saved: watch::Sender<Vec<u8>>,
+    writing: Mutex<()>,
+}
+
+impl Forking {
+    pub(super) fn open(directory: &Path) -> Self {
+        let path = directory.join(SAVED);
+        let found = snapshot_file::read(&path).unwrap_or_else(|error| {
+            warn!(%error, "cannot read the admin states that were set while alone");
+            None
+        });
+        let saved = found.map(|(_, bytes)| bytes.to_vec());
+        Self {
+            exists: watch::Sender::new(false),
+            turn: Arc::default(),
+            path,
+            saved: watch::Sender::new(saved.unwrap_or_default()),
+            writing: Mutex::default(),
+        }
+    }
+}
+
+impl StateMachine {
+    pub(crate) fn is_forked(&self) -> bool {
+        *self.shared.forking.exists.borrow()
+    }
+
+    /// Waits until there is a fork.
+    pub(crate) async fn forked(&self) {
+        let mut exists = self.shared.forking.exists.subscribe();
+        // The sender lives as long as `self`.
+        let _never_closed = exists.wait_for(|exists| *exists).await;
+    }
+
+    /// Forks the state, unless there is a fork already. The fork includes the entries of `store`
+    /// that are not applied yet, because they may have been committed (P2, P3).
+    pub(crate) async fn fork(&self, store: &LogStore) -> io::Result<()> {
+        let (this, store) = (self.clone(), store.clone());
+        tokio::spawn(async move { this.begin_fork(&store).await }).await?
+    }
+
+    async fn begin_fork(&self, store: &LogStore) -> io::Result<()> {
+        let _delivering = self.shared.delivering.lock().await;
+        if self.is_forked() {
+            return Ok(());
+        }
+        let (mut state, applied) = {
+            let core = self.core();
+            (core.state.clone(), core.applied)
+        };
+        let mut tail = store.entries_after(applied);
+        if planted::is(Bug::ForkWithoutTail) {
+            tail.clear();
+        }
+        let next = applied.map_or(0, |id| id.index() + 1);
+        if tail.first().is_some_and(|it| it.log_id().index() != next) {
+            return Err(io::Error::other("a snapshot is being installed"));
+        }
+        // The data plane gets nothing before the whole tail has proved readable.
+        let mut deliveries = Vec::new();
+        for entry in tail {
+            match entry.payload {
+                EntryPayload::Blank => {}
+                EntryPayload::Membership(membership) => {
+                    state.set_members(&membership.nodes().map(|(id, _)| NodeId(*id)).collect());
+                }
+                EntryPayload::Normal(stored) => {
+                    let command = Command::decode(&stored.0).map_err(io::Error::other)?;
+                    let response = state.apply(command);
+                    deliveries.push(Delivery::after(&response, &state));
+                }
+            }
+        }
+        let mut fork = Fork::new(state);
+        if fork.restore(&self.shared.forking.saved.borrow()) {
+            info!("restored the admin states that were set while alone");
+            deliveries.push(Delivery::Table(Box::new(fork.state().for_forwarding())));
+        }
+        for delivery in deliveries {
+            self.deliver(delivery, index(applied)).await;
+        }
+        self.set_fork(Some(fork));
+        Ok(())
+    }
+
+    /// Waits for the right to change the fork.
+    pub(crate) async fn fork_turn(&self) -> Turn {
+        Arc::clone(&self.shared.forking.turn).lock_owned().await
+    }
+
+    /// Applies a command that a fork accepts, and returns the response and Raft's applied index.
+    /// Returns `None` if there is no fork, or no longer one.
+    pub(crate) async fn apply_to_fork(&self, command: Command) -> Option<(Response, u64)> {
+        let (this, turn) = (self.clone(), self.fork_turn().await);
+        let apply = async move {
+            let (_turn, _delivering) = (turn, this.shared.delivering.lock().await);
+            let (response, delivery, applied) = {
+                let mut guard = this.core();
+                let core = &mut *guard;
+                let fork = core.fork.as_mut()?;
+                let response = fork.apply(command, &core.state);
+                let delivery = Delivery::after(&response, fork.state());
+                (response, delivery, index(core.applied))
+            };
+            this.deliver(delivery, applied).await;
+            if !matches!(response, Response::Connections { .. }) {
+                this.announce();
+            }
+            Some((response, applied))
+        };
+        tokio::spawn(apply).await.ok().flatten()
+    }
+
+    /// Saves the admin states of the fork, so that they survive a restart.
+    pub(crate) async fn save_fork(&self) {
+        let this = self.clone();
+        let save = async move {
+            let forking = &this.shared.forking;
+            let _writing = forking.writing.lock().await;
+            let found = {
+                let core = this.core();
+                core.fork.as_ref().map(|fork| (core.meta(), fork.saved()))
+            };
+            let Some((meta, saved)) = found else { return };
+            forking.saved.send_replace(saved.clone());
+            let path = forking.path.clone();
+            let write =
+                move || snapshot_file::write(&path, &meta, &saved).map_err(io::Error::other);
+            if let Err(error) = host::blocking(&*this.shared.host, write).await.flatten() {
+                warn!(%error, "cannot save the admin states that were set while alone");
+            }
+        };
+        let _shutting_down = tokio::spawn(save).await;
+    }
+
+    /// Returns copies of the fork and of Raft's own state, or `None` if there is no fork.
+    pub(crate) fn fork_and_group(&self) -> Option<(Fork, State)> {
+        let core = self.core();
+        Some((core.fork.clone()?, core.state.clone()))
+    }
+
+    /// Runs a computation that takes too long for the async runtime.
+    pub(crate) async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
+        host::blocking(&*self.shared.host, work).await
+    }
+
+    /// Drops the fork, and gives Raft's own state to the data plane. Set `has_same_connections` if
+    /// both states have the same connections under the same IDs. The data plane then keeps its
+    /// connection table, with the packets that wait in it.
+    pub(crate) async fn drop_fork(&self, turn: Option<Turn>, has_same_connections: bool) {
+        let this = self.clone();
+        let switch = async move {
+            let (_turn, _delivering) = (turn, this.shared.delivering.lock().await);
+            if !this.is_forked() {
+                return;
+            }
+            let (state, index) = this.read_at(|state, index| (state.clone(), index));
+            let packets = &this.shared.packets;
+            packets.ownership(&state).await;
+            if has_same_connections {
+                packets.table(&state, index).await;
+            } else {
+                packets.replaced(&state, index).await;
+            }
+            this.set_fork(None);
+        };
+        let _shutting_down = tokio::spawn(switch).await;
+    }
+
+    fn set_fork(&self, fork: Option<Fork>) {
+        let exists = fork.is_some();
+        // A large fork takes a while to free, so that happens outside the lock.
+        let old = std::mem::replace(&mut self.core().fork, fork);
+        self.shared.forking.exists.send_replace(exists);
+        self.announce();
+        drop(self.shared.host.run_blocking(Box::new(move || drop(old))));
+    }
+}

@@ -1,0 +1,181 @@
+//! The local copy of the state on which an ATM works while it serves alone (ADR-0031).
+//!
+//! Invariant: a fork keeps the configuration and the members that it began with, so its server and
+//! service IDs never change. [`merge`](crate::merge) brings its changes back to the group.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::Prefix;
+use crate::blocks::Block;
+use crate::command::{Command, Control, Response};
+use crate::health::{ClusterEvent, EventKind, Override, OverrideKey};
+use crate::ids::Epoch;
+use crate::merge::Merge;
+use crate::state::State;
+
+/// A state that is no longer replicated, and a record of what operators have changed in it.
+#[derive(Clone, Debug)]
+pub struct Fork {
+    state: State,
+    /// The number of the last event before the fork.
+    first_event: u64,
+    first_blocks: BTreeMap<Prefix, Block>,
+    /// The names of the servers whose admin state an operator has set since the fork.
+    administered: BTreeSet<String>,
+}
+
+impl Fork {
+    /// Forks `state`, which must include every entry of the local log.
+    pub fn new(state: State) -> Self {
+        Self {
+            first_event: state.events().last(),
+            first_blocks: state.blocks.clone(),
+            administered: BTreeSet::new(),
+            state,
+        }
+    }
+
+    pub const fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// Returns false for a command that only the group may decide.
+    pub fn accepts(command: &Command) -> bool {
+        match command {
+            Command::Connections { .. } => true,
+            Command::Control(control) => is_local(control),
+        }
+    }
+
+    /// Applies a command that the fork [`accepts`](Self::accepts). `group` is Raft's own state.
+    ///
+    /// The lease moves to a new epoch of the group before the fork is merged. The fork follows at
+    /// the first command of that epoch, so that no new connection is refused in between.
+    pub fn apply(&mut self, command: Command, group: &State) -> Response {
+        debug_assert!(Self::accepts(&command));
+        if let (Some(own), Some(next)) = (self.state.ownership(), group.ownership())
+            && next.epoch > own.epoch
+            && next.node == own.node
+            && epoch_of(&command) == Some(next.epoch)
+        {
+            self.state.ownership = Some(next.clone());
+        }
+        let server = administered_by(&command).map(str::to_owned);
+        let response = self.state.apply(command);
+        // A drain that changes nothing here counts, too: the group may not have the first one.
+        if matches!(response, Response::Changed(_)) {
+            self.administered.extend(server);
+        }
+        response
+    }
+
+    /// Encodes the admin states that were set since the fork, for [`restore`](Self::restore).
+    pub fn saved(&self) -> Vec<u8> {
+        let events = self.new_events();
+        let events = events.filter(|event| event.kind == EventKind::AdminStateSet);
+        let saved = Merge {
+            administered: self.administered.clone(),
+            overrides: self.new_overrides(),
+            events: events.cloned().collect(),
+            last_event: self.first_event,
+            ..Merge::default()
+        };
+        Command::Control(Control::Merge(Box::new(saved))).encode(self.state.level())
+    }
+
+    /// Restores the admin states of an earlier fork. Returns false, and changes nothing, if the
+    /// group has recorded any event since that fork: it may have set other admin states.
+    pub fn restore(&mut self, saved: &[u8]) -> bool {
+        let Ok(Command::Control(Control::Merge(saved))) = Command::decode(saved) else {
+            return false;
+        };
+        if saved.last_event != self.first_event {
+            return false;
+        }
+        let Merge {
+            administered,
+            overrides,
+            events,
+            ..
+        } = *saved;
+        self.state.replace_overrides(&administered, overrides);
+        self.state.health.events.merge(events, 0);
+        self.state.choose_writers();
+        self.administered = administered;
+        true
+    }
+
+    pub(crate) const fn administered(&self) -> &BTreeSet<String> {
+        &self.administered
+    }
+
+    pub(crate) fn new_overrides(&self) -> BTreeMap<OverrideKey, Override> {
+        let mut overrides = self.state.overrides().clone();
+        overrides.retain(|key, _| self.administered.contains(&key.server));
+        overrides
+    }
+
+    pub(crate) fn new_events(&self) -> impl Iterator<Item = &ClusterEvent> {
+        self.state.events().since(self.first_event)
+    }
+
+    pub(crate) const fn first_blocks(&self) -> &BTreeMap<Prefix, Block> {
+        &self.first_blocks
+    }
+}
+
+/// Returns the name of the server whose admin state `command` sets, if it does.
+pub fn administered_by(command: &Command) -> Option<&str> {
+    let Command::Control(outer) = command else {
+        return None;
+    };
+    let mut control = outer;
+    while let Control::AtRevision(_, inner) = control {
+        control = inner;
+    }
+    if let Control::SetAdminState { key, .. } = control {
+        Some(&key.server)
+    } else {
+        None
+    }
+}
+
+fn is_local(control: &Control) -> bool {
+    match control {
+        Control::AtRevision(_, control) => is_local(control),
+        Control::ApplyConfig { .. }
+        | Control::TryConfig { .. }
+        | Control::EndConfirmedCommit { .. }
+        | Control::Register { .. }
+        | Control::SetAtmState { .. }
+        | Control::Merge(_) => false,
+        // A revocation needs no merge: every ATM saves it, and commits it if the group lacks it.
+        Control::Revoke { .. }
+        | Control::BeginEpoch { .. }
+        | Control::EndEpoch { .. }
+        | Control::Verdict { .. }
+        | Control::SetRole { .. }
+        | Control::SetAdminState { .. }
+        | Control::Script { .. }
+        | Control::Block { .. }
+        | Control::Unblock { .. }
+        | Control::EndBlocks { .. }
+        | Control::Note { .. } => true,
+    }
+}
+
+/// Returns the epoch of a command that only the active ATM may propose.
+const fn epoch_of(command: &Command) -> Option<Epoch> {
+    if let Command::Connections { epoch, .. }
+    | Command::Control(
+        Control::Verdict { epoch, .. }
+        | Control::SetRole { epoch, .. }
+        | Control::Script { epoch, .. }
+        | Control::EndEpoch { epoch },
+    ) = command
+    {
+        Some(*epoch)
+    } else {
+        None
+    }
+}
