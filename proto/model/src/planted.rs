@@ -46,6 +46,22 @@ pub enum Bug {
     HalfDoneChange,
     /// A newly active ATM announces the servers' gateway address but not the VIPs.
     GatewayAlone,
+    /// An ATM serves alone although its tie-breaker does not reply.
+    NoTieBreaker,
+    /// A reply of the tie-breaker revives a lease that has expired.
+    RenewalAfterLapse,
+    /// An ATM takes over alone although it hears the renewals of another.
+    RenewalsIgnored,
+    /// An ATM takes over alone although another host answers for a VIP.
+    NoAddressProbe,
+    /// Two ATMs that serve alone both go on after they hear each other.
+    NoYield,
+    /// A leader claims the VIPs although a voter says that it serves alone.
+    LoneVoterIgnored,
+    /// An ATM takes over alone in an epoch that has been used before.
+    EpochReused,
+    /// A sole voter keeps its lease while neither its learner nor the tie-breaker replies.
+    SoleVoterUnchecked,
     /// The kernel does not fence floating addresses, so only a running `atmd` withdraws them.
     NoFence,
     /// An ATM keeps its floating addresses after its lease has ended, and does not fence them.
@@ -57,7 +73,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 27] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -73,6 +89,14 @@ impl Bug {
         Self::WitnessClaims,
         Self::HalfDoneChange,
         Self::GatewayAlone,
+        Self::NoTieBreaker,
+        Self::RenewalAfterLapse,
+        Self::RenewalsIgnored,
+        Self::NoAddressProbe,
+        Self::NoYield,
+        Self::LoneVoterIgnored,
+        Self::EpochReused,
+        Self::SoleVoterUnchecked,
         Self::NoFence,
         Self::AddressKept,
         Self::ForkWithoutTail,
@@ -98,6 +122,14 @@ impl Bug {
             Self::WitnessClaims => "witness-claims",
             Self::HalfDoneChange => "half-done-change",
             Self::GatewayAlone => "gateway-alone",
+            Self::NoTieBreaker => "no-tie-breaker",
+            Self::RenewalAfterLapse => "renewal-after-lapse",
+            Self::RenewalsIgnored => "renewals-ignored",
+            Self::NoAddressProbe => "no-address-probe",
+            Self::NoYield => "no-yield",
+            Self::LoneVoterIgnored => "lone-voter-ignored",
+            Self::EpochReused => "epoch-reused",
+            Self::SoleVoterUnchecked => "sole-voter-unchecked",
             Self::NoFence => "no-fence",
             Self::AddressKept => "address-kept",
             Self::ForkWithoutTail => "fork-without-tail",

@@ -96,6 +96,14 @@ fn first_violation(
 const fn faults_for(bug: Bug) -> &'static str {
     match bug {
         Bug::LogNotSynced => "power",
+        Bug::NoTieBreaker
+        | Bug::RenewalAfterLapse
+        | Bug::RenewalsIgnored
+        | Bug::NoAddressProbe
+        | Bug::NoYield
+        | Bug::LoneVoterIgnored
+        | Bug::EpochReused
+        | Bug::SoleVoterUnchecked => "network,process",
         Bug::LeaseOff | Bug::NoLeaseWait | Bug::LateStamp | Bug::StaleRead => "network,process",
         Bug::ClaimBeforeApply
         | Bug::ConnectionNotReplicated
