@@ -214,3 +214,140 @@ impl StateMachine {
         drop(self.shared.host.run_blocking(Box::new(move || drop(old))));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::future::ready;
+    use std::time::Duration;
+
+    use futures_util::future::BoxFuture;
+    use model::command::Control;
+    use model::connections::{ConnectionChange, ConnectionKey};
+    use model::health::{AdminState, HOST, Mode, OverrideKey};
+    use model::ids::{Epoch, ServerId, VirtualServiceId};
+    use openraft::storage::{IOFlushed, RaftLogStorage as _, RaftSnapshotBuilder as _};
+    use openraft::vote::leader_id_std::CommittedLeaderId;
+
+    use super::*;
+    use crate::cluster::raft::{Applied, Entry, LogId};
+    use crate::host::Linux;
+
+    const FILE: &str = "\
+        Services\n Service web tcp:80 connect\nEndServices\n\
+        Servers\n Server a 10.0.0.11 tunnel\nEndServers\n\
+        ServerPool p\n AddServer a web/1\nEndServerPool\n\
+        AtmPool atms\n AddAtm 10.0.0.1\nEndAtmPool\n\
+        VirtualHost 10.0.0.100\n AddAtmPool atms\n AddServerPool p\nEndVirtualHost\n";
+
+    /// The client ports of the connections that a data plane would have.
+    #[derive(Default)]
+    struct Ports(std::sync::Mutex<Vec<u16>>);
+
+    impl Applied for Ports {
+        fn connections(&self, changes: Vec<ConnectionChange>) -> BoxFuture<'_, ()> {
+            let keys = changes.iter().filter_map(ConnectionChange::key);
+            self.0.lock().unwrap().extend(keys.map(|key| key.port));
+            Box::pin(ready(()))
+        }
+
+        fn table(&self, _: &State, _: u64) -> BoxFuture<'_, ()> {
+            Box::pin(ready(()))
+        }
+
+        fn ownership(&self, _: &State) -> BoxFuture<'_, ()> {
+            Box::pin(ready(()))
+        }
+
+        fn replaced(&self, state: &State, _: u64) -> BoxFuture<'_, ()> {
+            *self.0.lock().unwrap() = ports(state);
+            Box::pin(ready(()))
+        }
+    }
+
+    fn ports(state: &State) -> Vec<u16> {
+        let mut ports: Vec<_> = state.connections().iter().map(|it| it.0.port).collect();
+        ports.sort_unstable();
+        ports
+    }
+
+    fn open(port: u16) -> Command {
+        let key = ConnectionKey {
+            client: [192, 0, 2, 1].into(),
+            port,
+            service: VirtualServiceId(1),
+            vip_port: 80,
+        };
+        Command::Connections {
+            epoch: Epoch(1),
+            changes: vec![ConnectionChange::Open(key, ServerId(1).into())],
+        }
+    }
+
+    #[tokio::test]
+    async fn a_fork_has_the_tail_of_the_log_and_stays_out_of_snapshots() {
+        let directory = tempfile::tempdir().unwrap();
+        let start = async |packets: Arc<Ports>| {
+            let opened = StateMachine::open(directory.path(), packets, Arc::new(Linux));
+            opened.await.unwrap()
+        };
+        let packets = Arc::new(Ports::default());
+        let machine = start(Arc::clone(&packets)).await;
+        let config = Control::apply_text(FILE, BTreeMap::new(), None, "root").unwrap();
+        let begin = Control::BeginEpoch {
+            node: NodeId(1),
+            name: "10.0.0.1".into(),
+            term: 1,
+            lease: Duration::from_secs(1),
+        };
+        let [config, begin] = [config, begin].map(Command::Control);
+        let log = (0..).zip([config, begin, open(1), open(2), open(9)]);
+        let log = log.map(|(index, command)| {
+            let id = LogId::new(CommittedLeaderId::new(1), index);
+            Entry::new(id, EntryPayload::Normal(machine.stored(&command)))
+        });
+        let log: Vec<Entry> = log.collect();
+        let mut store = LogStore::open(&Linux, &directory.path().join("log")).unwrap();
+        let stored = store.append(log[..4].to_vec(), IOFlushed::noop());
+        stored.await.unwrap();
+        let apply = async |entries: &[Entry]| {
+            for entry in entries {
+                let applied = machine.apply_one(entry.log_id(), entry.payload.clone());
+                applied.await.unwrap();
+            }
+        };
+        apply(&log[..3]).await;
+
+        assert!(machine.apply_to_fork(open(3)).await.is_none());
+        machine.fork(&store).await.unwrap();
+        machine.apply_to_fork(open(3)).await.unwrap();
+        let disable = Control::SetAdminState {
+            key: OverrideKey {
+                server: "a".into(),
+                service: HOST.into(),
+            },
+            action: AdminState::Disable,
+            by: "root".into(),
+            at_ms: 1,
+        };
+        let disabled = machine.apply_to_fork(Command::Control(disable));
+        disabled.await.unwrap();
+        machine.save_fork().await;
+        apply(&log[3..]).await;
+        machine.clone().build_snapshot().await.unwrap();
+        assert_eq!(machine.read(ports), [1, 2, 3]);
+        assert_eq!(*packets.0.lock().unwrap(), [1, 2, 3]);
+        assert_eq!(machine.read_group(ports), [1, 2, 9]);
+
+        let restarted = start(Arc::default()).await;
+        let mode = |state: &State| state.admin_state("a", "web").0;
+        assert_eq!(restarted.read(ports), [1, 2, 9]);
+        assert_eq!(restarted.read(mode), Mode::Enabled);
+        restarted.fork(&store).await.unwrap();
+        assert_eq!(restarted.read(mode), Mode::Disabled);
+
+        machine.drop_fork(None, false).await;
+        assert_eq!(machine.read(ports), [1, 2, 9]);
+        assert_eq!(*packets.0.lock().unwrap(), [1, 2, 9]);
+    }
+}
