@@ -420,6 +420,18 @@ class Rules(unittest.TestCase):
             problem % "atm-unreachable": "-11-",
         }, firing="1220")
 
+    def test_two_active_atms_are_a_split_brain_only_if_it_lasts(self):
+        values = {'atm_active{job="atm",instance="a"}': "1x60",
+                  'atm_alone{job="atm",instance="a"}': "1x60",
+                  'atm_active{job="atm",instance="b"}': "1 0x19 1x39"}
+        query = 'count(ALERTS{alertstate="firing",alertname="AtmSplitBrain"}) or vector(0)'
+        promtool({
+            "input_series": [{"series": name, "values": row} for name, row in values.items()],
+            "promql_expr_test": [{"expr": query, "eval_time": f"{scrape * SCRAPE_SECONDS}s",
+                                  "exp_samples": [{"labels": "{}", "value": count}]}
+                                 for scrape, count in [(1, 0), (20, 0), (50, 1)]],
+        })
+
     def test_each_alert_has_a_runbook_a_scene_and_a_row_on_the_page(self):
         rules = {rule.split()[0]: rule for rule in RULES.read_text().split("- alert:")[1:]}
         page = (ROOT / "docs" / PAGE).read_text()

@@ -13,7 +13,7 @@ groups:
       - record: instance:atm_informed:bool
         expr: >
           group by (job, instance) (atm_status < 3)
-          unless on (job, instance) atm_problem{kind="no-active-atm"}
+          unless on (job, instance) atm_problem{kind=~"no-active-atm|beacon-only"}
 
       - record: job:atm_problem:group
         expr: >
@@ -27,6 +27,15 @@ groups:
         annotations:
           summary: No ATM of {{ $labels.job }} reports an active ATM.
           runbook: Run `atmctl status` on any ATM, and bring a majority of the ATMs back.
+
+      # Two ATMs that reach the tie-breaker and not each other. Neither of them can know it.
+      - alert: AtmSplitBrain
+        expr: sum by (job) (atm_active) > 1 and on (job) max by (job) (atm_alone) == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} ATMs of {{ $labels.job }} serve at the same time."
+          runbook: Stop atmd on all but one, and repair the network between them.
 
       - alert: AtmCritical
         expr: >

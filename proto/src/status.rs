@@ -68,7 +68,11 @@ impl Kind {
     pub const fn is_unfit_atm(self) -> bool {
         matches!(
             self,
-            Self::AtmUnreachable | Self::AtmFault | Self::AtmBehind | Self::AtmCutOff
+            Self::AtmUnreachable
+                | Self::AtmFault
+                | Self::AtmBehind
+                | Self::AtmCutOff
+                | Self::BeaconOnly
         )
     }
 }

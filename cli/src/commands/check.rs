@@ -93,7 +93,8 @@ fn prevents(problem: &Problem, condition: WaitCondition) -> bool {
         WaitCondition::Active => kind == Kind::NoActiveAtm,
         WaitCondition::Serving => {
             problem.level() == Level::Critical
-                || matches!(kind, Kind::ServerDown | Kind::ServerUnchecked)
+                // An ATM that only hears a beacon knows nothing about the servers.
+                || matches!(kind, Kind::ServerDown | Kind::ServerUnchecked | Kind::BeaconOnly)
         }
         // A newer atmd may know more ways in which the next restart can go wrong.
         WaitCondition::Whole => {
@@ -103,6 +104,8 @@ fn prevents(problem: &Problem, condition: WaitCondition) -> bool {
                     Kind::NoActiveAtm
                         | Kind::NoSuccessor
                         | Kind::MembershipChange
+                        | Kind::Alone
+                        | Kind::OneVoter
                         | Kind::Unspecified
                 )
         }

@@ -80,7 +80,12 @@ fn append<const COLUMNS: usize>(text: &mut String, table: &Table<COLUMNS>, color
 
 fn summary(status: &v1::GetStatusResponse, color: bool) -> String {
     let active = match &status.active {
+        Some(name) if status.alone => Cell::new(format!("{name} (alone)"), Tone::Warning),
         Some(name) => Cell::new(name, Tone::Good),
+        None if !status.heard_active.is_empty() => {
+            let name = &status.heard_active;
+            Cell::new(format!("{name} (heard by its beacon)"), Tone::Warning)
+        }
         None => Cell::new("none", Tone::Bad),
     };
     let lease_left = match status.lease_left_ms {
@@ -117,8 +122,16 @@ fn summary(status: &v1::GetStatusResponse, color: bool) -> String {
         ("Unreplicated:", status.unreplicated_connections.into()),
         ("Answered by:", (&status.answered_by).into()),
     ];
+    let tie_breaker = status.tie_breaker.as_ref().map(|tie_breaker| {
+        let text = match tie_breaker.address.as_str() {
+            "" => "the default gateway, which is missing".to_owned(),
+            address => format!("{address}; {}", tie_breaker.promise),
+        };
+        ("Tie-breaker:", Cell::from(text))
+    });
     lines
         .iter()
+        .chain(&tie_breaker)
         .map(|(title, value)| format!("{title:<18}{}\n", value.paint(color)))
         .collect()
 }

@@ -164,6 +164,9 @@ fn atms(status: &v1::GetStatusResponse) -> Vec<Line<'static>> {
             None,
         )
         .green(),
+        None if !status.heard_active.is_empty() => {
+            line(&status.heard_active, Some(" serves, but cannot be asked"))
+        }
         None => line("", Some("No ATM is active")),
     };
     let atms = status.atms.iter().map(|atm| {

@@ -25,6 +25,8 @@ fn atm(name: &str, node: u64, role: i32, applied_index: u64, reachable: bool) ->
         lag: 1200 - applied_index,
         reachable,
         behind: false,
+        tie_breaker_silent: false,
+        without_vote: false,
         cannot_reach: Vec::new(),
         node,
         address: format!("10.0.0.{node}"),
@@ -72,6 +74,9 @@ fn example() -> v1::GetStatusResponse {
         membership_change: "atm6 learns".into(),
         assessment: Some(assessment(Level::Warning, Kind::AtmUnreachable)),
         revision: 7,
+        tie_breaker: None,
+        alone: false,
+        heard_active: String::new(),
         limits: Vec::new(),
         pending_confirmation: None,
         answered_by: "atm2".into(),
@@ -491,6 +496,10 @@ fn each_state_waits_for_its_problems_and_no_longer_than_asked() {
         (Level::Ok, Kind::Unspecified, &states[..]),
         (Level::Warning, Kind::Notice, &states[..3]),
         (Level::Warning, Kind::TooFewAtms, &states[..3]),
+        (Level::Warning, Kind::TieBreakerSilent, &states[..3]),
+        (Level::Warning, Kind::Alone, &states[..2]),
+        (Level::Warning, Kind::OneVoter, &states[..2]),
+        (Level::Warning, Kind::BeaconOnly, &states[..1]),
         (Level::Warning, Kind::AtmCutOff, &states[..2]),
         (Level::Warning, Kind::NoSuccessor, &states[..2]),
         (Level::Warning, Kind::ServerDown, &["active", "whole"]),
@@ -507,6 +516,25 @@ fn each_state_waits_for_its_problems_and_no_longer_than_asked() {
     }
     let outcome = atmctl_against(&double(example()), &["wait", "whole", "--for", "1s"]).failed(1);
     assert_eq!(outcome.stderr, "error: timed out after 1s: the problem\n");
+}
+
+#[test]
+fn a_pair_shows_its_tie_breaker_and_that_it_serves_alone() {
+    let double = double(v1::GetStatusResponse {
+        alone: true,
+        tie_breaker: Some(v1::TieBreakerStatus {
+            address: "10.0.0.254".into(),
+            promise: "the promise".into(),
+        }),
+        ..example()
+    });
+    let shown = atmctl_against(&double, &["status"]).done().stdout;
+    for line in [
+        "Active:           atm1 (alone)\n",
+        "Tie-breaker:      10.0.0.254; the promise\n",
+    ] {
+        assert!(shown.contains(line), "{shown}");
+    }
 }
 
 #[test]

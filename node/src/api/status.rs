@@ -24,6 +24,9 @@ use crate::real_server::plans::Servers;
 use crate::vip::conflicts::Conflicts;
 use crate::vip::failover::Timeline;
 
+/// The one case in which a cluster with a tie-breaker can have a split brain (ADR-0031).
+const WEAKER_PROMISE: &str = "two ATMs that both reach it but not each other can both serve";
+
 /// The data sources for `atmctl status`.
 pub(crate) struct StatusSources {
     pub(crate) node: Arc<Node>,
@@ -58,6 +61,9 @@ impl StatusSources {
             super::relay::leadership(&self.node),
             super::relay::Leadership::Mine
         );
+        let is_alone = self.node.is_alone();
+        let tie_breaker = self.node.tie_breaker();
+        let heard_active = self.node.serving_peer().filter(|_| !is_active);
         let wanted = peer_addrs(&state, self.node.peer_port);
         let (members, voters, last_log) = {
             let metrics = self.node.raft.metrics();
@@ -102,6 +108,7 @@ impl StatusSources {
             name,
             role: v1::atm_status::Role::Joining.into(),
             reachable: true,
+            without_vote: true,
             ..Default::default()
         });
         let waiting: Vec<_> = waiting.collect();
@@ -156,6 +163,14 @@ impl StatusSources {
                 *other != node && hello.is_some_and(|hello| !hello.reached.contains(other))
             });
             v1::AtmStatus {
+                tie_breaker_silent: tie_breaker.as_ref().is_some_and(|own| match hello {
+                    // A witness or a disabled ATM never serves alone.
+                    _ if bar.is_some() => false,
+                    _ if mine => !own.answers,
+                    Some(hello) => !hello.hears_tie_breaker,
+                    None => false,
+                }),
+                without_vote: !voters.contains(&node),
                 behind: reachable && applied_index < settled_index,
                 cannot_reach: unreached.map(|(_, name)| (*name).clone()).collect(),
                 interfaces: interfaces.collect(),
@@ -195,11 +210,14 @@ impl StatusSources {
         );
         let silent = peers.iter().filter(|(_, _, hello)| hello.is_none());
         match super::relay::no_majority(&self.node, silent.map(|(name, _, _)| name.as_str())) {
+            // Its advice to recover the group would cause a split brain.
+            Some(_) if heard_active.is_some() => {}
             Some(why) => notices.push(why),
             None => notices.extend(asked_leader),
         }
         if leads
             && !is_active
+            && heard_active.is_none()
             && state
                 .ownership()
                 .is_some_and(|ownership| ownership.name == self.node.local.name)
@@ -213,7 +231,11 @@ impl StatusSources {
         let known = snapshot.as_ref().map_or(0, |snapshot| {
             (snapshot.connections.saturating_sub(snapshot.pending)) as u64
         });
-        let committed = state.connections().len() as u64;
+        // No other ATM gets the connections of a fork.
+        let committed = match is_alone {
+            true => 0,
+            false => state.connections().len() as u64,
+        };
         let loads = snapshot.map(|snapshot| snapshot.loads).unwrap_or_default();
         let (connections, idle_connections) = convert::sum(&loads);
         let mut servers = convert::servers(&state, &loads, &self.health.details());
@@ -230,6 +252,9 @@ impl StatusSources {
         let unconfirmed = unconfirmed(&self.node, &state);
         notices.extend(unconfirmed.map(|v1::PendingConfirmation { version, reverts_to, left_ms }| {
             let left = left_ms.div_ceil(1000);
+            if is_alone {
+                return format!("version {version} can be neither confirmed nor reverted while this ATM serves alone; it reverts to {reverts_to} when the group is back, in {left} s at the earliest");
+            }
             format!("version {version} reverts to {reverts_to} in {left} s, unless you run `atmctl config confirm`")
         }));
         let mut status = v1::GetStatusResponse {
@@ -260,6 +285,12 @@ impl StatusSources {
             format_level: state.level().0.into(),
             blocked: clients::blocked(&state),
             membership_change,
+            tie_breaker: tie_breaker.map(|own| v1::TieBreakerStatus {
+                address: own.address.map(|it| it.to_string()).unwrap_or_default(),
+                promise: WEAKER_PROMISE.to_owned(),
+            }),
+            alone: is_alone && is_active,
+            heard_active: heard_active.unwrap_or_default(),
         };
         status.assessment = Some(assess(&status, &warnings));
         status

@@ -36,6 +36,7 @@ struct Results {
     /// The last two rounds, so that one late response does not count as a lost connection.
     rounds: [Round; 2],
     disk_fault: Option<String>,
+    hears_tie_breaker: bool,
 }
 
 #[derive(Debug, Default)]
@@ -64,6 +65,11 @@ impl Survey {
         self.results().disk_fault.clone()
     }
 
+    /// Returns true if the tie-breaker answered this ATM when the last round ended.
+    pub(crate) fn hears_tie_breaker(&self) -> bool {
+        self.results().hears_tie_breaker
+    }
+
     fn record(&self, round: Round) {
         let [older, newer] = &mut self.results().rounds;
         *older = std::mem::replace(newer, round);
@@ -87,6 +93,8 @@ async fn ask_peers(node: &Node) {
         let members = responses.filter(|reply| reply.group == node.group);
         let reached = members.map(|reply| reply.node).collect();
         node.local.survey.record(Round { reached, applied });
+        let hears_tie_breaker = node.tie_breaker().is_some_and(|it| it.answers);
+        node.local.survey.results().hears_tie_breaker = hears_tie_breaker;
         sleep(PEERS_INTERVAL).await;
     }
 }

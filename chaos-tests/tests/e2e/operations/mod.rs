@@ -1,5 +1,6 @@
 //! Operational tests: restarts, failovers, server agents and monitoring.
 
+mod alone;
 mod failover_time;
 mod failure_detection;
 mod large_cluster;

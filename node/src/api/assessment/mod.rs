@@ -29,10 +29,18 @@ const SPELLED_OUT_MAX: usize = 2;
 pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assessment {
     let mut problems = Problems::default();
     problems.check_atms(status);
+    problems.check_tie_breaker(status);
     if status.active.is_some() {
         problems.check_redundancy(status);
         problems.check_services(status);
         problems.check_servers(status);
+    } else if !status.heard_active.is_empty() {
+        let (own, active) = (&status.answered_by, &status.heard_active);
+        let text = format!(
+            "{active} serves, but {own} only hears its beacon and gets no connections: open the \
+             Peer port between them, and run `atmctl status` on {active}"
+        );
+        problems.add(Kind::BeaconOnly, own, active, text);
     } else {
         // This ATM's replica may be arbitrarily stale, so it says nothing about the servers.
         problems.add(Kind::NoActiveAtm, "", "", "no ATM is active".to_owned());
@@ -95,12 +103,52 @@ impl Problems {
         }
     }
 
-    /// Checks that a majority and a successor would remain without the active ATM.
+    /// Checks that every ATM could serve alone, if the cluster relies on that.
+    fn check_tie_breaker(&mut self, status: &GetStatusResponse) {
+        let Some(tie_breaker) = &status.tie_breaker else {
+            return;
+        };
+        for atm in status.atms.iter().filter(|atm| atm.tie_breaker_silent) {
+            let name = &atm.name;
+            let text = match tie_breaker.address.as_str() {
+                "" => format!(
+                    "{name} has no default gateway as its tie-breaker, so it cannot serve alone: \
+                     name a host of its network with `TieBreaker`"
+                ),
+                address => format!(
+                    "the tie-breaker {address} does not answer {name}, so it cannot serve alone: \
+                     repair it, or name another host with `TieBreaker`"
+                ),
+            };
+            self.add(Kind::TieBreakerSilent, name, "", text);
+        }
+    }
+
+    /// Checks that a successor would remain without the active ATM, and that it would have a
+    /// majority or a tie-breaker.
     fn check_redundancy(&mut self, status: &GetStatusResponse) {
         let candidates = voters(status).filter(|atm| atm.role() != Role::Witness);
-        if voters(status).count() < VOTERS_MIN || candidates.count() < 2 {
+        let has_arbiter = voters(status).count() >= VOTERS_MIN || status.tie_breaker.is_some();
+        let active = status.active.as_deref().unwrap_or_default();
+        if status.alone {
+            let text = format!(
+                "{active} serves alone, and accepts no change of the configuration: bring the \
+                 other ATMs back"
+            );
+            self.add(Kind::Alone, active, "", text);
+        } else if let [first, second] = &status.atms[..]
+            && let Some(atm) = [first, second].into_iter().find(|atm| atm.without_vote)
+        {
+            let name = &atm.name;
+            let remedy = match atm.reachable {
+                true => "wait until it has caught up",
+                false => "start its atmd",
+            };
+            let text = format!("{name} has no vote, and cannot take over from {active}: {remedy}");
+            self.add(Kind::OneVoter, name, "", text);
+        } else if !has_arbiter || candidates.count() < 2 {
             let text = "the loss of one ATM can be an outage: the cluster needs three ATMs, or two \
-                        and a witness";
+                        and a witness or a `TieBreaker`";
             self.add(Kind::TooFewAtms, "", "", text.to_owned());
         } else if !voters(status).any(can_take_over) {
             let disabled = voters(status).filter(|atm| !atm.disabled_by.is_empty());
@@ -214,6 +262,10 @@ const fn level(kind: Kind) -> Level {
         | Kind::ServerUnchecked
         | Kind::ServerSilent
         | Kind::SecondPrimary
+        | Kind::Alone
+        | Kind::BeaconOnly
+        | Kind::TieBreakerSilent
+        | Kind::OneVoter
         | Kind::Notice => Level::Warning,
     }
 }

@@ -198,6 +198,90 @@ fn a_cluster_that_cannot_lose_an_atm_is_never_ok() {
     });
 }
 
+/// Makes the cluster two ATMs with a tie-breaker that answers both.
+fn make_pair(status: &mut GetStatusResponse) {
+    status.atms.truncate(2);
+    status.tie_breaker.get_or_insert_default().address = "10.0.0.254".into();
+}
+
+#[test]
+fn a_pair_is_ok_only_while_the_tie_breaker_answers_both() {
+    expect(Level::Ok, &[], make_pair);
+    for silent in 0..2 {
+        let summary = expect(Level::Warning, &[Kind::TieBreakerSilent], |status| {
+            make_pair(status);
+            status.atms[silent].tie_breaker_silent = true;
+        });
+        let start = format!(
+            "the tie-breaker 10.0.0.254 does not answer atm{}",
+            silent + 1
+        );
+        assert!(summary.starts_with(&start), "{summary}");
+    }
+    let summary = expect(Level::Warning, &[Kind::TieBreakerSilent], |status| {
+        make_pair(status);
+        status.tie_breaker = Some(v1::TieBreakerStatus::default());
+        status.atms[0].tie_breaker_silent = true;
+    });
+    assert!(summary.starts_with("atm1 has no default gateway"));
+}
+
+#[test]
+fn a_tie_breaker_is_no_successor() {
+    expect(Level::Warning, &[Kind::NoSuccessor], |status| {
+        make_pair(status);
+        status.atms[1].disabled_by = "root".into();
+    });
+    expect(Level::Warning, &[Kind::TooFewAtms], |status| {
+        make_pair(status);
+        status.atms[1].set_role(Role::Witness);
+    });
+    expect(Level::Warning, &[Kind::TooFewAtms], |status| {
+        make_pair(status);
+        status.atms.truncate(1);
+    });
+}
+
+#[test]
+fn an_atm_that_serves_alone_is_a_warning_and_still_judges_the_servers() {
+    let alone = |status: &mut GetStatusResponse| {
+        make_pair(status);
+        status.alone = true;
+        status.atms[1].reachable = false;
+        status.atms[1].set_role(Role::Unspecified);
+    };
+    expect(Level::Warning, &[Kind::AtmUnreachable, Kind::Alone], alone);
+    let kinds = [Kind::NoServer, Kind::AtmUnreachable, Kind::Alone];
+    expect(Level::Critical, &kinds, |status| {
+        alone(status);
+        web(status).servers_accepting = 0;
+    });
+}
+
+#[test]
+fn a_pair_with_one_voter_names_the_atm_to_start() {
+    let kinds = [Kind::AtmUnreachable, Kind::OneVoter];
+    let summary = expect(Level::Warning, &kinds, |status| {
+        make_pair(status);
+        status.atms[1].without_vote = true;
+        status.atms[1].reachable = false;
+    });
+    let text = "atm2 has no vote, and cannot take over from atm1: start its atmd";
+    assert!(summary.contains(text), "{summary}");
+}
+
+#[test]
+fn a_backup_that_hears_the_beacon_does_not_report_an_outage() {
+    let kinds = [Kind::AtmUnreachable, Kind::BeaconOnly];
+    let summary = expect(Level::Warning, &kinds, |status| {
+        make_pair(status);
+        (status.answered_by, status.active) = ("atm2".into(), None);
+        status.heard_active = "atm1".into();
+        status.atms[0].reachable = false;
+    });
+    assert!(summary.contains("atm1 serves, but atm2 only hears its beacon"));
+}
+
 #[test]
 fn the_last_server_is_a_warning_unless_the_configuration_has_no_other() {
     expect(Level::Warning, &[Kind::LastServer], |status| {

@@ -94,6 +94,9 @@ impl Scrape {
             &[],
             api.node.lease.longest_silence(),
         );
+        if let Some(tie_breaker) = api.node.tie_breaker() {
+            self.add("atm_tie_breaker_up", &[], tie_breaker.answers);
+        }
         let calls = &api.notified;
         for (result, count) in [
             ("ok", &calls.ok),
@@ -119,6 +122,7 @@ impl Scrape {
 
     fn cluster(&mut self, status: &v1::GetStatusResponse) {
         for (name, value) in [
+            ("atm_alone", status.alone.into()),
             ("atm_epoch", status.epoch),
             ("atm_config_version", status.config_version),
             (

@@ -492,6 +492,7 @@ impl HelloHandler for LocalNode {
                 fault: self.readiness.fault().unwrap_or_default(),
                 vote_fault: self.vote_fault().unwrap_or_default(),
                 reached: self.survey.reached(),
+                hears_tie_breaker: self.survey.hears_tie_breaker(),
                 warnings: notices.iter().flat_map(|_| self.warnings()).collect(),
                 notices: notices.unwrap_or_default(),
                 ..Default::default()

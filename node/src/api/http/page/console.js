@@ -300,7 +300,7 @@ function judgeAtm(atm) {
   const { role } = atm;
   if (!atm.reachable) return condition("unreachable", "bad");
   if (atm.fault) return condition("fault", "bad", atm.fault);
-  if (atm.name === leaseHolder()) return condition("active", "accent");
+  if (atm.name === leaseHolder()) return condition(state.status.alone ? "alone" : "active", "accent");
   if (role === "active") return condition("no lease", "bad");
   if (atm.suspected) return condition("suspected", "warn", "Only this ATM sees all servers down.");
   if (atm.disabled_by) return condition("disabled", "warn", `by ${atm.disabled_by}`);
@@ -427,11 +427,16 @@ function headline() {
   if (isStale()) return condition("State unknown", "plain", "The page has no recent status.");
   const { assessment, active, answered_by, epoch, lease_left_ms } = state.status;
   const [level, tone] = [assessment.level.toUpperCase(), LEVEL_TONES[assessment.level]];
+  const { alone, heard_active, tie_breaker } = state.status;
+  if (heard_active) {
+    return condition(`${level}: ${heard_active} is active`, tone, `${answered_by} only hears its beacon.`);
+  }
   if (!active) {
     return condition(`${level}: No ATM is known to be active`, tone, `As seen by ${answered_by}.`);
   }
   const lease = `Lease valid for ${formatDuration(lease_left_ms)} · epoch ${epoch}`;
-  return condition(`${level}: ${active} is active`, tone, lease);
+  const promise = tie_breaker?.address ? ` · tie-breaker ${tie_breaker.address}; ${tie_breaker.promise}` : "";
+  return condition(`${level}: ${active} ${alone ? "serves alone" : "is active"}`, tone, lease + promise);
 }
 
 function summary() {

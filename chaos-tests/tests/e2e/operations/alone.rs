@@ -1,0 +1,254 @@
+//! An ATM that serves alone stays operable, and its group learns what it did (ADR-0031).
+
+use std::net::UdpSocket;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use chaos_tests::cluster::{
+    Cluster, SETTLE_MAX, Status, only_lines, pair_configuration, wait_until,
+};
+use chaos_tests::lab::{Lab, heavy_load_lock, ready};
+use chaos_tests::nemesis::{Fault, Nemesis, Target};
+use proto::admin::v1::assessment::Level;
+use proto::admin::v1::problem::Kind;
+
+struct Pair {
+    cluster: Cluster,
+    text: String,
+    active: String,
+    backup: String,
+}
+
+impl Pair {
+    fn start() -> Option<Self> {
+        Self::start_with(|text| text)
+    }
+
+    fn start_with(edit: impl FnOnce(String) -> String) -> Option<Self> {
+        if !ready() {
+            return None;
+        }
+        let text = edit(only_lines(&pair_configuration(3).unwrap()).unwrap());
+        let cluster = Cluster::start_with(Lab::builder().gateway().conf(text.clone())).unwrap();
+        let (active, _) = cluster.active().unwrap();
+        wait_for_level(&cluster, &active, Level::Ok);
+        let (active, _) = cluster.active().unwrap();
+        let backup = cluster.others(&active).remove(0);
+        Some(Self {
+            cluster,
+            text,
+            active,
+            backup,
+        })
+    }
+
+    fn inject(&self, fault: Fault, host: &str) {
+        self.cluster.lab().inject(fault, host).unwrap();
+    }
+
+    fn wait_for(&self, what: &str, host: &str, holds: impl Fn(&Status) -> bool) -> Status {
+        let status = self.cluster.wait_for(what, &[host], SETTLE_MAX, holds);
+        status.unwrap()
+    }
+
+    fn wait_until_alone(&self) -> Status {
+        self.wait_for("alone", &self.active, |status| status.alone)
+    }
+
+    /// Runs `atmctl` on the ATM that was active first, and returns its exit code and its errors.
+    fn atmctl(&self, arguments: &[&str]) -> (i32, String) {
+        let output = self.cluster.atmctl(&self.active, arguments).unwrap();
+        (output.code.unwrap(), output.stderr)
+    }
+
+    /// Waits until the backup has caught up, and lets it take over.
+    fn switch_to_backup(&self) -> Status {
+        let is_merged = |status: &Status| status.active.is_some() && !status.alone;
+        self.wait_for("the merge", &self.active, is_merged);
+        self.cluster.wait_until_whole(SETTLE_MAX).unwrap();
+        self.cluster.switchover(&self.backup).unwrap();
+        self.cluster.status(&self.backup).unwrap()
+    }
+}
+
+fn wait_for_level(cluster: &Cluster, host: &str, level: Level) {
+    wait_until(level.word(), SETTLE_MAX, || {
+        let status = cluster.status(host).map_err(|error| error.to_string())?;
+        let found = status.assessment.unwrap();
+        (found.level() == level).then_some(()).ok_or(found.line())
+    })
+    .unwrap();
+}
+
+fn has_problem(status: &Status, kind: Kind) -> bool {
+    let mut problems = status.assessment.iter().flat_map(|it| &it.problems);
+    problems.any(|problem| problem.kind() == kind)
+}
+
+fn mode<'a>(status: &'a Status, server: &str) -> &'a str {
+    &status.server(server).unwrap().services[0].mode
+}
+
+/// With IPVS, a director that returns never gets the connections of its absence:
+/// <https://github.com/acassen/keepalived/issues/1966>
+#[test]
+fn a_lone_atm_takes_drains_but_no_configuration_and_its_peer_learns_everything() {
+    let Some(pair) = Pair::start() else { return };
+    let cluster = &pair.cluster;
+    let before = cluster.lines(6).unwrap();
+    pair.inject(Fault::KILL, &pair.backup);
+    let status = pair.wait_until_alone();
+    assert!(has_problem(&status, Kind::Alone), "{status:?}");
+
+    assert_eq!(pair.atmctl(&["server", "drain", "serv1"]).0, 0);
+    let meanwhile = cluster.lines(6).unwrap();
+    assert!(!meanwhile.snapshot().servers.contains_key("serv1"));
+    let changed = format!("{}# changed\n", pair.text);
+    let refused = cluster.apply(&pair.active, &changed, &[]).unwrap();
+    let said = format!("{}{}", refused.stdout, refused.stderr);
+    assert!(
+        refused.code == Some(1) && said.contains("serves alone"),
+        "{said}"
+    );
+    let peer = cluster.name_of(&pair.backup).unwrap();
+    for arguments in [&["failover"][..], &["atm", "disable", &peer]] {
+        let (code, said) = pair.atmctl(arguments);
+        assert!(code == 1 && said.contains("serves alone"), "{said}");
+    }
+    assert_eq!(pair.atmctl(&["config", "show"]).0, 0);
+
+    pair.inject(Fault::RESTART, &pair.backup);
+    let status = pair.switch_to_backup();
+    assert_eq!(
+        (mode(&status, "serv1"), status.config_version),
+        ("draining", 1)
+    );
+    for lines in [before, meanwhile] {
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        let report = lines.finish(SETTLE_MAX);
+        assert!(report.is_unbroken(), "{report:#?}");
+    }
+}
+
+/// Redpanda forgets the maintenance mode of a node that stops:
+/// <https://github.com/redpanda-data/redpanda/issues/12548>
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_drain_survives_the_restart_of_a_lone_atm_which_still_checks_its_servers() {
+    let Some(pair) = Pair::start() else { return };
+    pair.inject(Fault::KILL, &pair.backup);
+    pair.wait_until_alone();
+    assert_eq!(pair.atmctl(&["server", "drain", "serv1"]).0, 0);
+    pair.inject(Fault::KILL, &pair.active);
+    pair.inject(Fault::RESTART, &pair.active);
+    assert_eq!(mode(&pair.wait_until_alone(), "serv1"), "draining");
+
+    pair.inject(Fault::CUT, "serv2");
+    let is_down = |status: &Status| !status.server("serv2").unwrap().services[0].healthy;
+    pair.wait_for("serv2 down", &pair.active, is_down);
+
+    pair.inject(Fault::RESTART, &pair.backup);
+    let status = pair.switch_to_backup();
+    assert_eq!(mode(&status, "serv1"), "draining");
+    assert!(is_down(&status), "{status:?}");
+    let events = pair.cluster.atmctl(&pair.backup, &["events"]).unwrap();
+    let drains = events.stdout.matches("drain, sticky clients stay");
+    assert_eq!(drains.count(), 1, "{}", events.stdout);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_backup_behind_a_blocked_peer_port_says_that_it_hears_the_beacon() {
+    let Some(pair) = Pair::start() else { return };
+    let nemesis = Nemesis::new(&pair.cluster);
+    let target = Target::Host(pair.backup.clone());
+    let (_, mut undo) = nemesis.inject(target, Fault::BLOCK_PEER_PORT).unwrap();
+    pair.wait_until_alone();
+    let hears = |status: &Status| has_problem(status, Kind::BeaconOnly);
+    let status = pair.wait_for("the beacon", &pair.backup, hears);
+    let active = pair.cluster.name_of(&pair.active).unwrap();
+    assert_eq!(status.heard_active, active);
+    assert_eq!(status.assessment.unwrap().level(), Level::Warning);
+    undo.run(&nemesis).unwrap();
+    wait_for_level(&pair.cluster, &pair.backup, Level::Ok);
+}
+
+/// The active ATM has a version in its log that the backup never got, and fails. The backup serves
+/// alone under the old version, and then has to merge into the new one.
+#[test]
+#[ignore = "slow: make test-full"]
+fn connections_survive_a_version_that_the_lone_atm_never_had() {
+    let Some(mut pair) = Pair::start() else {
+        return;
+    };
+    let lines = pair.text.lines().filter(|line| !line.contains("serv1"));
+    let without_serv1: String = lines.map(|line| format!("{line}\n")).collect();
+    pair.inject(Fault::KILL, &pair.backup);
+    let _late = pair.cluster.apply(&pair.active, &without_serv1, &[]);
+    if pair.wait_until_alone().config_version == 1 {
+        return println!("skipped: the ATM was alone before it got the version");
+    }
+    pair.inject(Fault::KILL, &pair.active);
+    std::mem::swap(&mut pair.active, &mut pair.backup);
+    pair.inject(Fault::RESTART, &pair.active);
+    assert_eq!(pair.wait_until_alone().config_version, 1);
+    let lines = pair.cluster.lines(9).unwrap();
+    assert!(lines.snapshot().servers.contains_key("serv1"));
+
+    pair.inject(Fault::RESTART, &pair.backup);
+    assert_eq!(pair.switch_to_backup().config_version, 2);
+    pair.cluster
+        .wait_until_all_flow(&lines, SETTLE_MAX)
+        .unwrap();
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_quarter_of_a_million_connections_are_merged_while_new_ones_come() {
+    const FLOWS: u64 = 250_000;
+    let _lock = heavy_load_lock();
+    let Some(pair) = Pair::start_with(|text| {
+        let text = text.replace(
+            "EndServices",
+            "  Service many udp:1000-5999 none\nEndServices",
+        );
+        let mut config = conf::check("generated", &text.replace("lines/1", "lines/1 many/1"));
+        let config = config.config.as_mut().unwrap();
+        config.atm_pool.num_connections = 300_000;
+        conf::print(config)
+    }) else {
+        return;
+    };
+    let cluster = &pair.cluster;
+    pair.inject(Fault::KILL, &pair.backup);
+    pair.wait_until_alone();
+    let known = |status: Status| status.connections + status.idle_connections;
+    let (client, began) = (cluster.lab().host("client").unwrap(), Instant::now());
+    // A flow of one datagram is forgotten after two minutes.
+    while known(cluster.status(&pair.active).unwrap()) < FLOWS {
+        assert!(began.elapsed() < Duration::from_secs(80), "too slow");
+        for _ in 0..4 {
+            let socket = client.in_netns(|| UdpSocket::bind("0.0.0.0:0"));
+            let socket = socket.unwrap().unwrap();
+            for port in 1000..6000 {
+                socket.send_to(b"x", (cluster.vip(), port)).unwrap();
+                if port % 100 == 0 {
+                    thread::sleep(Duration::from_millis(2));
+                }
+            }
+        }
+    }
+
+    let churn = cluster.churn(100, 5).unwrap();
+    pair.inject(Fault::RESTART, &pair.backup);
+    assert!(known(pair.switch_to_backup()) >= FLOWS);
+    let churned = churn.finish();
+    assert_eq!(churned.talks_ok, churned.opened, "{churned:?}");
+    let log = cluster.log(&pair.active).unwrap();
+    println!(
+        "{:?}",
+        log.lines().find(|line| line.contains("merged the changes"))
+    );
+}
