@@ -24,9 +24,9 @@ SEEDS ?= 100
 
 .PHONY: acceptance bench bench-engine bench-failover bpf bpf-check buf bugs bugs-e2e build chaos \
   check clang contracts databases deb deb-tools demo deny dns fresh ftp gate instructions \
-  ipvs-fixtures lint mail-packages peers planted release-api sim test test-capture test-clients \
-  test-console test-full test-guest test-import test-monitoring test-notify test-offload-off \
-  test-package test-pnet test-slow tools
+  ipvs-fixtures lint mail-packages peers planted proxy release-api sim test test-capture \
+  test-clients test-console test-full test-guest test-import test-monitoring test-notify \
+  test-offload-off test-package test-pnet test-slow tools
 
 # Takes PROGRAM:PACKAGE pairs. As root, installs the packages of the missing programs; otherwise,
 # names them.
@@ -79,7 +79,7 @@ test-full:
 # Slow tests load the machine or use short heartbeats, so they run one at a time. Functions named
 # child_* are processes that other tests start.
 test-slow: TEST_THREADS = 1
-test-slow: tools databases dns ftp mail-packages build
+test-slow: tools databases dns ftp mail-packages proxy build
 	$(CARGO_TEST) --tests -- --ignored --skip child_ $(ONLY)
 
 # tshark checks every frame that the tests of the forwarding core emit.
@@ -281,6 +281,10 @@ ftp:
 # The databases of docs/how-to/single-writer.md.
 databases:
 	$(call install,pg_ctlcluster:postgresql redis-server:redis-server)
+
+# The other programs of the how-to pages about floating addresses.
+proxy:
+	$(call install,haproxy:haproxy ping:iputils-ping)
 
 # The mail daemons and clients of the demo and the tutorial.
 mail-packages:

@@ -1,7 +1,7 @@
 //! Parses the fenced blocks of a tutorial and their tags.
 //!
 //! ```text
-//! KIND [file=PATH] [host=NAME,...|all|active|killed] [word...]
+//! KIND [file=PATH] [host=NAME,...|all|active|killed|others] [word...]
 //! ```
 //! An `sh` block runs on each of its hosts in turn. A `text expect` block holds the expected output
 //! of the preceding `sh` block. A block with `file=` is written to that path. Any other block is

@@ -85,7 +85,7 @@ pub(crate) fn start_web_farm(blocks: &[Block]) -> Result<Lab, LabError> {
     Ok(lab)
 }
 
-fn find_configuration(blocks: &[Block]) -> &str {
+pub(crate) fn find_configuration(blocks: &[Block]) -> &str {
     let is_configuration = |block: &&Block| block.kind == Kind::File(CONFIGURATION.to_owned());
     &blocks.iter().find(is_configuration).unwrap().text
 }
@@ -103,7 +103,7 @@ pub(crate) fn install_command() -> String {
 }
 
 /// Starts one machine. `network` holds shell commands that adjust its network first.
-fn start_machine(
+pub(crate) fn start_machine(
     lab: &Lab,
     host: &str,
     mut binds: Vec<(PathBuf, PathBuf)>,

@@ -2,6 +2,7 @@
 //! skipped.
 
 mod document;
+mod floating;
 mod machines;
 mod pages;
 mod player;

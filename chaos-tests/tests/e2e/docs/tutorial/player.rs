@@ -97,6 +97,13 @@ impl<'a> Player<'a> {
                     found.push(active);
                 }
                 "killed" => found.extend(self.killed.clone()),
+                "others" => {
+                    let is_other = |host: &String| Some(host) != self.killed.as_ref();
+                    let atms = hosts(self.lab)
+                        .into_iter()
+                        .filter(|host| host.starts_with("atm"));
+                    found.extend(atms.filter(is_other));
+                }
                 name => found.push(name.to_owned()),
             }
         }

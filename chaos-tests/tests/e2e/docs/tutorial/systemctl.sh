@@ -13,7 +13,7 @@ for word; do
 done
 file=/etc/systemd/system/$unit.service
 [ -e "$file" ] || file=/usr/lib/systemd/system/$unit.service
-[ -e "$file" ] || {
+[ -e "$file" ] || [ "$unit" = dnsmasq ] || {
     echo "Unit $unit.service not found." >&2
     exit 5
 }
@@ -38,7 +38,13 @@ start() {
         rpc.nfsd --no-nfs-version 3 --grace-time 10 --lease-time 10
         return
     fi
-    command=$(sed -n 's/^ExecStart=//p' "$file")
+    if [ "$unit" = dnsmasq ]; then
+        # The tests install only dnsmasq-base, which has no unit.
+        command='dnsmasq --keep-in-foreground --local-service --conf-dir=/etc/dnsmasq.d'
+    else
+        eval "$(sed -n 's/^Environment=/export /p' "$file")"
+        command=$(eval echo "$(sed -n 's/^ExecStart=//p' "$file")")
+    fi
     # shellcheck disable=SC2086 # split into words, as systemd does
     setsid $command </dev/null >>"/var/log/$unit.stand-in.log" 2>&1 &
     echo $! >"$pid_file"
