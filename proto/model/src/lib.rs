@@ -24,7 +24,6 @@ pub mod merge;
 mod numbering;
 mod offers;
 pub mod planted;
-mod prefix;
 pub mod revoked;
 pub mod server;
 mod sharded;
@@ -39,5 +38,5 @@ mod tests;
 mod time;
 mod version;
 
-pub use prefix::{BadPrefix, Prefix};
+pub use conf::{BadPrefix, Prefix};
 pub use time::Instant;

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use crate::connections::{count_down, to_ipv6_bytes};
 use crate::ids::{ServerId, VirtualServiceId};
-use crate::prefix::{Prefix, mask_address};
 use crate::sharded::{Fnv, ShardKey, Sharded};
 use conf::{PERSIST_DEFAULT, Service};
+use conf::{Prefix, mask_address};
 
 /// A key in the sticky table. Clients of a service share a key if their addresses match under
 /// `mask=`.

@@ -85,7 +85,8 @@ impl Prefix {
 }
 
 /// Clears all but the first `length` bits of `address`.
-pub(crate) fn mask_address(address: IpAddr, length: u8) -> IpAddr {
+#[must_use]
+pub fn mask_address(address: IpAddr, length: u8) -> IpAddr {
     let rest = u32::from(bits(address).saturating_sub(length));
     match address {
         IpAddr::V4(v4) => {
