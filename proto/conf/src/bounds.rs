@@ -108,3 +108,18 @@ pub const PERSIST_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 pub const SLOW_START_MIN: Duration = Duration::from_secs(1);
 /// Maximum value for `slow-start=`: one hour.
 pub const SLOW_START_MAX: Duration = Duration::from_secs(3600);
+
+/// The name of an `AtmPool` block that has none.
+pub const ATM_POOL_NAME_DEFAULT: &str = "ATMs";
+/// Maximum delay of `Preempt`: one day.
+pub const PREEMPT_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// Maximum number of `Track` lines. Each may start a process on every ATM, ten times per second.
+pub const TRACKS_MAX: usize = 16;
+/// Default value for `interval=` on a `Track` line, as in keepalived.
+pub const TRACK_INTERVAL_DEFAULT: Duration = Duration::from_secs(1);
+
+/// Maximum number of `Route` lines, and of `Rule` lines. A failover must add all of them.
+pub const ROUTES_MAX: usize = 1024;
+/// Maximum length in bytes of the value of `args=`, and of the path of a tracked URL.
+pub const ARGUMENTS_BYTES_MAX: usize = 1024;

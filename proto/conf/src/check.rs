@@ -9,6 +9,9 @@ mod blocks;
 mod nat;
 mod options;
 mod pools;
+mod routes;
+mod track;
+mod virtual_host;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -224,6 +227,11 @@ impl<'a> Checker<'a> {
                 BlockKind::ServerPool => self.server_pool(block),
                 BlockKind::AtmPool => self.atm_pool(block),
                 BlockKind::VirtualHost => self.virtual_host(block),
+            }
+        }
+        for host in &mut self.draft.virtual_hosts {
+            if host.atm_pool.is_empty() {
+                host.atm_pool.clone_from(&self.draft.atm_pool.name);
             }
         }
         if self.atm_pool.is_none() {

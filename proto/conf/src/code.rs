@@ -66,7 +66,7 @@ codes! {
     BadPath = "bad-path",
     /// A port list is not of the form `tcp:<ports>` or `udp:<ports>`.
     BadPort = "bad-port",
-    /// A weight is missing or out of range.
+    /// A weight is malformed or out of range.
     BadWeight = "bad-weight",
     /// A number is malformed or out of range.
     BadNumber = "bad-number",
@@ -107,11 +107,18 @@ codes! {
     /// The file has more than [`VIRTUAL_ADDRESSES_MAX`](super::VIRTUAL_ADDRESSES_MAX) VIPs, or more
     /// than [`SOURCE_ADDRESSES_MAX`](super::SOURCE_ADDRESSES_MAX) source addresses.
     TooManyAddresses = "too-many-addresses",
+    /// The file has more than [`TRACKS_MAX`](super::TRACKS_MAX) `Track` lines, or more than
+    /// [`ROUTES_MAX`](super::ROUTES_MAX) `Route` or `Rule` lines.
+    TooManyLines = "too-many-lines",
     NoAtmPool = "no-atm-pool",
     /// All ATMs are witnesses, so none can forward traffic.
     OnlyWitnesses = "only-witnesses",
-    /// The cluster has two ATMs and no witness, so it cannot survive a failure.
+    /// The cluster has two ATMs and neither a witness nor a tie-breaker, so it cannot survive a failure.
     TwoAtms = "two-atms",
+    /// The tie-breaker is the default gateway, and a `Route` line sets the default route.
+    TieBreakerRoute = "tie-breaker-route",
+    /// A virtual host that is not floating has a `Route` or `Rule` line.
+    NotFloating = "not-floating",
     /// The `NAT` block lacks the `Gateway` that is required by an `Outbound` line or by a `nat`
     /// server without `source=`.
     NatWithoutGateway = "nat-without-gateway",

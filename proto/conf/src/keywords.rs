@@ -30,6 +30,9 @@ pub(super) enum Directive {
     CheckPortFrequency,
     CheckPortTimeout,
     AddAtm,
+    TieBreaker,
+    Preempt,
+    Track,
     SendArpDelay,
     HeartBeatDelay,
     MaxLostHeartbeats,
@@ -38,6 +41,8 @@ pub(super) enum Directive {
     NumServices,
     ConnectionTimeout,
     Address,
+    Route,
+    Rule,
     AddAtmPool,
     AddServerPool,
 }
@@ -93,14 +98,14 @@ impl BlockKind {
             Self::Services => "Services",
             Self::Servers => "Servers",
             Self::ServerPool => "ServerPool <name> [rise=<n>] [fall=<n>]",
-            Self::AtmPool => "AtmPool <name>",
-            Self::VirtualHost => "VirtualHost <name-or-ip> [reject=silent]",
+            Self::AtmPool => "AtmPool [<name>]",
+            Self::VirtualHost => "VirtualHost <name-or-ip>[/<length>] [floating] [reject=silent]",
         }
     }
 }
 
 impl Directive {
-    pub(super) const ALL: [Self; 26] = [
+    pub(super) const ALL: [Self; 31] = [
         Self::NetworkMask,
         Self::Notify,
         Self::Subnet,
@@ -117,6 +122,9 @@ impl Directive {
         Self::CheckPortFrequency,
         Self::CheckPortTimeout,
         Self::AddAtm,
+        Self::TieBreaker,
+        Self::Preempt,
+        Self::Track,
         Self::SendArpDelay,
         Self::HeartBeatDelay,
         Self::MaxLostHeartbeats,
@@ -125,6 +133,8 @@ impl Directive {
         Self::NumServices,
         Self::ConnectionTimeout,
         Self::Address,
+        Self::Route,
+        Self::Rule,
         Self::AddAtmPool,
         Self::AddServerPool,
     ];
@@ -133,7 +143,9 @@ impl Directive {
     pub(super) const fn usage(self) -> &'static str {
         match self {
             Self::NetworkMask => "NetworkMask <mask>",
-            Self::Notify => "Notify <path> [events=<kinds>] [user=<name>]",
+            Self::Notify => {
+                "Notify <path> [on=<states>] [args=<text>] [events=<kinds>] [user=<name>]"
+            }
             Self::Subnet => "Subnet <network> <mask>",
             Self::Gateway => "Gateway <ip>",
             Self::Outbound => "Outbound <server> ... from <ip>",
@@ -146,12 +158,17 @@ impl Directive {
             Self::Server => {
                 "Server <name> <host-or-ip> direct|tunnel|nat [port=<port>] [source=<address>] [noping]"
             }
-            Self::AddServer => "AddServer <server> <service>/<weight> ...",
+            Self::AddServer => "AddServer <server> <service>[/<weight>] ...",
             Self::CheckServerFrequency => "CheckServerFrequency <duration>",
             Self::CheckServerTimeout => "CheckServerTimeout <duration>",
             Self::CheckPortFrequency => "CheckPortFrequency <duration>",
             Self::CheckPortTimeout => "CheckPortTimeout <duration>",
             Self::AddAtm => "AddAtm <host-or-ip> [witness]",
+            Self::TieBreaker => "TieBreaker <ip>|gateway|none",
+            Self::Preempt => "Preempt [<duration>]",
+            Self::Track => {
+                "Track process <name>|program <path>|port tcp:<port>|url <url> [key=value ...]"
+            }
             Self::SendArpDelay => "SendArpDelay <duration>",
             Self::HeartBeatDelay => "HeartBeatDelay <duration>",
             Self::MaxLostHeartbeats => "MaxLostHeartbeats <n>",
@@ -159,7 +176,11 @@ impl Directive {
             Self::NumServers => "NumServers <n>",
             Self::NumServices => "NumServices <n>",
             Self::ConnectionTimeout => "ConnectionTimeout <duration>",
-            Self::Address => "Address <ip> [dev <interface>]",
+            Self::Address => "Address <ip>[/<length>] [dev <interface>]",
+            Self::Route => {
+                "Route <network>|default [via <ip>] [dev <interface>] [<word> <value> ...]"
+            }
+            Self::Rule => "Rule [from <network>] [to <network>] [<word> <value> ...] table <n>",
             Self::AddAtmPool => "AddAtmPool <pool>",
             Self::AddServerPool => "AddServerPool <pool>",
         }
@@ -183,6 +204,9 @@ impl Directive {
             | Self::CheckPortFrequency
             | Self::CheckPortTimeout => Some(BlockKind::ServerPool),
             Self::AddAtm
+            | Self::TieBreaker
+            | Self::Preempt
+            | Self::Track
             | Self::SendArpDelay
             | Self::HeartBeatDelay
             | Self::MaxLostHeartbeats
@@ -190,7 +214,9 @@ impl Directive {
             | Self::NumServers
             | Self::NumServices
             | Self::ConnectionTimeout => Some(BlockKind::AtmPool),
-            Self::Address | Self::AddAtmPool | Self::AddServerPool => Some(BlockKind::VirtualHost),
+            Self::Address | Self::Route | Self::Rule | Self::AddAtmPool | Self::AddServerPool => {
+                Some(BlockKind::VirtualHost)
+            }
         }
     }
 
@@ -206,7 +232,10 @@ impl Directive {
                 | Self::Server
                 | Self::AddServer
                 | Self::AddAtm
+                | Self::Track
                 | Self::Address
+                | Self::Route
+                | Self::Rule
                 | Self::AddServerPool
                 | Self::Notify
         )
@@ -246,12 +275,14 @@ pub fn options() -> impl Iterator<Item = &'static str> {
         .chain(SERVER_OPTIONS)
         .chain(POOL_OPTIONS)
         .chain(ATM_OPTIONS)
+        .chain(TRACK_OPTIONS)
+        .chain(TRACK_KINDS.iter().flat_map(|(_, options)| *options))
         .chain(VIRTUAL_HOST_OPTIONS)
         .copied()
 }
 
 pub(super) const PROGRAM_OPTIONS: &[&str] = &["user="];
-pub(super) const NOTIFY_OPTIONS: &[&str] = &["user=", "events="];
+pub(super) const NOTIFY_OPTIONS: &[&str] = &["on=", "args=", "user=", "events="];
 pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "sticky",
     "scheduler=",
@@ -279,7 +310,15 @@ pub(super) const SERVICE_OPTIONS: &[&str] = &[
 pub(super) const POOL_OPTIONS: &[&str] = &["rise=", "fall="];
 pub(super) const SERVER_OPTIONS: &[&str] = &["port=", "source=", "noping"];
 pub(super) const ATM_OPTIONS: &[&str] = &["witness"];
-pub(super) const VIRTUAL_HOST_OPTIONS: &[&str] = &["reject="];
+pub(super) const TRACK_OPTIONS: &[&str] = &["interval=", "timeout=", "rise=", "fall=", "on-fail="];
+/// The kinds of `Track` lines, each with the options that it takes besides `TRACK_OPTIONS`.
+pub(super) const TRACK_KINDS: &[(&str, &[&str])] = &[
+    ("process", &[]),
+    ("program", &["args=", "user="]),
+    ("port", &["address="]),
+    ("url", &["expect="]),
+];
+pub(super) const VIRTUAL_HOST_OPTIONS: &[&str] = &["floating", "reject="];
 
 #[cfg(test)]
 mod tests {

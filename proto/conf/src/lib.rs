@@ -26,11 +26,13 @@ mod print;
 mod references;
 mod render;
 mod resolve;
+mod routes;
 mod server_port;
 mod single_writer;
 #[cfg(test)]
 mod tests;
 mod text;
+mod track;
 mod types;
 mod values;
 
@@ -48,6 +50,8 @@ pub use prefix::{BadPrefix, Prefix, mask_address};
 pub use print::print;
 pub use render::render;
 pub use resolve::Problem;
-pub use text::text_bytes;
+pub use routes::{MAIN_TABLE, Route, RouteKind, RouteScope, Rule};
+pub use text::{quote_arguments, text_bytes};
+pub use track::{TieBreaker, Track, TrackedCheck, Url};
 pub use types::*;
 pub use values::{NAME_BYTES_MAX, PATH_BYTES_MAX};

@@ -47,10 +47,16 @@ pub enum ConfigPath {
     AtmPool,
     /// An ATM's host, by its index in `atm_pool.atms`.
     Atm(usize),
+    /// The argument of `TieBreaker`.
+    TieBreaker,
     /// A virtual host's name or address, by its index in `virtual_hosts`.
     VirtualHost(usize),
     /// The VIP on an `Address` line. Holds the virtual host index and the address index.
     Address(usize, usize),
+    /// A `Route` line. Holds the virtual host index and the index into its `routes`.
+    Route(usize, usize),
+    /// A `Rule` line. Holds the virtual host index and the index into its `rules`.
+    Rule(usize, usize),
     /// The pool name on an `AddAtmPool` line. Holds the virtual host index.
     AddAtmPool(usize),
     /// The pool name on an `AddServerPool` line. Holds the virtual host index and the index into
@@ -71,6 +77,7 @@ pub struct SourceMap {
     pub(super) server_pools: Vec<PoolSpans>,
     pub(super) atm_pool: Span,
     pub(super) atms: Vec<Span>,
+    pub(super) tie_breaker: Span,
     pub(super) virtual_hosts: Vec<VirtualHostSpans>,
 }
 
@@ -108,6 +115,8 @@ pub(super) struct AddServerSpans {
 pub(super) struct VirtualHostSpans {
     pub(super) host: Span,
     pub(super) addresses: Vec<Span>,
+    pub(super) routes: Vec<Span>,
+    pub(super) rules: Vec<Span>,
     pub(super) atm_pool: Span,
     pub(super) server_pools: Vec<Span>,
 }
@@ -144,6 +153,9 @@ impl SourceMap {
             ConfigPath::Atm(i) => self.atms.get(i),
             ConfigPath::VirtualHost(i) => Some(&self.virtual_hosts.get(i)?.host),
             ConfigPath::Address(host, i) => self.virtual_hosts.get(host)?.addresses.get(i),
+            ConfigPath::TieBreaker => Some(&self.tie_breaker),
+            ConfigPath::Route(host, i) => self.virtual_hosts.get(host)?.routes.get(i),
+            ConfigPath::Rule(host, i) => self.virtual_hosts.get(host)?.rules.get(i),
             ConfigPath::AddAtmPool(i) => Some(&self.virtual_hosts.get(i)?.atm_pool),
             ConfigPath::AddServerPool(host, i) => self.virtual_hosts.get(host)?.server_pools.get(i),
         }

@@ -1,13 +1,16 @@
 //! Prints a configuration in canonical form, with the default values of directives spelled out.
 
 use std::fmt::{self, Write};
+use std::net::IpAddr;
 
 use super::bounds::RISE_FALL_DEFAULT;
 use super::lex::LINE_BYTES_MAX;
 use super::nat::Outbound;
+use super::text::quote_arguments;
+use super::track::{TieBreaker, Track, TrackedCheck};
 use super::types::{
-    AgentOptions, Config, OnDown, Program, Replication, Scheduler, Server, ServerPool, Service,
-    UserCheck, VirtualHost,
+    AgentOptions, Config, HostAddr, OnDown, Program, Replication, Scheduler, Server, ServerPool,
+    Service, UserCheck, VirtualHost,
 };
 use super::values::print_duration;
 
@@ -26,6 +29,13 @@ fn write_config(text: &mut String, config: &Config) -> fmt::Result {
     }
     for line in &config.notify {
         write!(text, "Notify {}", line.program.path)?;
+        if !line.states.is_empty() {
+            let states: Vec<&str> = line.states.iter().map(|state| state.as_str()).collect();
+            write!(text, " on={}", states.join(","))?;
+        }
+        if !line.args.is_empty() {
+            write!(text, " args={}", quote_arguments(&line.args))?;
+        }
         if !line.events.is_empty() {
             write!(text, " events={}", line.events.join(","))?;
         }
@@ -287,6 +297,18 @@ fn write_atm_pool(text: &mut String, config: &Config) -> fmt::Result {
             if atm.witness { " witness" } else { "" }
         )?;
     }
+    // The default is left out, so that it follows when an ATM is added to the printed file.
+    if pool.tie_breaker != TieBreaker::default_for(pool.atms.len()) {
+        writeln!(text, "  TieBreaker {}", pool.tie_breaker)?;
+    }
+    match pool.preempt {
+        Some(delay) if delay.is_zero() => writeln!(text, "  Preempt")?,
+        Some(delay) => writeln!(text, "  Preempt {}", print_duration(delay))?,
+        None => {}
+    }
+    pool.tracks
+        .iter()
+        .try_for_each(|track| write_track(text, track))?;
     writeln!(
         text,
         "  SendArpDelay {}",
@@ -309,15 +331,80 @@ fn write_atm_pool(text: &mut String, config: &Config) -> fmt::Result {
     writeln!(text, "EndAtmPool")
 }
 
-fn write_virtual_host(text: &mut String, host: &VirtualHost) -> fmt::Result {
-    let silent = if host.silent { " reject=silent" } else { "" };
-    writeln!(text, "\nVirtualHost {}{silent}", host.host)?;
-    for address in &host.addresses {
-        match host.devices.get(address) {
-            Some(device) => writeln!(text, "  Address {address} dev {device}")?,
-            None => writeln!(text, "  Address {address}")?,
+fn write_track(text: &mut String, track: &Track) -> fmt::Result {
+    match &track.check {
+        TrackedCheck::Program { program, args } => {
+            write!(text, "  Track program {}", program.path)?;
+            if !args.is_empty() {
+                write!(text, " args={}", quote_arguments(args))?;
+            }
+            if program.user != Program::CHECK_USER {
+                write!(text, " user={}", program.user)?;
+            }
+        }
+        TrackedCheck::Url {
+            expect: Some(expect),
+            ..
+        } => {
+            write!(text, "  Track {track} expect={expect}")?;
+        }
+        TrackedCheck::Process(_) | TrackedCheck::Port { .. } | TrackedCheck::Url { .. } => {
+            write!(text, "  Track {track}")?;
         }
     }
+    let default = Track::new(track.check.clone());
+    for (option, time, default) in [
+        ("interval", track.interval, default.interval),
+        ("timeout", track.timeout, default.timeout),
+    ] {
+        if time != default {
+            write!(text, " {option}={}", print_duration(time))?;
+        }
+    }
+    for (option, count, default) in [
+        ("rise", track.rise, default.rise),
+        ("fall", track.fall, default.fall),
+    ] {
+        if count != default {
+            write!(text, " {option}={count}")?;
+        }
+    }
+    if track.drops_address {
+        write!(text, " on-fail=drop")?;
+    }
+    writeln!(text)
+}
+
+fn write_virtual_host(text: &mut String, host: &VirtualHost) -> fmt::Result {
+    let prefixed = |address: &IpAddr| match host.prefix_lengths.get(address) {
+        Some(length) => format!("{address}/{length}"),
+        None => address.to_string(),
+    };
+    match &host.host {
+        HostAddr::Address(address) if host.addresses.is_empty() => {
+            write!(text, "\nVirtualHost {}", prefixed(address))?;
+        }
+        HostAddr::Address(_) | HostAddr::Name(_) => write!(text, "\nVirtualHost {}", host.host)?,
+    }
+    if host.is_floating && !host.server_pools.is_empty() {
+        write!(text, " floating")?;
+    }
+    if host.silent {
+        write!(text, " reject=silent")?;
+    }
+    writeln!(text)?;
+    for address in &host.addresses {
+        match host.devices.get(address) {
+            Some(device) => writeln!(text, "  Address {} dev {device}", prefixed(address))?,
+            None => writeln!(text, "  Address {}", prefixed(address))?,
+        }
+    }
+    host.routes
+        .iter()
+        .try_for_each(|route| writeln!(text, "  Route {route}"))?;
+    host.rules
+        .iter()
+        .try_for_each(|rule| writeln!(text, "  Rule {rule}"))?;
     writeln!(text, "  AddAtmPool {}", host.atm_pool)?;
     host.server_pools
         .iter()

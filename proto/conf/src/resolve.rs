@@ -1,6 +1,7 @@
 //! Checks that depend on IP addresses. The caller decides whether an unresolved host name is
 //! skipped or is an error.
 
+mod floating;
 mod nat;
 mod on_atms;
 mod sources;
@@ -72,6 +73,7 @@ pub(super) fn check_addresses(config: &Config, hosts: &Hosts, report: &mut Probl
     nat::check(&view, report);
     sources::check(&view, report);
     on_atms::check(&view, report);
+    floating::check(&view, report);
     if virtual_addresses(&view, report) {
         overlaps(&view, report);
         for (h, _) in config.virtual_hosts.iter().enumerate() {

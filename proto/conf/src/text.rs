@@ -1,5 +1,7 @@
-//! The texts that health checks send and expect, as written in the file.
+//! Texts as written in the file: those that health checks send and expect, and the arguments of
+//! programs.
 
+use super::bounds::ARGUMENTS_BYTES_MAX;
 use super::code::Code;
 use super::values::ValueError;
 
@@ -48,9 +50,76 @@ pub(super) fn validate(word: &str) -> Result<(), ValueError> {
     })
 }
 
+/// Parses the value of `args=`: a text that is split at blanks. As in a shell, single or double
+/// quotes keep an argument together. Nothing is expanded.
+pub(super) fn arguments(word: &str) -> Result<Vec<String>, ValueError> {
+    let text = text_bytes(word).and_then(|bytes| String::from_utf8(bytes).ok());
+    text.filter(|text| !text.contains(char::is_control))
+        .and_then(|text| split_arguments(&text))
+        .filter(|arguments| quote_arguments(arguments).len() <= ARGUMENTS_BYTES_MAX)
+        .ok_or_else(|| {
+            let help = format!(
+                "write them in double quotes, as in args=\"-c 'pgrep haproxy'\": at most {ARGUMENTS_BYTES_MAX} bytes, and no control characters"
+            );
+            let message = format!("`{word}` is not a valid list of arguments");
+            ValueError::new(Code::BadOptionValue, message, help)
+        })
+}
+
+/// Returns `None` if a quote is not closed.
+fn split_arguments(text: &str) -> Option<Vec<String>> {
+    let mut arguments = Vec::new();
+    let (mut argument, mut quote): (Option<String>, Option<char>) = (None, None);
+    for character in text.chars() {
+        match (quote, character) {
+            (None, ' ') => arguments.extend(argument.take()),
+            (None, '\'' | '"') => {
+                quote = Some(character);
+                argument.get_or_insert_default();
+            }
+            (Some(open), _) if open == character => quote = None,
+            (Some(_) | None, _) => argument.get_or_insert_default().push(character),
+        }
+    }
+    arguments.extend(argument);
+    quote.is_none().then_some(arguments)
+}
+
+/// Returns the value of `args=` that stands for `arguments`, including its double quotes.
+#[must_use]
+pub fn quote_arguments(arguments: &[String]) -> String {
+    let quoted = arguments.iter().map(|argument| {
+        if argument.is_empty() || argument.contains([' ', '\'', '"']) {
+            format!("'{}'", argument.replace('\'', r#"'"'"'"#))
+        } else {
+            argument.clone()
+        }
+    });
+    let text = quoted.collect::<Vec<_>>().join(" ");
+    format!("\"{}\"", text.replace('\\', r"\\").replace('"', "\\\""))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn arguments_are_split_as_in_a_shell() {
+        for (written, expected) in [
+            ("promote", &["promote"][..]),
+            (r#""  -x  haproxy ""#, &["-x", "haproxy"]),
+            (r#""-c 'a  #b' '' $HOME""#, &["-c", "a  #b", "", "$HOME"]),
+            (r#""\"it's\" a'\"'\\""#, &["it's", "a\"\\"]),
+        ] {
+            let found = arguments(written).unwrap();
+            assert_eq!(found, expected, "{written}");
+            assert_eq!(arguments(&quote_arguments(&found)).unwrap(), found);
+        }
+        let long = "a".repeat(ARGUMENTS_BYTES_MAX);
+        for bad in ["", r#""'a""#, r#""a\x00""#, r#""\xff""#, &long] {
+            assert!(arguments(bad).is_err(), "{bad}");
+        }
+    }
 
     #[test]
     fn quotes_and_escapes_are_resolved() {

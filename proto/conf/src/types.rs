@@ -9,6 +9,8 @@ use std::time::Duration;
 use super::bounds;
 use super::nat::Nat;
 use super::ports::Ports;
+use super::routes::{Route, Rule};
+use super::track::{TieBreaker, Track, TrackedCheck};
 
 /// A complete, validated configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -274,8 +276,8 @@ impl Config {
         at_vip.unwrap_or_else(is_built_in)
     }
 
-    /// Returns the sorted paths of the `UserCheck` and `Notify` programs that must be installed on
-    /// every ATM. Bundled agents are excluded.
+    /// Returns the sorted paths of the `UserCheck`, `Notify` and `Track` programs that must be
+    /// installed on every ATM. Bundled agents are excluded.
     #[must_use]
     pub fn programs(&self) -> Vec<&str> {
         let all = self.user_checks.iter().flat_map(|check| {
@@ -285,6 +287,11 @@ impl Config {
         });
         let all = all.chain(self.notify.iter().map(|line| line.program.path.as_str()));
         let mut programs: Vec<&str> = all.filter(|path| !is_built_in_program(path)).collect();
+        for track in &self.atm_pool.tracks {
+            if let TrackedCheck::Program { program, .. } = &track.check {
+                programs.push(&program.path);
+            }
+        }
         programs.sort_unstable();
         programs.dedup();
         programs
@@ -302,8 +309,50 @@ fn is_known_program(name: &str) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notify {
     pub program: Program,
+    /// `on=`: the states for which the program runs, sorted. Empty means all.
+    pub states: Vec<NotifyState>,
+    /// `args=`: the arguments that come before those that keepalived passes.
+    pub args: Vec<String>,
     /// The event kinds listed in `events=`, or `all`.
     pub events: Vec<String>,
+}
+
+impl Notify {
+    /// Returns true if the program runs when its ATM enters `state`.
+    #[must_use]
+    pub fn runs_on(&self, state: NotifyState) -> bool {
+        self.states.is_empty() || self.states.contains(&state)
+    }
+}
+
+/// A state of an ATM that is reported to `Notify` programs. The names are keepalived's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NotifyState {
+    Master,
+    Backup,
+    Fault,
+    Stop,
+}
+
+impl NotifyState {
+    /// All states, with their keywords in the configuration file.
+    pub const NAMES: [(&'static str, Self); 4] = [
+        ("master", Self::Master),
+        ("backup", Self::Backup),
+        ("fault", Self::Fault),
+        ("stop", Self::Stop),
+    ];
+
+    /// Returns the keyword used in the configuration file.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Master => "master",
+            Self::Backup => "backup",
+            Self::Fault => "fault",
+            Self::Stop => "stop",
+        }
+    }
 }
 
 /// The algorithm that assigns new connections to servers.
@@ -643,9 +692,17 @@ pub struct AddAtm {
 /// A block that sets one of the two heartbeat settings has other defaults for them: 1 s and 3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AtmPool {
+    /// Defaults to [`ATM_POOL_NAME_DEFAULT`](super::ATM_POOL_NAME_DEFAULT).
     pub name: String,
     /// The cluster's ATMs (one to seven), in order of promotion.
     pub atms: Vec<AddAtm>,
+    /// `TieBreaker`: see [`TieBreaker::default_for`] for the default, which is filled in.
+    pub tie_breaker: TieBreaker,
+    /// `Preempt`: how long an ATM that comes earlier in `atms` must be able to serve before it takes
+    /// over. It is zero for a line without a delay. Without the line, nothing moves back.
+    pub preempt: Option<Duration>,
+    /// The `Track` lines, in file order.
+    pub tracks: Vec<Track>,
     /// `SendArpDelay`: the interval between gratuitous ARPs. Defaults to 20 s.
     pub send_arp_delay: Duration,
     /// `HeartBeatDelay`: the interval between heartbeats. Defaults to 200 ms.
@@ -670,6 +727,9 @@ impl AtmPool {
         Self {
             name: name.to_owned(),
             atms: Vec::new(),
+            tie_breaker: TieBreaker::None,
+            preempt: None,
+            tracks: Vec::new(),
             send_arp_delay: bounds::SEND_ARP_DELAY_DEFAULT,
             heartbeat_delay: bounds::HEARTBEAT_DELAY_DEFAULT,
             max_lost_heartbeats: bounds::MAX_LOST_HEARTBEATS_DEFAULT,
@@ -681,7 +741,7 @@ impl AtmPool {
     }
 }
 
-/// A `VirtualHost` block, which connects VIPs to server pools.
+/// A `VirtualHost` block, which connects VIPs to server pools, to the active ATM's host, or to both.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VirtualHost {
     /// The name or address on the `VirtualHost` line. It provides the VIP unless the block has
@@ -690,17 +750,43 @@ pub struct VirtualHost {
     /// `reject=silent`: drop rejected packets without sending a reply, on all ports of this virtual
     /// host.
     pub silent: bool,
+    /// Whether the active ATM has the VIPs in its kernel. True if the block has the flag `floating`,
+    /// or no server pool.
+    pub is_floating: bool,
     /// The VIPs from the `Address` lines.
     pub addresses: Vec<IpAddr>,
     /// The interface on which to announce a VIP, for `Address` lines that have `dev <interface>`.
     pub devices: BTreeMap<IpAddr, String>,
-    /// The name of the ATM pool, from `AddAtmPool`.
+    /// The prefix length of each VIP that is written as `<ip>/<length>`.
+    pub prefix_lengths: BTreeMap<IpAddr, u8>,
+    /// The `Route` lines, in file order. Only a floating virtual host has any.
+    pub routes: Vec<Route>,
+    /// The `Rule` lines, in file order. Only a floating virtual host has any.
+    pub rules: Vec<Rule>,
+    /// The name of the ATM pool, which `AddAtmPool` may repeat.
     pub atm_pool: String,
     /// The names of the server pools, from `AddServerPool`.
     pub server_pools: Vec<String>,
 }
 
 impl VirtualHost {
+    /// Creates a floating address without further lines, in the ATM pool named `atm_pool`.
+    #[must_use]
+    pub fn floating(host: HostAddr, atm_pool: &str) -> Self {
+        Self {
+            host,
+            silent: false,
+            is_floating: true,
+            addresses: Vec::new(),
+            devices: BTreeMap::new(),
+            prefix_lengths: BTreeMap::new(),
+            routes: Vec::new(),
+            rules: Vec::new(),
+            atm_pool: atm_pool.to_owned(),
+            server_pools: Vec::new(),
+        }
+    }
+
     /// Returns the VIPs: the `Address` lines if there are any, and otherwise the host itself.
     pub fn virtual_addresses(&self) -> impl Iterator<Item = HostAddr> {
         let host = self.addresses.is_empty().then(|| self.host.clone());

@@ -1,6 +1,7 @@
 //! Parses and range-checks individual values: names, paths, numbers, durations, addresses and
 //! masks.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use super::bounds::PORT_RANGES_MAX;
 use super::code::Code;
 use super::ports::Ports;
-use super::types::{HostAddr, PrefixLength};
+use super::types::{HostAddr, NotifyState, PrefixLength};
 use crate::EventKind;
 
 /// Maximum length of a name in bytes. Longer names would not fit in tables, metrics and log lines.
@@ -86,6 +87,20 @@ pub(super) fn event_kinds(word: &str) -> Result<Vec<String>, ValueError> {
         ));
     }
     Ok(word.split(',').map(str::to_owned).collect())
+}
+
+/// Parses `on=`, a comma-separated list of states, and sorts it.
+pub(super) fn notify_states(word: &str) -> Result<Vec<NotifyState>, ValueError> {
+    let state = |given: &str| {
+        let mut names = NotifyState::NAMES.into_iter();
+        let found = names.find(|(name, _)| name.eq_ignore_ascii_case(given));
+        let help = "some of `master`, `backup`, `fault` and `stop`, with commas between them";
+        found
+            .map(|(_, state)| state)
+            .ok_or_else(|| bad_value(given, "on=", help))
+    };
+    let states: BTreeSet<NotifyState> = word.split(',').map(state).collect::<Result<_, _>>()?;
+    Ok(states.into_iter().collect())
 }
 
 const NAME_PUNCTUATION: &str = "_-.+";
@@ -394,6 +409,22 @@ pub(super) fn prefix6(word: &str) -> Result<u8, ValueError> {
             let help = "a prefix length from 0 to 128 as in `/64`: IPv6 has no other masks";
             let message = format!("`{word}` is not the prefix length of an IPv6 network");
             ValueError::new(Code::BadMask, message, help)
+        })
+}
+
+/// Parses the prefix length of a VIP, written without its slash.
+pub(super) fn prefix_length(address: IpAddr, word: &str) -> Result<u8, ValueError> {
+    let bits = if address.is_ipv4() { 32 } else { 128 };
+    digits(word)
+        .and_then(|length| u8::try_from(length).ok())
+        .filter(|length| (1..=bits).contains(length))
+        .ok_or_else(|| {
+            let message = format!("`{word}` is not a prefix length for {address}");
+            ValueError::new(
+                Code::BadMask,
+                message,
+                format!("a whole number from 1 to {bits}"),
+            )
         })
 }
 

@@ -12,9 +12,10 @@ use super::super::lex::Token;
 use super::super::parse::{ParsedBlock, ParsedStatement};
 use super::super::places::{ServerSpans, ServiceSpans};
 use super::super::ports::Ports;
+use super::super::text;
 use super::super::types::{
-    Agent, ForwardingMethod, Notify, OnDown, Program, Protocol, Server, Service, UserCheck,
-    is_built_in_program,
+    Agent, ForwardingMethod, Notify, NotifyState, OnDown, Program, Protocol, Server, Service,
+    UserCheck, is_built_in_program,
 };
 use super::super::values::{self, ValueError};
 use super::options::listed;
@@ -104,27 +105,37 @@ impl<'a> Checker<'a> {
         self.count(statement, 1, usize::MAX);
         let (path, options) = statement.arguments.split_first()?;
         let options = self.options("Notify", NOTIFY_OPTIONS, options);
-        let user = options
-            .get("user=")
-            .map_or(Some(Program::SCRIPT_USER.to_owned()), |word| {
-                self.accept(*word, values::name(word.text))
-            });
-        let events = options.get("events=").map_or(Some(Vec::new()), |word| {
-            self.accept(*word, values::event_kinds(word.text))
-        });
-        let path = self.accept(*path, values::path(path.text))?;
-        let lines = &self.draft.notify;
-        if lines.len() >= NOTIFY_MAX || lines.iter().any(|line| line.program.path == path) {
-            let message = format!("`Notify` may name {NOTIFY_MAX} programs, each once");
-            let finding = Finding::error(Code::DuplicateDirective, statement.span(), message);
-            self.findings
-                .push(finding.help("remove this line; one `events=` takes several kinds"));
+        let errors = self.findings.errors();
+        let user = self.value(&options, "user=", values::name);
+        let states = self.value(&options, "on=", values::notify_states);
+        let args = self.value(&options, "args=", text::arguments);
+        let events = self.value(&options, "events=", values::event_kinds);
+        let notify = Notify {
+            program: Program {
+                path: self.accept(*path, values::path(path.text))?,
+                user: user.unwrap_or_else(|| Program::SCRIPT_USER.to_owned()),
+            },
+            states: states.unwrap_or_default(),
+            args: args.unwrap_or_default(),
+            events: events.unwrap_or_default(),
+        };
+        if self.findings.errors() > errors {
             return None;
         }
-        Some(Notify {
-            program: Program { path, user: user? },
-            events: events?,
-        })
+        let repeats = |line: &Notify| {
+            let mut states = NotifyState::NAMES.iter();
+            (&line.program.path, &line.args) == (&notify.program.path, &notify.args)
+                && states.any(|(_, state)| line.runs_on(*state) && notify.runs_on(*state))
+        };
+        let lines = &self.draft.notify;
+        if lines.len() >= NOTIFY_MAX || lines.iter().any(repeats) {
+            let message = format!("`Notify` may name {NOTIFY_MAX} commands, each once for a state");
+            let finding = Finding::error(Code::DuplicateDirective, statement.span(), message);
+            self.findings
+                .push(finding.help("remove this line; `on=` and `events=` take several values"));
+            return None;
+        }
+        Some(notify)
     }
 
     pub(super) fn services(&mut self, block: &ParsedBlock<'a>) {

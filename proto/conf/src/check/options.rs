@@ -75,7 +75,12 @@ impl<'a> Checker<'a> {
         );
     }
 
-    fn duplicate_option(&mut self, option: &str, again: Range<usize>, first: Range<usize>) {
+    pub(super) fn duplicate_option(
+        &mut self,
+        option: &str,
+        again: Range<usize>,
+        first: Range<usize>,
+    ) {
         self.findings.push(
             Finding::error(
                 Code::DuplicateOption,
@@ -85,6 +90,17 @@ impl<'a> Checker<'a> {
             .label("again here")
             .related(first, "first given here"),
         );
+    }
+
+    /// Parses the value of an option. Returns `None` if it is absent or invalid.
+    pub(super) fn value<T>(
+        &mut self,
+        options: &LineOptions<'a>,
+        option: &str,
+        parse: impl FnOnce(&str) -> Result<T, ValueError>,
+    ) -> Option<T> {
+        let word = *options.get(option)?;
+        self.accept(word, parse(word.text))
     }
 
     pub(super) fn scheduler(&mut self, options: &LineOptions<'a>) -> Scheduler {
@@ -119,7 +135,7 @@ impl<'a> Checker<'a> {
         })
     }
 
-    fn choice<T: Copy + Default>(
+    pub(super) fn choice<T: Copy + Default>(
         &mut self,
         option: &str,
         options: &LineOptions<'a>,
@@ -130,7 +146,7 @@ impl<'a> Checker<'a> {
 
     /// Parses an option that takes one of a fixed set of values. Returns `None` if it is absent or
     /// invalid.
-    fn chosen<T: Copy>(
+    pub(super) fn chosen<T: Copy>(
         &mut self,
         option: &str,
         options: &LineOptions<'a>,

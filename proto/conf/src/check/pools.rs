@@ -1,24 +1,25 @@
-//! Validates the `ServerPool`, `AtmPool` and `VirtualHost` blocks.
+//! Validates the `ServerPool` and `AtmPool` blocks.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
 use super::super::bounds::{
-    ATMS_MAX, CHECK_FREQUENCY_CLASSIC, CHECK_FREQUENCY_MIN, CHECK_MAX, CHECK_TIMEOUT_CLASSIC,
-    CHECK_TIMEOUT_MIN, CONNECTION_TIMEOUT_MAX, CONNECTION_TIMEOUT_MIN, HEARTBEAT_DELAY_CLASSIC,
-    HEARTBEAT_DELAY_MAX, HEARTBEAT_DELAY_MIN, MAX_LOST_HEARTBEATS_CLASSIC, MAX_LOST_HEARTBEATS_MAX,
-    MAX_LOST_HEARTBEATS_MIN, NUM_CONNECTIONS_MAX, NUM_SERVERS_MAX, NUM_SERVICES_MAX,
-    RISE_FALL_DEFAULT, SEND_ARP_DELAY_MAX, SEND_ARP_DELAY_MIN,
+    ATM_POOL_NAME_DEFAULT, ATMS_MAX, CHECK_FREQUENCY_CLASSIC, CHECK_FREQUENCY_MIN, CHECK_MAX,
+    CHECK_TIMEOUT_CLASSIC, CHECK_TIMEOUT_MIN, CONNECTION_TIMEOUT_MAX, CONNECTION_TIMEOUT_MIN,
+    HEARTBEAT_DELAY_CLASSIC, HEARTBEAT_DELAY_MAX, HEARTBEAT_DELAY_MIN, MAX_LOST_HEARTBEATS_CLASSIC,
+    MAX_LOST_HEARTBEATS_MAX, MAX_LOST_HEARTBEATS_MIN, NUM_CONNECTIONS_MAX, NUM_SERVERS_MAX,
+    NUM_SERVICES_MAX, RISE_FALL_DEFAULT, SEND_ARP_DELAY_MAX, SEND_ARP_DELAY_MIN,
 };
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
-use super::super::keywords::{ATM_OPTIONS, Directive, POOL_OPTIONS, VIRTUAL_HOST_OPTIONS};
+use super::super::keywords::{ATM_OPTIONS, Directive, POOL_OPTIONS};
 use super::super::lex::Token;
 use super::super::parse::{ParsedBlock, ParsedStatement};
-use super::super::places::{AddServerSpans, PoolSpans, VirtualHostSpans};
-use super::super::types::{AddAtm, AddServer, AtmPool, HostAddr, Offer, ServerPool, VirtualHost};
-use super::super::values::{self, ValueError, print_duration};
+use super::super::places::{AddServerSpans, PoolSpans};
+use super::super::track::TieBreaker;
+use super::super::types::{AddAtm, AddServer, AtmPool, HostAddr, Offer, ServerPool};
+use super::super::values::{self, print_duration};
 use super::{Checker, NameKind, Singles};
 
 /// Accumulates the `AddServer` lines of a server pool.
@@ -175,17 +176,11 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Parses `<service>/<weight>`. An invalid weight becomes 0, so that the service is not also
+    /// Parses `<service>[/<weight>]`. An invalid weight becomes 0, so that the service is not also
     /// reported as unused.
     fn offer(&mut self, word: Token<'a>) -> (Token<'a>, u16) {
         let Some((service, weight)) = word.split('/') else {
-            let message = format!("`{}` has no weight", word.text);
-            let help = format!(
-                "write `{}/1`; a server with weight 2 gets twice the connections",
-                word.text
-            );
-            self.accept::<()>(word, Err(ValueError::new(Code::BadWeight, message, help)));
-            return (word, 0);
+            return (word, 1);
         };
         // An empty weight cannot be underlined, so point at the whole token.
         let at = if weight.text.is_empty() { word } else { weight };
@@ -194,12 +189,14 @@ impl<'a> Checker<'a> {
     }
 
     pub(super) fn atm_pool(&mut self, block: &ParsedBlock<'a>) {
-        let name = self.block_argument(block);
+        let (keyword, usage) = (block.kind.begin(), block.kind.usage());
+        self.count_words(keyword, usage, block.span(), &block.arguments, 0, 1);
+        let name = block.arguments.first().copied();
         if let Some(name) = name {
             self.accept(name, values::name(name.text));
         }
         let singles = self.singles(&block.statements);
-        let mut pool = AtmPool::named(name.map_or("", |word| word.text));
+        let mut pool = AtmPool::named(name.map_or(ATM_POOL_NAME_DEFAULT, |word| word.text));
         // The quick defaults suit only each other: `HeartBeatDelay 1` alone must not mean 5 s.
         let times = [Directive::HeartBeatDelay, Directive::MaxLostHeartbeats];
         if times.iter().any(|time| singles.contains_key(time)) {
@@ -253,6 +250,10 @@ impl<'a> Checker<'a> {
             &mut pool.num_services,
         );
         let atms = self.add_atms(block, &mut pool);
+        pool.tie_breaker = self.tie_breaker(&singles, pool.atms.len());
+        pool.preempt = self.preempt(&singles);
+        pool.tracks = self.tracks(block);
+        self.number_of_atms(block, &pool, &atms);
         if let Some(first) = self.atm_pool.clone() {
             self.duplicate_block(block, first);
             return;
@@ -260,6 +261,9 @@ impl<'a> Checker<'a> {
         self.atm_pool = Some(block.span());
         self.places.atm_pool = name.map_or(block.span(), Token::span);
         self.places.atms = atms;
+        let tie_breaker = singles.get(&Directive::TieBreaker);
+        let tie_breaker = tie_breaker.and_then(|line| line.arguments.first());
+        self.places.tie_breaker = tie_breaker.map_or(block.span(), |word| word.span());
         self.draft.atm_pool = pool;
     }
 
@@ -306,7 +310,6 @@ impl<'a> Checker<'a> {
                 witness: options.contains_key("witness"),
             });
         }
-        self.number_of_atms(block, pool, &places);
         places
     }
 
@@ -330,15 +333,16 @@ impl<'a> Checker<'a> {
         }
         if let [_, second] = places
             && pool.atms.iter().all(|atm| !atm.witness)
+            && pool.tie_breaker == TieBreaker::None
         {
             self.findings.push(
                 Finding::warning(
                     Code::TwoAtms,
                     second.clone(),
-                    "a cluster of two ATMs cannot survive a failure: the remaining ATM has no quorum",
+                    "two ATMs without a tie-breaker cannot survive a crash: the remaining ATM has no quorum",
                 )
                 .label("forwarding stops if either ATM fails")
-                .help("add a third ATM; a witness (`AddAtm <host-or-ip> witness`) need not be on the network of the virtual addresses"),
+                .help("remove `TieBreaker none`, or add a third ATM; a witness (`AddAtm <host-or-ip> witness`) need not be on the network of the virtual addresses"),
             );
         }
         if let Some(excess) = places.get(ATMS_MAX) {
@@ -352,98 +356,5 @@ impl<'a> Checker<'a> {
                     .help("every ATM votes, so more ATMs make commits slower; three or five are typical"),
             );
         }
-    }
-
-    pub(super) fn virtual_host(&mut self, block: &ParsedBlock<'a>) {
-        let host_word = self.optioned_block_argument(block);
-        let options = block.arguments.get(1..).unwrap_or_default();
-        let options = self.options("VirtualHost", VIRTUAL_HOST_OPTIONS, options);
-        let at = host_word.map_or(block.span(), Token::span);
-        let host = self.host(host_word);
-        if let (Some(word), HostAddr::Address(address)) = (host_word, &host) {
-            self.accept(word, values::virtual_address(*address));
-        }
-        let singles = self.singles(&block.statements);
-        let pool = self.single_argument(&singles, Directive::AddAtmPool);
-        let mut virtual_host = VirtualHost {
-            host,
-            silent: self.silent(&options),
-            addresses: Vec::new(),
-            devices: BTreeMap::new(),
-            atm_pool: pool.map_or("", |word| word.text).to_owned(),
-            server_pools: Vec::new(),
-        };
-        let mut places = VirtualHostSpans {
-            host: at,
-            addresses: Vec::new(),
-            atm_pool: pool.map_or(block.span(), Token::span),
-            server_pools: Vec::new(),
-        };
-        for statement in &block.statements {
-            if statement.directive == Directive::Address {
-                self.address(statement, &mut virtual_host, &mut places);
-            } else if statement.directive == Directive::AddServerPool {
-                self.add_server_pool(statement, &mut virtual_host, &mut places);
-            }
-        }
-        let has = |directive| {
-            block
-                .statements
-                .iter()
-                .any(|statement| statement.directive == directive)
-        };
-        for (directive, what) in [
-            (Directive::AddAtmPool, "the ATM pool"),
-            (Directive::AddServerPool, "a server pool"),
-        ] {
-            if !has(directive) {
-                let message = format!("`VirtualHost` has no `{}` line", directive.name());
-                self.findings.push(
-                    Finding::error(Code::MissingDirective, block.span(), message)
-                        .label("missing in this block")
-                        .help(format!(
-                            "add `{}`, {what} that serves it",
-                            directive.usage()
-                        )),
-                );
-            }
-        }
-        self.places.virtual_hosts.push(places);
-        self.draft.virtual_hosts.push(virtual_host);
-    }
-
-    fn address(
-        &mut self,
-        statement: &ParsedStatement<'a>,
-        host: &mut VirtualHost,
-        places: &mut VirtualHostSpans,
-    ) {
-        let (word, device) = match &statement.arguments[..] {
-            [word, dev, device] if dev.text == "dev" => (*word, Some(*device)),
-            _ => match self.only_argument(statement) {
-                Some(word) => (word, None),
-                None => return,
-            },
-        };
-        let device = device.and_then(|device| self.accept(device, values::interface(device.text)));
-        let address = values::address(word.text).and_then(values::virtual_address);
-        if let Some(address) = self.accept(word, address) {
-            host.addresses.push(address);
-            host.devices.extend(device.map(|device| (address, device)));
-            places.addresses.push(word.span());
-        }
-    }
-
-    fn add_server_pool(
-        &mut self,
-        statement: &ParsedStatement<'a>,
-        host: &mut VirtualHost,
-        places: &mut VirtualHostSpans,
-    ) {
-        let Some(word) = self.only_argument(statement) else {
-            return;
-        };
-        host.server_pools.push(word.text.to_owned());
-        places.server_pools.push(word.span());
     }
 }

@@ -2,6 +2,7 @@
 
 mod docs;
 mod examples;
+mod floating;
 mod golden;
 mod problems;
 mod properties;

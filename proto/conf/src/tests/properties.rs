@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 use std::time::Duration;
 
+use super::floating;
 use crate::{
     AddAtm, AddServer, Agent, AgentOptions, AtmPool, CheckTls, CheckedFile, Code, Config,
     ForwardingMethod, HostAddr, Nat, Network6, Offer, OnDown, Outbound, PrefixLength, Program,
@@ -138,6 +139,7 @@ prop_compose! {
         num_servers in 20..=65_535_u32,
         num_services in 20..=65_535_u32,
         connection_timeout in milliseconds(100..604_800_001),
+        (tie_breaker, preempt, tracks) in floating::pool_lines(),
     ) -> AtmPool {
         let atms = atms.into_iter().enumerate().map(|(i, (named, v6, witness))| AddAtm {
             host: host([10, 3], i, named, v6),
@@ -146,6 +148,9 @@ prop_compose! {
         AtmPool {
             name: "ATMs".to_owned(),
             atms: atms.collect(),
+            tie_breaker,
+            preempt,
+            tracks,
             send_arp_delay,
             heartbeat_delay,
             max_lost_heartbeats,
@@ -177,7 +182,9 @@ prop_compose! {
         servers in vec((0..4_usize, any::<bool>(), any::<bool>(), any::<bool>(), vec((0..8_usize, any::<u16>()), 1..6)), 0..8),
         pools in vec(server_pool(), 1..4),
         atm_pool in atm_pool(),
-        hosts in vec((any::<bool>(), 0..3_usize, vec(0..4_usize, 1..4)), 0..4),
+        hosts in vec((any::<bool>(), 0..3_usize, vec(0..4_usize, 0..4), any::<bool>()), 0..4),
+        (routes, rules) in floating::routing(),
+        (states, args) in floating::notify_options(),
         v6 in any::<bool>(),
     ) -> Config {
         let network = |(address, length)| {
@@ -234,7 +241,7 @@ prop_compose! {
             let servers = added.filter(|added| !added.offers.is_empty()).collect();
             ServerPool { name: numbered("Pool", p), servers, ..pool }
         }).collect();
-        let virtual_hosts = hosts.into_iter().enumerate().map(|(h, (named, addresses, pools))| {
+        let virtual_hosts = hosts.into_iter().enumerate().map(|(h, (named, addresses, pools, floats))| {
             let mut server_pools: Vec<String> = pools.into_iter().map(|p| numbered("Pool", p % count)).collect();
             server_pools.sort();
             server_pools.dedup();
@@ -244,7 +251,13 @@ prop_compose! {
             });
             let addresses: Vec<_> = addresses.collect();
             let device = addresses.first().filter(|_| named);
+            let is_floating = floats || server_pools.is_empty();
+            let lengths = addresses.last().filter(|_| is_floating).map(|address| (*address, 24));
             VirtualHost {
+                is_floating,
+                prefix_lengths: lengths.into_iter().collect(),
+                routes: if is_floating && h == 0 { routes.clone() } else { Vec::new() },
+                rules: if is_floating && h == 0 { rules.clone() } else { Vec::new() },
                 host: host([10, 4], h, named, v6),
                 silent: named,
                 devices: device.map(|address| (*address, "eth1.7".to_owned())).into_iter().collect(),
@@ -284,6 +297,8 @@ prop_compose! {
             network_mask: network_mask.map(PrefixLength),
             notify: Vec::from_iter(network_mask.map(|some| crate::Notify {
                 program: Program { path: "/bin/tell".into(), user: "mail".into() },
+                states,
+                args,
                 events: vec!["server-up".into(); usize::from(some % 3)],
             })),
             nat,

@@ -9,7 +9,8 @@ use super::{
 };
 use conf::{
     AddAtm, AddServer, Agent, AgentOptions, AtmPool, Config, HostAddr, Nat, Network6, Notify,
-    Offer, Outbound, PrefixLength, Program, Server, ServerPool, Service, UserCheck, VirtualHost,
+    Offer, Outbound, PrefixLength, Program, Server, ServerPool, Service, TieBreaker, UserCheck,
+    VirtualHost,
 };
 
 impl Stored for Config {
@@ -167,6 +168,8 @@ impl Stored for Notify {
     fn to_form(&self) -> store::Notify {
         store::Notify {
             program: Some(self.program.to_form()),
+            states: self.states.iter().copied().map(Named::to_number).collect(),
+            args: self.args.clone(),
             events: self.events.clone(),
         }
     }
@@ -174,6 +177,12 @@ impl Stored for Notify {
     fn from_form(form: store::Notify) -> Result<Self, MalformedRecord> {
         Ok(Self {
             program: required(form.program, "program")?,
+            states: form
+                .states
+                .into_iter()
+                .map(Named::from_number)
+                .collect::<Result<_, _>>()?,
+            args: form.args,
             events: form.events,
         })
     }
@@ -461,9 +470,13 @@ impl Stored for AtmPool {
     type Form = store::AtmPool;
 
     fn to_form(&self) -> store::AtmPool {
+        use store::atm_pool::TieBreaker as Form;
         let Self {
             name,
             atms,
+            tie_breaker,
+            preempt,
+            tracks,
             send_arp_delay,
             heartbeat_delay,
             max_lost_heartbeats,
@@ -475,6 +488,13 @@ impl Stored for AtmPool {
         store::AtmPool {
             name: name.clone(),
             atms: forms(atms),
+            tie_breaker: match tie_breaker {
+                TieBreaker::None => None,
+                TieBreaker::Gateway => Some(Form::TieBreakerGateway(true)),
+                TieBreaker::Address(address) => Some(Form::TieBreakerAddress(to_bytes(*address))),
+            },
+            preempt_ms: preempt.map(millis),
+            tracks: forms(tracks),
             send_arp_delay_ms: millis(*send_arp_delay),
             heartbeat_delay_ms: millis(*heartbeat_delay),
             max_lost_heartbeats: *max_lost_heartbeats,
@@ -486,9 +506,17 @@ impl Stored for AtmPool {
     }
 
     fn from_form(form: store::AtmPool) -> Result<Self, MalformedRecord> {
+        use store::atm_pool::TieBreaker as Form;
         Ok(Self {
             name: form.name,
             atms: from_forms(form.atms)?,
+            tie_breaker: match form.tie_breaker {
+                None => TieBreaker::None,
+                Some(Form::TieBreakerGateway(_)) => TieBreaker::Gateway,
+                Some(Form::TieBreakerAddress(bytes)) => TieBreaker::Address(address(&bytes)?),
+            },
+            preempt: form.preempt_ms.map(Duration::from_millis),
+            tracks: from_forms(form.tracks)?,
             send_arp_delay: Duration::from_millis(form.send_arp_delay_ms),
             heartbeat_delay: Duration::from_millis(form.heartbeat_delay_ms),
             max_lost_heartbeats: form.max_lost_heartbeats,
@@ -507,8 +535,12 @@ impl Stored for VirtualHost {
         let Self {
             host,
             silent,
+            is_floating,
             addresses,
             devices,
+            prefix_lengths,
+            routes,
+            rules,
             atm_pool,
             server_pools,
         } = self;
@@ -516,7 +548,17 @@ impl Stored for VirtualHost {
             address: to_bytes(*address),
             interface: interface.clone(),
         });
+        let prefix_lengths = prefix_lengths
+            .iter()
+            .map(|(address, length)| store::Network {
+                address: to_bytes(*address),
+                length: (*length).into(),
+            });
         store::VirtualHost {
+            is_floating: *is_floating,
+            prefix_lengths: prefix_lengths.collect(),
+            routes: forms(routes),
+            rules: forms(rules),
             devices: devices.collect(),
             host: Some(host.to_form()),
             addresses: addresses.iter().copied().map(to_bytes).collect(),
@@ -531,6 +573,14 @@ impl Stored for VirtualHost {
         Ok(Self {
             host: required(form.host, "host")?,
             silent: form.silent,
+            is_floating: form.is_floating,
+            prefix_lengths: form
+                .prefix_lengths
+                .iter()
+                .map(|vip| Ok((address(&vip.address)?, prefix(vip.length, 128)?)))
+                .collect::<Result<_, MalformedRecord>>()?,
+            routes: from_forms(form.routes)?,
+            rules: from_forms(form.rules)?,
             devices: form
                 .devices
                 .into_iter()

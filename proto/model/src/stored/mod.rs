@@ -3,6 +3,7 @@
 
 mod command;
 mod config;
+mod floating;
 mod state;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,7 +13,10 @@ use std::time::Duration;
 use prost::Message;
 
 use crate::health::{EventKind, Role, Standing};
-use conf::{CheckTls, ForwardingMethod, OnDown, Ports, Protocol, Replication, Scheduler};
+use conf::{
+    CheckTls, ForwardingMethod, NotifyState, OnDown, Ports, Protocol, Replication, RouteKind,
+    RouteScope, Scheduler,
+};
 
 /// An error from decoding a stored message.
 #[derive(Debug, thiserror::Error)]
@@ -150,6 +154,9 @@ named! {
     OnDown = Keep Reset;
     CheckTls = None Implicit StartTls;
     ForwardingMethod = Direct Tunnel Nat;
+    NotifyState = Master Backup Fault Stop;
+    RouteKind = Unicast Blackhole Unreachable Prohibit;
+    RouteScope = Global Link Host;
     EventKind = ServerDown ServerUp ServiceDown ServiceUp AdminStateSet AdminStateCleared ScriptStarted ScriptEnded ScriptRestarted
         ScriptRefused Active ClientsBlocked ClientsUnblocked ConfigApplied Switchover AtmForgotten
         AtmJoined AtmLeft AtmStateSet KeyRevoked ClientsForgotten ConfigConfirmed ConfigReverted

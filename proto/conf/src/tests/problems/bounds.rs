@@ -29,7 +29,7 @@ pub(crate) const CASES: &[Case] = &[
     ),
     (
         "AddAtm 10.1.0.2 witness",
-        "AddAtm 10.1.0.2",
+        "AddAtm 10.1.0.2\nTieBreaker none",
         &[(Code::TwoAtms, "10.1.0.2")],
     ),
 ];

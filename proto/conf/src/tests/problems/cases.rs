@@ -84,11 +84,7 @@ pub(crate) const CASES: &[Case] = &[
         "",
         &[(Code::MissingDirective, "UserCheck mine")],
     ),
-    (
-        "  AddAtmPool ATMs\n",
-        "",
-        &[(Code::MissingDirective, "VirtualHost 10.1.0.100")],
-    ),
+    ("  AddAtmPool ATMs\n", "", &[]),
     (
         "  AddAtm 10.1.0.1\n  AddAtm 10.1.0.2 witness\n",
         "",
@@ -218,7 +214,7 @@ pub(crate) const CASES: &[Case] = &[
     ("tcp:25", "tcp:0", &[(Code::BadPort, "0")]),
     ("tcp:25", "tcp:65536", &[(Code::BadPort, "65536")]),
     ("tcp:25", "tcp:", &[(Code::BadPort, "tcp:")]),
-    ("smtp/1", "smtp", &[(Code::BadWeight, "smtp")]),
+    ("smtp/1", "smtp", &[]),
     ("smtp/1", "smtp/65536", &[(Code::BadWeight, "65536")]),
     ("smtp/1", "smtp/", &[(Code::BadWeight, "smtp/")]),
     (

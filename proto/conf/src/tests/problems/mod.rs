@@ -3,6 +3,7 @@
 mod addresses;
 mod bounds;
 mod cases;
+mod floating;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -52,7 +53,12 @@ fn the_base_has_no_problem() {
 type Case = (&'static str, &'static str, &'static [(Code, &'static str)]);
 
 fn cases() -> impl Iterator<Item = &'static Case> {
-    let groups = [cases::CASES, bounds::CASES, addresses::CASES];
+    let groups = [
+        cases::CASES,
+        bounds::CASES,
+        addresses::CASES,
+        floating::CASES,
+    ];
     groups.into_iter().flatten()
 }
 

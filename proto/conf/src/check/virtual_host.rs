@@ -1,0 +1,156 @@
+//! Validates the `VirtualHost` block.
+
+use std::net::IpAddr;
+
+use super::super::code::Code;
+use super::super::diagnostic::Finding;
+use super::super::keywords::{Directive, VIRTUAL_HOST_OPTIONS};
+use super::super::lex::Token;
+use super::super::parse::{ParsedBlock, ParsedStatement};
+use super::super::places::VirtualHostSpans;
+use super::super::types::{HostAddr, VirtualHost};
+use super::super::values;
+use super::{Checker, no_host};
+
+impl<'a> Checker<'a> {
+    pub(super) fn virtual_host(&mut self, block: &ParsedBlock<'a>) {
+        let host_word = self.optioned_block_argument(block);
+        let options = block.arguments.get(1..).unwrap_or_default();
+        let options = self.options("VirtualHost", VIRTUAL_HOST_OPTIONS, options);
+        let singles = self.singles(&block.statements);
+        let pool = self.single_argument(&singles, Directive::AddAtmPool);
+        let mut lines = block.statements.iter();
+        let has_pool = lines.any(|line| line.directive == Directive::AddServerPool);
+        let mut host = VirtualHost {
+            silent: self.silent(&options),
+            is_floating: !has_pool || options.contains_key("floating"),
+            ..VirtualHost::floating(no_host(), pool.map_or("", |word| word.text))
+        };
+        let mut places = VirtualHostSpans {
+            host: host_word.map_or(block.span(), Token::span),
+            atm_pool: pool.map_or(block.span(), Token::span),
+            ..VirtualHostSpans::default()
+        };
+        for line in &block.statements {
+            self.virtual_host_line(line, &mut host, &mut places);
+        }
+        if let Some(word) = host_word {
+            self.opening_address(word, &mut host, &mut places);
+        }
+        self.places.virtual_hosts.push(places);
+        self.draft.virtual_hosts.push(host);
+    }
+
+    fn virtual_host_line(
+        &mut self,
+        line: &ParsedStatement<'a>,
+        host: &mut VirtualHost,
+        places: &mut VirtualHostSpans,
+    ) {
+        if line.directive == Directive::Address {
+            self.address(line, host, places);
+        } else if line.directive == Directive::AddServerPool {
+            if let Some(word) = self.only_argument(line) {
+                host.server_pools.push(word.text.to_owned());
+                places.server_pools.push(word.span());
+            }
+        } else if line.directive != Directive::AddAtmPool && !host.is_floating {
+            let message = format!("`{}` needs a floating address", line.directive.name());
+            self.findings.push(
+                Finding::error(Code::NotFloating, line.span(), message)
+                    .label("this virtual host has servers, and its addresses are in no kernel")
+                    .help("add `floating` to the `VirtualHost` line"),
+            );
+        } else if line.directive == Directive::Route
+            && let Some(route) = self.route(line)
+        {
+            host.routes.push(route);
+            places.routes.push(line.span());
+        } else if line.directive == Directive::Rule
+            && let Some(rule) = self.rule(line)
+        {
+            host.rules.push(rule);
+            places.rules.push(line.span());
+        }
+    }
+
+    /// Parses the argument of the `VirtualHost` line, once the `Address` lines are known. Beside
+    /// those it is only the block's name, unless a prefix length shows that an address is meant.
+    fn opening_address(
+        &mut self,
+        word: Token<'a>,
+        host: &mut VirtualHost,
+        places: &mut VirtualHostSpans,
+    ) {
+        if word.text.contains('/') {
+            let Some(address) = self.prefixed_address(word, host) else {
+                return;
+            };
+            host.host = HostAddr::Address(address);
+            if !host.addresses.is_empty() && !host.addresses.contains(&address) {
+                host.addresses.insert(0, address);
+                places.addresses.insert(0, word.span());
+            }
+            return;
+        }
+        host.host = self.host(Some(word));
+        let HostAddr::Address(address) = host.host else {
+            return;
+        };
+        self.accept(word, values::virtual_address(address));
+        if host.is_floating && !host.addresses.is_empty() && !host.addresses.contains(&address) {
+            let message =
+                format!("{address} only names this block, because it has `Address` lines");
+            self.findings.push(
+                Finding::warning(Code::OptionWithoutEffect, word.span(), message)
+                    .help(format!("add `Address {address}`, or write a name here")),
+            );
+        }
+    }
+
+    fn address(
+        &mut self,
+        statement: &ParsedStatement<'a>,
+        host: &mut VirtualHost,
+        places: &mut VirtualHostSpans,
+    ) {
+        let (word, device) = match &statement.arguments[..] {
+            [word, dev, device] if dev.text == "dev" => (*word, Some(*device)),
+            _ => match self.only_argument(statement) {
+                Some(word) => (word, None),
+                None => return,
+            },
+        };
+        let device = device.and_then(|device| self.accept(device, values::interface(device.text)));
+        if let Some(address) = self.prefixed_address(word, host) {
+            host.addresses.push(address);
+            host.devices.extend(device.map(|device| (address, device)));
+            places.addresses.push(word.span());
+        }
+    }
+
+    /// Parses `<ip>[/<length>]`, and records the length in `host`.
+    fn prefixed_address(&mut self, word: Token<'a>, host: &mut VirtualHost) -> Option<IpAddr> {
+        let parts = word.text.split_once('/');
+        let address = values::address(parts.map_or(word.text, |(address, _)| address));
+        let address = self.accept(word, address.and_then(values::virtual_address))?;
+        let length = parts.map(|(_, length)| values::prefix_length(address, length));
+        let Some(length) = length.and_then(|length| self.accept(word, length)) else {
+            return Some(address);
+        };
+        let earlier = host.prefix_lengths.insert(address, length);
+        if let Some(earlier) = earlier.filter(|earlier| *earlier != length) {
+            let message = format!("{address} has two prefix lengths, /{earlier} and /{length}");
+            self.findings.push(
+                Finding::error(Code::BadMask, word.span(), message).help("remove one of the two"),
+            );
+        } else if !host.is_floating {
+            let message = "a prefix length has no effect on an address that is not floating";
+            self.findings.push(
+                Finding::warning(Code::OptionWithoutEffect, word.span(), message)
+                    .help("remove it, or add `floating` to the `VirtualHost` line"),
+            );
+        }
+        Some(address)
+    }
+}

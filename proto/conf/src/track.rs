@@ -1,0 +1,128 @@
+//! The lines of the `AtmPool` block that decide which ATM may be active: `TieBreaker` and `Track`.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use super::bounds;
+use super::types::Program;
+
+/// The host whose ARP or NDP replies let an ATM serve without a majority.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TieBreaker {
+    /// An ATM without a majority stops serving.
+    None,
+    /// Each ATM's default gateway.
+    Gateway,
+    /// A host on a link of every ATM.
+    Address(IpAddr),
+}
+
+impl TieBreaker {
+    /// Returns the tie-breaker of a pool that has `atms` `AddAtm` lines and no `TieBreaker` line.
+    #[must_use]
+    pub const fn default_for(atms: usize) -> Self {
+        if atms == 2 { Self::Gateway } else { Self::None }
+    }
+}
+
+impl fmt::Display for TieBreaker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::None => f.write_str("none"),
+            Self::Gateway => f.write_str("gateway"),
+            Self::Address(address) => address.fmt(f),
+        }
+    }
+}
+
+/// A `Track` line: a check that each ATM runs on its own host, and must pass to be active. It
+/// displays as its check, for example `process haproxy`, which is unique within a pool.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Track {
+    pub check: TrackedCheck,
+    /// `interval=`: the time between checks. Defaults to 1 s.
+    pub interval: Duration,
+    /// `timeout=`: the time after which a check has failed. Defaults to 2 s.
+    pub timeout: Duration,
+    /// `rise=`: the number of consecutive successes that end a fault, from 1 (the default) to 100.
+    pub rise: u32,
+    /// `fall=`: the number of consecutive failures that are a fault, from 1 to 100. Defaults to 2.
+    pub fall: u32,
+    /// `on-fail=drop`: an ATM that fails the check gives up the addresses even if no other ATM can
+    /// take them.
+    pub drops_address: bool,
+}
+
+impl Track {
+    /// Creates a line without options.
+    #[must_use]
+    pub const fn new(check: TrackedCheck) -> Self {
+        Self {
+            check,
+            interval: bounds::TRACK_INTERVAL_DEFAULT,
+            timeout: bounds::CHECK_TIMEOUT_DEFAULT,
+            rise: bounds::RISE_FALL_DEFAULT,
+            fall: bounds::FALL_DEFAULT,
+            drops_address: false,
+        }
+    }
+}
+
+impl fmt::Display for Track {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.check.fmt(f)
+    }
+}
+
+/// The subject of a `Track` line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TrackedCheck {
+    /// Passes if a process of this name runs.
+    Process(String),
+    /// Passes if the program exits with status 0. It runs as `nobody` by default.
+    Program { program: Program, args: Vec<String> },
+    /// Passes if this TCP port accepts a connection. The address defaults to loopback.
+    Port { address: Option<IpAddr>, port: u16 },
+    /// Passes if a GET request is answered with an expected status.
+    Url {
+        url: Url,
+        /// `expect=`: the status codes that pass, such as `2xx,401`. The default is that of `http`.
+        expect: Option<String>,
+    },
+}
+
+impl fmt::Display for TrackedCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Process(name) => write!(f, "process {name}"),
+            Self::Program { program, args } => {
+                write!(f, "program {}", program.path)?;
+                args.iter().try_for_each(|arg| write!(f, " {arg}"))
+            }
+            Self::Port { address, port } => {
+                write!(f, "port tcp:{port}")?;
+                address.map_or(Ok(()), |address| write!(f, " address={address}"))
+            }
+            Self::Url { url, .. } => write!(f, "url {url}"),
+        }
+    }
+}
+
+/// The URL of a `Track url` line. Its host is an IP address, so that the check needs no DNS.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Url {
+    /// True for `https`.
+    pub tls: bool,
+    /// The host and the port. `localhost` is 127.0.0.1.
+    pub address: SocketAddr,
+    /// The path and the query, which begin with `/`.
+    pub path: String,
+}
+
+impl fmt::Display for Url {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let scheme = if self.tls { "https" } else { "http" };
+        write!(f, "{scheme}://{}{}", self.address, self.path)
+    }
+}
