@@ -1,5 +1,5 @@
-// The kernel's part of the packet path: the egress gate (ADR-0006) and the fast path (ADR-0022).
-// `make bpf` compiles this file.
+// The kernel's part of the packet path: the egress gate (ADR-0006), the fast path (ADR-0022) and
+// the fence of the floating addresses (ADR-0030). `make bpf` compiles this file.
 //
 // The fast path is only a cache. A flow entry records how the user-space core forwarded one packet,
 // and the fast path forwards the flow's other ordinary packets the same way. All remaining packets
@@ -30,6 +30,7 @@ HELPER(__u64, ktime_get_boot_ns, void);
 HELPER(__u32, get_prandom_u32, void);
 HELPER(long, redirect, __u32, __u64);
 HELPER(long, skb_load_bytes, void *, __u32, void *, __u32);
+HELPER(long, skb_load_bytes_relative, void *, __u32, void *, __u32, __u32);
 HELPER(long, skb_store_bytes, void *, __u32, const void *, __u32, __u64);
 HELPER(long, skb_adjust_room, void *, __s32, __u32, __u64);
 HELPER(long, l4_csum_replace, void *, __u32, __u64, __u64, __u64);
@@ -42,6 +43,9 @@ HELPER(long, xdp_adjust_head, void *, int);
 #define DONT_FRAGMENT 0x4000
 #define OUTER_TTL 64
 #define SEGMENT_MIN 48
+#define FRAGMENT_OFFSET 0x1fff
+#define FRAGMENT_OFFSET6 0xfff8
+#define NEIGHBOUR_ADVERTISEMENT 136
 // These constants must match those in dataplane/src/port/vlan.rs.
 #define VLAN_ID_MASK 0x0fff
 #define OTHER_VLAN_LEN 12
@@ -111,6 +115,13 @@ struct work {
 	__u32 interface_in, interface_out, ip_len;
 };
 
+// The source of a packet. An IPv4 address is mapped into IPv6, and a later fragment has the
+// protocol IPPROTO_FRAGMENT. The layout must match `FenceKey` in fence.rs.
+struct source {
+	__u32 prefix_len, address[4];
+	__u8 protocol, port[2], zero;
+};
+
 struct map {
 	__u32 type, key_size, value_size, max_entries, flags;
 };
@@ -118,6 +129,9 @@ struct map {
 SEC("maps") struct map atm_shared = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct shared), 1, BPF_F_MMAPABLE };
 SEC("maps") struct map atm_work = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct work), 1, 0 };
 SEC("maps") struct map atm_counters = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, 8, 1, 0 };
+// Maps each floating address to the index of its link. Longer prefixes with the value 0 are
+// exceptions.
+SEC("maps") struct map atm_fenced = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct source), 4, 1 << 18, BPF_F_NO_PREALLOC };
 // The map of flow entries is the only element of this array, so that `Kernel::resize` can replace
 // it. The loader reads the definition of an inner map only from BTF.
 #define NUMBER(name, value) int (*name)[value]
@@ -480,6 +494,71 @@ SEC("classifier") int atm_gate(struct __sk_buff *skb)
 		return TC_ACT_SHOT;
 	__u64 now = ktime_get_boot_ns();
 	if (now < shared->deadline)
+		return TC_ACT_UNSPEC;
+	__sync_fetch_and_add(&shared->dropped, 1);
+	return TC_ACT_SHOT;
+}
+
+// Copies bytes from behind the link's header, which not every link has. Returns true on success.
+INLINE bool load_network(struct __sk_buff *skb, __u32 offset, void *to, __u32 len)
+{
+	return !skb_load_bytes_relative(skb, offset, to, len, BPF_HDR_START_NET);
+}
+
+INLINE bool is_fenced(struct __sk_buff *skb, const struct source *source)
+{
+	const __u32 *link = map_lookup_elem(&atm_fenced, source);
+	// A packet that this host routes from the address's link to another comes from the active ATM.
+	return link && *link && (skb->ingress_ifindex != *link || skb->ifindex == *link);
+}
+
+// Returns whether the packet is from a floating address, or advertises one. A field that cannot be
+// loaded is zero, which matches no address and no exception.
+INLINE bool names_floating(struct __sk_buff *skb)
+{
+	struct source source = { .prefix_len = 160, .address[2] = __builtin_bswap32(0xffff) };
+	if (skb->protocol == swap16(ETH_P_ARP)) {
+		// The sender's protocol address (RFC 826).
+		load_network(skb, 14, &source.address[3], 4);
+		return is_fenced(skb, &source);
+	}
+	if (skb->protocol == swap16(ETH_P_IP)) {
+		struct iphdr ip = {};
+		load_network(skb, 0, &ip, sizeof(ip));
+		source.address[3] = ip.saddr;
+		source.protocol = ip.frag_off & swap16(FRAGMENT_OFFSET) ? IPPROTO_FRAGMENT : ip.protocol;
+		load_network(skb, ip.ihl * 4, source.port, 2);
+		return is_fenced(skb, &source);
+	}
+	if (skb->protocol != swap16(ETH_P_IPV6))
+		return false;
+	__u32 transport = sizeof(struct ipv6hdr);
+	load_network(skb, offsetof(struct ipv6hdr, saddr), source.address, 16);
+	load_network(skb, offsetof(struct ipv6hdr, nexthdr), &source.protocol, 1);
+	if (source.protocol == IPPROTO_FRAGMENT) {
+		struct {
+			__u8 protocol, zero;
+			__u16 offset;
+		} fragment = {};
+		load_network(skb, transport, &fragment, sizeof(fragment));
+		if (!(fragment.offset & swap16(FRAGMENT_OFFSET6)))
+			source.protocol = fragment.protocol;
+		transport += 8;
+	}
+	load_network(skb, transport, source.port, 2);
+	if (is_fenced(skb, &source))
+		return true;
+	// An advertisement may come from another address than its target (RFC 4861, section 4.4).
+	return source.protocol == IPPROTO_ICMPV6 && source.port[0] == NEIGHBOUR_ADVERTISEMENT &&
+	       load_network(skb, transport + 8, source.address, 16) && is_fenced(skb, &source);
+}
+
+// Runs at the tc egress hook, also after atmd has ended. Once the lease has expired, it drops the
+// packets of floating addresses.
+SEC("classifier") int atm_fence(struct __sk_buff *skb)
+{
+	struct shared *shared = only(&atm_shared);
+	if (!shared || ktime_get_boot_ns() < shared->deadline || !names_floating(skb))
 		return TC_ACT_UNSPEC;
 	__sync_fetch_and_add(&shared->dropped, 1);
 	return TC_ACT_SHOT;

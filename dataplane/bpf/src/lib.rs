@@ -2,9 +2,11 @@
 //!
 //! The egress gate drops marked frames after the lease's deadline (ADR-0006). The fast path
 //! forwards packets by flow entries, which the core builds and this crate treats as opaque bytes
-//! (ADR-0022). Both need Linux 5.18, CAP_BPF and CAP_NET_ADMIN. Times are nanoseconds of this
+//! (ADR-0022). The fence drops the packets of floating addresses after the same deadline
+//! (ADR-0030). All need Linux 5.18, CAP_BPF and CAP_NET_ADMIN. Times are nanoseconds of this
 //! process's CLOCK_BOOTTIME.
 
+mod fence;
 mod shared;
 
 use std::any::Any;
@@ -24,6 +26,7 @@ use aya::programs::{
 use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
 
+pub use fence::{FENCE_HANDLE, FenceKey, detach_fence};
 use shared::{SharedField, SharedPage};
 
 /// The `SO_MARK` of frames that need the lease. The egress gate lets all other frames pass.
@@ -55,13 +58,14 @@ const NO_PREALLOC: u32 = 1;
 
 type EntryMap = HashMap<MapData, FlowKeyBytes, FlowEntryBytes>;
 
-/// The BPF programs and maps of one ATM. Dropping this value detaches the programs.
+/// The BPF programs and maps of one ATM. Dropping this value detaches all but the fence.
 pub struct Kernel {
     programs: Mutex<Programs>,
     /// The array in which the programs find the current map of flow entries.
     current: Mutex<ArrayOfMaps<MapData, EntryMap>>,
     entries: Mutex<Entries>,
     counters: PerCpuArray<MapData, u64>,
+    fenced: Mutex<fence::FenceMap>,
     shared: SharedPage,
     /// The offset of this process's clock from the kernel's, which is nonzero in a time namespace.
     ahead: i64,
@@ -110,6 +114,7 @@ impl Kernel {
             current: Mutex::new(current),
             entries: Mutex::new(entries),
             counters: map("atm_counters")?.try_into().map_err(flatten_error)?,
+            fenced: Mutex::new(map("atm_fenced")?.try_into().map_err(flatten_error)?),
             programs: Mutex::new(Programs {
                 object,
                 links: BTreeMap::new(),
@@ -236,7 +241,7 @@ impl Kernel {
         by_cpu.map_or(0, |frames| frames.iter().sum())
     }
 
-    /// Returns how many frames the gate has dropped.
+    /// Returns how many frames the gate and the fence have dropped.
     pub fn dropped(&self) -> u64 {
         self.shared
             .field(SharedField::Dropped)

@@ -1,0 +1,143 @@
+//! Loads the fence, which drops the packets of floating addresses after the lease's deadline.
+//!
+//! It is a tc filter on every kernel, so that it stays when this process ends (ADR-0030).
+
+use std::io;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use aya::maps::MapData;
+use aya::maps::lpm_trie::{Key, LpmTrie};
+use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions};
+use aya::programs::{Link, SchedClassifier, TcAttachType};
+
+use crate::{Kernel, flatten_error, lock};
+
+/// The handle of the fence's tc filter, at the egress hook.
+pub const FENCE_HANDLE: u32 = 0x4154_0002;
+
+/// The priority of the fence's tc filter, just ahead of the gate's.
+const PRIORITY: u16 = 6;
+
+/// The protocol that the fence gives to fragments other than the first (IPPROTO_FRAGMENT).
+const LATER_FRAGMENT: u8 = 44;
+
+pub(crate) type FenceMap = LpmTrie<MapData, [u8; 20], u32>;
+
+/// A set of packet sources: a prefix of `struct source` in atm.bpf.c.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FenceKey {
+    bits: u32,
+    bytes: [u8; 20],
+}
+
+impl FenceKey {
+    /// Matches everything from an address.
+    pub fn address(address: IpAddr) -> Self {
+        Self::new(address, 0, 0, 0)
+    }
+
+    /// Matches the fragments from an address that have no ports.
+    pub fn later_fragments(address: IpAddr) -> Self {
+        Self::new(address, LATER_FRAGMENT, 0, u8::BITS)
+    }
+
+    /// Returns the at most 30 keys that match a range of source ports of an IP protocol.
+    pub fn ports(address: IpAddr, protocol: u8, ports: RangeInclusive<u16>) -> Vec<Self> {
+        let (mut next, last) = (Some(*ports.start()), *ports.end());
+        let mut keys = Vec::new();
+        while let Some(first) = next.filter(|first| *first <= last) {
+            let left = u32::from(last - first) + 1;
+            let free_bits = first.trailing_zeros().min(left.ilog2());
+            keys.push(Self::new(address, protocol, first, 24 - free_bits));
+            next = u16::try_from(u32::from(first) + (1 << free_bits)).ok();
+        }
+        keys
+    }
+
+    /// Matches an address, and the first `bits` bits of the protocol and the port.
+    fn new(address: IpAddr, protocol: u8, port: u16, bits: u32) -> Self {
+        let address = match address {
+            IpAddr::V4(v4) => v4.to_ipv6_mapped(),
+            IpAddr::V6(v6) => v6,
+        };
+        let mut bytes = [0; 20];
+        bytes[..16].copy_from_slice(&address.octets());
+        bytes[16] = protocol;
+        bytes[17..19].copy_from_slice(&port.to_be_bytes());
+        let bits = u128::BITS + bits;
+        Self { bits, bytes }
+    }
+}
+
+impl Kernel {
+    /// Fences the sources of `key`, whose address belongs on the link with the index `link`. An
+    /// index of 0 makes them an exception to a shorter key, and `None` removes the key.
+    pub fn set_fenced(&self, key: &FenceKey, link: Option<u32>) -> io::Result<()> {
+        let (mut map, key) = (lock(&self.fenced), Key::new(key.bits, key.bytes));
+        match link {
+            Some(link) => map.insert(&key, link, 0),
+            None => map.remove(&key),
+        }
+        .map_err(flatten_error)
+    }
+
+    /// Attaches the fence to an interface in the calling thread's network namespace. It replaces
+    /// the fence of an earlier process without a gap, and stays until [`detach_fence`].
+    pub fn attach_fence(&self, interface: &str) -> io::Result<()> {
+        let mut programs = lock(&self.programs);
+        let program = programs.get("atm_fence", SchedClassifier::load)?;
+        let _there_is_one = tc::qdisc_add_clsact(interface);
+        let options = TcAttachOptions::Netlink(NlOptions {
+            priority: PRIORITY,
+            handle: FENCE_HANDLE.into(),
+            classid: None,
+        });
+        let link = program
+            .attach_to_link(filter(interface, TcAttachType::Egress)?)
+            .or_else(|_missing| {
+                program.attach_with_options(interface, TcAttachType::Egress, options)
+            })
+            .map_err(flatten_error)?;
+        // Dropping the link would detach the filter. It owns no memory and no descriptor.
+        std::mem::forget(program.take_link(link).map_err(flatten_error)?);
+        // An `ingress` qdisc accepts egress filters, but runs them on incoming frames.
+        if filter(interface, TcAttachType::Ingress)?.detach().is_ok() {
+            return Err(io::Error::other(
+                "replace its qdisc `ingress` with `clsact`",
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Detaches the fence of any process from an interface. This needs only CAP_NET_ADMIN.
+pub fn detach_fence(interface: &str) -> io::Result<()> {
+    let filter = filter(interface, TcAttachType::Egress)?;
+    filter.detach().map_err(flatten_error)
+}
+
+/// Refers to the fence's filter at a hook. Dropping the result detaches the filter.
+fn filter(interface: &str, hook: TcAttachType) -> io::Result<SchedClassifierLink> {
+    SchedClassifierLink::attached(interface, hook, PRIORITY, FENCE_HANDLE.into(), None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_of_a_range_match_exactly_its_ports() {
+        for range in [53..=53, 1..=65535, 0..=65535, 1000..=2000, 65534..=65535] {
+            let keys = FenceKey::ports([10, 0, 0, 1].into(), 6, range.clone());
+            assert!(keys.len() <= 30, "{range:?}");
+            let matched = keys.iter().flat_map(|key| {
+                let first = u32::from(u16::from_be_bytes([key.bytes[17], key.bytes[18]]));
+                let size = 1_u32 << (152 - key.bits);
+                assert!(first.is_multiple_of(size), "{range:?}");
+                first..first + size
+            });
+            assert!(matched.eq(range.clone().map(u32::from)), "{range:?}");
+        }
+    }
+}
