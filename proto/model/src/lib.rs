@@ -13,6 +13,7 @@ pub mod command;
 pub mod confirmed_commit;
 pub mod connections;
 pub mod failover;
+pub mod floating;
 pub mod fork;
 pub mod health;
 pub mod ids;

@@ -1,7 +1,8 @@
 //! Directs traffic for the VIPs to this ATM, using ARP and neighbour discovery.
 //!
 //! Every ATM learns neighbours and watches for address conflicts. Only the lease holder replies
-//! for a VIP, announces it and defends it, unless it has yielded the VIP to another group.
+//! for a VIP, announces it and defends it, unless it has yielded the VIP to another group. For a
+//! floating address, the replies are left to the kernel.
 
 pub(crate) mod conflicts;
 pub(crate) mod rivals;
@@ -191,6 +192,9 @@ impl Announcer {
         }
         let probe = &mut cx.ifaces.get_mut(iface).probe;
         probe.record_requester(sender.into());
+        if cx.table.is_floating(target.into()) {
+            return Ok(Verdict::Host);
+        }
         let mut permit = cx.gate.permit(now, out)?;
         if is_stale(waited) {
             return Err(DropReason::Stale);
@@ -294,6 +298,7 @@ impl Announcer {
         }
         if !asks
             || !concerns_vip
+            || cx.table.is_floating(neighbour.target.into())
             || !(is_to_us(cx.ifaces, iface, link) || link.destination.is_group())
         {
             return Ok(Verdict::Host);

@@ -159,7 +159,7 @@ pub(crate) fn announce_vip<S: Sink>(
             }
         }
         IpAddr::V6(vip) => {
-            let router = table.is_gateway(vip.into());
+            let router = table.may_be_router(vip.into());
             let advertisement = nd::advertisement(mac, vip, router, None);
             permit.transmit(iface, &advertisement, &[]);
             counters.count_event(Event::UnsolicitedAdvertisement);

@@ -12,6 +12,7 @@
 
 mod control;
 mod emitter;
+mod floating;
 mod flows;
 mod fragments;
 mod handshakes;
@@ -57,6 +58,7 @@ use crate::{
     Sink, Verdict,
 };
 use emitter::{Emitter, Piece};
+use floating::HostTraffic;
 use flows::FlowTracker;
 use relay::Relay;
 
@@ -83,6 +85,7 @@ pub struct Forwarder {
     announcer: Announcer,
     icmp: IcmpResponder,
     relay: Relay,
+    host_traffic: HostTraffic,
     emitter: Emitter,
     labels: FlowLabels,
     counters: Counters,
@@ -100,6 +103,7 @@ impl Forwarder {
             announcer: Announcer::default(),
             icmp: IcmpResponder::new(),
             relay: Relay::new(),
+            host_traffic: HostTraffic::default(),
             emitter: Emitter::default(),
             labels: FlowLabels::default(),
             counters: Counters::default(),
@@ -247,6 +251,13 @@ impl Forwarder {
             {
                 self.fast_path().invalidate_all();
             }
+            return Verdict::Host;
+        }
+        if let Some(vip) = destination
+            && self.routing.table.is_floating(vip)
+            && self.gate.check_lease(now).is_ok()
+            && self.host_traffic.includes(&self.routing.table, vip, packet)
+        {
             return Verdict::Host;
         }
         if self.routing.ifaces.get(iface).neighbours.is_flooded()

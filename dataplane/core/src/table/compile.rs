@@ -114,6 +114,9 @@ impl ForwardingTable {
             None => BTreeMap::new(),
         };
         vips.extend(gateways.keys());
+        let floating = model::floating::addresses(state).into_iter();
+        let floating: Vec<IpAddr> = floating.map(|it| it.address).collect();
+        vips.extend(&floating);
         let vip_ifaces = vips.iter().filter_map(|vip| {
             let next_hop = next_hop.lookup(*vip)?;
             (next_hop.address == *vip).then_some((*vip, next_hop.iface))
@@ -137,6 +140,7 @@ impl ForwardingTable {
             next_hop,
             sticky: state.sticky_rules().clone(),
             vips: vips.into_iter().collect(),
+            floating,
             silent_vips: silent_vips.into_iter().collect(),
             gateways: gateways.into_keys().collect(),
             blocked: state.blocks().keys().copied().collect(),

@@ -87,6 +87,9 @@ pub struct ForwardingTable {
     /// Maps addresses in `vips` to the interface on their network. Addresses not listed here are
     /// announced on the first interface.
     pub vip_ifaces: Vec<(IpAddr, IfaceId)>,
+    /// The addresses in `vips` that the active ATM's kernel has. It gets all of their traffic that
+    /// is not for a service (ADR-0030).
+    pub floating: Vec<IpAddr>,
     /// The VIPs that drop packets for unknown ports without a reply (`reject=silent`).
     pub silent_vips: Vec<IpAddr>,
     /// The addresses in `vips` that servers use as their router (`Gateway`).

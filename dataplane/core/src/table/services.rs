@@ -30,6 +30,9 @@ pub(crate) struct ServiceTable {
     pub(crate) blocked: Blocklist,
     vip_ifaces: ConfigMap<AddressKey, IfaceId>,
     gateways: Vec<IpAddr>,
+    floating: ConfigSet<AddressKey>,
+    /// The floating addresses that also have services.
+    mixed: ConfigSet<AddressKey>,
     /// The VIPs with `reject=silent`. Usually empty.
     silent_vips: Vec<IpAddr>,
     services_at: IdIndex,
@@ -231,7 +234,12 @@ impl ServiceTable {
             .map(|vip| (AddressKey::from(*vip), IfaceId::FIRST));
         let elsewhere = table.vip_ifaces.iter().copied();
         let elsewhere = elsewhere.map(|(vip, iface)| (AddressKey::from(vip), iface));
+        let floating: ConfigSet<AddressKey> =
+            table.floating.iter().map(|it| (*it).into()).collect();
+        let with_services = table.services.iter().map(|it| AddressKey::from(it.vip));
         Self {
+            mixed: with_services.filter(|vip| floating.contains(vip)).collect(),
+            floating,
             applied_index: table.applied_index,
             arp_interval: table.send_arp_delay,
             vip_ifaces: vips.chain(elsewhere).collect(),
@@ -284,6 +292,22 @@ impl ServiceTable {
 
     pub(crate) fn is_vip(&self, address: IpAddr) -> bool {
         self.iface_of(address).is_some()
+    }
+
+    /// Returns whether the active ATM's kernel has this address.
+    pub(crate) fn is_floating(&self, address: IpAddr) -> bool {
+        !self.floating.is_empty() && self.floating.contains(&address.into())
+    }
+
+    /// Returns whether this is a floating address that also has services.
+    pub(crate) fn is_mixed(&self, address: IpAddr) -> bool {
+        self.mixed.contains(&address.into())
+    }
+
+    /// Returns whether hosts may use this VIP as their router. An advertisement without the router
+    /// flag would make them drop their default route (RFC 4861 §7.2.5).
+    pub(crate) fn may_be_router(&self, vip: IpAddr) -> bool {
+        self.is_gateway(vip) || self.is_floating(vip)
     }
 
     /// Returns whether `address` is a VIP that is announced on `iface`.

@@ -8,6 +8,7 @@ mod checker;
 mod connections;
 mod counters;
 mod fast_path;
+mod floating;
 mod floods;
 mod fragments;
 mod fuzz;
@@ -144,6 +145,7 @@ fn table() -> ForwardingTable {
         vip_ifaces: vec![],
         atms: vec![],
         snat_servers: vec![],
+        floating: vec![],
         silent_vips: vec![],
         gateways: vec![],
         blocked: vec![],

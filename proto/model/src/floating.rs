@@ -1,0 +1,54 @@
+//! Derives the floating addresses from the replicated state (ADR-0030).
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crate::server::ServicePorts;
+use crate::state::State;
+
+/// An address that the active ATM has in its kernel.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Floating {
+    pub address: IpAddr,
+    /// The configured prefix length, by default that of a single address.
+    pub prefix_len: u8,
+    /// The configured interface, if any.
+    pub device: Option<String>,
+    /// The name of its virtual host.
+    pub virtual_host: String,
+    /// The balanced ports, including those that only older connections still use.
+    pub ports: ServicePorts,
+}
+
+/// Returns the floating addresses of the current version, sorted.
+#[must_use]
+pub fn addresses(state: &State) -> Vec<Floating> {
+    let Some(current) = state.current() else {
+        return Vec::new();
+    };
+    let mut found = BTreeMap::new();
+    let hosts = current.config.virtual_hosts.iter();
+    for host in hosts.filter(|host| host.is_floating) {
+        for name in host.virtual_addresses() {
+            let Some(address) = current.address(&name) else {
+                continue;
+            };
+            let single = if address.is_ipv4() { 32 } else { 128 };
+            let floating = Floating {
+                address,
+                prefix_len: host.prefix_lengths.get(&address).copied().unwrap_or(single),
+                device: host.devices.get(&address).cloned(),
+                virtual_host: host.host.to_string(),
+                ports: ServicePorts::default(),
+            };
+            found.insert(address, floating);
+        }
+    }
+    for service in state.services().values() {
+        if let Some(floating) = found.get_mut(&service.vip) {
+            let ports = service.ports.with(&service.former_ports);
+            floating.ports.add(service.protocol, &ports);
+        }
+    }
+    found.into_values().collect()
+}
