@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use conf::{Ports, Protocol};
+use model::server::ServicePorts;
 
 use crate::local::probe_path::PROBE_PORTS;
 
@@ -34,8 +35,11 @@ const DIRECT_MAX: u32 = 65_535;
 /// The traffic to hide from the kernel. The lists may be unordered and contain duplicates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FirewallSpec {
-    /// Packets to these addresses are dropped.
+    /// Packets to these addresses are dropped, unless they are in `floating`.
     pub vips: Vec<IpAddr>,
+    /// The floating addresses among `vips`, with their balanced ports. Packets to other ports are
+    /// dropped only while the kernel does not have the address (ADR-0030).
+    pub floating: BTreeMap<IpAddr, ServicePorts>,
     /// These servers' replies to clients are dropped, because the forwarder translates them.
     pub nat_servers: Vec<NatServer>,
     /// These servers' outbound connections are dropped, because the forwarder translates them.
@@ -61,6 +65,32 @@ pub struct NatServer {
 }
 
 impl FirewallSpec {
+    /// Returns the VIPs that are not floating.
+    pub fn balanced_vips(&self) -> Vec<IpAddr> {
+        let vips = self.vips.iter().copied();
+        vips.filter(|vip| !self.floating.contains_key(vip))
+            .collect()
+    }
+
+    fn floating_rules(&self, ip: &str) -> String {
+        let mut rules = String::new();
+        for (address, ports) in self.floating.iter().filter(|(it, _)| has(ip, **it)) {
+            for (protocol, ports) in [("tcp", &ports.tcp), ("udp", &ports.udp)] {
+                if !ports.is_empty() {
+                    rules += &format!(
+                        "    {ip} daddr {address} {protocol} dport {{ {ports} }} counter drop\n"
+                    );
+                }
+            }
+        }
+        let all: Vec<IpAddr> = self.floating.keys().copied().collect();
+        // A backup's engine relays these packets, so its kernel must not route them as well.
+        if let Some(all) = addresses(ip, &all) {
+            rules += &format!("    {ip} daddr {all} fib daddr type != local counter drop\n");
+        }
+        rules
+    }
+
     /// Returns an nftables transaction that atomically replaces the [`firewall_table`] of an
     /// interface.
     pub fn ruleset(&self, interface: &str) -> String {
@@ -69,7 +99,10 @@ impl FirewallSpec {
             let Some(vips) = addresses(ip, &self.vips) else {
                 continue;
             };
-            rules += &format!("    {ip} daddr {vips} counter drop\n");
+            if let Some(balanced) = addresses(ip, &self.balanced_vips()) {
+                rules += &format!("    {ip} daddr {balanced} counter drop\n");
+            }
+            rules += &self.floating_rules(ip);
             if let Some(own) = addresses(ip, &self.own).filter(|_| self.probes) {
                 let (first, last) = (PROBE_PORTS.start(), PROBE_PORTS.end());
                 rules += &format!(
@@ -81,7 +114,8 @@ impl FirewallSpec {
         rules += "    meta pkttype != host accept\n";
         for ip in ["ip", "ip6"] {
             if let Some(servers) = addresses(ip, &self.outbound) {
-                let elsewhere = addresses(ip, &self.own)
+                let own = self.own.iter().chain(self.floating.keys());
+                let elsewhere = addresses(ip, &own.copied().collect::<Vec<_>>())
                     .map_or(String::new(), |own| format!(" {ip} daddr != {own}"));
                 rules += &format!(
                     "    {ip} saddr {servers}{elsewhere} meta l4proto {{ tcp, udp }} counter drop\n"
@@ -287,6 +321,27 @@ mod tests {
         assert_eq!(
             rules(&probing)[1],
             "ip saddr { 10.0.0.1 } ip daddr { 10.0.0.2 } meta l4proto { tcp, udp } th dport 61000-65534"
+        );
+    }
+
+    #[test]
+    fn only_the_balanced_ports_of_a_floating_address_are_hidden() {
+        let mut spec = spec(&["10.0.0.1", "10.0.0.2", "fd00::3"]);
+        let mut ports = ServicePorts::default();
+        ports.add(Protocol::Tcp, &[53..=53, 80..=90].into_iter().collect());
+        spec.floating = [
+            (spec.vips[1], ports),
+            (spec.vips[2], ServicePorts::default()),
+        ]
+        .into();
+        assert_eq!(
+            rules(&spec),
+            [
+                "ip daddr { 10.0.0.1 }",
+                "ip daddr 10.0.0.2 tcp dport { 53,80-90 }",
+                "ip daddr { 10.0.0.2 } fib daddr type != local",
+                "ip6 daddr { fd00::3 } fib daddr type != local",
+            ]
         );
     }
 

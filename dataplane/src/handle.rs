@@ -355,6 +355,11 @@ impl Handle {
         &self.shared.interfaces
     }
 
+    /// Returns the BPF programs, which follow this engine's lease, unless BPF is unavailable.
+    pub(crate) fn kernel(&self) -> Option<Arc<dataplane_bpf::Kernel>> {
+        self.shared.offload.kernel.clone()
+    }
+
     /// Returns how many frames the egress gate has dropped, or `None` without a gate.
     pub fn gate_dropped(&self) -> Option<u64> {
         Some(self.shared.offload.kernel.as_ref()?.dropped())

@@ -11,6 +11,7 @@ use dataplane_bpf::Kernel;
 use dataplane_core::Lease;
 use model::Instant;
 use model::ids::Epoch;
+use tokio::sync::watch;
 
 /// The deadline that means "no lease".
 const NONE: u64 = 0;
@@ -49,6 +50,8 @@ pub struct LeaseCell {
     waker: OnceLock<Arc<OwnedFd>>,
     /// The egress gate, which gets a copy of every deadline.
     gate: OnceLock<Arc<Kernel>>,
+    changes: watch::Sender<()>,
+    extensions: watch::Sender<()>,
 }
 
 #[derive(Debug)]
@@ -98,6 +101,7 @@ impl LeaseCell {
         if allowed {
             self.until.store(until.as_nanos(), Ordering::Release);
             self.update_gate(until.as_nanos());
+            self.extensions.send_replace(());
         }
         allowed
     }
@@ -132,6 +136,16 @@ impl LeaseCell {
         None
     }
 
+    /// Subscribes to grants and revocations.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
+    }
+
+    /// Subscribes to extensions. They are frequent, and one may revive a lease that has expired.
+    pub fn extensions(&self) -> watch::Receiver<()> {
+        self.extensions.subscribe()
+    }
+
     /// Copies the current deadline and all future ones to the kernel's egress gate.
     pub(crate) fn attach_gate(&self, gate: Arc<Kernel>) {
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
@@ -155,6 +169,7 @@ impl LeaseCell {
     }
 
     fn wake(&self) {
+        self.changes.send_replace(());
         if let Some(waker) = self.waker.get() {
             crate::wake::notify(waker);
         }

@@ -34,7 +34,7 @@ pub use dataplane_core::{IfaceId, MacAddr};
 pub use engine::{EngineExit, EngineSnapshot, IfaceCounters};
 pub use events::{EventSender, SyncEvent, SyncEvents};
 pub use firewall::{FirewallSpec, NatServer, firewall_table, nat_table};
-pub use floating::{FloatingAddress, FloatingReport, FloatingSpec};
+pub use floating::{FloatingAddress, FloatingKeeper, FloatingReport, FloatingSpec};
 pub use handle::{
     EngineConfig, Gone, Handle, IfaceConfig, StartError, Stepper, start, start_stepped,
 };

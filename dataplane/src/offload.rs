@@ -181,7 +181,7 @@ impl KernelOffload {
 
 #[cfg(test)]
 #[expect(unsafe_code, reason = "a thread enters a namespace of its own")]
-mod tests {
+pub(crate) mod tests {
     use std::io::Write as _;
     use std::net::UdpSocket;
     use std::process::Command;
@@ -276,7 +276,7 @@ mod tests {
         });
     }
 
-    fn namespace() -> io::Result<()> {
+    pub(crate) fn namespace() -> io::Result<()> {
         // SAFETY: this changes only the calling thread's network namespace, on which the rest of
         // the process does not depend.
         unsafe { unshare_unsafe(UnshareFlags::NEWNET)? };

@@ -54,6 +54,7 @@ fn sections(status: &v1::GetStatusResponse, color: bool) -> String {
     let (atms, hosts, servers) = (atms(status), virtual_hosts(status), servers(status));
     append(&mut text, &atms, color);
     append(&mut text, &interfaces(status), color);
+    append(&mut text, &floating(status), color);
     append(&mut text, &hosts, color);
     append(&mut text, &servers, color);
     append(&mut text, &down(status), color);
@@ -196,6 +197,25 @@ fn interfaces(status: &v1::GetStatusResponse) -> Table<4> {
     table
 }
 
+fn floating(status: &v1::GetStatusResponse) -> Table<3> {
+    let mut table = Table::new([
+        Column::Left("FLOATING ADDRESS"),
+        Column::Left("HOLDER"),
+        Column::Left("VIRTUAL HOST"),
+    ]);
+    for host in &status.virtual_hosts {
+        for floating in &host.floating {
+            let holder = match floating.holder.as_str() {
+                "" => Cell::new("none", Tone::Bad),
+                name => Cell::new(name, Tone::Good),
+            };
+            let address = format!("{}/{}", floating.address, floating.prefix_length);
+            table.push([address.into(), holder, (&host.name).into()]);
+        }
+    }
+    table
+}
+
 fn virtual_hosts(status: &v1::GetStatusResponse) -> Table<8> {
     let mut table = Table::new([
         Column::Left("VIRTUAL HOST"),
@@ -221,7 +241,7 @@ fn virtual_hosts(status: &v1::GetStatusResponse) -> Table<8> {
                 service.idle_connections.into(),
             ]);
         }
-        if host.services.is_empty() {
+        if host.services.is_empty() && host.floating.is_empty() {
             let [a, b, c, d, e, f] = [ABSENT; 6].map(Cell::from);
             table.push([(&host.name).into(), (&addresses).into(), a, b, c, d, e, f]);
         }

@@ -97,6 +97,7 @@ fn example() -> v1::GetStatusResponse {
             v1::VirtualHostStatus {
                 name: "mail".into(),
                 addresses: vec!["10.0.0.100".into(), "fd00::100".into()],
+                floating: vec![],
                 services: vec![v1::VirtualServiceStatus {
                     name: "smtp".into(),
                     protocol: "tcp".into(),
@@ -120,6 +121,7 @@ fn example() -> v1::GetStatusResponse {
             v1::VirtualHostStatus {
                 name: "empty".into(),
                 addresses: vec!["10.0.0.101".into()],
+                floating: vec![],
                 services: vec![],
             },
         ],

@@ -1,5 +1,413 @@
-//! Floating addresses (ADR-0030).
+//! Makes the kernel's floating addresses, routes and rules match a [`FloatingSpec`] (ADR-0030).
+//!
+//! Invariant: an address is fenced before it is added, and until it has been removed.
 
+mod fence;
 mod spec;
+#[cfg(test)]
+mod tests;
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use conf::{Route, Rule};
+use dataplane_bpf::Kernel;
+use model::Instant;
+use model::planted::{self, Bug};
+use model::server::ServicePorts;
+use rtnetlink::packet_route::address::AddressHeaderFlags;
+use tracing::{info, warn};
+
+use crate::Handle;
+use crate::clock::boottime;
+use crate::network::floating::{FoundRoute, FoundRule, Placed, add_route, add_rule};
+use crate::network::{Address, Link, Network};
+use fence::{Fence, Sources};
 pub use spec::{FloatingAddress, FloatingReport, FloatingSpec};
+
+/// The lifetime of an address in seconds. Each renewal notifies every program that follows the
+/// host's addresses, so it is not shorter than it has to be.
+const LIFETIME_S: u32 = 6;
+/// The lifetime without a fence, when nothing else ends a split brain. The kernel counts whole
+/// seconds, and may round down.
+const UNFENCED_LIFETIME_S: u32 = 2;
+/// The longest wait for new IPv6 addresses to become usable, which takes the kernel a moment even
+/// without duplicate address detection.
+const USABLE_WAIT_MAX: Duration = Duration::from_millis(200);
+/// The priority of the first rule that names none. As with ip-rule(8), later ones precede it.
+const FIRST_PRIORITY: u32 = 32_765;
+/// The index of the loopback interface in every network namespace.
+const LOOPBACK: u32 = 1;
+
+/// The floating addresses of this host. Its methods block, and apply to the calling thread's
+/// network namespace. Dropping it changes nothing in the kernel.
+#[derive(Debug)]
+pub struct FloatingKeeper {
+    interfaces: Vec<String>,
+    fence: Fence,
+    lifetime_s: u32,
+    /// The addresses that this process has added. Linux before 5.18 does not label them.
+    added: BTreeMap<Placed, Added>,
+    /// The name of each address's link. It stays the same if the link's network disappears briefly.
+    links: BTreeMap<IpAddr, String>,
+    /// The routes and rules of the last pass.
+    routes: Vec<Route>,
+    rules: Vec<Rule>,
+    /// Set while the kernel is known to have none of our routes and rules.
+    has_no_routing: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Added {
+    has_prefix_route: bool,
+    renewed: Instant,
+}
+
+impl FloatingKeeper {
+    /// Creates a keeper for the ATM's `interfaces`, whose fence follows the lease of `engine`.
+    pub fn new(interfaces: &[String], engine: &Handle) -> Self {
+        let is_off = planted::is(Bug::NoFence) || planted::is(Bug::AddressKept);
+        Self::with_kernel(interfaces, engine.kernel().filter(|_| !is_off))
+    }
+
+    fn with_kernel(interfaces: &[String], kernel: Option<Arc<Kernel>>) -> Self {
+        Self {
+            interfaces: interfaces.to_vec(),
+            fence: Fence::new(kernel),
+            lifetime_s: LIFETIME_S,
+            added: BTreeMap::new(),
+            links: BTreeMap::new(),
+            routes: Vec::new(),
+            rules: Vec::new(),
+            has_no_routing: false,
+        }
+    }
+
+    /// Returns the time after which [`put`](Self::put) must be repeated.
+    pub fn interval(&self) -> Duration {
+        Duration::from_secs(self.lifetime_s.into()) / 4
+    }
+
+    /// Changes the kernel to match `spec`, as far as it can, and renews the lifetimes.
+    ///
+    /// # Errors
+    /// Fails if the kernel's state cannot be read.
+    pub fn put(&mut self, spec: &FloatingSpec) -> io::Result<FloatingReport> {
+        let network = Network::read()?;
+        let mut failures = Vec::new();
+        let (mut sources, mut held) = (Sources::default(), Vec::new());
+        self.links
+            .retain(|address, _| spec.addresses.iter().any(|it| it.address == *address));
+        for wanted in &spec.addresses {
+            let address = wanted.address;
+            let mut own = self.own(&network).filter(|own| own.address == address);
+            // A fence would cut this host off, or a keepalived that still serves.
+            if own.clone().any(|own| own.link != LOOPBACK) {
+                failures.push(format!(
+                    "another program has added {address}: remove it there"
+                ));
+                continue;
+            }
+            let link = self.choose_link(&network, wanted);
+            let no_ports = ServicePorts::default();
+            let is_server = own.next().is_some();
+            let open = if is_server {
+                &wanted.server_ports
+            } else {
+                &no_ports
+            };
+            sources.add(address, *link.as_ref().unwrap_or(&u32::MAX), open);
+            self.remember_link(&network, address, link.as_ref().ok().copied());
+            match link {
+                Ok(link) if wanted.is_held => held.push(Placed {
+                    link,
+                    address,
+                    prefix_len: wanted.prefix_len,
+                }),
+                Ok(_) => {}
+                Err(why) => failures.push(why),
+            }
+        }
+        let links = self.links_to_fence(&network, spec);
+        let unfenced = self.fence.extend(&sources, &links).err();
+        self.lifetime_s = if unfenced.is_some() {
+            UNFENCED_LIFETIME_S
+        } else {
+            LIFETIME_S
+        };
+        let mut refused = self.update(&network, &held, &spec.routes, &spec.rules)?;
+        // The kernel refuses much on a link that is down, and the self-check reports that itself.
+        let is_running = |name: &String| network.link(name).is_some_and(|link| link.running);
+        if held.is_empty() || self.interfaces.iter().all(is_running) {
+            failures.append(&mut refused);
+        }
+        if self.added.keys().all(|added| held.contains(added)) {
+            self.fence.retain(&sources, &links, &network)?;
+        }
+        let all = spec.addresses.iter().map(|wanted| wanted.address);
+        let absent = all.filter(|address| !self.added.keys().any(|it| it.address == *address));
+        Ok(FloatingReport {
+            failures,
+            absent: absent.collect(),
+            unfenced,
+        })
+    }
+
+    /// Removes all addresses, routes and rules, also those of an earlier process, but no fence.
+    ///
+    /// # Errors
+    /// Fails if the kernel's state cannot be read.
+    pub fn withdraw(&mut self) -> io::Result<FloatingReport> {
+        Ok(FloatingReport {
+            failures: self.update(&Network::read()?, &[], &[], &[])?,
+            ..FloatingReport::default()
+        })
+    }
+
+    /// Removes the addresses, routes and rules that a killed process has left, but not its fence.
+    /// Returns lines for the operator, or none if there was nothing to remove.
+    pub fn clean_up() -> Vec<String> {
+        let clean_up = || {
+            let addresses = Network::read()?.floating.len();
+            if addresses + FoundRoute::all()?.len() + FoundRule::all()?.len() == 0 {
+                return Ok(Vec::new());
+            }
+            let mut lines = Self::with_kernel(&[], None).withdraw()?.failures;
+            if lines.is_empty() {
+                lines.push("floating addresses, routes and rules removed".to_owned());
+            }
+            Ok::<_, io::Error>(lines)
+        };
+        clean_up().unwrap_or_else(|error| vec![format!("cannot read the network: {error}")])
+    }
+
+    /// Returns the host's own addresses.
+    fn own<'a>(&'a self, network: &'a Network) -> impl Iterator<Item = &'a Address> + Clone {
+        let all = network.addresses.iter();
+        all.filter(|found| !self.added.contains_key(&placed(found)))
+    }
+
+    /// Returns the index of the link on which an address belongs.
+    fn choose_link(&self, network: &Network, wanted: &FloatingAddress) -> Result<u32, String> {
+        let address = wanted.address;
+        let is_near = |name: &&String| {
+            let index = network.link(name).map(|link| link.index);
+            let mut own = self.own(network);
+            own.any(|own| Some(own.link) == index && own.is_near(address))
+        };
+        let name = (wanted.device.as_ref())
+            .or_else(|| self.interfaces.iter().find(is_near))
+            .or_else(|| self.links.get(&address))
+            .or(self.interfaces.first());
+        let name = name.map_or("", String::as_str);
+        if !self.interfaces.iter().any(|known| known == name) {
+            return Err(format!(
+                "{address} belongs on {name}: add that to `interfaces` in atmd.toml"
+            ));
+        }
+        let link = network.link(name).map(|link| link.index);
+        link.ok_or_else(|| format!("{address} belongs on {name}, which is missing"))
+    }
+
+    fn remember_link(&mut self, network: &Network, address: IpAddr, index: Option<u32>) {
+        if let Some(name) = index.and_then(|index| link_name(network, index)) {
+            self.links.insert(address, name.to_owned());
+        }
+    }
+
+    /// Returns the links by which the host is likely to send. Those of containers are not among
+    /// them, because they can be many, and their qdiscs belong to other programs.
+    fn links_to_fence<'a>(&self, network: &'a Network, spec: &FloatingSpec) -> Vec<&'a Link> {
+        let is_routable = |own: &Address| match own.address {
+            IpAddr::V4(v4) => !v4.is_link_local(),
+            IpAddr::V6(v6) => !v6.is_unicast_link_local(),
+        };
+        let is_used = |link: &&Link| {
+            let mut routes = spec.routes.iter().chain(&self.routes);
+            self.interfaces.contains(&link.name)
+                || routes.any(|route| route.device.as_ref() == Some(&link.name))
+                || network.addresses_of(link.index).any(is_routable)
+        };
+        let links = network.links.iter().filter(|link| link.index != LOOPBACK);
+        links.filter(is_used).collect()
+    }
+
+    /// Returns one clause for each change that the kernel refused.
+    fn update(
+        &mut self,
+        network: &Network,
+        held: &[Placed],
+        routes: &[Route],
+        rules: &[Rule],
+    ) -> io::Result<Vec<String>> {
+        let mut failures = Vec::new();
+        self.remove_addresses(network, held, &mut failures);
+        self.add_addresses(network, held, &mut failures);
+        let wants_none = routes.is_empty() && rules.is_empty();
+        if wants_none && self.has_no_routing {
+            return Ok(failures);
+        }
+        self.has_no_routing = false;
+        self.update_routes(network, routes, &mut failures)?;
+        self.update_rules(rules, &mut failures)?;
+        self.has_no_routing = wants_none && failures.is_empty();
+        Ok(failures)
+    }
+
+    /// Removes the addresses that are not wanted, and those that have to be added anew.
+    fn remove_addresses(&mut self, network: &Network, held: &[Placed], failures: &mut Vec<String>) {
+        let unlabelled = network.addresses.iter();
+        let unlabelled = unlabelled.filter(|found| self.added.contains_key(&placed(found)));
+        let found: Vec<&Address> = network.floating.iter().chain(unlabelled).collect();
+        self.added.retain(|added, _| {
+            let is_there = found.iter().any(|found| placed(found) == *added);
+            if !is_there && held.contains(added) {
+                warn!(address = %added.address, "floating address has gone: restoring it");
+            }
+            is_there
+        });
+        for found in found {
+            let place = placed(found);
+            let needs_route = self.needs_prefix_route(network, place);
+            let is_as_wanted = |added: &Added| added.has_prefix_route == needs_route;
+            // The host's address must be the primary of its network, or the kernel sends from ours.
+            let displaces_own = found.address.is_ipv4()
+                && !found.flags.contains(AddressHeaderFlags::Secondary)
+                && self.own(network).any(|own| {
+                    (own.link, own.prefix_len) == (found.link, found.prefix_len)
+                        && own.is_near(found.address)
+                });
+            if held.contains(&place)
+                && self.added.get(&place).is_some_and(is_as_wanted)
+                && !displaces_own
+            {
+                continue;
+            }
+            match place.remove() {
+                Ok(()) => {
+                    self.added.remove(&place);
+                    info!(address = %place.address, "floating address removed");
+                }
+                Err(error) => failures.push(format!("it cannot remove {}: {error}", place.address)),
+            }
+        }
+    }
+
+    fn add_addresses(&mut self, network: &Network, held: &[Placed], failures: &mut Vec<String>) {
+        let now = boottime();
+        let mut new6 = Vec::new();
+        for place in held {
+            let before = self.added.get(place).map(|added| added.renewed);
+            // A renewal causes a notification, and so the next pass, which must not renew again.
+            if before.is_some_and(|renewed| now < renewed + self.interval() / 2) {
+                continue;
+            }
+            let (address, interface) = (place.address, link_name(network, place.link));
+            let interface = interface.unwrap_or_default();
+            if before.is_none() && address.is_ipv4() {
+                // Otherwise the other addresses of its network would go with a primary address.
+                let path = format!("/proc/sys/net/ipv4/conf/{interface}/promote_secondaries");
+                let _read_only = fs::write(path, "1");
+            }
+            let has_prefix_route = self.needs_prefix_route(network, *place);
+            if let Err(error) = place.put(has_prefix_route, self.lifetime_s) {
+                failures.push(format!("it cannot add {address} to {interface}: {error}"));
+                continue;
+            }
+            let added = Added {
+                has_prefix_route,
+                renewed: now,
+            };
+            if self.added.insert(*place, added).is_none() {
+                info!(%address, interface, "floating address added");
+                new6.extend(address.is_ipv6().then_some(*place));
+            }
+        }
+        wait_until_usable(&new6);
+    }
+
+    /// Returns whether the address's network is more than the host reaches on its link anyway.
+    fn needs_prefix_route(&self, network: &Network, place: Placed) -> bool {
+        !self.own(network).any(|own| {
+            own.link == place.link
+                && own.prefix_len <= place.prefix_len
+                && own.is_near(place.address)
+        })
+    }
+
+    fn update_routes(
+        &mut self,
+        network: &Network,
+        routes: &[Route],
+        failures: &mut Vec<String>,
+    ) -> io::Result<()> {
+        let link = |route: &Route| Some(network.link(route.device.as_ref()?)?.index);
+        let mut missing: Vec<&Route> = routes.iter().collect();
+        for found in FoundRoute::all()? {
+            let is_kept = |it: &&Route| found.matches(it, link(it)) && self.routes.contains(it);
+            if let Some(at) = missing.iter().position(is_kept) {
+                missing.remove(at);
+            } else if let Err(error) = found.remove() {
+                failures.push(format!("it cannot remove a route: {error}"));
+            }
+        }
+        for route in missing {
+            let added = match (&route.device, link(route)) {
+                (Some(_), None) => Err(io::Error::from_raw_os_error(libc::ENODEV)),
+                (_, link) => add_route(route, link),
+            };
+            match added {
+                Ok(()) => info!(%route, "route added"),
+                Err(error) => failures.push(format!("it cannot add the route `{route}`: {error}")),
+            }
+        }
+        self.routes = routes.to_vec();
+        Ok(())
+    }
+
+    fn update_rules(&mut self, rules: &[Rule], failures: &mut Vec<String>) -> io::Result<()> {
+        let found = FoundRule::all()?;
+        if self.rules == rules && found.len() == rules.len() {
+            return Ok(());
+        }
+        // Add all before removing any, so that a rule that stays is never missing.
+        for (rule, priority) in rules.iter().zip((1..=FIRST_PRIORITY).rev()) {
+            if let Err(error) = add_rule(rule, priority) {
+                failures.push(format!("it cannot add the rule `{rule}`: {error}"));
+            }
+        }
+        let errors = found.into_iter().filter_map(|old| old.remove().err());
+        failures.extend(errors.map(|error| format!("it cannot remove a rule: {error}")));
+        self.rules = rules.to_vec();
+        Ok(())
+    }
+}
+
+const fn placed(found: &Address) -> Placed {
+    Placed {
+        link: found.link,
+        address: found.address,
+        prefix_len: found.prefix_len,
+    }
+}
+
+fn link_name(network: &Network, index: u32) -> Option<&str> {
+    let link = network.links.iter().find(|link| link.index == index);
+    link.map(|link| link.name.as_str())
+}
+
+/// Waits until programs can bind to these new IPv6 addresses, and routes can name them.
+fn wait_until_usable(new: &[Placed]) {
+    let end = boottime() + USABLE_WAIT_MAX;
+    let is_tentative = |found: &Address| {
+        found.flags.contains(AddressHeaderFlags::Tentative) && new.contains(&placed(found))
+    };
+    let any_is_tentative =
+        |now: Network| now.floating.iter().chain(&now.addresses).any(is_tentative);
+    while !new.is_empty() && boottime() < end && Network::read().is_ok_and(any_is_tentative) {
+        thread::sleep(Duration::from_millis(1));
+    }
+}

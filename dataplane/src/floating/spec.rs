@@ -34,6 +34,8 @@ pub struct FloatingAddress {
 pub struct FloatingReport {
     /// One clause for each address, route or rule that is not as wanted.
     pub failures: Vec<String>,
+    /// The addresses of the spec that the kernel does not have, whether or not it should.
+    pub absent: Vec<IpAddr>,
     /// The reason why the kernel does not enforce the lease, if it does not.
     pub unfenced: Option<String>,
 }

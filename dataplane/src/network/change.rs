@@ -113,7 +113,7 @@ fn vip_message(link: u32, vip: IpAddr) -> AddressMessage {
     address_message(link, vip, if vip.is_ipv4() { 32 } else { 128 })
 }
 
-fn address_message(link: u32, address: IpAddr, prefix_len: u8) -> AddressMessage {
+pub(super) fn address_message(link: u32, address: IpAddr, prefix_len: u8) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = family(address.is_ipv6());
     (message.header.index, message.header.prefix_len) = (link, prefix_len);
@@ -129,7 +129,7 @@ fn address_message(link: u32, address: IpAddr, prefix_len: u8) -> AddressMessage
 }
 
 /// Returns `true` on success and `false` if the errno is `harmless`. Other errors are passed on.
-fn unless(harmless: i32, result: io::Result<()>) -> io::Result<bool> {
+pub(super) fn unless(harmless: i32, result: io::Result<()>) -> io::Result<bool> {
     match result {
         Err(error) if error.raw_os_error() == Some(harmless) => Ok(false),
         other => other.map(|()| true),

@@ -24,8 +24,7 @@ use rtnetlink::packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage};
 
 use super::guests::Guests;
 use super::message::RouteAttributes;
-use super::table::masked;
-use super::{Link, Network, all_routes, apply, dump, family, routes};
+use super::{Link, Network, all_routes, apply, dump, family, floating, routes};
 use crate::local::hairpin_tun;
 
 /// The destination for packets that this host sends to a VIP. Both sets of routes may be installed
@@ -95,7 +94,9 @@ impl HairpinRoutes {
         let links: Vec<&Link> = links.collect();
         let indexes: Vec<u32> = links.iter().map(|link| link.index).collect();
         let routes = routes(&indexes, false).or_else(|_too_many| routes(&indexes, true))?;
-        let vip_routes = vips.iter().filter_map(|vip| {
+        // This host reaches a floating address that it holds in its own kernel.
+        let is_held = |vip: &IpAddr| network.floating.iter().any(|held| held.address == *vip);
+        let vip_routes = vips.iter().filter(|vip| !is_held(vip)).filter_map(|vip| {
             let next_hop = routes.next_hop(*vip)?;
             let link = links.get(usize::from(next_hop.iface.0))?;
             let route = VipRoute::on(&network, link, next_hop.address, *vip)?;
@@ -251,10 +252,9 @@ impl VipRoute {
     /// Builds the route to a VIP through `next_hop` on `link`. The source is the link's address in
     /// the next hop's network, or else another of its addresses.
     fn on(network: &Network, link: &Link, next_hop: IpAddr, vip: IpAddr) -> Option<Self> {
-        let near = network.addresses_of(link.index).find(|found| {
-            let network = masked(found.address, found.prefix_len);
-            network.is_some() && network == masked(next_hop, found.prefix_len)
-        });
+        let near = network
+            .addresses_of(link.index)
+            .find(|found| found.is_near(next_hop));
         let near = near.map(|found| found.address);
         let source = match (vip, near) {
             (IpAddr::V4(_), Some(near)) => Some(near),
@@ -322,7 +322,7 @@ impl VipRoute {
     }
 }
 
-fn route_address(address: IpAddr) -> RouteAddress {
+pub(super) fn route_address(address: IpAddr) -> RouteAddress {
     match address {
         IpAddr::V4(v4) => RouteAddress::Inet(v4),
         IpAddr::V6(v6) => RouteAddress::Inet6(v6),
@@ -330,7 +330,8 @@ fn route_address(address: IpAddr) -> RouteAddress {
 }
 
 /// Returns whether any policy rule refers to a routing table other than `local`, `main`, `default`
-/// and the hairpin tables. The engine ignores such rules and uses only `main`.
+/// and the hairpin tables, apart from the configured `Rule` lines. The engine ignores such rules
+/// and uses only `main`.
 pub fn has_policies() -> io::Result<bool> {
     // The ID of the `default` routing table (linux/rtnetlink.h).
     const LAST_TABLE: u32 = 253;
@@ -344,7 +345,9 @@ pub fn has_policies() -> io::Result<bool> {
             if let RouteNetlinkMessage::NewRule(rule) = message {
                 let table = table_of(&rule);
                 let is_known = (LAST_TABLE..=LOCAL_TABLE).contains(&table) || ours.contains(&table);
-                *any |= rule.header.action == RuleAction::ToTable && !is_known;
+                *any |= rule.header.action == RuleAction::ToTable
+                    && !is_known
+                    && !floating::is_our_rule(&rule);
             }
             Ok(())
         })?;

@@ -81,7 +81,7 @@ pub(super) fn default_route(message: &RouteMessage) -> Option<(u32, Vec<IpAddr>)
 pub(super) struct RouteAttributes<'a> {
     pub(super) table: u32,
     pub(super) prefix: Option<IpAddr>,
-    metric: u32,
+    pub(super) metric: u32,
     pub(super) out_link: Option<u32>,
     pub(super) router: Option<IpAddr>,
     /// The preferred source address.

@@ -4,6 +4,7 @@
 //! A read normally dumps all objects of one kind. Only this module makes such requests.
 
 mod change;
+pub(crate) mod floating;
 mod guests;
 mod hairpin_routes;
 mod message;
@@ -63,6 +64,9 @@ pub struct Network {
     pub links: Vec<Link>,
     /// The addresses. Each link's addresses are in the order in which they were added.
     pub addresses: Vec<Address>,
+    /// The floating addresses that an `atmd` has added. They are not in `addresses`, because they
+    /// are not the host's own.
+    pub floating: Vec<Address>,
 }
 
 /// A network interface.
@@ -118,19 +122,23 @@ impl Network {
     pub fn read() -> io::Result<Self> {
         let links = RouteNetlinkMessage::GetLink(LinkMessage::default());
         let addresses = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+        let links = dump(links, |links: &mut Vec<_>, message| {
+            if let RouteNetlinkMessage::NewLink(message) = message {
+                links.push(Link::from(message));
+            }
+            Ok(())
+        })?;
+        let [addresses, floating] = dump(addresses, |found: &mut [Vec<Address>; 2], message| {
+            if let RouteNetlinkMessage::NewAddress(message) = message {
+                let is_floating = floating::is_floating(&message);
+                found[usize::from(is_floating)].extend(Address::from_message(&message));
+            }
+            Ok(())
+        })?;
         Ok(Self {
-            links: dump(links, |links: &mut Vec<_>, message| {
-                if let RouteNetlinkMessage::NewLink(message) = message {
-                    links.push(Link::from(message));
-                }
-                Ok(())
-            })?,
-            addresses: dump(addresses, |addresses: &mut Vec<_>, message| {
-                if let RouteNetlinkMessage::NewAddress(message) = message {
-                    addresses.extend(Address::from_message(&message));
-                }
-                Ok(())
-            })?,
+            links,
+            addresses,
+            floating,
         })
     }
 
@@ -468,6 +476,12 @@ impl Address {
         })
     }
 
+    /// Returns whether `other` is on this address's network.
+    pub(crate) fn is_near(&self, other: IpAddr) -> bool {
+        let network = table::masked(self.address, self.prefix_len);
+        network.is_some() && network == table::masked(other, self.prefix_len)
+    }
+
     /// Returns whether the kernel would send from this address. It must have passed duplicate
     /// address detection (RFC 4862 §5.4), or be optimistic (RFC 4429).
     fn is_usable(&self) -> bool {
@@ -518,6 +532,7 @@ mod tests {
     fn the_ipv6_addresses_that_an_interface_sends_from_are_chosen() {
         let mut network = Network {
             links: Vec::new(),
+            floating: Vec::new(),
             addresses: vec![
                 found(2, "10.0.0.1", 0x80),
                 found(2, "fe80::aa", 0x80),

@@ -158,8 +158,13 @@ pub(super) fn service_counter(names: &NameTable, row: &ServiceCount) -> v1::Serv
     }
 }
 
-/// Lists the virtual hosts with their services and connection counts.
-pub(super) fn virtual_hosts(state: &State, loads: &Loads) -> Vec<v1::VirtualHostStatus> {
+/// Lists the virtual hosts with their services and connection counts. `holder` names the ATM that
+/// has a floating address, if any.
+pub(super) fn virtual_hosts(
+    state: &State,
+    loads: &Loads,
+    holder: impl Fn(IpAddr) -> Option<String>,
+) -> Vec<v1::VirtualHostStatus> {
     let Some(current) = state.current() else {
         return Vec::new();
     };
@@ -168,11 +173,22 @@ pub(super) fn virtual_hosts(state: &State, loads: &Loads) -> Vec<v1::VirtualHost
         let services = by_host.entry(&service.1.virtual_host).or_default();
         services.push(service);
     }
+    let mut floating: BTreeMap<String, Vec<_>> = BTreeMap::new();
+    for it in model::floating::addresses(state) {
+        let status = v1::FloatingAddressStatus {
+            address: it.address.to_string(),
+            prefix_length: it.prefix_len.into(),
+            holder: holder(it.address).unwrap_or_default(),
+        };
+        floating.entry(it.virtual_host).or_default().push(status);
+    }
     let host_status = |host: &conf::VirtualHost| {
         let name = host.host.to_string();
         let services = by_host.get(&name);
         let mine = || services.into_iter().flatten().copied();
         let mut addresses: Vec<String> = mine().map(|(_, entry)| entry.vip.to_string()).collect();
+        let floating = floating.get(&name).cloned().unwrap_or_default();
+        addresses.extend(floating.iter().map(|it| it.address.clone()));
         addresses.sort_unstable();
         addresses.dedup();
         let services = mine()
@@ -182,6 +198,7 @@ pub(super) fn virtual_hosts(state: &State, loads: &Loads) -> Vec<v1::VirtualHost
             name,
             addresses,
             services,
+            floating,
         }
     };
     current

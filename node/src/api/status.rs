@@ -257,6 +257,10 @@ impl StatusSources {
             }
             format!("version {version} reverts to {reverts_to} in {left} s, unless you run `atmctl config confirm`")
         }));
+        let holder = |address| {
+            let has_it = is_active && !self.node.floating_absent.borrow().contains(&address);
+            has_it.then(|| self.node.local.name.clone())
+        };
         let mut status = v1::GetStatusResponse {
             assessment: None,
             pending_confirmation: unconfirmed,
@@ -269,7 +273,7 @@ impl StatusSources {
             config_version: state.config_number().0,
             applied_index: applied,
             atms,
-            virtual_hosts: convert::virtual_hosts(&state, &loads),
+            virtual_hosts: convert::virtual_hosts(&state, &loads, holder),
             servers,
             connections,
             idle_connections,

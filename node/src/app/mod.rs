@@ -53,11 +53,12 @@ impl App {
         Ok(recover::recover(settings, name, host).await?)
     }
 
-    /// Undoes the changes that a killed server agent left on this host, and returns one line of
-    /// output per change. An ATM's firewall rules are kept, because they stop the host from
-    /// answering for the VIPs.
+    /// Undoes the changes that a killed server agent left on this host, removes floating addresses
+    /// with their routes and rules, and returns the lines of output. An ATM's firewall rules and
+    /// fence are kept, because they stop the host from answering for the VIPs.
     pub async fn clean_up(settings: &Settings) -> Result<Vec<String>, Failure> {
         let mut done = role::clean_up(&settings.data_dir).await?;
+        done.extend(dataplane::FloatingKeeper::clean_up());
         if done.is_empty() {
             done.push("nothing to clean up".into());
         }

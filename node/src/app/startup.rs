@@ -46,7 +46,7 @@ use crate::host::{Host, Listener, NO_KEYS, Programs};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::{Timing, unix_ms};
 use crate::vip::failover::{self, SwitchoverRequest};
-use crate::vip::rivals;
+use crate::vip::{floating, rivals};
 
 /// Before bootstrapping a group, wait this long for another host to answer for a VIP.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -78,6 +78,8 @@ pub(super) async fn run_atm(
         events,
     } = prepared;
     let mut atm = Startup::new(shared, &data, stop.clone());
+    // A killed process may have left its routes and rules.
+    let _retried_later = atm.shared.dataplane.floating().withdraw().await;
     atm.serve(listeners).await;
     atm.watch_file(commands.reloads);
     let placement = tokio::select! {
@@ -129,6 +131,8 @@ pub(super) async fn run_atm(
     }
     // After a failure, `stop` is not cancelled yet, so the tasks have to be aborted.
     atm.tasks.shutdown().await;
+    let _retried_later = atm.shared.dataplane.floating().withdraw().await;
+    node.floating_epoch.send_replace(None);
     // The notifier is not aborted, because it still has to report `STOP`.
     stop_notifier.cancel();
     notifier.join_next().await;
@@ -386,6 +390,7 @@ impl Startup {
             state_machine: state_machine.clone(),
             lease,
             floating_epoch: Default::default(),
+            floating_absent: Default::default(),
             why_elected: WhyElected::default(),
             timing,
             is_portless: file.has_witness(&self.shared.name),
@@ -467,6 +472,8 @@ impl Startup {
             requests,
             timeline,
         ));
+        let (cell, conflicts) = (Arc::clone(&shared.cell), shared.conflicts.clone());
+        tasks.spawn(floating::run(node(), dataplane(), cell, conflicts));
         tasks.spawn(members::run(node()));
         tasks.spawn(rivals::run(node(), shared.conflicts.clone()));
         let engine = shared.dataplane.engine().clone();

@@ -1,5 +1,6 @@
 //! The handles that every subsystem of a running ATM shares.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,6 +44,8 @@ pub(crate) struct Node {
     /// The epoch for which the kernel has been given the floating addresses, routes and rules, or
     /// `None` once they are removed. It follows the lease even if there are no such addresses.
     pub(crate) floating_epoch: watch::Sender<Option<Epoch>>,
+    /// The floating addresses that this ATM does not have although it is active.
+    pub(crate) floating_absent: watch::Sender<Vec<IpAddr>>,
     pub(crate) why_elected: WhyElected,
     /// Heartbeat and lease intervals. They are fixed until the process restarts.
     pub(crate) timing: Timing,

@@ -27,6 +27,8 @@ pub(crate) enum Need {
     Link,
     /// The packet port is open.
     Port,
+    /// The kernel accepts the floating addresses, routes and rules.
+    Floating,
     /// The disk completes its writes in time.
     Disk,
     /// At least one server responds.
@@ -70,6 +72,7 @@ impl Readiness {
             Need::Permission,
             Need::Link,
             Need::Port,
+            Need::Floating,
             Need::Ipv4,
             Need::Servers,
         ];

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, PoisonError};
 
 use conf::ForwardingMethod;
-use dataplane::{FirewallSpec, Handle, IfaceCounters, NatServer, ProbePath};
+use dataplane::{FirewallSpec, FloatingSpec, Handle, IfaceCounters, NatServer, ProbePath};
 use dataplane_core::{
     ForwardingTable, Hop, IfaceId, Interface, NextHop, OtherAtms, RealServer, Replacement, Silence,
 };
@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::cluster::raft::Applied;
-use crate::host::{Host, HostFirewall, Routes, View};
+use crate::host::{Host, HostFirewall, HostFloating, Routes, View};
 
 /// The packet engine, together with the firewall that keeps the kernel from answering for VIPs.
 pub(crate) struct Dataplane {
@@ -32,6 +32,7 @@ pub(crate) struct Dataplane {
     /// Interface names, indexed by [`IfaceId`].
     interfaces: Vec<String>,
     inputs: Mutex<TableInputs>,
+    floating: Box<dyn HostFloating>,
     firewall: Box<dyn HostFirewall>,
     /// The lock is held for the whole firewall update. To take both locks, lock `inputs` first.
     firewall_inputs: Mutex<FirewallInputs>,
@@ -119,6 +120,7 @@ impl Dataplane {
             unknown_interfaces: BTreeSet::new(),
         };
         Self {
+            floating: host.floating(&interfaces, &handle),
             firewall: host.firewall(&interfaces),
             host,
             handle,
@@ -132,6 +134,10 @@ impl Dataplane {
 
     pub(crate) fn engine(&self) -> &Handle {
         &self.handle
+    }
+
+    pub(crate) fn floating(&self) -> &dyn HostFloating {
+        &*self.floating
     }
 
     /// Returns the forwarding interfaces with their source addresses, which need not be in
@@ -290,9 +296,12 @@ impl Dataplane {
         }
     }
 
-    /// Removes the firewall. Call this only at a graceful shutdown, because without it the kernel
-    /// might answer for a VIP.
+    /// Removes the firewall, and the floating addresses with their fence. Call this only at a
+    /// graceful shutdown, because without them the kernel might answer for a VIP.
     pub(crate) async fn remove_firewall(&self) {
+        for error in self.floating.put(FloatingSpec::default()).await.failures {
+            warn!(error, "cannot remove the floating addresses");
+        }
         self.firewall.remove().await;
     }
 
@@ -379,8 +388,10 @@ impl Dataplane {
             services: table.services.len(),
             servers: table.servers.len(),
         };
+        let floating = model::floating::addresses(&last.state).into_iter();
         let spec = FirewallSpec {
             vips: table.vips.clone(),
+            floating: floating.map(|it| (it.address, it.ports)).collect(),
             nat_servers: last.nat_servers.clone(),
             outbound: snat_sources(&table),
             own: table.atms.clone(),

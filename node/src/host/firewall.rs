@@ -98,7 +98,7 @@ impl HostFirewall for KernelFirewall {
             for server in &mut spec.nat_servers {
                 server.checked_from = source_towards(server.address).ok();
             }
-            self.hairpin_routes.put(spec.vips.clone()).await;
+            self.hairpin_routes.put(spec.balanced_vips()).await;
             join_all(self.ifaces.iter().map(|iface| iface.put(&spec))).await;
         })
     }

@@ -36,6 +36,12 @@ const GROUPS: [MulticastGroup; 9] = [
     MulticastGroup::Ipv6Netconf,
 ];
 
+/// Subscribes to changes of links, addresses, routes and rules.
+pub(super) fn subscribe_to_network() -> io::Result<UnixDatagram> {
+    let groups = GROUPS.map(|group| 1 << (group as u32 - 1));
+    subscribe(None, groups.into_iter().sum())
+}
+
 /// A managed set of hairpin routes. They stay in the kernel after this value is dropped.
 #[derive(Debug)]
 pub(crate) struct KeptHairpinRoutes {
@@ -98,10 +104,7 @@ impl KeptHairpinRoutes {
     }
 
     fn changes(&self) -> &io::Result<UnixDatagram> {
-        self.changes.get_or_init(|| {
-            let groups = GROUPS.map(|group| 1 << (group as u32 - 1));
-            subscribe(None, groups.into_iter().sum())
-        })
+        self.changes.get_or_init(subscribe_to_network)
     }
 
     /// Updates the desired state and applies it. Returns true on success. The work finishes even if

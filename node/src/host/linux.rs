@@ -20,10 +20,13 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::Keyring;
 use super::firewall::KernelFirewall;
+use super::floating::KernelFloating;
 use super::journal::{Journal, SEGMENT_BYTES};
 use super::listener::PeerListener;
 use super::routing::RouteMonitor;
-use super::{Host, HostFirewall, Listener, LogContents, LogDisk, Routes, connector, helper};
+use super::{
+    Host, HostFirewall, HostFloating, Listener, LogContents, LogDisk, Routes, connector, helper,
+};
 use crate::rules::Rules;
 
 /// The Linux machine that the daemon runs on.
@@ -138,6 +141,10 @@ impl Host for Linux {
 
     fn firewall(&self, interfaces: &[String]) -> Box<dyn HostFirewall> {
         Box::new(KernelFirewall::new(interfaces))
+    }
+
+    fn floating(&self, interfaces: &[String], engine: &dataplane::Handle) -> Box<dyn HostFloating> {
+        Box::new(KernelFloating::new(interfaces, engine))
     }
 
     fn probe_path(&self, ifaces: &[IfaceEntry]) -> io::Result<ProbePath> {

@@ -10,6 +10,7 @@ mod connector;
 pub(crate) mod damage;
 pub(crate) mod filter;
 mod firewall;
+mod floating;
 pub(crate) mod hairpin_routes;
 pub(crate) mod helper;
 mod journal;

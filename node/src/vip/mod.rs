@@ -2,4 +2,5 @@
 
 pub(crate) mod conflicts;
 pub(crate) mod failover;
+pub(crate) mod floating;
 pub(crate) mod rivals;

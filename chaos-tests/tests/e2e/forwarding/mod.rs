@@ -4,6 +4,7 @@ mod atm_is_server;
 mod container;
 mod daemons;
 mod failover;
+mod floating;
 mod foreign_traffic;
 mod hairpin;
 mod interface_kinds;

@@ -225,6 +225,7 @@ mod tests {
             loopback: link(1, "lo"),
             network: Network {
                 links: vec![link(1, "lo"), link(2, "eth0"), link(3, "eth1")],
+                floating: Vec::new(),
                 addresses: vec![
                     on(2, "fe80::11"),
                     on(2, "10.1.0.11"),

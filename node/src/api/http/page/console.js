@@ -343,10 +343,11 @@ function judgeService({ name, vip, servers_accepting, only_server, fallback }) {
   return condition(word, leaseHolder() ? "good" : "plain");
 }
 
-function judgeVip(vip, services) {
+function judgeVip(vip, services, floating) {
   const rival = state.status.conflicts.find((conflict) => conflict.vip === vip);
   if (rival) return condition("conflict", "bad", `${rival.atm || rival.mac} claims it too.`);
   if (!leaseHolder()) return condition("no ATM", "bad", "No ATM is known to hold the lease.");
+  if (floating && !floating.holder) return condition("no holder", "bad", "No ATM has this address.");
   const all = services.map(judgeService);
   return all.find((c) => c.tone === "bad") ?? all.find((c) => c.tone === "warn")
     ?? condition("up", "good");
@@ -466,9 +467,12 @@ function renderMap() {
   };
   const vipNodes = virtual_hosts.flatMap((host) => host.addresses.map((vip) => {
     const services = host.services.filter((service) => service.vip === vip);
+    const floating = host.floating.find(({ address }) => address === vip);
+    const uses = services.map(({ name }) => name);
+    if (floating?.holder) uses.push(`floating, on ${floating.holder}`);
     return {
-      id: `vip-${host.name}-${vip}`, name: vip, ...judgeVip(vip, services),
-      details: [host.name !== vip && host.name, services.map(({ name }) => name).join(", ")],
+      id: `vip-${host.name}-${vip}`, name: vip, ...judgeVip(vip, services, floating),
+      details: [host.name !== vip && host.name, uses.join(", ")],
       rate: rateOf((path) => path.vip.replace(/^\[|\]?:[^:]*$/g, "") === vip),
     };
   }));

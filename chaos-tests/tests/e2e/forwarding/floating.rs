@@ -1,0 +1,204 @@
+//! Floating addresses: programs of the active host use them, and they move with the lease
+//! (ADR-0030).
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::time::Duration;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, eventually, on_every_address, wait_until};
+use chaos_tests::lab::{LINES_PORT, Lab, has_ipv6, ready, require_decapsulation, skipped};
+use chaos_tests::nemesis::Fault;
+use chaos_tests::services::{HttpServer, get};
+
+const ADDRESSES: [&str; 2] = ["10.1.0.100", "fd00:10:1::100"];
+const HTTP_PORT: u16 = 80;
+const ROUTING: &str =
+    " Route 10.9.0.0/16 via 10.1.0.77 table 100\n Rule to 10.9.0.0/16 table 100\n";
+
+/// Returns a configuration with three ATMs. `lines` go into its virtual host.
+fn configuration(before: &str, lines: &str) -> String {
+    let [v4, v6] = ADDRESSES;
+    format!(
+        "{before}AtmPool ATMs\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\n AddAtm 10.1.0.3\n \
+         HeartBeatDelay 200ms\n MaxLostHeartbeats 5\nEndAtmPool\n\
+         VirtualHost front floating\n Address {v4}/24\n Address {v6}/64\n{lines}EndVirtualHost\n"
+    )
+}
+
+/// A cluster with a web server on each ATM.
+struct Rig {
+    _http: Vec<HttpServer>,
+    cluster: Cluster,
+}
+
+impl Rig {
+    fn start(text: String) -> Option<Self> {
+        if !ready() {
+            return None;
+        }
+        if !has_ipv6() {
+            skipped("this kernel has no IPv6");
+            return None;
+        }
+        let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
+        let serve = |host: &String| {
+            let start = || HttpServer::start(on_every_address(HTTP_PORT), host);
+            cluster.lab().in_netns(host, start).unwrap().unwrap()
+        };
+        Some(Self {
+            _http: cluster.atms().iter().map(serve).collect(),
+            cluster,
+        })
+    }
+
+    fn shell(&self, host: &str, script: &str) -> String {
+        let host = self.cluster.lab().host(host).unwrap();
+        host.capture_stdout(["sh", "-ec", script]).unwrap()
+    }
+
+    /// Returns how many of the two addresses, the route and the rule a host has.
+    fn held_by(&self, host: &str) -> usize {
+        let all = self.shell(host, "ip addr show eth0; ip route show table all; ip rule");
+        let parts = [
+            "10.1.0.100/24",
+            "::100/64",
+            "via 10.1.0.77",
+            "to 10.9.0.0/16",
+        ];
+        parts.iter().filter(|part| all.contains(**part)).count()
+    }
+
+    /// Waits until the web server of the active ATM answers `from` at both addresses.
+    fn wait_until_served(&self, from: &str) -> String {
+        let served = wait_until("the active host's web server", SETTLE_MAX, || {
+            let (active, _) = self.cluster.active().map_err(|error| error.to_string())?;
+            for address in ADDRESSES {
+                let to = SocketAddr::new(address.parse().unwrap(), HTTP_PORT);
+                let open = || TcpStream::connect_timeout(&to, Duration::from_secs(1));
+                let opened = self.cluster.lab().in_netns(from, open).unwrap();
+                let response = opened.and_then(|stream| get(&stream, "/name"));
+                let server = response.map_err(|error| format!("{to}: {error}"))?.server;
+                if server != active {
+                    return Err(format!("{server} answers at {to}, but {active} is active"));
+                }
+            }
+            Ok(active)
+        });
+        served.unwrap()
+    }
+
+    fn wait_until_only_the_active_holds(&self, count: usize) {
+        let settled = wait_until("everything on the active ATM alone", SETTLE_MAX, || {
+            let (active, _) = self.cluster.active().map_err(|error| error.to_string())?;
+            for host in self.cluster.atms() {
+                let held = self.held_by(&host);
+                if held != if host == active { count } else { 0 } {
+                    return Err(format!("{host} has {held}, and {active} is active"));
+                }
+            }
+            Ok(())
+        });
+        settled.unwrap();
+    }
+}
+
+#[test]
+fn addresses_routes_and_rules_move_with_the_lease() {
+    let Some(rig) = Rig::start(configuration("", ROUTING)) else {
+        return;
+    };
+    let cluster = &rig.cluster;
+    let first = rig.wait_until_served("client");
+    rig.wait_until_only_the_active_holds(4);
+    let is_shown = || {
+        let status = cluster.atmctl(&first, &["status", "--check"]).unwrap();
+        status.code == Some(0)
+    };
+    eventually("a cluster that is OK", SETTLE_MAX, is_shown).unwrap();
+    cluster.switchover(&cluster.others(&first)[0]).unwrap();
+    rig.wait_until_served("client");
+    let second = rig.wait_until_served(&first);
+    rig.wait_until_only_the_active_holds(4);
+    cluster.end(&second).unwrap();
+    assert_eq!(rig.held_by(&second), 0);
+    assert!(
+        !rig.shell(&second, "tc filter show dev eth0 egress")
+            .contains("atm_fence")
+    );
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn what_a_program_or_a_crash_takes_or_leaves_is_put_right() {
+    let Some(rig) = Rig::start(configuration("", ROUTING)) else {
+        return;
+    };
+    let cluster = &rig.cluster;
+    for script in [
+        "ip addr del 10.1.0.100/24 dev eth0; ip addr del fd00:10:1::100/64 dev eth0",
+        "ip route flush table 100; ip rule del table 100",
+    ] {
+        rig.wait_until_only_the_active_holds(4);
+        rig.shell(&rig.wait_until_served("client"), script);
+    }
+    rig.wait_until_only_the_active_holds(4);
+    let killed = cluster.fail_over(Fault::KILL).unwrap();
+    rig.wait_until_served("client");
+    let have_expired = || rig.held_by(&killed.before) == 2;
+    eventually("addresses that have expired", SETTLE_MAX, have_expired).unwrap();
+    cluster.heal(&killed).unwrap();
+    rig.wait_until_only_the_active_holds(4);
+
+    let apply = |lines: &str| {
+        let applied = cluster.apply(&killed.after, &configuration("", lines), &[]);
+        assert_eq!(applied.unwrap().code, Some(0));
+    };
+    apply(" Route 10.9.0.0/16 via 10.8.0.1\n");
+    let atms = cluster.atms();
+    let fault = cluster.wait_for("a fault", &atms, SETTLE_MAX, |status| {
+        let mut atms = status.atms.iter();
+        atms.any(|atm| atm.fault.contains("via 10.8.0.1"))
+    });
+    fault.unwrap();
+    rig.wait_until_served("client");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_atms_balance_one_port_among_themselves_and_the_active_one_gets_the_others() {
+    if let Err(reason) = require_decapsulation() {
+        skipped(reason);
+        return;
+    }
+    let mut pool = format!("Services\n Service lines tcp:{LINES_PORT} connect\nEndServices\n");
+    pool += "Servers\n Server a 10.1.0.1 tunnel\n Server b 10.1.0.2 tunnel\n \
+             Server c 10.1.0.13 direct\nEndServers\nServerPool pool\n AddServer a lines/1\n \
+             AddServer b lines/1\n AddServer c lines/1\n CheckPortFrequency 1\nEndServerPool\n";
+    let Some(rig) = Rig::start(configuration(&pool, " AddServerPool pool\n")) else {
+        return;
+    };
+    let cluster = &rig.cluster;
+    let mut clients = Vec::new();
+    for address in ADDRESSES.map(|address| address.parse::<IpAddr>().unwrap()) {
+        let balanced = wait_until("connections to all servers", SETTLE_MAX, || {
+            let client = cluster
+                .lines_to(address, 6)
+                .map_err(|error| error.to_string())?;
+            let servers: BTreeSet<String> = client.snapshot().servers.into_keys().collect();
+            (servers.len() == 3)
+                .then_some(client)
+                .ok_or(format!("{servers:?}"))
+        });
+        clients.push(balanced.unwrap());
+    }
+    for host in cluster.atms() {
+        cluster.switchover(&host).unwrap();
+        rig.wait_until_only_the_active_holds(2);
+        for from in ["client", "atm1", "atm3"] {
+            rig.wait_until_served(from);
+        }
+        for client in &clients {
+            cluster.wait_until_all_flow(client, SETTLE_MAX).unwrap();
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Keeps the fence on the host's links, and its map up to date.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use dataplane_bpf::{FENCE_HANDLE, FenceKey, Kernel, detach_fence};
+use model::server::ServicePorts;
+
+use crate::network::{Link, Network, has_tc_filter};
+
+/// The IP protocol numbers of TCP and UDP.
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+
+/// The contents of the fence's map. See [`Kernel::set_fenced`].
+#[derive(Debug, Default)]
+pub(super) struct Sources(BTreeMap<FenceKey, u32>);
+
+impl Sources {
+    /// Fences an address that belongs on `link`, except for the source ports in `open`.
+    pub(super) fn add(&mut self, address: IpAddr, link: u32, open: &ServicePorts) {
+        self.0.insert(FenceKey::address(address), link);
+        for (protocol, ports) in [(TCP, &open.tcp), (UDP, &open.udp)] {
+            let ranges = ports.ranges();
+            let keys = ranges.flat_map(|range| FenceKey::ports(address, protocol, range));
+            self.0.extend(keys.map(|key| (key, 0)));
+        }
+        if !open.udp.is_empty() {
+            self.0.insert(FenceKey::later_fragments(address), 0);
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Fence {
+    kernel: Option<Arc<Kernel>>,
+    sources: Sources,
+    /// The indexes of the links to which this process has attached its program.
+    attached: BTreeSet<u32>,
+    /// Whether all links have been searched for the fence of an earlier process.
+    is_swept: bool,
+}
+
+impl Fence {
+    pub(super) fn new(kernel: Option<Arc<Kernel>>) -> Self {
+        Self {
+            kernel,
+            sources: Sources::default(),
+            attached: BTreeSet::new(),
+            is_swept: false,
+        }
+    }
+
+    /// Fences `sources` on `links`, in addition to all that is fenced already. Returns the reason
+    /// if some of that is not fenced.
+    pub(super) fn extend(&mut self, sources: &Sources, links: &[&Link]) -> Result<(), String> {
+        if sources.0.is_empty() {
+            return Ok(());
+        }
+        let kernel = self.kernel.as_ref();
+        let kernel = kernel.ok_or("it cannot use BPF, which needs Linux 5.18 and CAP_BPF")?;
+        let mut outcome = Ok(());
+        for (key, link) in &sources.0 {
+            if self.sources.0.get(key) == Some(link) {
+                continue;
+            }
+            match kernel.set_fenced(key, Some(*link)) {
+                Ok(()) => self.sources.0.extend([(*key, *link)]),
+                Err(error) => outcome = Err(format!("it cannot fill the BPF map: {error}")),
+            }
+        }
+        for Link { index, name, .. } in links {
+            // A request that fails says nothing about the filter.
+            if self.attached.contains(index)
+                && has_tc_filter(*index, true, FENCE_HANDLE).unwrap_or(true)
+            {
+                continue;
+            }
+            match kernel.attach_fence(name) {
+                Ok(()) => self.attached.extend([*index]),
+                Err(error) => outcome = Err(format!("it has no tc filter on {name}: {error}")),
+            }
+        }
+        outcome
+    }
+
+    /// Stops fencing all but `sources` on `links`. This also removes what remains of an earlier
+    /// process's fence, whose deadline has passed for good.
+    pub(super) fn retain(
+        &mut self,
+        sources: &Sources,
+        links: &[&Link],
+        network: &Network,
+    ) -> io::Result<()> {
+        if let Some(kernel) = &self.kernel {
+            let is_stale = |key: &FenceKey| !sources.0.contains_key(key);
+            let known = &mut self.sources.0;
+            known.retain(|key, _| !is_stale(key) || kernel.set_fenced(key, None).is_err());
+        }
+        for link in &network.links {
+            let is_attached = self.attached.contains(&link.index);
+            let is_wanted = !sources.0.is_empty() && links.contains(&link);
+            if (is_attached && is_wanted) || (!is_attached && self.is_swept) {
+                continue;
+            }
+            if has_tc_filter(link.index, true, FENCE_HANDLE)? {
+                detach_fence(&link.name)?;
+            }
+            self.attached.remove(&link.index);
+        }
+        let exists = |index: &u32| network.links.iter().any(|link| link.index == *index);
+        self.attached.retain(exists);
+        self.is_swept = true;
+        Ok(())
+    }
+}

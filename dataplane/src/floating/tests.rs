@@ -1,0 +1,257 @@
+//! Tests on the real kernel, each in a network namespace of its own.
+
+use std::io::Write as _;
+use std::net::UdpSocket;
+use std::num::NonZeroU32;
+use std::os::fd::OwnedFd;
+use std::process::Command;
+
+use conf::Protocol;
+use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socket_with};
+
+use super::*;
+use crate::network::source_towards;
+use crate::offload::tests::namespace;
+
+const V4: &str = "10.0.0.9";
+const V6: &str = "fd00::9";
+const SERVICE_PORT: u16 = 53;
+
+/// Runs `test` on a host with the link e0, whose neighbours 10.0.0.2 and fd00::2 are resolved.
+fn on_a_host(test: fn()) {
+    let run = move || {
+        if let Err(reason) = namespace().and_then(|()| Kernel::load(0, 0)) {
+            let _ = writeln!(io::stderr(), "skipped: no BPF or no namespace: {reason}");
+            return;
+        }
+        shell(
+            "ip link add name e0 type veth peer name e1; ip link set e1 up; ip link set e0 up
+             ip addr add 10.0.0.1/24 dev e0; ip addr add fd00::1/64 dev e0 nodad
+             for to in 10.0.0.2 fd00::2; do ip neigh add $to lladdr 2:0:0:0:0:2 dev e0; done",
+        );
+        // The kernel reports the carrier a moment later.
+        while !Network::read().unwrap().link("e0").unwrap().running {
+            thread::sleep(Duration::from_millis(10));
+        }
+        test();
+    };
+    thread::spawn(run).join().unwrap();
+}
+
+fn shell(script: &str) -> String {
+    let output = Command::new("sh").args(["-ec", script]).output().unwrap();
+    assert!(output.status.success(), "{script}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+fn start() -> (FloatingKeeper, Arc<Kernel>) {
+    let kernel = Arc::new(Kernel::load(0, 0).unwrap());
+    let keeper = FloatingKeeper::with_kernel(&["e0".to_owned()], Some(Arc::clone(&kernel)));
+    (keeper, kernel)
+}
+
+/// Returns the spec of an active ATM with these `Route` and `Rule` lines.
+fn held(lines: &str) -> FloatingSpec {
+    let text = format!(
+        "AtmPool lb\n AddAtm 10.0.0.1\nEndAtmPool\n\
+         VirtualHost both\n Address {V4}/24\n Address {V6}/64\n{lines}\nEndVirtualHost\n"
+    );
+    let mut state = model::state::State::default();
+    let version = model::command::Control::apply_text(&text, BTreeMap::new(), None, "10.0.0.1");
+    state.apply(model::command::Command::Control(version.unwrap()));
+    let mut server_ports = ServicePorts::default();
+    server_ports.add(Protocol::Udp, &SERVICE_PORT.into());
+    let addresses = model::floating::addresses(&state).into_iter();
+    let addresses = addresses.map(|floating| FloatingAddress {
+        address: floating.address,
+        prefix_len: floating.prefix_len,
+        device: None,
+        is_held: true,
+        server_ports: server_ports.clone(),
+    });
+    let host = &state.current().unwrap().config.virtual_hosts[0];
+    FloatingSpec {
+        addresses: addresses.collect(),
+        routes: host.routes.clone(),
+        rules: host.rules.clone(),
+    }
+}
+
+fn put(keeper: &mut FloatingKeeper, spec: &FloatingSpec) {
+    assert_eq!(keeper.put(spec).unwrap(), FloatingReport::default());
+}
+
+/// Opens a packet socket that captures every frame that passes the fence.
+fn tap() -> OwnedFd {
+    let every = NonZeroU32::new(u32::from(3_u16.to_be())).map(rustix::net::Protocol::from_raw);
+    socket_with(
+        AddressFamily::PACKET,
+        SocketType::RAW,
+        SocketFlags::NONBLOCK,
+        every,
+    )
+    .unwrap()
+}
+
+/// Sends a datagram of `len` bytes to the neighbour `host`, and returns the number of different
+/// frames that left with the address `from` in them.
+fn frames(from: &str, port: u16, host: u8, len: usize) -> usize {
+    let (address, to) = match ip(from) {
+        IpAddr::V4(v4) => (v4.octets().to_vec(), format!("10.0.0.{host}")),
+        IpAddr::V6(v6) => (v6.octets().to_vec(), format!("fd00::{host}")),
+    };
+    let (tap, socket) = (tap(), UdpSocket::bind((ip(from), port)).unwrap());
+    // The kernel may or may not report a drop.
+    let _ = socket.send_to(&vec![0; len], (ip(&to), 9));
+    let (mut seen, mut frame) = (std::collections::BTreeSet::new(), [0; 2048]);
+    while let Ok((length, _)) = recv(&tap, &mut frame[..], RecvFlags::empty()) {
+        if frame[..length]
+            .windows(address.len())
+            .any(|it| it == address)
+        {
+            seen.insert(frame[..length].to_vec());
+        }
+    }
+    seen.len()
+}
+
+#[test]
+fn after_the_deadline_nothing_leaves_with_the_address_even_without_the_process() {
+    on_a_host(|| {
+        let (mut keeper, kernel) = start();
+        put(&mut keeper, &held(""));
+        // A slow machine must not outlast the lifetime.
+        shell(&format!(
+            "ip addr change {V4}/24 dev e0; ip addr change {V6}/64 dev e0 nodad"
+        ));
+        kernel.set_deadline(u64::MAX);
+        for from in [V4, V6] {
+            assert_eq!(frames(from, 0, 2, 2000), 2, "{from}");
+            assert_eq!(
+                frames(from, 0, 3, 1),
+                1,
+                "a request for a neighbour from {from}"
+            );
+        }
+        kernel.set_deadline(boottime().as_nanos());
+        drop((keeper, kernel));
+        for from in [V4, V6] {
+            assert_eq!(frames(from, 0, 2, 2000), 0, "{from}");
+            assert_eq!(frames(from, SERVICE_PORT, 2, 1), 0, "{from}");
+            assert_eq!(
+                frames(from, 0, 4, 1),
+                0,
+                "a request for a neighbour from {from}"
+            );
+        }
+        assert_eq!(frames("10.0.0.1", 0, 2, 1), 1);
+    });
+}
+
+#[test]
+fn a_server_on_a_backup_replies_only_from_its_ports() {
+    on_a_host(|| {
+        shell(&format!(
+            "ip addr add {V4}/32 dev lo; ip addr add {V6}/128 dev lo nodad"
+        ));
+        let (mut keeper, _kernel) = start();
+        let mut spec = held("");
+        spec.addresses.iter_mut().for_each(|it| it.is_held = false);
+        assert_eq!(keeper.put(&spec).unwrap().absent, [ip(V4), ip(V6)]);
+        for from in [V4, V6] {
+            assert_eq!(frames(from, SERVICE_PORT, 2, 2000), 2, "{from}");
+            assert_eq!(frames(from, SERVICE_PORT + 1, 2, 1), 0, "{from}");
+        }
+    });
+}
+
+#[test]
+fn the_next_process_replaces_the_fence_and_removes_what_is_left() {
+    on_a_host(|| {
+        let everything = "ip -br addr show e0 scope global; ip route; ip rule; ip -6 rule
+                          ip -6 route show default; tc filter show dev e0 egress";
+        shell("ip route add default via 10.0.0.3; ip route add default via fd00::3");
+        let before = shell(everything);
+        let spec = held(&format!(
+            "Route default via 10.0.0.2 src {V4}\nRoute default via fd00::2 src {V6}\n\
+             Route blackhole 10.5.0.0/16\nRule from {V4} table 100\nRule from {V6} table 100"
+        ));
+        put(&mut start().0, &spec);
+        for (to, from) in [("192.0.2.1", V4), ("2001:db8::1", V6)] {
+            assert_eq!(source_towards(ip(to)).unwrap(), ip(from));
+        }
+        let (mut keeper, kernel) = start();
+        assert_eq!(keeper.withdraw().unwrap(), FloatingReport::default());
+        assert_eq!(Network::read().unwrap().floating, []);
+        assert!(shell(everything).contains("atm_fence"));
+        put(&mut keeper, &spec);
+        kernel.set_deadline(u64::MAX);
+        assert_eq!(frames(V4, 0, 2, 1), 1);
+        put(&mut keeper, &FloatingSpec::default());
+        assert_eq!(shell(everything), before);
+    });
+}
+
+#[test]
+fn whatever_is_removed_is_restored_and_the_host_keeps_its_source_address() {
+    on_a_host(|| {
+        let (mut keeper, _kernel) = start();
+        let spec = held("Route 10.5.0.0/16 via 10.0.0.2 mtu 1400\nRule to 10.6.0.0/16 table 100");
+        put(&mut keeper, &spec);
+        let everything = "ip -4 -br addr show e0; ip route; ip rule
+                          tc filter show dev e0 egress | grep -c atm_fence";
+        let before = shell(everything);
+        for script in [
+            "ip addr del 10.0.0.9/24 dev e0",
+            "ip route del 10.5.0.0/16; ip rule del table 100",
+            "tc qdisc del dev e0 clsact",
+            // This makes the floating address the primary.
+            "ip addr del 10.0.0.1/24 dev e0; ip addr add 10.0.0.1/24 dev e0",
+        ] {
+            shell(script);
+            put(&mut keeper, &spec);
+            assert_eq!(shell(everything), before, "{script}");
+            for (to, from) in [("10.0.0.8", "10.0.0.1"), ("fd00::8", "fd00::1")] {
+                assert_eq!(source_towards(ip(to)).unwrap(), ip(from), "{script}");
+            }
+        }
+        put(
+            &mut keeper,
+            &held("Route 10.5.0.0/16 via 10.0.0.2 mtu 1300"),
+        );
+        assert!(
+            shell("ip route show 10.5.0.0/16")
+                .trim()
+                .ends_with("mtu 1300")
+        );
+        assert!(!shell("ip rule").contains("10.6.0.0"));
+    });
+}
+
+#[test]
+fn refusals_and_a_missing_fence_are_reported() {
+    on_a_host(|| {
+        shell(&format!(
+            "tc qdisc add dev e0 ingress; ip addr add {V4}/24 dev e0"
+        ));
+        let (mut keeper, _kernel) = start();
+        let report = keeper.put(&held("Route 10.5.0.0/16 via 10.7.0.1")).unwrap();
+        assert!(report.unfenced.unwrap().contains("`clsact`"));
+        assert_eq!(report.absent, [ip(V4)]);
+        let [foreign, route] = &report.failures[..] else {
+            panic!("{:?}", report.failures);
+        };
+        assert!(
+            foreign.contains("another program has added 10.0.0.9"),
+            "{foreign}"
+        );
+        assert!(route.contains("`10.5.0.0/16 via 10.7.0.1`"), "{route}");
+        assert_eq!(keeper.lifetime_s, UNFENCED_LIFETIME_S);
+        put(&mut keeper, &FloatingSpec::default());
+        assert!(shell("ip addr show e0").contains(V4));
+    });
+}

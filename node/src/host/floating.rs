@@ -1,0 +1,123 @@
+//! Runs the kernel's side of the floating addresses, and decides when it must run again.
+
+use std::future::pending;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use dataplane::{FloatingKeeper, FloatingReport, FloatingSpec, Handle};
+use futures_util::future::BoxFuture;
+use tokio::net::UnixDatagram;
+use tokio::time::{Instant, sleep_until};
+
+use super::HostFloating;
+use super::hairpin_routes::subscribe_to_network;
+
+/// The delay after a change, which lets a burst of changes be handled together.
+const SETTLE: Duration = Duration::from_millis(50);
+/// The delay after a change is at least this multiple of the last pass's duration, which bounds CPU
+/// use.
+const REST: u32 = 4;
+/// The delay before a failed pass is repeated.
+const RETRY: Duration = Duration::from_millis(500);
+
+pub(super) struct KernelFloating {
+    keeper: Arc<Mutex<FloatingKeeper>>,
+    /// The latest request, with `None` for a withdrawal. A pass reads it only once it has the
+    /// keeper, so that the pass of a cancelled call cannot undo a later one.
+    wanted: Arc<Mutex<Option<FloatingSpec>>>,
+    /// `None` while there is nothing to keep.
+    schedule: Mutex<Option<Schedule>>,
+    /// Receives netlink notifications. Subscribed before the first address is added.
+    changes: OnceLock<io::Result<UnixDatagram>>,
+}
+
+#[derive(Clone, Copy)]
+struct Schedule {
+    next: Instant,
+    /// The delay between a notification and the next pass.
+    pause: Duration,
+}
+
+impl KernelFloating {
+    pub(super) fn new(interfaces: &[String], engine: &Handle) -> Self {
+        Self {
+            keeper: Arc::new(Mutex::new(FloatingKeeper::new(interfaces, engine))),
+            wanted: Arc::default(),
+            schedule: Mutex::default(),
+            changes: OnceLock::new(),
+        }
+    }
+
+    async fn run(&self, spec: Option<FloatingSpec>) -> FloatingReport {
+        let has_addresses = spec.as_ref().is_some_and(|it| !it.addresses.is_empty());
+        if has_addresses {
+            self.changes.get_or_init(subscribe_to_network);
+        }
+        *lock(&self.wanted) = spec;
+        let (keeper, wanted) = (Arc::clone(&self.keeper), Arc::clone(&self.wanted));
+        let begun = Instant::now();
+        let pass = tokio::task::spawn_blocking(move || {
+            let mut keeper = lock(&keeper);
+            let spec = lock(&wanted).clone();
+            let report = match spec {
+                Some(spec) => keeper.put(&spec),
+                None => keeper.withdraw(),
+            };
+            report.map(|report| (report, keeper.interval()))
+        });
+        // The task is cancelled only during runtime shutdown.
+        let pass = pass.await.unwrap_or_else(|error| Err(error.into()));
+        let has_failed = !pass.as_ref().is_ok_and(|(it, _)| it.failures.is_empty());
+        let (report, interval) = pass.unwrap_or_else(|error| {
+            // An ATM without floating addresses can serve all the same.
+            let failure = has_addresses.then(|| format!("it cannot read its network: {error}"));
+            let report = FloatingReport {
+                failures: failure.into_iter().collect(),
+                ..FloatingReport::default()
+            };
+            (report, RETRY)
+        });
+        *lock(&self.schedule) = (has_addresses || has_failed).then(|| Schedule {
+            next: Instant::now() + interval,
+            pause: if has_failed { RETRY } else { SETTLE }.max(begun.elapsed() * REST),
+        });
+        report
+    }
+}
+
+impl HostFloating for KernelFloating {
+    fn put(&self, spec: FloatingSpec) -> BoxFuture<'_, FloatingReport> {
+        Box::pin(self.run(Some(spec)))
+    }
+
+    fn withdraw(&self) -> BoxFuture<'_, FloatingReport> {
+        Box::pin(self.run(None))
+    }
+
+    fn due(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            let schedule = *lock(&self.schedule);
+            let Some(Schedule { mut next, pause }) = schedule else {
+                return pending().await;
+            };
+            let Some(Ok(changes)) = self.changes.get() else {
+                return sleep_until(next).await;
+            };
+            // Ignore socket errors, since an unnecessary pass is harmless.
+            if tokio::time::timeout_at(next, changes.readable())
+                .await
+                .is_ok()
+            {
+                next = next.min(Instant::now() + pause);
+                *lock(&self.schedule) = Some(Schedule { next, pause });
+                sleep_until(next).await;
+            }
+            while changes.try_recv(&mut [0]).is_ok() {}
+        })
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
