@@ -8,12 +8,12 @@
 //!
 //! Invariant: a rule for the table `local` exists at every moment, even after a crash.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 
-use model::server::ROUTING_MARK;
+use model::server::{ROUTING_MARK, ServicePorts};
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
@@ -24,6 +24,7 @@ use rtnetlink::packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage};
 
 use super::guests::Guests;
 use super::message::RouteAttributes;
+use super::mixed_rules::{MixedRule, TO_ENGINE, TO_NETWORK};
 use super::{Link, Network, all_routes, apply, dump, family, floating, routes};
 use crate::local::hairpin_tun;
 
@@ -41,7 +42,7 @@ pub enum HairpinRoutes {
 static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 
 /// The kernel's table of the host's own addresses (`RT_TABLE_LOCAL`, linux/rtnetlink.h).
-const LOCAL_TABLE: u32 = 255;
+pub(super) const LOCAL_TABLE: u32 = 255;
 
 /// A route to one VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,6 +60,8 @@ struct VipRoute {
 enum PolicyRule {
     /// A rule for the packets that this host sends.
     Ours(HairpinRoutes, Option<IpProtocol>),
+    /// A rule for the packets that this host sends to a floating address with services.
+    Mixed(MixedRule),
     /// A rule for the packets of guests: those from one link, or else those with `ROUTING_MARK`.
     Guests(HairpinRoutes, Option<String>),
     /// The rule for the table `local`.
@@ -86,21 +89,26 @@ impl HairpinRoutes {
     /// VIP is skipped if `interfaces` have no route to it or no source address for it. Blocks for a
     /// few milliseconds.
     ///
+    /// `mixed` has the floating addresses with balanced ports, and applies only to `Engine`.
+    ///
     /// If the host has guests, returns the transaction for [`nft_table`](Self::nft_table), which
     /// the caller must install.
-    pub fn keep(self, interfaces: &[String], vips: &[IpAddr]) -> io::Result<Option<String>> {
+    pub fn keep(
+        self,
+        interfaces: &[String],
+        vips: &[IpAddr],
+        mixed: &BTreeMap<IpAddr, ServicePorts>,
+    ) -> io::Result<Option<String>> {
         let network = Network::read()?;
         let links = interfaces.iter().filter_map(|name| network.link(name));
         let links: Vec<&Link> = links.collect();
         let indexes: Vec<u32> = links.iter().map(|link| link.index).collect();
         let routes = routes(&indexes, false).or_else(|_too_many| routes(&indexes, true))?;
-        // This host reaches a floating address that it holds in its own kernel.
-        let is_held = |vip: &IpAddr| network.floating.iter().any(|held| held.address == *vip);
-        let vip_routes = vips.iter().filter(|vip| !is_held(vip)).filter_map(|vip| {
+        let route = |towards: Self, vip: &IpAddr| {
             let next_hop = routes.next_hop(*vip)?;
             let link = links.get(usize::from(next_hop.iface.0))?;
             let route = VipRoute::on(&network, link, next_hop.address, *vip)?;
-            Some(match self {
+            Some(match towards {
                 Self::Network => route,
                 Self::Engine => VipRoute {
                     link: network.link(hairpin_tun::DEVICE)?.index,
@@ -108,51 +116,55 @@ impl HairpinRoutes {
                     ..route
                 },
             })
-        });
-        let vip_routes: BTreeSet<VipRoute> = vip_routes.collect();
+        };
+        // This host reaches a floating address that it holds in its own kernel.
+        let is_held = |vip: &IpAddr| network.floating.iter().any(|held| held.address == *vip);
+        let vips = vips.iter().filter(|vip| !is_held(vip));
+        let vip_routes: BTreeSet<VipRoute> = vips.filter_map(|vip| route(self, vip)).collect();
+        let mixed_routes = [Self::Engine, Self::Network]
+            .map(|towards| mixed.keys().filter_map(|vip| route(towards, vip)).collect());
         let sources = vip_routes.iter().map(|route| (route.vip, route.source));
         let guests = Guests::find(interfaces, sources)?;
-        self.update_routes(&vip_routes, &guests)?;
+        self.update_routes(&vip_routes, &guests, mixed, &mixed_routes)?;
         Ok(guests.ruleset(self))
     }
 
     /// Removes all routes and rules that [`keep`](Self::keep) installed, even in another process.
     /// Returns whether there were any.
     pub fn remove(self) -> io::Result<bool> {
-        self.update_routes(&BTreeSet::new(), &Guests::default())
+        let (guests, mixed) = (Guests::default(), BTreeMap::new());
+        self.update_routes(&BTreeSet::new(), &guests, &mixed, &Default::default())
     }
 
-    fn update_routes(self, wanted: &BTreeSet<VipRoute>, guests: &Guests) -> io::Result<bool> {
+    /// `mixed_routes` are the routes to `mixed` through the engine, and those through the network.
+    fn update_routes(
+        self,
+        wanted: &BTreeSet<VipRoute>,
+        guests: &Guests,
+        mixed: &BTreeMap<IpAddr, ServicePorts>,
+        mixed_routes: &[BTreeSet<VipRoute>; 2],
+    ) -> io::Result<bool> {
         let _lock = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-        let table = self.table();
-        let found: BTreeSet<VipRoute> = dump(all_routes(), |found: &mut BTreeSet<_>, message| {
-            if let RouteNetlinkMessage::NewRoute(message) = message {
-                found.extend(VipRoute::from_message(&message, table));
-            }
-            Ok(())
-        })?;
-        for gone in found.difference(wanted) {
-            let message = RouteNetlinkMessage::DelRoute(gone.message(table));
-            match apply(message, 0) {
-                // The kernel has already deleted the route together with its link or address.
-                Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
-                other => other?,
-            }
+        let mut tables = vec![(self.table(), wanted)];
+        if self == Self::Engine {
+            tables.extend([TO_ENGINE, TO_NETWORK].into_iter().zip(mixed_routes));
         }
-        for new in wanted.difference(&found) {
-            let message = RouteNetlinkMessage::NewRoute(new.message(table));
-            apply(message, NLM_F_CREATE | NLM_F_EXCL)?;
-        }
-        let mut changed = !found.is_empty();
+        let mut changed = update_tables(&tables)?;
         for ipv6 in [false, true] {
             let is_wanted = wanted.iter().any(|route| route.vip.is_ipv6() == ipv6);
-            changed |= self.update_rules(ipv6, is_wanted, guests)?;
+            changed |= self.update_rules(ipv6, is_wanted, guests, MixedRule::all(mixed, ipv6))?;
         }
         Ok(changed)
     }
 
     /// Updates the policy rules for one address family. Returns whether anything changed.
-    fn update_rules(self, ipv6: bool, is_wanted: bool, guests: &Guests) -> io::Result<bool> {
+    fn update_rules(
+        self,
+        ipv6: bool,
+        is_wanted: bool,
+        guests: &Guests,
+        mixed: Vec<MixedRule>,
+    ) -> io::Result<bool> {
         let found = match rules(ipv6) {
             Ok(found) => found,
             // Listing IPv6 rules fails if the kernel has no IPv6 support.
@@ -170,7 +182,7 @@ impl HairpinRoutes {
             *step != PolicyRule::Local || at == priority
         });
         let steps: Vec<PolicyRule> = here.clone().map(|(_, step, _)| step.clone()).collect();
-        let wanted = self.order(&steps, ipv6, is_wanted, guests);
+        let wanted = self.order(&steps, ipv6, is_wanted, guests, mixed);
         if steps == wanted {
             return Ok(false);
         }
@@ -196,10 +208,11 @@ impl HairpinRoutes {
         ipv6: bool,
         is_wanted: bool,
         guests: &Guests,
+        mixed: Vec<MixedRule>,
     ) -> Vec<PolicyRule> {
         let standing = found.iter().filter_map(|step| match step {
             PolicyRule::Ours(hairpin_routes, _) => Some(*hairpin_routes),
-            PolicyRule::Guests(..) | PolicyRule::Local => None,
+            PolicyRule::Mixed(_) | PolicyRule::Guests(..) | PolicyRule::Local => None,
         });
         let mut hairpin_routes: BTreeSet<Self> = standing.collect();
         hairpin_routes.remove(&self);
@@ -212,7 +225,7 @@ impl HairpinRoutes {
         });
         let standing = found.iter().filter_map(|step| match step {
             PolicyRule::Guests(routes, link) => (*routes != self).then(|| (*routes, link.clone())),
-            PolicyRule::Ours(..) | PolicyRule::Local => None,
+            PolicyRule::Ours(..) | PolicyRule::Mixed(_) | PolicyRule::Local => None,
         });
         let mut for_guests: BTreeSet<_> = standing.collect();
         if guests.use_version(ipv6) {
@@ -224,7 +237,17 @@ impl HairpinRoutes {
         }
         let for_guests = for_guests.into_iter();
         let for_guests = for_guests.map(|(routes, link)| PolicyRule::Guests(routes, link));
-        ours.chain(for_guests).chain([PolicyRule::Local]).collect()
+        let mixed: Vec<PolicyRule> = match self {
+            Self::Engine => mixed.into_iter().map(PolicyRule::Mixed).collect(),
+            Self::Network => {
+                let standing = found
+                    .iter()
+                    .filter(|step| matches!(step, PolicyRule::Mixed(_)));
+                standing.cloned().collect()
+            }
+        };
+        let all = ours.chain(mixed).chain(for_guests);
+        all.chain([PolicyRule::Local]).collect()
     }
 
     /// Returns the IP protocols that the policy rules match. The `Engine` rules list explicit
@@ -246,6 +269,34 @@ impl HairpinRoutes {
             }
         }
     }
+}
+
+/// Gives each table exactly its routes. Returns whether any of them had routes before.
+fn update_tables(tables: &[(u32, &BTreeSet<VipRoute>)]) -> io::Result<bool> {
+    let found = dump(all_routes(), |found: &mut BTreeSet<_>, message| {
+        if let RouteNetlinkMessage::NewRoute(message) = message {
+            for (table, _) in tables {
+                found.extend(VipRoute::from_message(&message, *table).map(|route| (*table, route)));
+            }
+        }
+        Ok(())
+    })?;
+    let wanted = tables.iter();
+    let wanted = wanted.flat_map(|(table, routes)| routes.iter().map(|route| (*table, *route)));
+    let wanted: BTreeSet<(u32, VipRoute)> = wanted.collect();
+    for (table, gone) in found.difference(&wanted) {
+        let message = RouteNetlinkMessage::DelRoute(gone.message(*table));
+        match apply(message, 0) {
+            // The kernel has already deleted the route together with its link or address.
+            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
+            other => other?,
+        }
+    }
+    for (table, new) in wanted.difference(&found) {
+        let message = RouteNetlinkMessage::NewRoute(new.message(*table));
+        apply(message, NLM_F_CREATE | NLM_F_EXCL)?;
+    }
+    Ok(!found.is_empty())
 }
 
 impl VipRoute {
@@ -344,7 +395,9 @@ pub fn has_policies() -> io::Result<bool> {
         any |= dump(request, |any: &mut bool, message| {
             if let RouteNetlinkMessage::NewRule(rule) = message {
                 let table = table_of(&rule);
-                let is_known = (LAST_TABLE..=LOCAL_TABLE).contains(&table) || ours.contains(&table);
+                let is_known = (LAST_TABLE..=LOCAL_TABLE).contains(&table)
+                    || ours.contains(&table)
+                    || [TO_ENGINE, TO_NETWORK].contains(&table);
                 *any |= rule.header.action == RuleAction::ToTable
                     && !is_known
                     && !floating::is_our_rule(&rule);
@@ -416,7 +469,7 @@ impl PolicyRule {
             Some(routes) if link.as_deref() == Some("lo") => Self::Ours(routes, protocol),
             Some(routes) => Self::Guests(routes, link),
             None if table == LOCAL_TABLE && for_all => Self::Local,
-            None => return None,
+            None => Self::Mixed(MixedRule::from_message(rule, table)?),
         };
         Some((priority, step))
     }
@@ -433,6 +486,10 @@ impl PolicyRule {
         ];
         let table = match self {
             Self::Local => LOCAL_TABLE,
+            Self::Mixed(rule) => {
+                rule.write(&mut message);
+                rule.table
+            }
             Self::Ours(hairpin_routes, protocol) => {
                 let from_here = RuleAttribute::Iifname("lo".to_owned());
                 message.attributes.push(from_here);

@@ -8,6 +8,7 @@ pub(crate) mod floating;
 mod guests;
 mod hairpin_routes;
 mod message;
+mod mixed_rules;
 mod table;
 
 use std::collections::HashMap;

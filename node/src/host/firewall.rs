@@ -12,6 +12,7 @@ use std::sync::{Mutex, PoisonError};
 use dataplane::network::{HairpinRoutes, source_towards};
 use dataplane::{FirewallSpec, SolicitedNodes, firewall_table, nat_table};
 use futures_util::future::{BoxFuture, join_all};
+use model::server::ServicePorts;
 use tracing::warn;
 
 use super::HostFirewall;
@@ -98,7 +99,11 @@ impl HostFirewall for KernelFirewall {
             for server in &mut spec.nat_servers {
                 server.checked_from = source_towards(server.address).ok();
             }
-            self.hairpin_routes.put(spec.balanced_vips()).await;
+            let mut mixed = spec.floating.clone();
+            mixed.retain(|_, ports| *ports != ServicePorts::default());
+            self.hairpin_routes
+                .put_with(spec.balanced_vips(), mixed)
+                .await;
             join_all(self.ifaces.iter().map(|iface| iface.put(&spec))).await;
         })
     }

@@ -1,11 +1,13 @@
 //! Maintains the way to the VIPs for this host and its guests as the network changes (ADR-0017).
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use dataplane::network::HairpinRoutes;
+use model::server::ServicePorts;
 use rtnetlink::MulticastGroup;
 use tokio::net::UnixDatagram;
 use tokio::runtime::Handle;
@@ -57,6 +59,8 @@ pub(crate) struct KeptHairpinRoutes {
 #[derive(Debug, Default)]
 struct Wanted {
     vips: Vec<IpAddr>,
+    /// The floating addresses that have balanced ports.
+    mixed: BTreeMap<IpAddr, ServicePorts>,
     /// Set after a failed attempt, so that the failure is logged only once.
     failing: bool,
     /// Set while the nftables table is known to be absent. A killed process may have left one.
@@ -78,7 +82,13 @@ impl KeptHairpinRoutes {
     /// Installs hairpin routes for exactly these VIPs. A failure is only logged, since it affects
     /// just this host's own access to the VIPs.
     pub(crate) async fn put(&self, vips: Vec<IpAddr>) {
-        self.run(move |wanted| wanted.vips = vips).await;
+        self.put_with(vips, BTreeMap::new()).await;
+    }
+
+    /// Like [`put`](Self::put), and also for the balanced ports of these floating addresses.
+    pub(crate) async fn put_with(&self, vips: Vec<IpAddr>, mixed: BTreeMap<IpAddr, ServicePorts>) {
+        self.run(move |wanted| (wanted.vips, wanted.mixed) = (vips, mixed))
+            .await;
     }
 
     /// Repairs the routes whenever the network changes. Never returns. Cancel-safe: a later call
@@ -116,7 +126,7 @@ impl KeptHairpinRoutes {
         let done = tokio::task::spawn_blocking(move || {
             let mut wanted = wanted.lock().unwrap_or_else(PoisonError::into_inner);
             change(&mut wanted);
-            let done = hairpin_routes.keep(&interfaces, &wanted.vips);
+            let done = hairpin_routes.keep(&interfaces, &wanted.vips, &wanted.mixed);
             let done = done.map(|rules| Handle::current().block_on(wanted.install(&table, rules)));
             let failed_before = std::mem::replace(&mut wanted.failing, done.is_err());
             match &done {

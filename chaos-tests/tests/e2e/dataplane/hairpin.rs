@@ -98,7 +98,7 @@ fn a_server_reaches_its_vip_over_the_network_after_a_link_flap() {
     assert_eq!(route.trim(), expected);
     lab.on("serv1", || {
         HairpinRoutes::Network
-            .keep(&["eth0".to_owned()], &[])
+            .keep(&["eth0".to_owned()], &[], &Default::default())
             .unwrap()
     });
     assert!(routes_via(&lab, "serv1", "lo"));
@@ -106,7 +106,9 @@ fn a_server_reaches_its_vip_over_the_network_after_a_link_flap() {
 
 fn install(routes: HairpinRoutes) {
     let vips = [VIP.into(), "fd00:9::100".parse().unwrap()];
-    routes.keep(&["eth0".to_owned()], &vips).unwrap();
+    routes
+        .keep(&["eth0".to_owned()], &vips, &Default::default())
+        .unwrap();
 }
 
 /// Returns whether the host's own TCP packets to the VIP leave through `device`.

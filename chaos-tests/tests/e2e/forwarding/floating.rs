@@ -5,8 +5,13 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, eventually, on_every_address, wait_until};
-use chaos_tests::lab::{LINES_PORT, Lab, has_ipv6, ready, require_decapsulation, skipped};
+use chaos_tests::cluster::{
+    Cluster, OPEN_MAX, SETTLE_MAX, eventually, on_every_address, wait_until,
+};
+use chaos_tests::lab::{
+    LINES_PORT, Lab, connector, has_ipv6, ready, require_decapsulation, skipped,
+};
+use chaos_tests::lines::{Client, Options};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::services::{HttpServer, get};
 
@@ -190,6 +195,18 @@ fn the_atms_balance_one_port_among_themselves_and_the_active_one_gets_the_others
                 .ok_or(format!("{servers:?}"))
         });
         clients.push(balanced.unwrap());
+    }
+    // Each ATM is a client too, and is active once.
+    for (host, address) in cluster
+        .atms()
+        .iter()
+        .flat_map(|host| ADDRESSES.map(|it| (host, it)))
+    {
+        let to = SocketAddr::new(address.parse().unwrap(), LINES_PORT);
+        let connect = connector(cluster.lab().host(host).unwrap().namespace(), to, OPEN_MAX);
+        let client = Client::open(Options::new(3, Duration::from_millis(20)), connect).unwrap();
+        assert!(client.wait_open(OPEN_MAX), "{host} to {to}");
+        clients.push(client);
     }
     for host in cluster.atms() {
         cluster.switchover(&host).unwrap();

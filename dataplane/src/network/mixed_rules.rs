@@ -1,0 +1,105 @@
+//! The policy rules by which a host reaches the balanced ports of a floating address, although its
+//! kernel may have that address (ADR-0030).
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use model::server::ServicePorts;
+use rtnetlink::packet_route::IpProtocol;
+use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage, RulePortRange};
+
+use super::hairpin_routes::LOCAL_TABLE;
+
+/// The table of routes into the engine, which the kernel skips while this ATM is not active.
+pub(super) const TO_ENGINE: u32 = 7413;
+/// The table of routes to the network.
+pub(super) const TO_NETWORK: u32 = 7414;
+
+/// The most port ranges that get rules, because the kernel walks the rules for every route lookup.
+/// The active host reaches its own programs at any further ports.
+const RANGES_MAX: usize = 128;
+
+/// A rule for the packets that this host sends to one floating address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct MixedRule {
+    to: IpAddr,
+    protocol: Option<IpProtocol>,
+    ports: Option<(u16, u16)>,
+    pub(super) table: u32,
+}
+
+impl MixedRule {
+    /// Returns the rules for the addresses of one IP version, in order.
+    pub(super) fn all(mixed: &BTreeMap<IpAddr, ServicePorts>, ipv6: bool) -> Vec<Self> {
+        let (mut rules, mut room) = (Vec::new(), RANGES_MAX);
+        for (&to, ports) in mixed.iter().filter(|(to, _)| to.is_ipv6() == ipv6) {
+            if room == 0 {
+                break;
+            }
+            let rule = |protocol, ports, table| Self {
+                to,
+                protocol,
+                ports,
+                table,
+            };
+            let tcp = ports.tcp.ranges().map(|range| (IpProtocol::Tcp, range));
+            let udp = ports.udp.ranges().map(|range| (IpProtocol::Udp, range));
+            // The kernel accepts no range that includes 65535.
+            let ranges = tcp
+                .chain(udp)
+                .filter(|(_, range)| *range.start() < u16::MAX);
+            for (protocol, range) in ranges.take(room) {
+                room -= 1;
+                let ports = Some((*range.start(), *range.end().min(&(u16::MAX - 1))));
+                rules.extend(
+                    [TO_ENGINE, TO_NETWORK].map(|table| rule(Some(protocol), ports, table)),
+                );
+            }
+            // The kernel drops a server's reply as a martian if the way back to its source is
+            // local. That lookup has no protocol, so only it reaches the last rule.
+            if !ipv6 {
+                let local = [IpProtocol::Tcp, IpProtocol::Udp, IpProtocol::Icmp];
+                rules.extend(local.map(|protocol| rule(Some(protocol), None, LOCAL_TABLE)));
+                rules.push(rule(None, None, TO_NETWORK));
+            }
+        }
+        rules
+    }
+
+    /// Parses a rule that leads to `table`. Returns `None` unless it is one of these.
+    pub(super) fn from_message(message: &RuleMessage, table: u32) -> Option<Self> {
+        let (mut to, mut protocol, mut ports) = (None, None, None);
+        for attribute in &message.attributes {
+            if let RuleAttribute::Destination(found) = attribute {
+                to = Some(*found);
+            } else if let RuleAttribute::IpProtocol(found) = attribute {
+                protocol = Some(*found);
+            } else if let RuleAttribute::DestinationPortRange(found) = attribute {
+                ports = Some((found.start, found.end));
+            }
+        }
+        let rule = Self {
+            to: to?,
+            protocol,
+            ports,
+            table,
+        };
+        let is_ours = [TO_ENGINE, TO_NETWORK].contains(&table)
+            || (table == LOCAL_TABLE && protocol.is_some());
+        (is_ours && message.attributes.contains(&from_here())).then_some(rule)
+    }
+
+    /// Adds the rule's conditions to a message.
+    pub(super) fn write(self, message: &mut RuleMessage) {
+        message.header.dst_len = if self.to.is_ipv4() { 32 } else { 128 };
+        let ports = self.ports.map(|(start, end)| RulePortRange { start, end });
+        let attributes = &mut message.attributes;
+        attributes.extend([from_here(), RuleAttribute::Destination(self.to)]);
+        attributes.extend(self.protocol.map(RuleAttribute::IpProtocol));
+        attributes.extend(ports.map(RuleAttribute::DestinationPortRange));
+    }
+}
+
+fn from_here() -> RuleAttribute {
+    RuleAttribute::Iifname("lo".to_owned())
+}
