@@ -55,6 +55,18 @@ fn outbound(view: &ResolvedView<'_>, nat: &Nat, report: &mut ProblemSink<'_>) {
                 ),
             );
         }
+        // Without pools, a virtual host may exist only for `Outbound`.
+        let hosts = view.config.virtual_hosts.iter().zip(&view.vips);
+        let mixed = hosts.filter(|(host, _)| host.is_floating && !host.server_pools.is_empty());
+        let mut mixed = mixed.flat_map(|(_, vips)| vips);
+        if let Some((_, subject)) = mixed.find(|(place, _)| place.address() == Some(from)) {
+            let message = format!("`Outbound` would take all free ports of {from} from the host");
+            report(
+                Finding::error(Code::OutboundFrom, ConfigPath::Outbound(i), message)
+                    .related(*subject, "this address is floating")
+                    .help("use another address, or let the host's own firewall translate"),
+            );
+        }
         if nat.gateway_of(from).is_none() {
             let message = format!("no `Gateway` has the IP version of {from}");
             report(

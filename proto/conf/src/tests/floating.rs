@@ -205,3 +205,16 @@ fn tracked_checks_have_names() {
     assert_eq!(names, expected);
     assert_eq!(config.programs(), ["/usr/bin/pgrep"]);
 }
+
+#[test]
+fn outbound_may_not_take_the_ports_that_floating_leaves_to_the_host() {
+    let text = "NAT\n Gateway 10.1.0.254\n Outbound a from 10.1.0.100\nEndNAT\n\
+        Services\n Service web tcp:80 connect\nEndServices\n\
+        Servers\n Server a 10.1.0.11 nat\nEndServers\n\
+        ServerPool pool\n AddServer a web\nEndServerPool\n\
+        AtmPool lb\n AddAtm 10.1.0.1\nEndAtmPool\n\
+        VirtualHost 10.1.0.100 floating\n AddServerPool pool\nEndVirtualHost\n";
+    let is_refused = |text: &str| format!("{:?}", check(text)).contains("all free ports");
+    assert!(is_refused(text));
+    assert!(!is_refused(&text.replace(" floating", "")));
+}

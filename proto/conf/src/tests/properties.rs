@@ -281,7 +281,8 @@ prop_compose! {
         });
         let (servers, virtual_hosts): (Vec<_>, Vec<_>) = (servers.collect(), virtual_hosts.collect());
         let mut nat = nat;
-        let vips = virtual_hosts.iter().flat_map(VirtualHost::virtual_addresses);
+        let balanced = virtual_hosts.iter().filter(|host| !host.is_floating);
+        let vips = balanced.flat_map(VirtualHost::virtual_addresses);
         let from = vips.filter_map(|vip| match vip {
             HostAddr::Address(address) => Some(address),
             HostAddr::Name(_) => None,
