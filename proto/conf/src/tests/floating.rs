@@ -214,7 +214,7 @@ fn outbound_may_not_take_the_ports_that_floating_leaves_to_the_host() {
         ServerPool pool\n AddServer a web\nEndServerPool\n\
         AtmPool lb\n AddAtm 10.1.0.1\nEndAtmPool\n\
         VirtualHost 10.1.0.100 floating\n AddServerPool pool\nEndVirtualHost\n";
-    let is_refused = |text: &str| format!("{:?}", check(text)).contains("all free ports");
+    let is_refused = |text: &str| format!("{:?}", check("mixed", text)).contains("all free ports");
     assert!(is_refused(text));
     assert!(!is_refused(&text.replace(" floating", "")));
 }
