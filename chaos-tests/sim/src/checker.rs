@@ -1,10 +1,10 @@
 //! Safety checks that run after every simulated millisecond, and the names of all checkers.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use model::ids::Epoch;
-use model::lease::Lease;
 use node::GroupMember;
 use serde::Serialize;
 
@@ -38,6 +38,12 @@ pub(crate) const REGISTER: &str = "register";
 pub(crate) const MEMBERS: &str = "members";
 /// The cluster does not form, or does not recover after all faults are healed.
 pub(crate) const LIVENESS: &str = "liveness";
+/// A kernel has a floating address that it should not have, or lacks one (P1).
+pub(crate) const FLOATING_ADDRESS: &str = "floating-address";
+/// A fault elsewhere interrupts the active ATM of a pair.
+pub(crate) const NO_GAP: &str = "no-gap";
+/// No ATM goes alone although one could, or one does although another host has the VIP.
+pub(crate) const TAKEOVER: &str = "takeover";
 /// Code on a simulated host panicked.
 pub(crate) const PANIC: &str = "panic";
 /// turmoil returned an error.
@@ -46,13 +52,32 @@ pub(crate) const ABORTED: &str = "aborted";
 /// The number of log entries that a new voter may lag by. Writes continue during its promotion.
 const LAG_MAX: u64 = 100;
 
+/// A valid lease.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Held {
+    pub(crate) atm: usize,
+    pub(crate) epoch: Epoch,
+    /// The expiry in true time.
+    pub(crate) until: Duration,
+    /// The newest epoch that the ATM has to know, if it may have missed later ones.
+    pub(crate) newest_known: Option<Epoch>,
+}
+
+impl fmt::Display for Held {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (atm, epoch, until) = (self.atm + 1, self.epoch.0, self.until);
+        write!(f, "atm{atm} holds epoch {epoch} until {until:?}")
+    }
+}
+
 /// Remembers the leases, members and state digests of a run, and collects violations.
 #[derive(Default)]
 pub(crate) struct Checker {
     /// The run stops as soon as this is not empty.
     pub(crate) violations: Vec<Violation>,
-    holders: BTreeMap<u64, usize>,
-    newest: u64,
+    /// The last epoch of each ATM.
+    epochs: BTreeMap<usize, Epoch>,
+    newest: Epoch,
     digests: BTreeMap<u64, ([u8; 32], usize)>,
     /// Each member's data directory and whether it is a voter, by node ID.
     members: BTreeMap<u64, (String, bool)>,
@@ -69,43 +94,22 @@ impl Checker {
         });
     }
 
-    /// Checks the currently valid leases. Each comes with its ATM's index and its expiry in true
-    /// time.
-    pub(crate) fn check_leases(&mut self, now: Duration, held: &[(usize, Lease, Duration)]) {
-        if let [first, second, ..] = held {
-            let message = format!(
-                "atm{} holds epoch {} until {:?}, atm{} holds epoch {} until {:?}",
-                first.0 + 1,
-                first.1.epoch.0,
-                first.2,
-                second.0 + 1,
-                second.1.epoch.0,
-                second.2
-            );
-            self.report(LEASES, now, message);
+    /// Checks the currently valid leases. `may_overlap` is set in the one case in which ATMs with a
+    /// tie-breaker do not promise a single owner.
+    pub(crate) fn check_leases(&mut self, now: Duration, held: &[Held], may_overlap: bool) {
+        if let [first, second, ..] = held
+            && !may_overlap
+        {
+            self.report(LEASES, now, format!("{first}, {second}"));
         }
-        for (atm, lease, _) in held {
-            let Epoch(epoch) = lease.epoch;
-            match self.holders.get(&epoch) {
-                Some(holder) if holder != atm => {
-                    let message = format!(
-                        "atm{} and atm{} both hold epoch {epoch}",
-                        holder + 1,
-                        atm + 1
-                    );
-                    self.report(EPOCHS, now, message);
-                }
-                Some(_) => {}
-                None => {
-                    if epoch < self.newest {
-                        let message = format!("epoch {epoch} begins after {}", self.newest);
-                        self.report(EPOCHS, now, message);
-                    }
-                    self.newest = self.newest.max(epoch);
-                    self.ownerships += 1;
-                    self.holders.insert(epoch, *atm);
-                }
+        for lease in held {
+            let is_new = self.epochs.insert(lease.atm, lease.epoch) != Some(lease.epoch);
+            let newest = lease.newest_known.unwrap_or(self.newest);
+            if (is_new && lease.epoch == newest) || (lease.epoch < newest && held.len() == 1) {
+                self.report(EPOCHS, now, format!("{lease} after epoch {}", newest.0));
             }
+            self.newest = self.newest.max(lease.epoch);
+            self.ownerships += u64::from(is_new);
         }
     }
 

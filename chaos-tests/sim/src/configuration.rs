@@ -6,17 +6,68 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 
 use dataplane_core::MacAddr;
+use model::planted::Bug;
 
 /// The address of the only virtual service, on the first interface's network.
 pub(crate) const VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 100);
 /// The default gateway of the NAT servers, on the second interface's network.
 pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 16, 0, 1);
+/// The floating address, on the first interface's network.
+pub(crate) const FLOATING: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 101);
+/// The tie-breaker, on the first interface's network.
+pub(crate) const TIE_BREAKER: (MacAddr, Ipv4Addr) =
+    (MacAddr([2, 0, 0, 0, 3, 1]), Ipv4Addr::new(10, 0, 0, 254));
+pub(crate) const HEARTBEAT_MS: u64 = 100;
 pub(crate) const PORT: u16 = 7000;
 /// The number of real servers.
 pub(crate) const SERVERS: u8 = 3;
 
 /// The largest supported number of ATMs.
 pub(crate) const ATMS_MAX: usize = 9;
+
+/// The kind of cluster. All but the first have a floating address, hear each other's ARP frames,
+/// and suffer faults of whole hosts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Cluster {
+    /// Three or five ATMs, under faults of Raft's network and disks
+    #[default]
+    Quorum,
+    /// Three or five ATMs with a floating address
+    Floating,
+    /// Two ATMs with a tie-breaker
+    Pair,
+    /// Three or five ATMs with a tie-breaker
+    TieBreaker,
+}
+
+impl Cluster {
+    /// Returns the kind of cluster in which `bug` can show.
+    pub(crate) fn exposing(bug: Bug) -> Self {
+        let of_pairs = [
+            Bug::NoTieBreaker,
+            Bug::RenewalAfterLapse,
+            Bug::RenewalsIgnored,
+            Bug::NoAddressProbe,
+            Bug::NoYield,
+            Bug::LoneVoterIgnored,
+            Bug::EpochReused,
+            Bug::SoleVoterUnchecked,
+            Bug::ForkWithoutTail,
+            Bug::MergeSkipped,
+        ];
+        if bug == Bug::AddressKept {
+            Self::Floating
+        } else if of_pairs.contains(&bug) {
+            Self::Pair
+        } else {
+            Self::Quorum
+        }
+    }
+
+    pub(crate) const fn has_tie_breaker(self) -> bool {
+        matches!(self, Self::Pair | Self::TieBreaker)
+    }
+}
 
 /// Returns an ATM's address on the client network.
 pub(crate) fn atm(index: usize) -> IpAddr {
@@ -71,6 +122,7 @@ pub(crate) fn neighbour(iface: usize, address: Ipv4Addr) -> Option<MacAddr> {
 /// The members of the `AtmPool`. Clones share `out`.
 #[derive(Clone)]
 pub(crate) struct Pool {
+    pub(crate) cluster: Cluster,
     /// The total number of ATMs.
     pub(crate) atms: usize,
     /// Whether the last ATM is a witness.
@@ -119,11 +171,21 @@ pub(crate) fn text(pool: &Pool, value: u64) -> String {
         };
         let _ = writeln!(text, "  AddAtm {}{witness}", atm(index));
     }
+    if pool.cluster.has_tie_breaker() {
+        let _ = writeln!(text, "  TieBreaker {}", TIE_BREAKER.1);
+    } else if pool.out.get().is_some() {
+        // Two ATMs would get the default gateway.
+        text.push_str("  TieBreaker none\n");
+    }
     let _ = write!(
         text,
-        "  HeartBeatDelay 100ms\n  MaxLostHeartbeats 3\n  NumConnections 20000\n  ConnectionTimeout 3600\nEndAtmPool\n\
+        "  HeartBeatDelay {HEARTBEAT_MS}ms\n  MaxLostHeartbeats 3\n  NumConnections 20000\n  \
+         ConnectionTimeout 3600\nEndAtmPool\n\
          VirtualHost sim\n  Address {VIP}\n  AddAtmPool ATMs\n  AddServerPool Pool\nEndVirtualHost\n"
     );
+    if pool.cluster != Cluster::Quorum {
+        let _ = writeln!(text, "VirtualHost {FLOATING}/24\nEndVirtualHost");
+    }
     text
 }
 

@@ -1,5 +1,7 @@
 //! The fault schedule, which is generated from the seed before a run starts.
 
+mod hosts;
+
 use model::planted::Bug;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -17,7 +19,7 @@ pub(crate) enum Fault {
     Cut { a: usize, b: usize, for_ms: u64 },
     /// The network drops all messages in one direction between two ATMs.
     OneWay { from: usize, to: usize, for_ms: u64 },
-    /// An ATM is partitioned from all other ATMs.
+    /// An ATM's Peer port is blocked for all other ATMs. ARP frames pass.
     Isolate { atm: usize, for_ms: u64 },
     /// The other ATMs can reach this one, but not each other.
     Bridge { atm: usize, for_ms: u64 },
@@ -50,6 +52,28 @@ pub(crate) enum Fault {
     Leaves { atm: usize, for_ms: u64 },
     /// An operator requests a switchover.
     Switchover { to: usize },
+    /// An ATM's process is killed, and restarts after `down_ms`. Its kernel goes on.
+    Kill { atm: usize, down_ms: u64 },
+    /// An ATM's process shuts down in order, and restarts after `down_ms`.
+    Stop { atm: usize, down_ms: u64 },
+    /// An ATM's process sends and receives nothing, and does not reach its kernel, as after
+    /// SIGSTOP. Its timers still run.
+    Pause { atm: usize, for_ms: u64 },
+    /// An ATM's links carry nothing. Its kernel reports that unless the fault is `silent`.
+    LinkDown {
+        atm: usize,
+        silent: bool,
+        for_ms: u64,
+    },
+    /// The tie-breaker does not reply to the ATMs whose bits are set in `atms`.
+    TieBreakerDown { atms: u16, for_ms: u64 },
+    /// The tie-breaker's replies take `delay_ms`.
+    SlowTieBreaker { delay_ms: u64, for_ms: u64 },
+    /// No frame passes between an ATM and the other ATMs, but all reach the tie-breaker. Two ATMs
+    /// may then serve.
+    Split { atm: usize, for_ms: u64 },
+    /// A host that is no ATM replies to ARP requests for the VIP.
+    ForeignOwner { for_ms: u64 },
 }
 
 /// A fault and its start time.

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use dataplane_core::MacAddr;
 
-use crate::configuration::{self, GATEWAY, PORT, VIP};
+use crate::configuration::{self, FLOATING, GATEWAY, PORT, VIP};
 
 /// TCP flags (RFC 9293 section 3.1).
 pub(crate) const SYN: u8 = 0x02;
@@ -13,13 +13,15 @@ pub(crate) const ACK: u8 = 0x10;
 /// The kind of a frame that an ATM has sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum FrameKind {
-    /// An ARP request from the ATM's own address.
+    /// An ARP request from the ATM's own address, or a probe from no address.
     ArpRequest {
         target: Ipv4Addr,
         sender: (MacAddr, Ipv4Addr),
     },
-    /// An ARP packet whose sender address is the VIP or the gateway address.
+    /// Gratuitous ARP for the VIP or the gateway address.
     ArpClaim { address: Ipv4Addr },
+    /// An ARP reply for the ATM's own address, which carries a message to other ATMs.
+    Beacon,
     /// A client's packet, forwarded to a server.
     Forwarded {
         to: MacAddr,
@@ -72,6 +74,12 @@ pub(crate) fn atm_of(mac: MacAddr) -> Option<usize> {
     (0..configuration::ATMS_MAX).find(|index| configuration::atm_mac(*index) == mac)
 }
 
+/// Returns true if `frame` is an ARP packet that reaches the host with the MAC address `mac`.
+pub(crate) fn is_arp_for(frame: &[u8], mac: MacAddr) -> bool {
+    let is_to = |to: MacAddr| frame.starts_with(&to.0);
+    frame.get(12..14) == Some(&[8, 6]) && (is_to(mac) || is_to(MacAddr::BROADCAST))
+}
+
 pub(crate) fn classify(frame: &[u8]) -> FrameKind {
     let ip_at = |at: usize| -> Option<Ipv4Addr> {
         let octets: [u8; 4] = frame.get(at..at + 4)?.try_into().ok()?;
@@ -83,7 +91,11 @@ pub(crate) fn classify(frame: &[u8]) -> FrameKind {
     };
     match frame.get(12..14) {
         Some([8, 6]) => match (frame.get(20..22), mac_at(22), ip_at(28), ip_at(38)) {
-            (_, _, Some(address @ (VIP | GATEWAY)), _) => FrameKind::ArpClaim { address },
+            (_, _, Some(address @ (VIP | GATEWAY)), Some(target)) if target == address => {
+                FrameKind::ArpClaim { address }
+            }
+            (_, _, Some(VIP | GATEWAY | FLOATING), _) => FrameKind::Other,
+            (Some([0, 2]), ..) => FrameKind::Beacon,
             (Some([0, 1]), Some(mac), Some(sender), Some(target)) => FrameKind::ArpRequest {
                 target,
                 sender: (mac, sender),

@@ -21,16 +21,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Instant;
 
-use clap::Parser;
+use clap::{Parser, ValueEnum};
 use model::planted::Bug;
 use serde_json::{Value, json};
 
 use crate::checker::{PANIC, Violation};
+use crate::configuration::Cluster;
 use crate::fault::Schedule;
 use crate::run::Plan;
 
-/// The bug that `make bugs` leaves to a unit test, because simulated connections never time out.
-const UNIT_TESTED: Bug = Bug::ExpiryByLocalClock;
+/// The bugs that other tests must detect. Simulated connections never time out, and the fence is
+/// part of the kernel that the simulator replaces.
+const TESTED_ELSEWHERE: [Bug; 2] = [Bug::ExpiryByLocalClock, Bug::NoFence];
 
 /// Run a cluster on a simulated network, disk and clock.
 #[derive(Parser)]
@@ -71,6 +73,9 @@ struct Options {
     /// First seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    /// Kind of cluster [default: quorum, or the one that exposes the bug]
+    #[arg(long, value_enum)]
+    cluster: Option<Cluster>,
     /// Length of the fault phase, in milliseconds of simulated time
     #[arg(long, default_value_t = 20_000)]
     ms: u64,
@@ -80,6 +85,20 @@ struct Options {
     /// Print faults, leases, restarts and the ATMs' logs to stderr
     #[arg(long)]
     verbose: bool,
+}
+
+impl Options {
+    fn plan(&self, bug: Option<Bug>) -> Result<Plan> {
+        let cluster = self.cluster.or(bug.map(Cluster::exposing));
+        Ok(Plan {
+            seed: self.seed,
+            cluster: cluster.unwrap_or_default(),
+            faults_ms: self.ms,
+            target: bug,
+            schedule: self.schedule.as_deref().map(read_schedule).transpose()?,
+            verbose: self.verbose,
+        })
+    }
 }
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -122,7 +141,7 @@ fn main() -> ExitCode {
 }
 
 fn print_schedule(options: &Options, bug: Option<Bug>) -> Result<bool> {
-    let schedule = run::schedule(options.seed, options.ms, bug);
+    let schedule = options.plan(bug)?.schedule();
     println!("{}", serde_json::to_string_pretty(&schedule)?);
     Ok(true)
 }
@@ -132,13 +151,7 @@ fn run_seed(options: &Options, bug: Option<Bug>, control: bool) -> Result<bool> 
     if let Some(bug) = bug.filter(|_| !control) {
         plant(bug)?;
     }
-    let plan = Plan {
-        seed: options.seed,
-        faults_ms: options.ms,
-        target: bug,
-        schedule: options.schedule.as_deref().map(read_schedule).transpose()?,
-        verbose: options.verbose,
-    };
+    let plan = options.plan(bug)?;
     if plan.verbose {
         tracing_subscriber::fmt()
             .with_env_filter("info,openraft=error")
@@ -156,11 +169,13 @@ fn run_seed(options: &Options, bug: Option<Bug>, control: bool) -> Result<bool> 
 /// Runs seeds until one fails. Returns whether all passed.
 fn run_seeds(options: &Options, seeds: u64, bug: Option<Bug>) -> Result<bool> {
     for seed in options.seed..options.seed.saturating_add(seeds) {
-        if !seed_command(options, seed, bug)?.status()?.success() {
-            eprintln!(
-                "to reproduce: sim run --seed {seed} --ms {} --verbose",
-                options.ms
-            );
+        let mut command = seed_command(options, seed, bug)?;
+        if !command.status()?.success() {
+            let args: Vec<_> = command
+                .get_args()
+                .map(|arg| arg.to_string_lossy())
+                .collect();
+            eprintln!("to reproduce: sim {} --verbose", args.join(" "));
             return Ok(false);
         }
     }
@@ -170,7 +185,11 @@ fn run_seeds(options: &Options, seeds: u64, bug: Option<Bug>) -> Result<bool> {
 /// Prints one line per bug. Returns whether a checker detected each of them.
 fn test_bugs(options: &Options, seeds: u64, mut bugs: Vec<Bug>) -> Result<bool> {
     if bugs.is_empty() {
-        bugs.extend(Bug::ALL.into_iter().filter(|bug| *bug != UNIT_TESTED));
+        bugs.extend(
+            Bug::ALL
+                .into_iter()
+                .filter(|bug| !TESTED_ELSEWHERE.contains(bug)),
+        );
     }
     let mut all_detected = true;
     for bug in bugs {
@@ -225,6 +244,9 @@ fn seed_command(options: &Options, seed: u64, bug: Option<Bug>) -> Result<Comman
         "--ms",
         &options.ms.to_string(),
     ]);
+    if let Some(cluster) = options.cluster.and_then(|it| it.to_possible_value()) {
+        command.args(["--cluster", cluster.get_name()]);
+    }
     if let Some(schedule) = &options.schedule {
         command.arg("--schedule").arg(schedule);
     }

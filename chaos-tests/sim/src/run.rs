@@ -1,7 +1,9 @@
 //! One simulation run. The cluster forms, suffers the scheduled faults, and then has to recover.
 
+mod ethernet;
 mod nemesis;
 mod observe;
+mod promises;
 
 use std::cell::RefCell;
 use std::io;
@@ -22,11 +24,12 @@ use turmoil::Sim;
 
 use crate::checker::{ABORTED, Checker, LIVENESS, REGISTER, Violation};
 use crate::client::Client;
-use crate::configuration::{self, Pool};
+use crate::configuration::{self, Cluster, Pool};
 use crate::connections::Connections;
 use crate::fault::{Fault, Schedule};
 use crate::machine::{Clock, Machine, OPERATORS_PORT};
 use crate::operators::{self, History};
+use promises::Promises;
 
 /// The time that the cluster gets to form before the first fault.
 const FORMING_MS: u64 = 3_000;
@@ -45,6 +48,7 @@ const CONNECT_MS: (u64, u64) = (40, 900);
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) seed: u64,
+    pub(crate) cluster: Cluster,
     /// The length of the fault phase, in milliseconds of simulated time.
     pub(crate) faults_ms: u64,
     /// The bug that the cluster and the faults are chosen to expose. It need not be planted.
@@ -53,6 +57,30 @@ pub(crate) struct Plan {
     pub(crate) schedule: Option<Schedule>,
     /// Whether to log faults, leases and restarts to stderr.
     pub(crate) verbose: bool,
+}
+
+impl Plan {
+    /// Returns the given faults, or those that the seed generates.
+    pub(crate) fn schedule(&self) -> Schedule {
+        let (seed, atms) = (self.seed, self.atms(&mut Pcg64::seed_from_u64(self.seed)));
+        let until_ms = FORMING_MS + self.faults_ms;
+        let drawn = || match self.cluster {
+            Cluster::Quorum => Schedule::draw(seed, atms, FORMING_MS, until_ms, self.target),
+            Cluster::Floating | Cluster::Pair | Cluster::TieBreaker => {
+                Schedule::draw_for_hosts(seed, atms, FORMING_MS..until_ms, self.target)
+            }
+        };
+        self.schedule.clone().unwrap_or_else(drawn)
+    }
+
+    fn atms(&self, rng: &mut Pcg64) -> usize {
+        let atms = if rng.random_ratio(1, 4) { 5 } else { 3 };
+        if self.cluster == Cluster::Pair {
+            2
+        } else {
+            atms
+        }
+    }
 }
 
 /// The result of a run. The same plan always gives the same summary.
@@ -65,6 +93,10 @@ pub(crate) struct Summary {
     pub(crate) faults: usize,
     /// The number of epochs in which an ATM held a lease.
     pub(crate) ownerships: u64,
+    /// The time for which an ATM served alone, in milliseconds.
+    pub(crate) alone_ms: u64,
+    /// The time for which two ATMs served, in milliseconds.
+    pub(crate) overlap_ms: u64,
     /// The periods in which no ATM held a lease, after the cluster had formed.
     pub(crate) outages: Vec<Outage>,
     /// The number of acknowledged connections.
@@ -90,30 +122,20 @@ pub(crate) fn run(plan: &Plan) -> io::Result<Summary> {
         .prefix("sim")
         .tempdir_in("/dev/shm")?;
     let mut rng = Pcg64::seed_from_u64(plan.seed);
-    let atms = atms(&mut rng);
-    let drawn = || schedule(plan.seed, plan.faults_ms, plan.target);
-    let schedule = plan.schedule.clone().unwrap_or_else(drawn);
+    let atms = plan.atms(&mut rng);
     // A new voter can only lag far behind in a long log.
     let quiet = rng.random_ratio(1, 2) && plan.target != Some(Bug::PromotedTooEarly);
     let world = World::new(plan, &mut rng, atms, quiet, directory.path())?;
-    Ok(world.run(&schedule))
-}
-
-/// Returns the fault schedule that `seed` generates.
-pub(crate) fn schedule(seed: u64, faults_ms: u64, target: Option<Bug>) -> Schedule {
-    let atms = atms(&mut Pcg64::seed_from_u64(seed));
-    Schedule::draw(seed, atms, FORMING_MS, FORMING_MS + faults_ms, target)
-}
-
-fn atms(rng: &mut Pcg64) -> usize {
-    if rng.random_ratio(1, 4) { 5 } else { 3 }
+    Ok(world.run(&plan.schedule()))
 }
 
 struct Atm {
     address: IpAddr,
     machine: Arc<Machine>,
-    /// The error with which the ATM exited, until the simulation has handled it.
-    ended: Rc<RefCell<Option<String>>>,
+    /// The result with which the ATM exited, until the simulation has handled it.
+    ended: Rc<RefCell<Option<Result<(), String>>>>,
+    /// The time that the ATM stays down after the shutdown that is under way, in milliseconds.
+    stops_for: Option<u64>,
     /// The time of the pending restart, in milliseconds.
     starts_at: Option<u64>,
     lease: Option<Lease>,
@@ -124,6 +146,17 @@ struct Atm {
 impl Atm {
     fn role(&self) -> Option<RaftRole> {
         self.machine.atm()?.role()
+    }
+
+    fn is_alone(&self) -> bool {
+        self.machine.atm().is_some_and(|view| view.is_alone())
+    }
+
+    /// Returns the names of the voters, as this ATM knows them.
+    fn voters(&self) -> Vec<String> {
+        let members = self.machine.atm().map(|view| view.members());
+        let voters = members.into_iter().flatten().filter(|member| member.votes);
+        voters.map(|member| member.name).collect()
     }
 }
 
@@ -139,7 +172,10 @@ struct World<'a> {
     atms: Vec<Atm>,
     pool: Pool,
     checker: Checker,
+    promises: Promises,
     connections: Connections,
+    /// The tie-breaker's replies that are on their way: the time of arrival, the ATM and the frame.
+    late_replies: Vec<(u64, usize, Vec<u8>)>,
     history: History,
     pending_heals: Vec<PendingHeal>,
     requests: Rc<RefCell<Vec<usize>>>,
@@ -168,9 +204,11 @@ impl<'a> World<'a> {
             .epoch(std::time::UNIX_EPOCH + Duration::from_secs(1_700_000_000))
             .enable_random_order()
             .build();
+        let has_witness = rng.random_ratio(1, 2) || plan.target == Some(Bug::WitnessClaims);
         let pool = Pool {
+            cluster: plan.cluster,
             atms: count,
-            has_witness: rng.random_ratio(1, 2) || plan.target == Some(Bug::WitnessClaims),
+            has_witness: has_witness && count > 2,
             out: Rc::default(),
         };
         let mut atms = Vec::new();
@@ -203,9 +241,8 @@ impl<'a> World<'a> {
             sim.host(address, move || {
                 let (life, end) = (Arc::clone(&life), Rc::clone(&end));
                 async move {
-                    if let Err(reason) = life.run().await {
-                        *end.borrow_mut() = Some(reason);
-                    }
+                    let outcome = life.run().await;
+                    *end.borrow_mut() = Some(outcome);
                     Ok(())
                 }
             });
@@ -213,6 +250,7 @@ impl<'a> World<'a> {
                 address,
                 machine,
                 ended,
+                stops_for: None,
                 starts_at: None,
                 lease: None,
                 digested: 0,
@@ -243,7 +281,9 @@ impl<'a> World<'a> {
             atms,
             pool,
             checker: Checker::default(),
+            promises: Promises::new(count),
             connections: Connections::default(),
+            late_replies: Vec::new(),
             history,
             pending_heals: Vec::new(),
             requests,
@@ -320,13 +360,9 @@ impl<'a> World<'a> {
         if self.now_ms > 1000 && self.now_ms.is_multiple_of(self.connect_ms) {
             self.connections.open(self.now_ms);
         }
-        let now = self.now();
         for (client, flags) in self.connections.due_packets(self.now_ms) {
-            for (index, atm) in self.atms.iter().enumerate() {
-                let frame = Connections::frame(index, client, flags);
-                atm.machine
-                    .port(0)
-                    .deliver(atm.machine.clock.at(now), frame);
+            for atm in 0..self.atms.len() {
+                self.deliver(atm, 0, Connections::frame(atm, client, flags));
             }
         }
     }
@@ -347,6 +383,8 @@ impl<'a> World<'a> {
             faults: self.faults,
             outages: self.outages,
             ownerships: self.checker.ownerships,
+            alone_ms: self.promises.alone_ms,
+            overlap_ms: self.promises.overlap_ms,
             connections: self.connections.acknowledged().count(),
             operations: history.len(),
             applied: applied.map(|role| role.applied).max().unwrap_or(0),

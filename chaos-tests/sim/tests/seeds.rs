@@ -3,10 +3,11 @@
 use std::process::Command;
 
 /// Runs one seed in its own process, asserts that it passes, and returns its summary.
-fn run_seed(seed: u64, faults_ms: u64) -> serde_json::Value {
+fn run_seed(cluster: &str, seed: u64, faults_ms: u64) -> serde_json::Value {
     let mut program = Command::new(env!("CARGO_BIN_EXE_sim"));
     let (seed, ms) = (seed.to_string(), faults_ms.to_string());
-    let output = program.args(["run", "--ms", &ms, "--seed", &seed]).output();
+    program.args(["run", "--cluster", cluster, "--ms", &ms, "--seed", &seed]);
+    let output = program.output();
     let output = output.expect("it is built");
     assert!(output.status.success(), "{output:?}");
     serde_json::from_slice(&output.stdout).expect("a line of JSON")
@@ -14,10 +15,10 @@ fn run_seed(seed: u64, faults_ms: u64) -> serde_json::Value {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let first = run_seed(3, 6000);
+    let first = run_seed("quorum", 3, 6000);
     assert!(first["fingerprint"].is_u64(), "{first}");
-    assert_eq!(first, run_seed(3, 6000));
-    assert_ne!(first, run_seed(4, 6000));
+    assert_eq!(first, run_seed("quorum", 3, 6000));
+    assert_ne!(first, run_seed("quorum", 4, 6000));
 }
 
 #[test]
@@ -31,6 +32,29 @@ fn promises_hold_in_many_seeds() {
     check_seeds(32);
 }
 
+#[test]
+fn promises_hold_for_a_few_pairs() {
+    check_hosts("pair", 4);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn promises_hold_for_many_pairs() {
+    check_hosts("pair", 100);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn promises_hold_for_larger_clusters_with_a_tie_breaker() {
+    check_hosts("tie-breaker", 32);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn promises_hold_for_floating_addresses_without_a_tie_breaker() {
+    check_hosts("floating", 16);
+}
+
 /// The schedule replaces a member and then crashes the leader. The leader restarts with the new
 /// member in its log but not in its applied state, and the two need each other for a majority.
 #[test]
@@ -42,11 +66,22 @@ fn a_restarted_atm_accepts_a_member_that_only_its_log_lists() {
     assert!(output.status.success(), "{output:?}");
 }
 
+/// Runs the first `seeds` seeds for a kind of cluster. They must cause failovers, and an ATM must
+/// serve alone exactly if there is a tie-breaker.
+fn check_hosts(cluster: &str, seeds: u64) {
+    let summaries: Vec<_> = (1..=seeds)
+        .map(|it| run_seed(cluster, it, 12_000))
+        .collect();
+    let sum = |what: &str| -> u64 { summaries.iter().filter_map(|it| it[what].as_u64()).sum() };
+    assert!(sum("ownerships") > seeds, "{summaries:?}");
+    assert_eq!(sum("alone_ms") > 0, cluster != "floating", "{summaries:?}");
+}
+
 /// Runs the first `seeds` seeds, and checks that they caused failovers and carried traffic.
 fn check_seeds(seeds: u64) {
     let (mut ownerships, mut connections) = (0, 0);
     for seed in 1..=seeds {
-        let summary = run_seed(seed, 8_000);
+        let summary = run_seed("quorum", seed, 8_000);
         let count = |what: &str| summary[what].as_u64().expect("a count");
         ownerships += count("ownerships");
         connections += count("connections");

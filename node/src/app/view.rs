@@ -114,6 +114,18 @@ impl AtmView {
         Some(state_machine.read_at(read))
     }
 
+    /// Calls `read` with the state by which this ATM forwards: its fork while it has one.
+    pub fn state_in_use<T>(&self, read: impl FnOnce(&State) -> T) -> Option<T> {
+        let (_, state_machine) = self.consensus.get()?;
+        Some(state_machine.read(read))
+    }
+
+    /// Returns true while this ATM works on a fork of the replicated state.
+    pub fn is_alone(&self) -> bool {
+        let consensus = self.consensus.get();
+        consensus.is_some_and(|(_, state_machine)| state_machine.is_forked())
+    }
+
     /// Transfers Raft leadership to the ATM named `to` without giving up the lease. Does nothing on
     /// a follower. The daemon never does this itself. Tests use it to show that it causes no split
     /// brain.

@@ -2,6 +2,7 @@
 
 mod clock;
 mod disk;
+mod kernel;
 mod net;
 mod port;
 
@@ -17,8 +18,8 @@ use dataplane::{EngineConfig, Handle, LeaseCell, Port, StartError, SyncEvents};
 use dataplane_core::Interface;
 use futures_util::future::BoxFuture;
 use node::{
-    App, AtmView, Host, HostFirewall, IfaceView, Keyring, Listener, LogContents, LogDisk,
-    LogLimits, Routes, Rules, Settings, StaticNetwork, View,
+    App, AtmView, Host, HostFirewall, HostFloating, IfaceView, Keyring, Listener, LogContents,
+    LogDisk, LogLimits, Routes, Rules, Settings, StaticNetwork, View,
 };
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -27,6 +28,7 @@ use tonic::transport::{Channel, Endpoint};
 
 pub(crate) use clock::Clock;
 pub(crate) use disk::{Disk, Fault as DiskFault};
+pub(crate) use kernel::Kernel;
 pub(crate) use net::connect;
 pub(crate) use port::SimPort;
 
@@ -44,6 +46,7 @@ pub(crate) struct Machine {
     pub(crate) name: String,
     pub(crate) clock: Clock,
     pub(crate) disk: Disk,
+    pub(crate) kernel: Kernel,
     /// The first interface faces the clients, and the second the private network.
     ifaces: [(Interface, SimPort); IFACES],
     directory: PathBuf,
@@ -51,6 +54,8 @@ pub(crate) struct Machine {
     atm: Mutex<Option<AtmView>>,
     /// Wakes the task that forces an election.
     pub(crate) election: Notify,
+    /// Starts an orderly shutdown.
+    pub(crate) terminate: Notify,
 }
 
 impl Machine {
@@ -79,15 +84,17 @@ impl Machine {
             name,
             clock,
             disk: Disk::new(seed ^ 0xd15c),
+            kernel: Kernel::new(clock),
             ifaces: interfaces.map(|interface| (interface, SimPort::new(clock))),
             directory,
             rng: Mutex::new(Pcg64::seed_from_u64(seed)),
             atm: Mutex::default(),
             election: Notify::new(),
+            terminate: Notify::new(),
         })
     }
 
-    /// Runs the ATM until it fails. A simulated crash drops this future.
+    /// Runs the ATM until it fails or is terminated. A simulated crash drops this future.
     pub(crate) async fn run(self: Arc<Self>) -> Result<(), String> {
         let settings = Settings::load(&self.directory.join("atmd.toml"));
         let settings = settings.map_err(|error| error.to_string())?;
@@ -97,7 +104,7 @@ impl Machine {
         *lock(&self.atm) = app.atm();
         tokio::select! {
             biased;
-            ended = app.run(std::future::pending()) => ended.map_err(|failure| failure.to_string()),
+            ended = app.run(self.terminate.notified()) => ended.map_err(|failure| failure.to_string()),
             never = self.force_elections() => match never {},
         }
     }
@@ -116,10 +123,16 @@ impl Machine {
         lock(&self.atm).clone()
     }
 
-    /// Discards what a crash loses: unsynced writes and queued frames.
+    /// Discards what a crash loses: unsynced writes, addresses and queued frames.
     pub(crate) fn crashed(&self) {
-        *lock(&self.atm) = None;
         self.disk.crashed();
+        self.kernel.crashed();
+        self.killed();
+    }
+
+    /// Discards what the end of the process loses.
+    pub(crate) fn killed(&self) {
+        *lock(&self.atm) = None;
         for (_, port) in &self.ifaces {
             port.clear();
         }
@@ -136,17 +149,17 @@ impl Machine {
         }
     }
 
-    /// Returns a static kernel that has only the routes to the directly connected networks.
-    fn kernel(&self) -> StaticNetwork {
+    /// Returns the kernel's view, which has only the routes to the directly connected networks.
+    fn view(&self) -> View {
         let network = |(interface, _): &(Interface, SimPort)| {
             Some((IpAddr::V4(interface.address?), interface.prefix_len))
         };
         let networks: Vec<_> = self.ifaces.iter().filter_map(network).collect();
-        StaticNetwork(View {
+        View {
             ifaces: vec![IfaceView::default(); IFACES],
             routes: Arc::new(RouteTable::connected(&networks)),
             own: self.addresses(),
-        })
+        }
     }
 }
 
@@ -224,11 +237,15 @@ impl Host for Machine {
     }
 
     fn routes(&self, _: &[String], _: Option<Ipv6Addr>) -> io::Result<Box<dyn Routes>> {
-        Ok(Box::new(self.kernel()))
+        Ok(Box::new(self.kernel.routes(self.view())))
     }
 
     fn firewall(&self, _: &[String]) -> Box<dyn HostFirewall> {
-        Box::new(self.kernel())
+        Box::new(StaticNetwork(self.view()))
+    }
+
+    fn floating(&self, _: &[String], _: &Handle) -> Box<dyn HostFloating> {
+        Box::new(self.kernel.clone())
     }
 
     /// Steps the engine from a task. A stalled engine stops in the middle of a batch, after it has
@@ -238,6 +255,7 @@ impl Host for Machine {
         config: EngineConfig,
         lease: Arc<LeaseCell>,
     ) -> Result<(Handle, SyncEvents), StartError> {
+        self.kernel.set_lease(Arc::clone(&lease));
         let ports = self.ifaces.each_ref().map(|(_, port)| port.clone());
         let ifaces = self.ifaces.clone().map(|(interface, port)| {
             let port: Arc<dyn Port> = Arc::new(port);

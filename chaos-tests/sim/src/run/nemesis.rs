@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{LATENCY, PendingHeal, World};
+use super::{Atm, LATENCY, PendingHeal, World};
 use crate::fault::Fault;
-use crate::machine::{Disk, DiskFault};
+use crate::machine::{Disk, DiskFault, Machine};
 
 impl World<'_> {
     pub(super) fn inject(&mut self, fault: Fault) {
@@ -13,14 +13,27 @@ impl World<'_> {
         if self.plan.verbose {
             eprintln!("{} ms: {fault:?}", self.now_ms);
         }
+        self.promises.note_fault(self.now_ms, fault);
         let after = match fault {
             Fault::Crash { atm, down_ms } => {
-                self.crash(atm, down_ms);
+                self.end(atm, down_ms, Machine::crashed);
+                return;
+            }
+            Fault::Kill { atm, down_ms } => {
+                self.end(atm, down_ms, Machine::killed);
+                return;
+            }
+            Fault::Stop { atm, down_ms } => {
+                let atm = &mut self.atms[atm];
+                if atm.machine.atm().is_some() {
+                    atm.stops_for = Some(down_ms);
+                    atm.machine.terminate.notify_waiters();
+                }
                 return;
             }
             Fault::PowerCut { down_ms } => {
                 for atm in 0..self.atms.len() {
-                    self.crash(atm, down_ms);
+                    self.end(atm, down_ms, Machine::crashed);
                 }
                 return;
             }
@@ -34,12 +47,24 @@ impl World<'_> {
                     .partition_oneway(self.atms[from].address, self.atms[to].address);
                 for_ms
             }
-            Fault::Isolate { atm, for_ms } => {
+            Fault::Isolate { atm, for_ms }
+            | Fault::Split { atm, for_ms }
+            | Fault::LinkDown { atm, for_ms, .. } => {
                 for other in self.others(atm) {
                     self.sim.partition(self.atms[atm].address, other);
                 }
                 for_ms
             }
+            Fault::Pause { atm, for_ms } => {
+                for other in self.others(atm) {
+                    self.sim.hold(self.atms[atm].address, other);
+                }
+                self.atms[atm].machine.stall(true);
+                for_ms
+            }
+            Fault::TieBreakerDown { for_ms, .. }
+            | Fault::SlowTieBreaker { for_ms, .. }
+            | Fault::ForeignOwner { for_ms } => for_ms,
             Fault::Bridge { atm, for_ms } => {
                 let others = self.others(atm);
                 for (position, a) in others.iter().enumerate() {
@@ -111,13 +136,33 @@ impl World<'_> {
             at_ms: self.now_ms + after,
             fault,
         });
+        self.update_kernels();
     }
 
-    fn crash(&mut self, atm: usize, down_ms: u64) {
+    /// Returns true if a fault that is in effect satisfies `is_meant`.
+    pub(super) fn suffers(&self, is_meant: impl Fn(Fault) -> bool) -> bool {
+        self.pending_heals.iter().any(|heal| is_meant(heal.fault))
+    }
+
+    pub(super) fn is_paused(&self, index: usize) -> bool {
+        self.suffers(|fault| matches!(fault, Fault::Pause { atm, .. } if atm == index))
+    }
+
+    fn update_kernels(&self) {
+        for (index, Atm { machine, .. }) in self.atms.iter().enumerate() {
+            let is_down = |fault: Fault| matches!(fault, Fault::LinkDown { atm, silent: false, .. } if atm == index);
+            machine.kernel.set_carrier(!self.suffers(is_down));
+            machine.kernel.set_paused(self.is_paused(index));
+        }
+    }
+
+    /// Ends an ATM's process. `discard` drops what is lost with it.
+    fn end(&mut self, atm: usize, down_ms: u64, discard: fn(&Machine)) {
         if self.atms[atm].starts_at.is_none() {
             self.sim.crash(self.atms[atm].address);
-            self.atms[atm].machine.crashed();
+            discard(&self.atms[atm].machine);
         }
+        self.atms[atm].stops_for = None;
         self.atms[atm].starts_at = Some(self.now_ms + down_ms);
     }
 
@@ -146,6 +191,8 @@ impl World<'_> {
             .partition(|heal: &PendingHeal| heal.at_ms <= now_ms);
         self.pending_heals = later;
         for PendingHeal { fault, .. } in due {
+            self.promises.note_change(now_ms);
+            self.update_kernels();
             match fault {
                 Fault::Cut { a, b, .. } => {
                     self.sim.repair(self.atms[a].address, self.atms[b].address)
@@ -154,7 +201,15 @@ impl World<'_> {
                     self.sim
                         .repair(self.atms[from].address, self.atms[to].address);
                 }
-                Fault::Isolate { atm, .. } => {
+                Fault::Pause { atm, .. } => {
+                    for other in self.others(atm) {
+                        self.sim.release(self.atms[atm].address, other);
+                    }
+                    self.atms[atm].machine.stall(false);
+                }
+                Fault::Isolate { atm, .. }
+                | Fault::Split { atm, .. }
+                | Fault::LinkDown { atm, .. } => {
                     for other in self.others(atm) {
                         self.sim.repair(self.atms[atm].address, other);
                     }
@@ -181,6 +236,11 @@ impl World<'_> {
                 Fault::Leaves { .. } => self.pool.out.set(None),
                 Fault::StalledEngine { atm, .. } => self.atms[atm].machine.stall(false),
                 Fault::Crash { .. }
+                | Fault::Kill { .. }
+                | Fault::Stop { .. }
+                | Fault::TieBreakerDown { .. }
+                | Fault::SlowTieBreaker { .. }
+                | Fault::ForeignOwner { .. }
                 | Fault::PowerCut { .. }
                 | Fault::Transfer { .. }
                 | Fault::Election { .. }
@@ -196,6 +256,7 @@ impl World<'_> {
                 .is_some_and(|at| at <= self.now_ms)
             {
                 self.atms[index].starts_at = None;
+                self.promises.note_change(self.now_ms);
                 if self.plan.verbose {
                     eprintln!("{} ms: atm{} starts", self.now_ms, index + 1);
                 }
@@ -213,6 +274,7 @@ impl World<'_> {
         for atm in &mut self.atms {
             atm.machine.disk.set_fault(DiskFault::None);
             atm.machine.stall(false);
+            atm.stops_for = atm.stops_for.map(|_| 0);
             if let Some(at) = &mut atm.starts_at {
                 *at = self.now_ms;
             }

@@ -1,15 +1,14 @@
 //! Observes the cluster after every simulated millisecond, and decides whether it has recovered.
 
+use std::net::{IpAddr, Ipv4Addr};
+
 use model::connections::ConnectionKey;
-use model::lease::Lease;
 use model::state::State;
 use node::AtmView;
 
 use super::{Atm, RESTART_MS, World, mix};
-use crate::checker::{CATCH_UP_BARRIER, CONNECTIONS, FENCING, IFACES_TOGETHER};
-use crate::configuration::{self, GATEWAY, VIP};
-use crate::frames::{self, FrameKind};
-use crate::machine::IFACES;
+use crate::checker::{CATCH_UP_BARRIER, CONNECTIONS, FENCING, Held};
+use crate::configuration::{self, Cluster};
 
 /// State digests are compared at log indexes that are multiples of this.
 const DIGEST_EVERY: u64 = 8;
@@ -31,17 +30,21 @@ impl World<'_> {
             if let Some(lease) = atm.lease {
                 let until = atm.machine.clock.true_time(lease.until);
                 if until > now {
-                    held.push((index, lease, until));
+                    held.push(Held {
+                        atm: index,
+                        epoch: lease.epoch,
+                        until,
+                        newest_known: None,
+                    });
                 }
             }
             let lease = atm.lease;
             if before.map(|lease| lease.epoch) != lease.map(|lease| lease.epoch) {
-                let ownership =
-                    |state: &State, _| state.ownership().map(|ownership| ownership.epoch);
-                let ownership = view
-                    .as_ref()
-                    .and_then(|view| view.state(ownership))
-                    .flatten();
+                let epoch = |state: &State| state.ownership().map(|ownership| ownership.epoch);
+                let ownership = view.as_ref().and_then(|view| {
+                    let of_group = view.state(|state, _| epoch(state));
+                    of_group.max(view.state_in_use(epoch)).flatten()
+                });
                 if let Some(lease) = lease
                     && ownership < Some(lease.epoch)
                 {
@@ -85,79 +88,32 @@ impl World<'_> {
             }
             self.deliver_sent(index, before);
         }
-        self.checker.check_leases(now, &held);
-        if let Some((index, _, _)) = held.first()
+        self.deliver_late_replies();
+        match self.plan.cluster {
+            Cluster::Quorum => self.checker.check_leases(now, &held, false),
+            Cluster::Floating | Cluster::Pair | Cluster::TieBreaker => self.check_hosts(&mut held),
+        }
+        if let [active] = held[..]
             && (begun || self.now_ms.is_multiple_of(25))
         {
-            self.check_connections(*index);
-            self.check_members(*index);
+            self.check_connections(active.atm);
+            self.check_members(active.atm);
         }
         for index in 0..self.atms.len() {
             let ended = self.atms[index].ended.borrow_mut().take();
-            if let Some(reason) = ended {
+            if let Some(outcome) = ended {
                 if self.plan.verbose {
-                    eprintln!("{} ms: atm{} exited: {reason}", self.now_ms, index + 1);
+                    eprintln!("{} ms: atm{} exited: {outcome:?}", self.now_ms, index + 1);
                 }
                 mix(&mut self.fingerprint, self.now_ms);
-                self.atms[index].machine.crashed();
-                self.atms[index].starts_at = Some(self.now_ms + RESTART_MS);
+                let atm = &mut self.atms[index];
+                match outcome {
+                    Ok(()) => atm.machine.killed(),
+                    Err(_) => atm.machine.crashed(),
+                }
+                atm.starts_at = Some(self.now_ms + atm.stops_for.take().unwrap_or(RESTART_MS));
             }
         }
-    }
-
-    /// Delivers the frames that an ATM has sent, and checks that it held a lease where one is
-    /// required. `before` is its lease in the previous step.
-    fn deliver_sent(&mut self, index: usize, before: Option<Lease>) {
-        let mut claimed = Vec::new();
-        for iface in 0..IFACES {
-            for (at, frame) in self.atms[index].machine.port(iface).take_sent() {
-                mix(&mut self.fingerprint, at.as_nanos());
-                mix(&mut self.fingerprint, frame.len() as u64);
-                let kind = frames::classify(&frame);
-                match kind {
-                    FrameKind::ArpRequest { target, sender } => {
-                        if let Some(mac) = configuration::neighbour(iface, target) {
-                            let reply = frames::arp_reply((mac, target), sender);
-                            self.deliver(index, iface, reply);
-                        }
-                        continue;
-                    }
-                    FrameKind::Relayed { to } => {
-                        if let Some(atm) = frames::atm_of(to).filter(|atm| *atm < self.atms.len()) {
-                            self.deliver(atm, iface, frame);
-                        }
-                        continue;
-                    }
-                    FrameKind::Forwarded { to, client, flags } => {
-                        if let Err(message) = self.connections.arrived(to, client, flags) {
-                            self.checker.report(CONNECTIONS, self.now(), message);
-                        }
-                    }
-                    FrameKind::ArpClaim { address } => claimed.push((iface, address)),
-                    FrameKind::Other => {}
-                }
-                let held = [before, self.atms[index].lease];
-                if !held.iter().flatten().any(|lease| at < lease.until) {
-                    let message = format!("atm{} transmitted without a lease: {kind:?}", index + 1);
-                    self.checker.report(FENCING, self.now(), message);
-                }
-            }
-        }
-        claimed.dedup();
-        if !claimed.is_empty() && claimed != [(0, VIP), (1, GATEWAY)] {
-            let message = format!(
-                "atm{} claims only {claimed:?} (interface, address)",
-                index + 1
-            );
-            self.checker.report(IFACES_TOGETHER, self.now(), message);
-        }
-    }
-
-    fn deliver(&self, atm: usize, iface: usize, frame: Vec<u8>) {
-        let machine = &self.atms[atm].machine;
-        machine
-            .port(iface)
-            .deliver(machine.clock.at(self.now()), frame);
     }
 
     /// Checks that the active ATM's state has every acknowledged connection with the right server.
@@ -165,19 +121,10 @@ impl World<'_> {
         let Some(view) = self.atms[active].machine.atm() else {
             return;
         };
-        let wrong = view.state(|state, _| {
-            let service = *state.services().keys().next()?;
+        let wrong = view.state_in_use(|state| {
             let mut acknowledged = self.connections.acknowledged();
             acknowledged.find_map(|((client, port), server)| {
-                let key = ConnectionKey {
-                    client: client.into(),
-                    port,
-                    service,
-                    vip_port: configuration::PORT,
-                };
-                let binding = state.connections().get(&key);
-                let known = binding.and_then(|binding| state.servers().get(&binding.server));
-                let address = known.map(|known| known.address);
+                let address = server_of(state, (client, port));
                 (address != Some(configuration::server(server).into())).then(|| {
                     format!(
                         "atm{} is active and has {address:?} for the connection of {client}:{port}, which serv{server} acknowledged",
@@ -232,6 +179,10 @@ impl World<'_> {
         if views.any(|view| view.is_changing_voters()) {
             return Err("a membership change is unfinished".into());
         }
+        let is_whole = |atm: &Atm| !atm.is_alone() && atm.voters().len() == self.atms.len();
+        if self.plan.cluster.has_tie_breaker() && !self.atms.iter().all(is_whole) {
+            return Err("an ATM is still alone, or has no vote".into());
+        }
         let history = self.history.borrow();
         let mut since = history.iter().skip(answered_before);
         if !since.any(|operation| operation.ended.is_some()) {
@@ -239,4 +190,16 @@ impl World<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the address of the server that `state` has for the connection of a client.
+pub(super) fn server_of(state: &State, (client, port): (Ipv4Addr, u16)) -> Option<IpAddr> {
+    let key = ConnectionKey {
+        client: client.into(),
+        port,
+        service: *state.services().keys().next()?,
+        vip_port: configuration::PORT,
+    };
+    let binding = state.connections().get(&key)?;
+    Some(state.servers().get(&binding.server)?.address)
 }

@@ -1,0 +1,291 @@
+//! Checks the promises for floating addresses and for ATMs with a tie-breaker.
+//!
+//! These promises have conditions, and this module states them exactly:
+//! - Two ATMs serve only after a [`Fault::Split`], and stop within a heartbeat of hearing each other.
+//! - A connection is lost only if a single ATM could know it, and that ATM's process has ended or
+//!   another has served since. In a larger cluster, an ATM that goes alone may also lack some.
+//! - An ATM that goes alone exceeds each epoch that it had, applied, or could hear while it ran.
+//! - A fault of the backup never interrupts the active ATM of a pair.
+//! - A voter that runs and reaches the tie-breaker is enough for service, unless another host
+//!   answers for the VIP. Then no ATM goes alone.
+
+use model::ids::Epoch;
+use model::state::State;
+
+use super::World;
+use super::observe::server_of;
+use crate::checker::{FLOATING_ADDRESS, Held, NO_GAP, TAKEOVER};
+use crate::configuration::{Cluster, HEARTBEAT_MS};
+use crate::fault::Fault;
+
+/// The time for which a fault of an ATM may still cost it the lease after that fault has ended.
+const AFTERMATH_MS: u64 = 1500;
+/// The time in which a requested switchover may happen.
+const SWITCHOVER_MS: u64 = 7000;
+/// The time after the last fault, repair or start within which an ATM must serve.
+const TAKEOVER_MS: u64 = 2000;
+/// The time in which an ATM must hear another: a heartbeat on a slow clock, and the way there.
+const HEARING_MS: u64 = HEARTBEAT_MS + 15;
+/// The time after which a backup must know the epoch of an ATM that it can hear.
+const LEARNING_MS: u64 = 3 * HEARTBEAT_MS;
+/// The longest time from the probe for the VIPs to the start of a lease.
+const PROBING_MS: u64 = 3 * HEARTBEAT_MS;
+/// The time in which a running ATM must add or remove its floating address.
+const FOLLOWING_MS: u64 = 200;
+
+/// The history that the conditions depend on. All times are milliseconds of simulated time.
+pub(super) struct Promises {
+    pub(super) alone_ms: u64,
+    pub(super) overlap_ms: u64,
+    atms: Vec<AtmHistory>,
+    /// The time of the last fault, repair or start.
+    changed_at: u64,
+    /// The last time at which no other host answered for the VIP.
+    unowned_at: u64,
+    /// The time for which two ATMs may still serve, if they hear each other.
+    overlap_left: u64,
+}
+
+#[derive(Clone, Default)]
+struct AtmHistory {
+    /// The start of the unbroken lease that the ATM holds.
+    active_since: Option<u64>,
+    /// Until then, the ATM may stop serving because of a fault of its own.
+    disturbed_until: u64,
+    /// The last time at which the kernel's address matched the lease, or did not have to.
+    followed_at: u64,
+    /// The newest epoch that the ATM has held or applied.
+    stored: Epoch,
+    /// The newest epoch that this process has had time to hear.
+    heard: Epoch,
+    /// The epoch that the ATM can hear, and since when.
+    hearing: Option<(Epoch, u64)>,
+}
+
+impl Promises {
+    pub(super) fn new(atms: usize) -> Self {
+        Self {
+            alone_ms: 0,
+            overlap_ms: 0,
+            atms: vec![AtmHistory::default(); atms],
+            changed_at: 0,
+            unowned_at: 0,
+            overlap_left: 0,
+        }
+    }
+
+    pub(super) fn note_fault(&mut self, now_ms: u64, fault: Fault) {
+        self.note_change(now_ms);
+        if matches!(fault, Fault::Switchover { .. }) {
+            for atm in &mut self.atms {
+                atm.disturbed_until = atm.disturbed_until.max(now_ms + SWITCHOVER_MS);
+            }
+        }
+    }
+
+    pub(super) const fn note_change(&mut self, now_ms: u64) {
+        self.changed_at = now_ms;
+    }
+
+    pub(super) const fn may_overlap(&self) -> bool {
+        self.overlap_left > 0
+    }
+}
+
+impl World<'_> {
+    /// Checks the valid leases and everything that depends on them.
+    pub(super) fn check_hosts(&mut self, held: &mut [Held]) {
+        if self.plan.cluster.has_tie_breaker() {
+            self.follow_split(held);
+            self.follow_epochs(held);
+            self.follow_connections(held);
+            match self.has_foreign_owner() {
+                true => self.check_abstention(held),
+                false => self.check_takeover(held),
+            }
+        }
+        let may_overlap = self.promises.may_overlap();
+        self.checker.check_leases(self.now(), held, may_overlap);
+        for atm in 0..self.atms.len() {
+            let is_active = held.iter().any(|lease| lease.atm == atm);
+            self.check_floating(atm, is_active, held);
+            self.check_gap(atm, is_active);
+        }
+    }
+
+    /// Returns true if no other ATM learns the connections that `atm` accepts.
+    pub(super) fn has_no_backup(&self, atm: usize) -> bool {
+        let atm = &self.atms[atm];
+        self.plan.cluster.has_tie_breaker() && (atm.is_alone() || atm.voters().len() < 2)
+    }
+
+    fn is_running(&self, atm: usize) -> bool {
+        self.atms[atm].machine.atm().is_some() && !self.is_paused(atm)
+    }
+
+    fn follow_split(&mut self, held: &[Held]) {
+        let is_split = self.suffers(|fault| matches!(fault, Fault::Split { .. }));
+        let are_deaf = match held {
+            [a, b, ..] => {
+                !self.are_connected(a.atm, b.atm) || self.is_paused(a.atm) || self.is_paused(b.atm)
+            }
+            [] | [_] => false,
+        };
+        let promises = &mut self.promises;
+        promises.overlap_ms += u64::from(held.len() > 1);
+        promises.overlap_left = match is_split || (are_deaf && promises.may_overlap()) {
+            true => HEARING_MS,
+            false => promises.overlap_left.saturating_sub(1),
+        };
+    }
+
+    /// Updates which epochs each ATM has to know, and sets that for the holders that may have missed
+    /// one. Only a pair that is together knows all.
+    fn follow_epochs(&mut self, held: &mut [Held]) {
+        for atm in 0..self.atms.len() {
+            let view = self.atms[atm].machine.atm();
+            let epoch = |state: &State, _| state.ownership().map(|ownership| ownership.epoch);
+            let applied = view.as_ref().and_then(|view| view.state(epoch)).flatten();
+            let is_heard = |lease: &&Held| {
+                let are_running = self.is_running(atm) && self.is_running(lease.atm);
+                lease.atm != atm && are_running && self.are_connected(atm, lease.atm)
+            };
+            let audible = held.iter().find(is_heard).map(|lease| lease.epoch);
+            let knows_all = self.plan.cluster == Cluster::Pair && !self.has_no_backup(atm);
+            let (history, now_ms) = (&mut self.promises.atms[atm], self.now_ms);
+            let going_on = history.hearing.filter(|(epoch, _)| Some(*epoch) == audible);
+            history.hearing = going_on.or(audible.map(|epoch| (epoch, now_ms)));
+            if view.is_none() {
+                history.heard = Epoch::default();
+            } else if let Some((epoch, since)) = history.hearing
+                && now_ms >= since + LEARNING_MS
+            {
+                history.heard = history.heard.max(epoch);
+            }
+            match held.iter_mut().find(|lease| lease.atm == atm) {
+                Some(lease) => {
+                    lease.newest_known = (!knows_all).then_some(history.stored.max(history.heard));
+                    history.stored = history.stored.max(lease.epoch);
+                }
+                // An ATM applies its own epoch before it holds the lease.
+                None => {
+                    let before = applied.map(|epoch| Epoch(epoch.0.saturating_sub(1)));
+                    history.stored = history.stored.max(before.unwrap_or_default());
+                }
+            }
+        }
+    }
+
+    /// Abandons the connections that may be lost, and notes those that have been replicated.
+    fn follow_connections(&mut self, held: &[Held]) {
+        for atm in 0..self.atms.len() {
+            let Some(view) = self.atms[atm].machine.atm() else {
+                self.connections.abandon(|_, only_at| only_at == Some(atm));
+                continue;
+            };
+            if !held.iter().any(|lease| lease.atm == atm) {
+                continue;
+            }
+            self.promises.alone_ms += u64::from(view.is_alone());
+            let begins = self.promises.atms[atm].active_since.is_none();
+            let may_lag = begins || self.promises.may_overlap();
+            if may_lag {
+                let is_other = |only_at: usize| only_at != atm;
+                self.connections
+                    .abandon(|_, only_at| only_at.is_some_and(is_other));
+            }
+            if may_lag && view.is_alone() && self.plan.cluster != Cluster::Pair {
+                let lacks = |client| view.state_in_use(|state| server_of(state, client).is_none());
+                self.connections
+                    .abandon(|client, _| lacks(client) == Some(true));
+            }
+            if !self.has_no_backup(atm) {
+                self.connections.share(atm);
+            }
+        }
+    }
+
+    /// Checks that no ATM goes alone while another host answers for the VIP.
+    fn check_abstention(&mut self, held: &[Held]) {
+        for lease in held {
+            if self.promises.atms[lease.atm].active_since.is_none()
+                && self.atms[lease.atm].is_alone()
+                && self.now_ms > self.promises.unowned_at + PROBING_MS
+            {
+                let message = format!("{lease}, although another host answers for the VIP");
+                self.checker.report(TAKEOVER, self.now(), message);
+            }
+        }
+    }
+
+    /// Checks that some ATM serves, once the faults have been the same for a while.
+    fn check_takeover(&mut self, held: &[Held]) {
+        self.promises.unowned_at = self.now_ms;
+        let can_serve = |index: &usize| {
+            let atm = &self.atms[*index];
+            let is_fit = self.is_running(*index) && self.reaches_tie_breaker(*index);
+            let is_meant = self.pool.witness() != Some(*index) && atm.stops_for.is_none();
+            is_fit && is_meant && atm.voters().contains(&atm.machine.name)
+        };
+        if held.is_empty()
+            && self.faults > 0
+            && self.now_ms >= self.promises.changed_at + TAKEOVER_MS
+            && let Some(atm) = (0..self.atms.len()).find(can_serve)
+        {
+            let message = format!("no ATM is active, although atm{} could be", atm + 1);
+            self.checker.report(TAKEOVER, self.now(), message);
+        }
+    }
+
+    /// Checks that the kernel of `atm` uses the floating address only while no other ATM is active,
+    /// and that it has the address exactly while `atm` is active.
+    fn check_floating(&mut self, atm: usize, is_active: bool, held: &[Held]) {
+        let (now, kernel) = (self.now(), &self.atms[atm].machine.kernel);
+        if let Some(other) = held.iter().find(|lease| lease.atm != atm)
+            && kernel.uses_address(now)
+            && !self.promises.may_overlap()
+        {
+            let message = format!("atm{} uses the floating address, and {other}", atm + 1);
+            self.checker.report(FLOATING_ADDRESS, now, message);
+        }
+        if kernel.has_address(now) == is_active || !self.is_running(atm) {
+            self.promises.atms[atm].followed_at = self.now_ms;
+        } else if self.now_ms > self.promises.atms[atm].followed_at + FOLLOWING_MS {
+            let state = match is_active {
+                true => "is active and lacks",
+                false => "has no lease and keeps",
+            };
+            let message = format!("atm{} {state} the floating address", atm + 1);
+            self.checker.report(FLOATING_ADDRESS, now, message);
+        }
+    }
+
+    /// Checks that an undisturbed ATM of a pair keeps its lease, and serves every packet.
+    fn check_gap(&mut self, atm: usize, is_active: bool) {
+        let (now, now_ms) = (self.now(), self.now_ms);
+        let is_disturbed = !self.is_running(atm)
+            || !self.reaches_tie_breaker(atm)
+            || self.atms[atm].stops_for.is_some()
+            || self.promises.may_overlap();
+        let history = &mut self.promises.atms[atm];
+        if is_disturbed {
+            history.disturbed_until = history.disturbed_until.max(now_ms + AFTERMATH_MS);
+        }
+        let was_since = history.active_since;
+        history.active_since = is_active.then_some(was_since.unwrap_or(now_ms));
+        let Some(since) = was_since.map(|since| since.max(history.disturbed_until)) else {
+            return;
+        };
+        if self.plan.cluster != Cluster::Pair || now_ms < since {
+            return;
+        }
+        if !is_active {
+            let message = format!("atm{} lost its lease without a fault of its own", atm + 1);
+            self.checker.report(NO_GAP, now, message);
+        } else if now_ms.is_multiple_of(50)
+            && let Some(message) = self.connections.unserved(since, now_ms)
+        {
+            self.checker.report(NO_GAP, now, message);
+        }
+    }
+}
