@@ -12,7 +12,6 @@ use model::planted::Bug;
 
 /// Length of the fault phase of one run.
 const FAULT_TIME: Duration = Duration::from_secs(30);
-const ATMS: usize = 3;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -69,12 +68,13 @@ fn first_violation(
     if !daemon.is_file() {
         return Err(format!("{} is missing; run `make planted`", daemon.display()).into());
     }
-    let faults: Faults = faults_for(bug).parse()?;
+    let (atms, faults) = setting_for(bug);
+    let faults: Faults = faults.parse()?;
     for seed in 1..=args.seeds {
-        let schedule = faults.schedule(seed, ATMS, run::SERVERS, FAULT_TIME)?;
+        let schedule = faults.schedule(seed, atms, run::SERVERS, FAULT_TIME)?;
         let environment = vec![("ATM_PLANTED".to_owned(), bug.name().to_owned())];
         let options = Options {
-            atms: ATMS,
+            atms,
             report: args.reports.join(format!("{bug}-{seed}")),
             daemon: Some((daemon.clone(), environment)),
         };
@@ -92,10 +92,11 @@ fn first_violation(
     Ok(None)
 }
 
-/// Returns the fault families that can expose `bug`. Other faults would only take time.
-const fn faults_for(bug: Bug) -> &'static str {
+/// Returns the number of ATMs and the fault families that can expose `bug`. Other faults would only
+/// take time. Two ATMs have a tie-breaker and a floating address.
+const fn setting_for(bug: Bug) -> (usize, &'static str) {
     match bug {
-        Bug::LogNotSynced => "power",
+        Bug::LogNotSynced => (3, "power"),
         Bug::NoTieBreaker
         | Bug::RenewalAfterLapse
         | Bug::RenewalsIgnored
@@ -103,8 +104,13 @@ const fn faults_for(bug: Bug) -> &'static str {
         | Bug::NoYield
         | Bug::LoneVoterIgnored
         | Bug::EpochReused
-        | Bug::SoleVoterUnchecked => "network,process",
-        Bug::LeaseOff | Bug::NoLeaseWait | Bug::LateStamp | Bug::StaleRead => "network,process",
+        | Bug::SoleVoterUnchecked => (2, "host,process"),
+        Bug::NoFence | Bug::AddressKept | Bug::ForkWithoutTail | Bug::MergeSkipped => {
+            (2, "process")
+        }
+        Bug::LeaseOff | Bug::NoLeaseWait | Bug::LateStamp | Bug::StaleRead => {
+            (3, "network,process")
+        }
         Bug::ClaimBeforeApply
         | Bug::ConnectionNotReplicated
         | Bug::ExpiryByLocalClock
@@ -114,10 +120,6 @@ const fn faults_for(bug: Bug) -> &'static str {
         | Bug::NumberReused
         | Bug::WitnessClaims
         | Bug::HalfDoneChange
-        | Bug::NoFence
-        | Bug::AddressKept
-        | Bug::ForkWithoutTail
-        | Bug::MergeSkipped
-        | Bug::GatewayAlone => "process",
+        | Bug::GatewayAlone => (3, "process"),
     }
 }

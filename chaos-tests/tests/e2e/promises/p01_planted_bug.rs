@@ -1,14 +1,16 @@
-//! Tests the observer: it must detect split brain when the daemon's lease check is disabled.
+//! Tests the observer: it must detect split brain when the daemon's lease check or the kernel's
+//! fence is disabled.
 
 use crate::planted;
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use chaos_tests::checkers::Outcome;
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
-use chaos_tests::lab::{Lab, ready};
+use chaos_tests::lab::{Lab, has_ipv6, ready, with_floating};
 use chaos_tests::nemesis::Fault;
-use chaos_tests::observer::{Observer, Prober, split_brains};
+use chaos_tests::observer::{Evidence, Kind, Observer, Prober, Sender, split_brains};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -65,4 +67,37 @@ fn without_the_lease_a_partition_causes_split_brain() {
 #[ignore = "slow: make test-full"]
 fn without_the_lease_a_resumed_atm_causes_split_brain() {
     split_brain_under(Fault::STOP);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn without_the_fence_the_kernel_of_a_stopped_atm_causes_split_brain() {
+    if !ready() {
+        return;
+    }
+    let (daemon, env) = (
+        planted::daemon(),
+        [("ATM_PLANTED".into(), "no-fence".into())],
+    );
+    let addresses = ["10.1.0.80", "fd00:10:1::80"].map(|it| it.parse::<IpAddr>().unwrap());
+    for address in addresses
+        .into_iter()
+        .filter(|it| it.is_ipv4() || has_ipv6())
+    {
+        let text = with_floating(&steady_configuration(3, 3).unwrap(), &[address]);
+        let cluster = Cluster::start_running(Lab::builder().conf(text), &daemon, &env).unwrap();
+        let observer = Observer::start(cluster.lab()).unwrap();
+        let _sender = Sender::start(cluster.lab(), address, PROBE_INTERVAL).unwrap();
+        let injected = cluster.fail_over(Fault::STOP).unwrap();
+        let stopped = cluster.lab().host(&injected.before).unwrap().mac();
+        wait_until("a packet from the stopped ATM", SETTLE_MAX, || {
+            let found = split_brains(&observer.events_from(0));
+            let mut all = found.iter();
+            match all.any(|it| (it.other, it.kind) == (stopped, Evidence::Sent(Kind::Sourced))) {
+                true => Ok(()),
+                false => Err(format!("{found:?}")),
+            }
+        })
+        .unwrap();
+    }
 }
