@@ -579,11 +579,12 @@ pub(crate) enum ConfigCommand {
     },
     /// Translate the configuration of another load balancer, and print it
     Import {
-        /// The format of the file
+        /// The format of the files
         #[arg(long, value_name = "PROGRAM")]
         from: Origin,
-        /// The file to translate; - is stdin
-        file: PathBuf,
+        /// The files to translate, one for each router; - is stdin
+        #[arg(required = true, value_name = "FILE")]
+        files: Vec<PathBuf>,
     },
     /// Print the configuration as it was applied, comments included
     Show {
@@ -709,6 +710,8 @@ fn parse_mac(text: &str) -> Option<MacAddr> {
 pub(crate) enum Origin {
     /// A keepalived.conf, with the files that it includes
     Keepalived,
+    /// An ldirectord.cf
+    Ldirectord,
     /// The output of `ipvsadm -Sn`
     Ipvsadm,
 }

@@ -1,9 +1,20 @@
 //! Translates the health checker of a keepalived `real_server` block.
 
 use crate::service::find_method;
-use crate::statement::{Statement, inherit, millis, number, parse_name, parse_path, parse_switch};
+use crate::statement::{
+    Statement, inherit, millis, number, parse_name, parse_path, parse_switch, quote_text,
+};
 
-const DAY_MS: u128 = 86_400_000;
+pub(crate) const DAY_MS: u128 = 86_400_000;
+/// The built-in agents for the checks that ldirectord has and keepalived lacks.
+const AGENTS: [&str; 6] = [
+    "connect",
+    "ftpAgent",
+    "imapAgent",
+    "ldapAgent",
+    "nntpAgent",
+    "popAgent",
+];
 
 #[derive(Clone, PartialEq)]
 pub(crate) struct HealthCheck {
@@ -13,6 +24,23 @@ pub(crate) struct HealthCheck {
     pub(crate) every_ms: u128,
     pub(crate) timeout_ms: u128,
     pub(crate) fall: u32,
+    /// The original delay between a failed check and its repetition.
+    retry_ms: u128,
+}
+
+impl HealthCheck {
+    /// Returns the longest time from a server's failure to its removal, before and after the
+    /// translation, if checks fail without a timeout. An ATM repeats a failed check after a quarter
+    /// of the interval or 1 s, and then doubles that delay up to the interval.
+    pub(crate) fn detection_ms(&self) -> (u128, u128) {
+        let retries = self.fall - 1;
+        let first = (self.every_ms / 4).min(1000);
+        let delays = (0..retries).map(|retry| (first << retry).min(self.every_ms));
+        (
+            self.every_ms + u128::from(retries) * self.retry_ms,
+            self.every_ms + delays.sum::<u128>(),
+        )
+    }
 }
 
 #[derive(Clone, PartialEq)]
@@ -36,12 +64,12 @@ pub(crate) fn translate(
         true => [
             "MISC_CHECK",
             "DNS_CHECK|UDP_CHECK",
-            "HTTP_GET|SSL_GET|SMTP_CHECK|TCP_CHECK",
+            "HTTP_GET|SSL_GET|SMTP_CHECK|TCP_CHECK|AGENT",
             "PING_CHECK",
         ],
         false => [
             "MISC_CHECK",
-            "HTTP_GET|SSL_GET|SMTP_CHECK|DNS_CHECK",
+            "HTTP_GET|SSL_GET|SMTP_CHECK|DNS_CHECK|AGENT",
             "TCP_CHECK",
             "PING_CHECK",
         ],
@@ -55,7 +83,7 @@ pub(crate) fn translate(
         "MISC_CHECK" => (translate_program(checker), 0),
         "PING_CHECK" => (CheckAgent::BuiltIn("none"), 1),
         "DNS_CHECK" => {
-            checker.remark("Changed: dnsAgent asks for `localhost`, and fails if that is refused.");
+            checker.todo("Changed: dnsAgent asks for `localhost`, and fails if that is refused.");
             (CheckAgent::BuiltIn("dnsAgent"), 3)
         }
         "UDP_CHECK" => {
@@ -63,10 +91,17 @@ pub(crate) fn translate(
             (CheckAgent::BuiltIn("connect"), 1)
         }
         _ if udp => {
-            checker.remark("Left out: only a program of your own can check a UDP service by TCP.");
+            checker.todo("Left out: only a program of your own can check a UDP service by TCP.");
             (CheckAgent::Missing, 1)
         }
         "TCP_CHECK" => (CheckAgent::BuiltIn("connect"), 1),
+        // Only the reader of ldirectord.cf writes this: `AGENT <built-in agent> [tls]`.
+        "AGENT" => {
+            options = translate_exchange(checker);
+            options.extend((checker.take(2) == "tls").then(|| "tls=implicit".to_owned()));
+            let agent = AGENTS.into_iter().find(|name| *name == checker.word(1));
+            (agent.map_or(CheckAgent::Missing, CheckAgent::BuiltIn), 0)
+        }
         "SMTP_CHECK" => (CheckAgent::BuiltIn("smtpAgent"), 1),
         _ => {
             options = translate_url(scopes);
@@ -75,15 +110,14 @@ pub(crate) fn translate(
     };
     if matches!(agent, CheckAgent::BuiltIn(name) if name != "none") {
         checker.get("connect_ip", |word| (word == real.word(1)).then_some(()));
-        let own = number(1, 65535)(real.word(2));
-        let checked = checker
-            .get("connect_port", number(1, 65535))
-            .or(own)
-            .unwrap_or(port.into());
-        // If a NAT server listens on a different port, a TODO comment in the output already asks
-        // the operator to move it to the service's port, so `check-port` is not needed.
-        let moves = port != 0 && own == Some(checked) && find_method(service, real) == "nat";
-        if checked != u32::from(port) && !moves {
+        let own = number(1, 65535)(real.word(2)).unwrap_or(port.into());
+        let checked = checker.get("connect_port", number(1, 65535)).unwrap_or(own);
+        // The check of a nat server follows its `port=`.
+        let usual = match find_method(service, real) {
+            "nat" => own,
+            _ => port.into(),
+        };
+        if checked != usual {
             options.push(format!("check-port={checked}"));
         }
         match (kind, checked) {
@@ -105,12 +139,15 @@ pub(crate) fn translate(
         _ => inherit(&scopes, "connect_timeout", millis(10, DAY_MS)).unwrap_or(5000),
     };
     let fall = 1 + inherit(&scopes, "retry|nb_get_retry", number(0, 99)).unwrap_or(retries);
+    let usual_ms = if kind.ends_with("_GET") { 3000 } else { 1000 };
+    let retry_ms = inherit(&scopes, "delay_before_retry", millis(0, DAY_MS)).unwrap_or(usual_ms);
     Some(HealthCheck {
         agent,
         options,
         every_ms,
         timeout_ms,
         fall,
+        retry_ms,
     })
 }
 
@@ -131,7 +168,7 @@ fn translate_datagram(checker: &Statement) -> Vec<String> {
         match parse_hex(line) {
             Some(text) => options.push(format!("{option}={text}")),
             None if line.words.len() == 1 => {}
-            None => line.remark("Changed: any reply passes, because expect= has no wildcards."),
+            None => line.todo("Changed: any reply passes, because expect= has no wildcards."),
         }
     }
     options
@@ -145,12 +182,12 @@ fn parse_hex(line: &Statement) -> Option<String> {
         u8::from_str_radix(std::str::from_utf8(pair).ok().filter(|_| is_byte)?, 16).ok()
     };
     let bytes: Option<Vec<u8>> = digits.as_bytes().chunks(2).map(byte).collect();
-    quote(&bytes?)
+    quote_text(&bytes?)
 }
 
-/// Translates a `regex` that only looks for a fixed text.
-fn translate_regex(url: &Statement) -> Option<String> {
-    let line = url.find("regex")?;
+/// Translates a `regex` that only looks for a fixed text, and returns the text in quotes.
+fn translate_regex(owner: &Statement) -> Option<String> {
+    let line = owner.find("regex")?;
     let mut characters = line.word(1).bytes();
     let mut text = Vec::new();
     while let Some(character) = characters.next() {
@@ -160,22 +197,20 @@ fn translate_regex(url: &Statement) -> Option<String> {
             plain => plain,
         });
     }
-    if !url.list("regex_no_match|regex_options").is_empty() {
+    if !owner.list("regex_no_match|regex_options").is_empty() {
         return None;
     }
-    let text = quote(&text)?;
+    let text = quote_text(&text)?;
     line.take(1);
-    Some(format!("expect-body={text}"))
+    Some(text)
 }
 
-/// Writes bytes as a quoted text. Returns `None` if there are none, or too many for one line.
-fn quote(bytes: &[u8]) -> Option<String> {
-    /// Two texts of this length fit into a line, even if every byte is escaped.
-    const BYTES_MAX: usize = 400;
-    let escaped = bytes.escape_ascii().to_string().replace("\\'", "'");
-    (1..=BYTES_MAX)
-        .contains(&bytes.len())
-        .then(|| format!("\"{escaped}\""))
+/// Translates the request and the expected reply of ldirectord's `simpletcp`.
+fn translate_exchange(checker: &Statement) -> Vec<String> {
+    let request = checker.get("send", |word| quote_text(word.as_bytes()));
+    let send = request.map(|text| format!("send={text}"));
+    let expect = translate_regex(checker).map(|text| format!("expect={text}"));
+    send.into_iter().chain(expect).collect()
 }
 
 fn translate_program(checker: &Statement) -> CheckAgent {
@@ -183,10 +218,10 @@ fn translate_program(checker: &Statement) -> CheckAgent {
         return CheckAgent::Missing;
     };
     let Some(path) = parse_path(command.word(1)).filter(|_| command.words.len() == 2) else {
-        command.remark("Left out: a Check is an absolute path, without arguments of its own.");
+        command.todo("Left out: a Check is an absolute path, without arguments of its own.");
         return CheckAgent::Missing;
     };
-    command.remark(
+    command.todo(
         "Changed: a Check gets ADDRESS PORT SOCKTYPE as arguments, must exit with 0 or 1, and \
          runs as nobody unless it has user=.",
     );
@@ -217,7 +252,7 @@ fn translate_url([checker, real, service]: [&Statement; 3]) -> Vec<String> {
                 line.take(line.words.len());
                 statuses.extend(more);
             }
-            _ => line.remark("Left out: expect= takes up to 16 statuses and classes such as 2xx."),
+            _ => line.todo("Left out: expect= takes up to 16 statuses and classes such as 2xx."),
         }
     }
     if statuses.is_empty() {
@@ -225,10 +260,8 @@ fn translate_url([checker, real, service]: [&Statement; 3]) -> Vec<String> {
     }
     let expect = Some(format!("expect={}", statuses.join(",")));
     let host = host.map(|host| format!("server-name={host}"));
-    [path, host, expect, translate_regex(url)]
-        .into_iter()
-        .flatten()
-        .collect()
+    let body = translate_regex(url).map(|text| format!("expect-body={text}"));
+    [path, host, expect, body].into_iter().flatten().collect()
 }
 
 /// Parses an HTTP status or a range of statuses. For example, `200-301` becomes `2xx`, `300` and

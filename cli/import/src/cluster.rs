@@ -1,98 +1,250 @@
-//! Translates VRRP instances into ATMs, VIPs and `Notify` lines, and assembles the output file.
+//! Assembles the output file from the translated parts, and checks it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::Path;
 
-use crate::comments::{self, TODO, todo_comment};
-use crate::service::{Farm, VirtualHostKey, to_bits};
-use crate::statement::{Statement, format_millis, inherit, millis, number, parse_name, parse_path};
-use crate::{Error, Imported};
+use crate::addresses::{Addresses, add_interfaces};
+use crate::comments::{self, TODO, todo_comment, wrap};
+use crate::programs::{DIRECTORY, Programs};
+use crate::routers::{self, Line, Router};
+use crate::service::{Farm, VirtualHostKey};
+use crate::statement::{Statement, parse_name};
+use crate::tracks::{self, ASSUMPTION, Tracks};
+use crate::{Error, Imported, Origin, Source};
 
-const HEADER: &str = "\
-# Made by `atmctl config import`. Complete each line that has <angle brackets>, read the comments
-# at the end, and run `atmctl config check`. Comments of the original are not copied.
-";
+const HEADER: &str =
+    "# Made by `atmctl config import`. Resolve each TODO, then run `atmctl config check`.\n";
 
-const NO_SERVICE: &str = "
-# THIS FILE SERVES NOTHING YET: the original has no virtual server that could be translated.
-";
-
-/// An address from a VRRP instance's `virtual_ipaddress` list.
-struct VrrpAddress<'a> {
-    address: IpAddr,
-    prefix: Option<u32>,
-    line: &'a Statement,
-}
-
-pub(crate) fn translate(root: &Statement) -> Result<Imported, Error> {
-    let (instances, services) = (root.enter("vrrp_instance", 2), root.list("virtual_server"));
-    if instances.is_empty() && services.is_empty() {
-        let why = "found neither a virtual server nor a VRRP instance, here or in an included file";
-        return Err(Error::at(&root.place, why));
+pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, Error> {
+    for Source { root, .. } in sources {
+        if root.list("vrrp_instance|virtual_server").is_empty() {
+            let why =
+                "found neither a virtual server nor a VRRP instance, here or in an included file";
+            return Err(Error::at(&root.place, why));
+        }
+        root.enter("global_defs", 1);
     }
-    let mut farm = Farm::default();
-    for service in services {
-        farm.add(root, service)?;
+    let mut routers = Router::read_all(sources);
+    find_own_addresses(&mut routers);
+    routers::check_instances(&routers);
+    let mut addresses = Addresses::read(&routers)?;
+    let (farm, mut checks) = translate_services(&routers, &addresses)?;
+    if farm.hosts.is_empty() && addresses.is_empty() {
+        let why = "the result would serve nothing: there is no virtual address, and no TCP or UDP \
+                   service with a server";
+        return Err(Error::at(&sources[0].root.place, why));
     }
-    let floating = find_floating(&instances)?;
-    // Name the ATM pool after the first VRRP instance, so that notify scripts still receive the
-    // same name.
-    let pool = instances
-        .first()
-        .and_then(|first| parse_name(first.word(1)));
+    // Notify programs get the name of the pool, as they got that of the instance.
+    let leading = routers.iter().find_map(Router::leading);
+    let pool = leading.and_then(|instance| parse_name(instance.word(1)));
     let pool = pool.as_deref().unwrap_or("ATMs");
-    let mut source = [
+    let (mut programs, mut tracks, mut notify) =
+        (Programs::default(), Tracks::new(&routers), Vec::new());
+    for (index, router) in routers.iter().enumerate() {
+        checks[index].extend(tracks.translate(router, &mut programs));
+        add_interfaces(
+            &mut addresses.interfaces[index],
+            tracks.find_interfaces(router),
+        );
+        notify.push(programs.add_notify(router, pool));
+        check_mail(router, &farm);
+    }
+    let (atms, notify) = (
+        write_atms(&routers, &tracks, &addresses),
+        routers::merge(&notify),
+    );
+    let (timing, checks) = (routers::write_timing(&routers), routers::merge(&checks));
+    let source = [
         HEADER,
-        if farm.hosts.is_empty() {
-            NO_SERVICE
-        } else {
-            ""
-        },
-        &write_notify(root),
-        &write_atms(pool, &instances, &farm),
-        &write_nat(&farm, &floating),
+        &write_settings(&routers, &addresses.interfaces, &programs),
+        if notify.is_empty() { "" } else { "\n" },
+        &notify,
+        &format!(
+            "\nAtmPool {pool}\n{atms}{timing}{checks}{}EndAtmPool\n",
+            write_limits(&farm)
+        ),
+        &write_block("NAT", &addresses.take_gateways(&farm)),
         &farm.user_checks,
         &write_block("Services", &farm.services),
         &write_servers(&farm),
         &farm.pools,
-        &write_hosts(pool, &farm, &floating),
+        &addresses.write_hosts(origin, &farm),
     ]
     .concat();
-    for unused in floating.iter().filter(|one| one.line.used.get() == 0) {
-        unused.line.remark(
-            "Left out: no service has this address. ATMs only forward, so a program that listened \
-             at it on the MASTER, such as HAProxy, has to become a Server.",
-        );
-    }
-    let todo = source.matches(TODO).count();
-    let differences = comments::append_differences(root, &mut source);
+    let (mut source, gaps) = mark_errors(&source);
+    let differences = comments::append_differences(sources, &mut source);
+    let todo = source
+        .lines()
+        .filter(|line| line.trim_start().starts_with(TODO))
+        .count();
     Ok(Imported {
         source,
         todo,
+        gaps,
         differences,
     })
 }
 
-fn find_floating<'a>(instances: &[&'a Statement]) -> Result<Vec<VrrpAddress<'a>>, Error> {
-    let keywords = "virtual_ipaddress|virtual_ipaddress_excluded";
-    let lists = instances
-        .iter()
-        .copied()
-        .flat_map(|instance| instance.enter(keywords, 1));
-    let mut floating = Vec::new();
-    for line in lists.flat_map(|list| &list.block) {
-        let word = line.word(0);
-        if !word.starts_with('@') && word != "include" {
-            let (address, prefix) = word.split_once('/').unwrap_or((word, ""));
-            let address = line.parse_address(address)?;
-            floating.push(VrrpAddress {
-                address,
-                prefix: number(1, to_bits(address).1)(prefix),
-                line,
+/// Takes a router's address from a service that lists only the router itself.
+fn find_own_addresses(routers: &mut [Router<'_>]) {
+    for index in 0..routers.len() {
+        let router = &routers[index];
+        let own = router
+            .root()
+            .list("virtual_server")
+            .into_iter()
+            .find_map(|service| {
+                let real = tracks::find_own_server(routers, router, service)?;
+                let address: IpAddr = real.word(1).parse().ok()?;
+                (!address.is_loopback() && real.word(1) != service.word(1)).then_some(address)
             });
+        routers[index].address = router.address.or(own);
+    }
+}
+
+/// Translates each `virtual_server` once, however many routers have it. Also returns each router's
+/// `Track` lines for the services that list only the router itself.
+fn translate_services<'a>(
+    routers: &[Router<'a>],
+    addresses: &Addresses<'_>,
+) -> Result<(Farm, Vec<Vec<Line<'a>>>), Error> {
+    let (mut farm, mut checks) = (Farm::default(), Vec::new());
+    let mut known: BTreeMap<_, Vec<&Statement>> = BTreeMap::new();
+    for router in routers {
+        let mut lines = Vec::new();
+        for block in router.root().list("virtual_server|virtual_server_group") {
+            let is_announced = |address| addresses.is_empty() || addresses.contains(address);
+            let floats = block
+                .word(1)
+                .parse()
+                .is_ok_and(|address| addresses.contains(address));
+            if let Some(real) = tracks::find_own_server(routers, router, block).filter(|_| floats) {
+                lines.extend(tracks::translate_own_server(block, real));
+                continue;
+            }
+            let protocol = block.peek("protocol").unwrap_or("tcp").to_lowercase();
+            let copies = known
+                .entry((&block.words, protocol, block.peek("ip_family")))
+                .or_default();
+            copies.push(block);
+            if copies.len() == 1 && block.word(0) == "virtual_server" {
+                farm.add(router.root(), block, is_announced)?;
+            } else if copies.len() > 1 {
+                compare_copy(copies[0], block);
+            }
+        }
+        checks.push(lines);
+    }
+    for copies in known.values().filter(|copies| copies.len() < routers.len()) {
+        copies[0].todo("Changed: not all routers have this, but now it applies to all.");
+    }
+    Ok((farm, checks))
+}
+
+/// Marks a second copy of a block as used, and adds a TODO to each part that differs.
+fn compare_copy(first: &Statement, copy: &Statement) {
+    copy.take_all();
+    if first.equals(copy) {
+        return;
+    }
+    for (one, other, why) in [
+        (
+            first,
+            copy,
+            "Changed: not all routers have this, but now it applies to all.",
+        ),
+        (
+            copy,
+            first,
+            "Left out: the router with the highest priority lacks this, or has other settings.",
+        ),
+    ] {
+        let differs = |line: &&Statement| !other.block.iter().any(|other| other.equals(line));
+        one.block
+            .iter()
+            .filter(differs)
+            .for_each(|line| line.todo(why));
+    }
+}
+
+/// keepalived sends mail about servers by default, and about VRRP only with `smtp_alert`.
+fn check_mail(router: &Router<'_>, farm: &Farm) {
+    for globals in router.root().list("global_defs") {
+        if !farm.servers.is_empty() && globals.peek("smtp_server").is_some() {
+            for line in globals.list("notification_email") {
+                line.todo("Left out: ATM sends no mail. A Notify program with events= can.");
+            }
         }
     }
-    Ok(floating)
+}
+
+fn write_atms(
+    routers: &[Router<'_>],
+    tracks: &Tracks<'_, '_>,
+    addresses: &Addresses<'_>,
+) -> String {
+    let assumption = match tracks.assumes_failover {
+        true => format!(" Better, import the files of all routers. {ASSUMPTION}"),
+        false => String::new(),
+    };
+    let (mut lines, count) = routers::write_atms(routers, &assumption);
+    if let (2, Some(gateway)) = (count, addresses.default_gateway()) {
+        lines += &format!("  TieBreaker {gateway}  # a backup lacks the default route\n");
+    }
+    lines
+}
+
+fn write_limits(farm: &Farm) -> String {
+    let services: usize = farm.hosts.values().map(Vec::len).sum();
+    let limits = [
+        ("Services", services, 100),
+        ("Servers", farm.servers.len(), 1000),
+    ];
+    let exceeded = limits
+        .iter()
+        .filter(|(_, needed, default)| needed > default);
+    exceeded
+        .map(|(limit, needed, _)| format!("  Num{limit} {needed}\n"))
+        .collect()
+}
+
+/// Writes the comment with the lines for atmd.toml.
+fn write_settings(
+    routers: &[Router<'_>],
+    interfaces: &[Vec<String>],
+    programs: &Programs,
+) -> String {
+    let mut lines = String::new();
+    if interfaces.iter().any(|list| *list != interfaces[0]) {
+        for (router, list) in routers.iter().zip(interfaces) {
+            lines += &format!("#   interfaces = {list:?}  # only on {}\n", router.label());
+        }
+    } else if !interfaces[0].is_empty() {
+        lines += &format!("#   interfaces = {:?}\n", interfaces[0]);
+    }
+    let paths = programs.listed.iter().map(String::as_str);
+    let paths = paths.filter(|path| Path::new(path).parent() != Some(Path::new(DIRECTORY)));
+    let paths: Vec<&str> = [DIRECTORY].into_iter().chain(paths).collect();
+    if paths.len() > 1 {
+        lines += &format!("#   programs = {paths:?}\n");
+    }
+    if !lines.is_empty() {
+        lines.insert_str(
+            0,
+            "# Put this into /etc/clusterserver/atmd.toml on each ATM:\n",
+        );
+    }
+    if programs.has_scripts {
+        let mut advice = "# Only root may be able to change the scripts, and none may rely on \
+                          stopping keepalived."
+            .to_owned();
+        if programs.assumes_root {
+            advice += " They run as root: if the user keepalived_script exists, name it in user=.";
+        }
+        lines += &wrap("", &advice);
+    }
+    lines
 }
 
 fn write_block(keyword: &str, lines: &str) -> String {
@@ -102,161 +254,85 @@ fn write_block(keyword: &str, lines: &str) -> String {
     }
 }
 
-fn write_notify(root: &Statement) -> String {
-    let globals = root.enter("global_defs", 1);
-    let mut lines = BTreeSet::new();
-    for owner in root.enter("vrrp_instance|vrrp_sync_group", 2) {
-        for notify in owner.list("notify") {
-            let Some(program) = parse_path(notify.word(1)) else {
-                notify.remark("Left out: Notify takes an absolute path, without arguments.");
-                continue;
-            };
-            notify.remark(
-                "Changed: Notify always passes INSTANCE, the name of the AtmPool, the state and \
-                 100. It runs as root unless it has user=, and `programs` in atmd.toml must allow it.",
-            );
-            let user = parse_name(notify.word(2)).or(inherit(&globals, "script_user", parse_name));
-            let user = user.map(|user| format!(" user={user}")).unwrap_or_default();
-            lines.insert(format!("\nNotify {program}{user}\n"));
-        }
-    }
-    lines.into_iter().collect()
-}
-
-fn write_atms(pool: &str, instances: &[&Statement], farm: &Farm) -> String {
-    let (mut atms, mut settings) = (Vec::<IpAddr>::new(), String::new());
-    // Use only the first VRRP instance, since the others may list the same hosts under different
-    // addresses.
-    if let [first, others @ ..] = instances {
-        atms.extend(first.get("unicast_src_ip|mcast_src_ip", |word| {
-            word.parse::<IpAddr>().ok()
-        }));
-        for peer in first
-            .enter("unicast_peer", 1)
-            .into_iter()
-            .flat_map(|list| &list.block)
-        {
-            if let Ok(address) = peer.word(0).parse::<IpAddr>() {
-                peer.take(0);
-                if !atms.contains(&address) {
-                    atms.push(address);
-                }
-            }
-        }
-        if let Some(delay) = first.get("advert_int", millis(10, 60_000)) {
-            settings += &format!("  HeartBeatDelay {}\n", format_millis(delay));
-        }
-        if let Some(count) = first.get("down_timer_adverts", number(2, 100)) {
-            settings += &format!("  MaxLostHeartbeats {count}\n");
-        }
-        if let Some(delay) = first.get("garp_master_refresh", millis(100, 3_600_000)) {
-            settings += &format!("  SendArpDelay {}\n", format_millis(delay));
-        }
-        for other in others {
-            other.remark("Changed: merged with the first instance. One ATM has all addresses.");
-        }
-    }
-    let services: usize = farm.hosts.values().map(Vec::len).sum();
-    for (limit, needed, default) in [
-        ("Services", services, 100),
-        ("Servers", farm.servers.len(), 1000),
-    ] {
-        if needed > default {
-            settings += &format!("  Num{limit} {needed}\n");
-        }
-    }
-    let mut lines: String = atms.iter().map(|atm| format!("  AddAtm {atm}\n")).collect();
-    for index in atms.len()..3 {
-        lines += &todo_comment(match index {
-            2 => "A majority needs a third host. Add `witness` if it should only vote.",
-            _ => "Write the own address of a load balancer.",
-        });
-        lines += "  AddAtm <address>\n";
-    }
-    format!("\nAtmPool {pool}\n{lines}{settings}EndAtmPool\n")
-}
-
-/// Writes the `NAT` block. The gateway is guessed to be the only VRRP address that has no service
-/// and whose subnet contains all `nat` servers.
-fn write_nat(farm: &Farm, floating: &[VrrpAddress<'_>]) -> String {
-    let mut lines = String::new();
-    for (version, width) in [("IPv4", 32), ("IPv6", 128)] {
-        let nat = farm.servers.keys().filter(|(_, method)| *method == "nat");
-        let nat: Vec<_> = nat
-            .map(|(address, _)| to_bits(*address))
-            .filter(|bits| bits.1 == width)
-            .collect();
-        let fits = |one: &&VrrpAddress<'_>| {
-            let (bits, width) = to_bits(one.address);
-            let covers = |prefix: u32| {
-                nat.iter()
-                    .all(|server| (server.0 ^ bits) >> (width - prefix) == 0)
-            };
-            one.prefix.is_some_and(covers)
-                && !farm
-                    .hosts
-                    .contains_key(&VirtualHostKey::Address(one.address))
-        };
-        match floating.iter().filter(fits).collect::<Vec<_>>().as_slice() {
-            _ if nat.is_empty() => {}
-            [only] => {
-                only.line.take(0);
-                only.line
-                    .remark("Guessed: this is the default gateway of the nat servers.");
-                lines += &format!("  Gateway {}\n", only.address);
-            }
-            _ => {
-                lines += &todo_comment(&format!(
-                    "Write the nat servers' {version} gateway. No host may own it."
-                ));
-                lines += "  Gateway <address>\n";
-            }
-        }
-    }
-    write_block("NAT", &lines)
-}
-
 fn write_servers(farm: &Farm) -> String {
     let mut lines = String::new();
-    for ((address, method), server) in &farm.servers {
-        let mut host = address.to_string();
-        if address.is_loopback() || farm.hosts.contains_key(&VirtualHostKey::Address(*address)) {
+    for (key, server) in &farm.servers {
+        let mut host = key.address.to_string();
+        if key.address.is_loopback()
+            || farm
+                .hosts
+                .contains_key(&VirtualHostKey::Address(key.address))
+        {
             lines +=
                 &todo_comment("Write the host's own address, at which the other hosts reach it.");
             host = "<address>".to_owned();
         }
+        let port = key
+            .port
+            .map(|port| format!(" port={port}"))
+            .unwrap_or_default();
         let ping = if server.ping { "" } else { " noping" };
-        lines += &format!("  Server {} {host} {method}{ping}\n", server.name);
+        lines += &format!(
+            "  Server {} {host} {}{port}{ping}\n",
+            server.name, key.method
+        );
     }
     write_block("Servers", &lines)
 }
 
-fn write_hosts(atms: &str, farm: &Farm, floating: &[VrrpAddress<'_>]) -> String {
-    let mut text = String::new();
-    for (host, pools) in &farm.hosts {
-        match host {
-            VirtualHostKey::Mark(mark) => {
-                let todo = todo_comment(&format!("Write the address that gets mark {mark}."));
-                text += &format!("\nVirtualHost fwmark-{mark}\n{todo}  Address <address>\n");
-            }
-            VirtualHostKey::Address(address) => {
-                text += &format!("\nVirtualHost {address}\n");
-                let mut device = None;
-                for one in floating.iter().filter(|one| one.address == *address) {
-                    one.line.take(0);
-                    if let ("dev", Some(name), None) =
-                        (one.line.word(1), parse_name(one.line.word(2)), &device)
-                    {
-                        one.line.take(2);
-                        device = Some(name);
-                    }
-                }
-                text.extend(device.map(|name| format!("  Address {address} dev {name}\n")));
-            }
-        }
-        text += &format!("  AddAtmPool {atms}\n");
-        text.extend(pools.iter().map(|pool| format!("  AddServerPool {pool}\n")));
-        text += "EndVirtualHost\n";
+/// Puts a TODO above each line that `config check` rejects, unless the line has a placeholder.
+/// Returns the text, and the number of lines that are rejected or have a placeholder.
+fn mark_errors(source: &str) -> (String, usize) {
+    let lines: Vec<&str> = source.lines().collect();
+    let has_placeholder = |line: &str| {
+        line.split(['#', '"'])
+            .next()
+            .is_some_and(|code| code.contains(" <"))
+    };
+    let mut gaps: BTreeSet<usize> = (0..lines.len())
+        .filter(|at| has_placeholder(lines[*at]))
+        .collect();
+    // Some checks run only if every line can be parsed.
+    let mut filled = String::new();
+    for (index, line) in lines.iter().enumerate() {
+        let is_ipv6 = index > 0 && lines[index - 1].contains("IPv6 gateway");
+        filled += &match gaps.contains(&index) {
+            true => fill_placeholder(line, index, is_ipv6),
+            false => (*line).to_owned(),
+        };
+        filled += "\n";
     }
-    text
+    let mut todo = BTreeMap::new();
+    for problem in conf::check("import", &filled).diagnostics {
+        let index = problem.line.saturating_sub(1);
+        if problem.severity == conf::Severity::Error && gaps.insert(index) {
+            let help = problem
+                .help
+                .map(|help| format!(" ({help})"))
+                .unwrap_or_default();
+            todo.insert(
+                index,
+                todo_comment(&format!("ATM rejects this: {}{help}.", problem.message)),
+            );
+        }
+    }
+    let marked = lines
+        .iter()
+        .enumerate()
+        .flat_map(|(index, line)| [todo.get(&index).map_or("", String::as_str), *line, "\n"]);
+    (marked.collect(), gaps.len())
+}
+
+/// Replaces a placeholder with a value that is valid, and unique to the line.
+fn fill_placeholder(line: &str, index: usize, is_ipv6: bool) -> String {
+    let address = match is_ipv6 {
+        true => format!("2001:2::{index:x}"),
+        // RFC 2544 reserves this network for tests.
+        false => format!("198.18.{}.{}", index / 250 % 250, index % 250 + 1),
+    };
+    line.replace("<address>", &address)
+        .replace("<protocol:ports>", "tcp:1")
+        .replace("<script>", &format!("/script-{index}"))
+        .replace("<program>", "/program")
+        .replace(['<', '>'], "")
 }

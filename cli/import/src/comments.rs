@@ -1,8 +1,9 @@
 //! Writes the comments that list what the operator must add, and what was changed or left out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::statement::Statement;
+use crate::Source;
+use crate::statement::{Remark, Statement, parse_name};
 
 pub(crate) const TODO: &str = "# TODO:";
 const COLUMNS: usize = 100;
@@ -10,55 +11,46 @@ const COLUMNS: usize = 100;
 /// 4096-byte line limit of `clusterserver.conf`.
 const QUOTE_MAX: usize = 500;
 
+/// Keywords whose absence changes nothing for clients or scripts. They tune VRRP itself or the old
+/// daemon's process and log, or ask for something that ATM always does. `*` ends a prefix.
+const NOT_NEEDED: &str = "\
+    alpha auth_pass auth_type authentication autoreload check_unicast_src checker_no_swap \
+    checker_priority cleanstop debug dynamic_interfaces enable_script_security fork garp_* gna_* \
+    higher_prio_send_advert init_fail linkbeat_* logfile lower_prio_no_advert lvs_flush* lvs_id \
+    lvs_sync_daemon* max_auto_priority mcast_dst_ip nat_mask native_ipv6 notification_email* \
+    omega process_names promote_secondaries router_id script_user skip_check_adv_addr \
+    smtp_connect_timeout smtp_helo_name smtp_server supervised unicast_ttl use_pid_dir version \
+    virtual_router_id vrrp_check_unicast_src vrrp_garp_* vrrp_gna_* vrrp_higher_prio_send_advert \
+    vrrp_ipsets vrrp_iptables vrrp_lower_prio_no_advert vrrp_mcast_group* vrrp_no_swap \
+    vrrp_priority vrrp_rt_priority vrrp_skip_check_adv_addr vrrp_version warmup";
+
 /// Reasons for leaving out a statement, keyed by keyword prefixes. The first match wins.
 const REASONS: &[(&str, &str)] = &[
-    (
-        "@",
-        "it applies to some hosts only, and this file is for all. Remove the @ word to import it.",
-    ),
     (
         "include",
         "no file matches. Import on the host that has the files.",
     ),
     (
-        "state priority preempt nopreempt",
-        "the order of AddAtm decides, and an ATM never preempts.",
-    ),
-    ("interface", "atmd.toml names the interfaces of each ATM."),
-    (
-        "auth",
-        "certificates protect the cluster. See `atmctl pki`.",
+        "smtp_alert emailalert",
+        "ATM sends no mail. A Notify program with events= can.",
     ),
     (
-        "notification_email smtp_",
-        "a Notify program can send mail.",
-    ),
-    (
-        "notify_up notify_down quorum_",
+        "notify_up notify_down quorum_ fallbackcommand",
         "a Notify program with events= learns about servers.",
     ),
     (
-        "notify_",
-        "one Notify program gets all states, as its third argument.",
+        "track_ vrrp_track",
+        "`Track program` can run a script that checks this.",
     ),
     (
-        "track_ vrrp_script vrrp_track",
-        "ATMs watch their links. A script can run `atmctl atm disable`.",
-    ),
-    ("group", "all addresses always move together."),
-    ("lvs_sync", "the ATMs always share their connections."),
-    (
-        "advert_int unicast_ mcast_",
-        "the first instance gives the ATMs and their timing.",
+        "use_vmac vmac_ use_ipvlan",
+        "there is no virtual MAC address. A failover announces that of the new ATM.",
     ),
     (
-        "virtual_router_id router_id vrrp_ version use_vmac vmac_",
-        "ATMs do not speak VRRP.",
+        "dont_track_primary",
+        "an ATM whose link is down is never active.",
     ),
-    (
-        "virtual_routes virtual_rules static_",
-        "set these in the host's network configuration.",
-    ),
+    ("static_", "set these in the host's network configuration."),
     ("virtual_server_group", "no service uses this group."),
     (
         "digest regex",
@@ -69,59 +61,91 @@ const REASONS: &[(&str, &str)] = &[
         "a service has one check.",
     ),
     (
-        "delay_before_retry",
-        "a failed check is repeated within 1 s, and the delay then doubles.",
+        "login passwd",
+        "put the name and password into a file for agent-login=.",
     ),
     ("ops", "per-packet needs UDP, and direct or tunnel."),
 ];
 
 /// Returns the comment that precedes a line which the operator must complete.
 pub(crate) fn todo_comment(request: &str) -> String {
-    format!("  {TODO} {request}\n")
+    wrap("  ", &format!("{TODO} {request}"))
+}
+
+/// Breaks a comment, which begins with `#`, into indented lines.
+pub(crate) fn wrap(indent: &str, comment: &str) -> String {
+    let (mut text, mut column) = (format!("{indent}#"), indent.len() + 1);
+    for word in comment.split_whitespace().skip(1) {
+        if column + word.len() >= COLUMNS {
+            text.extend(["\n", indent, "#"]);
+            column = indent.len() + 1;
+        }
+        text.extend([" ", word]);
+        column += 1 + word.len();
+    }
+    text + "\n"
 }
 
 /// Appends comments that quote every statement with a remark or an untranslated word, grouped by
 /// reason. Returns the number of such statements.
-pub(crate) fn append_differences(root: &Statement, text: &mut String) -> usize {
-    let mut quotes: BTreeMap<String, String> = BTreeMap::new();
-    let (mut pending, mut count): (Vec<&Statement>, _) = (root.block.iter().rev().collect(), 0);
+pub(crate) fn append_differences(sources: &[Source], text: &mut String) -> usize {
+    let mut quotes: BTreeMap<Remark, String> = BTreeMap::new();
+    let (mut quoted, mut not_needed) = (BTreeSet::new(), BTreeSet::new());
+    let statements = sources.iter().flat_map(|source| &source.root.block);
+    let mut pending: Vec<&Statement> = statements.rev().collect();
     while let Some(statement) = pending.pop() {
-        let used = statement.used.get();
-        let mut reasons: Vec<String> = statement
-            .remarks
-            .take()
-            .into_iter()
-            .map(str::to_owned)
-            .collect();
-        if used == 0 && reasons.is_empty() {
-            reasons.push(format!("Left out: {}", find_reason(statement.word(0))));
+        let (used, keyword) = (statement.used.get(), statement.word(0));
+        let mut remarks = statement.remarks.take();
+        if used == 0 && remarks.is_empty() {
+            if is_not_needed(keyword) {
+                not_needed.insert(keyword);
+            } else {
+                remarks.insert(Remark::Todo(format!("Left out: {}", find_reason(keyword))));
+            }
         } else if used > 0 {
             pending.extend(statement.block.iter().rev());
             if used < statement.words.len() {
-                reasons.push("Left out: the options at the end of the line.".to_owned());
+                let why = "Left out: the options at the end of the line.";
+                remarks.insert(Remark::Todo(why.to_owned()));
             }
         }
-        count += usize::from(!reasons.is_empty());
-        for reason in reasons {
-            quotes
-                .entry(reason)
-                .or_default()
-                .push_str(&quote(statement));
-        }
-    }
-    for (reason, quotes) in quotes {
-        let mut column = COLUMNS;
-        for word in reason.split(' ') {
-            if column + word.len() >= COLUMNS {
-                text.push_str("\n#");
-                column = 1;
+        for remark in remarks {
+            // Routers that share a file, and the servers of a range, have the same lines.
+            let quote = quote(statement);
+            if quoted.insert((quote.clone(), remark.clone())) {
+                quotes.entry(remark).or_default().push_str(&quote);
             }
-            text.extend([" ", word]);
-            column += 1 + word.len();
         }
-        text.extend(["\n", quotes.as_str()]);
     }
-    count
+    for (remark, quotes) in quotes {
+        let comment = match remark {
+            Remark::Todo(why) => format!("{TODO} {why}"),
+            Remark::Note(why) => format!("# {why}"),
+        };
+        text.extend(["\n", &wrap("", &comment), &quotes]);
+    }
+    if !not_needed.is_empty() {
+        let has_password = not_needed.iter().any(|word| word.starts_with("auth"));
+        let keys = if has_password {
+            " `atmctl pki` makes keys that protect the cluster."
+        } else {
+            ""
+        };
+        let list = Vec::from_iter(not_needed).join(", ");
+        text.extend(["\n", &wrap("", &format!("# Not needed: {list}.{keys}"))]);
+    }
+    let statements: BTreeSet<String> = quoted.into_iter().map(|(quote, _)| quote).collect();
+    statements.len()
+}
+
+fn is_not_needed(keyword: &str) -> bool {
+    parse_name(keyword).is_some()
+        && NOT_NEEDED
+            .split(' ')
+            .any(|known| match known.strip_suffix('*') {
+                Some(start) => keyword.starts_with(start),
+                None => keyword == known,
+            })
 }
 
 fn find_reason(keyword: &str) -> &'static str {
@@ -136,10 +160,12 @@ fn find_reason(keyword: &str) -> &'static str {
 /// Quotes a statement in a comment. Nested blocks and passwords are omitted, because anyone with
 /// the viewer role can read the configuration.
 fn quote(statement: &Statement) -> String {
-    let secret = statement
-        .words
-        .iter()
-        .find(|word| matches!(word.as_str(), "auth_pass" | "password"));
+    let secret = statement.words.iter().find(|word| {
+        matches!(
+            word.as_str(),
+            "auth_pass" | "password" | "passwd" | "secret"
+        )
+    });
     let line = format!("{}: {}", statement.place, secret.unwrap_or(&statement.text));
     let line = line
         .chars()

@@ -1,11 +1,10 @@
-//! Parses the output of `ipvsadm -Sn` into the equivalent keepalived statements.
+//! Parses the output of `ipvsadm -S` into the equivalent keepalived statements.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::Path;
 
-use crate::Error;
 use crate::statement::Statement;
+use crate::{Error, endpoint};
 
 pub(crate) fn parse(file: &Path, text: &str) -> Result<Statement, Error> {
     let mut root = Statement::new(&format!("{}:1", file.display()), Vec::new());
@@ -39,6 +38,9 @@ pub(crate) fn parse(file: &Path, text: &str) -> Result<Statement, Error> {
                 };
                 let mut service = restate(&place, &words[..3], &meaning);
                 service.block = read_options(&place, &[&[*kind][..], options].concat());
+                service
+                    .block
+                    .extend(ipv6.then(|| restate(&place, &["-6"], "ip_family inet6")));
                 root.block.push(service);
             }
             ["-a", kind, service, "-r", address, options @ ..] => {
@@ -59,7 +61,7 @@ pub(crate) fn parse(file: &Path, text: &str) -> Result<Statement, Error> {
             _ => {
                 return Err(Error::at(
                     &place,
-                    "this is not a line that `ipvsadm -Sn` prints",
+                    "this is not a line that `ipvsadm -S` prints",
                 ));
             }
         }
@@ -100,15 +102,10 @@ fn read_options(place: &str, words: &[&str]) -> Vec<Statement> {
 }
 
 fn restate(place: &str, original: &[&str], meaning: &str) -> Statement {
-    let words = meaning.split_whitespace().map(str::to_owned).collect();
-    Statement {
-        text: original.join(" "),
-        ..Statement::new(place, words)
-    }
+    Statement::restate(place, &original.join(" "), meaning)
 }
 
 fn split_address(place: &str, word: &str) -> Result<String, Error> {
-    let why = format!("`{word}` is not ADDRESS:PORT in numbers; use `ipvsadm -Sn`");
-    let address: SocketAddr = word.parse().map_err(|_| Error::at(place, why))?;
-    Ok(format!("{} {}", address.ip(), address.port()))
+    let (address, port) = endpoint::parse(word).map_err(|why| Error::at(place, why))?;
+    Ok(format!("{address} {port}"))
 }

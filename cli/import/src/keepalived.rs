@@ -1,11 +1,12 @@
-//! Reads the syntax of keepalived.conf(5): blocks, quotes, includes and one-line parameters.
+//! Reads the syntax of keepalived.conf(5): blocks, quotes, includes, one-line parameters and `@`
+//! conditions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::path::Path;
 
 use crate::statement::Statement;
-use crate::{BYTES_MAX, Error};
+use crate::{BYTES_MAX, Error, ROUTERS_MAX, Source};
 
 /// The nesting limit for includes, blocks and parameters. Real files need about five levels.
 const DEPTH_MAX: usize = 16;
@@ -21,18 +22,51 @@ struct KeepalivedParser {
     current: Statement,
     outer: Vec<Statement>,
     parameters: BTreeMap<String, String>,
+    /// The host for which `@` conditions are evaluated, and all hosts that they name.
+    host: Option<String>,
+    hosts: BTreeSet<String>,
     files: usize,
     bytes: usize,
 }
 
-pub(crate) fn parse(file: &Path, text: &str) -> Result<Statement, Error> {
-    let mut parser = KeepalivedParser::default();
+/// Parses a file. One with `@` conditions describes several routers, and gives a source for each.
+pub(crate) fn parse(file: &Path, text: &str) -> Result<Vec<Source>, Error> {
+    let (unnamed, hosts) = parse_for(file, text, None)?;
+    if hosts.len() > ROUTERS_MAX {
+        let why = format!("its @ conditions name more than {ROUTERS_MAX} hosts");
+        return Err(Error::at(&unnamed.root.place, why));
+    }
+    let mut sources = Vec::new();
+    for host in hosts {
+        sources.push(parse_for(file, text, Some(host))?.0);
+    }
+    // A pair needs to name only one host, because `@^host` selects the other.
+    if sources.len() < 2 {
+        sources.push(unnamed);
+    }
+    Ok(sources)
+}
+
+/// Parses a file as `host` would. Also returns the hosts that the file's conditions name.
+fn parse_for(
+    file: &Path,
+    text: &str,
+    host: Option<String>,
+) -> Result<(Source, BTreeSet<String>), Error> {
+    let mut parser = KeepalivedParser {
+        host,
+        ..KeepalivedParser::default()
+    };
     parser.read_file(file, text, 0)?;
     if !parser.outer.is_empty() {
         return Err(Error::at(&parser.current.place, "this block has no `}`"));
     }
     parser.current.place = format!("{}:1", file.display());
-    Ok(parser.current)
+    let source = Source {
+        host: parser.host,
+        ..Source::new(file, parser.current)
+    };
+    Ok((source, parser.hosts))
 }
 
 impl KeepalivedParser {
@@ -41,7 +75,9 @@ impl KeepalivedParser {
         for (index, line) in text.lines().enumerate() {
             let place = format!("{}:{}", file.display(), index + 1);
             let fail = |why: &str| Error::at(&place, why);
-            let line = strip_comment(line).trim();
+            let Some(line) = self.apply_conditions(strip_comment(line).trim()) else {
+                continue;
+            };
             if line.starts_with('~') || line.ends_with('\\') {
                 return Err(fail(
                     "write out ~SEQ, ~LST and parameters of several lines first",
@@ -62,6 +98,20 @@ impl KeepalivedParser {
             }
         }
         Ok(())
+    }
+
+    /// Removes `@host` and `@^host` from the start of a line. Returns `None` if they exclude it.
+    fn apply_conditions<'a>(&mut self, mut line: &'a str) -> Option<&'a str> {
+        while let Some(rest) = line.strip_prefix('@') {
+            let (condition, rest) = rest.split_once(char::is_whitespace)?;
+            let host = condition.trim_start_matches('^');
+            self.hosts.insert(host.to_owned());
+            if (self.host.as_deref() == Some(host)) == condition.starts_with('^') {
+                return None;
+            }
+            line = rest.trim_start();
+        }
+        Some(line)
     }
 
     /// Expands `$NAME` and `${NAME}`. Unknown names are left unchanged, as in keepalived.
@@ -162,6 +212,12 @@ impl KeepalivedParser {
                 let end = find_quote(quoted).ok_or("a closing quote is missing")?;
                 words.push(quoted[..end].to_owned());
                 end + 2
+            } else if let Some((quoted, _)) = rest
+                .strip_prefix('\'')
+                .and_then(|rest| rest.split_once('\''))
+            {
+                words.push(quoted.to_owned());
+                quoted.len() + 2
             } else {
                 let end = find_end_of_word(rest);
                 words.push(rest[..end].to_owned());

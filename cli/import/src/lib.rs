@@ -1,32 +1,56 @@
-//! Translates the configurations of keepalived and ipvsadm into a `clusterserver.conf`.
+//! Translates the configurations of keepalived, ldirectord and ipvsadm into a `clusterserver.conf`.
 //!
-//! Both parsers build a tree of keepalived statements. The translator marks each word that it uses,
+//! Each parser builds a tree of keepalived statements. The translator marks each word that it uses,
 //! and lists every statement with an unused word in a comment. Nothing is therefore dropped
-//! silently, not even an unknown keyword.
+//! silently, not even an unknown keyword. A comment begins with `TODO:` if the behaviour changes.
 
+mod addresses;
 mod checker;
 mod cluster;
+mod commands;
 mod comments;
+mod endpoint;
 mod ipvsadm;
 mod keepalived;
+mod ldirectord;
+mod programs;
+mod routers;
 mod service;
 mod statement;
+mod tracks;
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
+use statement::Statement;
+
 /// The maximum input size in bytes, after expanding includes and parameters. This is generous,
 /// since a valid `clusterserver.conf` is at most 1 MiB.
 const BYTES_MAX: usize = 4 << 20;
+/// The maximum number of routers, which is that of `AddAtm` lines.
+const ROUTERS_MAX: usize = 7;
+
+/// The program whose configuration is translated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// A `keepalived.conf` and the files that it includes.
+    Keepalived,
+    /// An `ldirectord.cf`.
+    Ldirectord,
+    /// The output of `ipvsadm -S`.
+    Ipvsadm,
+}
 
 /// A translated configuration.
 #[derive(Debug)]
 pub struct Imported {
     /// The text of a `clusterserver.conf`.
     pub source: String,
-    /// The number of lines that the operator must complete before the file is valid.
+    /// The number of `TODO` comments: placeholders, and changes of behaviour.
     pub todo: usize,
+    /// The number of lines that the operator must complete or correct before the file is valid.
+    pub gaps: usize,
     /// The number of statements that the comments list as changed or left out.
     pub differences: usize,
 }
@@ -36,6 +60,8 @@ pub struct Imported {
 pub enum Error {
     #[error("cannot read {file}: {source}")]
     File { file: String, source: io::Error },
+    #[error("give 1 to {ROUTERS_MAX} files, one for each router")]
+    Routers,
     /// A line is invalid, or includes a file that cannot be read.
     #[error("{place}: {why}")]
     Line {
@@ -54,14 +80,42 @@ impl Error {
     }
 }
 
-/// Translates a `keepalived.conf` and the files that it includes. Reads stdin if `file` is `-`.
-pub fn from_keepalived(file: &Path) -> Result<Imported, Error> {
-    cluster::translate(&keepalived::parse(file, &read(file)?)?)
+/// The configuration of one router.
+struct Source {
+    file: String,
+    /// The name by which `@` conditions select this router.
+    host: Option<String>,
+    root: Statement,
 }
 
-/// Translates the output of `ipvsadm -Sn`. Reads stdin if `file` is `-`.
-pub fn from_ipvsadm(file: &Path) -> Result<Imported, Error> {
-    cluster::translate(&ipvsadm::parse(file, &read(file)?)?)
+impl Source {
+    fn new(file: &Path, root: Statement) -> Self {
+        Self {
+            file: file.display().to_string(),
+            host: None,
+            root,
+        }
+    }
+}
+
+/// Translates the files of up to seven routers into one configuration. The file `-` is stdin.
+///
+/// Fails if a file cannot be read or parsed, or if the result would serve nothing.
+pub fn translate(origin: Origin, files: &[impl AsRef<Path>]) -> Result<Imported, Error> {
+    let mut sources = Vec::new();
+    for file in files.iter().take(ROUTERS_MAX + 1) {
+        let file = file.as_ref();
+        let text = read(file)?;
+        sources.extend(match origin {
+            Origin::Keepalived => keepalived::parse(file, &text)?,
+            Origin::Ldirectord => vec![Source::new(file, ldirectord::parse(file, &text)?)],
+            Origin::Ipvsadm => vec![Source::new(file, ipvsadm::parse(file, &text)?)],
+        });
+    }
+    if !(1..=ROUTERS_MAX).contains(&sources.len()) {
+        return Err(Error::Routers);
+    }
+    cluster::translate(origin, &sources)
 }
 
 fn read(file: &Path) -> Result<String, Error> {

@@ -22,12 +22,32 @@ pub(crate) struct Farm {
     pub(crate) user_checks: String,
     pub(crate) services: String,
     pub(crate) pools: String,
-    /// Servers by address and forwarding method.
-    pub(crate) servers: BTreeMap<(IpAddr, &'static str), ImportedServer>,
+    pub(crate) servers: BTreeMap<ServerKey, ImportedServer>,
     /// The names of each virtual host's server pools.
     pub(crate) hosts: BTreeMap<VirtualHostKey, Vec<String>>,
     names: BTreeMap<String, usize>,
     offers: usize,
+}
+
+/// The parts of a `Server` line that tell servers apart.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ServerKey {
+    pub(crate) address: IpAddr,
+    pub(crate) method: &'static str,
+    /// The port of a `nat` server, if it differs from the service's.
+    pub(crate) port: Option<u16>,
+}
+
+impl ServerKey {
+    /// Reads a `real_server` or `sorry_server` line. Only NAT changes the service's `port`.
+    fn parse(line: &Statement, method: &'static str, port: u16) -> Result<Self, Error> {
+        let own = line.take_port(2)?;
+        Ok(Self {
+            address: line.parse_address(line.word(1))?,
+            method,
+            port: (method == "nat" && own != 0 && own != port).then_some(own),
+        })
+    }
 }
 
 pub(crate) struct ImportedServer {
@@ -51,17 +71,43 @@ enum PortKey {
 }
 
 impl Farm {
-    pub(crate) fn add(&mut self, root: &Statement, service: &Statement) -> Result<(), Error> {
+    /// Adds a `virtual_server`, at those of its addresses that `is_announced` accepts.
+    pub(crate) fn add(
+        &mut self,
+        root: &Statement,
+        service: &Statement,
+        is_announced: impl Fn(IpAddr) -> bool,
+    ) -> Result<(), Error> {
         let protocol = service
             .find("protocol")
             .map_or("tcp", |line| line.take(1))
             .to_lowercase();
         let servers = service.list("real_server").len();
         if servers == 0 || !matches!(protocol.as_str(), "tcp" | "udp") {
-            service.remark("Left out: a service needs TCP or UDP, and at least one server.");
+            service.todo("Left out: a service needs TCP or UDP, and at least one server.");
             return Ok(());
         }
-        for (ports, hosts) in find_hosts(root, service)? {
+        // The addresses, or the operator in the case of a mark, give the IP version.
+        service.enter("ip_family", 2);
+        let mut is_served = false;
+        for (ports, mut hosts) in find_hosts(root, service)? {
+            let before = hosts.len();
+            hosts.retain(|host| match *host {
+                VirtualHostKey::Address(address) => is_announced(address),
+                VirtualHostKey::Mark(_) => true,
+            });
+            if hosts.len() < before {
+                service.todo(
+                    "Left out at each address that no vrrp_instance has: keepalived never \
+                     announced it, and it may belong to another host. If it is in use, add it to \
+                     virtual_ipaddress and import again. Nothing is balanced at a VirtualHost \
+                     without AddServerPool.",
+                );
+            }
+            if hosts.is_empty() {
+                continue;
+            }
+            is_served = true;
             self.offers += servers + hosts.len();
             if self.offers > OFFERS_MAX {
                 return Err(Error::at(
@@ -73,6 +119,10 @@ impl Farm {
             for host in hosts {
                 self.hosts.entry(host).or_default().push(name.clone());
             }
+        }
+        if !is_served {
+            // List the block once, and not each of its lines.
+            service.used.set(0);
         }
         Ok(())
     }
@@ -103,17 +153,14 @@ impl Farm {
         for real in service.list("real_server") {
             let method = find_method(service, real);
             let weight = real.get("weight", number(0, 65535)).unwrap_or(1);
-            let server = self.add_server(real.parse_address(real.word(1))?, method);
+            let server = self.add_server(ServerKey::parse(real, method, port)?);
             server.ping |= !real.enter("PING_CHECK", 1).is_empty();
             (nat, ping) = (nat || method == "nat", ping || server.ping);
-            let (own, mut offer) = (real.take_port(2)?, format!("{name}/{weight}"));
-            if method == "nat" && own != 0 && own != port {
-                pool += &todo_comment(&format!(
-                    "Make the server listen on the service's port, not {own}. Then remove < and >."
-                ));
-                offer = format!("<{offer}>");
-            }
-            pool += &format!("  AddServer {} {offer}\n", server.name);
+            let weight = match weight {
+                1 => String::new(),
+                _ => format!("/{weight}"),
+            };
+            pool += &format!("  AddServer {} {name}{weight}\n", server.name);
         }
         let mut options = translate_scheduling(service);
         if udp && !nat && service.get("ops", parse_switch) == Some(true) {
@@ -122,11 +169,13 @@ impl Farm {
         options.extend(self.add_fallback(service, port)?);
         let (mut agent, mut fall) = ("none".to_owned(), String::new());
         if let Some(check) = check {
+            let detection = compare_detection(service, &check);
             (agent, fall) = (
                 self.add_agent(&name, check.agent),
                 format!(" fall={}", check.fall),
             );
             options.extend(check.options);
+            pool += &detection;
             for what in ["Port"].into_iter().chain(ping.then_some("Server")) {
                 pool += &format!("  Check{what}Frequency {}\n", format_millis(check.every_ms));
                 pool += &format!("  Check{what}Timeout {}\n", format_millis(check.timeout_ms));
@@ -154,30 +203,29 @@ impl Farm {
         let Some(sorry) = service.find("sorry_server") else {
             return Ok(None);
         };
-        let (address, own) = (sorry.parse_address(sorry.word(1))?, sorry.take_port(2)?);
         let method = service.get("sorry_server_lvs_method", parse_method);
         let method = method
             .or(service.get("lvs_method|lb_kind", parse_method))
             .unwrap_or("nat");
-        if address.is_loopback() || (method == "nat" && own != 0 && own != port) {
-            sorry
-                .remark("Left out: a fallback= needs the service's port, and no loopback address.");
+        let key = ServerKey::parse(sorry, method, port)?;
+        if key.address.is_loopback() {
+            sorry.todo("Left out: a fallback= cannot have a loopback address.");
             return Ok(None);
         }
-        sorry.remark("Changed: a fallback= has to pass the same check as the other servers.");
-        Ok(Some(format!(
-            "fallback={}",
-            self.add_server(address, method).name
-        )))
+        sorry.todo("Changed: a fallback= has to pass the same check as the other servers.");
+        Ok(Some(format!("fallback={}", self.add_server(key).name)))
     }
 
-    fn add_server(&mut self, address: IpAddr, method: &'static str) -> &mut ImportedServer {
-        let name = match self.servers.get(&(address, method)) {
+    fn add_server(&mut self, key: ServerKey) -> &mut ImportedServer {
+        let name = match self.servers.get(&key) {
             Some(known) => known.name.clone(),
-            None => self.make_unique(format!("rs-{address}").replace(':', "_")),
+            None => {
+                let port = key.port.map(|port| format!("-{port}")).unwrap_or_default();
+                self.make_unique(format!("rs-{}{port}", key.address).replace(':', "_"))
+            }
         };
         self.servers
-            .entry((address, method))
+            .entry(key)
             .or_insert(ImportedServer { name, ping: false })
     }
 
@@ -202,15 +250,29 @@ fn choose_check(service: &Statement, port: u16, udp: bool) -> Option<HealthCheck
     let chosen = checks.iter().flatten().next().cloned();
     for (real, check) in reals.iter().zip(checks) {
         if check != chosen {
-            real.remark(
-                "Changed: all servers of a service get the check of the first that has one.",
-            );
+            real.todo("Changed: all servers of a service get the check of the first that has one.");
         }
     }
     if chosen.is_none() {
-        service.remark("Nothing checks these servers. Replace `none` with an agent.");
+        service.note("Nothing checks these servers. Replace `none` with an agent.");
     }
     chosen
+}
+
+/// Returns a comment with the new time to detect a failed server, if that differs from the old one.
+fn compare_detection(service: &Statement, check: &HealthCheck) -> String {
+    let (old, new) = check.detection_ms();
+    if old.max(new) > 2 * old.min(new) {
+        service.todo(
+            "Changed: a failed check is repeated after other delays, so a server is taken out \
+             much sooner or later. Its ServerPool gives both times; adjust fall= there.",
+        );
+    }
+    if old.abs_diff(new) < 1000 {
+        return String::new();
+    }
+    let (old, new) = (format_millis(old), format_millis(new));
+    format!("  # A server that refuses its checks is out within {new} (before: {old}).\n")
 }
 
 pub(crate) fn find_method(service: &Statement, real: &Statement) -> &'static str {
@@ -233,7 +295,7 @@ fn translate_scheduling(service: &Statement) -> Vec<String> {
             .map(|real| real.find("weight").map_or("1", |line| line.word(1)))
             .collect();
         if matches!(line.word(1), "rr" | "lc") && weights.len() > 1 {
-            line.remark("Changed: this scheduler ignored the weights, but now they count.");
+            line.todo("Changed: this scheduler ignored the weights, but now they count.");
         }
         match line.take(1) {
             "rr" | "wrr" => "wrr",
@@ -244,9 +306,7 @@ fn translate_scheduling(service: &Statement) -> Vec<String> {
                 if by_port.is_empty() { "sh" } else { "maglev" }
             }
             _ => {
-                line.remark(
-                    "Changed: there is no such scheduler, so wlc shares the load among all.",
-                );
+                line.todo("Changed: there is no such scheduler, so wlc shares the load among all.");
                 "wlc"
             }
         }
@@ -299,7 +359,7 @@ fn find_hosts(
         ));
     }
     let mut found: BTreeMap<PortKey, BTreeSet<VirtualHostKey>> = BTreeMap::new();
-    for line in lines.iter().filter(|line| !line.word(0).starts_with('@')) {
+    for line in lines {
         if line.word(first) == "fwmark" {
             let mark = line.take(first + 1).parse::<u32>();
             let mark = mark.map_err(|_| Error::at(&line.place, "the mark is not a number"))?;

@@ -18,7 +18,16 @@ pub(crate) struct Statement {
     pub(crate) block: Vec<Statement>,
     /// The number of leading words that have been translated.
     pub(crate) used: Cell<usize>,
-    pub(crate) remarks: RefCell<BTreeSet<&'static str>>,
+    pub(crate) remarks: RefCell<BTreeSet<Remark>>,
+}
+
+/// A comment on a statement, which appears at the end of the output.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Remark {
+    /// The behaviour changes, or may change, so the operator has to decide.
+    Todo(String),
+    /// The behaviour stays the same, but the operator may not expect the translation.
+    Note(String),
 }
 
 impl Statement {
@@ -28,6 +37,15 @@ impl Statement {
             text: words.join(" "),
             words,
             ..Self::default()
+        }
+    }
+
+    /// Creates the keepalived statement `meaning` for the `original` text of another format.
+    pub(crate) fn restate(place: &str, original: &str, meaning: &str) -> Self {
+        let words = meaning.split_whitespace().map(str::to_owned).collect();
+        Self {
+            text: original.to_owned(),
+            ..Self::new(place, words)
         }
     }
 
@@ -42,10 +60,20 @@ impl Statement {
         self.word(index)
     }
 
-    /// Records how the translation differs from this statement. The remark becomes a comment in the
-    /// output file.
-    pub(crate) fn remark(&self, why: &'static str) {
-        self.remarks.borrow_mut().insert(why);
+    /// Marks the whole statement as used, with its block.
+    pub(crate) fn take_all(&self) {
+        self.take(self.words.len());
+        self.block.iter().for_each(Self::take_all);
+    }
+
+    /// Records that the translation changes, or may change, what this statement did.
+    pub(crate) fn todo(&self, why: impl Into<String>) {
+        self.remarks.borrow_mut().insert(Remark::Todo(why.into()));
+    }
+
+    /// Records something about this statement that changes no behaviour.
+    pub(crate) fn note(&self, why: impl Into<String>) {
+        self.remarks.borrow_mut().insert(Remark::Note(why.into()));
     }
 
     /// Returns the child statements that start with one of the `|`-separated `keywords`.
@@ -69,9 +97,29 @@ impl Statement {
         let mut all = self.list(keywords);
         let last = all.pop();
         for earlier in all {
-            earlier.remark("Left out: a later line replaces it.");
+            earlier.note("Left out: a later line replaces it.");
         }
         last
+    }
+
+    /// Returns the first argument of the last matching child statement, without marking it as used.
+    pub(crate) fn peek(&self, keywords: &str) -> Option<&str> {
+        self.list(keywords).pop().map(|found| found.word(1))
+    }
+
+    /// Returns the lines in the blocks of the matching child statements, and marks the keywords of
+    /// those blocks as used.
+    pub(crate) fn entries(&self, keywords: &str) -> Vec<&Self> {
+        let lists = self.enter(keywords, 1).into_iter();
+        lists.flat_map(|list| &list.block).collect()
+    }
+
+    /// Returns true if both statements have the same words and the same blocks.
+    pub(crate) fn equals(&self, other: &Self) -> bool {
+        let mut pairs = self.block.iter().zip(&other.block);
+        self.words == other.words
+            && self.block.len() == other.block.len()
+            && pairs.all(|(one, other)| one.equals(other))
     }
 
     /// Parses the argument of a child statement and marks it as used. Adds a remark if `parse`
@@ -81,7 +129,7 @@ impl Statement {
         let value = parse(found.word(1));
         found.take(1);
         if value.is_none() {
-            found.remark("Left out: this value is not possible here.");
+            found.todo("Left out: this value is not possible here.");
         }
         value
     }
@@ -132,6 +180,16 @@ pub(crate) fn format_millis(millis: u128) -> String {
         0 => format!("{}s", millis / 1000),
         _ => format!("{millis}ms"),
     }
+}
+
+/// Writes bytes as a quoted text. Returns `None` if there are none, or too many for one line.
+pub(crate) fn quote_text(bytes: &[u8]) -> Option<String> {
+    /// Two texts of this length fit into a line, even if every byte is escaped.
+    const BYTES_MAX: usize = 400;
+    let escaped = bytes.escape_ascii().to_string().replace("\\'", "'");
+    (1..=BYTES_MAX)
+        .contains(&bytes.len())
+        .then(|| format!("\"{escaped}\""))
 }
 
 pub(crate) fn parse_switch(word: &str) -> Option<bool> {

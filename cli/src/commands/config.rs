@@ -42,7 +42,7 @@ struct ApplyResult {
 pub(super) async fn run(global: &Global, command: &ConfigCommand) -> Result<(), CliError> {
     match command {
         ConfigCommand::Check { file } => check(global, file),
-        ConfigCommand::Import { from, file } => super::import::run(global, *from, file),
+        ConfigCommand::Import { from, files } => super::import::run(global, *from, files),
         ConfigCommand::Show {
             version,
             resolved,

@@ -13,7 +13,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("bench", &["chaos-tests", "trust"]),
     ("agents", &[]),
     ("trust", &[]),
-    ("import", &[]),
+    ("import", &["conf"]),
     ("store", &[]),
     ("conf", &[]),
     ("model", &["conf", "store"]),

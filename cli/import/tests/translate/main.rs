@@ -2,10 +2,20 @@
 //! them.
 #![cfg(test)]
 
+mod setups;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use import::{from_ipvsadm, from_keepalived};
+use import::{Error, Imported, Origin};
+
+fn from_keepalived(file: &Path) -> Result<Imported, Error> {
+    import::translate(Origin::Keepalived, &[file])
+}
+
+fn from_ipvsadm(file: &Path) -> Result<Imported, Error> {
+    import::translate(Origin::Ipvsadm, &[file])
+}
 
 /// Writes a file to a new directory, whose name contains glob characters that must be taken
 /// literally.
@@ -21,14 +31,17 @@ fn write(test: &str, text: &str) -> PathBuf {
 #[test]
 fn translates_keepalived() {
     let imported = from_keepalived(Path::new("tests/files/keepalived.conf")).unwrap();
-    assert_eq!(imported.source, include_str!("files/keepalived.expected"));
+    assert_eq!(
+        imported.source,
+        include_str!("../files/keepalived.expected")
+    );
     assert!(!imported.source.contains("cret"));
 }
 
 #[test]
 fn translates_ipvsadm() {
     let imported = from_ipvsadm(Path::new("tests/files/ipvsadm.txt")).unwrap();
-    assert_eq!(imported.source, include_str!("files/ipvsadm.expected"));
+    assert_eq!(imported.source, include_str!("../files/ipvsadm.expected"));
 }
 
 #[test]
@@ -59,8 +72,8 @@ fn fixed_texts_of_checks_are_translated() {
 
 #[test]
 fn an_unknown_word_is_reported_wherever_it_stands() {
-    let text = include_str!("files/conf.d/services.conf")
-        .replace("include servers", include_str!("files/conf.d/servers"))
+    let text = include_str!("../files/conf.d/services.conf")
+        .replace("include servers", include_str!("../files/conf.d/servers"))
         .replace("$VIP", "10.1.0.100");
     for (at, _) in text.match_indices(['\n', '{']) {
         let changed = format!("{} novelty {}", &text[..at], &text[at..]);
@@ -78,6 +91,14 @@ fn errors_of_keepalived_name_file_and_line() {
     let service = |head: &str| format!("\nvirtual_server {head} {{ real_server ::2 }}");
     let cases: &[(&str, &str)] = &[
         ("frontend web", "in:1: found neither"),
+        (
+            "vrrp_instance a { priority 9 }",
+            "in:1: the result would serve nothing",
+        ),
+        (
+            "vrrp_instance a { virtual_ipaddress { ::9/129 } }",
+            "in:1: `129` is not a prefix",
+        ),
         ("\n}", "in:2: this `}` closes no block"),
         ("notify \"x", "in:1: a closing quote"),
         ("~SEQ(A, 3) x", "in:1: write out"),
@@ -118,6 +139,11 @@ fn errors_of_ipvsadm_name_file_and_line() {
             "in:1: this is not a line",
         ),
         ("-A -t www:http", "in:1: `www:http` is not ADDRESS:PORT"),
+        (
+            "-A -t 10.0.0.1:nonesuch",
+            "in:1: `nonesuch` is neither a port",
+        ),
+        ("-A -t 10.0.0.1:80", "in:1: the result would serve nothing"),
         ("-A -f 1\n-A -f 1", "in:2: this service is added twice"),
         ("-A -f 1\n-a -f 2 -r 10.0.0.1:0", "in:2: no -A line"),
     ] {

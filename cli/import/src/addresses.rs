@@ -1,0 +1,342 @@
+//! Translates the addresses, routes and rules of VRRP instances into virtual hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crate::comments::{todo_comment, wrap};
+use crate::routers::{self, Line, Router};
+use crate::service::{Farm, VirtualHostKey, to_bits};
+use crate::statement::{Statement, number, parse_name, parse_switch};
+use crate::{Error, Origin};
+
+/// The addresses of all VRRP instances.
+#[derive(Default)]
+pub(crate) struct Addresses<'a> {
+    all: BTreeMap<IpAddr, VrrpAddress<'a>>,
+    /// The interfaces of each router. The first is the default of addresses without `dev`.
+    pub(crate) interfaces: Vec<Vec<String>>,
+    /// The `Route` and `Rule` lines.
+    routes: String,
+}
+
+struct VrrpAddress<'a> {
+    prefix: Option<u32>,
+    /// The interface on each router that has the address. `None` is the router's first.
+    devices: Vec<Option<String>>,
+    /// The statement that makes the router drop packets to its own programs at this address.
+    no_accept: Option<&'a Statement>,
+    line: &'a Statement,
+}
+
+impl<'a> Addresses<'a> {
+    pub(crate) fn read(routers: &[Router<'a>]) -> Result<Self, Error> {
+        let (mut addresses, mut routes) = (Self::default(), Vec::new());
+        for router in routers {
+            let mut interfaces = Vec::new();
+            for instance in &router.instances {
+                addresses.read_instance(router, instance, &mut interfaces)?;
+            }
+            addresses.interfaces.push(interfaces);
+            routes.push(
+                router
+                    .instances
+                    .iter()
+                    .flat_map(|one| translate_routes(one))
+                    .collect(),
+            );
+        }
+        addresses.routes = routers::merge(&routes);
+        for one in addresses.all.values() {
+            if one.devices.len() < routers.len() {
+                one.line
+                    .todo("Changed: not all routers have this, but now it applies to all.");
+            } else if one.devices.iter().any(|device| *device != one.devices[0]) {
+                one.line.todo(
+                    "The routers have this address on different interfaces. Each ATM uses the one \
+                     whose network contains it, or else its first.",
+                );
+            }
+        }
+        Ok(addresses)
+    }
+
+    fn read_instance(
+        &mut self,
+        router: &Router<'a>,
+        instance: &'a Statement,
+        interfaces: &mut Vec<String>,
+    ) -> Result<(), Error> {
+        let interface = instance.get("interface", parse_name);
+        add_interfaces(interfaces, interface.clone());
+        let no_accept = find_no_accept(router, instance);
+        for line in instance.entries("virtual_ipaddress|virtual_ipaddress_excluded") {
+            if line.word(0) == "include" {
+                continue;
+            }
+            let (address, prefix) = parse_prefixed(line)?;
+            let device = read_options(line).or(interface.clone());
+            add_interfaces(interfaces, device.clone());
+            let new = VrrpAddress {
+                prefix,
+                devices: Vec::new(),
+                no_accept,
+                line,
+            };
+            let known = self.all.entry(address).or_insert(new);
+            known
+                .devices
+                .push(device.filter(|device| interfaces.first() != Some(device)));
+            if known.prefix != prefix {
+                line.todo("Changed: this occurs with several settings. The first applies.");
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
+        self.all.contains_key(&address)
+    }
+
+    /// Returns the next hop of a default route that only the active ATM has.
+    pub(crate) fn default_gateway(&self) -> Option<IpAddr> {
+        self.routes.lines().find_map(|line| {
+            let words: Vec<&str> = line.split_whitespace().collect();
+            let ["Route", "default" | "0.0.0.0/0" | "::/0", options @ ..] = words.as_slice() else {
+                return None;
+            };
+            let via = options.windows(2).find(|pair| pair[0] == "via")?;
+            via[1].parse().ok().filter(|_| !options.contains(&"table"))
+        })
+    }
+
+    /// Returns the lines of the `NAT` block, and removes the gateways from the addresses. A gateway
+    /// is guessed to be the only address that has no service and is on the servers' network.
+    pub(crate) fn take_gateways(&mut self, farm: &Farm) -> String {
+        let mut lines = String::new();
+        for (version, width, usual_prefix) in [("IPv4", 32, 24), ("IPv6", 128, 64)] {
+            let servers = farm.servers.keys().filter(|server| server.method == "nat");
+            let servers = servers.map(|server| to_bits(server.address));
+            let servers: Vec<_> = servers.filter(|bits| bits.1 == width).collect();
+            let fits = |(address, one): &(&IpAddr, &VrrpAddress<'_>)| {
+                let prefix = one
+                    .prefix
+                    .filter(|prefix| *prefix < width)
+                    .unwrap_or(usual_prefix);
+                let (bits, own_width) = to_bits(**address);
+                own_width == width
+                    && servers
+                        .iter()
+                        .all(|server| (server.0 ^ bits) >> (width - prefix) == 0)
+                    && !farm.hosts.contains_key(&VirtualHostKey::Address(**address))
+            };
+            let fitting: Vec<IpAddr> = self.all.iter().filter(fits).map(|(at, _)| *at).collect();
+            match fitting.as_slice() {
+                _ if servers.is_empty() => {}
+                [gateway] => {
+                    lines += &format!("  Gateway {gateway}\n");
+                    if let Some(one) = self.all.remove(gateway) {
+                        one.line
+                            .note("Guessed: this is the default gateway of the nat servers.");
+                    }
+                }
+                _ => {
+                    lines += &todo_comment(&format!(
+                        "Write the nat servers' {version} gateway. No host may own it."
+                    ));
+                    lines += "  Gateway <address>\n";
+                }
+            }
+        }
+        lines
+    }
+
+    /// Writes a virtual host for each address with services, and one for all other addresses.
+    pub(crate) fn write_hosts(&self, origin: Origin, farm: &Farm) -> String {
+        let (mut text, mut routes) = (String::new(), self.routes.as_str());
+        let has_service =
+            |address: &IpAddr| farm.hosts.contains_key(&VirtualHostKey::Address(*address));
+        let floating: Vec<IpAddr> = self
+            .all
+            .keys()
+            .copied()
+            .filter(|one| !has_service(one))
+            .collect();
+        if !floating.is_empty() {
+            text += &format!(
+                "\n{}{routes}EndVirtualHost\n",
+                self.write_head(&floating, "")
+            );
+            routes = "";
+        }
+        for line in floating
+            .iter()
+            .filter_map(|address| self.all.get(address)?.no_accept)
+        {
+            line.todo(
+                "Changed: with this, keepalived dropped all packets to the addresses. Now programs \
+                 on the active ATM receive them, unless its firewall drops them.",
+            );
+        }
+        for (host, pools) in &farm.hosts {
+            text += "\n";
+            match *host {
+                VirtualHostKey::Mark(mark) => {
+                    let todo = todo_comment(&format!(
+                        "Write the address that gets mark {mark}, and remove it from other virtual hosts."
+                    ));
+                    text += &format!("VirtualHost fwmark-{mark}\n{todo}  Address <address>\n");
+                }
+                VirtualHostKey::Address(address)
+                    if origin == Origin::Keepalived && !self.contains(address) =>
+                {
+                    text += &wrap(
+                        "",
+                        "# TODO: No vrrp_instance has this address. ATM announces it by ARP or NDP, and \
+                         never to a routing daemon. If that reaches the clients, remove < and >.",
+                    );
+                    text += &format!("VirtualHost <{address}> floating\n");
+                }
+                VirtualHostKey::Address(address) => {
+                    // IPVS leaves the other ports to the router's own programs.
+                    let accepts = self
+                        .all
+                        .get(&address)
+                        .is_none_or(|one| one.no_accept.is_none());
+                    text += &self.write_head(&[address], if accepts { " floating" } else { "" });
+                    text += std::mem::take(&mut routes);
+                }
+            }
+            text.extend(pools.iter().map(|pool| format!("  AddServerPool {pool}\n")));
+            text += "EndVirtualHost\n";
+        }
+        text + routes
+    }
+
+    /// Writes the `VirtualHost` line, and `Address` lines if that is not enough.
+    fn write_head(&self, addresses: &[IpAddr], options: &str) -> String {
+        let lines: Vec<String> = addresses
+            .iter()
+            .map(|address| self.write_address(*address))
+            .collect();
+        // Beside `Address` lines, an address without a prefix length is only a name.
+        let (name, rest) = match lines.split_first() {
+            Some((first, rest))
+                if !first.contains(' ') && (rest.is_empty() || first.contains('/')) =>
+            {
+                (first.clone(), rest)
+            }
+            Some(_) | None => (addresses[0].to_string(), lines.as_slice()),
+        };
+        let rest: String = rest
+            .iter()
+            .map(|line| format!("  Address {line}\n"))
+            .collect();
+        format!("VirtualHost {name}{options}\n{rest}")
+    }
+
+    fn write_address(&self, address: IpAddr) -> String {
+        let mut text = address.to_string();
+        if let Some(one) = self.all.get(&address) {
+            text.extend(one.prefix.map(|prefix| format!("/{prefix}")));
+            let devices: BTreeSet<_> = one.devices.iter().collect();
+            if let (1, Some(Some(device))) = (devices.len(), devices.first()) {
+                text += &format!(" dev {device}");
+            }
+        }
+        text
+    }
+}
+
+pub(crate) fn add_interfaces(
+    interfaces: &mut Vec<String>,
+    names: impl IntoIterator<Item = String>,
+) {
+    for name in names {
+        if !interfaces.contains(&name) {
+            interfaces.push(name);
+        }
+    }
+}
+
+/// Strict mode implies `no_accept`, unless the instance says `accept`.
+fn find_no_accept<'a>(router: &Router<'a>, instance: &'a Statement) -> Option<&'a Statement> {
+    let globals = router.root().enter("global_defs", 1);
+    let mut strict: Vec<_> = globals
+        .iter()
+        .flat_map(|block| block.enter("vrrp_strict", 1))
+        .collect();
+    strict.extend(instance.enter("strict_mode", 2));
+    let strict = strict
+        .pop()
+        .filter(|line| parse_switch(line.word(1)) != Some(false));
+    let line = instance.enter("accept|no_accept", 1).pop().or(strict)?;
+    (line.word(0) != "accept").then_some(line)
+}
+
+fn parse_prefixed(line: &Statement) -> Result<(IpAddr, Option<u32>), Error> {
+    let Some((address, prefix)) = line.take(0).split_once('/') else {
+        return Ok((line.parse_address(line.word(0))?, None));
+    };
+    let address = line.parse_address(address)?;
+    match number(1, to_bits(address).1)(prefix) {
+        Some(prefix) => Ok((address, Some(prefix))),
+        None => Err(Error::at(
+            &line.place,
+            format!("`{prefix}` is not a prefix length"),
+        )),
+    }
+}
+
+/// Reads the options of an address up to the first that cannot be translated. Returns its `dev`.
+fn read_options(line: &Statement) -> Option<String> {
+    let (mut device, mut is_known) = (None, true);
+    for index in (1..line.words.len()).step_by(2) {
+        match (line.word(index), line.word(index + 1)) {
+            ("dev", name) => device = parse_name(name),
+            ("label", _) => line.note("The address has no label, so ifconfig does not show it."),
+            ("brd" | "broadcast", _) | ("scope", "global") => {}
+            _ => is_known = false,
+        }
+        if is_known {
+            line.take(index + 1);
+        }
+    }
+    device
+}
+
+/// Translates routes and rules. Their syntax is nearly that of ip(8), and so is ours. The check of
+/// the whole output finds the options that ATM lacks.
+fn translate_routes(instance: &Statement) -> Vec<Line<'_>> {
+    let mut lines = Vec::new();
+    for (list, keyword) in [("virtual_routes", "Route"), ("virtual_rules", "Rule")] {
+        for line in instance.entries(list) {
+            let words = line.words.iter().map(|word| match word.as_str() {
+                "gw" => "via",
+                "default6" => "::/0",
+                "preference" | "order" if keyword == "Rule" => "priority",
+                other => other,
+            });
+            // These only choose whether keepalived restores the route.
+            let mut words: Vec<&str> = words.filter(|word| *word != "no_track").collect();
+            if keyword == "Route" {
+                words.retain(|word| *word != "to");
+                if words.len() > 2 && words[0] == "src" {
+                    words.rotate_left(2);
+                }
+            }
+            let text = words.join(" ");
+            if text
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || " _-.:/".contains(c))
+            {
+                line.take(line.words.len());
+                lines.push(Line::new(format!("  {keyword} {text}\n"), line));
+            }
+        }
+    }
+    lines
+}

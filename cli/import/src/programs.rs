@@ -1,0 +1,214 @@
+//! Translates scripts within the limits of ADR-0028, and writes the `Notify` lines.
+//!
+//! A script of the operator keeps its user, and atmd.toml has to list it. A general tool such as
+//! `systemctl` is never listed, because the configuration could then run it as root.
+//! It runs as `nobody` if that is enough, and otherwise needs a script around it.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use crate::commands::{self, file_name, is_shell};
+use crate::comments::{TODO, wrap};
+use crate::routers::{Line, Router};
+use crate::statement::{Statement, parse_name, parse_path, quote_text};
+
+/// The default of `programs` in atmd.toml.
+pub(crate) const DIRECTORY: &str = "/etc/clusterserver/programs";
+/// Tools that check something without privileges, and can do no harm if atmd.toml lists them.
+const HARMLESS: &str =
+    "curl dig false host nc ncat nslookup pg_isready pgrep pidof redis-cli test true";
+/// The notify keywords in the order in which keepalived runs them, each with its `on=` option.
+const HOOKS: [(&str, &str); 5] = [
+    ("notify_master", " on=master"),
+    ("notify_backup", " on=backup"),
+    ("notify_fault", " on=fault"),
+    ("notify_stop", " on=stop"),
+    ("notify", ""),
+];
+
+/// The scripts that the output names.
+#[derive(Default)]
+pub(crate) struct Programs {
+    /// The programs that atmd.toml has to list.
+    pub(crate) listed: BTreeSet<String>,
+    pub(crate) has_scripts: bool,
+    /// True if a script runs as root because the original names no user.
+    pub(crate) assumes_root: bool,
+}
+
+impl Programs {
+    /// Translates the command of a `vrrp_script` into the arguments of `Track program`.
+    pub(crate) fn add_check(
+        &mut self,
+        router: &Router<'_>,
+        script: &Statement,
+        line: &Statement,
+    ) -> Option<String> {
+        let user = script.find("user").and_then(|line| take_user(line, 1));
+        let mut words = commands::split(line.word(1))?;
+        if words.len() > 2 && file_name(&words[0]) == "pkill" && words[1] == "-0" {
+            // pkill needs the right to send signals, and pgrep finds the same processes.
+            words.remove(0);
+            words[0] = "pgrep".to_owned();
+        } else if file_name(&words[0]) == "systemctl" {
+            words.retain(|word| !matches!(word.as_str(), "--quiet" | "-q"));
+        }
+        let (name, arguments) = (file_name(&words[0]), &words[1..]);
+        let is_unprivileged = match arguments {
+            [verb, ..] if name == "systemctl" => {
+                matches!(verb.as_str(), "is-active" | "status") && are_plain(arguments)
+            }
+            _ => HARMLESS.split(' ').any(|known| known == name),
+        };
+        if is_unprivileged && is_tool(&words[0]) {
+            let path = parse_path(&words[0]).unwrap_or_else(|| format!("/usr/bin/{name}"));
+            let command = format!("{path}{}", write_arguments(arguments)?);
+            line.note(
+                "No built-in check means exactly this, so the command stays. It runs as nobody.",
+            );
+            self.listed.extend((!are_plain(arguments)).then_some(path));
+            return Some(command);
+        }
+        let (command, user) = self.add_script(router, line, &words, user)?;
+        Some(format!("{command} user={user}"))
+    }
+
+    /// Translates the notify lines of a router. `pool` is the name that `Notify` passes.
+    pub(crate) fn add_notify<'a>(&mut self, router: &Router<'a>, pool: &str) -> Vec<Line<'a>> {
+        let mut lines = Vec::new();
+        for owner in router.owners() {
+            for (keyword, on) in HOOKS {
+                let Some(line) = owner.find(keyword) else {
+                    continue;
+                };
+                let user = take_user(line, 2);
+                if keyword == "notify"
+                    && (owner.word(0) != "vrrp_instance" || owner.word(1) != pool)
+                {
+                    line.todo(format!(
+                        "Changed: the script's arguments now begin with INSTANCE {pool}."
+                    ));
+                }
+                let words = commands::split(line.word(1));
+                let text = match words.and_then(|words| self.add_script(router, line, &words, user))
+                {
+                    Some((command, user)) if user == "root" => format!("Notify {command}{on}\n"),
+                    Some((command, user)) => format!("Notify {command}{on} user={user}\n"),
+                    None => format!("{}Notify <script>{on}\n", request_script("", line)),
+                };
+                lines.push(Line::new(text, line));
+            }
+        }
+        lines
+    }
+
+    /// Returns the path and `args=` of one of the operator's scripts, and its user.
+    fn add_script(
+        &mut self,
+        router: &Router<'_>,
+        line: &Statement,
+        words: &[String],
+        user: Option<String>,
+    ) -> Option<(String, String)> {
+        let is_interpreter = |path: &str| is_shell(path) || file_name(path).starts_with("python");
+        let words = match words {
+            [program, script, ..] if is_interpreter(program) && script.starts_with('/') => {
+                line.note("The script runs without its interpreter, so it needs a #! line.");
+                &words[1..]
+            }
+            _ => words,
+        };
+        let path = parse_path(&words[0]).filter(|path| !is_tool(path))?;
+        let arguments = write_arguments(&words[1..])?;
+        let globals = router.root().enter("global_defs", 1);
+        let default = globals
+            .iter()
+            .filter_map(|block| block.find("script_user"))
+            .next_back();
+        let user = user.or_else(|| take_user(default?, 1));
+        let (is_plain, is_nobody) = (are_plain(&words[1..]), user.as_deref() == Some("nobody"));
+        let user = match user {
+            _ if is_plain || is_nobody => user,
+            _ if line.word(0) != "script" => return None,
+            _ => {
+                line.todo(
+                    "Changed: this runs as nobody, because no other user may get options or paths \
+                     as arguments. If it needs more rights, call it from a script without them.",
+                );
+                Some("nobody".to_owned())
+            }
+        };
+        self.assumes_root |= user.is_none();
+        self.has_scripts = true;
+        if !(is_plain && is_nobody) {
+            self.listed.insert(path.clone());
+        }
+        let user = user.unwrap_or_else(|| "root".to_owned());
+        if stops_keepalived(Path::new(&path)) {
+            line.todo("This script stops keepalived, which moves no address now. Make a tracked check fail instead.");
+        }
+        Some((format!("{path}{arguments}"), user))
+    }
+}
+
+/// Returns the comment above a line whose command needs a shell, or a general tool as root.
+pub(crate) fn request_script(indent: &str, line: &Statement) -> String {
+    let command: String = line.word(1).chars().take(500).collect();
+    let command = command.replace(char::is_control, " ");
+    let request =
+        format!("{TODO} Put this command into a script in {DIRECTORY}, and name it below:");
+    format!("{}{indent}#   {command}\n", wrap(indent, &request))
+}
+
+/// Reads `USER [GROUP]` from the word at `index`. A program always gets its user's primary group,
+/// which usually has the same name.
+fn take_user(line: &Statement, index: usize) -> Option<String> {
+    line.take(index + usize::from(line.word(index + 1) == line.word(index)));
+    parse_name(line.word(index))
+}
+
+/// Returns true if no argument could be an option or a path. `atmd` passes any other argument only
+/// to a listed program that runs as `nobody`.
+fn are_plain(arguments: &[String]) -> bool {
+    arguments.iter().all(|word| {
+        word.starts_with(|c: char| c.is_ascii_alphanumeric() || "_:".contains(c))
+            && word
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "_-.+:".contains(c))
+    })
+}
+
+/// Returns true for a program of the system, as opposed to a script of the operator.
+fn is_tool(path: &str) -> bool {
+    let (directory, name) = path.rsplit_once('/').unwrap_or(("/bin", path));
+    let is_script = [".sh", ".py", ".pl"].iter().any(|end| name.ends_with(end))
+        || ["check", "chk", "notify", "keepalived"]
+            .iter()
+            .any(|start| name.starts_with(start));
+    !is_script && matches!(directory, "/bin" | "/sbin" | "/usr/bin" | "/usr/sbin")
+}
+
+/// Writes `args=`, in which single quotes keep an argument together.
+fn write_arguments(arguments: &[String]) -> Option<String> {
+    if arguments.is_empty() {
+        return Some(String::new());
+    }
+    let quoted = arguments
+        .iter()
+        .map(|word| match word.contains(' ') || word.is_empty() {
+            _ if word.contains('\'') => None,
+            true => Some(format!("'{word}'")),
+            false => Some(word.clone()),
+        });
+    let text = quoted.collect::<Option<Vec<_>>>()?.join(" ");
+    Some(format!(" args={}", quote_text(text.as_bytes())?))
+}
+
+/// Returns true if the script is on this host, and has a line that seems to stop keepalived.
+fn stops_keepalived(script: &Path) -> bool {
+    let stops = |line: &str| {
+        let code = line.split('#').next().unwrap_or_default();
+        code.contains("keepalived") && (code.contains("kill") || code.contains("stop"))
+    };
+    script.is_file() && crate::read(script).is_ok_and(|text| text.lines().any(stops))
+}

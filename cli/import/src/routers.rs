@@ -1,0 +1,320 @@
+//! Combines the files of the routers: their addresses and order, and the lines that they share.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crate::Source;
+use crate::comments::todo_comment;
+use crate::statement::{Statement, format_millis, millis, number, parse_name};
+
+/// keepalived's priority of an instance that sets none.
+const PRIORITY_DEFAULT: u32 = 100;
+
+/// One router, as its file describes it.
+pub(crate) struct Router<'a> {
+    pub(crate) source: &'a Source,
+    /// The VRRP instances. The first one gives the router's address, its peers and its priority.
+    pub(crate) instances: Vec<&'a Statement>,
+    pub(crate) address: Option<IpAddr>,
+    peers: Vec<IpAddr>,
+}
+
+/// A translated line of one router.
+pub(crate) struct Line<'a> {
+    /// The output has one line for each key.
+    pub(crate) key: String,
+    pub(crate) text: String,
+    pub(crate) original: &'a Statement,
+}
+
+impl<'a> Line<'a> {
+    pub(crate) fn new(text: String, original: &'a Statement) -> Self {
+        Self {
+            key: text.clone(),
+            text,
+            original,
+        }
+    }
+}
+
+impl<'a> Router<'a> {
+    /// Reads the routers, and sorts them by falling priority.
+    pub(crate) fn read_all(sources: &'a [Source]) -> Vec<Self> {
+        let mut routers: Vec<Self> = Vec::new();
+        for source in sources {
+            let leading = routers.first().and_then(Self::leading);
+            routers.push(Self::read(source, leading));
+        }
+        // A file that does not name its own router is the only one that lacks it as a peer.
+        let all: BTreeSet<IpAddr> = routers.iter().flat_map(|one| one.peers.clone()).collect();
+        for router in &mut routers {
+            let others: Vec<_> = all
+                .iter()
+                .filter(|one| !router.peers.contains(one))
+                .collect();
+            if let (None, [own]) = (router.address, others.as_slice()) {
+                router.address = Some(**own);
+            }
+        }
+        routers.sort_by_key(|router| Reverse(router.leading().map(priority)));
+        routers
+    }
+
+    /// `leading` is the leading instance of the first file. Other instances may list the same hosts
+    /// under other addresses, so every router has to lead with the same one.
+    fn read(source: &'a Source, leading: Option<&Statement>) -> Self {
+        let mut instances = source.root.enter("vrrp_instance", 2);
+        instances.sort_by_key(|instance| match leading {
+            Some(leading) => {
+                instance.peek("virtual_router_id") != leading.peek("virtual_router_id")
+            }
+            None => instance.list("unicast_peer").is_empty(),
+        });
+        let (mut address, mut peers) = (None, Vec::new());
+        for (index, instance) in instances.iter().enumerate() {
+            instance.get("priority", number(1, 255));
+            instance.enter("state", 2);
+            instance.enter("preempt|nopreempt", 1);
+            let own = instance.get("unicast_src_ip|mcast_src_ip", |word| word.parse().ok());
+            let mut listed = Vec::new();
+            for peer in instance.entries("unicast_peer") {
+                if let Ok(address) = peer.word(0).parse::<IpAddr>() {
+                    peer.take_all();
+                    listed.push(address);
+                }
+            }
+            if index == 0 {
+                (address, peers) = (own, listed);
+            }
+        }
+        Self {
+            source,
+            instances,
+            address,
+            peers,
+        }
+    }
+
+    pub(crate) fn root(&self) -> &'a Statement {
+        &self.source.root
+    }
+
+    pub(crate) fn leading(&self) -> Option<&'a Statement> {
+        self.instances.first().copied()
+    }
+
+    /// Returns the sync groups and the instances, which may both track checks and notify.
+    pub(crate) fn owners(&self) -> Vec<&'a Statement> {
+        let mut owners = self.instances.clone();
+        owners.extend(self.root().enter("vrrp_sync_group", 2));
+        owners
+    }
+
+    /// Returns the sync group of an instance.
+    pub(crate) fn group_of(&self, instance: &Statement) -> Option<&'a Statement> {
+        self.root()
+            .list("vrrp_sync_group")
+            .into_iter()
+            .find(|group| {
+                let mut members = group.list("group").into_iter().flat_map(|list| &list.block);
+                members.any(|line| line.words.iter().any(|name| name == instance.word(1)))
+            })
+    }
+
+    /// Returns the name by which comments refer to this router.
+    pub(crate) fn label(&self) -> String {
+        let label = self.source.host.as_ref().unwrap_or(&self.source.file);
+        label.replace(char::is_control, " ")
+    }
+}
+
+pub(crate) fn priority(instance: &Statement) -> u32 {
+    let given = instance.peek("priority").and_then(number(1, 255));
+    given.unwrap_or(PRIORITY_DEFAULT)
+}
+
+/// keepalived ignores `nopreempt` and `preempt_delay` in an instance that starts as MASTER.
+pub(crate) fn preempts(instance: &Statement) -> bool {
+    starts_as(instance, "MASTER") || instance.list("nopreempt").is_empty()
+}
+
+fn starts_as(instance: &Statement, state: &str) -> bool {
+    instance.peek("state") == Some(state)
+}
+
+/// Returns the union of the routers' lines. Each line that is not the same on all gets a TODO.
+pub(crate) fn merge(routers: &[Vec<Line<'_>>]) -> String {
+    let texts: Vec<BTreeSet<&str>> = routers
+        .iter()
+        .map(|lines| lines.iter().map(|line| line.text.as_str()).collect())
+        .collect();
+    let (mut keys, mut written, mut result) = (BTreeSet::new(), BTreeSet::new(), String::new());
+    for line in routers.iter().flatten() {
+        if keys.insert(&line.key) {
+            written.insert(&line.text);
+            result += &line.text;
+        }
+        if !written.contains(&line.text) {
+            line.original
+                .todo("Changed: this occurs with several settings. The first applies.");
+        } else if !texts.iter().all(|texts| texts.contains(line.text.as_str())) {
+            line.original
+                .todo("Changed: not all routers have this, but now it applies to all.");
+        }
+    }
+    result
+}
+
+/// Writes the `AddAtm` lines. `assumption` is appended to the request for missing addresses.
+pub(crate) fn write_atms(routers: &[Router<'_>], assumption: &str) -> (String, usize) {
+    let name = |router: &Router<'_>| {
+        let host = router.source.host.as_deref().and_then(parse_name);
+        router.address.map(|address| address.to_string()).or(host)
+    };
+    let mut atms: Vec<Option<String>> = routers.iter().map(name).collect();
+    // With several files, a peer may be the router of a file that does not name itself.
+    if routers.len() == 1 || routers.iter().all(|router| router.address.is_some()) {
+        for peer in routers.iter().flat_map(|router| &router.peers) {
+            let peer = Some(peer.to_string());
+            if !atms.contains(&peer) {
+                atms.push(peer);
+            }
+        }
+    }
+    if atms.len() < 2 {
+        atms.push(None);
+    }
+    let mut order: Vec<String> = routers.iter().map(Router::label).collect();
+    order.resize(atms.len(), "another router".to_owned());
+    let is_backup = |instance: &&Statement| {
+        atms.len() > routers.len()
+            && starts_as(instance, "BACKUP")
+            && preempts(instance)
+            && priority(instance) <= PRIORITY_DEFAULT
+    };
+    if let Some(backup) = routers.first().and_then(Router::leading).filter(is_backup) {
+        atms.rotate_left(routers.len());
+        order.rotate_left(routers.len());
+        if !atms.contains(&None) {
+            backup
+                .todo("Assumed: another router has a higher priority. Check the order of AddAtm.");
+        }
+    }
+    let mut lines = String::new();
+    if atms.contains(&None) {
+        lines += &todo_comment(&format!(
+            "Write the routers' own addresses, one line for each, the preferred one first.{assumption}"
+        ));
+    }
+    for (atm, label) in atms.iter().zip(order) {
+        lines += &match atm {
+            Some(atm) => format!("  AddAtm {atm}\n"),
+            None => format!("  AddAtm <address>  # {label}\n"),
+        };
+    }
+    (lines, atms.len())
+}
+
+/// Returns true if the files name all routers, so that the output asks for none.
+pub(crate) fn are_named(routers: &[Router<'_>]) -> bool {
+    !write_atms(routers, "").0.contains("<address>")
+}
+
+/// Writes `Preempt` and the timing. The router with the highest priority decides on preemption.
+pub(crate) fn write_timing(routers: &[Router<'_>]) -> String {
+    let leading: Vec<&Statement> = routers.iter().filter_map(Router::leading).collect();
+    let Some(first) = leading.first().copied() else {
+        return String::new();
+    };
+    let mut text = String::new();
+    let is_preferred =
+        leading.len() == 1 || leading.iter().any(|one| priority(one) < priority(first));
+    if is_preferred && preempts(first) {
+        let delay = first.get("preempt_delay", millis(0, 1_000_000));
+        text += &match delay.filter(|delay| *delay > 0 && !starts_as(first, "MASTER")) {
+            Some(delay) => format!("  Preempt {}\n", format_millis(delay)),
+            None => "  Preempt\n".to_owned(),
+        };
+    }
+    let delay = first.get("advert_int", millis(10, 60_000)).unwrap_or(1000);
+    text += &format!("  HeartBeatDelay {}\n", format_millis(delay));
+    if let Some(count) = first.get("down_timer_adverts", number(2, 100)) {
+        text += &format!("  MaxLostHeartbeats {count}\n");
+    }
+    if let Some(delay @ 100..) = first.get("garp_master_refresh", millis(0, 3_600_000)) {
+        text += &format!("  SendArpDelay {}\n", format_millis(delay));
+    }
+    for instance in routers.iter().flat_map(|router| &router.instances) {
+        instance.enter(
+            "advert_int|down_timer_adverts|garp_master_refresh|preempt_delay",
+            2,
+        );
+        if instance.peek("advert_int").unwrap_or("1") != first.peek("advert_int").unwrap_or("1") {
+            instance.todo("Changed: its advert_int differs, but there is one HeartBeatDelay.");
+        }
+        if starts_as(instance, "MASTER") {
+            for line in instance.list("nopreempt|preempt_delay") {
+                line.note("Left out: keepalived ignores this in an instance with `state MASTER`.");
+            }
+        }
+    }
+    text
+}
+
+/// Adds a TODO to each instance that could be MASTER on another router than the leading instance.
+pub(crate) fn check_instances(routers: &[Router<'_>]) {
+    for router in routers {
+        for group in router.root().enter("vrrp_sync_group", 2) {
+            group
+                .list("group")
+                .into_iter()
+                .for_each(Statement::take_all);
+        }
+        let [leading, others @ ..] = router.instances.as_slice() else {
+            continue;
+        };
+        let group = |instance: &Statement| router.group_of(instance).map(|group| group.word(1));
+        for other in others {
+            let is_synced = group(other).is_some() && group(other) == group(leading);
+            if !is_synced && election(routers, other) != election(routers, leading) {
+                other.todo(
+                    "Changed: this instance could be MASTER on another router than the others. \
+                     Now one ATM has all addresses, and has to pass the checks of all instances. \
+                     To keep them apart, run a cluster for each, on hosts of its own.",
+                );
+            }
+        }
+    }
+}
+
+/// Returns all that decides where an instance is MASTER: the things that it tracks, and the ranking
+/// of the routers. With only one file, its priority stands for the ranking.
+fn election<'a>(
+    routers: &[Router<'_>],
+    instance: &'a Statement,
+) -> (BTreeSet<&'a str>, Vec<u32>, bool) {
+    let lists = instance.list("track_script|track_process|track_interface|track_file");
+    let tracked = lists
+        .into_iter()
+        .flat_map(|list| &list.block)
+        .map(|line| line.word(0));
+    let id = instance.peek("virtual_router_id");
+    let priorities: Vec<u32> = routers
+        .iter()
+        .map(|router| {
+            router
+                .instances
+                .iter()
+                .find(|one| one.peek("virtual_router_id") == id)
+        })
+        .map(|found| found.map_or(0, |one| priority(one)))
+        .collect();
+    let rank = |own: &u32| priorities.iter().map(|other| u32::from(other > own)).sum();
+    let ranking = match routers {
+        [_] => vec![priority(instance)],
+        _ => priorities.iter().map(rank).collect(),
+    };
+    let tracked = tracked.chain(instance.peek("interface")).collect();
+    (tracked, ranking, preempts(instance))
+}

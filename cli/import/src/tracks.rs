@@ -1,0 +1,320 @@
+//! Translates the scripts, processes and interfaces that VRRP instances track.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use crate::checker::DAY_MS;
+use crate::commands;
+use crate::programs::{Programs, request_script};
+use crate::routers::{self, Line, Router, preempts, priority};
+use crate::statement::{Statement, format_millis, inherit, millis, number, parse_name};
+
+/// Translates the tracked checks of all routers.
+pub(crate) struct Tracks<'r, 'a> {
+    routers: &'r [Router<'a>],
+    /// True if a weight could not be compared with the priorities, because files are missing.
+    pub(crate) assumes_failover: bool,
+}
+
+/// The options of a `Track` line.
+struct Timing {
+    interval_ms: u128,
+    timeout_ms: Option<u128>,
+    rise: u32,
+    fall: u32,
+}
+
+impl<'r, 'a> Tracks<'r, 'a> {
+    pub(crate) fn new(routers: &'r [Router<'a>]) -> Self {
+        Self {
+            routers,
+            assumes_failover: false,
+        }
+    }
+
+    /// Returns the `Track` lines of one router.
+    pub(crate) fn translate(
+        &mut self,
+        router: &Router<'a>,
+        programs: &mut Programs,
+    ) -> Vec<Line<'a>> {
+        let mut lines = Vec::new();
+        for (list, keyword) in [
+            ("track_script", "vrrp_script"),
+            ("track_process", "vrrp_track_process"),
+        ] {
+            let definitions = router.root().list(keyword);
+            for owner in router.owners() {
+                for entry in owner.entries(list) {
+                    let name = entry.take(0);
+                    let Some(definition) =
+                        definitions.iter().copied().find(|one| one.word(1) == name)
+                    else {
+                        entry.note(
+                            "Left out: nothing of this name is defined, so keepalived ignored it.",
+                        );
+                        continue;
+                    };
+                    definition.take(1);
+                    let Some(drops) = self.judge_weight(router, owner, entry, Some(definition))
+                    else {
+                        definition.take_all();
+                        continue;
+                    };
+                    lines.extend(match list {
+                        "track_script" => {
+                            self.translate_script(router, definition, drops, programs)
+                        }
+                        _ => translate_process(definition, drops),
+                    });
+                }
+            }
+            for unused in definitions.iter().filter(|one| one.used.get() == 0) {
+                unused.note("Left out: no instance tracks this, so keepalived never ran it.");
+            }
+        }
+        lines
+    }
+
+    /// Returns the tracked interfaces of one router. An ATM watches the links that atmd.toml names.
+    pub(crate) fn find_interfaces(&mut self, router: &Router<'a>) -> Vec<String> {
+        let mut names = Vec::new();
+        for owner in router.owners() {
+            for entry in owner.entries("track_interface") {
+                if let Some(name) = parse_name(entry.word(0)) {
+                    entry.take(0);
+                    names.extend(self.judge_weight(router, owner, entry, None).map(|_| name));
+                }
+            }
+        }
+        names
+    }
+
+    /// Compares the effect of a failure with a failover. Returns whether a failure drops the
+    /// address even if no other router can take it, or `None` if the check cannot be translated.
+    fn judge_weight(
+        &mut self,
+        router: &Router<'a>,
+        owner: &Statement,
+        entry: &Statement,
+        definition: Option<&Statement>,
+    ) -> Option<bool> {
+        let default = definition.and_then(|definition| definition.find("weight"));
+        default.into_iter().for_each(Statement::take_all);
+        let (line, first) = match (entry.word(1), default) {
+            ("weight", _) => (entry, 2),
+            (_, Some(default)) => (default, 1),
+            (_, None) => return Some(true),
+        };
+        let reverse = line.word(first + 1);
+        line.take(first + usize::from(reverse.ends_with("reverse")));
+        let Some(weight) = line
+            .word(first)
+            .parse::<i32>()
+            .ok()
+            .filter(|_| reverse != "reverse")
+        else {
+            line.todo("Left out, with its check: a Track line cannot have this weight.");
+            return None;
+        };
+        if weight == 0 {
+            return Some(true);
+        }
+        let weight = weight.unsigned_abs();
+        let leading: Vec<&Statement> = self.routers.iter().filter_map(Router::leading).collect();
+        let priorities = || leading.iter().map(|instance| priority(instance));
+        let (highest, lowest) = (priorities().max()?, priorities().min()?);
+        let ignores_weights = router.group_of(owner).is_some_and(|group| {
+            group
+                .enter("sync_group_tracking_weight|global_tracking", 1)
+                .is_empty()
+        });
+        // With `nopreempt`, a router leaves the address with a MASTER of lower priority.
+        let waits = leading
+            .iter()
+            .skip(usize::from(leading.len() > 1))
+            .any(|one| !preempts(one));
+        let reason = if ignores_weights {
+            "the instance is in a sync group"
+        } else if waits {
+            "of nopreempt"
+        } else if weight <= highest - lowest {
+            "the weight does not exceed the difference of the priorities"
+        } else {
+            if leading.len() == 1 && weight < highest {
+                self.assumes_failover = true;
+                if routers::are_named(self.routers) {
+                    line.todo(format!(
+                        "{ASSUMPTION} Import the files of all routers to verify that."
+                    ));
+                }
+            }
+            return Some(false);
+        };
+        line.todo(format!(
+            "Changed: a failure of this check now moves the addresses. In keepalived it did not \
+             always, because {reason}."
+        ));
+        Some(false)
+    }
+
+    fn translate_script(
+        &self,
+        router: &Router<'a>,
+        script: &'a Statement,
+        drops: bool,
+        programs: &mut Programs,
+    ) -> Option<Line<'a>> {
+        let Some(line) = script.find("script") else {
+            script.note("Left out: it has no script, so keepalived ignored it.");
+            return None;
+        };
+        let command = line.take(1);
+        let interval_ms = script.get("interval", millis(100, DAY_MS)).unwrap_or(1000);
+        let timeout_ms = script
+            .get("timeout", millis(10, DAY_MS))
+            .unwrap_or(interval_ms);
+        let mut timing = Timing {
+            interval_ms,
+            timeout_ms: Some(timeout_ms),
+            rise: script.get("rise", number(1, 100)).unwrap_or(1),
+            fall: script.get("fall", number(1, 100)).unwrap_or(1),
+        };
+        let is_remote = |word: &str| word.parse::<Ipv4Addr>().is_ok_and(|one| !one.is_loopback());
+        if self.routers.len() == 1 && command.split([' ', '/', ':', '@', '=']).any(is_remote) {
+            line.todo(
+                "All ATMs run the same check. If this address is the router's own, use 127.0.0.1.",
+            );
+        }
+        if let Some(check) =
+            commands::split(command).and_then(|words| commands::find_built_in(&words))
+        {
+            script.enter("user", 3);
+            timing.timeout_ms = Some(
+                check
+                    .timeout_ms
+                    .map_or(timeout_ms, |own| own.min(timeout_ms)),
+            );
+            return Some(timing.write(&check.text, drops, line));
+        }
+        Some(match programs.add_check(router, script, line) {
+            Some(program) => timing.write(&format!("program {program}"), drops, line),
+            None => {
+                let gap = timing.write("program <script> user=root", drops, line);
+                Line::new(request_script("  ", line) + &gap.text, line)
+            }
+        })
+    }
+}
+
+/// The assumption about weights that the import makes if it has only one router's file.
+pub(crate) const ASSUMPTION: &str =
+    "Assumed: the weight of a check exceeds the difference of the priorities.";
+
+fn translate_process(definition: &Statement, drops: bool) -> Option<Line<'_>> {
+    let line = definition.find("process");
+    let name = line.map_or(definition.word(1), |line| line.word(1));
+    let is_plain = line.is_none_or(|line| line.words.len() == 2)
+        && definition
+            .list("full_command|param_match|quorum_max")
+            .is_empty()
+        && definition.peek("quorum").is_none_or(|count| count == "1");
+    let check = commands::check_process(name).filter(|_| is_plain);
+    definition.enter("process|quorum", 2);
+    let count = |keywords: &str| {
+        let delay_ms = definition.get(keywords, millis(0, 99_000)).unwrap_or(0);
+        u32::try_from(delay_ms.div_ceil(1000)).unwrap_or(0) + 1
+    };
+    let timing = Timing {
+        interval_ms: 1000,
+        timeout_ms: None,
+        rise: count("delay|fork_delay"),
+        fall: count("delay|terminate_delay"),
+    };
+    if check.is_none() {
+        definition.take_all();
+        definition.todo(
+            "Left out: `Track process` looks for one process by its name. Use `Track program` \
+             with pgrep for anything else.",
+        );
+    }
+    Some(timing.write(&check?.text, drops, definition))
+}
+
+impl Timing {
+    /// Writes a `Track` line, without the options that have their defaults.
+    fn write<'a>(&self, check: &str, drops: bool, original: &'a Statement) -> Line<'a> {
+        let mut text = format!("  Track {check}");
+        if self.interval_ms != 1000 {
+            text += &format!(" interval={}", format_millis(self.interval_ms));
+        }
+        let waits = !check.starts_with("process ");
+        if let Some(timeout_ms) = self.timeout_ms.filter(|timeout| waits && *timeout != 2000) {
+            text += &format!(" timeout={}", format_millis(timeout_ms));
+        }
+        for (option, count, default) in [("rise", self.rise, 1), ("fall", self.fall, 2)] {
+            if count != default {
+                text += &format!(" {option}={count}");
+            }
+        }
+        text += if drops { " on-fail=drop\n" } else { "\n" };
+        Line {
+            key: check.to_owned(),
+            text,
+            original,
+        }
+    }
+}
+
+/// Returns the only server of a `virtual_server`, if it is the router itself. Such a service
+/// balances nothing: it exists so that `notify_down` can stop keepalived.
+pub(crate) fn find_own_server<'a>(
+    routers: &[Router<'_>],
+    router: &Router<'_>,
+    service: &'a Statement,
+) -> Option<&'a Statement> {
+    let [real] = service.list("real_server")[..] else {
+        return None;
+    };
+    let address: IpAddr = real.word(1).parse().ok()?;
+    if router.instances.is_empty() || real.word(2) != service.word(2) {
+        return None;
+    }
+    if address.is_loopback() || real.word(1) == service.word(1) {
+        return Some(real);
+    }
+    let lists_it = |other: &Router<'_>| {
+        let mut services = other.root().list("virtual_server").into_iter();
+        services
+            .any(|one| one.words == service.words && one.peek("real_server") == Some(real.word(1)))
+    };
+    let is_shared = routers.len() > 1 && routers.iter().all(lists_it);
+    let gives_up = real.peek("notify_down").is_some();
+    (!is_shared && router.address.map_or(gives_up, |own| own == address)).then_some(real)
+}
+
+/// Replaces a service of [`find_own_server`] with a check of the local port.
+pub(crate) fn translate_own_server<'a>(
+    service: &'a Statement,
+    real: &'a Statement,
+) -> Option<Line<'a>> {
+    let change = "Changed: the only server is the router itself, so each ATM now serves the port \
+                  itself while it has the address.";
+    let port = number(1, 65535)(real.word(2)).filter(|_| real.peek("notify_down").is_some());
+    let Some(port) = port else {
+        service.todo(change);
+        return None;
+    };
+    service.todo(format!(
+        "{change} `Track port` replaces the check and notify_down. Make sure that all routers run \
+         the service, that it listens on 127.0.0.1 too, and that the script only stopped keepalived."
+    ));
+    let checkers = real.list("TCP_CHECK|HTTP_GET|SSL_GET|MISC_CHECK");
+    let scopes: Vec<&Statement> = checkers.into_iter().chain([real, service]).collect();
+    let timing = Timing {
+        interval_ms: inherit(&scopes, "delay_loop", millis(100, DAY_MS)).unwrap_or(60_000),
+        timeout_ms: Some(inherit(&scopes, "connect_timeout", millis(10, DAY_MS)).unwrap_or(5000)),
+        rise: 1,
+        fall: 1 + inherit(&scopes, "retry|nb_get_retry", number(0, 99)).unwrap_or(1),
+    };
+    Some(timing.write(&format!("port tcp:{port}"), false, service))
+}

@@ -1,0 +1,503 @@
+//! The setups that people run, each with the result that keeps its behaviour.
+
+use import::{Imported, Origin};
+
+use super::write;
+
+const PAIR: &str = "unicast_src_ip 10.2.0.1\nunicast_peer { 10.2.0.2 }";
+const VIP: &str = "virtual_ipaddress { 10.2.0.80/24 }";
+
+#[test]
+fn an_address_follows_a_local_proxy() {
+    let check = "vrrp_script proxy { script \"/usr/bin/pgrep -x haproxy\"\ninterval 2\nfall 2 }";
+    let peers = "unicast_src_ip 10.2.0.1\nunicast_peer { 10.2.0.2\n10.2.0.3 }";
+    let front = instance(
+        "front",
+        &[peers, VIP, "priority 120\ntrack_script { proxy }"],
+    );
+    let result = keepalived("proxy", &[&format!("{check}\n{front}")]);
+    assert_eq!(
+        code(&result),
+        "AtmPool front|AddAtm 10.2.0.1|AddAtm 10.2.0.2|AddAtm 10.2.0.3|Preempt|HeartBeatDelay 1s|\
+         Track process haproxy interval=2s on-fail=drop|EndAtmPool|\
+         VirtualHost 10.2.0.80/24|EndVirtualHost"
+    );
+    expect(&result, 0, &["interfaces = [\"lan0\"]"]);
+}
+
+#[test]
+fn two_machines_get_a_tie_breaker_and_no_third() {
+    let result = keepalived("pair", &[&instance("dns", &[PAIR, VIP])]);
+    let pool = expect(&result, 0, &[]).atm_pool;
+    assert_eq!(
+        (pool.atms.len(), pool.tie_breaker),
+        (2, conf::TieBreaker::Gateway)
+    );
+}
+
+#[test]
+fn the_new_holder_is_promoted_and_keeps_the_address() {
+    let check = "vrrp_script store { script \"/opt/alive --socket /run/s\"\nfall 3 }";
+    let hooks = "notify_master \"/opt/role promote\"\nnotify_backup \"/opt/role follow\" db db";
+    let rest = "state BACKUP\nnopreempt\ntrack_script { store }";
+    let text = format!("{check}\n{}", instance("store", &[VIP, rest, hooks]));
+    let lines = [
+        "Track program /opt/alive args=\"--socket /run/s\" user=nobody timeout=1s fall=3 on-fail=drop",
+        "Notify /opt/role args=\"promote\" on=master\n",
+        "Notify /opt/role args=\"follow\" on=backup user=db\n",
+        "TODO: Changed: this runs as nobody",
+        "programs = [\"/etc/clusterserver/programs\", \"/opt/alive\", \"/opt/role\"]",
+    ];
+    let config = expect(&keepalived("promote", &[&text]), 2, &lines);
+    assert_eq!(config.atm_pool.preempt, None);
+}
+
+#[test]
+fn a_database_that_lists_only_itself_is_served_by_either_host() {
+    let file = |own: &str, lines: &str| {
+        let real = format!("real_server {own} 3306 {{ notify_down /opt/quit\nTCP_CHECK {{}} }}");
+        let vrrp = instance("db", &[VIP, "state BACKUP\nnopreempt", lines]);
+        format!("{vrrp}\nvirtual_server 10.2.0.80 3306 {{ delay_loop 2\nlb_kind DR\n{real} }}")
+    };
+    let (first, second) = (file("10.2.0.1", ""), file("10.2.0.2", "priority 90"));
+    for files in [
+        &[file("10.2.0.1", PAIR).as_str()][..],
+        &[second.as_str(), first.as_str()],
+    ] {
+        let result = keepalived("database", files);
+        assert_eq!(
+            code(&result),
+            "AtmPool db|AddAtm 10.2.0.1|AddAtm 10.2.0.2|HeartBeatDelay 1s|\
+             Track port tcp:3306 interval=2s timeout=5s|EndAtmPool|\
+             VirtualHost 10.2.0.80/24|EndVirtualHost"
+        );
+        expect(
+            &result,
+            1,
+            &["TODO: Changed: the only server is the router itself"],
+        );
+    }
+}
+
+#[test]
+fn other_ports_stay_with_the_active_host() {
+    let dns = service(
+        "10.2.0.80 53",
+        "lb_kind DR",
+        &["10.2.0.1 53", "10.2.0.2 53"],
+    );
+    for (option, is_floating) in [("", true), ("no_accept", false)] {
+        let text = instance("dns", &[PAIR, "virtual_ipaddress { 10.2.0.80 }", option]) + &dns;
+        let config = expect(&keepalived("mixed", &[&text]), 0, &["AddServerPool tcp-53"]);
+        assert_eq!(config.virtual_hosts[0].is_floating, is_floating);
+    }
+}
+
+#[test]
+fn a_leftover_virtual_server_is_not_claimed() {
+    let text = instance("web", &[PAIR, VIP]) + &service("10.2.0.7 443", "", &["10.2.0.41 443"]);
+    let result = keepalived("leftover", &[&text]);
+    assert!(!code(&result).contains("10.2.0.7"));
+    expect(
+        &result,
+        1,
+        &[
+            "never announced it",
+            "Nothing is balanced",
+            "virtual_server 10.2.0.7",
+        ],
+    );
+}
+
+#[test]
+fn nat_servers_keep_their_ports() {
+    let addresses = "virtual_ipaddress { 10.2.0.80/24\n10.3.0.254/24 dev lan1 }";
+    let reals = ["10.3.0.11 8080", "10.3.0.11 8081", "10.3.0.12 8080"];
+    let text = instance("apps", &[PAIR, addresses]) + &service("10.2.0.80 80", "", &reals);
+    let result = keepalived("ports", &[&text]);
+    let lines = [
+        "Server rs-10.3.0.11-8080 10.3.0.11 nat port=8080",
+        "Server rs-10.3.0.11-8081 10.3.0.11 nat port=8081",
+        "Server rs-10.3.0.12-8080 10.3.0.12 nat port=8080",
+        "Gateway 10.3.0.254",
+        "interfaces = [\"lan0\", \"lan1\"]",
+    ];
+    expect(&result, 0, &lines);
+    assert!(!result.source.contains("check-port"));
+}
+
+#[test]
+fn the_addresses_and_routes_of_a_gateway_move_together() {
+    let outside = "interface wan0\nvirtual_router_id 2\nvirtual_ipaddress { 10.9.0.9/29 }\n\
+                   virtual_routes { src 10.9.0.9 to default gw 10.9.0.14 dev wan0 }\n\
+                   virtual_rules { from 10.9.0.9 table 7 }";
+    let text = format!(
+        "vrrp_sync_group wall {{ group {{ in\nout }} }}\n{}vrrp_instance out {{ {outside} }}",
+        instance("in", &[PAIR, VIP]),
+    );
+    let lines = [
+        "VirtualHost 10.2.0.80/24\n  Address 10.9.0.9/29 dev wan0\n",
+        "Route default via 10.9.0.14 dev wan0 src 10.9.0.9\n  Rule from 10.9.0.9 table 7\n",
+        "TieBreaker 10.9.0.14",
+    ];
+    expect(&keepalived("gateway", &[&text]), 0, &lines);
+}
+
+#[test]
+fn instances_that_could_have_two_masters_get_a_todo() {
+    let file = |first: u32, second: u32, tracked: &str| {
+        let other = format!(
+            "vrrp_instance b {{ interface lan0\nvirtual_router_id 2\npriority {second}\n\
+             virtual_ipaddress {{ 10.2.0.81 }}\n{tracked} }}"
+        );
+        let own = format!("priority {first}\nunicast_src_ip 10.2.0.{first}");
+        format!(
+            "vrrp_script s {{ script /opt/ready }}\n{}{other}",
+            instance("a", &[VIP, &own])
+        )
+    };
+    let apart = ["TODO: Changed: this instance could be MASTER on another router"];
+    let tracked = "track_script { s }";
+    expect(
+        &keepalived("two", &[&file(150, 120, ""), &file(50, 20, "")]),
+        0,
+        &[],
+    );
+    expect(
+        &keepalived("two", &[&file(150, 50, ""), &file(50, 150, "")]),
+        1,
+        &apart,
+    );
+    expect(
+        &keepalived("two", &[&file(150, 150, tracked), &file(50, 50, tracked)]),
+        1,
+        &apart,
+    );
+}
+
+#[test]
+fn the_time_to_detect_a_dead_server_is_given() {
+    let file = |timing: &str| {
+        instance("api", &[PAIR, VIP]) + &service("10.2.0.80 6443", timing, &["10.2.0.11 6443"])
+    };
+    let slow = keepalived("retries", &[&file("lb_kind DR\ndelay_loop 60\nretry 3")]);
+    expect(
+        &slow,
+        0,
+        &["ServerPool tcp-6443 fall=4", "within 67s (before: 63s)"],
+    );
+    let patient = file("lb_kind DR\ndelay_loop 4\ndelay_before_retry 30");
+    expect(
+        &keepalived("retries", &[&patient]),
+        1,
+        &["within 5s (before: 34s)"],
+    );
+}
+
+#[test]
+fn the_routers_are_ordered_by_priority() {
+    let file = |lines: &str, peer: u8| {
+        instance(
+            "web",
+            &[VIP, lines, &format!("unicast_peer {{ 10.2.0.{peer} }}")],
+        )
+    };
+    let (master, backup) = (
+        file("state MASTER\npriority 200", 2),
+        file("state BACKUP", 1),
+    );
+    let shared = instance("web", &[VIP, "@b priority 200\n@^b priority 9\n@a preempt"]);
+    for (files, order) in [
+        (vec![&master], "AddAtm <address>|AddAtm 10.2.0.2|"),
+        (vec![&backup], "AddAtm 10.2.0.1|AddAtm <address>|"),
+        (vec![&backup, &master], "AddAtm 10.2.0.1|AddAtm 10.2.0.2|"),
+        (vec![&shared], "AddAtm b|AddAtm a|"),
+    ] {
+        let files: Vec<&str> = files.into_iter().map(String::as_str).collect();
+        let code = code(&keepalived("order", &files));
+        assert!(
+            code.starts_with(&format!("AtmPool web|{order}Preempt|")),
+            "{code}"
+        );
+    }
+}
+
+#[test]
+fn a_nat_pair_gets_its_gateway_and_may_have_a_server_as_witness() {
+    let addresses = "virtual_ipaddress { 10.9.0.80\n10.2.0.254 dev lan1 }";
+    let reals = ["10.2.0.11 80", "10.2.0.12 80"];
+    let text = instance("out", &[PAIR, addresses]) + &service("10.9.0.80 80", "", &reals);
+    let mut result = keepalived("witness", &[&text]);
+    result.source = result
+        .source
+        .replace("EndAtmPool", "AddAtm 10.2.0.12 witness\nEndAtmPool");
+    expect(&result, 0, &["Gateway 10.2.0.254"]);
+}
+
+#[test]
+fn a_routed_address_is_not_announced_until_the_operator_agrees() {
+    let text = service(
+        "198.51.100.4 443",
+        "lb_kind TUN\nquorum_up /opt/announce",
+        &["10.4.0.5 443"],
+    );
+    let result = keepalived("routed", &[&text]);
+    expect(
+        &result,
+        3,
+        &[
+            "TODO: No vrrp_instance has this",
+            "VirtualHost <198.51.100.4>",
+            "quorum_up",
+        ],
+    );
+}
+
+#[test]
+fn ldirectord_judges_the_text_of_a_page() {
+    let text = "checkinterval=2\nlogfile=local0\nvirtual=10.2.0.80:http\n\
+                \treal=10.2.0.11->10.2.0.12:80 gate 10\n\trequest=\"alive.txt\"\n\
+                \treceive=\"all #1\" # of the page\n\tscheduler=sed\n\
+                virtual6=[fd00::80]:993\n\treal6=[fd00::11] ipip\n\tfailurecount=3\n\
+                \tpasswd=\"cret\"\n\tquiescent=no\n";
+    let result = import::translate(Origin::Ldirectord, &[write("ldirectord", text)]).unwrap();
+    let lines = [
+        "tcp:80 http scheduler=wlc agent-path=/alive.txt expect=2xx expect-body=\"all #1\" check=server\n",
+        "AddServer rs-10.2.0.11 tcp-80/10\n  AddServer rs-10.2.0.12 tcp-80/10\n  CheckPortFrequency 2s",
+        "tcp:993 imapAgent scheduler=wrr tls=implicit check=server on-down=reset\n",
+        "ServerPool tcp-993 fall=3",
+        "fd00::11 tunnel",
+        "TODO: Changed: there is no such scheduler",
+    ];
+    expect(&result, 3, &lines);
+    assert!(!result.source.contains("cret"));
+}
+
+#[test]
+fn ipvsadm_may_name_its_ports() {
+    let text = "-A -t 10.2.0.80:http -s rr\n-a -t 10.2.0.80:http -r 10.2.0.11:www -m -w 1";
+    let result = import::translate(Origin::Ipvsadm, &[write("names", text)]).unwrap();
+    expect(
+        &result,
+        2,
+        &["Service tcp-80 tcp:80 ", "10.2.0.11 nat noping"],
+    );
+}
+
+#[test]
+fn a_command_becomes_a_built_in_check_only_if_it_means_the_same() {
+    let script = "program <script> user=root";
+    for (command, check) in [
+        ("killall -0 haproxy", "process haproxy"),
+        ("/bin/pidof nginx > /dev/null 2>&1", "process nginx"),
+        ("pgrep nginx", r#"program /usr/bin/pgrep args="nginx""#),
+        ("pkill -0 nginx", r#"program /usr/bin/pgrep args="nginx""#),
+        ("killall -0 a-name-of-more-than-15", script),
+        ("killall haproxy", script),
+        (
+            "systemctl -q is-active db",
+            r#"program /usr/bin/systemctl args="is-active db""#,
+        ),
+        ("systemctl restart db", script),
+        ("nc -zw 5 localhost 53", "port tcp:53"),
+        (
+            "nc -zu 127.0.0.1 53",
+            r#"program /usr/bin/nc args="-zu 127.0.0.1 53""#,
+        ),
+        (
+            "/bin/bash -c '</dev/tcp/127.0.0.2/80'",
+            "port tcp:80 address=127.0.0.2",
+        ),
+        (
+            "curl -sf -o /dev/null localhost:81/up",
+            "url http://127.0.0.1:81/up",
+        ),
+        (
+            "curl -k https://localhost",
+            "url https://127.0.0.1:443/ expect=2xx,3xx,4xx,5xx",
+        ),
+        (
+            "curl -f https://localhost",
+            r#"program /usr/bin/curl args="-f https://localhost""#,
+        ),
+        (
+            "curl -fL http://localhost",
+            r#"program /usr/bin/curl args="-fL http://localhost""#,
+        ),
+        ("echo x | grep x", script),
+        ("pidof a || systemctl start a", script),
+        (
+            "/bin/sh /opt/check.sh a b",
+            r#"program /opt/check.sh args="a b" user=root"#,
+        ),
+    ] {
+        let definition = format!("vrrp_script s {{ script \"{command}\"\ntimeout 2\nfall 2 }}\n");
+        let text = definition + &instance("a", &[PAIR, VIP, "track_script { s }"]);
+        let line = format!("  Track {check} on-fail=drop\n");
+        expect(
+            &keepalived("commands", &[&text]),
+            usize::from(check == script),
+            &[&line],
+        );
+    }
+}
+
+#[test]
+fn a_weight_that_caused_no_failover_gets_a_todo() {
+    let file = |weight: &str, own: u8, lines: &str| {
+        let own = format!("unicast_src_ip 10.2.0.{own}\npriority {own}\ntrack_process {{ db }}");
+        format!(
+            "vrrp_track_process db {{ weight {weight} }}\n{}",
+            instance("a", &[VIP, &own, lines])
+        )
+    };
+    for (weight, lines, todo, expected) in [
+        ("4", "", 0, "Track process db fall=1\n"),
+        ("-4", "", 0, "Track process db fall=1\n"),
+        ("0", "", 0, "Track process db fall=1 on-fail=drop\n"),
+        ("3", "", 1, "does not exceed"),
+        ("-50", "nopreempt", 1, "nopreempt."),
+        (
+            "-50",
+            "state MASTER\nnopreempt\npreempt_delay 5",
+            0,
+            "Preempt\n",
+        ),
+        ("-50", "preempt_delay 5", 0, "Preempt 5s\n"),
+        ("0 reverse", "", 1, "cannot have this weight"),
+    ] {
+        let files = [file(weight, 103, lines), file(weight, 100, lines)];
+        expect(
+            &keepalived("weights", &[&files[0], &files[1]]),
+            todo,
+            &[expected],
+        );
+    }
+    let alone = file("2", 103, "unicast_peer { 10.2.0.100 }");
+    expect(
+        &keepalived("weights", &[&alone]),
+        1,
+        &["TODO: Assumed: the weight"],
+    );
+}
+
+#[test]
+fn whatever_differs_between_the_routers_gets_a_todo() {
+    let plain =
+        instance("a", &[PAIR, VIP]) + &service("10.2.0.80 80", "lb_kind DR", &["10.2.0.11 80"]);
+    let peer = plain
+        .replace("ip 10.2.0.1", "ip 10.2.0.2")
+        .replace("{ 10.2.0.2 }", "{ 10.2.0.1 }");
+    expect(&keepalived("differ", &[&plain, &peer]), 0, &[]);
+    for (from, to, todo) in [
+        ("lan0", "lan0\nnotify /opt/tell", 1),
+        ("lan0", "lan0\nadvert_int 5", 1),
+        (
+            "lan0",
+            "lan0\nvirtual_routes { 10.7.0.0/16 via 10.2.0.9 }",
+            1,
+        ),
+        ("80/24", "80/24\n10.2.0.81", 1),
+        ("80/24", "80/25", 1),
+        ("10.2.0.11", "10.2.0.12", 2),
+    ] {
+        expect(
+            &keepalived("differ", &[&plain, &peer.replace(from, to)]),
+            todo,
+            &[],
+        );
+    }
+}
+
+#[test]
+fn a_script_that_stops_keepalived_gets_a_todo() {
+    let script = write(
+        "script",
+        "#!/bin/sh\npidof nginx || systemctl stop keepalived\n",
+    );
+    let text = instance(
+        "a",
+        &[PAIR, VIP, &format!("notify_fault {}", script.display())],
+    );
+    expect(
+        &keepalived("stops", &[&text]),
+        1,
+        &["TODO: This script stops keepalived"],
+    );
+}
+
+#[test]
+fn a_line_that_atm_rejects_gets_a_todo() {
+    let text = instance(
+        "a",
+        &[
+            VIP,
+            "virtual_routes { 10.7.0.0/16 via 10.2.0.9 or 10.2.0.8 }",
+        ],
+    );
+    let result = keepalived("rejected", &[&text]);
+    assert!(
+        result.source.contains("  # TODO: ATM rejects this"),
+        "{}",
+        result.source
+    );
+    assert_eq!((result.todo, result.gaps), (2, 3));
+}
+
+fn instance(name: &str, lines: &[&str]) -> String {
+    format!(
+        "vrrp_instance {name} {{\ninterface lan0\nvirtual_router_id 1\n{}\n}}\n",
+        lines.join("\n")
+    )
+}
+
+fn service(head: &str, lines: &str, reals: &[&str]) -> String {
+    let reals = reals
+        .iter()
+        .map(|real| format!("real_server {real} {{ TCP_CHECK {{}} }}\n"));
+    format!(
+        "virtual_server {head} {{\n{lines}\n{}}}\n",
+        reals.collect::<String>()
+    )
+}
+
+fn keepalived(test: &str, texts: &[&str]) -> Imported {
+    let files = texts
+        .iter()
+        .enumerate()
+        .map(|(index, text)| write(&format!("{test}{index}"), text));
+    import::translate(Origin::Keepalived, &files.collect::<Vec<_>>()).unwrap()
+}
+
+/// Returns the lines of the result without comments, joined by `|`.
+fn code(result: &Imported) -> String {
+    let lines = result
+        .source
+        .lines()
+        .filter_map(|line| line.split('#').next());
+    let lines: Vec<&str> = lines
+        .map(str::trim)
+        .filter(|line| !line.is_empty())
+        .collect();
+    lines.join("|")
+}
+
+/// Checks the number of TODO comments, that the result has the `texts` however its comments are
+/// wrapped, and that it is valid once the placeholders are filled.
+#[track_caller]
+fn expect(result: &Imported, todo: usize, texts: &[&str]) -> conf::Config {
+    let source = &result.source;
+    assert_eq!(result.todo, todo, "{source}");
+    for text in texts {
+        let is_found = source.contains(text) || source.replace("\n# ", " ").contains(text);
+        assert!(is_found, "no {text} in\n{source}");
+    }
+    let mut filled = source.replace("<script>", "/opt/script");
+    for host in 1..4 {
+        filled = filled.replacen("<address>", &format!("10.2.0.{host}"), 1);
+    }
+    let checked = conf::check("result", &filled.replace(['<', '>'], ""));
+    checked
+        .config
+        .unwrap_or_else(|| panic!("{source}\n{:?}", checked.diagnostics))
+}
