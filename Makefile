@@ -253,6 +253,7 @@ PLANTED_UNIT = cargo test -p dataplane-core --features planted --lib planted
 bugs: planted
 	$(PLANTED_UNIT)
 	$(PLANTED_UNIT) -- --list | grep -q expiry_by_local_clock
+	cargo test -p model --features planted --lib planted_bug
 	$(SIM) bugs $(BUGS)
 
 # The same bugs in real daemons, in a lab.

@@ -30,9 +30,13 @@ use crate::configuration::Cluster;
 use crate::fault::Schedule;
 use crate::run::Plan;
 
-/// The bugs that other tests must detect. Simulated connections never time out, and the fence is
-/// part of the kernel that the simulator replaces.
-const TESTED_ELSEWHERE: [Bug; 2] = [Bug::ExpiryByLocalClock, Bug::NoFence];
+/// The bugs that other tests must detect. Simulated connections never time out, simulated hosts run
+/// no programs, and the fence is part of the kernel that the simulator replaces.
+const TESTED_ELSEWHERE: [Bug; 3] = [
+    Bug::ExpiryByLocalClock,
+    Bug::PromotedBeforeDemotion,
+    Bug::NoFence,
+];
 
 /// Run a cluster on a simulated network, disk and clock.
 #[derive(Parser)]

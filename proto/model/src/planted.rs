@@ -46,6 +46,8 @@ pub enum Bug {
     HalfDoneChange,
     /// A newly active ATM announces the servers' gateway address but not the VIPs.
     GatewayAlone,
+    /// A newly active ATM runs its promotion while its predecessor is still demoting.
+    PromotedBeforeDemotion,
     /// An ATM serves alone although its tie-breaker does not reply.
     NoTieBreaker,
     /// A reply of the tie-breaker revives a lease that has expired.
@@ -73,7 +75,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 28] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -89,6 +91,7 @@ impl Bug {
         Self::WitnessClaims,
         Self::HalfDoneChange,
         Self::GatewayAlone,
+        Self::PromotedBeforeDemotion,
         Self::NoTieBreaker,
         Self::RenewalAfterLapse,
         Self::RenewalsIgnored,
@@ -122,6 +125,7 @@ impl Bug {
             Self::WitnessClaims => "witness-claims",
             Self::HalfDoneChange => "half-done-change",
             Self::GatewayAlone => "gateway-alone",
+            Self::PromotedBeforeDemotion => "promoted-before-demotion",
             Self::NoTieBreaker => "no-tie-breaker",
             Self::RenewalAfterLapse => "renewal-after-lapse",
             Self::RenewalsIgnored => "renewals-ignored",

@@ -120,6 +120,7 @@ const fn setting_for(bug: Bug) -> (usize, &'static str) {
         | Bug::NumberReused
         | Bug::WitnessClaims
         | Bug::HalfDoneChange
+        | Bug::PromotedBeforeDemotion
         | Bug::GatewayAlone => (3, "process"),
     }
 }
