@@ -60,6 +60,7 @@ pub(crate) enum EngineRequest {
     Link(IfaceId, LinkState),
     OtherAtms(IfaceId, Box<OtherAtms>),
     Rank(Rank),
+    Withheld(bool),
     Commit(Vec<ConnectionChange>),
     Replace(Replacement),
     Refuse(ConnectionKey),
@@ -435,6 +436,9 @@ impl Engine {
                     self.forwarder.set_other_atms(iface, *others, now)
                 }
                 EngineRequest::Rank(rank) => self.forwarder.set_rank(rank),
+                EngineRequest::Withheld(is_withheld) => {
+                    self.forwarder.set_withheld(is_withheld, now)
+                }
                 EngineRequest::Commit(changes) => {
                     self.forwarder.commit(&changes, now, &mut self.tx_queue);
                     records += changes.len();

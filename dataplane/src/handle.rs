@@ -409,6 +409,11 @@ impl Handle {
             .await
     }
 
+    /// Stops or resumes claiming the VIPs; see [`Forwarder::set_withheld`].
+    pub async fn set_withheld(&self, is_withheld: bool) -> Result<(), Gone> {
+        self.send(EngineRequest::Withheld(is_withheld)).await
+    }
+
     /// Sets the rank of this ATM's group; see [`Forwarder::set_rank`].
     pub async fn set_rank(&self, rank: Rank) -> Result<(), Gone> {
         self.send(EngineRequest::Rank(rank)).await

@@ -71,6 +71,11 @@ impl Announcer {
         self.rivals.set_rank(rank);
     }
 
+    pub(crate) fn set_withheld(&mut self, is_withheld: bool, now: Instant) {
+        self.rivals.is_withheld = is_withheld;
+        self.speaker.vips_changed(now);
+    }
+
     pub(crate) fn rivals(&self) -> Vec<Rival> {
         self.rivals.all()
     }

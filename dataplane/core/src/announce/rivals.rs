@@ -64,6 +64,8 @@ pub(crate) struct Rivals {
     /// `None` until this ATM belongs to a group. It then neither sends nor reads beacons.
     rank: Option<Rank>,
     beacon_due: Instant,
+    /// True while this ATM claims no VIP at all, because of `on-fail=drop`.
+    pub(super) is_withheld: bool,
     /// Only our own VIPs get an entry, which bounds the map.
     by_vip: BTreeMap<IpAddr, Entry>,
     /// No entry expires before this time.
@@ -134,6 +136,7 @@ impl Rivals {
         self.next_expiry.get_or_insert(now + HOLD);
         let is_due = entry.defended.is_none_or(|at| now >= at + DEFEND_INTERVAL);
         let defends = rank < sender.rank && entry.claimed.is_none() && is_due;
+        let defends = defends && !self.is_withheld;
         if defends {
             entry.defended = Some(now);
         }
@@ -152,7 +155,7 @@ impl Rivals {
 
     pub(crate) fn is_yielded(&self, vip: IpAddr) -> bool {
         let entry = self.by_vip.get(&vip);
-        entry.is_some_and(|entry| entry.claimed.is_some())
+        self.is_withheld || entry.is_some_and(|entry| entry.claimed.is_some())
     }
 
     pub(crate) fn all(&self) -> Vec<Rival> {

@@ -333,6 +333,12 @@ impl Forwarder {
         self.announcer.set_rank(rank);
     }
 
+    /// Stops or resumes all ARP and NDP replies and announcements for the VIPs. Packets that still
+    /// arrive for a balanced service are forwarded.
+    pub fn set_withheld(&mut self, is_withheld: bool, now: Instant) {
+        self.announcer.set_withheld(is_withheld, now);
+    }
+
     /// Returns the VIPs that another group has, too.
     pub fn rivals(&self) -> Vec<Rival> {
         self.announcer.rivals()

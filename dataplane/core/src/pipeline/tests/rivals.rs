@@ -234,3 +234,15 @@ fn a_backup_sends_nothing_and_keeps_yielding_after_a_failover() {
     assert!(!has_claimed(&rig));
     assert_eq!(rig.out.frames.len(), 1, "one beacon before the lease ends");
 }
+
+#[test]
+fn a_withheld_vip_is_neither_answered_for_nor_announced() {
+    let vips = [VIP.into(), VIP6.into()];
+    let mut rig = group(1, MacAddr([2, 0, 0, 0, 0, 0x77]), &vips);
+    for is_withheld in [true, false] {
+        rig.forwarder.set_withheld(is_withheld, rig.now);
+        rig.sleep(SECOND);
+        assert_eq!(has_claimed(&rig), !is_withheld);
+        assert_eq!(vips.map(|vip| answers(&mut rig, vip)), [!is_withheld; 2]);
+    }
+}
