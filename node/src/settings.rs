@@ -72,6 +72,7 @@ pub struct Settings {
     /// host has such a user.
     pub user: Option<String>,
     /// The programs, and the directories of programs, that clusterserver.conf may run as any user.
+    /// An entry may also be a program with its first arguments.
     #[serde(default = "default_programs")]
     pub programs: Vec<PathBuf>,
     /// The files, and the directories of files, that `agent-login=` may name.

@@ -20,6 +20,13 @@ pub mod admin {
 pub mod peer {
     pub mod v1 {
         tonic::include_proto!("atm.peer.v1");
+
+        impl TrackedCheck {
+            /// Returns true if the check has failed `fall` times, and has not recovered since.
+            pub fn is_down(&self) -> bool {
+                self.up == Some(false)
+            }
+        }
     }
 }
 

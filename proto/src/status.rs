@@ -77,6 +77,12 @@ impl Kind {
     }
 }
 
+impl crate::admin::v1::TrackedCheckStatus {
+    pub fn is_down(&self) -> bool {
+        self.state == "down"
+    }
+}
+
 impl ServerStatus {
     pub fn service(&self, name: &str) -> Option<&ServerServiceStatus> {
         self.services.iter().find(|service| service.name == name)

@@ -53,6 +53,7 @@ fn sections(status: &v1::GetStatusResponse, color: bool) -> String {
     let mut text = summary(status, color);
     let (atms, hosts, servers) = (atms(status), virtual_hosts(status), servers(status));
     append(&mut text, &atms, color);
+    append(&mut text, &tracked(status), color);
     append(&mut text, &interfaces(status), color);
     append(&mut text, &floating(status), color);
     append(&mut text, &hosts, color);
@@ -168,6 +169,32 @@ fn atms(status: &v1::GetStatusResponse) -> Table<6> {
             },
             (&atm.address).into(),
         ]);
+    }
+    table
+}
+
+/// Lists the tracked checks of each ATM.
+fn tracked(status: &v1::GetStatusResponse) -> Table<4> {
+    let mut table = Table::new([
+        Column::Left("ATM"),
+        Column::Left("TRACKED CHECK"),
+        Column::Left("STATE"),
+        Column::Left("REASON"),
+    ]);
+    for atm in &status.atms {
+        for check in &atm.tracked {
+            let tone = match check.state.as_str() {
+                "down" => Tone::Bad,
+                "up" if check.reason.is_empty() => Tone::Plain,
+                _ => Tone::Warning,
+            };
+            table.push([
+                (&atm.name).into(),
+                (&check.name).into(),
+                Cell::new(&check.state, tone),
+                output::or_dash(&check.reason).into(),
+            ]);
+        }
     }
     table
 }

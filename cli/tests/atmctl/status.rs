@@ -28,6 +28,7 @@ fn atm(name: &str, node: u64, role: i32, applied_index: u64, reachable: bool) ->
         tie_breaker_silent: false,
         without_vote: false,
         cannot_reach: Vec::new(),
+        tracked: Vec::new(),
         node,
         address: format!("10.0.0.{node}"),
         suspected: node == 4,
@@ -307,6 +308,20 @@ fn the_table_of_a_cluster_without_an_active_atm() {
     assert!(outcome.stdout.contains("Active:           none\n"));
     assert!(outcome.stdout.contains("Lease left:       none\n"));
     assert_eq!(outcome.stdout.lines().count(), 8);
+}
+
+#[test]
+fn tracked_checks_are_listed_with_their_reason() {
+    let mut status = example();
+    status.atms[1].tracked = vec![v1::TrackedCheckStatus {
+        name: "process haproxy".into(),
+        state: "down".into(),
+        reason: "it is not running".into(),
+        drops_addresses: false,
+    }];
+    let output = atmctl_against(&double(status), &["status"]).done();
+    let row = "process haproxy  down   it is not running\n";
+    assert!(output.stdout.contains(row), "{}", output.stdout);
 }
 
 #[test]

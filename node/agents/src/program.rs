@@ -139,11 +139,13 @@ pub async fn run(
 }
 
 /// The arguments and input for a program.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Call {
     pub arguments: Vec<String>,
     /// The standard input. Must not exceed 4096 bytes, the minimum capacity of a pipe (pipe(7)).
     pub input: String,
+    /// The value of the environment variable `ATM_EPOCH`, if the program gets it.
+    pub epoch: Option<u64>,
 }
 
 impl Call {
@@ -156,7 +158,7 @@ impl Call {
                 target.port.to_string(),
                 target.transport.socktype().to_string(),
             ],
-            input: String::new(),
+            ..Self::default()
         }
     }
 }
@@ -197,7 +199,8 @@ impl Running {
         let starter = thread::Builder::new().name("program".to_owned());
         starter.spawn(move || {
             let _entered = runtime.enter();
-            let command = owners::check(&program).and_then(|()| rights.command(&program, time));
+            let command = || rights.command(&program, time, call.epoch);
+            let command = owners::check(&program).and_then(|()| command());
             // If the caller was cancelled, the send fails and drops the `Running`, which kills the
             // program.
             let _ = sender.send(command.and_then(|command| Self::spawn(command, &call)));
@@ -219,6 +222,7 @@ impl Running {
             .args(&call.arguments)
             .env_clear()
             .env("PATH", rights::search_path())
+            .envs(call.epoch.map(|epoch| (rights::EPOCH, epoch.to_string())))
             .current_dir("/")
             .stdin(input)
             .stdout(write.try_clone()?)

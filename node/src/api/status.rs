@@ -162,7 +162,13 @@ impl StatusSources {
             let unreached = responding.iter().filter(|(other, _)| {
                 *other != node && hello.is_some_and(|hello| !hello.reached.contains(other))
             });
+            let tracked = match hello {
+                _ if mine => self.node.local.readiness.tracked().checks,
+                Some(hello) => hello.tracked.clone(),
+                None => Vec::new(),
+            };
             v1::AtmStatus {
+                tracked: tracked.into_iter().map(tracked_check).collect(),
                 tie_breaker_silent: tie_breaker.as_ref().is_some_and(|own| match hello {
                     // A witness or a disabled ATM never serves alone.
                     _ if bar.is_some() => false,
@@ -317,6 +323,20 @@ impl StatusSources {
             now_unix_ns: u64::try_from(self.node.clock.since_1970().as_nanos()).unwrap_or(u64::MAX),
             last_contact_at_ns: timeline.last_heard.as_nanos(),
         }
+    }
+}
+
+fn tracked_check(check: proto::peer::v1::TrackedCheck) -> v1::TrackedCheckStatus {
+    let state = match check.up {
+        Some(true) => "up",
+        Some(false) => "down",
+        None => "unchecked",
+    };
+    v1::TrackedCheckStatus {
+        name: check.name,
+        state: state.to_owned(),
+        reason: check.failure,
+        drops_addresses: check.drops_addresses,
     }
 }
 

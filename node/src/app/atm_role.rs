@@ -9,13 +9,14 @@ use dataplane::{EngineConfig, IfaceConfig, LeaseCell};
 use dataplane_core::{Interface, Limits};
 use futures_util::FutureExt;
 use model::command::{Command, Control};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use trust::Role;
 
 use crate::app::failure::ExitReason;
+use crate::app::notify::StopPhase;
 use crate::app::startup::{Commands, run_atm};
 use crate::app::storage;
 use crate::app::view::AtmView;
@@ -259,6 +260,7 @@ pub(crate) struct AtmRole {
     stop: CancellationToken,
     switchovers: mpsc::Sender<SwitchoverRequest>,
     reloads: mpsc::Sender<()>,
+    stop_phase: watch::Sender<StopPhase>,
     api_thread: ApiThread,
     dataplane: Arc<Dataplane>,
     view: AtmView,
@@ -269,7 +271,9 @@ impl AtmRole {
         let stop = CancellationToken::new();
         let (switchovers, requests) = mpsc::channel(SWITCHOVERS_MAX);
         let (reloads, calls) = mpsc::channel(1);
+        let stop_phase = watch::Sender::default();
         let commands = Commands {
+            stop_phase: stop_phase.clone(),
             switchovers: (switchovers.clone(), requests),
             reloads: calls,
         };
@@ -301,6 +305,7 @@ impl AtmRole {
             stop,
             switchovers,
             reloads,
+            stop_phase,
             api_thread,
             dataplane,
             view,
@@ -332,6 +337,7 @@ impl AtmRole {
     /// Switches over if this ATM is active, then stops all tasks and the engine. Returns the
     /// dataplane so that the caller can remove the firewall once no VIP is left on this host.
     pub(crate) async fn shutdown(mut self) -> Arc<Dataplane> {
+        self.stop_phase.send_replace(StopPhase::SwitchingOver);
         let (respond_to, wait) = oneshot::channel();
         if self
             .switchovers
@@ -351,6 +357,10 @@ impl AtmRole {
                 Err(_) => warn!("switchover timed out"),
             }
         }
+        // The Peer port stays open, because the successor asks it whether the demotion has ended.
+        // The notifier has time limits of its own.
+        self.stop_phase.send_replace(StopPhase::Notifying);
+        self.stop_phase.closed().await;
         self.stop.cancel();
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, async {
             while self.tasks.join_next().await.is_some() {}

@@ -11,7 +11,7 @@ use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1::admin_service_server::AdminServiceServer;
 use proto::peer::v1::peer_service_server::PeerServiceServer;
 use proto::server::v1::plan_service_server::PlanServiceServer;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Router;
@@ -23,7 +23,7 @@ use crate::api::{self, AdminService, Api, Reloader, StatusSources};
 use crate::app::atm_role::{Prepared, Resources};
 use crate::app::failure::ExitReason;
 use crate::app::housekeeping::run_housekeeping;
-use crate::app::notify::notify;
+use crate::app::notify::{StopPhase, notify};
 use crate::app::recover::find_vip_owner;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::bootstrap::{self, BootstrapError, Founding, GroupEntry};
@@ -41,6 +41,7 @@ use crate::cluster::{Node, members, survey};
 use crate::cluster_file::{ClusterFile, peer_addrs_of};
 use crate::forwarding::replicator;
 use crate::health::self_check;
+use crate::health::tracked::Tracker;
 use crate::health::{self, HealthView, REPORTS_MAX};
 use crate::host::{Host, Listener, NO_KEYS, Programs};
 use crate::real_server::plans::{PlanService, Servers};
@@ -55,6 +56,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 pub(super) struct Commands {
     pub(super) switchovers: Switchovers,
     pub(super) reloads: mpsc::Receiver<()>,
+    pub(super) stop_phase: watch::Sender<StopPhase>,
 }
 
 type Switchovers = (
@@ -113,6 +115,7 @@ pub(super) async fn run_atm(
         Arc::clone(&node),
         notified,
         config,
+        commands.stop_phase.subscribe(),
         stop_notifier.clone(),
     ));
     atm.admin_service.start(api);
@@ -418,6 +421,9 @@ impl Startup {
         let (reports, arrived) = mpsc::channel(REPORTS_MAX);
         let (health, timeline) = (HealthView::default(), Arc::default());
 
+        // This comes first, so that no election can prefer this ATM before it has been checked.
+        let tracker = Tracker::start(node(), &shared.file.config.atm_pool.tracks);
+        tasks.spawn(tracker.run(shared.dataplane.engine().clone()));
         self.peer_service.start(Consensus {
             me: this.id.0,
             group: this.group.clone(),

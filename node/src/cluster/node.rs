@@ -106,9 +106,26 @@ impl Node {
     /// vote.
     pub(crate) fn fault(&self) -> Option<String> {
         let bar = self.read(|state| state.ineligibility(&self.local.name));
-        let fault = self.local.readiness.fault();
+        let fault = self.local.readiness.failure().map(|(_, why)| why);
         let fault = fault.filter(|_| bar.is_none() && self.has_caught_up());
         fault.or_else(|| self.local.vote_fault())
+    }
+
+    /// Returns true while a tracked check with `on-fail=drop` is down. This ATM then does not
+    /// answer for any address, even if it is active.
+    pub(crate) fn withholds_addresses(&self) -> bool {
+        let tracked = self.local.readiness.watch_tracked();
+        let checks = &tracked.borrow().checks;
+        checks.iter().any(|it| it.drops_addresses && it.is_down())
+    }
+
+    /// Returns the ATMs' names in the order of `AddAtm`, and the delay, if `Preempt` is set.
+    pub(crate) fn preemption(&self) -> Option<(Vec<String>, Duration)> {
+        self.read(|state| {
+            let pool = &state.current()?.config.atm_pool;
+            let (delay, atms) = (pool.preempt?, pool.atms.iter());
+            Some((atms.map(|atm| atm.host.to_string()).collect(), delay))
+        })
     }
 
     /// Returns the wall-clock time in milliseconds since 1970.

@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use proto::peer::v1::TrackedCheck;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -31,8 +33,29 @@ pub(crate) enum Need {
     Floating,
     /// The disk completes its writes in time.
     Disk,
+    /// No tracked check is down.
+    Tracked,
     /// At least one server responds.
     Servers,
+    /// The daemon is not shutting down.
+    Running,
+    /// Every tracked check has a verdict.
+    Checked,
+}
+
+impl Need {
+    /// Returns false if an ATM that lacks this should not get the role, but has not failed.
+    const fn is_failure(self) -> bool {
+        !matches!(self, Self::Running | Self::Checked)
+    }
+}
+
+/// The state of this ATM's tracked checks.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct TrackedResults {
+    /// The configuration version that the checks come from, or 0 if it is not known yet.
+    pub(crate) version: u64,
+    pub(crate) checks: Vec<TrackedCheck>,
 }
 
 /// A notice that needs an operator. The cluster is not OK while there is one (ADR-0027).
@@ -51,6 +74,7 @@ pub(crate) struct Readiness(Mutex<ReadinessState>);
 #[derive(Debug, Default)]
 struct ReadinessState {
     faults: BTreeMap<Need, String>,
+    tracked: watch::Sender<TrackedResults>,
     /// Notices for operators, keyed by topic.
     notices: BTreeMap<String, BTreeSet<String>>,
     /// The topics whose notices are advice, and not warnings.
@@ -65,6 +89,46 @@ impl Readiness {
         self.lock().faults.values().next().cloned()
     }
 
+    /// Like [`fault`](Self::fault), without the conditions that are no reason to give up the role.
+    pub(crate) fn failure(&self) -> Option<(Need, String)> {
+        let state = self.lock();
+        let found = state.faults.iter().find(|(need, _)| need.is_failure());
+        found.map(|(need, why)| (*need, why.clone()))
+    }
+
+    /// Returns why one requirement is not met.
+    pub(crate) fn fault_of(&self, need: Need) -> Option<String> {
+        self.lock().faults.get(&need).cloned()
+    }
+
+    /// Publishes the state of the tracked checks. The faults change first, so whoever has seen the
+    /// new state also sees them.
+    pub(crate) fn set_tracked(&self, results: TrackedResults) {
+        let down = results.checks.iter().find(|check| check.is_down());
+        let down = down.map(|it| format!("the tracked check `{}` fails: {}", it.name, it.failure));
+        let new = results.checks.iter().find(|check| check.up.is_none());
+        let new = new.map(|it| format!("the tracked check `{}` has not passed yet", it.name));
+        // A check that goes from no verdict to down must not look fit in between.
+        if new.is_some() {
+            self.set_fault(Need::Checked, new.clone());
+        }
+        self.set_fault(Need::Tracked, down);
+        self.set_fault(Need::Checked, new);
+        let state = self.lock();
+        if *state.tracked.borrow() != results {
+            state.tracked.send_replace(results);
+        }
+    }
+
+    pub(crate) fn tracked(&self) -> TrackedResults {
+        self.watch_tracked().borrow().clone()
+    }
+
+    /// Subscribes to the state of the tracked checks.
+    pub(crate) fn watch_tracked(&self) -> watch::Receiver<TrackedResults> {
+        self.lock().tracked.subscribe()
+    }
+
     /// Returns why this ATM could not even vote. Only such a fault matters at a witness or a
     /// disabled ATM.
     pub(crate) fn vote_fault(&self) -> Option<String> {
@@ -75,6 +139,9 @@ impl Readiness {
             Need::Floating,
             Need::Ipv4,
             Need::Servers,
+            Need::Tracked,
+            Need::Running,
+            Need::Checked,
         ];
         let state = self.lock();
         let mut faults = state.faults.iter();
@@ -90,6 +157,7 @@ impl Readiness {
             None => state.faults.remove(&need),
         };
         match (before, why) {
+            _ if !need.is_failure() => {}
             (None, Some(why)) => warn!("this ATM cannot serve clients: {why}"),
             (Some(why), None) => {
                 info!("readiness problem resolved: {why}")
@@ -188,6 +256,25 @@ mod tests {
         assert_eq!(readiness.fault().as_deref(), Some("no server answers"));
         readiness.set_fault(Need::Servers, None);
         assert_eq!(readiness.fault(), None);
+    }
+
+    #[test]
+    fn a_check_without_a_verdict_keeps_the_role_away_but_is_no_failure() {
+        let readiness = Readiness::default();
+        for (up, is_fault, is_failure) in [
+            (None, true, false),
+            (Some(false), true, true),
+            (Some(true), false, false),
+        ] {
+            let checks = vec![TrackedCheck {
+                up,
+                ..TrackedCheck::default()
+            }];
+            readiness.set_tracked(TrackedResults { version: 1, checks });
+            assert_eq!(readiness.fault().is_some(), is_fault, "{up:?}");
+            assert_eq!(readiness.failure().is_some(), is_failure, "{up:?}");
+            assert_eq!(readiness.vote_fault(), None);
+        }
     }
 
     #[test]

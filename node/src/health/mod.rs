@@ -15,6 +15,7 @@ mod scripts;
 pub(crate) mod self_check;
 mod silence;
 mod throttle;
+pub(crate) mod tracked;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,4 +1,5 @@
-//! Detects that this ATM cannot serve clients, and switches over to one that can.
+//! Detects that this ATM cannot serve clients, and switches over to one that can. With `Preempt`,
+//! it also switches over to an ATM that comes earlier in `AtmPool`.
 //!
 //! The lease only proves that the other ATMs can reach the active one. Its link to the clients and
 //! servers may still be down.
@@ -6,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use model::preemption::{self, Preemption};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
@@ -59,18 +61,19 @@ impl SelfCheck {
         let checking = async {
             let mut without_address = 0;
             let mut silence = SilenceCheck::default();
+            let mut tracked = self.node.local.readiness.watch_tracked();
             loop {
-                tick.tick().await;
-                self.update_readiness(&mut without_address, &mut silence)
-                    .await;
-                if let Some(why) = self.node.local.readiness.fault()
+                tokio::select! {
+                    _ = tick.tick() => {
+                        self.update_readiness(&mut without_address, &mut silence).await;
+                    }
+                    Ok(()) = tracked.changed() => {}
+                }
+                if let Some((_, why)) = self.node.local.readiness.failure()
                     && self.node.is_active()
-                    && let suspected = self.health.suspected()
-                    && let Some(to) = self
-                        .node
-                        .local
-                        .best_successor(&self.node.peers, &suspected)
-                        .await
+                    && let Some(to) = self.fit_successors().await.into_iter().next()
+                    // The fault may have ended while the others were asked.
+                    && self.node.local.readiness.failure().is_some()
                 {
                     self.switchover(to, &why).await;
                     tokio::time::sleep(PAUSE).await;
@@ -80,7 +83,39 @@ impl SelfCheck {
         tokio::select! {
             () = self.node.stop.cancelled() => {}
             () = checking => {}
+            () = self.preempt() => {}
         }
+    }
+
+    /// Follows the rules of `Preempt` while this ATM is active. Never returns.
+    async fn preempt(&self) {
+        let mut rules = Preemption::default();
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let (order, delay) = self.node.preemption().unwrap_or_default();
+            let preferred = preemption::preferred(&order, &self.node.local.name);
+            if preferred.is_empty() || !self.node.is_active() || self.node.is_alone() {
+                rules.restart_delays();
+                continue;
+            }
+            let fit = self.fit_successors().await;
+            let Some(to) = rules.observe(preferred, &fit, delay, self.node.clock.now()) else {
+                continue;
+            };
+            let why = "it preempts, as it comes earlier in AtmPool";
+            if self.switchover(to.clone(), why).await {
+                rules.record_switchover(to, self.node.clock.now());
+            } else {
+                // The rules cannot see a switchover that fails after it has interrupted traffic.
+                tokio::time::sleep(PAUSE).await;
+                rules.restart_delays();
+            }
+        }
+    }
+
+    async fn fit_successors(&self) -> Vec<String> {
+        let (local, suspected) = (&self.node.local, self.health.suspected());
+        local.fit_successors(&self.node.peers, &suspected).await
     }
 
     async fn update_readiness(&self, without_address: &mut u32, silence: &mut SilenceCheck) {
@@ -111,7 +146,8 @@ impl SelfCheck {
         readiness.notice("tc-filters", lost.collect());
     }
 
-    async fn switchover(&self, to: String, why: &str) {
+    /// Returns true if another ATM has taken over.
+    async fn switchover(&self, to: String, why: &str) -> bool {
         info!(to, why, "switching over to an ATM that can serve clients");
         let (respond_to, outcome) = oneshot::channel();
         let request = SwitchoverRequest {
@@ -120,11 +156,13 @@ impl SelfCheck {
             respond_to,
         };
         if self.switchovers.send(request).await.is_err() {
-            return;
+            return false;
         }
         match outcome.await {
-            Ok(Ok(_) | Err(SwitchoverError::NotActive)) | Err(_) => {}
+            Ok(Ok(_)) => return true,
+            Ok(Err(SwitchoverError::NotActive)) | Err(_) => {}
             Ok(Err(error)) => warn!(%error, "switchover failed"),
         }
+        false
     }
 }

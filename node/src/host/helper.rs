@@ -1,4 +1,4 @@
-//! The helper: a child process that stays root, and does the four things that the daemon cannot do
+//! The helper: a child process that stays root, and does the five things that the daemon cannot do
 //! as an unprivileged user (ADR-0028).
 //!
 //! Invariant: the helper never touches the network, and trusts nothing in a [`Request`]. It reads
@@ -35,7 +35,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 
 use super::socket::Socket;
-use super::{Programs, Run};
+use super::{ProcessState, Programs, Run};
 use crate::settings::{Settings, SettingsError};
 
 /// The environment variable that is set if standard input leads to a helper. Both survive the
@@ -45,7 +45,7 @@ pub(super) const VARIABLE: &str = "ATMD_HAS_HELPER";
 /// The size limit of a message. It fits a program's input or output, escaped as JSON.
 const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 
-/// The number of requests that the helper works on at once. The daemon runs at most 88 programs.
+/// The number of requests that the helper works on at once. The daemon runs at most 136 programs.
 const REQUESTS_MAX: usize = 256;
 
 /// The time that the helper has to take a request, and to reply unless it runs a program.
@@ -55,6 +55,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 enum Request {
     Run(Run),
     ReadLogin(String),
+    /// Looks for a process by name. With `hidepid`, /proc shows the daemon only its own.
+    FindProcess(String),
     /// Opens atmd.toml, or the file `key` or `cluster_config` that it names, for reading. The reply
     /// carries the descriptor.
     OpenFile(PathBuf),
@@ -143,6 +145,11 @@ impl Helper {
 
     pub(super) async fn read_login(&'static self, path: &str) -> io::Result<Login> {
         self.ask(Request::ReadLogin(path.to_owned()), TIMEOUT).await
+    }
+
+    pub(super) async fn find_process(&'static self, name: &str) -> io::Result<ProcessState> {
+        self.ask(Request::FindProcess(name.to_owned()), TIMEOUT)
+            .await
     }
 
     async fn ask<T: DeserializeOwned>(
@@ -247,6 +254,10 @@ async fn respond(
         Request::ReadLogin(path) => {
             let login = programs.read_login(&path).await;
             return send(&socket, &to_reply(login), None);
+        }
+        Request::FindProcess(name) => {
+            let found = programs.find_process(&name).await;
+            return send(&socket, &to_reply(found), None);
         }
         Request::OpenFile(path) => {
             if [settings_path, &settings.key, &settings.cluster_config].contains(&path.as_path()) {
@@ -369,8 +380,8 @@ mod tests {
             path: "/bin/sh".to_owned(),
             rights: Privileges::Full("root".to_owned()),
             call: Call {
-                arguments: Vec::new(),
                 input: "id".to_owned(),
+                ..Call::default()
             },
             limits: ProgramLimits::within(TIMEOUT),
         };

@@ -11,15 +11,16 @@ use std::sync::Arc;
 
 use agents::Login;
 use agents::program::{self, Call, Privileges, ProgramExit, ProgramLimits};
-use conf::{Config, Program, is_built_in_program};
+use conf::{Config, Program, TrackedCheck, is_built_in_program};
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 
 use super::helper;
+use super::processes::{self, ProcessState};
 use crate::settings::Settings;
 
-/// The most arguments that any kind of program gets. `Notify` programs have four.
-const ARGUMENTS_MAX: usize = 4;
+/// The limit on a program's arguments, in bytes. It is well above what `args=` allows.
+const ARGUMENTS_BYTES_MAX: usize = 4096;
 
 /// The limit on a program's standard input, which is the default capacity of a pipe (pipe(7)).
 const INPUT_BYTES_MAX: usize = 65_536;
@@ -75,16 +76,32 @@ impl Programs {
         login.map_err(io::Error::other)
     }
 
+    /// Looks for a process of this host by its name.
+    pub(crate) async fn find_process(&self, name: &str) -> io::Result<ProcessState> {
+        if let Some(helper) = helper::connection() {
+            return helper.find_process(name).await;
+        }
+        let name = name.to_owned();
+        tokio::task::spawn_blocking(move || processes::find(&name)).await?
+    }
+
     /// Lists what `config` names and atmd.toml does not allow, each as `PATH: REMEDY`.
     pub(crate) fn refusals(&self, config: &Config) -> BTreeSet<String> {
         let checks = config.user_checks.iter().map(|block| &block.check);
         let checks = checks.filter(|check| !is_built_in_program(&check.path));
         let scripts = config.user_checks.iter();
         let scripts = scripts.flat_map(|block| block.up.iter().chain(&block.down));
-        let notify = config.notify.iter().map(|line| &line.program);
-        let programs = checks.chain(scripts).chain(notify);
-        let programs =
-            programs.map(|Program { path, user }| (path, self.check_program(path, user)));
+        let mut calls: Vec<(&Program, &[String])> = Vec::new();
+        calls.extend(checks.chain(scripts).map(|program| (program, &[][..])));
+        calls.extend(config.notify.iter().map(|it| (&it.program, &it.args[..])));
+        for track in &config.atm_pool.tracks {
+            if let TrackedCheck::Program { program, args } = &track.check {
+                calls.push((program, args));
+            }
+        }
+        let programs = calls.into_iter().map(|(Program { path, user }, args)| {
+            (path, self.check_program(path, user, args).map(drop))
+        });
         let logins = config.services.iter();
         let logins = logins.filter_map(|service| service.agent_options.login.as_ref());
         let all = programs.chain(logins.map(|path| (path, self.check_login(path))));
@@ -95,26 +112,46 @@ impl Programs {
     /// Returns the rights that a program really gets, or the reason why it must not run.
     fn rights_for(&self, run: &Run) -> Result<Privileges, String> {
         let (Privileges::Restricted(user) | Privileges::Full(user)) = &run.rights;
-        self.check_program(&run.path, user)?;
+        let is_allowed = self.check_program(&run.path, user, &run.call.arguments)?;
         // The configuration's syntax ensures this, but the helper cannot rely on its caller.
-        let Call { arguments, input } = &run.call;
-        let are_words = arguments.iter().chain([user]).all(|word| is_plain(word));
-        if !are_words || arguments.len() > ARGUMENTS_MAX || input.len() > INPUT_BYTES_MAX {
-            return Err("its arguments are not plain words, or its input is too long".to_owned());
+        let bytes: usize = run.call.arguments.iter().map(|word| word.len() + 1).sum();
+        if !is_plain(user) || bytes > ARGUMENTS_BYTES_MAX || run.call.input.len() > INPUT_BYTES_MAX
+        {
+            return Err("its user is no plain word, or its arguments or input too long".to_owned());
         }
-        Ok(match is_listed(&run.path, &self.programs) {
+        Ok(match is_allowed {
             true => run.rights.clone(),
             false => Privileges::Restricted(user.clone()),
         })
     }
 
+    /// Returns true if atmd.toml allows a call, and false if it may only run as `nobody`.
+    ///
     /// Any program may be a shell, and any user but `nobody` may own files or have a way to root.
-    fn check_program(&self, path: &str, user: &str) -> Result<(), String> {
-        if is_listed(path, &self.programs) || (self.can_change_user && user == Program::CHECK_USER)
-        {
-            return Ok(());
+    /// An option or a path can make a listed program do anything, so it has to be listed, too.
+    fn check_program(&self, path: &str, user: &str, arguments: &[String]) -> Result<bool, String> {
+        let are_plain = |words: &[String]| words.iter().all(|word| is_plain(word));
+        let lists_call = |listed: &PathBuf| {
+            let mut words = listed.to_str().unwrap_or_default().split(' ');
+            let is_same = words.next() == Some(path);
+            let fixed: Vec<String> = words.map(str::to_owned).collect();
+            is_same && arguments.strip_prefix(&fixed[..]).is_some_and(are_plain)
+        };
+        let is_program_listed = is_listed(path, &self.programs);
+        if (is_program_listed && are_plain(arguments)) || self.programs.iter().any(lists_call) {
+            return Ok(true);
         }
-        let remedy = remedy("programs", &self.programs);
+        if self.can_change_user && user == Program::CHECK_USER {
+            return Ok(false);
+        }
+        let remedy = match arguments.iter().rposition(|word| !is_plain(word)) {
+            None => remedy("programs", &self.programs),
+            Some(last) => format!(
+                "it has options or paths as arguments; add \"{path} {}\" to `programs` in \
+                 atmd.toml, or call it from a script",
+                arguments[..=last].join(" ")
+            ),
+        };
         Err(match self.can_change_user {
             true => format!("it may run only with user=nobody, not as {user}: {remedy}"),
             false => format!("it would run as the user of atmd: {remedy}"),
@@ -174,7 +211,7 @@ mod tests {
             rights: Privileges::Full(user.to_owned()),
             call: Call {
                 arguments: vec![argument.to_owned()],
-                input: String::new(),
+                ..Call::default()
             },
             limits: ProgramLimits::within(Duration::from_secs(30)),
         }
@@ -228,6 +265,32 @@ mod tests {
             let run = script("/etc/clusterserver/programs/up", "root", argument);
             assert!(programs("").rights_for(&run).is_err(), "{argument:?}");
         }
+    }
+
+    #[test]
+    fn options_and_paths_need_a_listed_command_or_run_as_nobody() {
+        let programs = programs("programs = ['/opt/alive --socket /run/db', '/opt/other']");
+        let rights = |command: &str, user| {
+            let mut words = command.split(' ');
+            let mut run = script(words.next().unwrap(), user, "");
+            run.call.arguments = words.map(str::to_owned).collect();
+            programs.rights_for(&run)
+        };
+        for (command, is_allowed) in [
+            ("/opt/alive --socket /run/db", true),
+            ("/opt/alive --socket /run/db INSTANCE ATMs MASTER 100", true),
+            ("/opt/alive --socket /run/db --log /etc/shadow", false),
+            ("/opt/alive --socket /run/db2", false),
+            ("/opt/alive --socket", false),
+            ("/opt/alive", false),
+            ("/opt/other --socket /run/db", false),
+        ] {
+            assert_eq!(rights(command, "root").is_ok(), is_allowed, "{command}");
+            let restricted = Privileges::Restricted("nobody".to_owned());
+            assert_eq!(rights(command, "nobody") != Ok(restricted), is_allowed);
+        }
+        let error = rights("/opt/other -q INSTANCE", "root").unwrap_err();
+        assert!(error.contains("add \"/opt/other -q\" to"), "{error}");
     }
 
     #[tokio::test]

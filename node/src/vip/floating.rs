@@ -52,6 +52,7 @@ pub(crate) async fn run(
 ) {
     let (mut changes, mut extensions) = (cell.changes(), cell.extensions());
     let mut states = node.state_machine.watch();
+    let mut tracked = node.local.readiness.watch_tracked();
     let read_inputs = |before: Option<&Inputs>| {
         let lease = cell.read().filter(|lease| node.clock.now() < lease.until);
         let kept = before.and_then(|before| before.epoch);
@@ -76,7 +77,7 @@ pub(crate) async fn run(
             // The fence of the last process stays until the addresses are known.
             dataplane.floating().withdraw().await
         };
-        let epoch = inputs.epoch;
+        let epoch = inputs.epoch.filter(|_| !inputs.is_withheld);
         node.floating_epoch
             .send_if_modified(|known| std::mem::replace(known, epoch) != epoch);
         publish(&node, report, &inputs, &mut unfit);
@@ -92,6 +93,7 @@ pub(crate) async fn run(
                 _ = changes.changed() => false,
                 _ = extensions.changed(), if inputs.epoch.is_none() => false,
                 Ok(()) = states.changed() => false,
+                Ok(()) = tracked.changed() => false,
                 () = sleep(ends_in.min(POLL_INTERVAL)) => false,
             };
             let now = read_inputs(Some(&inputs));

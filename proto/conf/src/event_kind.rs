@@ -57,10 +57,14 @@ pub enum EventKind {
     RoleChanged,
     /// Another server gets the connections of a single-writer service.
     WriterChanged,
+    /// An ATM started failing a tracked check.
+    TrackDown,
+    /// An ATM passes a tracked check again.
+    TrackUp,
 }
 
 impl EventKind {
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 27] = [
         Self::ServerDown,
         Self::ServerUp,
         Self::ServiceDown,
@@ -86,6 +90,8 @@ impl EventKind {
         Self::ConfigReverted,
         Self::RoleChanged,
         Self::WriterChanged,
+        Self::TrackDown,
+        Self::TrackUp,
     ];
 
     /// Returns the event kind's kebab-case name. The name is stable, so scripts may depend on it.
@@ -117,6 +123,8 @@ impl EventKind {
             Self::ConfigReverted => "config-reverted",
             Self::RoleChanged => "role-changed",
             Self::WriterChanged => "writer-changed",
+            Self::TrackDown => "track-down",
+            Self::TrackUp => "track-up",
         }
     }
 }

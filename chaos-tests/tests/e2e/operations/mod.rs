@@ -10,3 +10,4 @@ mod reload;
 mod restart;
 mod sandbox;
 mod server_agents;
+mod tracking;

@@ -16,6 +16,9 @@ use tokio::process::Command;
 /// The search path for programs if this process has no `PATH`.
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
+/// The environment variable with the epoch.
+pub(super) const EPOCH: &str = "ATM_EPOCH";
+
 /// The user and privileges that a program runs with. The user name applies only if this process is
 /// root. Otherwise the program runs as this process's user.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -37,7 +40,12 @@ impl Privileges {
     /// # Errors
     ///
     /// Fails if the user does not exist on this host.
-    pub(super) fn command(&self, program: &Path, time: Duration) -> io::Result<Command> {
+    pub(super) fn command(
+        &self,
+        program: &Path,
+        time: Duration,
+        epoch: Option<u64>,
+    ) -> io::Result<Command> {
         let (Self::Restricted(name) | Self::Full(name)) = self;
         let user = match geteuid().is_root() {
             true => Some(find_user(name)?),
@@ -46,7 +54,7 @@ impl Privileges {
         if let Self::Restricted(_) = self {
             drop_privileges()?;
         } else if let Some(systemd_run) = systemd_run() {
-            return Ok(unit(&systemd_run, name, program, time));
+            return Ok(unit(&systemd_run, name, program, time, epoch));
         }
         let mut command = Command::new(program);
         if let Some(user) = user.filter(|user| !user.uid.is_root()) {
@@ -112,7 +120,13 @@ fn systemd_run() -> Option<PathBuf> {
 
 /// Builds a command that runs `program` in a transient systemd unit and forwards its output and
 /// exit status. Any remaining processes are killed when the unit stops.
-fn unit(systemd_run: &Path, user: &str, program: &Path, time: Duration) -> Command {
+fn unit(
+    systemd_run: &Path,
+    user: &str,
+    program: &Path,
+    time: Duration,
+    epoch: Option<u64>,
+) -> Command {
     let mut command = Command::new(systemd_run);
     command
         .args(["--quiet", "--collect", "--wait", "--pipe"])
@@ -123,6 +137,8 @@ fn unit(systemd_run: &Path, user: &str, program: &Path, time: Duration) -> Comma
         .arg("--property=KillSignal=SIGKILL")
         // Allows the unit to start while the host is shutting down.
         .arg("--property=DefaultDependencies=no")
+        // A unit does not inherit the environment of systemd-run.
+        .args(epoch.map(|epoch| format!("--setenv={EPOCH}={epoch}")))
         .arg(program);
     command
 }
@@ -140,12 +156,20 @@ mod tests {
         let call = crate::program::Call {
             arguments: vec!["192.0.2.7".to_owned()],
             input: String::new(),
+            epoch: Some(7),
         };
-        let command = unit(Path::new("/bin/echo"), "pager", Path::new("/opt/up"), time);
+        let command = unit(
+            Path::new("/bin/echo"),
+            "pager",
+            Path::new("/opt/up"),
+            time,
+            call.epoch,
+        );
         let mut running = Running::spawn(command, &call).unwrap();
         let ended = running.supervise(&ProgramLimits::within(time)).await;
         let output = "--quiet --collect --wait --pipe --uid=pager --property=RuntimeMaxSec=60000ms \
-                    --property=KillSignal=SIGKILL --property=DefaultDependencies=no /opt/up 192.0.2.7";
+                    --property=KillSignal=SIGKILL --property=DefaultDependencies=no \
+                    --setenv=ATM_EPOCH=7 /opt/up 192.0.2.7";
         assert_eq!(ended.to_string(), format!("exit status 0: \"{output}\""));
     }
 }

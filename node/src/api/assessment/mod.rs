@@ -85,6 +85,12 @@ impl Problems {
                 let text = format!("{name} alone sees all servers down");
                 add(Kind::AtmFault, "", text);
             }
+            let mut checks = atm.tracked.iter();
+            let drops = checks.any(|check| check.drops_addresses && check.is_down());
+            if drops && status.active.as_ref() == Some(name) {
+                let text = format!("{name} has dropped the addresses until its checks pass");
+                add(Kind::NoFitAtm, "", text);
+            }
             if atm.behind {
                 let text = format!("{name} is {} entries behind", atm.lag);
                 add(Kind::AtmBehind, "", text);

@@ -144,6 +144,23 @@ fn a_faulty_active_atm_is_critical_only_without_a_successor() {
     });
 }
 
+#[test]
+fn dropped_addresses_are_critical_even_if_a_backup_looks_fit() {
+    for (atm, level, kinds) in [
+        (0, Level::Critical, &[Kind::NoFitAtm, Kind::AtmFault][..]),
+        (1, Level::Warning, &[Kind::AtmFault][..]),
+    ] {
+        expect(level, kinds, |status| {
+            status.atms[atm].fault = "the tracked check fails".into();
+            status.atms[atm].tracked = vec![v1::TrackedCheckStatus {
+                state: "down".into(),
+                drops_addresses: true,
+                ..Default::default()
+            }];
+        });
+    }
+}
+
 /// etcd calls a cluster healthy while it has a bare majority:
 /// <https://github.com/etcd-io/etcd/issues/3852>
 #[test]

@@ -151,6 +151,10 @@ impl Scrape {
         for atm in status.atms.iter().filter(|atm| atm.node != 0) {
             self.add("atm_member_reachable", &[("atm", &atm.name)], atm.reachable);
             self.add("atm_member_lag_entries", &[("atm", &atm.name)], atm.lag);
+            for check in atm.tracked.iter().filter(|it| it.state != "unchecked") {
+                let labels: Labels<'_> = &[("atm", &atm.name), ("check", &check.name)];
+                self.add("atm_tracked_check_up", labels, !check.is_down());
+            }
         }
         for limit in &status.limits {
             let labels: Labels<'_> = &[("limit", &limit.name), ("setting", &limit.setting)];

@@ -1,5 +1,6 @@
 //! The identity that this ATM presents to its peers, and the handler for Hello requests.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,7 +22,7 @@ use crate::cluster::peer::bootstrap::SILENCE;
 use crate::cluster::peer::identity::Member;
 use crate::cluster::peer::peers::{HELLO_TIMEOUT, Peers};
 use crate::cluster::raft::{Atm, Raft, StateMachine};
-use crate::cluster::readiness::Readiness;
+use crate::cluster::readiness::{Need, Readiness};
 use crate::cluster::rpc::access::{PeerHint, Unauthorized};
 use crate::cluster::survey::Survey;
 use crate::cluster_file::peer_addrs;
@@ -74,6 +75,8 @@ pub(crate) struct LocalNode {
     is_reached: AtomicBool,
     /// True while this group yields a VIP to another group.
     is_yielding: AtomicBool,
+    /// True from the promotion by this ATM's `Notify` programs until the end of their demotion.
+    is_promoted: AtomicBool,
     participation: OnceLock<Participation>,
 }
 
@@ -156,6 +159,7 @@ impl LocalNode {
             unapplied_file: Mutex::default(),
             is_reached: AtomicBool::new(false),
             is_yielding: AtomicBool::new(false),
+            is_promoted: AtomicBool::new(false),
             participation: OnceLock::new(),
         }
     }
@@ -202,6 +206,11 @@ impl LocalNode {
     /// Records whether this group yields a VIP to another group.
     pub(crate) fn set_yielding(&self, is_yielding: bool) {
         self.is_yielding.store(is_yielding, Ordering::Relaxed);
+    }
+
+    /// Tells the other ATMs whether their promotion has to wait for this one.
+    pub(crate) fn set_promoted(&self, is_promoted: bool) {
+        self.is_promoted.store(is_promoted, Ordering::Relaxed);
     }
 
     /// Returns why this ATM could not vote in an election, or `None` if it knows of no problem.
@@ -323,14 +332,17 @@ impl LocalNode {
         waiting.get(name).is_some_and(|(.., damaged)| *damaged)
     }
 
-    /// Returns the reachable voter that can serve clients and has applied the most entries. Skips
-    /// the nodes in `suspected`, which may not have noticed their own fault yet.
-    pub(crate) async fn best_successor(
+    /// Returns the reachable voters that can serve clients. With `Preempt` they are in the order of
+    /// `AddAtm`, and otherwise the one that has applied the most entries is first. Skips the nodes
+    /// in `suspected`, which may not have noticed their own fault yet.
+    pub(crate) async fn fit_successors(
         &self,
         peers: &Peers,
         suspected: &BTreeSet<NodeId>,
-    ) -> Option<String> {
-        let part = self.participation.get()?;
+    ) -> Vec<String> {
+        let Some(part) = self.participation.get() else {
+            return Vec::new();
+        };
         // An ATM that is being removed may not know it yet.
         let stays = |name: &str| {
             let wanted = part.state_machine.read_group(|state| peer_addrs(state, 0));
@@ -346,11 +358,33 @@ impl LocalNode {
         let fit = responses.filter(|(other, reply)| {
             voters.contains(&reply.node)
                 && stays(&other.name)
-                && reply.fault.is_empty()
+                && self.is_fit(reply)
                 && !suspected.contains(&NodeId(reply.node))
         });
-        let best = fit.max_by_key(|(_, reply)| reply.applied_index);
-        best.map(|(other, _)| other.name)
+        let mut fit: Vec<_> = fit.collect();
+        let preempts = part.state_machine.read_group(|state| {
+            let current = state.current();
+            current.is_some_and(|current| current.config.atm_pool.preempt.is_some())
+        });
+        // The peers are in the order of `AddAtm`.
+        if !preempts {
+            fit.sort_by_key(|(_, reply)| Reverse(reply.applied_index));
+        }
+        fit.into_iter().map(|(other, _)| other.name).collect()
+    }
+
+    /// Returns true if the ATM that sent `reply` would serve clients better than a failed one.
+    fn is_fit(&self, reply: &v1::HelloResponse) -> bool {
+        let own = self.readiness.tracked();
+        // An ATM that lacks the latest version has not run its checks, and one whose last result
+        // is a failure may be about to fail like this one.
+        let is_current = own.checks.is_empty() || reply.tracked_version >= own.version;
+        let mut checks = reply.tracked.iter();
+        let passes = checks.all(|check| check.up == Some(true) && check.failure.is_empty());
+        // Servers that answer nobody must not keep a floating address on a host that has failed.
+        let is_shared = matches!(self.readiness.failure(), Some((Need::Tracked, _)))
+            && self.readiness.fault_of(Need::Servers).as_ref() == Some(&reply.fault);
+        is_current && passes && (reply.fault.is_empty() || is_shared)
     }
 }
 
@@ -485,7 +519,15 @@ impl HelloHandler for LocalNode {
                     ..Default::default()
                 });
             }
+            // This is read before the fault, which then is at least as new.
+            let mut tracked = self.readiness.tracked();
+            if notices.is_none() {
+                tracked.checks.clear();
+            }
             let mut reply = v1::HelloResponse {
+                tracked: tracked.checks,
+                tracked_version: tracked.version,
+                promoted: self.is_promoted.load(Ordering::Relaxed),
                 name: self.name.clone(),
                 digest: Bytes::copy_from_slice(&self.digest),
                 incarnation: self.incarnation.clone(),

@@ -160,7 +160,7 @@ named! {
     EventKind = ServerDown ServerUp ServiceDown ServiceUp AdminStateSet AdminStateCleared ScriptStarted ScriptEnded ScriptRestarted
         ScriptRefused Active ClientsBlocked ClientsUnblocked ConfigApplied Switchover AtmForgotten
         AtmJoined AtmLeft AtmStateSet KeyRevoked ClientsForgotten ConfigConfirmed ConfigReverted
-        RoleChanged WriterChanged;
+        RoleChanged WriterChanged TrackDown TrackUp;
     Role = Primary Standby;
     Standing = Writer Waiting Replaced Standby;
 }

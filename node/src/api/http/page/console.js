@@ -478,7 +478,10 @@ function renderMap() {
   }));
   const atmNodes = atms.map((atm) => ({
     id: `atm-${atm.name}`, name: atm.name, ...judgeAtm(atm),
-    details: [atm.interfaces.map((iface) => `${iface.interface} ${iface.addresses[0] ?? ""}`).join(", ")],
+    details: [
+      atm.interfaces.map((iface) => `${iface.interface} ${iface.addresses[0] ?? ""}`).join(", "),
+      ...atm.tracked.map((check) => `${check.name}: ${check.state}`),
+    ],
   }));
   const serverNodes = servers.map((server) => {
     const load = plural(sum(server.services.map((offer) => offer.connections)), "connection");

@@ -1,0 +1,330 @@
+//! Tracked checks, `Preempt` and the order of `Notify` programs, with real programs (ADR-0030).
+
+use std::fs;
+use std::path::PathBuf;
+use std::thread::{self, sleep};
+use std::time::Duration;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, eventually, wait_until};
+use chaos_tests::lab::{ATMD, Lab, ready, write_program};
+use chaos_tests::nemesis::Fault;
+use proto::admin::v1::assessment::Level;
+
+const ADDRESS: &str = "10.1.0.100";
+
+/// Long enough for several self-checks, each of which could start a wrong switchover.
+const QUIET: Duration = Duration::from_secs(3);
+
+/// A check and a notify script in one. It tells the hosts apart by their addresses, fails while the
+/// file `fail-HOST` exists, and blocks while `hold-STATE-HOST` does.
+const SCRIPT: &str = r#"#!/bin/sh
+cd "$(dirname "$0")"
+addresses=$(ip -brief address)
+host=atm$(echo "$addresses" | sed -n 's|.* 10\.1\.0\.\([123]\)/.*|\1|p')
+[ "$1" = check ] && exec test ! -e "fail-$host"
+case $addresses in *10.1.0.100/*) with=with ;; *) with=without ;; esac
+[ "$4" = EVENT ] && call=event || call=$1
+echo "$host $call begins $with the address in epoch $ATM_EPOCH" >> calls
+while [ -e "hold-$4-$host" ]; do sleep 0.05; done
+echo "$host $call ends" >> calls
+"#;
+
+/// Returns a configuration with three ATMs and a floating address. `lines` go into its `AtmPool`.
+fn configuration(before: &str, lines: &str) -> String {
+    format!(
+        "{before}\nAtmPool ATMs\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\n AddAtm 10.1.0.3\n \
+         HeartBeatDelay 200ms\n MaxLostHeartbeats 5\n{lines}\nEndAtmPool\n\
+         VirtualHost {ADDRESS}/24\nEndVirtualHost\n"
+    )
+}
+
+const CHECK: &str = "Track program SCRIPT args=check user=root interval=300ms timeout=20";
+const HOOKS: &str = "Notify SCRIPT on=master args=promote\n\
+                     Notify SCRIPT on=backup,fault args=demote\n\
+                     Notify SCRIPT on=stop args=stop events=all";
+
+struct Rig(Cluster);
+
+impl Rig {
+    fn start() -> Option<Self> {
+        if !ready() {
+            return None;
+        }
+        let rig = Self(Cluster::start_with(Lab::builder().conf(configuration("", ""))).unwrap());
+        write_program(&rig.path("script"), SCRIPT.as_bytes()).unwrap();
+        Some(rig)
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.lab().dir().join(name)
+    }
+
+    fn set(&self, file: &str, exists: bool) {
+        match exists {
+            true => fs::write(self.path(file), "").unwrap(),
+            false => fs::remove_file(self.path(file)).unwrap(),
+        }
+    }
+
+    fn apply(&self, before: &str, lines: &str) {
+        let script = self.path("script");
+        let text = configuration(before, lines).replace("SCRIPT", script.to_str().unwrap());
+        wait_until("the new version", SETTLE_MAX, || {
+            let applied = self.0.apply("atm1", &text, &[]).unwrap();
+            (applied.code == Some(0))
+                .then_some(())
+                .ok_or(format!("{applied:?}"))
+        })
+        .unwrap();
+    }
+
+    /// Waits for an active ATM, this level, and these states of the three ATMs' first checks.
+    #[track_caller]
+    fn expect(&self, level: Level, states: [&str; 3]) -> Status {
+        let what = format!("{level:?} with {states:?}");
+        let found = self
+            .0
+            .wait_for(&what, &self.0.atms(), SETTLE_MAX, |status| {
+                let mut atms = status.atms.clone();
+                atms.sort_by_key(|atm| atm.name.clone());
+                let checks = atms.iter().filter_map(|atm| atm.tracked.first());
+                status.active.is_some()
+                    && status.assessment.as_ref().unwrap().level() == level
+                    && checks.map(|check| check.state.as_str()).eq(states)
+            });
+        found.unwrap()
+    }
+
+    fn holders(&self) -> Vec<String> {
+        let mut hosts = self.0.atms();
+        hosts.retain(|host| {
+            let host = self.0.lab().host(host).unwrap();
+            let addresses = host.capture_stdout(["ip", "-brief", "address"]).unwrap();
+            addresses.contains(ADDRESS)
+        });
+        hosts
+    }
+
+    #[track_caller]
+    fn expect_holders(&self, hosts: &[&str]) {
+        let what = format!("the address on {hosts:?}");
+        eventually(&what, SETTLE_MAX, || self.holders() == hosts).unwrap();
+    }
+
+    fn events(&self) -> String {
+        self.0.atmctl("atm1", &["events"]).unwrap().stdout
+    }
+
+    /// Counts the switchovers. Unlike the epoch, a busy machine does not add to them.
+    fn switchovers(&self) -> usize {
+        self.events().matches("\"switchover\"").count()
+    }
+
+    fn calls(&self) -> String {
+        fs::read_to_string(self.path("calls")).unwrap_or_default()
+    }
+
+    #[track_caller]
+    fn expect_call(&self, text: &str) {
+        wait_until(text, SETTLE_MAX, || {
+            let calls = self.calls();
+            calls.contains(text).then_some(()).ok_or(calls)
+        })
+        .unwrap();
+    }
+
+    /// Waits until atm1 is promoted and the others are demoted, and then forgets all calls.
+    fn promote_first(&self, lines: &str) {
+        self.0.switchover("atm1").unwrap();
+        self.apply(HOOKS, lines);
+        for call in ["atm1 promote ends", "atm2 demote ends", "atm3 demote ends"] {
+            self.expect_call(call);
+        }
+        self.set("calls", true);
+    }
+
+    /// Checks that another ATM gets the address, but promotes only once `hold` is removed.
+    #[track_caller]
+    fn expect_promotion_after(&self, hold: &str, call: &str) {
+        self.expect_call(&format!("atm1 {call} begins without the address"));
+        let is_moved = || matches!(&self.holders()[..], [host] if host != "atm1");
+        eventually("the address on another ATM", SETTLE_MAX, is_moved).unwrap();
+        sleep(Duration::from_secs(1));
+        assert!(!self.calls().contains("promote"), "{}", self.calls());
+        self.set(hold, false);
+        self.expect_call("promote begins with the address in epoch");
+        let calls = self.calls();
+        let ended = calls.find(&format!("atm1 {call} ends"));
+        assert!(ended.is_some() && ended < calls.find("promote"), "{calls}");
+    }
+}
+
+/// With `nopreempt`, keepalived leaves the address on a host whose weighted script fails:
+/// <https://github.com/acassen/keepalived/issues/2379>
+#[test]
+fn the_role_leaves_a_failed_check_and_stays_if_all_fail() {
+    let Some(rig) = Rig::start() else { return };
+    rig.apply("", CHECK);
+    rig.expect(Level::Ok, ["up"; 3]);
+    for host in ["atm1", "atm2"] {
+        rig.set(&format!("fail-{host}"), true);
+    }
+    rig.expect(Level::Warning, ["down", "down", "up"]);
+    rig.expect_holders(&["atm3"]);
+
+    rig.set("fail-atm3", true);
+    rig.expect(Level::Critical, ["down"; 3]);
+    eventually("a holder", SETTLE_MAX, || rig.holders().len() == 1).unwrap();
+
+    rig.set("fail-atm2", false);
+    rig.expect_holders(&["atm2"]);
+    let has_events = || {
+        let events = rig.events();
+        events.contains("on 10.1.0.1 fails: exit status 1") && events.contains("on 10.1.0.2 passes")
+    };
+    eventually("the events", SETTLE_MAX, has_events).unwrap();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_new_check_moves_nothing_whether_all_pass_or_all_fail() {
+    let Some(rig) = Rig::start() else { return };
+    let before = rig.switchovers();
+    for port in 1..=5 {
+        rig.apply("", &format!("Track port tcp:{port} fall=1"));
+        rig.expect(Level::Critical, ["down"; 3]);
+        rig.apply("", &format!("{CHECK}\nTrack port tcp:7410"));
+        rig.expect(Level::Ok, ["up"; 3]);
+    }
+    rig.apply("", "Track url http://127.0.0.1:9410/no-such-page");
+    rig.expect(Level::Critical, ["down"; 3]);
+    sleep(QUIET);
+    assert_eq!(rig.switchovers(), before, "{}", rig.events());
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_process_counts_only_on_its_own_host_and_the_address_is_dropped_without_one() {
+    let Some(rig) = Rig::start() else { return };
+    let name = "a-daemon-with-a-long-name";
+    std::os::unix::fs::symlink("/bin/sleep", rig.path(name)).unwrap();
+    let run = |host| {
+        let (host, path) = (rig.0.lab().host(host).unwrap(), rig.path(name));
+        host.spawn("daemon", [path.to_str().unwrap(), "300"], &[])
+            .unwrap();
+    };
+    rig.apply(
+        HOOKS,
+        &format!("Track process {name} on-fail=drop interval=200ms"),
+    );
+    rig.expect(Level::Critical, ["down"; 3]);
+    rig.expect_holders(&[]);
+
+    run("atm2");
+    rig.expect(Level::Warning, ["down", "up", "down"]);
+    rig.expect_holders(&["atm2"]);
+    let refused = rig
+        .0
+        .atmctl("atm2", &["failover", "--to", "10.1.0.3"])
+        .unwrap();
+    assert!(
+        format!("{refused:?}").contains("it is not running"),
+        "{refused:?}"
+    );
+    rig.expect_call("atm2 promote ends");
+
+    rig.set("calls", true);
+    rig.0.lab().kill("atm2", "daemon").unwrap();
+    rig.expect_holders(&[]);
+    rig.expect_call("atm2 demote begins without the address");
+    run("atm2");
+    rig.expect_call("atm2 promote begins with the address");
+}
+
+/// A rebooted keepalived ignored `preempt_delay`:
+/// <https://github.com/acassen/keepalived/issues/2231>
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_first_fit_atm_preempts_after_its_delay() {
+    let Some(rig) = Rig::start() else { return };
+    rig.0.switchover("atm3").unwrap();
+    rig.set("fail-atm1", true);
+    rig.apply("", &format!("{CHECK}\nPreempt 1"));
+    rig.expect_holders(&["atm2"]);
+    rig.set("fail-atm1", false);
+    rig.expect_holders(&["atm1"]);
+    rig.expect(Level::Ok, ["up"; 3]);
+
+    let refused = rig.0.atmctl("atm1", &["failover"]).unwrap();
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(
+        format!("{refused:?}").contains("atm disable 10.1.0.1"),
+        "{refused:?}"
+    );
+    rig.0
+        .atmctl("atm1", &["atm", "disable", "10.1.0.1"])
+        .unwrap();
+    rig.expect_holders(&["atm2"]);
+    sleep(QUIET);
+    assert_eq!(rig.holders(), ["atm2"]);
+    rig.0
+        .atmctl("atm1", &["atm", "enable", "10.1.0.1"])
+        .unwrap();
+    rig.expect_holders(&["atm1"]);
+
+    // The delay holds back neither a failover nor, once it is over, a restarted ATM.
+    rig.apply("", &format!("{CHECK}\nPreempt 1h"));
+    rig.0.end("atm1").unwrap();
+    rig.0.lab().restart("atm1", ATMD).unwrap();
+    rig.expect(Level::Ok, ["up"; 3]);
+    sleep(QUIET);
+    assert_ne!(rig.holders(), ["atm1"]);
+    rig.apply("", &format!("{CHECK}\nPreempt 1"));
+    rig.expect_holders(&["atm1"]);
+}
+
+/// keepalived does not wait for its scripts: <https://github.com/acassen/keepalived/issues/996>
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_promotion_waits_for_the_demotion_after_a_failed_check() {
+    let Some(rig) = Rig::start() else { return };
+    rig.promote_first(CHECK);
+    rig.set("hold-FAULT-atm1", true);
+    rig.set("fail-atm1", true);
+    rig.expect_promotion_after("hold-FAULT-atm1", "demote");
+    let (host, status) = rig.0.active().unwrap();
+    let epoch = status.epoch;
+    rig.expect_call(&format!(
+        "{host} promote begins with the address in epoch {epoch}\n"
+    ));
+}
+
+/// keepalived exits without waiting for `notify_stop`:
+/// <https://github.com/acassen/keepalived/issues/2389>
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_promotion_waits_for_the_stop_program_but_not_for_events() {
+    let Some(rig) = Rig::start() else { return };
+    rig.promote_first("");
+    for hold in ["STOP-atm1", "EVENT-atm1", "EVENT-atm2", "EVENT-atm3"] {
+        rig.set(&format!("hold-{hold}"), true);
+    }
+    thread::scope(|scope| {
+        scope.spawn(|| rig.0.end("atm1").unwrap());
+        rig.expect_call("atm1 demote ends");
+        rig.expect_promotion_after("hold-STOP-atm1", "stop");
+    });
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn an_atm_without_a_lease_is_demoted_and_delays_no_promotion() {
+    let Some(rig) = Rig::start() else { return };
+    rig.promote_first("");
+    for state in ["BACKUP", "FAULT"] {
+        rig.set(&format!("hold-{state}-atm1"), true);
+    }
+    rig.0.lab().inject(Fault::LINK_DOWN, "atm1").unwrap();
+    rig.expect_call("atm1 demote begins without the address");
+    rig.expect_call("promote begins with the address");
+}

@@ -1,0 +1,55 @@
+//! Waits for the other ATMs to finish their demotions ([`model::demotion`]).
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use model::demotion::{Decision, DemotionWait, Reply};
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+use tracing::{info, warn};
+
+use crate::cluster::Node;
+use crate::cluster::peer::local_node::HelloPurpose;
+use crate::cluster::peer::peers::PeerClient;
+
+/// The pause between two questions. On average, half of it is added to the promotion.
+const ASK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Returns when this ATM may promote. `predecessor` is the ATM that has just switched over to it.
+/// All ATMs are asked, because the predecessor may still have been waiting for its own.
+pub(super) async fn await_demotions(node: &Node, predecessor: Option<String>) {
+    let peers = node.peers.now();
+    let has_switched_over = |peer: &PeerClient| predecessor.as_ref() == Some(&peer.name);
+    let mut waits = Vec::new();
+    for peer in peers.iter() {
+        waits.push(await_demotion(node, peer, has_switched_over(peer)));
+    }
+    join_all(waits).await;
+}
+
+async fn await_demotion(node: &Node, peer: &PeerClient, has_switched_over: bool) {
+    let mut wait = DemotionWait::new(has_switched_over, node.clock.now());
+    let mut is_logged = false;
+    loop {
+        let hello = peer.hello(&node.local, HelloPurpose::Query);
+        let reply = match timeout(wait.reply_timeout(), hello).await {
+            Ok(Ok(reply)) if reply.promoted && reply.group == node.group => Reply::Promoted,
+            Ok(Ok(_)) => Reply::Demoted,
+            Ok(Err(status)) if status.code() == Code::Unavailable => Reply::Exited,
+            Ok(Err(_)) | Err(_) => Reply::Silent,
+        };
+        match wait.record(reply, node.clock.now()) {
+            Decision::AskAgain => {}
+            Decision::Promote => return,
+            Decision::GiveUp => {
+                let atm = &peer.name;
+                warn!(atm, "promoting before the demotion is confirmed");
+                return;
+            }
+        }
+        if !std::mem::replace(&mut is_logged, true) {
+            info!(atm = peer.name, "the promotion waits for a demotion");
+        }
+        sleep(ASK_INTERVAL).await;
+    }
+}

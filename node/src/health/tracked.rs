@@ -1,0 +1,402 @@
+//! Runs the checks of the `Track` lines on this host, and records their changes as events
+//! (ADR-0030).
+//!
+//! Invariant: this module only reports to [`Readiness`](crate::cluster::readiness::Readiness). The
+//! self-check decides on a switchover.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use agents::program::{Call, Privileges, ProgramLimits};
+use agents::{BuiltInAgent, Options, Tls};
+use conf::{Protocol, Track, TrackedCheck};
+use dataplane::Handle;
+use model::command::{Command, Control};
+use model::health::judge::Streak;
+use model::health::{EventKind, Events};
+use model::state::Ineligibility;
+use proto::peer::v1;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::{debug, info, warn};
+
+use super::COMMIT_TIMEOUT;
+use super::check::agent_target;
+use crate::cluster::Node;
+use crate::cluster::peer::local_node::HelloPurpose;
+use crate::cluster::readiness::TrackedResults;
+use crate::host::{ProcessState, Programs, Run};
+
+/// The interval at which a new process looks whether its state has caught up.
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The interval at which the active ATM collects the results of the others for the event log.
+const EVENTS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The bytes of an event's text that name the ATM and the check. The rest is for the reason.
+const SUBJECT_BYTES_MAX: usize = 160;
+
+/// The characters of a failure that are reported. They are part of every Hello response.
+const FAILURE_CHARS_MAX: usize = 300;
+
+/// The index of a check, the time at which it began, and its result.
+type Finished = (usize, Instant, Result<(), String>);
+
+/// The tracked checks of this ATM.
+pub(crate) struct Tracker {
+    node: Arc<Node>,
+    /// The version that `checks` come from, or 0 for the startup configuration.
+    version: u64,
+    checks: Vec<CheckState>,
+    /// The next run of each check.
+    running: JoinSet<Finished>,
+}
+
+struct CheckState {
+    track: Track,
+    streak: Streak,
+    /// The reason for the latest failure. It is cleared when the check passes and is up.
+    failure: String,
+}
+
+impl Tracker {
+    /// Starts the checks of the startup configuration. From now on, this ATM is not preferred until
+    /// they have passed.
+    pub(crate) fn start(node: Arc<Node>, tracks: &[Track]) -> Self {
+        let mut tracker = Self {
+            node,
+            version: 0,
+            checks: Vec::new(),
+            running: JoinSet::new(),
+        };
+        tracker.replace_checks(tracks);
+        tracker.publish();
+        tracker
+    }
+
+    /// Runs the checks until shutdown.
+    pub(crate) async fn run(mut self, engine: Handle) {
+        let node = Arc::clone(&self.node);
+        tokio::select! {
+            () = node.stop.cancelled() => {}
+            () = self.check(engine) => {}
+            () = record_changes(&node) => {}
+        }
+    }
+
+    async fn check(&mut self, engine: Handle) {
+        let mut state_watches = self.node.state_machine.watch();
+        let mut was_withheld = false;
+        loop {
+            self.follow_config();
+            self.publish();
+            let is_withheld = self.node.withholds_addresses();
+            if std::mem::replace(&mut was_withheld, is_withheld) != is_withheld {
+                // If the engine has ended, another task reports that.
+                let _gone = engine.set_withheld(is_withheld).await;
+            }
+            tokio::select! {
+                changed = state_watches.changed() => if changed.is_err() { return },
+                () = sleep(CATCH_UP_INTERVAL), if self.version == 0 => {}
+                Some(Ok(finished)) = self.running.join_next() => self.record(finished),
+            }
+        }
+    }
+
+    fn follow_config(&mut self) {
+        // A stale configuration may name a program that must no longer run.
+        if !self.node.has_caught_up() {
+            return;
+        }
+        let newer = self.node.read(|state| {
+            let current = state.current().filter(|it| it.number.0 != self.version)?;
+            let bar = state.ineligibility(&self.node.local.name);
+            let tracks = match bar == Some(Ineligibility::Witness) {
+                true => Vec::new(),
+                false => current.config.atm_pool.tracks.clone(),
+            };
+            Some((current.number.0, tracks))
+        });
+        if let Some((version, tracks)) = newer {
+            self.version = version;
+            self.replace_checks(&tracks);
+        }
+    }
+
+    /// Follows new `Track` lines. A check keeps its verdict if only its options have changed.
+    fn replace_checks(&mut self, tracks: &[Track]) {
+        if self.node.is_portless || self.checks.iter().map(|it| &it.track).eq(tracks) {
+            return;
+        }
+        let state = |track: &Track| {
+            let known = self.checks.iter().find(|it| it.track.check == track.check);
+            CheckState {
+                track: track.clone(),
+                streak: known.map(|it| it.streak).unwrap_or_default(),
+                failure: known.map(|it| it.failure.clone()).unwrap_or_default(),
+            }
+        };
+        self.checks = tracks.iter().map(state).collect();
+        self.running = JoinSet::new();
+        for index in 0..self.checks.len() {
+            self.schedule(index, Instant::now());
+        }
+    }
+
+    fn schedule(&mut self, index: usize, at: Instant) {
+        let (track, programs) = (self.checks[index].track.clone(), self.node.programs.clone());
+        self.running.spawn(async move {
+            sleep_until(at).await;
+            (index, Instant::now(), run_check(&track, &programs).await)
+        });
+    }
+
+    fn record(&mut self, (index, begun, result): Finished) {
+        let CheckState {
+            track,
+            streak,
+            failure,
+        } = &mut self.checks[index];
+        let before = streak.up();
+        streak.note(result.is_ok(), track.rise, track.fall);
+        match result {
+            Err(why) => *failure = why.chars().take(FAILURE_CHARS_MAX).collect(),
+            Ok(()) if streak.up() == Some(true) => failure.clear(),
+            Ok(()) => {}
+        }
+        match streak.up().filter(|_| streak.up() != before) {
+            Some(true) => info!(check = %track, "a tracked check passes"),
+            Some(false) => warn!(check = %track, why = %failure, "a tracked check fails"),
+            None => {}
+        }
+        let next = begun + track.interval;
+        self.schedule(index, next);
+    }
+
+    fn publish(&self) {
+        let checks = self.checks.iter().map(|check| v1::TrackedCheck {
+            name: check.track.to_string(),
+            up: check.streak.up(),
+            failure: check.failure.clone(),
+            drops_addresses: check.track.drops_address,
+        });
+        self.node.local.readiness.set_tracked(TrackedResults {
+            version: self.version,
+            checks: checks.collect(),
+        });
+    }
+}
+
+/// Runs a check once. A check that cannot be run fails, because another ATM may be able to run it.
+async fn run_check(track: &Track, programs: &Programs) -> Result<(), String> {
+    let time = track.timeout;
+    let ask = |agent, at: SocketAddr, options: Options| async move {
+        let target = agent_target(at.ip(), at.port(), Protocol::Tcp);
+        let result = agents::check_within(agent, &target, &options, time).await;
+        result.map_err(|failure| failure.to_string())
+    };
+    match &track.check {
+        TrackedCheck::Process(name) => match timeout(time, programs.find_process(name)).await {
+            Ok(Ok(ProcessState::Running)) => Ok(()),
+            Ok(Ok(ProcessState::Stopped)) => Err("a signal has stopped it".to_owned()),
+            Ok(Ok(ProcessState::Zombie | ProcessState::Absent)) => {
+                Err("it is not running".to_owned())
+            }
+            Ok(Err(error)) => Err(format!("cannot list the processes: {error}")),
+            Err(_) => Err(format!("cannot list the processes within {time:?}")),
+        },
+        TrackedCheck::Program { program, args } => {
+            let run = Run {
+                path: program.path.clone(),
+                rights: Privileges::Restricted(program.user.clone()),
+                call: Call {
+                    arguments: args.clone(),
+                    ..Call::default()
+                },
+                limits: ProgramLimits::within(time),
+            };
+            let ended = programs.run(run).await;
+            match ended.is_healthy() {
+                true => Ok(()),
+                false => Err(ended.to_string()),
+            }
+        }
+        TrackedCheck::Port { address, port } => {
+            let connect = |at: IpAddr| {
+                let at = SocketAddr::new(at, *port);
+                ask(BuiltInAgent::Connect, at, Options::default())
+            };
+            let begun = Instant::now();
+            match connect(address.unwrap_or(Ipv4Addr::LOCALHOST.into())).await {
+                // The service may listen for IPv6 only.
+                Err(why) if address.is_none() && begun.elapsed() < time => {
+                    let result = connect(Ipv6Addr::LOCALHOST.into()).await;
+                    result.map_err(|_| why)
+                }
+                result => result,
+            }
+        }
+        TrackedCheck::Url { url, expect } => {
+            let expect = expect.as_ref().and_then(|expect| expect.parse().ok());
+            let options = Options {
+                tls: if url.tls { Tls::Implicit } else { Tls::None },
+                path: url.path.clone(),
+                expect: expect.unwrap_or_default(),
+                ..Options::default()
+            };
+            ask(BuiltInAgent::Http, url.address, options).await
+        }
+    }
+}
+
+/// Adds every ATM's changed verdicts to the event log while this ATM is active. Never returns.
+async fn record_changes(node: &Node) {
+    let mut tracked = node.local.readiness.watch_tracked();
+    loop {
+        let own = tracked.borrow_and_update().checks.clone();
+        if !own.is_empty() && node.is_active() {
+            // This ATM's own failure comes first, because a switchover follows it.
+            record_events(node, &node.local.name, &own).await;
+            for (peer, reply) in node.peers.hello(&node.local, HelloPurpose::Query).await {
+                if let Ok(reply) = reply
+                    && reply.group == node.group
+                {
+                    record_events(node, &peer.name, &reply.tracked).await;
+                }
+            }
+        }
+        tokio::select! {
+            _ = tracked.changed() => {}
+            () = sleep(EVENTS_INTERVAL), if !own.is_empty() => {}
+        }
+    }
+}
+
+async fn record_events(node: &Node, atm: &str, checks: &[v1::TrackedCheck]) {
+    for (kind, text) in node.read(|state| missing_events(state.events(), atm, checks)) {
+        let at_ms = node.unix_ms();
+        let event = Command::Control(Control::Note { at_ms, kind, text });
+        if let Err(error) = node.propose(&event, COMMIT_TIMEOUT).await {
+            debug!(%error, "event not committed");
+            return;
+        }
+    }
+}
+
+/// Returns an event for each verdict of `atm` that differs from its latest one in the log. The log
+/// is the only memory, so a failover neither repeats nor loses an event.
+fn missing_events(
+    events: &Events,
+    atm: &str,
+    checks: &[v1::TrackedCheck],
+) -> Vec<(EventKind, String)> {
+    // Two long names may be truncated to the same subject, which is then down if either is.
+    let mut failures = BTreeMap::<String, Option<&str>>::new();
+    for check in checks.iter().filter(|check| check.up.is_some()) {
+        let mut subject = format!("{} on {atm}", check.name);
+        if subject.len() > SUBJECT_BYTES_MAX {
+            subject = format!("on {atm}, {}", check.name);
+            subject.truncate(subject.floor_char_boundary(SUBJECT_BYTES_MAX));
+        }
+        let failure = failures.entry(subject).or_default();
+        *failure = failure.or(check.is_down().then_some(check.failure.as_str()));
+    }
+    let changes = failures.into_iter().filter_map(|(subject, failure)| {
+        let (fails, passes) = (format!("{subject} fails: "), format!("{subject} passes"));
+        let was_down = events.since(0).fold(false, |was_down, event| {
+            let is_down = event.kind == EventKind::TrackDown && event.text.starts_with(&fails);
+            let is_up = event.kind == EventKind::TrackUp && event.text == passes;
+            is_down || (was_down && !is_up)
+        });
+        match (was_down, failure) {
+            (false, Some(why)) => Some((EventKind::TrackDown, fails + why)),
+            (true, None) => Some((EventKind::TrackUp, passes)),
+            (true, Some(_)) | (false, None) => None,
+        }
+    });
+    changes.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use model::state::State;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Adds the missing events of the ATM `atm` to `state`, and returns their kinds.
+    fn record(state: &mut State, atm: &str, name: &str, up: Option<bool>) -> Vec<EventKind> {
+        let check = v1::TrackedCheck {
+            name: name.to_owned(),
+            up,
+            failure: "é".repeat(FAILURE_CHARS_MAX),
+            drops_addresses: false,
+        };
+        let missing = missing_events(state.events(), atm, &[check]);
+        for (kind, text) in missing.clone() {
+            let at_ms = 1;
+            let _noted = state.apply(Command::Control(Control::Note { at_ms, kind, text }));
+        }
+        missing.into_iter().map(|(kind, _)| kind).collect()
+    }
+
+    #[test]
+    fn each_change_is_one_event_even_if_its_text_is_truncated() {
+        use EventKind::{TrackDown, TrackUp};
+        for name in ["process haproxy".to_owned(), "ü".repeat(500)] {
+            let mut state = State::default();
+            for (atm, up, kind) in [
+                ("atm1", Some(true), None),
+                ("atm1", Some(false), Some(TrackDown)),
+                ("atm1", Some(false), None),
+                ("atm2", Some(true), None),
+                ("atm2", Some(false), Some(TrackDown)),
+                ("atm1", None, None),
+                ("atm1", Some(true), Some(TrackUp)),
+                ("atm1", Some(true), None),
+                ("atm2", Some(false), None),
+            ] {
+                let recorded = record(&mut state, atm, &name, up);
+                assert_eq!(recorded, kind.as_slice(), "{atm} {up:?}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_url_needs_the_expected_status_and_a_port_only_a_listener() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let _request = stream.read(&mut [0; 4096]).await;
+                let response = b"HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n";
+                let _sent = stream.write_all(response).await;
+            }
+        });
+        let programs = Programs::new(&toml::from_str("").unwrap());
+        let run = async |check| {
+            let mut track = Track::new(check);
+            track.timeout = Duration::from_secs(30);
+            run_check(&track, &programs).await
+        };
+        let url = |expect: Option<&str>| TrackedCheck::Url {
+            url: conf::Url {
+                tls: false,
+                address,
+                path: "/health".to_owned(),
+            },
+            expect: expect.map(str::to_owned),
+        };
+        assert!(run(url(None)).await.unwrap_err().contains("503"));
+        assert_eq!(run(url(Some("5xx"))).await, Ok(()));
+        let port = |at: Option<IpAddr>| TrackedCheck::Port {
+            address: at,
+            port: address.port(),
+        };
+        assert_eq!(run(port(None)).await, Ok(()));
+        assert!(run(port(Some([127, 0, 0, 2].into()))).await.is_err());
+    }
+}
