@@ -224,7 +224,9 @@ fn write_settings(
         lines += &format!("#   interfaces = {:?}\n", interfaces[0]);
     }
     let paths = programs.listed.iter().map(String::as_str);
-    let paths = paths.filter(|path| Path::new(path).parent() != Some(Path::new(DIRECTORY)));
+    let paths = paths.filter(|path| {
+        path.contains(' ') || Path::new(path).parent() != Some(Path::new(DIRECTORY))
+    });
     let paths: Vec<&str> = [DIRECTORY].into_iter().chain(paths).collect();
     if paths.len() > 1 {
         lines += &format!("#   programs = {paths:?}\n");

@@ -14,7 +14,7 @@ use crate::statement::{Statement, parse_name, parse_path, quote_text};
 
 /// The default of `programs` in atmd.toml.
 pub(crate) const DIRECTORY: &str = "/etc/clusterserver/programs";
-/// Tools that check something without privileges, and can do no harm if atmd.toml lists them.
+/// Tools that check something without privileges.
 const HARMLESS: &str =
     "curl dig false host nc ncat nslookup pg_isready pgrep pidof redis-cli test true";
 /// The notify keywords in the order in which keepalived runs them, each with its `on=` option.
@@ -55,9 +55,7 @@ impl Programs {
         }
         let (name, arguments) = (file_name(&words[0]), &words[1..]);
         let is_unprivileged = match arguments {
-            [verb, ..] if name == "systemctl" => {
-                matches!(verb.as_str(), "is-active" | "status") && are_plain(arguments)
-            }
+            [verb, ..] if name == "systemctl" => matches!(verb.as_str(), "is-active" | "status"),
             _ => HARMLESS.split(' ').any(|known| known == name),
         };
         if is_unprivileged && is_tool(&words[0]) {
@@ -66,7 +64,6 @@ impl Programs {
             line.note(
                 "No built-in check means exactly this, so the command stays. It runs as nobody.",
             );
-            self.listed.extend((!are_plain(arguments)).then_some(path));
             return Some(command);
         }
         let (command, user) = self.add_script(router, line, &words, user)?;
@@ -126,23 +123,23 @@ impl Programs {
             .filter_map(|block| block.find("script_user"))
             .next_back();
         let user = user.or_else(|| take_user(default?, 1));
-        let (is_plain, is_nobody) = (are_plain(&words[1..]), user.as_deref() == Some("nobody"));
-        let user = match user {
-            _ if is_plain || is_nobody => user,
-            _ if line.word(0) != "script" => return None,
-            _ => {
-                line.todo(
-                    "Changed: this runs as nobody, because no other user may get options or paths \
-                     as arguments. If it needs more rights, call it from a script without them.",
-                );
-                Some("nobody".to_owned())
+        if user.as_deref() != Some("nobody") {
+            // An entry of `programs` has its words between single spaces.
+            let listed = &words[..if are_plain(&words[1..]) {
+                1
+            } else {
+                words.len()
+            }];
+            if listed
+                .iter()
+                .any(|word| word.is_empty() || word.contains(' '))
+            {
+                return None;
             }
-        };
+            self.listed.insert(listed.join(" "));
+        }
         self.assumes_root |= user.is_none();
         self.has_scripts = true;
-        if !(is_plain && is_nobody) {
-            self.listed.insert(path.clone());
-        }
         let user = user.unwrap_or_else(|| "root".to_owned());
         if stops_keepalived(Path::new(&path)) {
             line.todo("This script stops keepalived, which moves no address now. Make a tracked check fail instead.");
@@ -167,8 +164,8 @@ fn take_user(line: &Statement, index: usize) -> Option<String> {
     parse_name(line.word(index))
 }
 
-/// Returns true if no argument could be an option or a path. `atmd` passes any other argument only
-/// to a listed program that runs as `nobody`.
+/// Returns true if no argument could be an option or a path. Any other argument needs
+/// `nobody`, or the whole command in `programs`.
 fn are_plain(arguments: &[String]) -> bool {
     arguments.iter().all(|word| {
         word.starts_with(|c: char| c.is_ascii_alphanumeric() || "_:".contains(c))

@@ -42,13 +42,12 @@ fn the_new_holder_is_promoted_and_keeps_the_address() {
     let rest = "state BACKUP\nnopreempt\ntrack_script { store }";
     let text = format!("{check}\n{}", instance("store", &[VIP, rest, hooks]));
     let lines = [
-        "Track program /opt/alive args=\"--socket /run/s\" user=nobody timeout=1s fall=3 on-fail=drop",
+        "Track program /opt/alive args=\"--socket /run/s\" user=root timeout=1s fall=3 on-fail=drop",
         "Notify /opt/role args=\"promote\" on=master\n",
         "Notify /opt/role args=\"follow\" on=backup user=db\n",
-        "TODO: Changed: this runs as nobody",
-        "programs = [\"/etc/clusterserver/programs\", \"/opt/alive\", \"/opt/role\"]",
+        "programs = [\"/etc/clusterserver/programs\", \"/opt/alive --socket /run/s\", \"/opt/role\"]",
     ];
-    let config = expect(&keepalived("promote", &[&text]), 2, &lines);
+    let config = expect(&keepalived("promote", &[&text]), 1, &lines);
     assert_eq!(config.atm_pool.preempt, None);
 }
 
