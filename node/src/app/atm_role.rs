@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use dataplane::{EngineConfig, IfaceConfig, LeaseCell};
@@ -22,6 +22,7 @@ use crate::app::storage;
 use crate::app::view::AtmView;
 use crate::cluster::peer::identity::{self, DataDir};
 use crate::cluster::raft::{LogStore, StateMachine};
+use crate::cluster::{Node, planned_stop};
 use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
 use crate::host::Keyring;
@@ -261,6 +262,7 @@ pub(crate) struct AtmRole {
     switchovers: mpsc::Sender<SwitchoverRequest>,
     reloads: mpsc::Sender<()>,
     stop_phase: watch::Sender<StopPhase>,
+    node: oneshot::Receiver<Weak<Node>>,
     api_thread: ApiThread,
     dataplane: Arc<Dataplane>,
     view: AtmView,
@@ -271,9 +273,11 @@ impl AtmRole {
         let stop = CancellationToken::new();
         let (switchovers, requests) = mpsc::channel(SWITCHOVERS_MAX);
         let (reloads, calls) = mpsc::channel(1);
+        let (started, node) = oneshot::channel();
         let stop_phase = watch::Sender::default();
         let commands = Commands {
             stop_phase: stop_phase.clone(),
+            started,
             switchovers: (switchovers.clone(), requests),
             reloads: calls,
         };
@@ -306,6 +310,7 @@ impl AtmRole {
             switchovers,
             reloads,
             stop_phase,
+            node,
             api_thread,
             dataplane,
             view,
@@ -334,9 +339,14 @@ impl AtmRole {
         }
     }
 
-    /// Switches over if this ATM is active, then stops all tasks and the engine. Returns the
-    /// dataplane so that the caller can remove the firewall once no VIP is left on this host.
+    /// Switches over if this ATM is active, gives up its vote if it is one of two, and then stops
+    /// all tasks and the engine. Returns the dataplane so that the caller can remove the firewall
+    /// once no VIP is left on this host.
     pub(crate) async fn shutdown(mut self) -> Arc<Dataplane> {
+        let node = self.node.try_recv().ok().and_then(|node| node.upgrade());
+        if let Some(node) = &node {
+            planned_stop::announce(node).await;
+        }
         self.stop_phase.send_replace(StopPhase::SwitchingOver);
         let (respond_to, wait) = oneshot::channel();
         if self
@@ -356,6 +366,9 @@ impl AtmRole {
                 Ok(Ok(Err(error))) => warn!(%error, "switchover failed"),
                 Err(_) => warn!("switchover timed out"),
             }
+        }
+        if let Some(node) = node {
+            planned_stop::give_up_vote(&node).await;
         }
         // The Peer port stays open, because the successor asks it whether the demotion has ended.
         // The notifier has time limits of its own.

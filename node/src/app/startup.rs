@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use model::ids::NodeId;
@@ -11,7 +11,7 @@ use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1::admin_service_server::AdminServiceServer;
 use proto::peer::v1::peer_service_server::PeerServiceServer;
 use proto::server::v1::plan_service_server::PlanServiceServer;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Router;
@@ -57,6 +57,8 @@ pub(super) struct Commands {
     pub(super) switchovers: Switchovers,
     pub(super) reloads: mpsc::Receiver<()>,
     pub(super) stop_phase: watch::Sender<StopPhase>,
+    /// Gives the daemon the node, once Raft runs.
+    pub(super) started: oneshot::Sender<Weak<Node>>,
 }
 
 type Switchovers = (
@@ -105,6 +107,7 @@ pub(super) async fn run_atm(
     // If the engine has ended, another task reports that.
     let _gone = atm.shared.dataplane.engine().set_rank(rank).await;
     let (node, pause) = atm.start_raft(&member, &founders).await?;
+    let _unheard = commands.started.send(Arc::downgrade(&node));
     let data = Arc::new(Mutex::new(data));
     // Raft is shut down first, then the tasks, and the notifier last.
     let mut notifier = JoinSet::new();

@@ -54,7 +54,10 @@ impl Members {
         let mut voted = false;
         let following = async {
             loop {
-                tick.tick().await;
+                tokio::select! {
+                    _ = tick.tick() => {}
+                    () = self.node.local.stops.asked() => {}
+                }
                 let votes = {
                     let metrics = metrics.borrow_watched();
                     let mut voters = metrics.membership_config.voter_ids();
@@ -72,7 +75,10 @@ impl Members {
                 self.update_peers();
                 self.update_permission();
                 let notice = match self.view(&metrics) {
-                    Some((view, at)) => self.step(&view, at).await,
+                    Some((view, at)) => {
+                        self.node.local.stops.release(&view);
+                        self.step(&view, at).await
+                    }
                     None => None,
                 };
                 self.node.local.note("members", notice);
@@ -185,12 +191,14 @@ impl Members {
             let moved = wanted.iter().find(|peer_addr| peer_addr.name == atm.name);
             moved.cloned().unwrap_or_else(|| atm.peer_addr())
         };
+        let stops = &self.node.local.stops;
         let members = membership.nodes().map(|(id, atm)| {
             let is_me = *id == self.node.id.0;
             let member = MemberStatus {
                 peer_addr: peer_addr(atm),
                 reachable: is_me || has_contact(id).is_some(),
                 caught_up: is_me || matched(id).is_some_and(|at| at + LAG_MAX >= last),
+                is_stopping: (is_me && stops.is_own()) || stops.contains(NodeId(*id)),
             };
             (NodeId(*id), member)
         });
@@ -244,7 +252,11 @@ impl Members {
                     let old = before.difference(&next).next().copied();
                     let mut what = Vec::new();
                     what.extend(new.map(|id| format!("{} votes", name(&id))));
-                    what.extend(old.map(|id| format!("{} leaves", name(&id))));
+                    what.extend(old.map(|id| {
+                        let stops = view.members.get(&id).is_some_and(|it| it.is_stopping);
+                        let does = if stops { "stops" } else { "leaves" };
+                        format!("{} {does}", name(&id))
+                    }));
                     let damaged = old.map(|id| name(&id));
                     let damaged = damaged.filter(|name| view.damaged.contains(name));
                     let forgotten = damaged.map(|name| {
@@ -312,9 +324,11 @@ impl Members {
         };
         let response = other.hello(&self.node.local, HelloPurpose::Query).await;
         // Check the node ID, because an ATM with a new data directory may respond under the same
-        // name.
+        // name. A leader that has restarted may not have heard of a stop in any other way.
         response.is_ok_and(|response| {
-            response.node == node.0 && response.applied_index + LAG_MAX >= applied
+            response.node == node.0
+                && !response.is_stopping
+                && response.applied_index + LAG_MAX >= applied
         })
     }
 

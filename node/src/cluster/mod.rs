@@ -5,6 +5,7 @@ pub(crate) mod lease;
 pub(crate) mod members;
 mod node;
 pub(crate) mod peer;
+pub(crate) mod planned_stop;
 pub(crate) mod raft;
 pub(crate) mod readiness;
 pub(crate) mod rpc;

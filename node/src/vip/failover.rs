@@ -559,7 +559,9 @@ impl FailoverDriver {
         let bar = |id: &u64, name: &str| {
             let bar = self.node.read(|state| state.ineligibility(name));
             let learns = (!voters.contains(id)).then(|| "it does not vote yet".to_owned());
-            bar.map(|bar| bar.to_string()).or(learns)
+            let stops = self.node.local.stops.contains(NodeId(*id));
+            let stops = stops.then(|| "its atmd is shutting down".to_owned());
+            bar.map(|bar| bar.to_string()).or(learns).or(stops)
         };
         metrics
             .membership_config

@@ -46,6 +46,8 @@ pub struct MemberStatus {
     pub reachable: bool,
     /// Whether the member has the whole log, except for entries in flight.
     pub caught_up: bool,
+    /// Whether the member is shutting down, or has shut down and not started since.
+    pub is_stopping: bool,
 }
 
 /// The leader's view of the actual and the desired membership.
@@ -93,6 +95,9 @@ impl MembershipView {
             [_, ..] if planted::is(Bug::HalfDoneChange) => return MembershipStep::Idle,
             [_, ..] => return MembershipStep::Finish,
         };
+        if let Some(out) = self.stopping_voter(voters) {
+            return self.set_voters(voters.iter().copied().filter(|id| *id != out).collect());
+        }
         let learners = || self.members.iter().filter(|(id, _)| !voters.contains(id));
         let gone = learners().find(|(id, learner)| self.should_remove(**id, learner));
         if let Some((id, _)) = gone {
@@ -126,8 +131,9 @@ impl MembershipView {
         let learning: Vec<_> = learners()
             .filter(|(_, member)| self.is_wanted(member))
             .collect();
+        let is_running = |member: &MemberStatus| member.reachable && !member.is_stopping;
         let ready = learning.iter().find(|(_, member)| {
-            member.reachable && (member.caught_up || planted::is(Bug::PromotedTooEarly))
+            is_running(member) && (member.caught_up || planted::is(Bug::PromotedTooEarly))
         });
         if let Some((id, member)) = ready {
             let same = leaving().find(|(_, old)| old.peer_addr.is_same_host(&member.peer_addr));
@@ -170,14 +176,19 @@ impl MembershipView {
         if let Some((out, _)) = damaged {
             return self.set_voters(voters.iter().copied().filter(|id| id != out).collect());
         }
-        if let Some((_, member)) = learning.iter().find(|(_, member)| member.reachable) {
+        if let Some((_, member)) = learning.iter().find(|(_, member)| is_running(member)) {
             return MembershipStep::Wait(format!(
                 "{} is catching up with the log",
                 member.peer_addr.name
             ));
         }
-        if let Some(peer_addr) = expected.first() {
+        if let Some(peer_addr) = vacant.first() {
             return MembershipStep::Wait(format!("{peer_addr} has not joined yet: start its atmd"));
+        }
+        if let Some(peer_addr) = expected.first() {
+            return MembershipStep::Wait(format!(
+                "{peer_addr} has no vote while it is stopped: start its atmd"
+            ));
         }
         match self.members.get(&self.me) {
             Some(me) if !self.is_wanted(me) => MembershipStep::Wait(format!(
@@ -192,6 +203,24 @@ impl MembershipView {
     #[must_use]
     pub fn is_wanted(&self, member: &MemberStatus) -> bool {
         self.wanted.contains(&member.peer_addr)
+    }
+
+    /// Returns true if the member `id` has announced its stop, and has no vote that the others need.
+    /// [`next_step`](Self::next_step) then gives it none.
+    #[must_use]
+    pub fn may_stop(&self, id: NodeId) -> bool {
+        let is_needed = |voters: &BTreeSet<NodeId>| voters.len() <= 2 && voters.contains(&id);
+        let member = self.members.get(&id);
+        member.is_some_and(|member| member.is_stopping) && !self.voters.iter().any(is_needed)
+    }
+
+    /// Returns the other of two voters, if it is shutting down and this one is not. It must still
+    /// respond, because the change needs its vote.
+    fn stopping_voter(&self, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let other = *voters.iter().find(|id| **id != self.me)?;
+        let (me, member) = (self.members.get(&self.me)?, self.members.get(&other)?);
+        let is_pair = voters.len() == 2 && voters.contains(&self.me);
+        (is_pair && member.is_stopping && member.reachable && !me.is_stopping).then_some(other)
     }
 
     /// Returns true if a learner should be removed now.
@@ -257,7 +286,7 @@ mod tests {
 
     /// Builds a view from a compact notation. Each member is an ID, then `v` (voter) or `l`
     /// (learner), then `+` (caught up), `~` (catching up) or `-` (unreachable). A trailing `M`
-    /// means that its address differs from the configured one.
+    /// means that its address differs from the configured one, and `S` that it is stopping.
     fn view(wanted: &[u64], members: &str, waiting: &[u64]) -> MembershipView {
         let peer_addr = |id: u64, host: u64| PeerAddr {
             name: format!("atm{id}"),
@@ -281,6 +310,7 @@ mod tests {
                 peer_addr: peer_addr(id, host),
                 reachable: signs[2] != '-',
                 caught_up: signs[2] == '+',
+                is_stopping: signs.contains(&'S'),
             };
             view.members.insert(NodeId(id), member);
         }
@@ -426,6 +456,41 @@ mod tests {
         assert!(matches!(step("1v+ 2v+"), MembershipStep::Admit(_)));
         assert_eq!(step("1v+ 2v+ 3v+"), MembershipStep::Idle);
         assert!(matches!(step("1v+ 2v- 3v-"), MembershipStep::Wait(_)));
+    }
+
+    #[test]
+    fn one_of_two_voters_gives_up_its_vote_until_it_has_started_again() {
+        let step = |members| view(&[1, 2], members, &[]).next_step();
+        assert_eq!(step("1v+ 2v+S"), votes(&[1]));
+        for away in ["1v+ 2l+S", "1v+ 2l-S", "1v+ 2l-"] {
+            let why = "atm2 at 10.1.0.2:7410 has no vote while it is stopped: start its atmd";
+            assert_eq!(step(away), MembershipStep::Wait(why.to_owned()), "{away}");
+        }
+        assert_eq!(step("1v+ 2l+"), votes(&[1, 2]));
+        // A leader that stops needs a successor.
+        assert_eq!(step("1v+S 2l+"), votes(&[1, 2]));
+    }
+
+    #[test]
+    fn a_stop_changes_nothing_if_that_is_useless_or_impossible() {
+        for members in ["1v+S 2v+S", "1v+S 2v+", "1v+ 2v-S"] {
+            let step = view(&[1, 2], members, &[]).next_step();
+            assert_eq!(step, MembershipStep::Idle, "{members}");
+        }
+        let three = view(&[1, 2, 3], "1v+ 2v+S 3v+", &[]);
+        assert_eq!(three.next_step(), MembershipStep::Idle);
+    }
+
+    #[test]
+    fn an_atm_may_stop_only_once_its_vote_is_not_needed() {
+        let may_stop = |members| view(&[1, 2], members, &[]).may_stop(NodeId(2));
+        assert!(may_stop("1v+ 2l+S"));
+        assert!(!may_stop("1v+ 2v+S"));
+        // The leader has not planned with this stop yet, and may be promoting the ATM.
+        assert!(!may_stop("1v+ 2l+"));
+        let mut joint = view(&[1, 2], "1v+ 2v+S", &[]);
+        joint.voters.push(BTreeSet::from([NodeId(1)]));
+        assert!(!joint.may_stop(NodeId(2)));
     }
 
     #[test]

@@ -15,6 +15,7 @@ mod p07_config_is_a_transaction;
 mod p07_damaged_files;
 mod p08_clones;
 mod p08_members;
+mod p08_planned_stops;
 mod p09_bad_input;
 mod p10_access;
 mod p11_clock_faults;

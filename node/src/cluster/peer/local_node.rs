@@ -21,6 +21,7 @@ use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::bootstrap::SILENCE;
 use crate::cluster::peer::identity::Member;
 use crate::cluster::peer::peers::{HELLO_TIMEOUT, Peers};
+use crate::cluster::planned_stop::PlannedStops;
 use crate::cluster::raft::{Atm, Raft, StateMachine};
 use crate::cluster::readiness::{Need, Readiness};
 use crate::cluster::rpc::access::{PeerHint, Unauthorized};
@@ -64,6 +65,7 @@ pub(crate) struct LocalNode {
     pub(crate) start: Start,
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) survey: Survey,
+    pub(crate) stops: PlannedStops,
     /// The member addresses that other ATMs have reported.
     pub(crate) peer_hint: Arc<PeerHint>,
     /// Pending join requests by ATM name, each with its data directory ID, the time of the last
@@ -154,6 +156,7 @@ impl LocalNode {
             start,
             readiness: Arc::default(),
             survey: Survey::default(),
+            stops: PlannedStops::default(),
             peer_hint: Arc::default(),
             waiting: Mutex::default(),
             unapplied_file: Mutex::default(),
@@ -267,6 +270,7 @@ impl LocalNode {
             interfaces: self.ifaces.iter().map(iface_to).collect(),
             callee: String::new(),
             was_damaged: self.was_damaged(),
+            is_stopping: self.stops.is_own(),
         }
     }
 
@@ -507,6 +511,7 @@ impl HelloHandler for LocalNode {
             if unauthorized.is_none() && request.callee == self.name && request.name != self.name {
                 self.is_reached.store(true, Ordering::Relaxed);
             }
+            let is_authorized = unauthorized.is_none();
             let notices = unauthorized.is_none().then(|| self.readiness.notices());
             if let Some(Unauthorized(refusal)) = unauthorized
                 && part.is_none_or(|part| part.member.group() != request.group)
@@ -534,6 +539,7 @@ impl HelloHandler for LocalNode {
                 fault: self.readiness.fault().unwrap_or_default(),
                 vote_fault: self.vote_fault().unwrap_or_default(),
                 reached: self.survey.reached(),
+                is_stopping: self.stops.is_own(),
                 hears_tie_breaker: self.survey.hears_tie_breaker(),
                 warnings: notices.iter().flat_map(|_| self.warnings()).collect(),
                 notices: notices.unwrap_or_default(),
@@ -570,6 +576,10 @@ impl HelloHandler for LocalNode {
             let is_itself = members
                 .get(&request.node)
                 .is_some_and(|atm| atm.name == request.name);
+            if is_authorized && is_itself && request.node == reply.caller_node {
+                let (node, starts) = (NodeId(request.node), request.start_count);
+                reply.caller_may_stop = self.stops.record(node, starts, request.is_stopping);
+            }
             if wants_to_join && reply.caller_node == 0 {
                 reply.join_refusal = part.join_refusal(&request.name, request.was_damaged);
                 let asked = (

@@ -1,0 +1,189 @@
+//! Planned stops in a group of two voters (ADR-0019). The ATM that stops gives up its vote first,
+//! so that the other still has a quorum. [`model::members`] plans the change.
+//!
+//! Invariant: the leader releases an ATM only from the task that changes the membership, and after
+//! it has planned with the news of the stop. So no promotion of that ATM is under way, or follows.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use model::ids::NodeId;
+use model::lease::Voters;
+use model::members::MembershipView;
+use openraft::async_runtime::WatchReceiver;
+use proto::peer::v1;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use crate::cluster::Node;
+use crate::cluster::peer::local_node::HelloPurpose;
+use crate::cluster::raft::voters;
+
+/// The time allowed for one change of the voters. It takes two commits.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The pause between two Hello requests of an ATM that waits for such a change.
+const ASK_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The other ATM counts as gone after this many unanswered requests in a row.
+const ATTEMPTS_MAX: usize = 2;
+
+/// The ATMs that are shutting down, as far as this process has heard.
+#[derive(Debug, Default)]
+pub(crate) struct PlannedStops {
+    is_own: AtomicBool,
+    /// At most one entry for each member.
+    others: Mutex<BTreeMap<NodeId, Stop>>,
+    news: Notify,
+}
+
+#[derive(Debug)]
+struct Stop {
+    /// The start count of the run that ends.
+    start_count: u64,
+    /// True once the ATM may exit without costing the leader its quorum.
+    is_released: bool,
+}
+
+impl PlannedStops {
+    /// Returns true if this ATM is shutting down.
+    pub(crate) fn is_own(&self) -> bool {
+        self.is_own.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if another member has announced its stop, and has not started again since.
+    pub(crate) fn contains(&self, member: NodeId) -> bool {
+        self.others().contains_key(&member)
+    }
+
+    /// Records a member's Hello request. Returns true if the member has been released.
+    pub(crate) fn record(&self, member: NodeId, start_count: u64, is_stopping: bool) -> bool {
+        let mut others = self.others();
+        // Only a later run ends a stop, because the requests of one run can arrive out of order.
+        others.retain(|id, stop| *id != member || stop.start_count >= start_count);
+        if !is_stopping {
+            return false;
+        }
+        self.news.notify_one();
+        let stop = others.entry(member).or_insert(Stop {
+            start_count,
+            is_released: false,
+        });
+        stop.is_released
+    }
+
+    /// Releases the ATMs that may stop according to `view`, and forgets former members.
+    pub(crate) fn release(&self, view: &MembershipView) {
+        self.others().retain(|id, stop| {
+            stop.is_released = view.may_stop(*id);
+            view.members.contains_key(id)
+        });
+    }
+
+    /// Waits until an ATM asks to be released.
+    pub(crate) async fn asked(&self) {
+        self.news.notified().await;
+    }
+
+    fn others(&self) -> MutexGuard<'_, BTreeMap<NodeId, Stop>> {
+        self.others.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Announces that this ATM is shutting down. If it has the only vote and the other ATM has just
+/// returned, waits until that one votes, because only a voter can take over.
+pub(crate) async fn announce(node: &Node) {
+    node.local.stops.is_own.store(true, Ordering::Relaxed);
+    if !has_no_spare_voter(node) {
+        return;
+    }
+    let is_sole_voter = || {
+        let sets = voters_in_log(node);
+        sets.iter().any(|set| set.iter().eq([&node.id]))
+    };
+    let promoted = async {
+        while ask(node).await.is_some() && is_sole_voter() {
+            sleep(ASK_INTERVAL).await;
+        }
+    };
+    // The switchover that follows reports that there is no successor.
+    let _late = timeout(CHANGE_TIMEOUT, promoted).await;
+}
+
+/// Has the leader take this ATM's vote, if the leader would otherwise lose its quorum. Returns
+/// early if the other ATM is gone or is shutting down too.
+pub(crate) async fn give_up_vote(node: &Node) {
+    if !has_no_spare_voter(node) {
+        return;
+    }
+    let released = async {
+        // An ATM that still leads has found no successor.
+        while !node.raft.is_leader()
+            && let Some(may_stop) = ask(node).await
+        {
+            if may_stop {
+                info!("gave up the vote until the next start");
+                return;
+            }
+            sleep(ASK_INTERVAL).await;
+        }
+    };
+    if timeout(CHANGE_TIMEOUT, released).await.is_err() {
+        warn!("could not give up the vote: the other ATM is left without a quorum");
+    }
+}
+
+fn voters_in_log(node: &Node) -> Voters {
+    let metrics = node.raft.server_metrics();
+    let metrics = metrics.borrow_watched();
+    voters(&metrics.membership_config)
+}
+
+/// Returns true if the group has at most two voters, so that it can lose none.
+fn has_no_spare_voter(node: &Node) -> bool {
+    voters_in_log(node).iter().any(|set| set.len() <= 2)
+}
+
+/// Tells the other members of the stop. Returns whether one of them has released this ATM, or
+/// `None` if none of them keeps running.
+async fn ask(node: &Node) -> Option<bool> {
+    for _ in 0..ATTEMPTS_MAX {
+        let replies = node.peers.hello(&node.local, HelloPurpose::Query).await;
+        let replies = replies.into_iter().filter_map(|(_, reply)| reply.ok());
+        let staying: Vec<v1::HelloResponse> = replies
+            .filter(|reply| reply.group == node.group && !reply.is_stopping)
+            .collect();
+        if !staying.is_empty() {
+            return Some(staying.iter().any(|reply| reply.caller_may_stop));
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stop_lasts_until_the_next_start() {
+        let (stops, member) = (PlannedStops::default(), NodeId(2));
+        assert!(!stops.record(member, 7, true));
+        // This request was sent before the stop, and has been overtaken.
+        stops.record(member, 7, false);
+        assert!(stops.contains(member));
+        stops.record(member, 8, false);
+        assert!(!stops.contains(member));
+    }
+
+    #[test]
+    fn a_release_holds_for_one_run() {
+        let (stops, member) = (PlannedStops::default(), NodeId(2));
+        stops.record(member, 7, true);
+        stops.others().get_mut(&member).unwrap().is_released = true;
+        assert!(stops.record(member, 7, true));
+        assert!(!stops.record(member, 8, true));
+    }
+}
