@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use crate::rules::{Rule, Rules};
 
-/// The path used unless `--config` is given.
+/// The path used unless `--config` is given. This file need not exist.
 pub const DEFAULT_PATH: &str = "/etc/clusterserver/atmd.toml";
 
 /// The validated contents of atmd.toml. docs/OPERATIONS.md lists every key and its default.
@@ -25,10 +25,13 @@ pub struct Settings {
     /// This host's name under `AtmPool` or `Servers`. If unset, the host is matched by its host
     /// name and local addresses.
     pub name: Option<String>,
-    /// The network interfaces that face clients and servers. An ATM needs at least one unless it is
-    /// a witness. A single interface can be written as `interface = "eth0"`.
+    /// The network interfaces that face clients and servers. If there are none, they are chosen
+    /// at startup. A single interface can be written as `interface = "eth0"`.
     #[serde(default, alias = "interface", deserialize_with = "one_or_more")]
     pub interfaces: Vec<String>,
+    /// True if `interfaces` was filled in at startup, because the file names none.
+    #[serde(skip)]
+    pub has_chosen_interfaces: bool,
     /// The path of clusterserver.conf. Once the ATM belongs to a cluster, the replicated version
     /// applies instead.
     #[serde(default = "default_cluster_config")]

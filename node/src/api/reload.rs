@@ -234,6 +234,10 @@ impl Reloader {
         let mut now = loaded.map_err(|error| Status::failed_precondition(error.to_string()))?;
         // `--name` may have overridden the name, and a member cannot change its name anyway.
         now.name.clone_from(&self.settings.name);
+        if now.interfaces.is_empty() && self.settings.has_chosen_interfaces {
+            now.interfaces.clone_from(&self.settings.interfaces);
+            now.has_chosen_interfaces = true;
+        }
         if now == self.settings {
             return Ok(());
         }

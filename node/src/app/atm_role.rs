@@ -109,8 +109,6 @@ impl Prepared {
         let file = last.filter(|_| has_joined).unwrap_or(file);
         let host: Arc<dyn Host> = if file.has_witness(name) {
             Arc::new(WitnessHost(host))
-        } else if settings.interfaces.is_empty() {
-            return Err(ExitReason::NoInterface);
         } else {
             host
         };

@@ -10,7 +10,7 @@ use tonic::transport::Endpoint;
 use trust::{KeyError, Role};
 
 use super::failure::ExitReason;
-use super::{App, Failure, HostRoles, atm_role};
+use super::{App, Failure, HostRoles, atm_role, interfaces};
 use crate::cluster::peer::identity;
 use crate::cluster::peer::service::missing_programs;
 use crate::cluster::rpc::channels::admin_client;
@@ -33,6 +33,7 @@ impl App {
         user::configured_user(settings)?;
         let file = ClusterFile::load(&settings.cluster_config).await?;
         let part = HostRoles::find(settings, host, Ok(file.clone()))?.part;
+        let settings = &interfaces::complete(settings, host, &[&file], &part)?;
         let mut roles = Vec::new();
         if let Some(name) = &part.atm {
             check_atm(settings, &file, name).await?;
@@ -48,7 +49,11 @@ impl App {
         // This affects only the process that checks.
         realtime::apply(settings)?;
         let (path, roles) = (settings.cluster_config.display(), roles.join(" and "));
-        Ok(vec![format!("{path} is valid; this host is {roles}")])
+        let mut report = vec![format!("{path} is valid; this host is {roles}")];
+        if settings.has_chosen_interfaces && !settings.interfaces.is_empty() {
+            report.push(format!("it uses {}", settings.interfaces.join(", ")));
+        }
+        Ok(report)
     }
 
     /// Asks the running daemon to apply its clusterserver.conf, and waits for the result.
@@ -101,9 +106,6 @@ async fn check_atm(settings: &Settings, file: &ClusterFile, name: &str) -> Resul
     if file.has_witness(name) {
         return Ok(());
     }
-    if settings.interfaces.is_empty() {
-        return Err(ExitReason::NoInterface);
-    }
     let mut found = Vec::new();
     for interface in &settings.interfaces {
         found.push(dataplane::check_interface(interface).map_err(dataplane::StartError::from)?);
@@ -140,7 +142,7 @@ async fn check_server(
             return Err(KeyringError::Invalid(path, KeyError::Kind(why)).into());
         }
     }
-    let interface = settings.interfaces.first().ok_or(ExitReason::NoInterface)?;
+    let interface = settings.interfaces.first().map_or("", String::as_str);
     Ok(role::check(interface, &part.vips).await?)
 }
 

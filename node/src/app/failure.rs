@@ -37,8 +37,8 @@ pub(crate) enum ExitReason {
     StillServed(IpAddr, String),
     /// `--recover` could not probe the VIPs.
     NotProbed(io::Error),
-    /// The host needs an interface for forwarding, but none is configured.
-    NoInterface,
+    /// atmd.toml names no interface, and none can be chosen for this reason.
+    NoInterface(String),
     /// No interface has an IPv4 address, and the configuration has this IPv4 VIP or server.
     NoIpv4(IpAddr),
     /// `--check` found that the configuration names these programs, and this host cannot run them.
@@ -110,7 +110,6 @@ impl ExitReason {
             Self::Settings(_)
             | Self::ClusterFile(_)
             | Self::NoPart
-            | Self::NoInterface
             | Self::ListenVersion(..)
             | Self::MissingPrograms(_)
             | Self::NotAllowed(_)
@@ -143,7 +142,7 @@ impl ExitReason {
             Self::StillServed(..) | Self::NotProbed(..) => 69,
             Self::NoAddress | Self::NoAtmAddress(_) => 69,
             // The address may come late, for example by DHCP.
-            Self::NoIpv4(_) => 69,
+            Self::NoIpv4(_) | Self::NoInterface(_) => 69,
             Self::Runtime(_) => 71,
             Self::EngineEnded(_) | Self::ServerEnded(_) | Self::ConsensusEnded(_) => 70,
         }
@@ -198,8 +197,10 @@ impl fmt::Display for ExitReason {
             Self::NotProbed(error) => {
                 write!(f, "cannot check whether another host answers for the VIPs: {error}")
             }
-            Self::NoInterface => f.write_str(
-                "atmd.toml names no interface: set `interface` to the one towards clients and servers (only a witness needs none)",
+            Self::NoInterface(why) => write!(
+                f,
+                "cannot tell which interface of this host to use ({why}): set `interfaces` in \
+                 atmd.toml to those towards clients and servers"
             ),
             Self::NoIpv4(needed_by) => write!(
                 f,

@@ -8,6 +8,7 @@ mod commands;
 mod failure;
 mod housekeeping;
 mod init;
+mod interfaces;
 mod notify;
 mod process;
 mod recover;
@@ -73,6 +74,15 @@ impl App {
             part,
             follows,
         } = HostRoles::find(&settings, &*host, file)?;
+        let last = atm_role::last_in_force(&settings.data_dir).filter(|_| part.atm.is_some());
+        let files: Vec<&ClusterFile> = last.iter().chain(&file).collect();
+        let settings = interfaces::complete(&settings, &*host, &files, &part)?;
+        if settings.has_chosen_interfaces && !settings.interfaces.is_empty() {
+            info!(
+                interfaces = settings.interfaces.join(", "),
+                "interfaces chosen"
+            );
+        }
         let prepared = match (&part.atm, &file) {
             (Some(name), Some(file)) => {
                 Some(Prepared::open(&settings, name, file.clone(), Arc::clone(&host)).await?)
@@ -85,7 +95,6 @@ impl App {
             crate::host::realtime::advise(&settings, atm.file.config.atm_pool.heartbeat_delay);
         }
         let server = match part.server.is_some() || follows {
-            true if settings.interfaces.is_empty() => return Err(ExitReason::NoInterface.into()),
             true => {
                 // A witness has no firewall for the VIPs, so its host is an ordinary server.
                 let atm_dataplane = shared.filter(|atm| !atm.file.has_witness(&atm.name));

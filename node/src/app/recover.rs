@@ -17,11 +17,11 @@ use model::state::State;
 use tracing::warn;
 
 use super::failure::ExitReason;
-use super::storage;
+use super::{interfaces, storage};
 use crate::cluster::peer::bootstrap::new_group_id;
 use crate::cluster::peer::identity::{self, DataDirError, Member};
 use crate::cluster::raft::{NoopApplied, StateMachine};
-use crate::cluster_file::ClusterFile;
+use crate::cluster_file::{ClusterFile, Part};
 use crate::host::{self, Host};
 use crate::settings::Settings;
 use crate::timing::unix_ms;
@@ -48,6 +48,11 @@ pub(super) async fn recover(
     let (Some(_), Some(file)) = (data.member(), file) else {
         return Err(ExitReason::NothingToRecover(name.to_owned()));
     };
+    let part = Part {
+        atm: Some(name.to_owned()),
+        server: None,
+    };
+    let settings = interfaces::complete(settings, &*host, &[&file], &part)?;
     let can_ask = !settings.interfaces.is_empty();
     if can_ask {
         match find_vip_owner(&host, &settings.interfaces, &file, PROBE_TIMEOUT).await {
@@ -55,8 +60,6 @@ pub(super) async fn recover(
             Ok(Some((vip, mac))) => return Err(ExitReason::StillServed(vip, mac.to_string())),
             Err(error) => return Err(ExitReason::NotProbed(error)),
         }
-    } else if !file.has_witness(name) {
-        return Err(ExitReason::NoInterface);
     }
     let state_machine =
         StateMachine::open(data.path(), Arc::new(NoopApplied), Arc::clone(&host)).await?;

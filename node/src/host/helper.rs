@@ -36,7 +36,7 @@ use tokio::task::spawn_blocking;
 
 use super::socket::Socket;
 use super::{ProcessState, Programs, Run};
-use crate::settings::{Settings, SettingsError};
+use crate::settings::{DEFAULT_PATH, Settings, SettingsError};
 
 /// The environment variable that is set if standard input leads to a helper. Both survive the
 /// `exec` with which the daemon restarts itself.
@@ -98,13 +98,21 @@ pub(crate) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 impl Settings {
-    /// Reads and validates a settings file, through the helper if only root may read it.
+    /// Reads and validates a settings file, through the helper if only root may read it. If
+    /// there is no file at the default path, all settings have their defaults.
     ///
     /// # Errors
     ///
     /// Fails if the file cannot be read or parsed, or if a value is invalid.
     pub fn load(path: &Path) -> Result<Self, SettingsError> {
-        let text = open_file(path).and_then(io::read_to_string);
+        let text = match open_file(path).and_then(io::read_to_string) {
+            Err(error)
+                if error.kind() == io::ErrorKind::NotFound && path == Path::new(DEFAULT_PATH) =>
+            {
+                Ok(String::new())
+            }
+            text => text,
+        };
         let text = text.map_err(|source| SettingsError::Read {
             path: path.to_owned(),
             source,

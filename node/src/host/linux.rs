@@ -42,6 +42,10 @@ impl Host for Linux {
         super::local_addresses()
     }
 
+    fn ethernet_links(&self) -> Vec<super::EthernetLink> {
+        super::ethernet_links()
+    }
+
     fn clock(&self) -> Arc<dyn Clock> {
         Arc::new(SystemClock)
     }

@@ -34,12 +34,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::network::Network;
+use dataplane::network::{Network, default_routers};
 use dataplane::{
     Clock, EngineConfig, FirewallSpec, FloatingReport, FloatingSpec, Handle, LeaseCell, MacAddr,
     ProbePath, StartError, SyncEvents,
 };
 use futures_util::future::BoxFuture;
+use model::Prefix;
 use model::state::IfaceEntry;
 use rustix::process::{Resource, Rlimit};
 use tokio::sync::oneshot;
@@ -71,6 +72,11 @@ pub trait Host: Send + Sync {
 
     /// Returns the addresses of all interfaces except loopback.
     fn addresses(&self) -> Vec<IpAddr>;
+
+    /// Returns the Ethernet interfaces that are up, from which atmd chooses if it is given none.
+    fn ethernet_links(&self) -> Vec<EthernetLink> {
+        Vec::new()
+    }
 
     fn clock(&self) -> Arc<dyn Clock>;
 
@@ -297,6 +303,43 @@ fn has_address(interface: &str, address: Ipv4Addr) -> bool {
         let mut there = network.addresses_of(link.index);
         there.any(|found| found.address == address)
     })
+}
+
+/// An Ethernet interface that is up.
+#[derive(Clone, Debug)]
+pub struct EthernetLink {
+    pub name: String,
+    /// The networks of its own addresses.
+    pub networks: Vec<Prefix>,
+    /// True if a default gateway is on one of those networks.
+    pub has_default_gateway: bool,
+}
+
+/// Returns the Ethernet interfaces that are up, or none if the kernel does not answer.
+fn ethernet_links() -> Vec<EthernetLink> {
+    let Ok(network) = Network::read() else {
+        return Vec::new();
+    };
+    let gateways = [false, true].map(|v6| default_routers(v6).unwrap_or_default());
+    // Every interface has a link-local network, so such a gateway identifies none.
+    let is_link_local = |at: &IpAddr| matches!(at, IpAddr::V6(v6) if v6.is_unicast_link_local());
+    let links = network.links.iter();
+    let links = links
+        .filter(|link| link.up && link.mac.is_some())
+        .map(|link| {
+            let own = network.addresses_of(link.index);
+            let own = own.filter(|own| !is_link_local(&own.address));
+            let networks: Vec<_> = own
+                .map(|own| Prefix::new(own.address, own.prefix_len))
+                .collect();
+            let mut gateways = gateways.iter().flatten();
+            EthernetLink {
+                name: link.name.clone(),
+                has_default_gateway: gateways.any(|at| networks.iter().any(|it| it.contains(*at))),
+                networks,
+            }
+        });
+    links.collect()
 }
 
 /// Returns the addresses of all interfaces except loopback, or an empty list if the lookup fails.

@@ -91,8 +91,6 @@ fn check_fails_where_the_daemon_would() {
     for (host, name, from, to, expected) in [
         ("atm1", toml, "eth0", "ens18", "no interface named ens18"),
         ("serv1", toml, "eth0", "ens18", "no interface named ens18"),
-        ("atm1", toml, "interface", "#", "names no interface"),
-        ("serv1", toml, "interface", "#", "names no interface"),
         ("atm1", conf, "Servers\n", notify, "/nonexistent/notify"),
         ("atm1", conf, "Servers\n", shell, "will not use /bin/sh"),
         ("serv1", toml, "\"root\"", "\"rot\"", "no user rot"),
@@ -104,6 +102,14 @@ fn check_fails_where_the_daemon_would() {
         let refusal = atmd(&lab, host, "--check").unwrap_err();
         assert!(refusal.contains(expected), "{host} {to}: {refusal}");
         fs::write(&path, text).unwrap();
+    }
+
+    for host in ["atm1", "serv1"] {
+        let path = lab.host(host).unwrap().dir().join(toml);
+        let text = fs::read_to_string(&path).unwrap();
+        fs::write(&path, text.replacen("interface", "#", 1)).unwrap();
+        let report = atmd(&lab, host, "--check").unwrap();
+        assert!(report.contains("it uses eth0"), "{host}: {report}");
     }
 
     let listen = || std::net::TcpListener::bind("0.0.0.0:7410").unwrap();

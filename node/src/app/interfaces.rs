@@ -1,0 +1,175 @@
+//! Chooses this host's interfaces if atmd.toml names none.
+//!
+//! An interface is chosen only if an address in the configuration is on its network, or if the host
+//! has no other. The default route proves nothing: it often leads to a management network.
+
+use std::net::IpAddr;
+
+use conf::{Nat, TieBreaker};
+
+use super::failure::ExitReason;
+use crate::cluster_file::{ClusterFile, Part};
+use crate::host::{EthernetLink, Host};
+use crate::settings::Settings;
+
+/// Returns `settings` with the interfaces that the roles in `part` need, unless it names some.
+/// `files` has the configuration in force first. A later one only adds interfaces.
+pub(super) fn complete(
+    settings: &Settings,
+    host: &dyn Host,
+    files: &[&ClusterFile],
+    part: &Part,
+) -> Result<Settings, ExitReason> {
+    let mut settings = settings.clone();
+    if !settings.interfaces.is_empty() {
+        return Ok(settings);
+    }
+    let links = host.ethernet_links();
+    let mut chosen = files.iter().map(|file| choose(&links, file, part));
+    // A server that only follows the ATMs may have no file.
+    let first = chosen
+        .next()
+        .unwrap_or_else(|| only(&links).map(|it| vec![it]));
+    let first = first.map_err(ExitReason::NoInterface)?;
+    for name in first.into_iter().chain(chosen.flatten().flatten()) {
+        if !settings.interfaces.contains(&name) {
+            settings.interfaces.push(name);
+        }
+    }
+    settings.has_chosen_interfaces = true;
+    Ok(settings)
+}
+
+/// Returns the interfaces, possibly with repetitions, or the reason why they are not clear. The
+/// server role uses the first.
+fn choose(links: &[EthernetLink], file: &ClusterFile, part: &Part) -> Result<Vec<String>, String> {
+    let config = &file.config;
+    let required = |address: IpAddr| match on_network(links, address)? {
+        Some(name) => Ok(name),
+        None => only(links).map_err(|why| format!("{address} is on none of its networks; {why}")),
+    };
+    let mut chosen = Vec::new();
+    let mut own = config
+        .servers
+        .iter()
+        .filter(|it| part.server.as_ref() == Some(&it.name));
+    match own.next().and_then(|server| file.address(&server.host)) {
+        Some(address) => chosen.push(required(address)?),
+        None if part.atm.is_none() => chosen.push(only(links)?),
+        None => {}
+    }
+    if part.atm.as_ref().is_none_or(|name| file.has_witness(name)) {
+        return Ok(chosen);
+    }
+    for host in &config.virtual_hosts {
+        for vip in host.virtual_addresses().filter_map(|it| file.address(&it)) {
+            let device = host.devices.get(&vip).cloned();
+            chosen.push(device.map_or_else(|| required(vip), Ok)?);
+        }
+    }
+    // These may also be behind a router.
+    let servers = config.servers.iter();
+    let servers = servers.flat_map(|server| [file.address(&server.host), server.source]);
+    let gateways = config.nat.iter().flat_map(Nat::gateways);
+    for address in servers.flatten().chain(gateways) {
+        chosen.extend(on_network(links, address)?);
+    }
+    match config.atm_pool.tie_breaker {
+        TieBreaker::Address(address) => chosen.extend(on_network(links, address)?),
+        TieBreaker::Gateway => {
+            let towards_gateway = links.iter().filter(|link| link.has_default_gateway);
+            chosen.extend(towards_gateway.take(1).map(|link| link.name.clone()));
+        }
+        TieBreaker::None => {}
+    }
+    if chosen.is_empty() {
+        chosen.push(only(links)?);
+    }
+    Ok(chosen)
+}
+
+/// Returns the interface with the smallest network that contains `address`, if there is one.
+fn on_network(links: &[EthernetLink], address: IpAddr) -> Result<Option<String>, String> {
+    let length = |link: &EthernetLink| {
+        let networks = link.networks.iter().filter(|it| it.contains(address));
+        networks.map(|network| network.length()).max()
+    };
+    let Some(longest) = links.iter().filter_map(length).max() else {
+        return Ok(None);
+    };
+    let fitting = links.iter().filter(|link| length(link) == Some(longest));
+    let names: Vec<&str> = fitting.map(|link| link.name.as_str()).collect();
+    match names[..] {
+        [name] => Ok(Some(name.to_owned())),
+        _ => Err(format!(
+            "{address} is on the network of {}",
+            names.join(" and ")
+        )),
+    }
+}
+
+fn only(links: &[EthernetLink]) -> Result<String, String> {
+    let names: Vec<&str> = links.iter().map(|link| link.name.as_str()).collect();
+    match names[..] {
+        [name] => Ok(name.to_owned()),
+        [] => Err("it has no Ethernet interface that is up".to_owned()),
+        _ => Err(format!("it has {}", names.join(", "))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Chooses for an ATM of a pair. Each link is `name=network`, and the first has the gateway.
+    fn chosen(links: &[&str], lines: &str) -> Result<String, String> {
+        let links = links.iter().enumerate().map(|(at, link)| {
+            let (name, network) = link.split_once('=').unwrap();
+            EthernetLink {
+                name: name.to_owned(),
+                networks: vec![network.parse().unwrap()],
+                has_default_gateway: at == 0,
+            }
+        });
+        let source = format!("AtmPool\nAddAtm 10.1.0.1\nAddAtm 10.1.0.2\n{lines}\nEndVirtualHost");
+        let file = ClusterFile {
+            config: conf::check("test", &source).config.unwrap(),
+            source,
+            hosts: Default::default(),
+        };
+        let part = Part {
+            atm: Some("10.1.0.1".to_owned()),
+            server: None,
+        };
+        choose(&links.collect::<Vec<_>>(), &file, &part).map(|names| names.join(" "))
+    }
+
+    const TWO: &[&str] = &["mgmt=10.1.0.0/24", "lan=10.2.0.0/24"];
+
+    /// As in kube-vip/kube-vip#903, where the VIP went to the interface of the default route.
+    #[test]
+    fn the_network_of_a_vip_decides() {
+        let vip = "EndAtmPool\nVirtualHost 10.2.0.80";
+        assert_eq!(
+            chosen(TWO, &format!("TieBreaker 10.2.0.9\n{vip}")).unwrap(),
+            "lan lan"
+        );
+        assert_eq!(chosen(TWO, vip).unwrap(), "lan mgmt");
+        let nested = ["wide=10.0.0.0/8", "lan=10.2.0.0/24"];
+        assert_eq!(
+            chosen(&nested, &format!("TieBreaker none\n{vip}")).unwrap(),
+            "lan"
+        );
+        let twice = chosen(&["a=10.2.0.0/24", "b=10.2.0.0/24"], vip);
+        assert_eq!(twice.unwrap_err(), "10.2.0.80 is on the network of a and b");
+    }
+
+    #[test]
+    fn a_vip_on_no_network_needs_a_device_or_a_single_interface() {
+        let routed = "TieBreaker none\nEndAtmPool\nVirtualHost www\nAddress 192.0.2.1";
+        assert_eq!(chosen(&TWO[..1], routed).unwrap(), "mgmt");
+        assert_eq!(chosen(TWO, &format!("{routed} dev lan")).unwrap(), "lan");
+        let why = "192.0.2.1 is on none of its networks; it has mgmt, lan";
+        assert_eq!(chosen(TWO, routed).unwrap_err(), why);
+    }
+}
