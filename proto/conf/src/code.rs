@@ -134,7 +134,7 @@ codes! {
     StandbyNotPossible = "standby-not-possible",
     /// A server with method `direct` is also an ATM.
     DirectToAtm = "direct-to-atm",
-    /// A server with method `nat` is also an ATM.
+    /// A server with method `nat` is also an ATM, and not a witness.
     NatToAtm = "nat-to-atm",
     /// A health check's timeout is longer than its interval.
     TimeoutExceedsFrequency = "timeout-exceeds-frequency",

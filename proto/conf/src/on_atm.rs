@@ -37,8 +37,7 @@ impl Config {
         let mut atms = self.atm_pool.atms.iter();
         let is_atm = atms.any(|atm| atm.host.address(hosts) == Some(address));
         if is_atm {
-            // Fall back to the configured method: older configuration versions were allowed to use
-            // `nat` for an ATM.
+            // Only a witness can be a `nat` server.
             method.towards_atm().unwrap_or(method)
         } else {
             method

@@ -17,3 +17,4 @@ mod pnet;
 mod replies;
 mod stale_neighbours;
 mod two_networks;
+mod witness_on_server;

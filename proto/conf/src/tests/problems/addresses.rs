@@ -58,8 +58,18 @@ pub(crate) const CASES: &[Case] = &[
     ("10.1.0.12 nat", "10.1.0.1 nat", &[(Code::NatToAtm, "nat")]),
     (
         "10.1.0.12 nat",
-        "10.1.0.2 nat source=10.1.0.50",
+        "10.1.0.1 nat source=10.1.0.50",
         &[(Code::NatToAtm, "nat")],
+    ),
+    ("10.1.0.12 nat", "10.1.0.2 nat", &[]),
+    ("10.1.0.12 nat", "10.1.0.2 nat source=10.1.0.50", &[]),
+    (
+        "AddAtm 10.1.0.1\n",
+        "AddAtm 10.1.0.12 witness\nAddAtm 10.2.0.1\n",
+        &[
+            (Code::OutsideNetwork, "10.2.0.1"),
+            (Code::OutsideSubnet, "10.2.0.1"),
+        ],
     ),
     (
         "AddAtm 10.1.0.2",
@@ -210,7 +220,7 @@ fn a_source_address_is_compared_with_addresses_of_names() {
 fn a_server_is_compared_with_atms_by_name_and_by_address() {
     let source = |method: &str, atm: &str| {
         BASE.replacen("10.1.0.12 nat", &format!("serv2.my.org {method}"), 1)
-            .replacen("AddAtm 10.1.0.2", &format!("AddAtm {atm}"), 1)
+            .replacen("AddAtm 10.1.0.2 witness", &format!("AddAtm {atm}"), 1)
     };
     let hosts = |server: &str| {
         let address = |host: &str| (host.to_owned(), server.parse().unwrap());
