@@ -126,7 +126,7 @@ fn summary(status: &v1::GetStatusResponse, color: bool) -> String {
     ];
     let tie_breaker = status.tie_breaker.as_ref().map(|tie_breaker| {
         let text = match tie_breaker.address.as_str() {
-            "" => "the default gateway, which is missing".to_owned(),
+            "" => "none is usable".to_owned(),
             address => format!("{address}; {}", tie_breaker.promise),
         };
         ("Tie-breaker:", Cell::from(text))

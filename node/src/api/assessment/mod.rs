@@ -118,8 +118,8 @@ impl Problems {
             let name = &atm.name;
             let text = match tie_breaker.address.as_str() {
                 "" => format!(
-                    "{name} has no default gateway as its tie-breaker, so it cannot serve alone: \
-                     name a host of its network with `TieBreaker`"
+                    "{name} has no usable tie-breaker, so it cannot serve alone: set `TieBreaker` \
+                     to a host of its network that is neither an ATM nor a VIP"
                 ),
                 address => format!(
                     "the tie-breaker {address} does not answer {name}, so it cannot serve alone: \

@@ -240,7 +240,7 @@ fn a_pair_is_ok_only_while_the_tie_breaker_answers_both() {
         status.tie_breaker = Some(v1::TieBreakerStatus::default());
         status.atms[0].tie_breaker_silent = true;
     });
-    assert!(summary.starts_with("atm1 has no default gateway"));
+    assert!(summary.starts_with("atm1 has no usable tie-breaker"));
 }
 
 #[test]
