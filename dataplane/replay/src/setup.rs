@@ -129,6 +129,7 @@ pub(crate) fn replicated(
         name: by,
         term: 1,
         lease: LEASE,
+        above: Default::default(),
     })?;
     let epoch = state
         .ownership()

@@ -82,6 +82,8 @@ pub enum Control {
         term: u64,
         /// Duration of the lease, measured from the send time of each acknowledged heartbeat round.
         lease: Duration,
+        /// The new epoch is higher than this one, which an ATM may have used alone (ADR-0031).
+        above: Epoch,
     },
     /// Records that the active ATM has stopped forwarding, so its successor can skip the lease
     /// wait.

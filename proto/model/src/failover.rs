@@ -75,7 +75,8 @@ pub enum Action {
     Deposed(Epoch),
     /// Propose the initial configuration, and report [`ActionResult::Proposed`].
     ProposeConfig,
-    /// Propose this command, and report [`ActionResult::Proposed`].
+    /// Propose this command, and report [`ActionResult::Proposed`]. In a `BeginEpoch`, the caller
+    /// fills in the epochs that were used alone, which only the latest acknowledgements show.
     Propose(Control),
     /// Wait until the dataplane has processed all applied log entries (the catch-up barrier), and
     /// report [`ActionResult::BarrierPassed`].
@@ -378,6 +379,7 @@ impl Failover {
                     name: self.name.clone(),
                     term,
                     lease: self.lease,
+                    above: Epoch(0),
                 })
             }
             ClaimStep::Barrier(begun) => {

@@ -21,7 +21,7 @@ id! {
     NodeId(u64)
 }
 id! {
-    /// Identifies one period in which one ATM is active. Each `BeginEpoch` increments the epoch.
+    /// Identifies one period in which one ATM is active. Each `BeginEpoch` raises the epoch.
     Epoch(u64)
 }
 id! {

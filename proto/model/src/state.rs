@@ -244,7 +244,8 @@ impl State {
                 name,
                 term,
                 lease,
-            }) => self.begin_epoch(node, name, term, lease),
+                above,
+            }) => self.begin_epoch(node, name, term, lease, above),
             Command::Control(Control::EndEpoch { epoch }) => self.end_epoch(epoch),
             Command::Control(Control::Register { node, member }) => self.register(node, member),
             Command::Control(Control::SetAtmState {
@@ -569,21 +570,20 @@ impl State {
         name: String,
         term: u64,
         lease: Duration,
+        above: Epoch,
     ) -> Result<Response, Refusal> {
-        let (epoch, longest_older_lease) = match &self.ownership {
-            None => (Epoch(1), Duration::ZERO),
+        let (latest, longest_older_lease) = match &self.ownership {
+            None => (Epoch(0), Duration::ZERO),
             Some(last) if term < last.term => {
                 return Err(Refusal::StaleTerm {
                     given: term,
                     current: last.term,
                 });
             }
-            Some(last) if last.ended => (Epoch(last.epoch.0 + 1), Duration::ZERO),
-            Some(last) => (
-                Epoch(last.epoch.0 + 1),
-                last.lease.max(last.longest_older_lease),
-            ),
+            Some(last) if last.ended => (last.epoch, Duration::ZERO),
+            Some(last) => (last.epoch, last.lease.max(last.longest_older_lease)),
         };
+        let epoch = Epoch(latest.max(above).0.saturating_add(1));
         self.ownership = Some(Ownership {
             epoch,
             node,

@@ -331,6 +331,7 @@ mod tests {
                 name: name.to_owned(),
                 term,
                 lease: std::time::Duration::from_millis(100),
+                above: Default::default(),
             })
         };
         let _begun = state.apply(begin(2, "10.0.0.2", 1));

@@ -320,6 +320,7 @@ mod tests {
             name: "10.0.0.1".into(),
             term: 1,
             lease: std::time::Duration::from_secs(1),
+            above: Default::default(),
         };
         state.apply(Command::Control(ownership));
         let (service, _) = state

@@ -254,6 +254,7 @@ fn state(term: u64) -> Bytes {
         name: "atm1".to_owned(),
         term,
         lease: Duration::from_secs(1),
+        above: Default::default(),
     }));
     state.encode().into()
 }

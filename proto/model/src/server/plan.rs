@@ -441,6 +441,7 @@ EndVirtualHost
             name: "10.1.0.1".to_owned(),
             term: 1,
             lease: Duration::from_millis(100),
+            above: Default::default(),
         }));
         let sorry = state
             .servers()
@@ -503,6 +504,7 @@ EndVirtualHost
                 name: "10.1.0.1".to_owned(),
                 term: 1,
                 lease: Duration::from_millis(100),
+                above: Default::default(),
             }));
             let mut services = state.services().iter();
             let key = ConnectionKey {

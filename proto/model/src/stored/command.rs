@@ -55,11 +55,13 @@ impl Stored for Control {
                 name,
                 term,
                 lease,
+                above,
             } => Change::BeginEpoch(store::BeginEpoch {
                 node: node.0,
                 name,
                 term,
                 lease_ns: nanos(lease),
+                above: above.0,
             }),
             Self::EndEpoch { epoch } => Change::EndEpoch(store::EndEpoch { epoch: epoch.0 }),
             Self::Register { node, member } => Change::Register(store::Register {
@@ -175,6 +177,7 @@ impl Stored for Control {
                 name: begin.name,
                 term: begin.term,
                 lease: Duration::from_nanos(begin.lease_ns),
+                above: Epoch(begin.above),
             },
             Change::EndEpoch(end) => Self::EndEpoch {
                 epoch: Epoch(end.epoch),

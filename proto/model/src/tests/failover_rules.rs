@@ -50,6 +50,7 @@ fn begin() -> Action {
         name: "atm1".to_owned(),
         term: TERM,
         lease: LEASE,
+        above: Default::default(),
     })
 }
 

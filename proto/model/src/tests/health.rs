@@ -48,6 +48,7 @@ fn begin(state: &mut State, node: u64, term: u64) {
             name: format!("10.0.0.{node}"),
             term,
             lease: Duration::from_millis(100),
+            above: Default::default(),
         },
     );
     assert!(matches!(begun, Response::EpochBegun { .. }), "{begun:?}");

@@ -154,6 +154,7 @@ fn commands() -> Vec<(&'static str, Command)> {
                 name: "10.1.0.1".to_owned(),
                 term: 4,
                 lease: Duration::from_micros(360_500),
+                above: Default::default(),
             },
         ),
         ("verdict", verdict(1, "app")),

@@ -27,6 +27,7 @@ impl Cluster {
             name: "10.0.0.1".to_owned(),
             term: 1,
             lease: Duration::from_secs(1),
+            above: Default::default(),
         });
         for target in cluster.0.targets().into_keys() {
             cluster.verdict(target, true);

@@ -285,6 +285,7 @@ fn the_replicated_state_agrees() {
         name: "atm".to_owned(),
         term: 1,
         lease: Duration::from_secs(1),
+        above: Default::default(),
     }));
     for port in 1..20 {
         let client = if port % 3 == 0 { FAR_CLIENT } else { CLIENT };

@@ -299,6 +299,7 @@ mod tests {
             name: "10.0.0.1".into(),
             term: 1,
             lease: Duration::from_secs(1),
+            above: Default::default(),
         };
         let [config, begin] = [config, begin].map(Command::Control);
         let log = (0..).zip([config, begin, open(1), open(2), open(9)]);

@@ -100,6 +100,7 @@ impl Entry {
                 name: String::new(),
                 term: self.term,
                 lease,
+                above: Default::default(),
             },
             Payload::End { epoch } => Control::EndEpoch { epoch },
             Payload::Noise { by } => Control::Register {

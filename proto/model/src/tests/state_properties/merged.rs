@@ -288,6 +288,7 @@ fn begin_epoch(state: &mut State, node: u64) {
         name: format!("atm{node}"),
         term: state.ownership().map_or(1, |ownership| ownership.term),
         lease: Duration::from_millis(100),
+        above: Default::default(),
     }));
 }
 

@@ -221,6 +221,7 @@ impl Step {
                 term: (state.ownership().map_or(1, |ownership| ownership.term) + term)
                     .saturating_sub(1),
                 lease: Duration::from_millis(*lease_ms),
+                above: Default::default(),
             },
             Self::End { behind } => Control::EndEpoch {
                 epoch: epoch(*behind),

@@ -46,6 +46,7 @@ pub(crate) fn begin() -> Command {
         name: "atm1".into(),
         term: 1,
         lease: Duration::from_millis(100),
+        above: Default::default(),
     })
 }
 
