@@ -6,7 +6,10 @@
 //! drift, pauses, leadership transfers and restarts.
 //!
 //! Invariant: a lease of term T is extended only by heartbeat rounds of term T that a quorum
-//! acknowledged, and never after this process has granted a vote in a later term.
+//! acknowledged, and never after this process has granted a vote in a later term. The only
+//! exception is the lease from a tie-breaker (`lone`).
+
+mod lone;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,6 +17,8 @@ use std::time::Duration;
 use crate::Instant;
 use crate::ids::{Epoch, NodeId};
 use crate::planted::{self, Bug};
+use lone::Lone;
+pub use lone::LoneReport;
 
 /// A Raft term.
 pub type Term = u64;
@@ -71,6 +76,7 @@ pub struct LeaseRules {
     fence: Term,
     campaign: Option<Campaign>,
     leading: Option<Leading>,
+    lone: Lone,
 }
 
 /// An election in which this process is a candidate. `grants` holds, for each vote received, the
@@ -109,6 +115,7 @@ impl LeaseRules {
             fence: 0,
             campaign: None,
             leading: None,
+            lone: Lone::default(),
         }
     }
 
@@ -253,7 +260,8 @@ impl LeaseRules {
     /// Starts the lease of `epoch`. From now on, each heartbeat round of `term` that a quorum
     /// acknowledges extends it to `length` after the round's send time.
     ///
-    /// Call this only after the catch-up barrier and the lease wait.
+    /// Call this only after the catch-up barrier and the lease wait. A lease from the tie-breaker
+    /// continues in the new epoch.
     pub fn ownership_begun(&mut self, term: Term, epoch: Epoch, length: Duration) {
         if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
             leading.ownership = Some(ActiveEpoch { epoch, length });
@@ -265,6 +273,7 @@ impl LeaseRules {
         if let Some(leading) = self.leading.as_mut() {
             leading.ownership = None;
         }
+        (self.lone.lease, self.lone.held) = (None, None);
     }
 
     /// Records that this process is no longer the Raft leader.
@@ -276,24 +285,53 @@ impl LeaseRules {
     /// the send time of the latest heartbeat round that a quorum acknowledged.
     ///
     /// Returns `None` if this ATM is not active, has voted in a later term, or has no acknowledged
-    /// round yet.
+    /// round yet. None of that applies while the tie-breaker renews the lease.
     pub fn lease(&mut self, now: Instant) -> Option<Lease> {
+        let mut lease = self.lone_lease_in_latest_epoch();
+        if let Some((granted, sent)) = self.quorum_lease(now) {
+            self.support(sent);
+            let own = lease.get_or_insert(granted);
+            if own.epoch == granted.epoch {
+                own.until = own.until.max(granted.until);
+            }
+        }
+        if self.lone.lease.is_some() {
+            self.lone.lease = lease;
+        }
+        let both = self.lone.held.into_iter().chain(lease);
+        self.lone.held = both.max_by_key(|lease| (lease.epoch, lease.until));
+        lease
+    }
+
+    /// Returns the lease that the quorum grants, and the send time of the round that it counts
+    /// from.
+    pub(crate) fn quorum_lease(&self, now: Instant) -> Option<(Lease, Instant)> {
         let leading = self
             .leading
             .as_ref()
             .filter(|leading| leading.term >= self.fence)?;
-        let ownership = leading.ownership?;
+        let ActiveEpoch { epoch, length } = leading.ownership?;
         let sent = self.quorum_sent(leading, now)?;
-        self.support(sent);
-        Some(Lease {
-            epoch: ownership.epoch,
-            until: sent + ownership.length,
-        })
+        let until = sent + length;
+        self.may_hold(epoch, length, now)
+            .then_some((Lease { epoch, until }, sent))
     }
 
-    /// Returns the send time of the latest heartbeat round that a quorum acknowledged. The leader
-    /// counts as having acknowledged a round sent at `now`.
+    /// Returns the send time of the latest heartbeat round that a quorum acknowledged.
     fn quorum_sent(&self, leading: &Leading, now: Instant) -> Option<Instant> {
+        if self.lone.needs_second && self.is_sole_voter() {
+            return leading.rounds.values().copied().max();
+        }
+        self.latest_of_quorum(&leading.rounds, now)
+    }
+
+    /// Returns the latest of the instants in `rounds` that a quorum has reached. This process
+    /// counts as having reached `now`.
+    fn latest_of_quorum(
+        &self,
+        rounds: &BTreeMap<NodeId, Instant>,
+        now: Instant,
+    ) -> Option<Instant> {
         self.voters
             .iter()
             .map(|set| {
@@ -303,7 +341,7 @@ impl LeaseRules {
                         if *id == self.me {
                             Some(now)
                         } else {
-                            leading.rounds.get(id).copied()
+                            rounds.get(id).copied()
                         }
                     })
                     .collect();

@@ -38,6 +38,7 @@ pub mod stored;
 pub mod suspicion;
 #[cfg(test)]
 mod tests;
+pub mod tie_breaker;
 mod time;
 mod version;
 

@@ -1,0 +1,108 @@
+//! Matches the tie-breaker's replies to requests, and judges whether it works.
+//!
+//! Invariant: ARP and neighbour discovery have no sequence numbers, so a reply counts for the
+//! oldest request that it can belong to.
+
+use std::time::Duration;
+
+use super::Role;
+use crate::Instant;
+
+/// The tie-breaker counts as silent after this many requests in a row without a reply.
+const MISSES_MAX: u8 = 3;
+
+/// The tie-breaker counts as dead after this many of them, if another member was in touch before
+/// and after each. The fault is then not in this ATM's link.
+const MISSES_IN_TOUCH_MAX: u8 = 2;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Requests {
+    /// The send time of the last request, and whether another member was in touch then.
+    last: Option<(Instant, bool)>,
+    /// The send time and the role of the oldest request that awaits a reply.
+    open: Option<(Instant, Role)>,
+    is_hurried: bool,
+    has_replied: bool,
+    misses: u8,
+    misses_in_touch: u8,
+}
+
+impl Requests {
+    /// Counts the last request as missed if it has had no reply. Call this before the next one.
+    /// `contact` is the last time that another member was in touch.
+    pub(super) fn count_miss(&mut self, contact: Option<Instant>) {
+        if let Some((sent, was_in_touch)) = self.last
+            && self.is_open()
+        {
+            self.misses = self.misses.saturating_add(1);
+            if was_in_touch && contact > Some(sent) {
+                self.misses_in_touch = self.misses_in_touch.saturating_add(1);
+            }
+        }
+    }
+
+    /// Records a request. One that has been open for `patience` is given up.
+    pub(super) fn sent(&mut self, role: Role, is_in_touch: bool, patience: Duration, now: Instant) {
+        let older = self.open;
+        let older = older.filter(|(sent, was)| *was == role && now < *sent + patience);
+        self.open = older.or(Some((now, role)));
+        self.last = Some((now, is_in_touch));
+        self.is_hurried = false;
+    }
+
+    /// Records a reply, and returns the send time and the role of its request. A reply that arrived
+    /// before that was sent has waited in a queue, and proves nothing.
+    pub(super) fn reply_received(&mut self, arrived: Instant) -> Option<(Instant, Role)> {
+        let request = self.open.take_if(|(sent, _)| *sent <= arrived)?;
+        (self.has_replied, self.misses, self.misses_in_touch) = (true, 0, 0);
+        Some(request)
+    }
+
+    /// Makes the next request due at once.
+    pub(super) const fn hurry(&mut self) {
+        self.is_hurried = true;
+    }
+
+    /// Ignores the reply to the open request, and makes the next one due at once.
+    pub(super) const fn forget_open(&mut self) {
+        self.open = None;
+        self.hurry();
+    }
+
+    pub(super) fn due(&self, interval: Duration) -> Instant {
+        let last = self.last.filter(|_| !self.is_hurried);
+        last.map_or(Instant::BOOT, |(sent, _)| sent + interval)
+    }
+
+    pub(super) fn last_sent(&self) -> Instant {
+        self.last.map_or(Instant::BOOT, |(sent, _)| sent)
+    }
+
+    pub(super) const fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Returns true if the last request was sent at `since` or later, and has had no reply.
+    pub(super) fn is_open_since(&self, since: Instant) -> bool {
+        self.is_open() && self.last_sent() >= since
+    }
+
+    /// Returns true if a reply is missing, and it is too early to say why.
+    pub(super) const fn is_in_doubt(&self) -> bool {
+        let is_in_touch = matches!(self.last, Some((_, true)));
+        self.is_open() && (self.misses < MISSES_MAX || (is_in_touch && !self.is_dead()))
+    }
+
+    /// Returns true if the last request that has had its time got a reply.
+    pub(super) const fn was_answered(&self) -> bool {
+        self.has_replied && self.misses == 0
+    }
+
+    pub(super) const fn answers(&self) -> bool {
+        self.has_replied && self.misses < MISSES_MAX
+    }
+
+    pub(super) const fn is_dead(&self) -> bool {
+        self.misses_in_touch >= MISSES_IN_TOUCH_MAX
+    }
+}
