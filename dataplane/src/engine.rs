@@ -13,16 +13,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane_core::{
-    Conflict, Counters, Forwarder, ForwardingTable, Frame, IfaceId, Interface, Load, MacAddr,
-    OtherAtms, Outlier, Rank, Replacement, Rival,
+    Conflict, Counters, Forwarder, ForwardingTable, Frame, Heard, Hop, IfaceId, Interface, Load,
+    MacAddr, OtherAtms, Outlier, Rank, Replacement, Rival,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
+use model::tie_breaker::Request;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::sync::mpsc::error::TryRecvError;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 
 use crate::clock::Clock;
@@ -61,6 +62,7 @@ pub(crate) enum EngineRequest {
     OtherAtms(IfaceId, Box<OtherAtms>),
     Rank(Rank),
     Withheld(bool),
+    AskTieBreaker(Hop, Request),
     Commit(Vec<ConnectionChange>),
     Replace(Replacement),
     Refuse(ConnectionKey),
@@ -134,6 +136,8 @@ pub(crate) struct Engine {
     pub(crate) waker: Arc<OwnedFd>,
     pub(crate) stats: Arc<Stats>,
     pub(crate) traces: Traces,
+    /// Publishes the frames that concern the tie-breaker, at most once per batch.
+    pub(crate) heard: watch::Sender<Heard>,
     pub(crate) clock: Arc<dyn Clock>,
 }
 
@@ -259,6 +263,9 @@ impl Engine {
                 };
                 decide(IfaceId::FIRST, frame, Duration::ZERO);
             }
+        }
+        if let Some(heard) = self.forwarder.take_heard() {
+            self.heard.send_modify(|last| last.clone_from(heard));
         }
         self.probe_links(now);
         if self.forwarder.poll_timeout().is_some_and(|due| due <= now) {
@@ -438,6 +445,10 @@ impl Engine {
                 EngineRequest::Rank(rank) => self.forwarder.set_rank(rank),
                 EngineRequest::Withheld(is_withheld) => {
                     self.forwarder.set_withheld(is_withheld, now)
+                }
+                EngineRequest::AskTieBreaker(hop, request) => {
+                    self.forwarder
+                        .ask_tie_breaker(hop, request, now, &mut self.tx_queue);
                 }
                 EngineRequest::Commit(changes) => {
                     self.forwarder.commit(&changes, now, &mut self.tx_queue);

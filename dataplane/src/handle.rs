@@ -8,11 +8,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use dataplane_core::{
-    Forwarder, ForwardingTable, HashSeed, IfaceId, Interface, Limits, OtherAtms, Progress, Rank,
-    Replacement,
+    Forwarder, ForwardingTable, HashSeed, Heard, Hop, IfaceId, Interface, Limits, OtherAtms,
+    Progress, Rank, Replacement,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
+use model::tie_breaker::Request;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::info;
 
@@ -118,6 +119,7 @@ struct HandleState {
     interfaces: Vec<Interface>,
     offload: Arc<KernelOffload>,
     ended: watch::Receiver<Option<EngineExit>>,
+    heard: watch::Receiver<Heard>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -319,6 +321,7 @@ fn assemble(
     if hairpin_tun.is_some() {
         tx_queue.enable_hairpin();
     }
+    let (heard_sender, heard) = watch::channel(Heard::default());
     let engine = Engine {
         forwarder,
         ports,
@@ -330,6 +333,7 @@ fn assemble(
         waker: Arc::clone(&waker),
         stats: Arc::clone(&stats),
         traces: Traces::default(),
+        heard: heard_sender,
         clock,
     };
     let (exit_sender, ended) = watch::channel(None);
@@ -339,6 +343,7 @@ fn assemble(
         interfaces,
         offload,
         ended,
+        heard,
         thread: Mutex::new(None),
     };
     let handle = Handle {
@@ -417,6 +422,16 @@ impl Handle {
     /// Sets the rank of this ATM's group; see [`Forwarder::set_rank`].
     pub async fn set_rank(&self, rank: Rank) -> Result<(), Gone> {
         self.send(EngineRequest::Rank(rank)).await
+    }
+
+    /// Sends a beacon and a request to the tie-breaker; see [`Forwarder::ask_tie_breaker`].
+    pub async fn ask_tie_breaker(&self, hop: Hop, request: Request) -> Result<(), Gone> {
+        self.send(EngineRequest::AskTieBreaker(hop, request)).await
+    }
+
+    /// Subscribes to the replies of the tie-breaker, the beacons of this group, and claims of VIPs.
+    pub fn heard(&self) -> watch::Receiver<Heard> {
+        self.shared.heard.clone()
     }
 
     /// Applies committed sync records. Frames held for them are sent if the lease is valid.
@@ -576,6 +591,7 @@ mod tests {
             stats,
             interfaces: vec![interface],
             ended,
+            heard: watch::channel(Heard::default()).1,
             thread: Mutex::new(Some(thread)),
             offload: Arc::default(),
         };

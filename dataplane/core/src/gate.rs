@@ -4,12 +4,13 @@
 //! [`Sink::open`], [`Sink::close`] and [`Sink::unstick`]. Sending on behalf of a VIP needs a
 //! [`TxPermit`], which exists only within a call whose `now` is before the lease's deadline.
 //!
-//! Without the lease, an ATM can only resolve next hops from its own address ([`solicit`]) and pass
-//! packets to another ATM ([`relay`]).
+//! Without the lease, an ATM can only resolve next hops from its own address ([`solicit`]), tell
+//! its group what it does ([`broadcast`]), and pass packets to another ATM ([`relay`]).
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use dataplane_wire::arp::{Arp, Operation};
+use dataplane_wire::beacon::MemberBeacon;
 use dataplane_wire::{ethernet, nd, word};
 use model::Instant;
 use model::connections::{Binding, ConnectionKey};
@@ -171,6 +172,20 @@ pub(crate) fn solicit<S: Sink>(
             counters.count_event(Event::NeighbourSolicitation);
         }
     }
+}
+
+/// Broadcasts `beacon` in an ARP request for `target`. Like [`solicit`], this needs no lease.
+pub(crate) fn broadcast<S: Sink>(
+    iface: IfaceId,
+    interface: &Interface,
+    beacon: &MemberBeacon,
+    target: Ipv4Addr,
+    out: &mut S,
+    counters: &mut Counters,
+) {
+    let request = beacon.frame(interface.mac, interface.address, target);
+    out.transmit(iface, &request, &[]);
+    counters.count_event(Event::ArpRequest);
 }
 
 /// A sink that passes everything on, except the IP packets for [`UNRESOLVED`] next hops. The caller

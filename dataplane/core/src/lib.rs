@@ -35,6 +35,7 @@ mod wire_tests;
 
 pub use announce::conflicts::Conflict;
 pub use announce::rivals::Rival;
+pub use announce::tie_breaker::Heard;
 pub use conntrack::{Load, Progress};
 pub use counters::services::ServiceCount;
 pub use counters::{Counters, Event};

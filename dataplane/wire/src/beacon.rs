@@ -12,6 +12,19 @@
 //! | 16 | only from an ATM without an IPv4 address: its IPv6 address |
 //!
 //! Such an ATM puts 0.0.0.0 into the ARP packet, which claims no address.
+//!
+//! A [`MemberBeacon`] is for the ATMs of the same group (ADR-0031). It follows an ARP request,
+//! because an ATM without a lease may send nothing else:
+//!
+//! | bytes | content |
+//! |---|---|
+//! | 4 | `ATM2` |
+//! | 16 | the group's [`Rank`] |
+//! | 8 | the sender's node ID |
+//! | 8 | its epoch |
+//! | 4 | the length of its leases, in milliseconds |
+//! | 1 | its role |
+//! | 1 | 1 if it is ready to serve, and otherwise 0 |
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -22,6 +35,10 @@ use crate::arp::{self, Arp, Operation};
 pub const VIPS_MAX: usize = 32;
 
 const MAGIC: [u8; 4] = *b"ATM1";
+const MEMBER_MAGIC: [u8; 4] = *b"ATM2";
+
+/// The target of an ARP request that only carries a beacon. No host has it (RFC 7600 §4.8).
+pub const NOBODY: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 
 /// Identifies a group. Of two groups that serve one VIP, the one with the lower rank keeps it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,4 +100,54 @@ pub fn frame(mac: MacAddr, address: IpAddr, rank: Rank, vips: &[IpAddr]) -> Vec<
     }));
     frame.extend(address6.into_iter().flatten());
     frame
+}
+
+/// The beacon with which an ATM tells the others of its group whether it serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemberBeacon {
+    pub rank: Rank,
+    pub node: u64,
+    pub epoch: u64,
+    pub lease_ms: u32,
+    pub role: u8,
+    pub is_ready: bool,
+}
+
+impl MemberBeacon {
+    /// Parses the bytes that follow an ARP packet. Returns `None` if they are no complete beacon.
+    pub fn parse(packet: &[u8]) -> Option<Self> {
+        let rest = packet.get(arp::PACKET_LEN..)?.strip_prefix(&MEMBER_MAGIC)?;
+        let (rank, rest) = rest.split_first_chunk()?;
+        let (node, rest) = rest.split_first_chunk()?;
+        let (epoch, rest) = rest.split_first_chunk()?;
+        let (lease_ms, rest) = rest.split_first_chunk()?;
+        let [role, is_ready] = *rest.first_chunk::<2>()?;
+        Some(Self {
+            rank: Rank(*rank),
+            node: u64::from_be_bytes(*node),
+            epoch: u64::from_be_bytes(*epoch),
+            lease_ms: u32::from_be_bytes(*lease_ms),
+            role,
+            is_ready: is_ready != 0,
+        })
+    }
+
+    /// Builds a broadcast ARP request for `target` that carries this beacon.
+    pub fn frame(&self, mac: MacAddr, sender: Option<Ipv4Addr>, target: Ipv4Addr) -> Vec<u8> {
+        let request = Arp {
+            operation: Operation::Request,
+            sender_mac: mac,
+            sender: sender.unwrap_or(Ipv4Addr::UNSPECIFIED),
+            target_mac: MacAddr::ZERO,
+            target,
+        };
+        let mut frame = request.frame(MacAddr::BROADCAST).to_vec();
+        frame.extend(MEMBER_MAGIC);
+        frame.extend(self.rank.0);
+        frame.extend(self.node.to_be_bytes());
+        frame.extend(self.epoch.to_be_bytes());
+        frame.extend(self.lease_ms.to_be_bytes());
+        frame.extend([self.role, u8::from(self.is_ready)]);
+        frame
+    }
 }

@@ -7,6 +7,7 @@
 pub(crate) mod conflicts;
 pub(crate) mod rivals;
 mod speaker;
+pub(crate) mod tie_breaker;
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -27,6 +28,7 @@ use crate::{
 };
 use rivals::{Rival, Rivals, Sender};
 use speaker::Speaker;
+use tie_breaker::TieBreaker;
 
 /// Handles ARP and neighbour discovery for the VIPs.
 #[derive(Debug, Default)]
@@ -34,6 +36,7 @@ pub(crate) struct Announcer {
     speaker: Speaker,
     conflicts: ConflictTable,
     rivals: Rivals,
+    pub(crate) tie_breaker: TieBreaker,
 }
 
 /// The state that the [`Announcer`] borrows to handle one frame.
@@ -69,6 +72,7 @@ impl Announcer {
 
     pub(crate) const fn set_rank(&mut self, rank: Rank) {
         self.rivals.set_rank(rank);
+        self.tie_breaker.set_rank(rank);
     }
 
     pub(crate) fn set_withheld(&mut self, is_withheld: bool, now: Instant) {
@@ -166,7 +170,10 @@ impl Announcer {
                 if arp.operation == Operation::Reply {
                     cx.ifaces
                         .record_reply(sender.into(), by(arp.sender_mac), link.destination);
+                    self.tie_breaker
+                        .record_reply(cx.ifaces, sender.into(), frame, now);
                 } else {
+                    self.tie_breaker.record_beacon(packet, now);
                     let probe = &mut cx.ifaces.get_mut(iface).probe;
                     probe.record_request(sender.into(), arp.sender_mac);
                 }
@@ -288,6 +295,8 @@ impl Announcer {
             let mac = link.source;
             cx.ifaces
                 .record_reply(speaker.into(), L2Peer { mac, iface }, link.destination);
+            self.tie_breaker
+                .record_reply(cx.ifaces, speaker.into(), frame, now);
         } else if concerns_vip {
             let probe = &mut cx.ifaces.get_mut(iface).probe;
             probe.record_requester(speaker.into());
@@ -351,6 +360,7 @@ impl Announcer {
     ) -> Result<Verdict, DropReason> {
         self.watch_claim(cx, vip, by, now);
         self.rivals.record_claim(vip, by.mac, now);
+        self.tie_breaker.record_claim(vip, by.mac, now);
         // On a backup, this may be the active ATM's announcement, which the kernel should learn.
         if cx.gate.check_lease(now).is_err() {
             return Ok(Verdict::Host);

@@ -4,13 +4,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
+use model::tie_breaker::Request;
 
 use super::Forwarder;
 use crate::conntrack::{Flow, SyncState};
 use crate::gate::{LeaseChange, Resolving};
 use crate::{
-    Conflict, DropReason, Event, ForwardingTable, Hop, IfaceId, Lease, MacAddr, OtherAtms, Rank,
-    Rival, Silence, Sink,
+    Conflict, DropReason, Event, ForwardingTable, Heard, Hop, IfaceId, Lease, MacAddr, OtherAtms,
+    Rank, Rival, Silence, Sink,
 };
 
 impl Forwarder {
@@ -342,6 +343,34 @@ impl Forwarder {
     /// Returns the VIPs that another group has, too.
     pub fn rivals(&self) -> Vec<Rival> {
         self.announcer.rivals()
+    }
+
+    /// Broadcasts the beacon of `request`, and asks the tie-breaker at `hop` for its MAC address
+    /// (ADR-0031). This needs no lease.
+    pub fn ask_tie_breaker(
+        &mut self,
+        hop: Hop,
+        request: Request,
+        now: Instant,
+        out: &mut impl Sink,
+    ) {
+        if request.announces_vips {
+            self.announcer.vips_changed(now);
+        }
+        if self.routing.may_solicit() {
+            let (ifaces, table) = (&self.routing.ifaces, &self.routing.table);
+            let tie_breaker = &mut self.announcer.tie_breaker;
+            if request.probes_vips {
+                tie_breaker.probe(ifaces, table, out, &mut self.counters);
+            }
+            tie_breaker.ask(ifaces, hop, request.beacon, out, &mut self.counters);
+        }
+    }
+
+    /// Returns the latest replies of the tie-breaker, beacons of this group and claims of VIPs, if
+    /// there has been a new one since the last call.
+    pub fn take_heard(&mut self) -> Option<&Heard> {
+        self.announcer.tie_breaker.take_heard()
     }
 
     fn announce(&mut self, now: Instant, out: &mut impl Sink) {

@@ -36,6 +36,7 @@ mod rivals;
 mod routes;
 mod slow_start;
 mod sticky;
+mod tie_breaker;
 mod translation;
 
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,0 +1,158 @@
+//! Sends and receives the frames of the lease by tie-breaker (ADR-0031). `model::tie_breaker` makes
+//! the decisions.
+//!
+//! Invariant: the tie-breaker is asked last, so its reply follows all other frames of a request.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use dataplane_wire::beacon::{MemberBeacon, NOBODY, Rank};
+use model::Instant;
+use model::ids::{Epoch, NodeId};
+use model::tie_breaker::{Beacon, Role};
+
+use crate::frame::FrameInfo;
+use crate::neighbour::ifaces::Ifaces;
+use crate::table::services::ServiceTable;
+use crate::{Counters, Hop, MacAddr, Sink, gate};
+
+/// The most ATMs whose beacons are kept. A group has at most seven, so only forged beacons fill it.
+const ATMS_MAX: usize = 16;
+
+/// The most VIPs in one probe. All VIPs move together, so a few stand for the rest. Each probe
+/// takes the next ones.
+const PROBED_MAX: usize = 16;
+
+/// The roles, indexed by their number in a beacon.
+const ROLES: [Role; 4] = [Role::Standby, Role::Wants, Role::Serves, Role::Leads];
+
+/// The latest frame of each kind on which the lease by tie-breaker depends.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Heard {
+    /// The time at which a reply of the tie-breaker reached this host.
+    pub reply: Option<Instant>,
+    /// A VIP that another host has claimed, that host, and the time at which the claim was read.
+    pub claim: Option<(IpAddr, MacAddr, Instant)>,
+    /// The beacon of each ATM of this group, and the time at which it was read.
+    pub beacons: BTreeMap<NodeId, (Beacon, Instant)>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct TieBreaker {
+    /// `None` until this ATM belongs to a group.
+    rank: Option<Rank>,
+    /// The host that was asked last.
+    hop: Option<Hop>,
+    /// The position of the next VIP to probe for.
+    next_vip: usize,
+    heard: Heard,
+    has_news: bool,
+}
+
+impl TieBreaker {
+    pub(crate) const fn set_rank(&mut self, rank: Rank) {
+        self.rank = Some(rank);
+    }
+
+    /// Asks who has the VIPs. The requests come from this ATM's own address, so that the active ATM
+    /// does not take them for an address conflict.
+    pub(crate) fn probe<S: Sink>(
+        &mut self,
+        ifaces: &Ifaces,
+        table: &ServiceTable,
+        out: &mut S,
+        counters: &mut Counters,
+    ) {
+        let count = table.vips.len().min(PROBED_MAX);
+        for &vip in table.vips.iter().cycle().skip(self.next_vip).take(count) {
+            if let Some(iface) = table.iface_of(vip) {
+                let interface = &ifaces.get(iface).interface;
+                gate::solicit(iface, interface, vip, None, out, counters);
+            }
+        }
+        self.next_vip = (self.next_vip + count) % table.vips.len().max(1);
+    }
+
+    /// Broadcasts `beacon` on every interface, and asks the tie-breaker at `hop`.
+    pub(crate) fn ask<S: Sink>(
+        &mut self,
+        ifaces: &Ifaces,
+        hop: Hop,
+        beacon: Beacon,
+        out: &mut S,
+        counters: &mut Counters,
+    ) {
+        let Some(rank) = self.rank else { return };
+        self.hop = Some(hop);
+        let role = (0..).zip(ROLES).find(|(_, role)| *role == beacon.role);
+        let lease_ms = beacon.lease.as_micros().div_ceil(1000);
+        let beacon = MemberBeacon {
+            rank,
+            node: beacon.node.0,
+            epoch: beacon.epoch.0,
+            lease_ms: u32::try_from(lease_ms).unwrap_or(u32::MAX),
+            role: role.map_or(0, |(number, _)| number),
+            is_ready: beacon.is_ready,
+        };
+        for (iface, nic) in ifaces.iter() {
+            let target = match hop.address {
+                IpAddr::V4(address) if iface == hop.iface => address,
+                IpAddr::V4(_) | IpAddr::V6(_) => NOBODY,
+            };
+            gate::broadcast(iface, &nic.interface, &beacon, target, out, counters);
+        }
+        if hop.address.is_ipv6() {
+            let interface = &ifaces.get(hop.iface).interface;
+            gate::solicit(hop.iface, interface, hop.address, None, out, counters);
+        }
+    }
+
+    /// Records an ARP reply or a neighbour advertisement for `address`. It counts only if it is
+    /// addressed to this ATM, because an announcement also arrives on a link that cannot send.
+    pub(crate) fn record_reply(
+        &mut self,
+        ifaces: &Ifaces,
+        address: IpAddr,
+        frame: FrameInfo,
+        now: Instant,
+    ) {
+        let iface = frame.iface;
+        if self.hop == Some(Hop { iface, address }) && frame.link.destination == ifaces.mac(iface) {
+            self.heard.reply = Some(now.saturating_sub(frame.waited));
+            self.has_news = true;
+        }
+    }
+
+    /// Records the beacon in an ARP request, if it has one of this group.
+    pub(crate) fn record_beacon(&mut self, packet: &[u8], now: Instant) {
+        let found = MemberBeacon::parse(packet).filter(|found| Some(found.rank) == self.rank);
+        let Some(found) = found else { return };
+        let beacon = Beacon {
+            node: NodeId(found.node),
+            // A role of a later version may hold a lease.
+            role: *ROLES.get(usize::from(found.role)).unwrap_or(&Role::Serves),
+            epoch: Epoch(found.epoch),
+            lease: Duration::from_millis(found.lease_ms.into()),
+            is_ready: found.is_ready,
+        };
+        let beacons = &mut self.heard.beacons;
+        beacons.insert(beacon.node, (beacon, now));
+        if beacons.len() > ATMS_MAX
+            && let Some((&oldest, _)) = beacons.iter().min_by_key(|(_, (_, at))| *at)
+        {
+            beacons.remove(&oldest);
+        }
+        self.has_news = true;
+    }
+
+    /// Records that the host at `mac` claims `vip`.
+    pub(crate) const fn record_claim(&mut self, vip: IpAddr, mac: MacAddr, now: Instant) {
+        self.heard.claim = Some((vip, mac, now));
+        self.has_news |= self.hop.is_some();
+    }
+
+    pub(crate) fn take_heard(&mut self) -> Option<&Heard> {
+        std::mem::take(&mut self.has_news).then_some(&self.heard)
+    }
+}

@@ -1,0 +1,120 @@
+//! Tests of the frames with which an ATM asks its tie-breaker, and hears the others of its group.
+
+use std::net::Ipv6Addr;
+
+use model::ids::NodeId;
+use model::tie_breaker::{Beacon, Request, Role};
+
+use super::*;
+use crate::testing::neighbour;
+use crate::{Heard, Rank};
+
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 254);
+const GATEWAY6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
+const OWN6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 10);
+
+const BEACON: Beacon = Beacon {
+    node: NodeId(2),
+    role: Role::Serves,
+    epoch: Epoch(7),
+    lease: Duration::from_millis(900),
+    is_ready: true,
+};
+
+fn member(mut rig: Rig, rank: u8, mac: MacAddr) -> Rig {
+    rig.forwarder.set_link(IfaceId::FIRST, mac, MTU);
+    rig.forwarder.set_rank(Rank([rank; 16]));
+    rig
+}
+
+fn ask(rig: &mut Rig, tie_breaker: IpAddr, probes_vips: bool) -> Vec<Vec<u8>> {
+    let request = Request {
+        beacon: BEACON,
+        probes_vips,
+        announces_vips: false,
+    };
+    rig.forwarder
+        .ask_tie_breaker(tie_breaker.into(), request, rig.now, &mut rig.out);
+    std::mem::take(&mut rig.out.frames)
+}
+
+fn hear(rig: &mut Rig, frame: &[u8]) -> Option<Heard> {
+    let _counted = rig.raw(frame);
+    rig.forwarder.take_heard().cloned()
+}
+
+#[test]
+fn only_the_own_group_reads_a_beacon() {
+    let mut sender = member(Rig::backup(), 1, OTHER_ATM);
+    let frames = ask(&mut sender, GATEWAY.into(), false);
+    let [frame] = &frames[..] else {
+        panic!("{frames:?}")
+    };
+    assert_eq!(arp_of(frame).get_target_proto_addr(), GATEWAY);
+    let heard = hear(&mut member(Rig::backup(), 1, ATM), frame).unwrap();
+    assert_eq!(heard.beacons[&NodeId(2)].0, BEACON);
+    assert_eq!(hear(&mut member(Rig::backup(), 2, ATM), frame), None);
+    for len in 0..frame.len() {
+        assert_eq!(hear(&mut sender, &frame[..len]), None);
+        assert_eq!(
+            hear(&mut member(Rig::backup(), 1, ATM), &frame[..len]),
+            None
+        );
+    }
+}
+
+#[test]
+fn only_a_reply_of_the_tie_breaker_to_this_atm_counts_from_its_arrival() {
+    let mut rig = member(Rig::backup(), 1, ATM);
+    rig.now = at(5000);
+    ask(&mut rig, GATEWAY.into(), false);
+    let from = |address, operation, to| {
+        arp(
+            (ROUTER, to),
+            operation,
+            (ROUTER, address),
+            (to, ATM_ADDRESS),
+        )
+    };
+    for other in [
+        from(GATEWAY, 2, MacAddr::BROADCAST),
+        from(GATEWAY, 1, ATM),
+        from(Ipv4Addr::new(10, 1, 0, 253), 2, ATM),
+    ] {
+        assert_eq!(hear(&mut rig, &other), None);
+    }
+    let waited = Duration::from_secs(2);
+    let _counted = rig.frame(&from(GATEWAY, 2, ATM), Offload::default(), waited);
+    assert_eq!(rig.forwarder.take_heard().unwrap().reply, Some(at(3000)));
+}
+
+#[test]
+fn an_ipv6_tie_breaker_is_solicited_after_the_beacon() {
+    let mut rig = member(Rig::backup(), 1, ATM);
+    rig.forwarder
+        .set_addresses6(IfaceId::FIRST, None, Some(OWN6));
+    let frames = ask(&mut rig, GATEWAY6.into(), false);
+    let types: Vec<_> = frames.iter().map(|frame| [frame[12], frame[13]]).collect();
+    assert_eq!(types, [[8, 6], [0x86, 0xdd]]);
+    let reply = neighbour(
+        (ROUTER, ATM),
+        136,
+        0x60,
+        (GATEWAY6, OWN6),
+        GATEWAY6,
+        Some(ROUTER),
+    );
+    assert_eq!(hear(&mut rig, &reply).unwrap().reply, Some(rig.now));
+}
+
+#[test]
+fn the_active_atm_answers_a_probe_and_reports_no_conflict() {
+    let mut backup = member(Rig::backup(), 1, OTHER_ATM);
+    let mut active = member(Rig::active(), 1, ATM);
+    for frame in ask(&mut backup, GATEWAY.into(), true) {
+        let _counted = active.raw(&frame);
+    }
+    assert_eq!(active.forwarder.conflicts(), []);
+    let heard = hear(&mut backup, &active.out.frames[0]).unwrap();
+    assert_eq!(heard.claim, Some((VIP.into(), ATM, backup.now)));
+}
