@@ -5,7 +5,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use model::ids::NodeId;
+use conf::TieBreaker;
+use model::ids::{Epoch, NodeId};
 use model::members::PeerAddr;
 use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1::admin_service_server::AdminServiceServer;
@@ -28,7 +29,7 @@ use crate::app::recover::find_vip_owner;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::bootstrap::{self, BootstrapError, Founding, GroupEntry};
 use crate::cluster::peer::clones::{Addresses, Placement};
-use crate::cluster::peer::identity::{DataDir, Member};
+use crate::cluster::peer::identity::{self, DataDir, Member};
 use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::peer::service::{Consensus, PeerService};
@@ -47,6 +48,7 @@ use crate::host::{Host, Listener, NO_KEYS, Programs};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::{Timing, unix_ms};
 use crate::vip::failover::{self, SwitchoverRequest};
+use crate::vip::tie_breaker::TieBreakerDriver;
 use crate::vip::{floating, rivals};
 
 /// Before bootstrapping a group, wait this long for another host to answer for a VIP.
@@ -354,6 +356,16 @@ impl Startup {
         } = &self.shared;
         let (id, group) = (NodeId(member.node), member.group());
         let lease = LeaseKeeper::new(id, Arc::clone(&self.shared.cell), host.clock());
+        let lone_epoch = identity::lone_epoch(&self.shared.settings.data_dir);
+        let lone_epoch = lone_epoch.unwrap_or_else(|error| {
+            warn!(%error, "cannot read the last epoch that this ATM began alone");
+            Epoch(0)
+        });
+        lease.update(|rules, _| {
+            rules.epoch_saved(lone_epoch);
+            // A sole voter must not serve before it knows whether its learner could.
+            rules.set_needs_second(file.config.atm_pool.tie_breaker != TieBreaker::None);
+        });
         store.set_lease(lease.clone());
         let timing = Timing::from_pool(&file.config.atm_pool);
         let channels = self.channels.clone();
@@ -397,6 +409,7 @@ impl Startup {
             lease,
             floating_epoch: Default::default(),
             floating_absent: Default::default(),
+            tie_breaker: Default::default(),
             why_elected: WhyElected::default(),
             timing,
             is_portless: file.has_witness(&self.shared.name),
@@ -483,6 +496,14 @@ impl Startup {
         ));
         let (cell, conflicts) = (Arc::clone(&shared.cell), shared.conflicts.clone());
         tasks.spawn(floating::run(node(), dataplane(), cell, conflicts));
+        let tie_breaker = TieBreakerDriver {
+            node: node(),
+            dataplane: dataplane(),
+            host: host(),
+            file: Arc::new(shared.file.clone()),
+            data_dir: shared.settings.data_dir.clone(),
+        };
+        tasks.spawn(tie_breaker.run());
         tasks.spawn(members::run(node()));
         tasks.spawn(rivals::run(node(), shared.conflicts.clone()));
         let engine = shared.dataplane.engine().clone();

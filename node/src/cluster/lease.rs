@@ -11,7 +11,7 @@ use std::time::Duration;
 use dataplane::{Clock, LeaseCell};
 use model::Instant;
 use model::ids::{Epoch, NodeId};
-use model::lease::{Lease, LeaseRules, Round, Term, Voters};
+use model::lease::{Lease, LeaseRules, LoneReport, Round, Term, Voters};
 use tracing::trace;
 
 /// The lease state of this process, shared by all clones.
@@ -125,10 +125,42 @@ impl LeaseKeeper {
     }
 
     /// Records that a follower acknowledged a round, which may extend the lease.
-    pub(crate) fn round_acknowledged(&self, round: Round, from: NodeId) {
+    pub(crate) fn round_acknowledged(&self, round: Round, from: NodeId, report: LoneReport) {
+        self.update(|rules, now| rules.response_received(round, from, report, now));
+    }
+
+    /// Runs `change` on the rules with the current time, and gives the resulting lease to the data
+    /// plane.
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut LeaseRules, Instant) -> T) -> T {
         let mut rules = self.rules();
-        rules.round_acknowledged(round, from);
+        let result = change(&mut rules, self.clock.now());
+        if rules.take_revocation() {
+            self.revoke();
+        }
         self.publish(&mut rules);
+        result
+    }
+
+    /// Returns the report for an acknowledgement, whose append must already be recorded.
+    pub(crate) fn lone_report(&self) -> LoneReport {
+        self.rules().lone_report(self.clock.now())
+    }
+
+    /// Returns the member that serves alone. See [`LeaseRules::lone_member`].
+    pub(crate) fn lone_member(&self, within: Duration) -> Option<NodeId> {
+        self.rules().lone_member(within, self.clock.now())
+    }
+
+    /// Returns the highest epoch that an ATM may have used without the group.
+    pub(crate) fn used_epoch(&self) -> Epoch {
+        self.rules().used_epoch()
+    }
+
+    /// Returns true if a Raft quorum has acknowledged a round that was sent less than `within` ago.
+    pub(crate) fn has_quorum(&self, within: Duration) -> bool {
+        let now = self.clock.now();
+        let contact = self.rules().quorum_contact(now);
+        contact.is_some_and(|sent| now < sent + within)
     }
 
     /// Records that a follower acknowledged an append with no disk sync pending.
@@ -168,6 +200,10 @@ impl LeaseKeeper {
     pub(crate) fn ownership_ended(&self) {
         let mut rules = self.rules();
         rules.ownership_ended();
+        self.revoke();
+    }
+
+    fn revoke(&self) {
         self.cell.revoke();
         trace!(target: "lease", now_ns = self.clock.now().as_nanos(), "ended");
     }

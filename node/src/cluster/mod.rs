@@ -11,4 +11,4 @@ pub(crate) mod readiness;
 pub(crate) mod rpc;
 pub(crate) mod survey;
 
-pub(crate) use node::{Node, ProposeError};
+pub(crate) use node::{Node, ProposeError, TieBreakerStatus};

@@ -1,6 +1,7 @@
 //! The handles that every subsystem of a running ATM shares.
 
 use std::net::IpAddr;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,6 +47,8 @@ pub(crate) struct Node {
     pub(crate) floating_epoch: watch::Sender<Option<Epoch>>,
     /// The floating addresses that this ATM does not have although it is active.
     pub(crate) floating_absent: watch::Sender<Vec<IpAddr>>,
+    /// The state of this ATM's tie-breaker, or `None` if the cluster has none.
+    pub(crate) tie_breaker: watch::Sender<Option<TieBreakerStatus>>,
     pub(crate) why_elected: WhyElected,
     /// Heartbeat and lease intervals. They are fixed until the process restarts.
     pub(crate) timing: Timing,
@@ -55,6 +58,17 @@ pub(crate) struct Node {
     pub(crate) programs: Programs,
     /// Cancelled when the process shuts down.
     pub(crate) stop: CancellationToken,
+}
+
+/// The results of this ATM's latest requests to its tie-breaker (ADR-0031).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TieBreakerStatus {
+    /// `None` if it is not on the network of an interface, is an ATM or a VIP, or is the default
+    /// gateway of a host that has none.
+    pub(crate) address: Option<IpAddr>,
+    pub(crate) answers: bool,
+    /// The other ATM whose recent beacon says that it is active.
+    pub(crate) heard_active: Option<NodeId>,
 }
 
 /// The reason why a proposed command was not committed.
@@ -126,6 +140,19 @@ impl Node {
             let (delay, atms) = (pool.preempt?, pool.atms.iter());
             Some((atms.map(|atm| atm.host.to_string()).collect(), delay))
         })
+    }
+
+    /// Returns the state of this ATM's tie-breaker, or `None` if the cluster has none.
+    pub(crate) fn tie_breaker(&self) -> Option<TieBreakerStatus> {
+        self.tie_breaker.borrow().clone()
+    }
+
+    /// Returns the name of an ATM that is heard to serve, but sends this one no heartbeats.
+    pub(crate) fn serving_peer(&self) -> Option<String> {
+        let silence = self.lease.silence();
+        let is_cut_off = silence.is_none_or(|silence| silence >= self.timing.detection);
+        let heard = self.tie_breaker()?.heard_active.filter(|_| is_cut_off)?;
+        Some(self.name_of(heard))
     }
 
     /// Returns the wall-clock time in milliseconds since 1970.

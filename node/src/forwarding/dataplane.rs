@@ -191,6 +191,32 @@ impl Dataplane {
         }
     }
 
+    /// Returns the host at `address`, or the default gateway if `address` is unspecified. Returns
+    /// `None` unless that host is on the network of an interface and
+    /// [independent](Self::is_independent).
+    pub(crate) async fn independent_neighbour(&self, address: IpAddr) -> Option<Hop> {
+        let hop = match &self.inputs.lock().await.view {
+            // Every interface has a route to these.
+            _ if matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()) => address.into(),
+            Some(view) => view.routes.next_hop(address)?,
+            None => Hop::from(address),
+        };
+        let is_wanted = (hop.address == address) != address.is_unspecified();
+        (is_wanted && self.is_independent(hop.address).await).then_some(hop)
+    }
+
+    /// Returns false for a VIP or an ATM's address, whose replies say nothing about the network.
+    pub(crate) async fn is_independent(&self, address: IpAddr) -> bool {
+        let inputs = self.inputs.lock().await;
+        let state = inputs.last.as_ref().map(|last| &last.state);
+        let members = state.iter().flat_map(|state| state.members().values());
+        let mut of_atms = members
+            .flat_map(|member| &member.ifaces)
+            .flat_map(|iface| &iface.addresses)
+            .chain(inputs.view.iter().flat_map(|view| &view.own));
+        !of_atms.any(|it| *it == address) && inputs.announced.iter().all(|(vip, _)| *vip != address)
+    }
+
     /// Opens the TUN device through which health checks reach a server at a VIP.
     pub(crate) fn probe_path(&self) -> io::Result<ProbePath> {
         let path = self.host.probe_path(&self.ifaces());

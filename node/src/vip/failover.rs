@@ -140,14 +140,14 @@ impl FailoverDriver {
         let mut state_watches = self.node.state_machine.watch();
         while !self.node.stop.is_cancelled() {
             self.log_quorum_change(&mut run);
-            let is_active = run.rules.active().is_some();
-            let seen = self.observe(&run.metrics, is_active);
+            let seen = self.observe(&run.metrics, run.rules.active());
             run.is_stuck &= seen.disk_stalled;
             if seen.leading.is_none() && run.rules.is_backup() {
                 self.step_down_if_barred(&mut run).await;
             }
             let action = run.rules.step(seen, self.node.clock.now());
             if action == Action::Idle {
+                self.rejoin_if_possible(run.rules.active()).await;
                 tokio::select! {
                     () = self.node.stop.cancelled() => return,
                     changed = run.metrics.changed() => if changed.is_err() { return },
@@ -173,12 +173,12 @@ impl FailoverDriver {
     }
 
     /// Passes the current voters to the lease, and collects the state machine's inputs.
-    fn observe(&self, metrics: &RoleMetrics, is_active: bool) -> Observation {
+    fn observe(&self, metrics: &RoleMetrics, active: Option<Epoch>) -> Observation {
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
         let at = membership.log_id().map_or(0, |id| id.index());
         self.node.lease.set_voters(at, voters(membership));
-        let (configured, latest) = self.node.read(|state| {
+        let (configured, latest) = self.node.read_group(|state| {
             let latest = state
                 .ownership()
                 .map_or(Epoch(0), |ownership| ownership.epoch);
@@ -187,12 +187,51 @@ impl FailoverDriver {
         let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
         // An ineligible ATM must not become active. If it is already active, it must keep leading
         // to complete the switchover.
-        let may_lead = is_active || self.bar().is_none();
+        let may_lead = active.is_some() || self.is_serving_alone() || self.bar().is_none();
+        let may_lead = may_lead && self.may_lead_beside_tie_breaker(active);
         Observation {
             leading: (leads && may_lead).then_some(metrics.vote.leader_id().term),
-            disk_stalled: self.node.store.busy_for() > self.node.timing.disk_stall_timeout(),
+            disk_stalled: self.node.store.busy_for() > self.node.timing.disk_stall_timeout()
+                && !self.node.is_alone(),
             configured,
             latest,
+        }
+    }
+
+    /// Returns false if this ATM, which is `active` in an epoch or not, must leave the VIPs to a
+    /// lease from the tie-breaker, or must claim them again (ADR-0031).
+    fn may_lead_beside_tie_breaker(&self, active: Option<Epoch>) -> bool {
+        let lease = &self.node.lease;
+        self.lone_member().is_none()
+            && match active {
+                Some(epoch) => epoch > lease.used_epoch(),
+                None => !self.node.is_alone() || lease.has_quorum(self.node.timing.lease),
+            }
+    }
+
+    /// Returns the other member that serves alone, unless this ATM has a lease too.
+    fn lone_member(&self) -> Option<NodeId> {
+        let member = self.node.lease.lone_member(self.node.timing.lease);
+        member.filter(|_| !self.node.is_active())
+    }
+
+    fn is_serving_alone(&self) -> bool {
+        self.node.lease.lone_report().serving.is_some()
+    }
+
+    /// Merges the fork, once this ATM is `active` in an epoch of the group and can commit again.
+    async fn rejoin_if_possible(&self, active: Option<Epoch>) {
+        let node = &self.node;
+        let held = node.lease.current().map(|lease| lease.epoch);
+        if let Some(epoch) = active.filter(|_| node.is_alone() && held == active)
+            && node.is_active()
+            && node.lease.has_quorum(node.timing.lease)
+            && self.test_commit().await
+        {
+            match node.rejoin(epoch).await {
+                Ok(()) => info!(epoch = epoch.0, "quorum restored: no longer alone"),
+                Err(error) => info!(%error, "not merged with the group yet; trying again"),
+            }
         }
     }
 
@@ -373,6 +412,7 @@ impl FailoverDriver {
     /// would be unreachable. If no other ATM takes over in time, this one claims them anyway.
     async fn step_down_if_not_ready(&self, term: u64) {
         if let Some(why) = self.node.local.readiness.fault()
+            && !self.is_serving_alone()
             && let Some(to) = self.first_successor(true).await
         {
             self.transfer_leadership(term, to, &why).await;
@@ -380,14 +420,16 @@ impl FailoverDriver {
     }
 
     /// Transfers leadership away from a witness or a disabled ATM. Either can win an election,
-    /// because its log may be the longest.
+    /// because its log may be the longest. Also transfers it to an ATM that serves alone.
     async fn step_down_if_barred(&self, run: &mut DriverState) {
         let term = {
             let metrics = run.metrics.borrow_watched();
             let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
             leads.then_some(metrics.vote.leader_id().term)
         };
-        let (Some(term), Some(why)) = (term, self.bar()) else {
+        let lone = self.lone_member();
+        let why = lone.map(|_| "that ATM serves alone".to_owned());
+        let (Some(term), Some(why)) = (term, why.or_else(|| self.bar())) else {
             return;
         };
         let now = self.node.clock.now();
@@ -398,14 +440,31 @@ impl FailoverDriver {
             run.stepped_down_at = Some(now);
             self.node.why_elected.set(String::new());
             // An ATM with a fault may still serve some clients, and this one serves none.
-            let to = match self.first_successor(true).await {
-                None => self.first_successor(false).await,
-                healthy @ Some(_) => healthy,
+            let to = match lone {
+                Some(id) => self.caught_up_voter(id).await,
+                None => match self.first_successor(true).await {
+                    None => self.first_successor(false).await,
+                    healthy @ Some(_) => healthy,
+                },
             };
             if let Some(to) = to {
                 self.transfer_leadership(term, to, &why).await;
             }
         }
+    }
+
+    /// Returns the member `id` once it has the whole log, if it votes and its disk works.
+    async fn caught_up_voter(&self, id: NodeId) -> Option<SuccessorCandidate> {
+        let votes = {
+            let metrics = self.node.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let mut voters = metrics.membership_config.voter_ids();
+            voters.any(|voter| voter == id.0)
+        };
+        let mut members = self.group(self.node.timing.election_max).into_iter();
+        let member = members.find(|it| it.id == id && it.reachable && votes)?;
+        let deadline = self.node.clock.now() + TRANSFER_TIMEOUT;
+        self.wait_for_log(id.0, deadline).await.then_some(member)
     }
 
     /// Returns the first eligible voter that responds and has the whole log. It does not wait for
@@ -464,6 +523,11 @@ impl FailoverDriver {
     /// Starts a switchover. The successor must have responded after the request was made, because
     /// an earlier response may come from an ATM that has since died.
     async fn switchover(&self, run: &mut DriverState, request: SwitchoverRequest) {
+        if self.node.is_alone() && self.node.is_active() {
+            // The requester may have disconnected.
+            drop(request.respond_to.send(Err(SwitchoverError::NoSuccessor)));
+            return;
+        }
         let asked = tokio::time::Instant::now();
         let responses = async {
             let is_missing =
@@ -488,18 +552,19 @@ impl FailoverDriver {
     /// Returns true if a blank entry is committed in time. It is appended only when all earlier
     /// entries are committed, so that repeated attempts do not fill the log.
     async fn test_commit(&self) -> bool {
+        if !self.wait_for_commit().await {
+            return false;
+        }
+        let written = tokio::time::timeout(PROPOSAL_TIMEOUT, self.node.raft.write_blank()).await;
+        matches!(written, Ok(Ok(_)))
+    }
+
+    /// Returns true if all entries that are in the log now are committed in time.
+    async fn wait_for_commit(&self) -> bool {
         let raft = &self.node.raft;
         let last = raft.metrics().borrow_watched().last_log_index;
         let earlier = raft.wait(Some(PROPOSAL_TIMEOUT));
-        if earlier
-            .applied_index_at_least(last, "test commit")
-            .await
-            .is_err()
-        {
-            return false;
-        }
-        let written = tokio::time::timeout(PROPOSAL_TIMEOUT, raft.write_blank()).await;
-        matches!(written, Ok(Ok(_)))
+        earlier.applied_index_at_least(last, "commit").await.is_ok()
     }
 
     async fn propose_first_config(&self) -> Result<Response, String> {
@@ -518,7 +583,15 @@ impl FailoverDriver {
         result
     }
 
-    async fn propose_step(&self, control: Control) -> Result<Response, String> {
+    async fn propose_step(&self, mut control: Control) -> Result<Response, String> {
+        if let Control::BeginEpoch { above, .. } = &mut control {
+            // The acknowledgements of this term's first entry say what the voters have done alone.
+            let may_claim = self.node.tie_breaker().is_none() || self.wait_for_commit().await;
+            if !may_claim || self.lone_member().is_some() {
+                return Err("the other ATMs are silent, or one serves alone".to_owned());
+            }
+            *above = self.node.lease.used_epoch();
+        }
         let result = self.propose(&Command::Control(control)).await;
         match &result {
             Ok(Response::EpochBegun { .. } | Response::EpochEnded) => {}
@@ -529,7 +602,7 @@ impl FailoverDriver {
     }
 
     async fn propose(&self, command: &Command) -> Result<Response, String> {
-        let outcome = self.node.propose(command, PROPOSAL_TIMEOUT).await;
+        let outcome = self.node.propose_to_group(command, PROPOSAL_TIMEOUT).await;
         outcome
             .map(|(response, _)| response)
             .map_err(|error| error.to_string())

@@ -4,3 +4,4 @@ pub(crate) mod conflicts;
 pub(crate) mod failover;
 pub(crate) mod floating;
 pub(crate) mod rivals;
+pub(crate) mod tie_breaker;

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use model::ids::Epoch;
 use model::level::{Level, UnknownLevel};
 use prost::bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -422,6 +423,31 @@ pub(crate) fn save_last_version(directory: &Path, stored: &[u8], source: &str) -
         fs::rename(beside, directory.join(name))?;
     }
     Ok(())
+}
+
+/// The file with the highest epoch that this ATM has begun alone (ADR-0031).
+const LONE_EPOCH: &str = "epoch";
+
+/// Reads the highest epoch that this ATM has begun alone. It is 0 if there is none.
+pub(crate) fn lone_epoch(directory: &Path) -> io::Result<Epoch> {
+    let bytes = match fs::read(directory.join(LONE_EPOCH)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Epoch(0)),
+        read => read?,
+    };
+    let number = verified(&bytes).and_then(|text| str::from_utf8(text).ok()?.trim().parse().ok());
+    number
+        .map(Epoch)
+        .ok_or_else(|| io::Error::other("wrong checksum"))
+}
+
+/// Saves an epoch for [`lone_epoch`]. It is on the disk when this returns.
+pub(crate) fn save_lone_epoch(directory: &Path, epoch: Epoch) -> io::Result<()> {
+    let beside = directory.join(format!("{LONE_EPOCH}.new"));
+    let mut file = File::create(&beside)?;
+    file.write_all(&with_checksum(format!("{epoch}\n").as_bytes()))?;
+    file.sync_data()?;
+    fs::rename(beside, directory.join(LONE_EPOCH))?;
+    File::open(directory)?.sync_all()
 }
 
 /// Creates the directory if necessary, and locks it.

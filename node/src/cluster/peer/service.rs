@@ -2,7 +2,8 @@
 //!
 //! Invariant: an append's arrival time is recorded before Raft sees it, and a granted vote is sent
 //! only after this process's leases from older terms are fenced. The safety of the lease depends on
-//! both (ADR-0001). Implausible messages never reach Raft (`raft/plausible.rs`).
+//! both (ADR-0001), and on each response saying whether this ATM serves alone (ADR-0031).
+//! Implausible messages never reach Raft (`raft/plausible.rs`).
 
 use std::os::unix::fs::MetadataExt as _;
 use std::pin::Pin;
@@ -105,7 +106,7 @@ impl Consensus {
             if is_syncing && self.may_acknowledge(leader) {
                 return v1::AppendResponse {
                     syncing: true,
-                    ..codec::append_reply_to(&Ok(None))
+                    ..codec::append_reply_to(&Ok(None), self.lease.lone_report())
                 };
             }
         }
@@ -210,7 +211,7 @@ impl peer_service_server::PeerService for PeerService {
         // For mutation tests, `Bug::LateStamp` delays recording an append's arrival until the
         // response is sent.
         let late = planted::is(Bug::LateStamp).then(|| lease.clone());
-        let stamps = late.is_none();
+        let (stamps, reporter) = (late.is_none(), lease.clone());
         let mut appends = Appends::to(&consensus.raft);
         let (group, mut sender) = (consensus.clone(), None);
         let mut take = move |message: v1::AppendRequest| {
@@ -263,8 +264,8 @@ impl peer_service_server::PeerService for PeerService {
                         lease.append_received(Duration::ZERO);
                     }
                 })
-                .map(|outcome| match outcome {
-                    Ok(outcome) => Ok(codec::append_reply_to(&outcome)),
+                .map(move |outcome| match outcome {
+                    Ok(outcome) => Ok(codec::append_reply_to(&outcome, reporter.lone_report())),
                     Err(fatal) => Err(Status::unavailable(format!(
                         "consensus has stopped: {fatal}"
                     ))),

@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use model::ids::Epoch;
+use model::lease::LoneReport;
 use model::suspicion::LogEnd;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
@@ -190,7 +192,7 @@ pub(crate) fn append_from(
 /// The response to one append in a stream.
 pub(crate) type AppendOutcome = Result<Option<LogId>, StreamAppendError<TypeConfig>>;
 
-pub(crate) fn append_reply_to(outcome: &AppendOutcome) -> v1::AppendResponse {
+pub(crate) fn append_reply_to(outcome: &AppendOutcome, report: LoneReport) -> v1::AppendResponse {
     use v1::append_response::Outcome;
     let outcome = match outcome {
         Ok(Some(id)) => Outcome::Matching(log_id_to(id)),
@@ -201,6 +203,16 @@ pub(crate) fn append_reply_to(outcome: &AppendOutcome) -> v1::AppendResponse {
     v1::AppendResponse {
         outcome: Some(outcome),
         syncing: false,
+        serving_epoch: report.serving.map_or(0, |epoch| epoch.0),
+        lone_epoch: report.begun.0,
+    }
+}
+
+/// Decodes what a response says about its sender's use of the tie-breaker.
+pub(crate) fn lone_report_from(reply: &v1::AppendResponse) -> LoneReport {
+    LoneReport {
+        serving: (reply.serving_epoch != 0).then_some(Epoch(reply.serving_epoch)),
+        begun: Epoch(reply.lone_epoch),
     }
 }
 

@@ -445,7 +445,7 @@ fn responses<'s>(
             Err(status) => return Some((Err(refused(&status)), None)),
             Ok(Some(reply)) => reply,
         };
-        let is_syncing = reply.syncing;
+        let (is_syncing, report) = (reply.syncing, codec::lone_report_from(&reply));
         let pending = sent
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -473,7 +473,7 @@ fn responses<'s>(
             // its log differs.
             link.from
                 .lease
-                .round_acknowledged(round, NodeId(link.to.target));
+                .round_acknowledged(round, NodeId(link.to.target), report);
             if !is_syncing {
                 link.from
                     .lease

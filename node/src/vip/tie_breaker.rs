@@ -1,0 +1,346 @@
+//! Drives the lease by tie-breaker ([`model::tie_breaker`], ADR-0031): sends its requests, passes
+//! on what the engine hears, and forks the state.
+//!
+//! Invariant: the loop that renews the lease waits for no disk, no firewall and no other ATM.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use conf::TieBreaker;
+use dataplane_core::{Heard, Hop};
+use model::Instant;
+use model::command::{Command, Control, Response};
+use model::ids::Epoch;
+use model::tie_breaker::{
+    BEACON_VALIDITY, Change, Observation, Role, Step, Task, TieBreakerRules, next_epoch,
+};
+use openraft::async_runtime::WatchReceiver;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tracing::{info, trace, warn};
+
+use crate::cluster::peer::identity;
+use crate::cluster::{Node, TieBreakerStatus};
+use crate::cluster_file::ClusterFile;
+use crate::forwarding::dataplane::Dataplane;
+use crate::host::{self, Host};
+
+/// The interval at which the tie-breaker's address and the members are looked up.
+const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The state is forked if no entry has been applied for this long, although some are waiting. That
+/// happens if either disk of a pair hangs.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The task that lets this ATM serve without a quorum.
+#[derive(Clone)]
+pub(crate) struct TieBreakerDriver {
+    pub(crate) node: Arc<Node>,
+    pub(crate) dataplane: Arc<Dataplane>,
+    pub(crate) host: Arc<dyn Host>,
+    /// The last version in force before the start. The state may be older until it has caught up.
+    pub(crate) file: Arc<ClusterFile>,
+    pub(crate) data_dir: PathBuf,
+}
+
+/// The conditions that change slowly, or take a while to look up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Survey {
+    is_configured: bool,
+    hop: Option<Hop>,
+    has_peer: bool,
+    has_link: bool,
+    is_stalled: bool,
+}
+
+impl TieBreakerDriver {
+    /// Runs until shutdown. A witness has no packet port, and never serves.
+    pub(crate) async fn run(self) {
+        if self.node.is_portless {
+            return;
+        }
+        let first = self.survey(Survey::default()).await;
+        let (sender, surveys) = watch::channel(first);
+        tokio::select! {
+            () = self.node.stop.cancelled() => {}
+            () = self.keep_surveying(sender) => {}
+            () = self.drive(surveys) => {}
+        }
+    }
+
+    async fn drive(&self, mut surveys: watch::Receiver<Survey>) {
+        let (node, engine) = (&self.node, self.dataplane.engine());
+        let timing = node.timing;
+        let mut rules =
+            TieBreakerRules::new(node.id, timing.heartbeat, timing.lease, node.clock.now());
+        let (mut news, mut known) = (engine.heard(), Heard::default());
+        let mut tasks = JoinSet::new();
+        loop {
+            let survey = *surveys.borrow_and_update();
+            let heard = news.borrow_and_update().clone();
+            let seen = self.observe(survey, !tasks.is_empty());
+            let step = self.step(&mut rules, seen, &heard, &known);
+            known = heard;
+            if let Some((hop, request)) = survey.hop.zip(step.request)
+                && engine.ask_tie_breaker(hop, request).await.is_err()
+            {
+                return;
+            }
+            if let Some(task) = step.task {
+                tasks.spawn(self.clone().perform(task));
+            }
+            if let Some(change) = step.change {
+                self.log(change);
+            }
+            self.publish(survey, &rules, &known);
+            let left = step.wake.saturating_since(node.clock.now());
+            let is_idle = !survey.is_configured && !node.is_alone();
+            tokio::select! {
+                biased;
+                Some(Ok((task, epoch))) = tasks.join_next() => if task == Task::Prepare {
+                    rules.prepared(epoch, node.clock.now());
+                },
+                changed = news.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(left), if !is_idle => {}
+                _ = surveys.changed(), if is_idle => {}
+            }
+        }
+    }
+
+    /// Passes on the frames that are in `heard` but not in `known`, and takes a step.
+    fn step(
+        &self,
+        rules: &mut TieBreakerRules,
+        seen: Observation,
+        heard: &Heard,
+        known: &Heard,
+    ) -> Step {
+        self.node.lease.update(|lease, now| {
+            for (id, latest) in &heard.beacons {
+                if known.beacons.get(id) != Some(latest) {
+                    rules.beacon_received(lease, latest.0, now);
+                }
+            }
+            if heard.claim != known.claim {
+                rules.vip_claimed();
+            }
+            if let Some(arrived) = heard.reply.filter(|_| heard.reply != known.reply) {
+                rules.reply_received(lease, arrived, now);
+            }
+            rules.step(lease, seen, now)
+        })
+    }
+
+    fn observe(&self, survey: Survey, is_busy: bool) -> Observation {
+        let node = &self.node;
+        let (is_barred, longest_lease) = node.read(|state| {
+            let last = state.ownership();
+            let longest = last.map(|last| last.lease.max(last.longest_older_lease));
+            let is_barred = state.ineligibility(&node.local.name).is_some();
+            (is_barred, longest.unwrap_or_default())
+        });
+        Observation {
+            tie_breaker: survey.hop.map(|hop| hop.address),
+            has_peer: survey.has_peer,
+            has_link: survey.has_link,
+            // After a start, only the fork shows whether this ATM is still disabled.
+            is_eligible: !(is_barred && node.has_caught_up()),
+            has_fault: node.local.readiness.fault().is_some(),
+            is_forked: node.is_alone(),
+            is_stalled: survey.is_stalled && !self.is_log_applied(),
+            is_busy,
+            longest_lease,
+        }
+    }
+
+    fn is_log_applied(&self) -> bool {
+        let (applied, last) = self.log_positions();
+        applied >= last
+    }
+
+    /// Returns the indexes of the last applied entry and of the last entry.
+    fn log_positions(&self) -> (Option<u64>, Option<u64>) {
+        let metrics = self.node.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let applied = metrics.last_applied.map(|id| id.index());
+        (applied, metrics.last_log_index)
+    }
+
+    async fn keep_surveying(&self, surveys: watch::Sender<Survey>) {
+        let mut progress = (None, self.node.clock.now());
+        loop {
+            tokio::time::sleep(SURVEY_INTERVAL).await;
+            let before = *surveys.borrow();
+            let mut survey = self.survey(before).await;
+            let ((applied, last), now) = (self.log_positions(), self.node.clock.now());
+            if applied >= last || applied != progress.0 {
+                progress = (applied, now);
+            }
+            survey.is_stalled = now >= progress.1 + STALL_TIMEOUT;
+            if survey != before {
+                surveys.send_replace(survey);
+            }
+        }
+    }
+
+    async fn survey(&self, before: Survey) -> Survey {
+        let node = &self.node;
+        let is_current = node.has_caught_up();
+        let configured = node.read(|state| {
+            let current = state.current().filter(|_| is_current)?;
+            Some(current.config.atm_pool.tie_breaker)
+        });
+        let configured = configured.unwrap_or(self.file.config.atm_pool.tie_breaker);
+        let candidates = match configured {
+            TieBreaker::None => return Survey::default(),
+            TieBreaker::Address(address) => vec![address],
+            TieBreaker::Gateway => vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
+        };
+        let mut hop = None;
+        for candidate in candidates {
+            hop = hop.or(self.dataplane.independent_neighbour(candidate).await);
+        }
+        // The kernel removes the routes of an interface that goes down.
+        let last = before.hop.filter(|last| match configured {
+            TieBreaker::Address(address) => address == last.address,
+            TieBreaker::Gateway | TieBreaker::None => true,
+        });
+        let last = match last.filter(|_| hop.is_none()) {
+            Some(last) if self.dataplane.is_independent(last.address).await => Some(last),
+            Some(_) | None => None,
+        };
+        Survey {
+            is_configured: true,
+            hop: hop.or(last),
+            has_peer: !is_current || self.has_peer(),
+            has_link: self.dataplane.without_link().await.is_empty(),
+            is_stalled: false,
+        }
+    }
+
+    /// Returns true if another member has run with this group, and is no witness.
+    fn has_peer(&self) -> bool {
+        self.node.read(|state| {
+            let atms = state.current().map(|current| &current.config.atm_pool.atms);
+            let atms = atms.into_iter().flatten().filter(|atm| !atm.witness);
+            let names: Vec<String> = atms.map(|atm| atm.host.to_string()).collect();
+            let mut members = state.members().iter();
+            members.any(|(id, member)| *id != self.node.id && names.contains(&member.name))
+        })
+    }
+
+    /// Runs a task. Returns it, with the new epoch if it has prepared one.
+    async fn perform(self, task: Task) -> (Task, Option<Epoch>) {
+        let outcome = match task {
+            Task::Prepare => self.prepare().await,
+            Task::Fork => {
+                warn!("no quorum: serving alone while the tie-breaker answers");
+                let forked = self.node.fork_state().await;
+                forked.map(|()| None).map_err(|error| error.to_string())
+            }
+            Task::Discard => {
+                info!("another ATM serves: dropping the changes that were made while alone");
+                self.node.discard_fork().await;
+                Ok(None)
+            }
+        };
+        if let Err(error) = &outcome {
+            warn!(error, "cannot serve alone");
+            tokio::time::sleep(self.node.timing.lease).await;
+        }
+        (task, outcome.ok().flatten())
+    }
+
+    /// Gets ready for a takeover. Returns its epoch, or `None` if this ATM must not take over.
+    async fn prepare(&self) -> Result<Option<Epoch>, String> {
+        let node = &self.node;
+        node.fork_state().await.map_err(|error| error.to_string())?;
+        let name = node.local.name.clone();
+        let found = node.read(|state| {
+            let mut atms = state.current()?.config.atm_pool.atms.iter();
+            let is_listed = atms.any(|atm| atm.host.to_string() == name);
+            let last = state.ownership().map(|last| (last.epoch, last.term));
+            (is_listed && state.ineligibility(&name).is_none()).then(|| last.unwrap_or_default())
+        });
+        let Some((latest, term)) = found else {
+            return Ok(None);
+        };
+        let members: Vec<u64> = {
+            let metrics = node.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let members = metrics.membership_config.nodes();
+            members.map(|(id, _)| *id).collect()
+        };
+        let Some(position) = members.iter().position(|id| *id == node.id.0) else {
+            return Ok(None);
+        };
+        let used = latest.max(node.lease.used_epoch());
+        let epoch = next_epoch(used, position as u64, members.len() as u64);
+        let directory = self.data_dir.clone();
+        let save = move || identity::save_lone_epoch(&directory, epoch);
+        let saved = host::blocking(&*self.host, save).await.flatten();
+        saved.map_err(|error| format!("cannot save the epoch: {error}"))?;
+        node.lease.update(|lease, _| lease.epoch_saved(epoch));
+        let begin = Command::Control(Control::BeginEpoch {
+            node: node.id,
+            name,
+            term,
+            lease: node.timing.lease,
+            above: Epoch(epoch.0 - 1),
+        });
+        // The fork is gone if the group has returned meanwhile.
+        let Some((Response::EpochBegun { epoch: begun, .. }, index)) =
+            node.state_machine.apply_to_fork(begin).await
+        else {
+            return Ok(None);
+        };
+        let applied_ns = node.clock.now().as_nanos();
+        let barrier = self.dataplane.engine().barrier().await;
+        barrier.map_err(|gone| gone.to_string())?;
+        let (atm, now_ns) = (node.local.name.as_str(), node.clock.now().as_nanos());
+        trace!(target: "lease", epoch = begun.0, atm, index, now_ns = applied_ns, "begun");
+        trace!(target: "lease", epoch = begun.0, applied_ns, table_ns = now_ns, now_ns, "claimed");
+        Ok(Some(begun))
+    }
+
+    fn log(&self, change: Change) {
+        match change {
+            Change::TookOver(epoch) => {
+                let why = "no other ATM was heard, and the tie-breaker answers";
+                self.node.why_elected.set(why.to_owned());
+                warn!(epoch = epoch.0, "no other ATM is heard: took over alone");
+            }
+            Change::Lapsed => {
+                warn!("no quorum and no reply from the tie-breaker: forwarding stopped")
+            }
+            Change::Yielded(to, why) => {
+                warn!(to = self.node.name_of(to), %why, "yielding to another ATM");
+            }
+        }
+    }
+
+    fn publish(&self, survey: Survey, rules: &TieBreakerRules, heard: &Heard) {
+        let now = self.node.clock.now();
+        let is_recent = |at: Instant| now < at + BEACON_VALIDITY;
+        let mut beacons = heard.beacons.values().filter(|(_, at)| is_recent(*at));
+        let active = beacons.find(|(beacon, _)| matches!(beacon.role, Role::Serves | Role::Leads));
+        let status = survey.is_configured.then(|| TieBreakerStatus {
+            address: survey.hop.map(|hop| hop.address),
+            answers: rules.answers(),
+            heard_active: active.map(|(beacon, _)| beacon.node),
+        });
+        self.node.tie_breaker.send_replace(status);
+        let claim = heard.claim;
+        let claim = claim.filter(|(.., at)| rules.is_probing() && is_recent(*at));
+        let notice = claim.map(|(vip, mac, _)| {
+            format!(
+                "{} does not take over, because the host at {mac} answers for {vip}: take the \
+                 address away from that host",
+                self.node.local.name
+            )
+        });
+        self.node.local.note("takeover", notice);
+    }
+}
