@@ -50,7 +50,7 @@ pub(super) async fn failover(
             )));
         }
     }
-    if node.is_alone() {
+    if node.serves_alone() {
         let why = "this ATM serves alone, so no other can take over; see `atmctl status`";
         return Err(Status::failed_precondition(why));
     }

@@ -31,6 +31,7 @@ pub(super) async fn commit_command(
     command: &Command,
     late: &'static str,
 ) -> Result<(Outcome, u64), Status> {
+    refuse_unused_fork(node)?;
     let outcome = node.propose(command, CHANGE_TIMEOUT).await;
     outcome.map_err(|error| match error {
         ProposeError::NotLeader(why) => errors::try_again(why),
@@ -42,8 +43,17 @@ pub(super) async fn commit_command(
 
 /// Fails at once if this ATM serves alone, for a change that needs the group.
 pub(super) fn require_group(node: &Node) -> Result<(), Status> {
-    if node.is_alone() {
+    if node.serves_alone() {
         return Err(refused_alone());
+    }
+    Ok(())
+}
+
+/// Fails if this ATM has a fork but no lease. The fork may be outdated, and a change would be lost.
+fn refuse_unused_fork(node: &Node) -> Result<(), Status> {
+    if node.is_alone() && !node.is_active() {
+        let why = "this ATM has no majority, and does not serve alone either; see `atmctl status`";
+        return Err(errors::try_again(why));
     }
     Ok(())
 }
@@ -68,7 +78,7 @@ pub(super) async fn check_revision(node: &Node, expected: u64) -> Result<(), Sta
 /// serves alone has applied its whole log, and has nobody to ask.
 pub(super) async fn await_linearizable(node: &Node) -> Result<(), Status> {
     if node.is_alone() {
-        return Ok(());
+        return refuse_unused_fork(node);
     }
     let confirmed = node.raft.ensure_linearizable(ReadPolicy::ReadIndex);
     match tokio::time::timeout(READ_TIMEOUT, confirmed).await {

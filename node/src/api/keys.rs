@@ -32,7 +32,7 @@ pub(super) async fn revoke_key(
         let why = "1 to 40 hexadecimal digits, as `atmctl pki show` prints them";
         return Err(errors::invalid_field("serial", why));
     };
-    if !node.raft.is_leader() && !node.is_alone() {
+    if !node.raft.is_leader() && !node.serves_alone() {
         return await_revocation(node, &serial).await;
     }
     let key = RevokedKey {

@@ -49,7 +49,7 @@ pub(super) enum Leadership {
 
 /// Returns the ATM that handles requests. An ATM that serves alone handles them itself.
 pub(super) fn leadership(node: &Node) -> Leadership {
-    if node.is_alone() {
+    if node.serves_alone() {
         return Leadership::Mine;
     }
     let metrics = node.raft.metrics();

@@ -61,7 +61,7 @@ impl StatusSources {
             super::relay::leadership(&self.node),
             super::relay::Leadership::Mine
         );
-        let is_alone = self.node.is_alone();
+        let is_alone = is_active && self.node.is_alone();
         let tie_breaker = self.node.tie_breaker();
         let heard_active = self.node.serving_peer().filter(|_| !is_active);
         let wanted = peer_addrs(&state, self.node.peer_port);
@@ -299,7 +299,7 @@ impl StatusSources {
                 address: own.address.map(|it| it.to_string()).unwrap_or_default(),
                 promise: WEAKER_PROMISE.to_owned(),
             }),
-            alone: is_alone && is_active,
+            alone: is_alone,
             heard_active: heard_active.unwrap_or_default(),
         };
         status.assessment = Some(assess(&status, &warnings));

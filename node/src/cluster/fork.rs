@@ -36,6 +36,12 @@ impl Node {
         self.state_machine.is_forked()
     }
 
+    /// Returns true if this ATM works on a fork and holds a lease. Without the lease, another ATM
+    /// may be active, and the fork may be dropped at any time.
+    pub(crate) fn serves_alone(&self) -> bool {
+        self.is_alone() && self.is_active()
+    }
+
     /// Forks the state, with every entry of the local log, and installs the fork in the dataplane.
     /// From then on, `read`, `state_machine.watch()` and `propose` use it. An existing fork stays.
     pub(crate) async fn fork_state(&self) -> Result<(), ProposeError> {
