@@ -103,9 +103,10 @@ impl FloatingKeeper {
             .retain(|address, _| spec.addresses.iter().any(|it| it.address == *address));
         for wanted in &spec.addresses {
             let address = wanted.address;
-            let mut own = self.own(&network).filter(|own| own.address == address);
+            let own = self.own(&network).filter(|own| own.address == address);
+            let own_links: Vec<_> = own.map(|own| own.link).collect();
             // A fence would cut this host off, or a keepalived that still serves.
-            if own.clone().any(|own| own.link != LOOPBACK) {
+            if own_links.iter().any(|link| *link != LOOPBACK) {
                 failures.push(format!(
                     "another program has added {address}: remove it there"
                 ));
@@ -113,7 +114,7 @@ impl FloatingKeeper {
             }
             let link = self.choose_link(&network, wanted);
             let no_ports = ServicePorts::default();
-            let is_server = own.next().is_some();
+            let is_server = !own_links.is_empty();
             let open = if is_server {
                 &wanted.server_ports
             } else {
