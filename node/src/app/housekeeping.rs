@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use model::command::{Command, Control};
 use model::level::Level;
-use model::state::State;
 use openraft::async_runtime::WatchReceiver;
 use tracing::{info, warn};
 

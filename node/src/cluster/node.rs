@@ -1,7 +1,6 @@
 //! The handles that every subsystem of a running ATM shares.
 
 use std::net::IpAddr;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
