@@ -149,8 +149,7 @@ mod tests {
 
     #[test]
     fn kinds_have_names_of_their_own() {
-        let names: std::collections::BTreeSet<_> =
-            EventKind::ALL.iter().map(|kind| kind.as_str()).collect();
+        let names: BTreeSet<_> = EventKind::ALL.iter().map(|kind| kind.as_str()).collect();
         assert_eq!(names.len(), EventKind::ALL.len());
     }
 }

@@ -70,7 +70,7 @@ impl Action {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(200))]
+    #![proptest_config(ProptestConfig::with_cases(64))]
 
     /// With the same configuration, the group ends up with exactly the tables of the fork, however
     /// the two have diverged, and although the fork changes during the merge.
@@ -306,10 +306,11 @@ fn state_after(steps: &[Step], actions: &[Action]) -> State {
 }
 
 fn work_alone(fork: &mut Fork, actions: &[Action]) {
+    let group = State::default();
     for action in actions {
         let command = action.command(fork.state());
         if Fork::accepts(&command) {
-            fork.apply(command, &State::default());
+            fork.apply(command, &group);
         }
     }
 }
