@@ -157,6 +157,7 @@ fn table(method: ForwardingMethod) -> ForwardingTable {
         snat_servers: vec![],
         vips: vec![VIP.into()],
         silent_vips: vec![],
+        floating: Default::default(),
         gateways: vec![],
         blocked: vec![],
         services: vec![VirtualService {
