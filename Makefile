@@ -294,4 +294,5 @@ mail-packages:
 
 # The products that the failover benchmark compares with.
 peers:
-	$(call install,keepalived:keepalived ucarp:ucarp conntrackd:conntrackd conntrack:conntrack)
+	$(call install,keepalived:keepalived ucarp:ucarp conntrackd:conntrackd conntrack:conntrack \
+	  haproxy:haproxy)

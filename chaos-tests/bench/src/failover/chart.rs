@@ -54,6 +54,7 @@ pub(super) fn draw(trials: &[Trial]) -> String {
     for (fault, title, _) in &FAULTS {
         let rows = CONTENDERS
             .iter()
+            .filter(|it| !it.has_proxies)
             .map(|it| (it, select(trials, it.name, fault)));
         let rows: Vec<_> = rows.filter(|(_, own)| !own.is_empty()).collect();
         if rows.is_empty() {

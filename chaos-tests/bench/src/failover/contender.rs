@@ -4,11 +4,11 @@ use std::fmt;
 use std::time::Duration;
 
 use chaos_tests::cluster::SETTLE_MAX;
-use chaos_tests::lab::{ATMD, Condition, Lab, Signal};
+use chaos_tests::lab::{ATMD, Condition, Lab, Signal, tool_path};
 use chaos_tests::nemesis::Fault;
 
-use super::CRASH;
 use super::pair::Pair;
+use super::proxies::{AtmPair, HAPROXY, is_proxy};
 use crate::Result;
 use crate::rig::{REALTIME, Rig, Setup};
 use Software::{Atm, Conntrackd, Keepalived, Ucarp};
@@ -30,10 +30,12 @@ pub(super) struct Contender {
     pub(super) heartbeat_ms: u64,
     /// `MaxLostHeartbeats`, or keepalived's `down_timer_adverts`. ucarp's is its default, 3.
     pub(super) lost: u32,
+    /// Whether it only holds a floating address, on two hosts that each run HAProxy.
+    pub(super) has_proxies: bool,
 }
 
 /// In the order of the tables, with equal settings next to each other.
-pub(super) static CONTENDERS: [Contender; 9] = [
+pub(super) static CONTENDERS: [Contender; 11] = [
     Contender::new("atmd-100ms", Atm, 100, 2),
     Contender::new("keepalived-100ms", Keepalived, 100, 2),
     Contender::new("conntrackd-100ms", Conntrackd, 100, 2),
@@ -43,6 +45,8 @@ pub(super) static CONTENDERS: [Contender; 9] = [
     Contender::new("keepalived-10ms", Keepalived, 10, 3),
     Contender::new("keepalived-1s", Keepalived, 1000, 3),
     Contender::new("ucarp-1s", Ucarp, 1000, 3),
+    Contender::new("haproxy-atmd", Atm, 100, 3).with_proxies(),
+    Contender::new("haproxy-keepalived", Keepalived, 100, 3).with_proxies(),
 ];
 
 impl Contender {
@@ -52,7 +56,18 @@ impl Contender {
             software,
             heartbeat_ms,
             lost,
+            has_proxies: false,
         }
+    }
+
+    const fn with_proxies(mut self) -> Self {
+        self.has_proxies = true;
+        self
+    }
+
+    /// Returns whether the fault is measured. Only a pair depends on a tie-breaker.
+    pub(super) fn suffers(&self, fault: &Fault) -> bool {
+        self.has_proxies || ![Fault::BLOCK_PEER_PORT, Fault::CUT_GATEWAY].contains(fault)
     }
 
     pub(super) fn heartbeat(&self) -> Duration {
@@ -64,9 +79,9 @@ impl Contender {
         self.heartbeat_ms < 50
     }
 
-    /// Returns whether the router forwards connections and tries to keep them through a failover.
-    pub(super) fn keeps_connections(&self) -> bool {
-        matches!(self.software, Atm | Conntrackd)
+    /// Returns whether clients can connect through the router.
+    pub(super) fn carries_connections(&self) -> bool {
+        self.has_proxies || matches!(self.software, Atm | Conntrackd)
     }
 
     pub(super) fn programs(&self) -> &'static [&'static str] {
@@ -78,10 +93,20 @@ impl Contender {
         }
     }
 
+    /// Returns a program that is needed and not installed.
+    pub(super) fn missing_program(&self) -> Option<&'static str> {
+        let programs = self.programs().iter().copied();
+        let mut needed = programs.chain(self.has_proxies.then_some(HAPROXY));
+        needed.find(|program| tool_path(program).is_none())
+    }
+
     /// Builds a lab, and waits until one router is active.
     pub(super) fn start(&'static self) -> Result<Routers> {
         if self.software != Atm {
             return Ok(Routers::Pair(Box::new(Pair::start(self)?)));
+        }
+        if self.has_proxies {
+            return Ok(Routers::AtmPair(Box::new(AtmPair::start(self)?)));
         }
         Ok(Routers::Atms(Box::new(Rig::try_start(Setup {
             heartbeat_ms: self.heartbeat_ms,
@@ -118,6 +143,7 @@ impl fmt::Display for Contender {
 /// A running contender.
 pub(super) enum Routers {
     Atms(Box<Rig>),
+    AtmPair(Box<AtmPair>),
     Pair(Box<Pair>),
 }
 
@@ -125,16 +151,23 @@ impl Routers {
     pub(super) fn lab(&self) -> &Lab {
         match self {
             Self::Atms(rig) => rig.lab(),
+            Self::AtmPair(pair) => pair.cluster.lab(),
             Self::Pair(pair) => &pair.lab,
         }
     }
 
-    /// Injects a fault. Unlike the nemesis, sends signals to every process of the host.
+    /// Injects a fault. Unlike the nemesis, sends signals to every process of the router. Only a
+    /// crash also hits HAProxy.
     pub(super) fn inject(&self, fault: &Fault, victim: &str) -> Result<()> {
         // List the processes first, so that the cut and the kill of a crash come together.
-        let processes = self.lab().processes_of(victim)?;
+        let mut processes = self.lab().processes_of(victim)?;
+        processes.retain(|process| *fault == Fault::CRASH || !is_proxy(process));
         let signal_all = |signal| processes.iter().for_each(|it| _ = it.signal(signal));
-        if *fault == CRASH {
+        if let Self::Pair(pair) = self
+            && *fault == Fault::BLOCK_PEER_PORT
+        {
+            return pair.run_on_both("block");
+        } else if *fault == Fault::CRASH {
             self.lab().inject(Fault::CUT, victim)?;
         } else if ![Fault::KILL, Fault::STOP].contains(fault) {
             return Ok(self.lab().inject(fault.clone(), victim)?);
@@ -150,6 +183,9 @@ impl Routers {
     /// Heals the link of `victim`, and resumes its stopped processes.
     pub(super) fn heal(&self, victim: &str) -> Result<()> {
         self.lab().heal_link(victim)?;
+        if let Self::Pair(pair) = self {
+            pair.run_on_both("unblock")?;
+        }
         for process in self.lab().processes_of(victim)? {
             process.signal(Signal::CONT);
         }
@@ -159,12 +195,17 @@ impl Routers {
     /// Brings the routers back to their state before the fault.
     pub(super) fn restore(&self, victim: &str) -> Result<()> {
         self.heal(victim)?;
+        let restart_atmd = || -> Result<()> {
+            if self.lab().condition(victim, ATMD)? == Condition::Dead {
+                self.lab().inject(Fault::RESTART, victim)?;
+            }
+            Ok(())
+        };
         match self {
             Self::Pair(pair) => pair.restart(),
+            Self::AtmPair(pair) => restart_atmd().and_then(|()| pair.wait_until_ready()),
             Self::Atms(rig) => {
-                if rig.lab().condition(victim, ATMD)? == Condition::Dead {
-                    rig.lab().inject(Fault::RESTART, victim)?;
-                }
+                restart_atmd()?;
                 Ok(rig.cluster.wait_until_whole(SETTLE_MAX).map(drop)?)
             }
         }

@@ -5,6 +5,7 @@
 mod chart;
 mod contender;
 mod pair;
+mod proxies;
 mod tables;
 mod trial;
 
@@ -14,8 +15,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use chaos_tests::clock::realtime_ns;
-use chaos_tests::lab::tool_path;
-use chaos_tests::nemesis::{Fault, HostFault};
+use chaos_tests::nemesis::Fault;
 use clap::builder::PossibleValuesParser;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -26,8 +26,8 @@ use contender::{CONTENDERS, Contender, Routers};
 use trial::Trial;
 
 /// The faults of the active router: name on the command line, title of the table, and the fault.
-static FAULTS: [(&str, &str, Fault); 5] = [
-    ("crash", "Host crash (silent cut + kill -9)", CRASH),
+static FAULTS: [(&str, &str, Fault); 7] = [
+    ("crash", "Host crash (silent cut + kill -9)", Fault::CRASH),
     ("link-down", "Link down", Fault::LINK_DOWN),
     ("kill", "Kill -9 of the router's processes", Fault::KILL),
     ("stop", "SIGSTOP, then SIGCONT", Fault::STOP),
@@ -36,8 +36,17 @@ static FAULTS: [(&str, &str, Fault); 5] = [
         "Partition between the routers, then healed",
         Fault::CUT_PEERS,
     ),
+    (
+        "blocked",
+        "A firewall drops VRRP or the Peer port, then healed",
+        Fault::BLOCK_PEER_PORT,
+    ),
+    (
+        "gateway",
+        "The gateway does not answer, then healed",
+        Fault::CUT_GATEWAY,
+    ),
 ];
-const CRASH: Fault = Fault::Host(HostFault::Crash);
 
 /// An invalid trial is repeated, up to this many attempts in all.
 const ATTEMPTS_MAX: usize = 3;
@@ -77,11 +86,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         .iter()
         .filter(|it| is_wanted(&args.contenders, it.name))
     {
-        match contender
-            .programs()
-            .iter()
-            .find(|it| tool_path(it).is_none())
-        {
+        match contender.missing_program() {
             Some(program) => skipped += &format!("Not measured: {contender} (no {program}).\n\n"),
             None => contenders.push(contender),
         }
@@ -97,7 +102,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             faults.shuffle(&mut rng);
             let mut routers = None;
             for (name, _, fault) in &faults {
-                if select(&trials, contender.name, name).len() > round {
+                if !contender.suffers(fault) || select(&trials, contender.name, name).len() > round
+                {
                     continue;
                 }
                 let Some(trial) = measure(&mut routers, contender, name, fault, &mut rng) else {
@@ -112,7 +118,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let tables = skipped + &tables::format_all(&trials);
     print!("\n{tables}");
     if let Some(dir) = &args.write {
-        let packages = ["keepalived", "conntrackd", "ucarp"];
+        let packages = ["keepalived", "conntrackd", "ucarp", "haproxy"];
         let page = report::page(include_str!("page.md"), &packages, &tables);
         fs::write(dir.join("FAILOVER.md"), page)?;
         fs::write(dir.join("failover.svg"), chart::draw(&trials))?;
@@ -164,7 +170,7 @@ fn select<'a>(trials: &'a [Trial], contender: &str, fault: &str) -> Vec<&'a Tria
 
 #[cfg(test)]
 mod tests {
-    use chaos_tests::lab::{ready, skipped};
+    use chaos_tests::lab::{ready, skipped, tool_path};
 
     use super::*;
 
@@ -184,7 +190,7 @@ mod tests {
     #[ignore = "slow: make test-full"]
     fn a_crash_of_the_active_atm_causes_only_an_outage() {
         if ready() {
-            let trial = run_trial("atmd-100ms", &CRASH);
+            let trial = run_trial("atmd-100ms", &Fault::CRASH);
             assert!(trial.recovered && trial.outage_ns > 20 * MS, "{trial:?}");
             assert_eq!(trial.split_brain_ns, 0);
             assert_eq!(trial.connections.unwrap().map(|it| it.alive), [50, 50]);

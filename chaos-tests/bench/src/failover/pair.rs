@@ -8,6 +8,7 @@ use chaos_tests::lab::{LINES_PORT, Lab, Signal};
 use chaos_tests::lines::{Server, ServerArgs};
 
 use super::contender::{Contender, Software};
+use super::proxies::start_proxy;
 use super::trial::Wiretap;
 use crate::Result;
 
@@ -33,6 +34,7 @@ impl Pair {
             .atms(2)
             .servers(3)
             .client()
+            .gateway()
             .without_daemons()
             .start()?;
         let (client, mut _servers) = (lab.host("client")?.address().to_string(), Vec::new());
@@ -64,13 +66,12 @@ impl Pair {
                 .count()
                 == 0
         })?;
-        for (rank, name) in ROUTERS.iter().enumerate() {
-            self.lab
-                .host(name)?
-                .capture_stdout(self.command(rank, "configure")?)?;
-        }
+        self.run_on_both("configure")?;
         let wiretap = Wiretap::start(&self.lab)?;
         for (rank, name) in ROUTERS.iter().enumerate() {
+            if self.contender.has_proxies {
+                start_proxy(&self.lab, name)?;
+            }
             for program in self
                 .contender
                 .programs()
@@ -87,6 +88,15 @@ impl Pair {
             }
         }
         thread::sleep(STANDBY);
+        Ok(())
+    }
+
+    /// Runs an action of `router.sh` on both routers.
+    pub(super) fn run_on_both(&self, action: &str) -> Result<()> {
+        for (rank, name) in ROUTERS.iter().enumerate() {
+            let command = self.command(rank, action)?;
+            self.lab.host(name)?.capture_stdout(command)?;
+        }
         Ok(())
     }
 

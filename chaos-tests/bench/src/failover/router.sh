@@ -11,6 +11,10 @@ ucarp)
         --addr="$vip" --advskew=$((rank * 100)) $([ "$rank" = 1 ] || echo --preempt) \
         --upscript="$dir/add.sh" --downscript="$dir/del.sh"
     ;;
+block)
+    exec nft 'table ip block { chain in { type filter hook input priority 0; ip protocol vrrp drop; }; }'
+    ;;
+unblock) exec nft 'table ip block {}; delete table ip block' ;;
 esac
 
 # Remove what a killed router has left behind.

@@ -15,7 +15,7 @@ pub(super) fn format_all(trials: &[Trial]) -> String {
     let mut text = String::new();
     for (fault, title, _) in &FAULTS {
         let (mut rows, mut steps) = (Vec::new(), String::new());
-        for contender in &CONTENDERS {
+        for contender in CONTENDERS.iter().filter(|it| !it.has_proxies) {
             let trials = select(trials, contender.name, fault);
             rows.extend(format_row(contender, &trials));
             steps.extend(format_steps(contender, &trials));
@@ -24,9 +24,29 @@ pub(super) fn format_all(trials: &[Trial]) -> String {
             text += &(table(&format!("### {title}"), COLUMNS, &rows) + &steps);
         }
     }
+    text += &format_proxies(trials);
     let repeats: usize = trials.iter().map(|trial| trial.repeats).sum();
     text += &format!("{repeats} attempts were invalid and were repeated.\n\n");
     text + &table("## ATM's goals", "goal | measured |", &check_goals(trials))
+}
+
+/// Returns one table for the pairs with HAProxy, or nothing if they have no trials.
+fn format_proxies(trials: &[Trial]) -> String {
+    let mut rows = Vec::new();
+    for (fault, _, _) in &FAULTS {
+        for contender in CONTENDERS.iter().filter(|it| it.has_proxies) {
+            let row = format_row(contender, &select(trials, contender.name, fault));
+            rows.extend(row.map(|row| [vec![(*fault).to_owned()], row].concat()));
+        }
+    }
+    if rows.is_empty() {
+        return String::new();
+    }
+    table(
+        "### Two machines with HAProxy",
+        &format!("fault | {COLUMNS}"),
+        &rows,
+    )
 }
 
 /// Returns `None` if there are no trials.

@@ -37,7 +37,7 @@ pub(super) struct Trial {
     /// The number of invalid attempts before this one.
     pub(super) repeats: usize,
     pub(super) outage_ns: u64,
-    /// The outage after the fault was healed, for SIGSTOP and partitions.
+    /// The outage after the fault was healed, unless it lasts until the end of the trial.
     pub(super) heal_outage_ns: Option<u64>,
     /// Whether the VIP came back.
     pub(super) recovered: bool,
@@ -73,7 +73,7 @@ pub(super) fn run(
     wiretap.wait_for_owner()?;
     let prober = Prober::start(lab, lab.vips()[0])?;
     let clients = contender
-        .keeps_connections()
+        .carries_connections()
         .then(|| connect(lab))
         .transpose()?;
     eventually("replies before the fault", OUTAGE_MAX, || {
@@ -92,9 +92,8 @@ pub(super) fn run(
     settle(&prober, || {
         Instant::now() >= by || wiretap.recent().iter().any(is_successor)
     });
-    let healed = [Fault::STOP, Fault::CUT_PEERS]
-        .contains(fault)
-        .then(realtime_ns);
+    let is_final = [Fault::CRASH, Fault::LINK_DOWN, Fault::KILL].contains(fault);
+    let healed = (!is_final).then(realtime_ns);
     if healed.is_some() {
         routers.heal(&victim)?;
         // Allow the routers to find each other again.
@@ -106,12 +105,17 @@ pub(super) fn run(
     let connections = clients.map(|clients| clients.map(|client| close(client, injected)));
     let outage = prober.longest_outage(injected, healed.unwrap_or(ended));
     let heal_outage = healed.map(|healed| prober.longest_outage(healed, ended));
-    let seen = wiretap.observer.stop();
+    let mut seen = wiretap.observer.stop();
     if seen.overflow > 0 || seen.missed > 0 || !seen.complete {
         return Err("the observer missed frames".into());
     }
     if only_sender(&seen.events, injected - CALM_NS, injected) != Some(owner) {
         return Err("another router was active just before the fault".into());
+    }
+    if *fault == Fault::CRASH {
+        // The observer gets its copies before the cut, but a crashed host sends nothing.
+        seen.events
+            .retain(|event| event.source != owner || event.at < injected);
     }
     let (split_brain_ns, split_brain_to_the_end) =
         measure_split_brain(&seen.events, healed.unwrap_or(ended));
