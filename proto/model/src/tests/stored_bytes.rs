@@ -16,7 +16,7 @@ use crate::revoked::RevokedKey;
 use crate::state::{IfaceEntry, MemberEntry, State};
 use crate::sticky::StickyKey;
 
-/// A configuration that uses every directive and option.
+/// A configuration that uses every directive and option of a load balancer.
 const CONFIG: &str = "\
 NetworkMask 255.255.255.0
 NAT
@@ -66,6 +66,30 @@ VirtualHost www.my.org reject=silent
   Address 10.1.0.100
   AddAtmPool ATMs
   AddServerPool Pool
+EndVirtualHost
+";
+
+/// A configuration that uses every directive and option of a floating address.
+const FLOATING: &str = "\
+Notify /bin/role on=master,backup,fault,stop args=\"set 'a b'\"
+AtmPool
+  AddAtm 10.1.0.1
+  AddAtm 10.1.0.2
+  TieBreaker 10.1.0.254
+  Preempt 30
+  Track process haproxy interval=2 timeout=3 rise=4 fall=5 on-fail=drop
+  Track program /bin/alive args=-q user=check
+  Track port tcp:80 address=10.1.0.1
+  Track url https://[::1]:8404/health expect=2xx
+EndAtmPool
+VirtualHost 10.1.0.80/24
+  Route default via 10.1.0.14 dev wan0 src 10.1.0.80 table 7 metric 8 mtu 1400 scope global onlink
+  Route 10.5.0.0/16 dev wan0 scope link
+  Route 10.6.0.0/16 dev wan0 scope host
+  Route blackhole fd00:7::/64
+  Route unreachable fd00:8::/64
+  Route prohibit fd00:9::/64
+  Rule from 10.1.0.80 to 10.5.0.0/16 iif lan0 oif wan0 fwmark 1/3 table 7 priority 9
 EndVirtualHost
 ";
 
@@ -267,6 +291,7 @@ fn the_first_level_is_written_and_read_as_ever() {
         );
     }
     for last in [
+        Control::apply_text(FLOATING.to_owned(), BTreeMap::new(), None, "root").unwrap(),
         Control::Unblock {
             clients: "0.0.0.0/0".parse().unwrap(),
             by: String::new(),
@@ -280,7 +305,9 @@ fn the_first_level_is_written_and_read_as_ever() {
         },
         Control::EndEpoch { epoch: Epoch(1) },
     ] {
-        let bytes = Command::Control(last).encode(Level::FIRST);
+        let command = Command::Control(last);
+        let bytes = command.encode(Level::FIRST);
+        assert_eq!(Command::decode(&bytes).unwrap(), command);
         line(&mut written, "last", &bytes);
     }
     let snapshot = state.encode();
