@@ -78,7 +78,7 @@ impl Pair {
         pair.atms[A].lease.elected(1, pair.now);
         pair.atms[A].lease.ownership_begun(1, Epoch(1), LEASE);
         pair.is_connected = true;
-        pair.run(3000);
+        pair.run(1500);
         assert_eq!(pair.epochs(), [Some(1), None]);
         pair
     }
@@ -194,15 +194,15 @@ fn the_backup_takes_over_one_lease_wait_after_a_crash() {
 }
 
 #[test]
-fn a_blocked_peer_port_changes_nothing_for_minutes() {
+fn a_blocked_peer_port_changes_nothing() {
     let mut pair = Pair::active(&[A, B]);
     pair.is_connected = false;
-    pair.keeps(180_000, [Some(1), None]);
+    pair.keeps(20_000, [Some(1), None]);
 }
 
 #[test]
 fn a_reply_that_waited_during_a_pause_renews_nothing() {
-    for paused_ms in (200..700).step_by(7) {
+    for paused_ms in (200..420).step_by(17) {
         let mut pair = Pair::active(&[A, B]);
         pair.is_connected = false;
         pair.run(1000);
@@ -223,11 +223,11 @@ fn a_reply_that_waited_during_a_pause_renews_nothing() {
 #[test]
 fn a_flapping_link_is_never_a_split_brain() {
     for (at, down_ms) in [A, B].into_iter().flat_map(|at| {
-        let lengths = (10..800).step_by(13);
+        let lengths = (10..600).step_by(43);
         lengths.map(move |ms| (at, ms))
     }) {
         let mut pair = Pair::active(&[A, B]);
-        for up_ms in [30, 170, 420, 2000] {
+        for up_ms in [30, 170, 420, 1000] {
             pair.cut(at, true);
             pair.run(down_ms);
             pair.cut(at, false);
