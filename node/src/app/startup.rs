@@ -492,7 +492,7 @@ impl Startup {
             dataplane(),
             shared.file.clone(),
             requests,
-            timeline,
+            Arc::clone(&timeline),
         ));
         let (cell, conflicts) = (Arc::clone(&shared.cell), shared.conflicts.clone());
         tasks.spawn(floating::run(node(), dataplane(), cell, conflicts));
@@ -502,6 +502,7 @@ impl Startup {
             host: host(),
             file: Arc::new(shared.file.clone()),
             data_dir: shared.settings.data_dir.clone(),
+            timeline,
         };
         tasks.spawn(tie_breaker.run());
         tasks.spawn(members::run(node()));

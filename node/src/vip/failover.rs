@@ -383,6 +383,7 @@ impl FailoverDriver {
     fn why_elected(&self, election: &Election) -> String {
         let suspicion = election.suspicion.clone();
         match (self.node.state_machine.predecessor(), election.silence) {
+            _ if self.is_serving_alone() => "it served alone, and has a quorum again".to_owned(),
             (None, _) => "the first of this group".to_owned(),
             (Some(before), _) if before.ended => format!("{} switched over", before.name),
             (Some(_), _) if !suspicion.is_empty() => suspicion,

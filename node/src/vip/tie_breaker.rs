@@ -5,13 +5,14 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use conf::TieBreaker;
 use dataplane_core::{Heard, Hop};
 use model::Instant;
 use model::command::{Command, Control, Response};
+use model::failover::Timeline;
 use model::ids::Epoch;
 use model::tie_breaker::{
     BEACON_VALIDITY, Change, Observation, Role, Step, Task, TieBreakerRules, next_epoch,
@@ -43,6 +44,8 @@ pub(crate) struct TieBreakerDriver {
     /// The last version in force before the start. The state may be older until it has caught up.
     pub(crate) file: Arc<ClusterFile>,
     pub(crate) data_dir: PathBuf,
+    /// The timestamps of the latest failover, which the API reads.
+    pub(crate) timeline: Arc<Mutex<Timeline>>,
 }
 
 /// The conditions that change slowly, or take a while to look up.
@@ -76,7 +79,7 @@ impl TieBreakerDriver {
         let mut rules =
             TieBreakerRules::new(node.id, timing.heartbeat, timing.lease, node.clock.now());
         let (mut news, mut known) = (engine.heard(), Heard::default());
-        let mut tasks = JoinSet::new();
+        let (mut tasks, mut takeover) = (JoinSet::new(), Timeline::default());
         loop {
             let survey = *surveys.borrow_and_update();
             let heard = news.borrow_and_update().clone();
@@ -92,15 +95,16 @@ impl TieBreakerDriver {
                 tasks.spawn(self.clone().perform(task));
             }
             if let Some(change) = step.change {
-                self.log(change);
+                self.report(change, takeover);
             }
             self.publish(survey, &rules, &known);
             let left = step.wake.saturating_since(node.clock.now());
             let is_idle = !survey.is_configured && !node.is_alone();
             tokio::select! {
                 biased;
-                Some(Ok((task, epoch))) = tasks.join_next() => if task == Task::Prepare {
-                    rules.prepared(epoch, node.clock.now());
+                Some(Ok((task, prepared))) = tasks.join_next() => if task == Task::Prepare {
+                    rules.prepared(prepared.map(|it| it.epoch), node.clock.now());
+                    takeover = prepared.unwrap_or_default();
                 },
                 changed = news.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(left), if !is_idle => {}
@@ -231,8 +235,8 @@ impl TieBreakerDriver {
         })
     }
 
-    /// Runs a task. Returns it, with the new epoch if it has prepared one.
-    async fn perform(self, task: Task) -> (Task, Option<Epoch>) {
+    /// Runs a task. Returns it, with the timeline so far if it has prepared a takeover.
+    async fn perform(self, task: Task) -> (Task, Option<Timeline>) {
         let outcome = match task {
             Task::Prepare => self.prepare().await,
             Task::Fork => {
@@ -253,9 +257,9 @@ impl TieBreakerDriver {
         (task, outcome.ok().flatten())
     }
 
-    /// Gets ready for a takeover. Returns its epoch, or `None` if this ATM must not take over.
-    async fn prepare(&self) -> Result<Option<Epoch>, String> {
-        let node = &self.node;
+    /// Gets ready for a takeover. Returns `None` if this ATM must not take over.
+    async fn prepare(&self) -> Result<Option<Timeline>, String> {
+        let (node, decided) = (&self.node, self.node.clock.now());
         node.fork_state().await.map_err(|error| error.to_string())?;
         let name = node.local.name.clone();
         let found = node.read(|state| {
@@ -296,18 +300,33 @@ impl TieBreakerDriver {
         else {
             return Ok(None);
         };
-        let applied_ns = node.clock.now().as_nanos();
+        let applied = node.clock.now();
         let barrier = self.dataplane.engine().barrier().await;
         barrier.map_err(|gone| gone.to_string())?;
-        let (atm, now_ns) = (node.local.name.as_str(), node.clock.now().as_nanos());
+        let (atm, table) = (node.local.name.as_str(), node.clock.now());
+        let (applied_ns, now_ns) = (applied.as_nanos(), table.as_nanos());
         trace!(target: "lease", epoch = begun.0, atm, index, now_ns = applied_ns, "begun");
         trace!(target: "lease", epoch = begun.0, applied_ns, table_ns = now_ns, now_ns, "claimed");
-        Ok(Some(begun))
+        Ok(Some(Timeline {
+            epoch: begun,
+            last_heard: node.lease.last_append().unwrap_or_default(),
+            leader: decided,
+            begun: applied,
+            table,
+            wait_until: decided,
+            claimed: table,
+        }))
     }
 
-    fn log(&self, change: Change) {
+    /// Tells operators about a change. `takeover` is the timeline of the last preparation.
+    fn report(&self, change: Change, takeover: Timeline) {
         match change {
             Change::TookOver(epoch) => {
+                let claimed = self.node.clock.now();
+                *self.timeline.lock().unwrap_or_else(PoisonError::into_inner) = Timeline {
+                    claimed,
+                    ..takeover
+                };
                 let why = "no other ATM was heard, and the tie-breaker answers";
                 self.node.why_elected.set(why.to_owned());
                 warn!(epoch = epoch.0, "no other ATM is heard: took over alone");
