@@ -150,7 +150,7 @@ impl TieBreakerDriver {
             has_peer: survey.has_peer,
             has_link: survey.has_link,
             // After a start, only the fork shows whether this ATM is still disabled.
-            is_eligible: !(is_barred && node.has_caught_up()),
+            is_eligible: !(node.local.stops.is_own() || (is_barred && node.has_caught_up())),
             has_fault: node.local.readiness.fault().is_some(),
             is_forked: node.is_alone(),
             is_stalled: survey.is_stalled && !self.is_log_applied(),
@@ -351,8 +351,10 @@ impl TieBreakerDriver {
             heard_active: active.map(|(beacon, _)| beacon.node),
         });
         self.node.tie_breaker.send_replace(status);
+        // An older claim is that of the ATM that this one replaces.
+        let is_current = |at: Instant| now < at + self.node.timing.lease;
         let claim = heard.claim;
-        let claim = claim.filter(|(.., at)| rules.is_probing() && is_recent(*at));
+        let claim = claim.filter(|(.., at)| rules.is_probing() && is_current(*at));
         let notice = claim.map(|(vip, mac, _)| {
             format!(
                 "{} does not take over, because the host at {mac} answers for {vip}: take the \
