@@ -119,7 +119,7 @@ pub(crate) fn neighbour(iface: usize, address: Ipv4Addr) -> Option<MacAddr> {
     all.find(|(known, _)| *known == address).map(|(_, mac)| mac)
 }
 
-/// The members of the `AtmPool`. Clones share `out`.
+/// The members of the `AtmPool`. Clones share `out` and `may_be_stale`.
 #[derive(Clone)]
 pub(crate) struct Pool {
     pub(crate) cluster: Cluster,
@@ -129,6 +129,8 @@ pub(crate) struct Pool {
     pub(crate) has_witness: bool,
     /// The ATM that new configuration versions omit, if any.
     pub(crate) out: Rc<Cell<Option<usize>>>,
+    /// Whether an ATM serves alone that may have missed versions. It reports the one that it uses.
+    pub(crate) may_be_stale: Rc<Cell<bool>>,
 }
 
 impl Pool {

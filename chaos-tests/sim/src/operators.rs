@@ -86,9 +86,13 @@ pub(crate) async fn run_operator(
             };
             (kind, certain)
         } else {
+            let was_stale = pool.may_be_stale.get();
             let Ok(read) = client.read().await else {
                 continue;
             };
+            if was_stale || pool.may_be_stale.get() {
+                continue;
+            }
             known = Some(read.version);
             let value = configuration::value(&read.source).unwrap_or(u64::MAX);
             let version = read.version;

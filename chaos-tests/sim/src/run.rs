@@ -210,6 +210,7 @@ impl<'a> World<'a> {
             atms: count,
             has_witness: has_witness && count > 2,
             out: Rc::default(),
+            may_be_stale: Rc::default(),
         };
         let mut atms = Vec::new();
         for index in 0..count {

@@ -26,7 +26,8 @@ impl World<'_> {
                 mix(&mut self.fingerprint, at.as_nanos());
                 mix(&mut self.fingerprint, frame.len() as u64);
                 for other in self.hearers(index) {
-                    if frames::is_arp_for(&frame, configuration::atm_mac(other)) {
+                    let is_up = self.atms[other].starts_at.is_none();
+                    if is_up && frames::is_arp_for(&frame, configuration::atm_mac(other)) {
                         self.deliver(other, iface, frame.clone());
                     }
                 }

@@ -1,9 +1,12 @@
 //! Checks the promises for floating addresses and for ATMs with a tie-breaker.
 //!
 //! These promises have conditions, and this module states them exactly:
-//! - Two ATMs serve only after a [`Fault::Split`], and stop within a heartbeat of hearing each other.
+//! - Two ATMs serve only after a [`Fault::Split`], or if a sole voter whose tie-breaker has failed
+//!   is cut off. One stops within a heartbeat of hearing the other.
 //! - A connection is lost only if a single ATM could know it, and that ATM's process has ended or
 //!   another has served since. In a larger cluster, an ATM that goes alone may also lack some.
+//! - A read returns an old version only from an ATM that is alone, in a larger cluster or after a
+//!   planned stop.
 //! - An ATM that goes alone exceeds each epoch that it had, applied, or could hear while it ran.
 //! - A fault of the backup never interrupts the active ATM of a pair.
 //! - A voter that runs and reaches the tie-breaker is enough for service, unless another host
@@ -12,8 +15,8 @@
 use model::ids::Epoch;
 use model::state::State;
 
-use super::World;
 use super::observe::server_of;
+use super::{Atm, World};
 use crate::checker::{FLOATING_ADDRESS, Held, NO_GAP, TAKEOVER};
 use crate::configuration::{Cluster, HEARTBEAT_MS};
 use crate::fault::Fault;
@@ -42,6 +45,8 @@ pub(super) struct Promises {
     changed_at: u64,
     /// The last time at which no other host answered for the VIP.
     unowned_at: u64,
+    /// Whether an ATM of a pair has had the only vote since the two were last together.
+    had_sole_voter: bool,
     /// The time for which two ATMs may still serve, if they hear each other.
     overlap_left: u64,
 }
@@ -52,6 +57,8 @@ struct AtmHistory {
     active_since: Option<u64>,
     /// Until then, the ATM may stop serving because of a fault of its own.
     disturbed_until: u64,
+    /// Whether the tie-breaker has failed, and the ATM may not know yet that it is back.
+    doubts_tie_breaker: bool,
     /// The last time at which the kernel's address matched the lease, or did not have to.
     followed_at: u64,
     /// The newest epoch that the ATM has held or applied.
@@ -70,6 +77,7 @@ impl Promises {
             atms: vec![AtmHistory::default(); atms],
             changed_at: 0,
             unowned_at: 0,
+            had_sole_voter: false,
             overlap_left: 0,
         }
     }
@@ -97,6 +105,7 @@ impl World<'_> {
     pub(super) fn check_hosts(&mut self, held: &mut [Held]) {
         if self.plan.cluster.has_tie_breaker() {
             self.follow_split(held);
+            self.follow_staleness();
             self.follow_epochs(held);
             self.follow_connections(held);
             match self.has_foreign_owner() {
@@ -124,7 +133,19 @@ impl World<'_> {
     }
 
     fn follow_split(&mut self, held: &[Held]) {
-        let is_split = self.suffers(|fault| matches!(fault, Fault::Split { .. }));
+        for atm in 0..self.atms.len() {
+            let has_failed = self.has_link(atm) && !self.reaches_tie_breaker(atm);
+            let history = &mut self.promises.atms[atm];
+            let is_settled = self.now_ms >= history.disturbed_until;
+            history.doubts_tie_breaker = has_failed || (history.doubts_tie_breaker && !is_settled);
+        }
+        let is_unchecked = |&Held { atm, .. }: &Held| {
+            self.promises.atms[atm].doubts_tie_breaker
+                && (!self.has_link(atm) || self.is_paused(atm))
+                && self.atms[atm].voters().len() < 2
+        };
+        let is_split = self.suffers(|fault| matches!(fault, Fault::Split { .. }))
+            || held.iter().any(is_unchecked);
         let are_deaf = match held {
             [a, b, ..] => {
                 !self.are_connected(a.atm, b.atm) || self.is_paused(a.atm) || self.is_paused(b.atm)
@@ -137,6 +158,18 @@ impl World<'_> {
             true => HEARING_MS,
             false => promises.overlap_left.saturating_sub(1),
         };
+    }
+
+    fn follow_staleness(&mut self) {
+        let is_any_alone = self.atms.iter().any(Atm::is_alone);
+        let voters = || self.atms.iter().map(|atm| atm.voters().len());
+        if voters().any(|voters| voters == 1) {
+            self.promises.had_sole_voter = true;
+        } else if self.promises.had_sole_voter && !is_any_alone {
+            self.promises.had_sole_voter = voters().any(|voters| voters == 0);
+        }
+        let may_lag = self.promises.had_sole_voter || self.plan.cluster != Cluster::Pair;
+        self.pool.may_be_stale.set(is_any_alone && may_lag);
     }
 
     /// Updates which epochs each ATM has to know, and sets that for the holders that may have missed
