@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, on_every_address, wait_until};
-use chaos_tests::lab::{Lab, has_ipv6, ready, skipped, twin};
+use chaos_tests::lab::{Lab, has_ipv6, program, ready, skipped, twin};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::services::{EchoServer, Flow, HttpServer, content, get};
 
@@ -58,17 +58,20 @@ fn reach<T>(
     found
 }
 
-/// Waits until the tables of `atmctl` with `args` have a row with all of `words`.
+/// Runs `atmctl` on the active ATM, and looks for a row with all of `words` in its tables.
+fn find_row(cluster: &Cluster, args: &[&str], words: &[&str]) -> Result<(), String> {
+    let (active, _) = cluster.active().map_err(|error| error.to_string())?;
+    let atmctl = program("atmctl").unwrap();
+    let argv = [&[atmctl.to_str().unwrap()], args].concat();
+    let output = cluster.lab().host(&active).unwrap().exec(argv).unwrap();
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    let has_words = |row: &str| words.iter().all(|word| row.contains(word));
+    text.lines().any(has_words).then_some(()).ok_or(text)
+}
+
 fn wait_for_row(cluster: &Cluster, args: &[&str], words: &[&str]) {
-    wait_until(&format!("a row with {words:?}"), SETTLE_MAX, || {
-        let (active, _) = cluster.active().map_err(|error| error.to_string())?;
-        let text = cluster.atmctl(&active, args).unwrap().stdout;
-        let has_row = text
-            .lines()
-            .any(|row| words.iter().all(|word| row.contains(word)));
-        has_row.then_some(()).ok_or(text)
-    })
-    .unwrap();
+    let what = format!("a row with {words:?}");
+    wait_until(&what, SETTLE_MAX, || find_row(cluster, args, words)).unwrap();
 }
 
 fn connections_survive_a_new_port_and_a_failover(address: fn(Ipv4Addr) -> IpAddr) {
@@ -107,11 +110,7 @@ fn connections_survive_a_new_port_and_a_failover(address: fn(Ipv4Addr) -> IpAddr
         let stream = connect()?;
         let client = stream.local_addr().unwrap().to_string();
         streams.push(stream);
-        let text = cluster.atmctl(&active, &["connections"]).unwrap().stdout;
-        let has_row = text
-            .lines()
-            .any(|row| row.contains(&client) && row.contains("app2:8081"));
-        has_row.then_some(()).ok_or(text)
+        find_row(&cluster, &["connections"], &[&client, "app2:8081"])
     })
     .unwrap();
 
