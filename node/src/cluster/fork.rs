@@ -72,13 +72,20 @@ impl Node {
                     return Ok(applied);
                 }
             }
-            if !may_move_to_fork(&command) {
+            // The proposer of an epoch takes success for the consent of a quorum.
+            if let Command::Control(Control::BeginEpoch { .. } | Control::EndEpoch { .. }) = command
+            {
                 return to_group.await;
             }
             tokio::select! {
                 biased;
                 () = machine.forked() => {}
                 outcome = to_group => return outcome,
+            }
+            // No quorum answers. The fork may have the command from the log already, but a
+            // duplicate does no harm. A change that the fork refuses may still be committed.
+            if !Fork::accepts(&command) {
+                return Err(late());
             }
             let applied = apply_to_fork(&machine, &command, deadline).await;
             applied.ok().flatten().ok_or_else(late)
@@ -191,15 +198,4 @@ async fn apply_to_fork(
         let _late = tokio::time::timeout(SAVE_TIMEOUT, machine.save_fork()).await;
     }
     Ok(applied)
-}
-
-/// Returns true if a command that waits for a quorum is applied to a fork as soon as there is one.
-/// The fork may have it from the log already, but a duplicate does no harm. An epoch stays with
-/// Raft, because its proposer takes success for the consent of a quorum.
-fn may_move_to_fork(command: &Command) -> bool {
-    Fork::accepts(command)
-        && !matches!(
-            command,
-            Command::Control(Control::BeginEpoch { .. } | Control::EndEpoch { .. })
-        )
 }

@@ -181,10 +181,10 @@ fn connections_survive_a_version_that_the_lone_atm_never_had() {
     let Some(mut pair) = Pair::start() else {
         return;
     };
-    let lines = pair.text.lines().filter(|line| !line.contains("serv1"));
-    let without_serv1: String = lines.map(|line| format!("{line}\n")).collect();
+    // Under its new name, the server gets another ID, and the old one is freed.
+    let renamed = pair.text.replace("serv1", "renamed");
     pair.inject(Fault::KILL, &pair.backup);
-    let _late = pair.cluster.apply(&pair.active, &without_serv1, &[]);
+    let _late = pair.cluster.apply(&pair.active, &renamed, &[]);
     if pair.wait_until_alone().config_version == 1 {
         return println!("skipped: the ATM was alone before it got the version");
     }
