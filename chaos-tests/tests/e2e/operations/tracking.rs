@@ -193,7 +193,7 @@ fn a_new_check_moves_nothing_whether_all_pass_or_all_fail() {
     for port in 1..=5 {
         rig.apply("", &format!("Track port tcp:{port} fall=1"));
         rig.expect(Level::Critical, ["down"; 3]);
-        rig.apply("", &format!("{CHECK}\nTrack port tcp:7410"));
+        rig.apply("", &format!("{CHECK}\nTrack port tcp:9410"));
         rig.expect(Level::Ok, ["up"; 3]);
     }
     rig.apply("", "Track url http://127.0.0.1:9410/no-such-page");

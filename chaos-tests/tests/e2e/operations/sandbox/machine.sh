@@ -31,7 +31,7 @@ cp "$dir"/*.service "$dir"/*.target etc/systemd/system
 cp "$dir"/clusterserver.conf "$dir"/atmd.toml etc/clusterserver
 chmod 600 etc/clusterserver/clusterserver.conf etc/clusterserver/atmd.toml
 cp "$dir"/bin/* usr/local/sbin
-mv usr/local/sbin/down etc/clusterserver/programs
+mv usr/local/sbin/down usr/local/sbin/promote etc/clusterserver/programs
 grep -q ^atmd: etc/passwd || chroot . useradd --system atmd
 cp "$programs/atmd" usr/sbin
 cp "$programs/atmctl" usr/bin
@@ -39,7 +39,8 @@ touch said
 mount --bind "$dir/said" said
 
 # Expose only these devices, and make all sysctls read-only except the network ones.
-mount -t proc proc proc
+# With hidepid, the daemon itself cannot see the process that it tracks.
+mount -t proc -o hidepid=2 proc proc
 mount --bind proc/sys proc/sys
 mount --bind proc/sys/net proc/sys/net
 mount -o remount,bind,ro proc/sys

@@ -14,6 +14,7 @@ const MACHINE: &str = include_str!("machine.sh");
 
 /// An ATM that is also a server, and so needs every privilege that `atmd` can need.
 const CLUSTER: &str = "\
+Notify /etc/clusterserver/programs/promote on=master
 UserCheck mine
   Check /usr/local/sbin/check
   Down /etc/clusterserver/programs/down
@@ -32,6 +33,7 @@ EndServerPool
 AtmPool ATMs
   AddAtm 10.1.0.1
   HeartBeatDelay 50ms
+  Track process systemd-journald timeout=20
 EndAtmPool
 VirtualHost mail.my.org
   Address 10.1.0.100
@@ -46,15 +48,19 @@ const DOWN: &str = "#!/bin/sh
 touch /usr/touched && echo \"down by $(id -un) in $(sed -n 's/^0:://p' /proc/self/cgroup)\"
 exit 7
 ";
+const PROMOTE: &str = "#!/bin/sh\necho \"promoted in epoch $ATM_EPOCH\" > /usr/promoted\n";
 
 /// Waits until `atmd` has done its work, then prints events, exposure level and log.
 const PROOF: &str = "#!/bin/sh
 for _ in $(seq 600); do
+    [ -s /usr/promoted ] && ! atmctl status | grep -q 'journald *unchecked' &&
     atmctl events | grep -q script-ended && ip addr show lo | grep 10.1.0.100 && break
     sleep 0.1
 done
 systemctl reload atmd
 atmctl events
+atmctl status
+cat /usr/promoted
 echo \"runs as $(ps -o user= -p $(pgrep --exact atmd)), data of $(stat -c %U /var/lib/atmd)\"
 systemd-analyze security --no-pager atmd | tail -n 1
 journalctl --no-pager --unit atmd
@@ -90,7 +96,12 @@ fn atmd_works_in_the_sandbox_of_its_unit_and_scripts_leave_it() {
     for folder in ["bin", "groups", "root"] {
         fs::create_dir(at(folder)).unwrap();
     }
-    for (name, text) in [("check", CHECK), ("down", DOWN), ("proof", PROOF)] {
+    for (name, text) in [
+        ("check", CHECK),
+        ("down", DOWN),
+        ("promote", PROMOTE),
+        ("proof", PROOF),
+    ] {
         write_program(&at("bin").join(name), text.as_bytes()).unwrap();
     }
     for (name, text) in [
@@ -129,6 +140,9 @@ fn atmd_works_in_the_sandbox_of_its_unit_and_scripts_leave_it() {
         "{context}"
     );
     assert_eq!(line("runs as"), "runs as atmd, data of atmd", "{context}");
+    assert!(output.contains("process systemd-journald  up"), "{context}");
+    let epoch = line("promoted in epoch").rsplit(' ').next().unwrap();
+    assert!(epoch.parse::<u64>().is_ok_and(|it| it > 0), "{context}");
     assert!(output.contains("inet 10.1.0.100/32"), "{context}");
     let exposure = line("exposure level").split_whitespace();
     let exposure = exposure.filter_map(|word| word.parse::<f32>().ok()).next();
