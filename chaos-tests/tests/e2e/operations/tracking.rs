@@ -306,6 +306,7 @@ fn the_promotion_waits_for_the_demotion_after_a_failed_check() {
 fn the_promotion_waits_for_the_stop_program_but_not_for_events() {
     let Some(rig) = Rig::start() else { return };
     rig.promote_first("");
+    let epoch = rig.0.active().unwrap().1.epoch;
     for hold in ["STOP-atm1", "EVENT-atm1", "EVENT-atm2", "EVENT-atm3"] {
         rig.set(&format!("hold-{hold}"), true);
     }
@@ -314,6 +315,9 @@ fn the_promotion_waits_for_the_stop_program_but_not_for_events() {
         rig.expect_call("atm1 demote ends");
         rig.expect_promotion_after("hold-STOP-atm1", "stop");
     });
+    rig.expect_call(&format!(
+        "atm1 stop begins without the address in epoch {epoch}\n"
+    ));
 }
 
 #[test]

@@ -78,7 +78,11 @@ struct Notifier {
     started_ms: u64,
     /// True if this ATM owns the latest epoch.
     is_reporter: bool,
+    /// The latest epoch of the group.
     epoch: Epoch,
+    /// The latest epoch in which this process has served. This is the programs' fencing token,
+    /// because a demotion must not be able to pass for the successor.
+    own_epoch: Epoch,
 }
 
 /// Reports roles and events until a planned stop or `stop`, then calls each program with `STOP`.
@@ -108,6 +112,7 @@ pub(super) async fn notify(
         last_event: 0,
         is_reporter: false,
         epoch: Epoch(0),
+        own_epoch: Epoch(0),
     };
     loop {
         let now = *phase.borrow_and_update();
@@ -161,7 +166,7 @@ impl Notifier {
         let lease = self.node.lease.current().filter(|_| serves);
         let epoch = lease.map(|lease| lease.epoch);
         if let Some(epoch) = epoch {
-            self.epoch = epoch;
+            (self.epoch, self.own_epoch) = (epoch, epoch);
         }
         let is_change = epoch.is_some() != self.is_master();
         if is_change || epoch.is_none() {
@@ -231,7 +236,7 @@ impl Notifier {
         Call {
             arguments: arguments.map(str::to_owned).into(),
             input: format!("{input}\n"),
-            epoch: Some(epoch),
+            epoch: Some(self.own_epoch.0),
         }
     }
 
