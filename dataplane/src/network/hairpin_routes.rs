@@ -195,7 +195,11 @@ impl HairpinRoutes {
                 NLM_F_CREATE,
             )?;
         }
-        for (_, _, old) in here {
+        // The old rules for `local` go first. They would otherwise precede all hairpin rules for a
+        // moment, and this host would reset its own connections.
+        let mut old: Vec<&RuleMessage> = here.map(|(_, _, old)| old).collect();
+        old.sort_by_key(|rule| table_of(rule) != LOCAL_TABLE);
+        for old in old {
             apply(RouteNetlinkMessage::DelRule(old.clone()), 0)?;
         }
         Ok(true)

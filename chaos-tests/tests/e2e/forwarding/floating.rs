@@ -177,7 +177,7 @@ fn the_atms_balance_one_port_among_themselves_and_the_active_one_gets_the_others
     }
     let mut pool = format!("Services\n Service lines tcp:{LINES_PORT} connect\nEndServices\n");
     pool += "Servers\n Server a 10.1.0.1 tunnel\n Server b 10.1.0.2 tunnel\n \
-             Server c 10.1.0.13 direct\nEndServers\nServerPool pool\n AddServer a lines/1\n \
+             Server c 10.1.0.13 tunnel\nEndServers\nServerPool pool\n AddServer a lines/1\n \
              AddServer b lines/1\n AddServer c lines/1\n CheckPortFrequency 1\nEndServerPool\n";
     let Some(rig) = Rig::start(configuration(&pool, " AddServerPool pool\n")) else {
         return;
