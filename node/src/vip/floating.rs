@@ -80,7 +80,7 @@ pub(crate) async fn run(
         let epoch = inputs.epoch.filter(|_| !inputs.is_withheld);
         node.floating_epoch
             .send_if_modified(|known| std::mem::replace(known, epoch) != epoch);
-        publish(&node, report, &inputs, &mut unfit);
+        publish(&node, &dataplane, report, &inputs, &mut unfit);
         loop {
             let ends_in = if inputs.epoch.is_some() && !planted::is(Bug::AddressKept) {
                 node.lease.left()
@@ -142,7 +142,13 @@ fn spec(state: &State, inputs: &Inputs) -> FloatingSpec {
 }
 
 /// Shows the outcome of a pass in `status`.
-fn publish(node: &Node, report: FloatingReport, inputs: &Inputs, unfit: &mut Unfit) {
+fn publish(
+    node: &Node,
+    dataplane: &Dataplane,
+    report: FloatingReport,
+    inputs: &Inputs,
+    unfit: &mut Unfit,
+) {
     let (name, readiness) = (&node.local.name, &node.local.readiness);
     let absent = inputs.epoch.map(|_| report.absent);
     node.floating_absent
@@ -158,7 +164,13 @@ fn publish(node: &Node, report: FloatingReport, inputs: &Inputs, unfit: &mut Unf
              longer: {why}"
         )
     });
-    readiness.notice("fence", unfenced.into_iter().collect());
+    let unfenced = unfenced.into_iter().collect();
+    // A host may have to run without BPF for good, but a missing filter can be repaired.
+    if dataplane.engine().gate_dropped().is_none() {
+        readiness.advise("fence", unfenced);
+    } else {
+        readiness.notice("fence", unfenced);
+    }
 }
 
 impl Unfit {
