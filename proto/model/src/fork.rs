@@ -60,6 +60,16 @@ impl Fork {
         {
             self.state.ownership = Some(next.clone());
         }
+        // A proposal that was in flight at the fork comes from the log, and then from its proposer.
+        if let Command::Control(Control::Note { at_ms, kind, text }) = &command
+            && self
+                .state
+                .events()
+                .since(0)
+                .any(|it| (it.at_ms, it.kind, &it.text) == (*at_ms, *kind, text))
+        {
+            return Response::Noted(false);
+        }
         let server = administered_by(&command).map(str::to_owned);
         let response = self.state.apply(command);
         // A drain that changes nothing here counts, too: the group may not have the first one.

@@ -187,6 +187,20 @@ fn the_orders_of_both_sides_survive_and_no_event_is_recorded_twice() {
 }
 
 #[test]
+fn an_event_that_was_in_flight_is_not_recorded_again() {
+    let note = Command::Control(Control::Note {
+        at_ms: 5,
+        kind: EventKind::Active,
+        text: "atm1, epoch 1".into(),
+    });
+    let mut state = configured();
+    state.apply(note.clone());
+    let mut fork = Fork::new(state.clone());
+    fork.apply(note, &state);
+    assert_eq!(fork.state().events(), state.events());
+}
+
+#[test]
 fn saved_orders_are_restored_only_until_the_group_moves_on() {
     let mut group = configured();
     let mut fork = Fork::new(group.clone());
