@@ -135,7 +135,13 @@ fn a_lone_atm_takes_drains_but_no_configuration_and_its_peer_learns_everything()
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_drain_survives_the_restart_of_a_lone_atm_which_still_checks_its_servers() {
-    let Some(pair) = Pair::start() else { return };
+    let often = |text: String| {
+        text.replace("Frequency 30", "Frequency 1")
+            .replace("Timeout 10", "Timeout 1")
+    };
+    let Some(pair) = Pair::start_with(often) else {
+        return;
+    };
     pair.inject(Fault::KILL, &pair.backup);
     pair.wait_until_alone();
     assert_eq!(pair.atmctl(&["server", "drain", "serv1"]).0, 0);
@@ -171,6 +177,40 @@ fn a_backup_behind_a_blocked_peer_port_says_that_it_hears_the_beacon() {
     assert_eq!(status.assessment.unwrap().level(), Level::Warning);
     undo.run(&nemesis).unwrap();
     wait_for_level(&pair.cluster, &pair.backup, Level::Ok);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn source_ports_and_sticky_clients_of_the_time_alone_survive() {
+    let Some(pair) = Pair::start_with(|text| {
+        let text = text.replace(" tunnel", " nat source=10.1.0.50");
+        text.replace(" connect", " connect sticky")
+    }) else {
+        return;
+    };
+    let cluster = &pair.cluster;
+    pair.inject(Fault::KILL, &pair.backup);
+    pair.wait_until_alone();
+    // The client ends up at serv3, although its open connections are elsewhere.
+    let mut open = Vec::new();
+    for server in ["serv1", "serv2"] {
+        open.push(cluster.lines(3).unwrap());
+        assert_eq!(pair.atmctl(&["server", "disable", server]).0, 0);
+    }
+    let last = cluster.lines(1).unwrap().finish(SETTLE_MAX).servers;
+    for server in ["serv1", "serv2"] {
+        assert_eq!(pair.atmctl(&["server", "enable", server]).0, 0);
+    }
+
+    pair.inject(Fault::RESTART, &pair.backup);
+    pair.switch_to_backup();
+    let next = cluster.lines(1).unwrap();
+    assert_eq!(next.snapshot().servers, last);
+    for lines in open {
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        let report = lines.finish(SETTLE_MAX);
+        assert!(report.is_unbroken(), "{report:#?}");
+    }
 }
 
 /// The active ATM has a version in its log that the backup never got, and fails. The backup serves
@@ -228,20 +268,27 @@ fn a_quarter_of_a_million_connections_are_merged_while_new_ones_come() {
     let (client, began) = (cluster.lab().host("client").unwrap(), Instant::now());
     // A flow of one datagram is forgotten after two minutes.
     while known(cluster.status(&pair.active).unwrap()) < FLOWS {
-        assert!(began.elapsed() < Duration::from_secs(80), "too slow");
+        assert!(began.elapsed() < Duration::from_secs(90), "too slow");
         for _ in 0..4 {
             let socket = client.in_netns(|| UdpSocket::bind("0.0.0.0:0"));
             let socket = socket.unwrap().unwrap();
             for port in 1000..6000 {
                 socket.send_to(b"x", (cluster.vip(), port)).unwrap();
                 if port % 100 == 0 {
-                    thread::sleep(Duration::from_millis(2));
+                    thread::sleep(Duration::from_millis(10));
                 }
             }
         }
     }
 
+    // The first merge loses the backup halfway.
     let churn = cluster.churn(100, 5).unwrap();
+    let first = cluster.status(&pair.active).unwrap().applied_index;
+    pair.inject(Fault::RESTART, &pair.backup);
+    pair.wait_for("records", &pair.active, |it| it.applied_index > first + 20);
+    pair.inject(Fault::KILL, &pair.backup);
+    pair.wait_until_alone();
+    cluster.lines(3).unwrap();
     pair.inject(Fault::RESTART, &pair.backup);
     assert!(known(pair.switch_to_backup()) >= FLOWS);
     let churned = churn.finish();
