@@ -10,4 +10,5 @@ mod reload;
 mod restart;
 mod sandbox;
 mod server_agents;
+mod tie_breaker;
 mod tracking;

@@ -1,0 +1,151 @@
+//! The lease by tie-breaker through several faults in a row, with hung disks, and in a larger
+//! cluster (ADR-0031).
+
+use std::thread;
+use std::time::Duration;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, only_lines, steady_configuration};
+use chaos_tests::injectors::Injectors;
+use chaos_tests::lab::{ATMD, Lab, program, ready, with_tie_breaker};
+use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, Target};
+use chaos_tests::observer::Observer;
+
+fn start(atms: usize) -> Option<Cluster> {
+    if !ready() {
+        return None;
+    }
+    let text = with_tie_breaker(&steady_configuration(atms, 3).unwrap()).unwrap();
+    let builder = Lab::builder().gateway().conf(only_lines(&text).unwrap());
+    let (atmd, injectors) = (program(ATMD).unwrap(), Injectors::for_disk_faults());
+    Some(Cluster::start_with_injectors(builder, &atmd, &[], &injectors).unwrap())
+}
+
+fn wait_until_alone(cluster: &Cluster, host: &str) -> Status {
+    let status = cluster.wait_for("alone", &[host], SETTLE_MAX, |status| status.alone);
+    status.unwrap()
+}
+
+fn wait_until_merged(cluster: &Cluster) -> Status {
+    let is_merged = |status: &Status| status.active.is_some() && !status.alone;
+    let merged = cluster.wait_for("the merge", &cluster.atms(), SETTLE_MAX, is_merged);
+    merged.unwrap();
+    cluster.wait_until_whole(SETTLE_MAX).unwrap()
+}
+
+/// Returns the highest term in which an ATM has been elected.
+fn latest_term(cluster: &Cluster) -> u64 {
+    let hosts = cluster.atms().into_iter();
+    let logs: String = hosts.map(|host| cluster.log(&host).unwrap()).collect();
+    let terms = logs
+        .lines()
+        .filter_map(|line| line.split_once("elected term="));
+    terms.map(|(_, term)| term.parse().unwrap()).max().unwrap()
+}
+
+fn assert_serves(cluster: &Cluster) {
+    let lines = cluster.lines(6).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn atms_that_serve_alone_in_turn_never_use_an_epoch_twice() {
+    let Some(cluster) = start(2) else { return };
+    let (a, first) = cluster.active().unwrap();
+    let b = cluster.others(&a).remove(0);
+    let observer = Observer::start(cluster.lab()).unwrap();
+    let inject = |fault, host: &str| cluster.lab().inject(fault, host).unwrap();
+
+    inject(Fault::KILL, &a);
+    let second = wait_until_alone(&cluster, &b).epoch;
+    inject(Fault::KILL, &b);
+    inject(Fault::RESTART, &b);
+    let third = wait_until_alone(&cluster, &b).epoch;
+    assert!(first.epoch < second && second < third, "{second} {third}");
+
+    inject(Fault::KILL, &b);
+    inject(Fault::RESTART, &a);
+    let fourth = wait_until_alone(&cluster, &a).epoch;
+    assert!(first.epoch < fourth && ![second, third].contains(&fourth));
+    let lines = cluster.lines(6).unwrap();
+
+    inject(Fault::RESTART, &b);
+    let merged = wait_until_merged(&cluster);
+    assert!(merged.epoch > third.max(fourth), "{merged:?}");
+    assert_eq!(cluster.active().unwrap().0, a);
+    cluster.switchover(&b).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+    observer.stop().assert_single_owner();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_pair_serves_new_connections_while_either_disk_hangs() {
+    let Some(cluster) = start(2) else { return };
+    let nemesis = Nemesis::new(&cluster);
+    for host in cluster.atms() {
+        let hang = Fault::Disk(DiskFault::HangSync);
+        let (_, mut undo) = nemesis.inject(Target::Host(host), hang).unwrap();
+        let lines = cluster.lines(6).unwrap();
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        assert_serves(&cluster);
+        undo.run(&nemesis).unwrap();
+        wait_until_merged(&cluster);
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        let report = lines.finish(SETTLE_MAX);
+        assert!(report.is_unbroken(), "{report:#?}");
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_peer_port_that_stays_blocked_causes_no_elections() {
+    let Some(cluster) = start(2) else { return };
+    let (active, _) = cluster.active().unwrap();
+    let nemesis = Nemesis::new(&cluster);
+    let target = Target::Host(active.clone());
+    let (_, mut undo) = nemesis.inject(target, Fault::BLOCK_PEER_PORT).unwrap();
+    let before = wait_until_alone(&cluster, &active);
+    let term = latest_term(&cluster);
+    thread::sleep(Duration::from_secs(45));
+    let after = wait_until_alone(&cluster, &active);
+    assert_eq!(after.epoch, before.epoch);
+    assert_serves(&cluster);
+    undo.run(&nemesis).unwrap();
+    wait_until_merged(&cluster);
+    assert_eq!(cluster.active().unwrap().0, active);
+    // The return may take an election and a transfer.
+    assert!(latest_term(&cluster) <= term + 4);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn one_of_three_serves_alone_and_yields_to_a_majority_that_it_cannot_reach() {
+    let Some(cluster) = start(3) else { return };
+    let (first, _) = cluster.active().unwrap();
+    let others = cluster.others(&first);
+    let (last, observer) = (&others[0], Observer::start(cluster.lab()).unwrap());
+    let gone = [first.clone(), others[1].clone()];
+    for host in gone.iter().rev() {
+        cluster.lab().inject(Fault::KILL, host).unwrap();
+    }
+    let alone = wait_until_alone(&cluster, last);
+    assert_serves(&cluster);
+
+    let nemesis = Nemesis::new(&cluster);
+    let target = Target::Host(last.clone());
+    let (_, mut undo) = nemesis.inject(target, Fault::BLOCK_PEER_PORT).unwrap();
+    for host in &gone {
+        cluster.lab().inject(Fault::RESTART, host).unwrap();
+    }
+    let has_taken_over = |status: &Status| status.active.is_some() && status.epoch > alone.epoch;
+    let majority = cluster.wait_for("a majority", &gone, SETTLE_MAX, has_taken_over);
+    majority.unwrap();
+    assert_serves(&cluster);
+    assert!(!cluster.status(last).unwrap().alone);
+    undo.run(&nemesis).unwrap();
+    wait_until_merged(&cluster);
+    observer.stop().assert_single_owner();
+}
