@@ -338,7 +338,10 @@ impl FailoverDriver {
                 }
                 None
             }
-            Action::TestCommit => Some(ActionResult::Committed(self.test_commit().await)),
+            Action::TestCommit => {
+                let may_go_on = self.test_commit().await && !self.node.is_alone();
+                Some(ActionResult::Committed(may_go_on))
+            }
             Action::CatchUp(member, deadline) => {
                 let caught_up = self.wait_for_log(member.0, deadline).await;
                 if caught_up && !run.why.is_empty() {
@@ -592,6 +595,11 @@ impl FailoverDriver {
                 return Err("the other ATMs are silent, or one serves alone".to_owned());
             }
             *above = self.node.lease.used_epoch();
+        } else if let Control::EndEpoch { epoch } = control {
+            // The state may have been forked during the switchover. The successor needs its
+            // connections.
+            let merged = self.node.rejoin(epoch).await;
+            merged.map_err(|error| error.to_string())?;
         }
         let result = self.propose(&Command::Control(control)).await;
         match &result {
