@@ -1,4 +1,4 @@
-"""`atmctl config import`: keepalived's own samples, and an imported file in a lab.
+"""`atmctl config import`: keepalived's own samples, and imported files in a lab.
 
 The samples are under the GPL, so they come from Debian 12's package, which is only unpacked.
 import_samples.txt holds the manually reviewed results, with line numbers in place of
@@ -13,6 +13,7 @@ import re
 import subprocess
 import tempfile
 import unittest
+from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -53,13 +54,42 @@ virtual_server 10.1.0.100 80 {
 }
 """
 
+ROUTER = """
+vrrp_script web {{
+    script "curl -sf http://localhost/health"
+    weight -20
+}}
+vrrp_instance front {{
+    interface eth0
+    virtual_router_id 51
+    priority {priority}
+    advert_int 0.4
+    unicast_peer {{
+        {peer}
+    }}
+    virtual_ipaddress {{
+        10.1.0.100/24
+    }}
+    track_script {{
+        web
+    }}
+    notify_master "{script} promote" nobody
+    notify_backup "{script} demote" nobody
+}}
+"""
+
 
 def config(*argv, **options):
     return run(PROGRAMS / "atmctl", "config", *argv, **options)
 
 
-def translate(origin, file):
-    return json.loads(config("import", "--output", "json", "--from", origin, file).stdout)
+def translate(origin, *files):
+    """Returns the JSON of the import, or only its `error` if the result would serve nothing."""
+    done = config("import", "--output", "json", "--from", origin, *files, check=False)
+    if "would serve nothing" in done.stderr:
+        return {"error": "serves nothing"}
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
 
 
 def find_errors(source):
@@ -73,11 +103,40 @@ def fill_gaps(source):
     source = re.sub(r"(IPv6 gateway.*\n.*)<address>", r"\1fd00::1", source)
     source = re.sub("<address>", lambda _: f"192.0.2.{next(numbers)}", source)
     source = source.replace("<program>", "/bin/true").replace("<protocol:ports>", "tcp:80,443")
-    return re.sub(r"<(\S+/\d+)>", r"\1", source)
+    source = re.sub("<script>", lambda _: f"/opt/script{next(numbers)}", source)
+    return re.sub(r"<([\da-f.:]+)>", r"\1", source)
 
 
-def summarize(name, source):
-    lines = [line for line in source.splitlines() if not re.match(r" *#|End|$", line)]
+def make_script(folder):
+    """Returns a script that can run as nobody, and the file to which it appends its arguments."""
+    script, states = folder / "notify", folder / "states"
+    script.write_text(f'#!/bin/sh\necho "$@" >> {states}\n')
+    script.chmod(0o755)
+    states.touch()
+    folder.chmod(0o755)
+    states.chmod(0o666)
+    return script, states
+
+
+def start_web_server(lab, host, folder):
+    """Serves the name of `folder` at /, and a /health that exists as long as the file does."""
+    folder.mkdir()
+    (folder / "index.html").write_text(folder.name)
+    (folder / "health").touch()
+    server = ("/usr/bin/python3", "-m", "http.server", "-d", folder, 80)
+    lab.start(host, *server, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+
+
+def get(lab):
+    with lab.inside("client"), closing(HTTPConnection("10.1.0.100", timeout=3)) as connection:
+        connection.request("GET", "/")
+        return connection.getresponse().read().decode()
+
+
+def summarize(name, result):
+    source = result.get("source") or result["error"]
+    lines = [line.split("  #")[0] for line in source.splitlines()]
+    lines = [line for line in lines if not re.match(r" *#|End|$", line)]
     listed = sorted(map(int, re.findall(r"^#   \S+?:(\d+): ", source, re.MULTILINE)))
     return "\n".join([f"== {name}", *lines, f"listed: {' '.join(map(str, listed))}\n"])
 
@@ -94,21 +153,24 @@ class Samples(unittest.TestCase):
         cls.results = {sample.name: translate("keepalived", sample) for sample in samples}
 
     def test_results_are_as_judged(self):
-        found = "\n".join(summarize(name, one["source"]) for name, one in self.results.items())
+        found = "\n".join(summarize(name, one) for name, one in self.results.items())
         if os.environ.get("RENEW"):
             JUDGED.write_text(found)
         self.assertEqual(JUDGED.read_text().splitlines(), found.splitlines())
 
-    def test_check_fails_at_each_todo_and_nowhere_else(self):
+    def test_check_fails_only_at_the_gaps(self):
         files = [ROOT / "cli/import/tests/files" / f for f in ("keepalived.conf", "ipvsadm.txt")]
         own = {file.name: translate(file.stem, file) for file in files}
         for name, result in (self.results | own).items():
+            if "error" in result:
+                continue
             with self.subTest(name):
                 source = result["source"]
-                asked = {n + 1 for n, line in enumerate(source.splitlines(), 1) if "TODO" in line}
+                lines = enumerate(source.splitlines(), 1)
+                gaps = {number for number, line in lines if re.match(r"[^#]* <", line)}
                 errors = find_errors(source)
-                self.assertEqual({error["line"] for error in errors}, asked, errors)
-                self.assertEqual(result["todo"], len(asked))
+                self.assertEqual({error["line"] for error in errors}, gaps, errors)
+                self.assertEqual(result["gaps"], len(gaps))
                 self.assertEqual(find_errors(fill_gaps(source)), [])
 
     def test_bad_input_prints_no_file(self):
@@ -120,33 +182,17 @@ class Samples(unittest.TestCase):
 class InALab(unittest.TestCase):
     def test_weights_checks_sorry_server_and_notify_work(self):
         folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        script, states = folder / "notify", folder / "states"
-        script.write_text(f'#!/bin/sh\necho "$@" >> {states}\n')
-        script.chmod(0o755)
-        states.touch()
         # The script is in no directory that the lab allows, so it has to run as nobody.
-        folder.chmod(0o755)
-        states.chmod(0o666)
+        script, states = make_script(folder)
         source = config("import", "--from", "keepalived", "-", input=FARM % script).stdout
         source = source.replace(f"Notify {script}", f"Notify {script} user=nobody")
-        lab = self.enterContext(Lab(source.replace("<address>", "10.1.0.3 witness")))
+        lab = self.enterContext(Lab(source.replace("EndAtmPool", "AddAtm 10.1.0.3 witness\nEndAtmPool")))
         hosts = {lab.address(host): host for host in lab.hosts}
         for name in ("11", "12", "13"):
-            (folder / name).mkdir()
-            (folder / name / "index.html").write_text(name)
-            (folder / name / "health").touch()
-            server = ("/usr/bin/python3", "-m", "http.server", "-d", folder / name, 80)
-            quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-            lab.start(hosts[f"10.1.0.{name}"], *server, **quiet)
-
-        def get():
-            with lab.inside("client"):
-                connection = HTTPConnection("10.1.0.100", timeout=3)
-                connection.request("GET", "/")
-                return connection.getresponse().read().decode()
+            start_web_server(lab, hosts[f"10.1.0.{name}"], folder / name)
 
         def expect(shares):
-            count = lambda: collections.Counter(get() for _ in range(30))
+            count = lambda: collections.Counter(get(lab) for _ in range(30))
             wait_for(f"answers from {shares}", lambda: count() == shares, ignoring=(OSError,))
 
         expect({"11": 20, "12": 10})
@@ -159,6 +205,34 @@ class InALab(unittest.TestCase):
         lab.fault("kill", lab.active())
         wait_for("the notify script", lambda: "INSTANCE VI_1 MASTER" in states.read_text())
         expect({"13": 30})
+
+    def test_a_pair_follows_its_check_its_priorities_and_a_crash(self):
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        script, states = make_script(folder)
+        files = {folder / "second": (100, "10.1.0.1"), folder / "first": (110, "10.1.0.2")}
+        for file, (priority, peer) in files.items():
+            file.write_text(ROUTER.format(priority=priority, peer=peer, script=script))
+        result = translate("keepalived", *files)
+        self.assertEqual(result["todo"], 0, result["source"])
+        lab = self.enterContext(Lab(result["source"], "--gateway"))
+        for atm in lab.atms:
+            start_web_server(lab, atm, folder / atm)
+
+        def expect(atm, *hooks):
+            wait_for(f"an answer from {atm}", lambda: get(lab) == atm, ignoring=(OSError,))
+            for hook in hooks:
+                wait_for(hook, lambda: f"{hook} INSTANCE front" in states.read_text())
+            states.write_text("")
+
+        expect("atm1", "promote")
+        (folder / "atm1/health").unlink()
+        expect("atm2", "demote", "promote")
+        (folder / "atm1/health").touch()
+        expect("atm1", "demote", "promote")
+        lab.fault("kill", "atm1")
+        expect("atm2", "promote")
+        lab.fault("restart", "atm1")
+        expect("atm1", "demote", "promote")
 
     def try_habits(self, lab):
         """Runs the commands in the table of the guide."""
