@@ -140,7 +140,8 @@ impl<'a> Addresses<'a> {
                     lines += &format!("  Gateway {gateway}\n");
                     if let Some(one) = self.all.remove(gateway) {
                         one.line
-                            .note("Guessed: this is the default gateway of the nat servers.");
+                            .todo("Assumed: this is the default gateway of the nat servers. A Gateway only \
+                             forwards, so no program on the ATM can listen at it.");
                     }
                 }
                 _ => {

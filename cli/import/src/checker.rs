@@ -222,8 +222,8 @@ fn translate_program(checker: &Statement) -> CheckAgent {
         return CheckAgent::Missing;
     };
     command.todo(
-        "Changed: a Check gets ADDRESS PORT SOCKTYPE as arguments, must exit with 0 or 1, and \
-         runs as nobody unless it has user=.",
+        "Changed: a Check gets ADDRESS PORT SOCKTYPE as arguments, and must exit with 0 or 1. It \
+         runs as nobody, unless it has user= and `programs` in atmd.toml lists it.",
     );
     match checker.get("user", parse_name) {
         Some(user) => CheckAgent::Program(format!("{path} user={user}")),

@@ -11,7 +11,7 @@ use crate::routers::{self, Line, Router};
 use crate::service::{Farm, VirtualHostKey};
 use crate::statement::{Statement, parse_name};
 use crate::tracks::{self, ASSUMPTION, Tracks};
-use crate::{Error, Imported, Origin, Source};
+use crate::{Error, Imported, Origin, Source, mail};
 
 const HEADER: &str =
     "# Made by `atmctl config import`. Resolve each TODO, then run `atmctl config check`.\n";
@@ -41,14 +41,20 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
     let pool = pool.as_deref().unwrap_or("ATMs");
     let (mut programs, mut tracks, mut notify) =
         (Programs::default(), Tracks::new(&routers), Vec::new());
+    let mut mail_settings = Vec::new();
     for (index, router) in routers.iter().enumerate() {
         checks[index].extend(tracks.translate(router, &mut programs));
         add_interfaces(
             &mut addresses.interfaces[index],
             tracks.find_interfaces(router),
         );
-        notify.push(programs.add_notify(router, pool));
-        check_mail(router, &farm);
+        let mut lines = programs.add_notify(router, pool, tracks.has_weights);
+        if let Some(mail) = mail::translate(router, farm.has_checks) {
+            programs.listed.insert(mail::PROGRAM.to_owned());
+            lines.push(mail.notify);
+            mail_settings.push(vec![mail.settings]);
+        }
+        notify.push(lines);
     }
     let (atms, notify) = (
         write_atms(&routers, &tracks, &addresses),
@@ -58,6 +64,7 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
     let source = [
         HEADER,
         &write_settings(&routers, &addresses.interfaces, &programs),
+        &routers::merge(&mail_settings),
         if notify.is_empty() { "" } else { "\n" },
         &notify,
         &format!(
@@ -168,17 +175,6 @@ fn compare_copy(first: &Statement, copy: &Statement) {
     }
 }
 
-/// keepalived sends mail about servers by default, and about VRRP only with `smtp_alert`.
-fn check_mail(router: &Router<'_>, farm: &Farm) {
-    for globals in router.root().list("global_defs") {
-        if !farm.servers.is_empty() && globals.peek("smtp_server").is_some() {
-            for line in globals.list("notification_email") {
-                line.todo("Left out: ATM sends no mail. A Notify program with events= can.");
-            }
-        }
-    }
-}
-
 fn write_atms(
     routers: &[Router<'_>],
     tracks: &Tracks<'_, '_>,
@@ -241,8 +237,11 @@ fn write_settings(
         let mut advice = "# Only root may be able to change the scripts, and none may rely on \
                           stopping keepalived."
             .to_owned();
+        if programs.has_tracked_scripts {
+            advice += " A tracked script has no capabilities, and cannot start a service.";
+        }
         if programs.assumes_root {
-            advice += " They run as root: if the user keepalived_script exists, name it in user=.";
+            advice += " If they ran as the user keepalived_script, name it in user=.";
         }
         lines += &wrap("", &advice);
     }

@@ -32,7 +32,7 @@ const REASONS: &[(&str, &str)] = &[
     ),
     (
         "smtp_alert emailalert",
-        "ATM sends no mail. A Notify program with events= can.",
+        "the Notify program /usr/share/atm/notify/mail reports on all servers or on none.",
     ),
     (
         "notify_up notify_down quorum_ fallbackcommand",

@@ -13,6 +13,7 @@ mod endpoint;
 mod ipvsadm;
 mod keepalived;
 mod ldirectord;
+mod mail;
 mod programs;
 mod routers;
 mod service;

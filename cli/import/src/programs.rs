@@ -15,8 +15,10 @@ use crate::statement::{Statement, parse_name, parse_path, quote_text};
 /// The default of `programs` in atmd.toml.
 pub(crate) const DIRECTORY: &str = "/etc/clusterserver/programs";
 /// Tools that check something without privileges.
-const HARMLESS: &str =
-    "curl dig false host nc ncat nslookup pg_isready pgrep pidof redis-cli test true";
+const UNPRIVILEGED: &str = "[ curl dig echo exit false grep host nc ncat nslookup pg_isready pgrep pidof ps \
+     redis-cli test true wc";
+const STAYS: &str =
+    "No built-in check means exactly this, so the command stays. It runs as nobody.";
 /// The notify keywords in the order in which keepalived runs them, each with its `on=` option.
 const HOOKS: [(&str, &str); 5] = [
     ("notify_master", " on=master"),
@@ -32,6 +34,7 @@ pub(crate) struct Programs {
     /// The programs that atmd.toml has to list.
     pub(crate) listed: BTreeSet<String>,
     pub(crate) has_scripts: bool,
+    pub(crate) has_tracked_scripts: bool,
     /// True if a script runs as root because the original names no user.
     pub(crate) assumes_root: bool,
 }
@@ -45,36 +48,41 @@ impl Programs {
         line: &Statement,
     ) -> Option<String> {
         let user = script.find("user").and_then(|line| take_user(line, 1));
-        let mut words = commands::split(line.word(1))?;
+        let Some(mut words) = commands::split(line.word(1)) else {
+            return translate_pipeline(line);
+        };
         if words.len() > 2 && file_name(&words[0]) == "pkill" && words[1] == "-0" {
             // pkill needs the right to send signals, and pgrep finds the same processes.
             words.remove(0);
             words[0] = "pgrep".to_owned();
-        } else if file_name(&words[0]) == "systemctl" {
-            words.retain(|word| !matches!(word.as_str(), "--quiet" | "-q"));
         }
         let (name, arguments) = (file_name(&words[0]), &words[1..]);
-        let is_unprivileged = match arguments {
-            [verb, ..] if name == "systemctl" => matches!(verb.as_str(), "is-active" | "status"),
-            _ => HARMLESS.split(' ').any(|known| known == name),
-        };
-        if is_unprivileged && is_tool(&words[0]) {
+        if matches!(name, "[" | "exit") {
+            return translate_pipeline(line);
+        }
+        if is_unprivileged(&words.join(" ")) {
             let path = parse_path(&words[0]).unwrap_or_else(|| format!("/usr/bin/{name}"));
             let command = format!("{path}{}", write_arguments(arguments)?);
-            line.note(
-                "No built-in check means exactly this, so the command stays. It runs as nobody.",
-            );
+            line.note(STAYS);
             return Some(command);
         }
         let (command, user) = self.add_script(router, line, &words, user)?;
+        self.has_tracked_scripts = true;
         Some(format!("{command} user={user}"))
     }
 
     /// Translates the notify lines of a router. `pool` is the name that `Notify` passes.
-    pub(crate) fn add_notify<'a>(&mut self, router: &Router<'a>, pool: &str) -> Vec<Line<'a>> {
+    ///
+    /// A failed check makes an ATM FAULT. If it `has_weights`, it made keepalived BACKUP.
+    pub(crate) fn add_notify<'a>(
+        &mut self,
+        router: &Router<'a>,
+        pool: &str,
+        has_weights: bool,
+    ) -> Vec<Line<'a>> {
         let mut lines = Vec::new();
         for owner in router.owners() {
-            for (keyword, on) in HOOKS {
+            for (keyword, mut on) in HOOKS {
                 let Some(line) = owner.find(keyword) else {
                     continue;
                 };
@@ -85,6 +93,16 @@ impl Programs {
                     line.todo(format!(
                         "Changed: the script's arguments now begin with INSTANCE {pool}."
                     ));
+                }
+                match keyword {
+                    "notify_backup" if has_weights && owner.peek("notify_fault").is_none() => {
+                        on = " on=backup,fault";
+                    }
+                    "notify_fault" | "notify" if has_weights => line.todo(
+                        "Changed: when a check with a weight fails, the state is now FAULT instead \
+                         of BACKUP. Make sure that this script then demotes the host.",
+                    ),
+                    _ => {}
                 }
                 let words = commands::split(line.word(1));
                 let text = match words.and_then(|words| self.add_script(router, line, &words, user))
@@ -141,9 +159,7 @@ impl Programs {
         self.assumes_root |= user.is_none();
         self.has_scripts = true;
         let user = user.unwrap_or_else(|| "root".to_owned());
-        if stops_keepalived(Path::new(&path)) {
-            line.todo("This script stops keepalived, which moves no address now. Make a tracked check fail instead.");
-        }
+        review_script(Path::new(&path), line);
         Some((format!("{path}{arguments}"), user))
     }
 }
@@ -155,6 +171,36 @@ pub(crate) fn request_script(indent: &str, line: &Statement) -> String {
     let request =
         format!("{TODO} Put this command into a script in {DIRECTORY}, and name it below:");
     format!("{}{indent}#   {command}\n", wrap(indent, &request))
+}
+
+/// Leaves a command to the shell, if all its parts give the same result without privileges.
+fn translate_pipeline(line: &Statement) -> Option<String> {
+    let command = line.word(1);
+    let parts = command.replace("2>&1", "");
+    // `&>` is bash's, and other shells would run the command in the background.
+    let is_plain = !command.contains(['`', '$', '\\', '<']) && !command.contains("&>");
+    if !is_plain || command.trim().is_empty() || !parts.split(['|', '&', ';']).all(is_unprivileged)
+    {
+        return None;
+    }
+    let arguments = write_arguments(&["-c".to_owned(), command.to_owned()])?;
+    line.note(STAYS);
+    Some(format!("/bin/sh{arguments}"))
+}
+
+fn is_unprivileged(command: &str) -> bool {
+    let mut words = command.split_whitespace();
+    let Some(program) = words.next() else {
+        return true;
+    };
+    let is_known = match file_name(program) {
+        "systemctl" => matches!(
+            words.find(|word| !word.starts_with('-')),
+            Some("is-active" | "status")
+        ),
+        name => UNPRIVILEGED.split(' ').any(|known| known == name),
+    };
+    is_known && is_tool(program)
 }
 
 /// Reads `USER [GROUP]` from the word at `index`. A program always gets its user's primary group,
@@ -201,11 +247,22 @@ fn write_arguments(arguments: &[String]) -> Option<String> {
     Some(format!(" args={}", quote_text(text.as_bytes())?))
 }
 
-/// Returns true if the script is on this host, and has a line that seems to stop keepalived.
-fn stops_keepalived(script: &Path) -> bool {
-    let stops = |line: &str| {
-        let code = line.split('#').next().unwrap_or_default();
-        code.contains("keepalived") && (code.contains("kill") || code.contains("stop"))
-    };
-    script.is_file() && crate::read(script).is_ok_and(|text| text.lines().any(stops))
+/// Adds a TODO if the script is on this host, and seems to do something that would no longer work.
+fn review_script(script: &Path, line: &Statement) {
+    let text = script.is_file().then(|| crate::read(script).ok()).flatten();
+    for code in text.iter().flat_map(|text| text.lines()) {
+        let code = code.split('#').next().unwrap_or_default();
+        let has = |words: &[&str]| words.iter().any(|word| code.contains(word));
+        if has(&["keepalived"]) && has(&["kill", " stop"]) {
+            line.todo(
+                "This script stops keepalived, which no longer moves the addresses. Make a \
+                 tracked check fail instead.",
+            );
+        } else if line.word(0) == "script"
+            && has(&["systemctl ", "service ", "init.d/"])
+            && has(&[" start", " restart"])
+        {
+            line.todo("This script starts a service, which a tracked check may not. Use systemd's Restart=.");
+        }
+    }
 }

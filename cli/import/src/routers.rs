@@ -145,9 +145,9 @@ fn starts_as(instance: &Statement, state: &str) -> bool {
 
 /// Returns the union of the routers' lines. Each line that is not the same on all gets a TODO.
 pub(crate) fn merge(routers: &[Vec<Line<'_>>]) -> String {
-    let texts: Vec<BTreeSet<&str>> = routers
+    let present: Vec<BTreeSet<&String>> = routers
         .iter()
-        .map(|lines| lines.iter().map(|line| line.text.as_str()).collect())
+        .map(|lines| lines.iter().map(|line| &line.key).collect())
         .collect();
     let (mut keys, mut written, mut result) = (BTreeSet::new(), BTreeSet::new(), String::new());
     for line in routers.iter().flatten() {
@@ -158,7 +158,7 @@ pub(crate) fn merge(routers: &[Vec<Line<'_>>]) -> String {
         if !written.contains(&line.text) {
             line.original
                 .todo("Changed: this occurs with several settings. The first applies.");
-        } else if !texts.iter().all(|texts| texts.contains(line.text.as_str())) {
+        } else if !present.iter().all(|keys| keys.contains(&line.key)) {
             line.original
                 .todo("Changed: not all routers have this, but now it applies to all.");
         }
@@ -242,8 +242,9 @@ pub(crate) fn write_timing(routers: &[Router<'_>]) -> String {
     if let Some(count) = first.get("down_timer_adverts", number(2, 100)) {
         text += &format!("  MaxLostHeartbeats {count}\n");
     }
-    if let Some(delay @ 100..) = first.get("garp_master_refresh", millis(0, 3_600_000)) {
-        text += &format!("  SendArpDelay {}\n", format_millis(delay));
+    if let Some(delay @ 100..) = first.get("garp_master_refresh", millis(0, u128::MAX)) {
+        // Announcing more often does no harm.
+        text += &format!("  SendArpDelay {}\n", format_millis(delay.min(3_600_000)));
     }
     for instance in routers.iter().flat_map(|router| &router.instances) {
         instance.enter(

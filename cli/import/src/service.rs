@@ -25,6 +25,7 @@ pub(crate) struct Farm {
     pub(crate) servers: BTreeMap<ServerKey, ImportedServer>,
     /// The names of each virtual host's server pools.
     pub(crate) hosts: BTreeMap<VirtualHostKey, Vec<String>>,
+    pub(crate) has_checks: bool,
     names: BTreeMap<String, usize>,
     offers: usize,
 }
@@ -169,6 +170,7 @@ impl Farm {
         options.extend(self.add_fallback(service, port)?);
         let (mut agent, mut fall) = ("none".to_owned(), String::new());
         if let Some(check) = check {
+            self.has_checks = true;
             let detection = compare_detection(service, &check);
             (agent, fall) = (
                 self.add_agent(&name, check.agent),
@@ -254,6 +256,7 @@ fn choose_check(service: &Statement, port: u16, udp: bool) -> Option<HealthCheck
         }
     }
     if chosen.is_none() {
+        service.enter("delay_loop|delay_before_retry|inhibit_on_failure", 2);
         service.note("Nothing checks these servers. Replace `none` with an agent.");
     }
     chosen

@@ -13,6 +13,8 @@ pub(crate) struct Tracks<'r, 'a> {
     routers: &'r [Router<'a>],
     /// True if a weight could not be compared with the priorities, because files are missing.
     pub(crate) assumes_failover: bool,
+    /// True if a failed check made a router BACKUP, and not FAULT.
+    pub(crate) has_weights: bool,
 }
 
 /// The options of a `Track` line.
@@ -28,6 +30,7 @@ impl<'r, 'a> Tracks<'r, 'a> {
         Self {
             routers,
             assumes_failover: false,
+            has_weights: false,
         }
     }
 
@@ -120,6 +123,7 @@ impl<'r, 'a> Tracks<'r, 'a> {
             return Some(true);
         }
         let weight = weight.unsigned_abs();
+        self.has_weights = true;
         let leading: Vec<&Statement> = self.routers.iter().filter_map(Router::leading).collect();
         let priorities = || leading.iter().map(|instance| priority(instance));
         let (highest, lowest) = (priorities().max()?, priorities().min()?);

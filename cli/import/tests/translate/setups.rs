@@ -121,7 +121,7 @@ fn nat_servers_keep_their_ports() {
         "Gateway 10.3.0.254",
         "interfaces = [\"lan0\", \"lan1\"]",
     ];
-    expect(&result, 0, &lines);
+    expect(&result, 1, &lines);
     assert!(!result.source.contains("check-port"));
 }
 
@@ -230,7 +230,7 @@ fn a_nat_pair_gets_its_gateway_and_may_have_a_server_as_witness() {
     result.source = result
         .source
         .replace("EndAtmPool", "AddAtm 10.2.0.12 witness\nEndAtmPool");
-    expect(&result, 0, &["Gateway 10.2.0.254"]);
+    expect(&result, 1, &["Gateway 10.2.0.254"]);
 }
 
 #[test]
@@ -294,7 +294,7 @@ fn a_command_becomes_a_built_in_check_only_if_it_means_the_same() {
         ("killall -0 a-name-of-more-than-15", script),
         ("killall haproxy", script),
         (
-            "systemctl -q is-active db",
+            "systemctl is-active db",
             r#"program /usr/bin/systemctl args="is-active db""#,
         ),
         ("systemctl restart db", script),
@@ -323,7 +323,11 @@ fn a_command_becomes_a_built_in_check_only_if_it_means_the_same() {
             "curl -fL http://localhost",
             r#"program /usr/bin/curl args="-fL http://localhost""#,
         ),
-        ("echo x | grep x", script),
+        (
+            "echo x | grep x",
+            r#"program /bin/sh args="-c 'echo x | grep x'""#,
+        ),
+        ("pidof a | grep 1 &>/dev/null", script),
         ("pidof a || systemctl start a", script),
         (
             "/bin/sh /opt/check.sh a b",
@@ -422,6 +426,48 @@ fn a_script_that_stops_keepalived_gets_a_todo() {
         &keepalived("stops", &[&text]),
         1,
         &["TODO: This script stops keepalived"],
+    );
+}
+
+#[test]
+fn a_host_that_fails_a_weighted_check_is_still_demoted() {
+    let file = |hooks: &str| {
+        let lines = "track_process { db weight -200 }\nnotify_backup /opt/demote";
+        format!(
+            "vrrp_track_process db\n{}",
+            instance("a", &[PAIR, VIP, lines, hooks])
+        )
+    };
+    expect(
+        &keepalived("demote", &[&file("")]),
+        0,
+        &["Notify /opt/demote on=backup,fault\n"],
+    );
+    let result = keepalived("demote", &[&file("notify_fault /opt/page")]);
+    expect(
+        &result,
+        1,
+        &["Notify /opt/demote on=backup\n", "FAULT instead of BACKUP"],
+    );
+}
+
+#[test]
+fn mail_is_sent_if_keepalived_sent_any() {
+    let globals = "global_defs { notification_email { a@my.org\nb@my.org }\nsmtp_server ::1 26 }\n";
+    let file = |alert: &str| globals.to_owned() + &instance("a", &[PAIR, VIP, alert]);
+    assert!(!keepalived("mail", &[&file("")]).source.contains("Notify"));
+    let lines = [
+        "Notify /usr/share/atm/notify/mail\n",
+        "programs = [\"/etc/clusterserver/programs\", \"/usr/share/atm/notify/mail\"]",
+        "url = \"smtp://[::1]:26\"",
+        "mail-rcpt = \"a@my.org\"\n#   mail-rcpt = \"b@my.org\"",
+    ];
+    expect(&keepalived("mail", &[&file("smtp_alert")]), 0, &lines);
+    let farm = file("") + &service("10.2.0.80 80", "lb_kind DR", &["10.2.0.11 80"]);
+    expect(
+        &keepalived("mail", &[&farm]),
+        0,
+        &["mail events=server-down,"],
     );
 }
 

@@ -1,0 +1,74 @@
+//! Translates keepalived's mail alerts into a `Notify` line for the packaged program `mail`.
+
+use crate::routers::{Line, Router};
+use crate::statement::{Statement, parse_switch};
+
+pub(crate) const PROGRAM: &str = "/usr/share/atm/notify/mail";
+
+/// The mail alerts of one router.
+pub(crate) struct Mail<'a> {
+    pub(crate) notify: Line<'a>,
+    /// The comment with the lines for mail.conf.
+    pub(crate) settings: Line<'a>,
+}
+
+/// Returns `None` if keepalived sent no mail. Given a relay and a recipient, it reports on servers
+/// by default, and on VRRP only with `smtp_alert`.
+pub(crate) fn translate<'a>(router: &Router<'a>, has_checks: bool) -> Option<Mail<'a>> {
+    let globals = router.root().list("global_defs");
+    let find = |keywords: &str| {
+        globals
+            .iter()
+            .flat_map(|block| block.list(keywords))
+            .next_back()
+    };
+    let switch = |scope: &Statement, keywords: &str| scope.get(keywords, parse_switch);
+    let global = |keywords: &str| {
+        globals
+            .iter()
+            .filter_map(|block| switch(block, keywords))
+            .next_back()
+    };
+    let common = global("smtp_alert");
+    let default = global("smtp_alert_vrrp").or(common).unwrap_or(false);
+    let owners = router.owners().into_iter();
+    let alerts: Vec<bool> = owners
+        .map(|one| switch(one, "smtp_alert").unwrap_or(default))
+        .collect();
+    let reports_servers = global("smtp_alert_checker").or(common).unwrap_or(true) && has_checks;
+    let (relay, list) = (find("smtp_server")?, find("notification_email")?);
+    let recipients: Vec<&String> = list.block.iter().flat_map(|line| &line.words).collect();
+    if recipients.is_empty() || !(reports_servers || alerts.contains(&true)) {
+        return None;
+    }
+    list.take_all();
+    let mut url = match relay.take(1) {
+        host if host.contains(':') => format!("smtp://[{host}]"),
+        host => format!("smtp://{host}"),
+    };
+    if !relay.take(2).is_empty() {
+        url += &format!(":{}", relay.word(2));
+    }
+    let sender = find("notification_email_from").map_or("root", |line| line.take(1));
+    let mut settings =
+        "# Put this into /etc/clusterserver/mail.conf, and install curl and jq:\n".to_owned();
+    settings += &format!("#   url = {url:?}\n#   mail-from = {sender:?}\n");
+    settings.extend(
+        recipients
+            .iter()
+            .map(|to| format!("#   mail-rcpt = {to:?}\n")),
+    );
+    let events = match reports_servers {
+        true => " events=server-down,server-up,service-down,service-up",
+        false => "",
+    };
+    let line = |text: String| Line {
+        key: PROGRAM.to_owned(),
+        text,
+        original: list,
+    };
+    Some(Mail {
+        notify: line(format!("Notify {PROGRAM}{events}\n")),
+        settings: line(settings),
+    })
+}
