@@ -198,7 +198,7 @@ test-clients: tools $(if $(ATM_PROGRAMS),,build)
 	  protoc-gen-go:protoc-gen-go protoc-gen-go-grpc:protoc-gen-go-grpc)
 	/usr/bin/python3 chaos-tests/acceptance/test_clients.py -v
 
-# Imports the samples of Debian's keepalived package, and runs an imported file in a lab.
+# Imports the samples of Debian's keepalived package, and runs imported files in a lab.
 test-import: tools $(if $(ATM_PROGRAMS),,build)
 	$(call install,/usr/bin/python3:python3)
 	/usr/bin/python3 chaos-tests/acceptance/test_import.py -v

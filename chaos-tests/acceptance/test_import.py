@@ -23,7 +23,8 @@ JUDGED = Path(__file__).with_name("import_samples.txt")
 
 FARM = """
 vrrp_instance VI_1 {
-    state MASTER
+    state BACKUP
+    nopreempt
     interface eth0
     virtual_router_id 51
     advert_int 1
@@ -93,8 +94,9 @@ def translate(origin, *files):
 
 
 def find_errors(source):
+    """Returns the numbers of the lines that `config check` rejects."""
     problems = config("check", "--output", "json", "-", input=source, check=False).stdout
-    return [problem for problem in json.loads(problems) if problem["severity"] == "error"]
+    return {problem["line"] for problem in json.loads(problems) if problem["severity"] == "error"}
 
 
 def fill_gaps(source):
@@ -102,7 +104,7 @@ def fill_gaps(source):
     numbers = itertools.count(1)
     source = re.sub(r"(IPv6 gateway.*\n.*)<address>", r"\1fd00::1", source)
     source = re.sub("<address>", lambda _: f"192.0.2.{next(numbers)}", source)
-    source = source.replace("<program>", "/bin/true").replace("<protocol:ports>", "tcp:80,443")
+    source = source.replace("<program>", "/bin/true").replace("<protocol:ports>", "tcp:80")
     source = re.sub("<script>", lambda _: f"/opt/script{next(numbers)}", source)
     return re.sub(r"<([\da-f.:]+)>", r"\1", source)
 
@@ -168,10 +170,11 @@ class Samples(unittest.TestCase):
                 source = result["source"]
                 lines = enumerate(source.splitlines(), 1)
                 gaps = {number for number, line in lines if re.match(r"[^#]* <", line)}
-                errors = find_errors(source)
-                self.assertEqual({error["line"] for error in errors}, gaps, errors)
-                self.assertEqual(result["gaps"], len(gaps))
-                self.assertEqual(find_errors(fill_gaps(source)), [])
+                marked = re.finditer(r"TODO: ATM rejects.*\n( *#.*\n)*", source)
+                rejected = {source.count("\n", 0, match.end()) + 1 for match in marked}
+                self.assertEqual(find_errors(source), gaps | rejected)
+                self.assertEqual(result["gaps"], len(gaps | rejected))
+                self.assertEqual(find_errors(fill_gaps(source)), rejected)
 
     def test_bad_input_prints_no_file(self):
         done = config("import", "--from", "ipvsadm", "-", input="\nnonsense", check=False)
@@ -242,7 +245,9 @@ class InALab(unittest.TestCase):
         file = lab.scratch / "first.conf"
         names = {"SERVER": "rs-10.1.0.11", "ATM": "10.1.0.1", "clusterserver.conf": file}
         for command in commands:
-            lab.atmctl("atm1", "wait", "whole")
+            # With a disabled ATM and a witness, none could take over.
+            if not command.startswith("atm enable"):
+                lab.atmctl("atm1", "wait", "whole")
             lab.atmctl("atm1", *(names.get(word, word) for word in command.split()))
 
 

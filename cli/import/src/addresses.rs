@@ -113,9 +113,9 @@ impl<'a> Addresses<'a> {
         })
     }
 
-    /// Returns the lines of the `NAT` block, and removes the gateways from the addresses. A gateway
-    /// is guessed to be the only address that has no service and is on the servers' network.
-    pub(crate) fn take_gateways(&mut self, farm: &Farm) -> String {
+    /// Returns the lines of the `NAT` block. A gateway is guessed to be the only address that has no
+    /// service and is on the servers' network. It also floats, so that programs can listen at it.
+    pub(crate) fn write_gateways(&self, farm: &Farm) -> String {
         let mut lines = String::new();
         for (version, width, usual_prefix) in [("IPv4", 32, 24), ("IPv6", 128, 64)] {
             let servers = farm.servers.keys().filter(|server| server.method == "nat");
@@ -138,11 +138,9 @@ impl<'a> Addresses<'a> {
                 _ if servers.is_empty() => {}
                 [gateway] => {
                     lines += &format!("  Gateway {gateway}\n");
-                    if let Some(one) = self.all.remove(gateway) {
-                        one.line
-                            .todo("Assumed: this is the default gateway of the nat servers. A Gateway only \
-                             forwards, so no program on the ATM can listen at it.");
-                    }
+                    self.all[gateway]
+                        .line
+                        .note("Guessed: this is the default gateway of the nat servers.");
                 }
                 _ => {
                     lines += &todo_comment(&format!(

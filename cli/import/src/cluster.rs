@@ -15,12 +15,18 @@ use crate::{Error, Imported, Origin, Source, mail};
 
 const HEADER: &str =
     "# Made by `atmctl config import`. Resolve each TODO, then run `atmctl config check`.\n";
+/// The maximum number of VRRP instances, which is that of virtual addresses.
+const INSTANCES_MAX: usize = 256;
 
 pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, Error> {
     for Source { root, .. } in sources {
         if root.list("vrrp_instance|virtual_server").is_empty() {
             let why =
                 "found neither a virtual server nor a VRRP instance, here or in an included file";
+            return Err(Error::at(&root.place, why));
+        }
+        if root.list("vrrp_instance").len() > INSTANCES_MAX {
+            let why = format!("more than {INSTANCES_MAX} instances have too many addresses");
             return Err(Error::at(&root.place, why));
         }
         root.enter("global_defs", 1);
@@ -71,7 +77,7 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
             "\nAtmPool {pool}\n{atms}{timing}{checks}{}EndAtmPool\n",
             write_limits(&farm)
         ),
-        &write_block("NAT", &addresses.take_gateways(&farm)),
+        &write_block("NAT", &addresses.write_gateways(&farm)),
         &farm.user_checks,
         &write_block("Services", &farm.services),
         &write_servers(&farm),
@@ -239,6 +245,9 @@ fn write_settings(
             .to_owned();
         if programs.has_tracked_scripts {
             advice += " A tracked script has no capabilities, and cannot start a service.";
+        }
+        if programs.has_hooks {
+            advice += " A Notify script with on= gets four more arguments than before.";
         }
         if programs.assumes_root {
             advice += " If they ran as the user keepalived_script, name it in user=.";

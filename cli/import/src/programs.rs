@@ -35,6 +35,8 @@ pub(crate) struct Programs {
     pub(crate) listed: BTreeSet<String>,
     pub(crate) has_scripts: bool,
     pub(crate) has_tracked_scripts: bool,
+    /// True if there is a script for one state, such as `notify_master`.
+    pub(crate) has_hooks: bool,
     /// True if a script runs as root because the original names no user.
     pub(crate) assumes_root: bool,
 }
@@ -94,6 +96,7 @@ impl Programs {
                         "Changed: the script's arguments now begin with INSTANCE {pool}."
                     ));
                 }
+                self.has_hooks |= keyword != "notify";
                 match keyword {
                     "notify_backup" if has_weights && owner.peek("notify_fault").is_none() => {
                         on = " on=backup,fault";
@@ -251,6 +254,7 @@ fn write_arguments(arguments: &[String]) -> Option<String> {
 fn review_script(script: &Path, line: &Statement) {
     let text = script.is_file().then(|| crate::read(script).ok()).flatten();
     for code in text.iter().flat_map(|text| text.lines()) {
+        let has_all_arguments = ["$#", "$@", "$*"].iter().any(|all| code.contains(all));
         let code = code.split('#').next().unwrap_or_default();
         let has = |words: &[&str]| words.iter().any(|word| code.contains(word));
         if has(&["keepalived"]) && has(&["kill", " stop"]) {
@@ -258,6 +262,8 @@ fn review_script(script: &Path, line: &Statement) {
                 "This script stops keepalived, which no longer moves the addresses. Make a \
                  tracked check fail instead.",
             );
+        } else if line.word(0).starts_with("notify_") && has_all_arguments {
+            line.todo("This script uses all its arguments, and now gets four more at the end.");
         } else if line.word(0) == "script"
             && has(&["systemctl ", "service ", "init.d/"])
             && has(&[" start", " restart"])

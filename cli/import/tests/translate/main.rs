@@ -99,6 +99,10 @@ fn errors_of_keepalived_name_file_and_line() {
             "vrrp_instance a { virtual_ipaddress { ::9/129 } }",
             "in:1: `129` is not a prefix",
         ),
+        (
+            &"vrrp_instance a\n".repeat(300),
+            "in:1: more than 256 instances",
+        ),
         ("\n}", "in:2: this `}` closes no block"),
         ("notify \"x", "in:1: a closing quote"),
         ("~SEQ(A, 3) x", "in:1: write out"),

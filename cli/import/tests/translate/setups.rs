@@ -121,7 +121,7 @@ fn nat_servers_keep_their_ports() {
         "Gateway 10.3.0.254",
         "interfaces = [\"lan0\", \"lan1\"]",
     ];
-    expect(&result, 1, &lines);
+    expect(&result, 0, &lines);
     assert!(!result.source.contains("check-port"));
 }
 
@@ -230,7 +230,11 @@ fn a_nat_pair_gets_its_gateway_and_may_have_a_server_as_witness() {
     result.source = result
         .source
         .replace("EndAtmPool", "AddAtm 10.2.0.12 witness\nEndAtmPool");
-    expect(&result, 1, &["Gateway 10.2.0.254"]);
+    expect(
+        &result,
+        0,
+        &["Gateway 10.2.0.254", "Address 10.2.0.254 dev lan1"],
+    );
 }
 
 #[test]
@@ -413,20 +417,27 @@ fn whatever_differs_between_the_routers_gets_a_todo() {
 }
 
 #[test]
-fn a_script_that_stops_keepalived_gets_a_todo() {
-    let script = write(
-        "script",
-        "#!/bin/sh\npidof nginx || systemctl stop keepalived\n",
-    );
-    let text = instance(
-        "a",
-        &[PAIR, VIP, &format!("notify_fault {}", script.display())],
-    );
-    expect(
-        &keepalived("stops", &[&text]),
-        1,
-        &["TODO: This script stops keepalived"],
-    );
+fn a_script_that_would_no_longer_work_gets_a_todo() {
+    for (code, hook, expected) in [
+        ("pidof a || killall keepalived", "", "stops keepalived"),
+        ("pidof a || systemctl restart a", "", "starts a service"),
+        (
+            "[ $# = 0 ] || exit",
+            "notify_master",
+            "uses all its arguments",
+        ),
+    ] {
+        let script = write("script", code).display().to_string();
+        let lines = match hook {
+            "" => "track_script { s }".to_owned(),
+            _ => format!("{hook} {script}"),
+        };
+        let text = format!(
+            "vrrp_script s {{ script {script} }}\n{}",
+            instance("a", &[PAIR, VIP, &lines])
+        );
+        expect(&keepalived("scripts", &[&text]), 1, &[expected]);
+    }
 }
 
 #[test]
