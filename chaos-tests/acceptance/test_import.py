@@ -112,7 +112,7 @@ def fill_gaps(source):
 def make_script(folder):
     """Returns a script that can run as nobody, and the file to which it appends its arguments."""
     script, states = folder / "notify", folder / "states"
-    script.write_text(f'#!/bin/sh\necho "$@" >> {states}\n')
+    script.write_text(f'#!/bin/sh\necho "$1 $2 $3 $4" >> {states}\n')
     script.chmod(0o755)
     states.touch()
     folder.chmod(0o755)
@@ -189,7 +189,8 @@ class InALab(unittest.TestCase):
         script, states = make_script(folder)
         source = config("import", "--from", "keepalived", "-", input=FARM % script).stdout
         source = source.replace(f"Notify {script}", f"Notify {script} user=nobody")
-        lab = self.enterContext(Lab(source.replace("EndAtmPool", "AddAtm 10.1.0.3 witness\nEndAtmPool")))
+        source = source.replace("EndAtmPool", "AddAtm 10.1.0.3 witness\nEndAtmPool")
+        lab = self.enterContext(Lab(source))
         hosts = {lab.address(host): host for host in lab.hosts}
         for name in ("11", "12", "13"):
             start_web_server(lab, hosts[f"10.1.0.{name}"], folder / name)

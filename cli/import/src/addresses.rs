@@ -113,8 +113,8 @@ impl<'a> Addresses<'a> {
         })
     }
 
-    /// Returns the lines of the `NAT` block. A gateway is guessed to be the only address that has no
-    /// service and is on the servers' network. It also floats, so that programs can listen at it.
+    /// Returns the lines of the `NAT` block. A gateway is guessed to be the only address that has
+    /// no service and is on the servers' network. It also floats, so that programs can use it.
     pub(crate) fn write_gateways(&self, farm: &Farm) -> String {
         let mut lines = String::new();
         for (version, width, usual_prefix) in [("IPv4", 32, 24), ("IPv6", 128, 64)] {
@@ -185,7 +185,8 @@ impl<'a> Addresses<'a> {
             match *host {
                 VirtualHostKey::Mark(mark) => {
                     let todo = todo_comment(&format!(
-                        "Write the address that gets mark {mark}, and remove it from other virtual hosts."
+                        "Write the address that gets mark {mark}, and remove it from other \
+                         virtual hosts."
                     ));
                     text += &format!("VirtualHost fwmark-{mark}\n{todo}  Address <address>\n");
                 }
@@ -194,8 +195,9 @@ impl<'a> Addresses<'a> {
                 {
                     text += &wrap(
                         "",
-                        "# TODO: No vrrp_instance has this address. ATM announces it by ARP or NDP, and \
-                         never to a routing daemon. If that reaches the clients, remove < and >.",
+                        "# TODO: No vrrp_instance has this address. ATM announces it by ARP or \
+                         NDP, and never to a routing daemon. If that reaches the clients, remove \
+                         < and >.",
                     );
                     text += &format!("VirtualHost <{address}> floating\n");
                 }

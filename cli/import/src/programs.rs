@@ -15,8 +15,8 @@ use crate::statement::{Statement, parse_name, parse_path, quote_text};
 /// The default of `programs` in atmd.toml.
 pub(crate) const DIRECTORY: &str = "/etc/clusterserver/programs";
 /// Tools that check something without privileges.
-const UNPRIVILEGED: &str = "[ curl dig echo exit false grep host nc ncat nslookup pg_isready pgrep pidof ps \
-     redis-cli test true wc";
+const UNPRIVILEGED: &str = "[ curl dig echo exit false grep host nc ncat nslookup pg_isready \
+                            pgrep pidof ps redis-cli test true wc";
 const STAYS: &str =
     "No built-in check means exactly this, so the command stays. It runs as nobody.";
 /// The notify keywords in the order in which keepalived runs them, each with its `on=` option.
@@ -268,7 +268,10 @@ fn review_script(script: &Path, line: &Statement) {
             && has(&["systemctl ", "service ", "init.d/"])
             && has(&[" start", " restart"])
         {
-            line.todo("This script starts a service, which a tracked check may not. Use systemd's Restart=.");
+            line.todo(
+                "This script starts a service, which a tracked check may not. Use systemd's \
+                 Restart=.",
+            );
         }
     }
 }

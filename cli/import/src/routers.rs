@@ -204,7 +204,8 @@ pub(crate) fn write_atms(routers: &[Router<'_>], assumption: &str) -> (String, u
     let mut lines = String::new();
     if atms.contains(&None) {
         lines += &todo_comment(&format!(
-            "Write the routers' own addresses, one line for each, the preferred one first.{assumption}"
+            "Write the routers' own addresses, one line for each, the preferred one \
+             first.{assumption}"
         ));
     }
     for (atm, label) in atms.iter().zip(order) {

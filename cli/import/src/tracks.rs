@@ -310,7 +310,8 @@ pub(crate) fn translate_own_server<'a>(
     };
     service.todo(format!(
         "{change} `Track port` replaces the check and notify_down. Make sure that all routers run \
-         the service, that it listens on 127.0.0.1 too, and that the script only stopped keepalived."
+         the service, that it listens on 127.0.0.1 too, and that the script only stopped \
+         keepalived."
     ));
     let checkers = real.list("TCP_CHECK|HTTP_GET|SSL_GET|MISC_CHECK");
     let scopes: Vec<&Statement> = checkers.into_iter().chain([real, service]).collect();

@@ -42,10 +42,12 @@ fn the_new_holder_is_promoted_and_keeps_the_address() {
     let rest = "state BACKUP\nnopreempt\ntrack_script { store }";
     let text = format!("{check}\n{}", instance("store", &[VIP, rest, hooks]));
     let lines = [
-        "Track program /opt/alive args=\"--socket /run/s\" user=root timeout=1s fall=3 on-fail=drop",
+        "Track program /opt/alive args=\"--socket /run/s\" user=root timeout=1s fall=3 \
+         on-fail=drop",
         "Notify /opt/role args=\"promote\" on=master\n",
         "Notify /opt/role args=\"follow\" on=backup user=db\n",
-        "programs = [\"/etc/clusterserver/programs\", \"/opt/alive --socket /run/s\", \"/opt/role\"]",
+        "programs = [\"/etc/clusterserver/programs\", \"/opt/alive --socket /run/s\", \
+         \"/opt/role\"]",
     ];
     let config = expect(&keepalived("promote", &[&text]), 1, &lines);
     assert_eq!(config.atm_pool.preempt, None);
@@ -265,8 +267,10 @@ fn ldirectord_judges_the_text_of_a_page() {
                 \tpasswd=\"cret\"\n\tquiescent=no\n";
     let result = import::translate(Origin::Ldirectord, &[write("ldirectord", text)]).unwrap();
     let lines = [
-        "tcp:80 http scheduler=wlc agent-path=/alive.txt expect=2xx expect-body=\"all #1\" check=server\n",
-        "AddServer rs-10.2.0.11 tcp-80/10\n  AddServer rs-10.2.0.12 tcp-80/10\n  CheckPortFrequency 2s",
+        "tcp:80 http scheduler=wlc agent-path=/alive.txt expect=2xx \
+         expect-body=\"all #1\" check=server\n",
+        "AddServer rs-10.2.0.11 tcp-80/10\n  AddServer rs-10.2.0.12 tcp-80/10\n",
+        "CheckPortFrequency 2s",
         "tcp:993 imapAgent scheduler=wrr tls=implicit check=server on-down=reset\n",
         "ServerPool tcp-993 fall=3",
         "fd00::11 tunnel",
