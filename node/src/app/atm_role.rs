@@ -347,14 +347,16 @@ impl AtmRole {
         }
         self.stop_phase.send_replace(StopPhase::SwitchingOver);
         let (respond_to, wait) = oneshot::channel();
-        if self
-            .switchovers
-            .try_send(SwitchoverRequest {
-                to: None,
-                why: "its atmd is shutting down".to_owned(),
-                respond_to,
-            })
-            .is_ok()
+        // Before Raft has started, no task would answer.
+        if node.is_some()
+            && self
+                .switchovers
+                .try_send(SwitchoverRequest {
+                    to: None,
+                    why: "its atmd is shutting down".to_owned(),
+                    respond_to,
+                })
+                .is_ok()
         {
             match tokio::time::timeout(SHUTDOWN_TIMEOUT, wait).await {
                 Ok(Ok(Ok(done))) => {
