@@ -139,10 +139,13 @@ pub(super) fn no_majority<'a>(
     let missing: Vec<&str> = silent.filter(|name| voters.contains(*name)).collect();
     let atms = voters.len();
     (!missing.is_empty() && (atms - missing.len()) * 2 <= atms).then(|| {
+        let who = match atms {
+            1 => "the only ATM with a vote".to_owned(),
+            _ => format!("{} of {atms} ATMs", missing.len()),
+        };
         format!(
-            "{} of {atms} ATMs cannot be reached: {}; start their atmd, or repair the network between the ATMs (if their disks are \
+            "{who} cannot be reached: {}; start their atmd, or repair the network between the ATMs (if their disks are \
              lost, `atmd --recover` makes a new group)",
-            missing.len(),
             missing.join(", ")
         )
     })

@@ -95,7 +95,12 @@ impl StatusSources {
         } else {
             let reported = self.node.local.readiness.notices_for("members");
             let reported = reported.into_iter().next();
-            reported.unwrap_or_else(|| "the next step is under way".to_owned())
+            let pending = if leads {
+                "the next step is under way"
+            } else {
+                "the membership cannot change without a leader"
+            };
+            reported.unwrap_or_else(|| pending.to_owned())
         };
         let known: BTreeSet<&String> = members.iter().map(|(_, atm)| &atm.incarnation).collect();
         let waiting = self.node.local.waiting().into_iter();
