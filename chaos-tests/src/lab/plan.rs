@@ -275,9 +275,6 @@ impl Plan {
             .filter(|g| Network::containing(*g) != cluster)
         {
             let atms = self.hosts.iter_mut().filter(|host| host.atm);
-            // A witness on a `nat` server is in that subnet already.
-            let atms =
-                atms.filter(|atm| Network::containing(atm.address) != Network::containing(gateway));
             for (n, atm) in (FIRST_ATM_IN_SUBNET..).zip(atms) {
                 let foot = Network::containing(gateway).host(n);
                 if foot == gateway || addresses.elsewhere.contains(&foot) {

@@ -69,6 +69,8 @@ pub(crate) async fn watch_limits(
             .notice("limits", notices.chain(needs_restart(&node)).collect());
         published.send_replace(limits);
         let notice = unroutable.notice(&node.local.name, &dataplane).await;
+        // A witness installs every connection, but has no routes and forwards nothing.
+        let notice = notice.filter(|_| !node.is_portless);
         node.local
             .readiness
             .notice("routes", notice.into_iter().collect());

@@ -2,17 +2,19 @@
 
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
 use chaos_tests::lab::{LINES_PORT, Lab, LabError, ready};
 use chaos_tests::nemesis::Fault;
 
+const GATEWAY: &str = "10.1.0.99";
+
 fn configuration() -> String {
     format!(
-        "NAT\n Subnet 192.168.7.0/24\n Gateway 192.168.7.1\nEndNAT\n\
+        "NAT\n Gateway {GATEWAY}\nEndNAT\n\
          Services\n Service lines tcp:{LINES_PORT} connect\nEndServices\n\
-         Servers\n Server app 192.168.7.11 nat\nEndServers\n\
-         ServerPool pool\n AddServer app lines\nEndServerPool\n\
-         AtmPool\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\n AddAtm 192.168.7.11 witness\nEndAtmPool\n\
+         Servers\n Server a 10.1.0.11 nat\n Server b 10.1.0.12 nat\nEndServers\n\
+         ServerPool pool\n AddServer a lines\n AddServer b lines\nEndServerPool\n\
+         AtmPool\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\n AddAtm 10.1.0.11 witness\nEndAtmPool\n\
          VirtualHost 10.1.0.100\n AddServerPool pool\nEndVirtualHost\n"
     )
 }
@@ -23,10 +25,11 @@ fn prepare(lab: &Lab) -> Result<(), LabError> {
         let text = fs::read_to_string(&path).unwrap();
         fs::write(&path, text.replacen("interface", "#", 1)).unwrap();
     }
-    // The lab has one link. Without this route, the witness would use the gateway for the ATMs.
-    let route = ["ip", "route", "add", "10.1.0.0/30", "dev", "eth0"];
-    let added = lab.host("atm3")?.exec(route)?;
-    assert!(added.status.success(), "{added:?}");
+    for server in ["atm3", "serv2"] {
+        let route = ["ip", "route", "replace", "default", "via", GATEWAY];
+        let replaced = lab.host(server)?.exec(route)?;
+        assert!(replaced.status.success(), "{replaced:?}");
+    }
     Ok(())
 }
 
@@ -36,11 +39,22 @@ fn the_server_serves_and_its_vote_elects_the_backup() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start_prepared(Lab::builder().conf(configuration()), prepare).unwrap();
+    let lab = Lab::builder()
+        .client_behind_router(None)
+        .conf(configuration());
+    let cluster = Cluster::start_prepared(lab, prepare).unwrap();
     let lines = cluster.lines(10).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    cluster.fail_over(Fault::CUT).unwrap();
+    let injected = cluster.fail_over(Fault::CUT).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    cluster.heal(&injected).unwrap();
+    wait_until("the status OK", SETTLE_MAX, || {
+        let checked = cluster.atmctl("atm3", &["status", "--check"]).unwrap();
+        (checked.code == Some(0))
+            .then_some(())
+            .ok_or_else(|| format!("{checked:?}"))
+    })
+    .unwrap();
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
 }
