@@ -84,7 +84,7 @@ fn witness_behind_gateway(view: &ResolvedView<'_>, server: usize, report: &mut P
         report(
             Finding::warning(Code::OutsideSubnet, ConfigPath::Atm(i), message)
                 .related(ConfigPath::ServerHost(server), "the witness")
-                .help("the `Gateway` fails with the active ATM: write this ATM's address on that network, or give the witness a direct route to it"),
+                .help("the `Gateway` fails with the active ATM: write this ATM's address on that network"),
         );
     }
 }
