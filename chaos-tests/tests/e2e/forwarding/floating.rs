@@ -115,21 +115,31 @@ fn addresses_routes_and_rules_move_with_the_lease() {
     let cluster = &rig.cluster;
     let first = rig.wait_until_served("client");
     rig.wait_until_only_the_active_holds(4);
-    let is_shown = || {
-        let status = cluster.atmctl(&first, &["status", "--check"]).unwrap();
-        status.code == Some(0)
-    };
-    eventually("a cluster that is OK", SETTLE_MAX, is_shown).unwrap();
+    let atms = cluster.atms();
+    let shown = cluster.wait_for("OK, and the holders", &atms, SETTLE_MAX, |status| {
+        let floating = status.virtual_hosts.iter().flat_map(|host| &host.floating);
+        let held = floating.filter(|it| status.active.as_ref() == Some(&it.holder));
+        let problems = status.assessment.as_ref().map(|it| it.problems.len());
+        held.count() == ADDRESSES.len() && problems == Some(0)
+    });
+    shown.unwrap();
     cluster.switchover(&cluster.others(&first)[0]).unwrap();
     rig.wait_until_served("client");
     let second = rig.wait_until_served(&first);
     rig.wait_until_only_the_active_holds(4);
+    // Without CAP_PERFMON the program has no name, so look for the filter's handle.
+    let has_fence = |host| {
+        rig.shell(host, "tc filter show dev eth0 egress")
+            .contains("0x41540002")
+    };
+    let status = cluster.atmctl(&second, &["status"]).unwrap();
+    assert_eq!(
+        has_fence(&second),
+        !status.stdout.contains("cannot use BPF")
+    );
     cluster.end(&second).unwrap();
     assert_eq!(rig.held_by(&second), 0);
-    assert!(
-        !rig.shell(&second, "tc filter show dev eth0 egress")
-            .contains("atm_fence")
-    );
+    assert!(!has_fence(&second));
 }
 
 #[test]
