@@ -46,7 +46,9 @@ impl World<'_> {
                     }
                     FrameKind::Beacon if self.plan.cluster.has_tie_breaker() => continue,
                     FrameKind::Forwarded { to, client, flags } if self.has_link(index) => {
-                        let only_at = self.has_no_backup(index).then_some(index);
+                        // Two owners may each choose a server for the same connection.
+                        let is_private = self.has_no_backup(index) || self.promises.may_overlap();
+                        let only_at = is_private.then_some(index);
                         if let Err(message) = self.connections.arrived(to, client, flags, only_at)
                             && !self.promises.may_overlap()
                         {

@@ -232,7 +232,7 @@ impl World<'_> {
                 self.connections
                     .abandon(|client, _| lacks(client) == Some(true));
             }
-            if !self.has_no_backup(atm) {
+            if !self.has_no_backup(atm) && !self.promises.may_overlap() {
                 self.connections.share(atm);
             }
         }
