@@ -135,7 +135,10 @@ impl Detector {
             other: event.source,
             kind,
         };
-        if matches!(event.kind, Kind::Sourced | Kind::ArpRequest) {
+        if matches!(
+            event.kind,
+            Kind::Sourced | Kind::ArpRequest | Kind::ArpReply
+        ) {
             self.unannounced.entry(event.vip).or_insert(found);
         } else {
             self.report(found);
@@ -241,7 +244,7 @@ mod tests {
             ),
             (
                 "the kernel is faster",
-                "A0! A5< B1000< B1001< B1002! B1003<",
+                "A0! A5< B1000< B1001? B1002! B1003<",
             ),
             ("there and back", "A0! A5> B1000! B1001> A1100! A1101>"),
             (
