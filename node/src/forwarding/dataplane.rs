@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, PoisonError};
 
 use conf::ForwardingMethod;
-use dataplane::{FirewallSpec, FloatingSpec, Handle, IfaceCounters, NatServer, ProbePath};
+use dataplane::{FirewallSpec, Handle, IfaceCounters, NatServer, ProbePath};
 use dataplane_core::{
     ForwardingTable, Hop, IfaceId, Interface, NextHop, OtherAtms, RealServer, Replacement, Silence,
 };
@@ -325,7 +325,7 @@ impl Dataplane {
     /// Removes the firewall, and the floating addresses with their fence. Call this only at a
     /// graceful shutdown, because without them the kernel might answer for a VIP.
     pub(crate) async fn remove_firewall(&self) {
-        for error in self.floating.put(FloatingSpec::default()).await.failures {
+        for error in self.floating.remove().await.failures {
             warn!(error, "cannot remove the floating addresses");
         }
         self.firewall.remove().await;

@@ -2,6 +2,7 @@
 
 use std::future::pending;
 use std::io;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use tokio::net::UnixDatagram;
 use tokio::time::{Instant, sleep_until};
 
 use super::HostFloating;
+use super::filter::NftTable;
 use super::hairpin_routes::subscribe_to_network;
 
 /// The delay after a change, which lets a burst of changes be handled together.
@@ -21,6 +23,10 @@ const REST: u32 = 4;
 /// The delay before a failed pass is repeated.
 const RETRY: Duration = Duration::from_millis(500);
 
+/// The table that replaces the fence after a shutdown, because an IPv6 socket goes on sending from
+/// an address that has been removed. It passes everything once any program adds the address again.
+const STOPPED_TABLE: &str = "ip6 atm_stopped";
+
 pub(super) struct KernelFloating {
     keeper: Arc<Mutex<FloatingKeeper>>,
     /// The latest request, with `None` for a withdrawal. A pass reads it only once it has the
@@ -30,6 +36,8 @@ pub(super) struct KernelFloating {
     schedule: Mutex<Option<Schedule>>,
     /// Receives netlink notifications. Subscribed before the first address is added.
     changes: OnceLock<io::Result<UnixDatagram>>,
+    /// The IPv6 addresses of the latest spec, or `None` before the first.
+    ipv6: Mutex<Option<Vec<String>>>,
 }
 
 #[derive(Clone, Copy)]
@@ -46,6 +54,7 @@ impl KernelFloating {
             wanted: Arc::default(),
             schedule: Mutex::default(),
             changes: OnceLock::new(),
+            ipv6: Mutex::default(),
         }
     }
 
@@ -88,7 +97,33 @@ impl KernelFloating {
 
 impl HostFloating for KernelFloating {
     fn put(&self, spec: FloatingSpec) -> BoxFuture<'_, FloatingReport> {
-        Box::pin(self.run(Some(spec)))
+        Box::pin(async move {
+            let addresses = spec.addresses.iter().map(|it| it.address);
+            let ipv6 = addresses.filter(IpAddr::is_ipv6).map(|it| it.to_string());
+            let is_first = lock(&self.ipv6).replace(ipv6.collect()).is_none();
+            let report = self.run(Some(spec)).await;
+            if is_first {
+                // The host firewall reports it if nft does not work.
+                let _reported = NftTable::new(STOPPED_TABLE, None).remove().await;
+            }
+            report
+        })
+    }
+
+    fn remove(&self) -> BoxFuture<'_, FloatingReport> {
+        Box::pin(async {
+            let ipv6 = lock(&self.ipv6).take().unwrap_or_default().join(", ");
+            if !ipv6.is_empty() {
+                let table = STOPPED_TABLE;
+                let transaction = format!(
+                    "table {table} {{}}\ndelete table {table}\ntable {table} {{\n  chain out {{\n    \
+                     type filter hook output priority 0; policy accept;\n    \
+                     ip6 saddr {{ {ipv6} }} fib saddr type != local counter drop\n  }}\n}}\n"
+                );
+                let _logged = NftTable::new(table, None).put(transaction).await;
+            }
+            self.run(Some(FloatingSpec::default())).await
+        })
     }
 
     fn withdraw(&self) -> BoxFuture<'_, FloatingReport> {

@@ -223,6 +223,11 @@ pub trait HostFloating: Send + Sync {
     /// Removes all addresses, routes and rules, also those of an earlier process. The fence stays.
     fn withdraw(&self) -> BoxFuture<'_, FloatingReport>;
 
+    /// Removes everything at a shutdown. Sockets that are still bound to an address stay silent.
+    fn remove(&self) -> BoxFuture<'_, FloatingReport> {
+        self.put(FloatingSpec::default())
+    }
+
     /// Waits until [`put`](Self::put) must be repeated, because the network has changed or a
     /// lifetime needs renewing. Cancel-safe.
     fn due(&self) -> BoxFuture<'_, ()>;
