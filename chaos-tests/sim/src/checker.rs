@@ -113,6 +113,11 @@ impl Checker {
         }
     }
 
+    /// Records that an ATM's process is down. The next one needs a new epoch.
+    pub(crate) fn forget_epoch(&mut self, atm: usize) {
+        self.epochs.remove(&atm);
+    }
+
     /// Checks a member whose state is `lag` entries behind the active ATM's.
     pub(crate) fn check_member(&mut self, now: Duration, member: &GroupMember, lag: u64) {
         let GroupMember {

@@ -123,8 +123,9 @@ pub(crate) fn run(plan: &Plan) -> io::Result<Summary> {
         .tempdir_in("/dev/shm")?;
     let mut rng = Pcg64::seed_from_u64(plan.seed);
     let atms = plan.atms(&mut rng);
-    // A new voter can only lag far behind in a long log.
-    let quiet = rng.random_ratio(1, 2) && plan.target != Some(Bug::PromotedTooEarly);
+    // A new voter can only lag far behind in a long log, and only a busy log has an unapplied tail.
+    let needs_load = [Some(Bug::PromotedTooEarly), Some(Bug::ForkWithoutTail)];
+    let quiet = rng.random_ratio(1, 2) && !needs_load.contains(&plan.target);
     let world = World::new(plan, &mut rng, atms, quiet, directory.path())?;
     Ok(world.run(&plan.schedule()))
 }

@@ -51,12 +51,12 @@ fn theme_for(bug: Bug) -> Option<u64> {
     let themes = [
         (Bug::ForkWithoutTail, 0),
         (Bug::NoTieBreaker, 6),
+        (Bug::RenewalAfterLapse, 6),
         (Bug::NoYield, 16),
-        (Bug::EpochReused, 18),
         (Bug::NoAddressProbe, 19),
-        (Bug::RenewalAfterLapse, 20),
         (Bug::RenewalsIgnored, 20),
         (Bug::SoleVoterUnchecked, 21),
+        (Bug::EpochReused, KINDS),
     ];
     let mut themes = themes.into_iter();
     themes.find_map(|(known, kind)| (known == bug).then_some(kind))
@@ -110,6 +110,11 @@ fn draw(rng: &mut Pcg64, kind: u64, atms: usize, for_ms: u64) -> Vec<(u64, Fault
         21 => {
             let (down_ms, second) = (for_ms / 4, silence(6, next, for_ms - for_ms / 4));
             return vec![(0, Fault::Stop { atm, down_ms }), (down_ms, second)];
+        }
+        // The ATM that is left restarts. Only a theme draws this.
+        KINDS => {
+            let restart = Fault::Kill { atm, down_ms: 1 };
+            return crashes.chain([(for_ms / 4, restart)]).collect();
         }
         _ => Fault::Switchover { to: atm },
     };

@@ -25,6 +25,7 @@ impl World<'_> {
             let view = atm.machine.atm();
             if view.is_none() {
                 atm.digested = 0;
+                self.checker.forget_epoch(index);
             }
             atm.lease = view.as_ref().and_then(AtmView::lease);
             if let Some(lease) = atm.lease {
