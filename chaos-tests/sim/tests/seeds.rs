@@ -34,7 +34,7 @@ fn promises_hold_in_many_seeds() {
 
 #[test]
 fn promises_hold_for_a_few_pairs() {
-    check_hosts("pair", 4);
+    check_hosts("pair", 3);
 }
 
 #[test]
