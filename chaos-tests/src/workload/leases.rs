@@ -141,7 +141,11 @@ impl Leases {
                             until_ns,
                             revoked_ns: None,
                         };
-                        if let Some(over) = held.replace(lease) {
+                        if let Some(mut over) = held.replace(lease) {
+                            // An ATM that rejoins its group changes its epoch without a gap.
+                            if over.epoch < fields.epoch && now_ns < over.until_ns {
+                                over.revoked_ns = Some(now_ns);
+                            }
                             self.recorder.fact(Op::Lease(over));
                         }
                     }
