@@ -49,7 +49,7 @@ impl Schedule {
 /// Returns the fault kind that exposes `bug`, if it needs a particular one.
 fn theme_for(bug: Bug) -> Option<u64> {
     let themes = [
-        (Bug::ForkWithoutTail, 0),
+        (Bug::ForkWithoutTail, 18),
         (Bug::NoTieBreaker, 6),
         (Bug::RenewalAfterLapse, 6),
         (Bug::NoYield, 16),
