@@ -385,6 +385,7 @@ fn table(scenario: &Scenario, connections_max: usize) -> ForwardingTable {
         sticky: StickyRules::default(),
         vip_ifaces: Vec::new(),
         atms: vec![],
+        floating: vec![],
         snat_servers: vec![],
         vips: vec![vip],
         silent_vips: vec![],
