@@ -129,7 +129,7 @@ pub(crate) struct Pool {
     pub(crate) has_witness: bool,
     /// The ATM that new configuration versions omit, if any.
     pub(crate) out: Rc<Cell<Option<usize>>>,
-    /// Whether an ATM serves alone that may have missed versions. It reports the one that it uses.
+    /// Whether an ATM is alone. It reports the version that it uses, which the group may not have.
     pub(crate) may_be_stale: Rc<Cell<bool>>,
 }
 

@@ -5,8 +5,7 @@
 //!   is cut off. One stops within a heartbeat of hearing the other.
 //! - A connection is lost only if a single ATM could know it, and that ATM's process has ended or
 //!   another has served since. In a larger cluster, an ATM that goes alone may also lack some.
-//! - A read returns an old version only from an ATM that is alone, in a larger cluster or after a
-//!   planned stop.
+//! - Reads are linearizable unless an ATM is alone. Its version may be old, or not committed.
 //! - An ATM that goes alone exceeds each epoch that it had, applied, or could hear while it ran.
 //! - A fault of the backup never interrupts the active ATM of a pair.
 //! - A voter that runs and reaches the tie-breaker is enough for service, unless another host
@@ -45,8 +44,6 @@ pub(super) struct Promises {
     changed_at: u64,
     /// The last time at which no other host answered for the VIP.
     unowned_at: u64,
-    /// Whether an ATM of a pair has had the only vote since the two were last together.
-    had_sole_voter: bool,
     /// The time for which two ATMs may still serve, if they hear each other.
     overlap_left: u64,
 }
@@ -77,7 +74,6 @@ impl Promises {
             atms: vec![AtmHistory::default(); atms],
             changed_at: 0,
             unowned_at: 0,
-            had_sole_voter: false,
             overlap_left: 0,
         }
     }
@@ -105,7 +101,9 @@ impl World<'_> {
     pub(super) fn check_hosts(&mut self, held: &mut [Held]) {
         if self.plan.cluster.has_tie_breaker() {
             self.follow_split(held);
-            self.follow_staleness();
+            self.pool
+                .may_be_stale
+                .set(self.atms.iter().any(Atm::is_alone));
             self.follow_epochs(held);
             self.follow_connections(held);
             match self.has_foreign_owner() {
@@ -158,18 +156,6 @@ impl World<'_> {
             true => HEARING_MS,
             false => promises.overlap_left.saturating_sub(1),
         };
-    }
-
-    fn follow_staleness(&mut self) {
-        let is_any_alone = self.atms.iter().any(Atm::is_alone);
-        let voters = || self.atms.iter().map(|atm| atm.voters().len());
-        if voters().any(|voters| voters == 1) {
-            self.promises.had_sole_voter = true;
-        } else if self.promises.had_sole_voter && !is_any_alone {
-            self.promises.had_sole_voter = voters().any(|voters| voters == 0);
-        }
-        let may_lag = self.promises.had_sole_voter || self.plan.cluster != Cluster::Pair;
-        self.pool.may_be_stale.set(is_any_alone && may_lag);
     }
 
     /// Updates which epochs each ATM has to know, and sets that for the holders that may have missed
