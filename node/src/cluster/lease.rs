@@ -199,7 +199,7 @@ impl LeaseKeeper {
     /// Revokes the lease at once, which fences the data plane, and stops extending it.
     pub(crate) fn ownership_ended(&self) {
         let mut rules = self.rules();
-        rules.ownership_ended();
+        rules.ownership_ended(self.clock.now());
         self.revoke();
     }
 

@@ -268,12 +268,16 @@ impl LeaseRules {
         }
     }
 
-    /// Stops extending the lease.
-    pub fn ownership_ended(&mut self) {
+    /// Ends the lease at `now`. That time is kept, because only an ATM that is heard after it can
+    /// have replaced this one.
+    pub fn ownership_ended(&mut self, now: Instant) {
         if let Some(leading) = self.leading.as_mut() {
             leading.ownership = None;
         }
-        (self.lone.lease, self.lone.held) = (None, None);
+        self.lone.lease = None;
+        if let Some(held) = &mut self.lone.held {
+            held.until = held.until.min(now);
+        }
     }
 
     /// Records that this process is no longer the Raft leader.

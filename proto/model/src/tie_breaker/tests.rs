@@ -350,6 +350,25 @@ fn the_lease_continues_in_the_next_epoch_of_the_group() {
 }
 
 #[test]
+fn a_switchover_keeps_the_fork_until_another_atm_leads() {
+    let mut pair = Pair::active(&[A, B]);
+    let as_backup = Instant::BOOT + Duration::from_secs(50);
+    pair.atms[A]
+        .lease
+        .append_received(Duration::ZERO, as_backup);
+    pair.is_connected = false;
+    pair.run(1000);
+    pair.is_connected = true;
+    pair.run(200);
+    pair.atms[A].lease.ownership_ended(pair.now);
+    pair.keeps(1000, [None, None]);
+    assert!(pair.atms[A].seen.is_forked);
+    pair.atms[A].lease.append_received(Duration::ZERO, pair.now);
+    pair.tick();
+    assert!(!pair.atms[A].seen.is_forked);
+}
+
+#[test]
 fn an_atm_that_has_voted_for_another_does_not_begin_to_renew() {
     let mut pair = Pair::active(&[A, B]);
     pair.atms[A].lease.vote_granted(2, pair.now);

@@ -139,7 +139,8 @@ impl World {
         };
         let process = &mut self.processes[me];
         let epoch = process.failover.timeline().epoch;
-        process.driver.ownership_ended();
+        let local = process.now(self.now);
+        process.driver.ownership_ended(local);
         process.failover = failover(me, process.lease);
         process.raft.propose(Payload::End { epoch });
         self.send_round(me);

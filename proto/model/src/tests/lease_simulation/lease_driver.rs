@@ -131,8 +131,8 @@ impl LeaseDriver {
         self.publish(now);
     }
 
-    pub(crate) fn ownership_ended(&mut self) {
-        self.rules.ownership_ended();
+    pub(crate) fn ownership_ended(&mut self, now: Instant) {
+        self.rules.ownership_ended(now);
         if self.planted != Planted::EndsWithoutFencing {
             self.revoked = true;
         }

@@ -89,7 +89,7 @@ impl World {
                     self.check_lease(me)?;
                 }
                 Action::StopForwarding(_) => {
-                    process.driver.ownership_ended();
+                    process.driver.ownership_ended(local);
                     return self.complete_later(me, ActionResult::Stopped);
                 }
                 Action::FindSuccessor => self.begin_switchover(me),
