@@ -14,6 +14,7 @@ use model::Instant;
 use model::command::{Command, Control, Response};
 use model::failover::Timeline;
 use model::ids::Epoch;
+use model::state::State;
 use model::tie_breaker::{
     BEACON_VALIDITY, Change, Observation, Role, Step, Task, TieBreakerRules, next_epoch,
 };
@@ -192,10 +193,17 @@ impl TieBreakerDriver {
     async fn survey(&self, before: Survey) -> Survey {
         let node = &self.node;
         let is_current = node.has_caught_up();
-        let configured = node.read(|state| {
+        let read = |state: &State| {
             let current = state.current().filter(|_| is_current)?;
             Some(current.config.atm_pool.tie_breaker)
-        });
+        };
+        // A fork never learns that the group has turned the tie-breaker off. Such a group sends no
+        // beacons, so nothing else would stop this ATM.
+        let configured = if node.local.is_registered() {
+            node.read_group(read)
+        } else {
+            node.read(read)
+        };
         let configured = configured.unwrap_or(self.file.config.atm_pool.tie_breaker);
         let candidates = match configured {
             TieBreaker::None => return Survey::default(),

@@ -4,7 +4,9 @@
 use std::thread;
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, only_lines, steady_configuration};
+use chaos_tests::cluster::{
+    Cluster, SETTLE_MAX, Status, only_lines, steady_configuration, wait_until,
+};
 use chaos_tests::injectors::Injectors;
 use chaos_tests::lab::{ATMD, Lab, program, ready, with_tie_breaker};
 use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, Target};
@@ -118,6 +120,40 @@ fn a_peer_port_that_stays_blocked_causes_no_elections() {
     assert_eq!(cluster.active().unwrap().0, active);
     // The return may take an election and a transfer.
     assert!(latest_term(&cluster) <= term + 4);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_lone_atm_stops_when_it_learns_that_the_tie_breaker_is_off() {
+    let Some(cluster) = start(3) else { return };
+    let (first, _) = cluster.active().unwrap();
+    let others = cluster.others(&first);
+    let (stale, group) = (&others[0], [first.clone(), others[1].clone()]);
+    let inject = |fault, host: &str| cluster.lab().inject(fault, host).unwrap();
+    inject(Fault::KILL, stale);
+    let text = only_lines(&steady_configuration(3, 3).unwrap()).unwrap();
+    assert_eq!(cluster.apply(&first, &text, &[]).unwrap().code, Some(0));
+    // The group's epoch must be above the one that the stale ATM will begin.
+    let risen = wait_until("a later epoch", 3 * SETTLE_MAX, || {
+        cluster.atmctl(&first, &["failover"]).unwrap();
+        let epoch = cluster.status(&first).unwrap().epoch;
+        (epoch > 6).then_some(()).ok_or(format!("epoch {epoch}"))
+    });
+    risen.unwrap();
+    let nemesis = Nemesis::new(&cluster);
+    let target = Target::Host(stale.clone());
+    let (_, mut undo) = nemesis.inject(target, Fault::BLOCK_PEER_PORT).unwrap();
+    group.iter().for_each(|host| inject(Fault::KILL, host));
+    inject(Fault::RESTART, stale);
+    let alone = wait_until_alone(&cluster, stale);
+    group.iter().for_each(|host| inject(Fault::RESTART, host));
+    let leads = |status: &Status| status.active.is_some() && status.epoch > alone.epoch;
+    let majority = cluster.wait_for("a majority", &group, SETTLE_MAX, leads);
+    majority.unwrap();
+
+    undo.run(&nemesis).unwrap();
+    assert_eq!(wait_until_merged(&cluster).config_version, 2);
+    assert_serves(&cluster);
 }
 
 #[test]
