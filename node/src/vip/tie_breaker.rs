@@ -13,7 +13,7 @@ use dataplane_core::{Heard, Hop};
 use model::Instant;
 use model::command::{Command, Control, Response};
 use model::failover::Timeline;
-use model::ids::Epoch;
+use model::ids::{Epoch, NodeId};
 use model::state::State;
 use model::tie_breaker::{
     BEACON_VALIDITY, Change, Observation, Role, Step, Task, TieBreakerRules, next_epoch,
@@ -59,6 +59,28 @@ struct Survey {
     is_stalled: bool,
 }
 
+/// The ATMs whose beacons count. Beacons are not authenticated, and can delay a failover.
+enum Senders {
+    /// With a tie-breaker, any ATM may serve alone, even one that joined while this one was away.
+    All,
+    /// Without one, only members that have no vote: they may still have an older configuration.
+    Learners(Vec<NodeId>),
+}
+
+impl Senders {
+    fn learners(members: impl Iterator<Item = u64>, voters: &[u64]) -> Self {
+        let learners = members.filter(|id| !voters.contains(id));
+        Self::Learners(learners.map(NodeId).collect())
+    }
+
+    fn contains(&self, id: NodeId) -> bool {
+        match self {
+            Self::All => true,
+            Self::Learners(learners) => learners.contains(&id),
+        }
+    }
+}
+
 impl TieBreakerDriver {
     /// Runs until shutdown. A witness has no packet port, and never serves.
     pub(crate) async fn run(self) {
@@ -85,7 +107,8 @@ impl TieBreakerDriver {
             let survey = *surveys.borrow_and_update();
             let heard = news.borrow_and_update().clone();
             let seen = self.observe(survey, !tasks.is_empty());
-            let step = self.step(&mut rules, seen, &heard, &known);
+            let senders = self.senders(survey);
+            let step = self.step(&mut rules, seen, &senders, &heard, &known);
             known = heard;
             if let Some((hop, request)) = survey.hop.zip(step.request)
                 && engine.ask_tie_breaker(hop, request).await.is_err()
@@ -114,17 +137,29 @@ impl TieBreakerDriver {
         }
     }
 
+    fn senders(&self, survey: Survey) -> Senders {
+        if survey.is_configured || self.node.is_alone() {
+            return Senders::All;
+        }
+        let metrics = self.node.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let membership = &metrics.membership_config;
+        let members = membership.nodes().map(|(id, _)| *id);
+        Senders::learners(members, &membership.voter_ids().collect::<Vec<_>>())
+    }
+
     /// Passes on the frames that are in `heard` but not in `known`, and takes a step.
     fn step(
         &self,
         rules: &mut TieBreakerRules,
         seen: Observation,
+        senders: &Senders,
         heard: &Heard,
         known: &Heard,
     ) -> Step {
         self.node.lease.update(|lease, now| {
             for (id, latest) in &heard.beacons {
-                if known.beacons.get(id) != Some(latest) {
+                if known.beacons.get(id) != Some(latest) && senders.contains(*id) {
                     rules.beacon_received(lease, latest.0, now);
                 }
             }
@@ -371,5 +406,21 @@ impl TieBreakerDriver {
             )
         });
         self.node.local.note("takeover", notice);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_a_tie_breaker_only_the_beacons_of_learners_count() {
+        let counted = |senders: Senders| [1, 3, 9].map(|id| senders.contains(NodeId(id)));
+        assert_eq!(counted(Senders::learners(1..=3, &[1, 2, 3])), [false; 3]);
+        assert_eq!(
+            counted(Senders::learners(1..=3, &[1, 2])),
+            [false, true, false]
+        );
+        assert_eq!(counted(Senders::All), [true; 3]);
     }
 }
