@@ -35,6 +35,10 @@ struct Inputs {
     is_current: bool,
     /// True while a failed tracked check keeps the addresses away (`on-fail=drop`).
     is_withheld: bool,
+    /// True from when this ATM is alone with an overdue unconfirmed version until the revert. The
+    /// routes and rules are then those of the version before: the new ones may be what cuts this
+    /// ATM off from the quorum that the revert needs.
+    is_routing_reverted: bool,
     /// The addresses that are left to another group of ATMs.
     yielded: Vec<IpAddr>,
 }
@@ -58,6 +62,8 @@ pub(crate) async fn run(
         let kept = before.and_then(|before| before.epoch);
         let kept = kept.filter(|_| planted::is(Bug::AddressKept));
         let rivals = conflicts.rivals().into_iter();
+        let deadline = node.read(|state| state.confirmed_commit().map(|it| it.until_ms));
+        let is_overdue = deadline.is_some_and(|until_ms| until_ms <= node.unix_ms());
         Inputs {
             epoch: lease.map(|lease| lease.epoch).or(kept),
             version: node.read(|state| state.config_number().0),
@@ -65,6 +71,8 @@ pub(crate) async fn run(
                 || node.has_caught_up()
                 || before.is_some_and(|before| before.is_current),
             is_withheld: node.withholds_addresses(),
+            is_routing_reverted: is_overdue
+                && (node.is_alone() || before.is_some_and(|before| before.is_routing_reverted)),
             yielded: rivals.filter(|it| it.is_yielded).map(|it| it.vip).collect(),
         }
     };
@@ -133,7 +141,11 @@ fn spec(state: &State, inputs: &Inputs) -> FloatingSpec {
     let addresses: Vec<FloatingAddress> = addresses.collect();
     // A route through an address that this ATM does not hold would be refused.
     let is_whole = is_active && addresses.iter().all(|address| address.is_held);
-    let hosts = config.virtual_hosts.iter().filter(|_| is_whole);
+    let reverted = state
+        .confirmed_commit()
+        .filter(|_| inputs.is_routing_reverted);
+    let routing = reverted.map_or(config, |it| it.config_before());
+    let hosts = routing.virtual_hosts.iter().filter(|_| is_whole);
     FloatingSpec {
         addresses,
         routes: hosts.clone().flat_map(|it| it.routes.clone()).collect(),
@@ -196,6 +208,7 @@ mod tests {
             version,
             is_current: true,
             is_withheld: false,
+            is_routing_reverted: false,
             yielded: Vec::new(),
         };
         let at = |seconds| Instant::BOOT + Duration::from_secs(seconds);

@@ -21,6 +21,13 @@ pub struct ConfirmedCommit {
     pub(crate) before: (ConfigVersion, Arc<Config>),
 }
 
+impl ConfirmedCommit {
+    /// Returns the configuration of the version `reverts_to`.
+    pub const fn config_before(&self) -> &Arc<Config> {
+        &self.before.1
+    }
+}
+
 impl State {
     /// Returns the pending confirmed commit, if the current version awaits confirmation.
     pub const fn confirmed_commit(&self) -> Option<&ConfirmedCommit> {

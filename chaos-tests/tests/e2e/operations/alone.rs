@@ -181,6 +181,24 @@ fn a_backup_behind_a_blocked_peer_port_says_that_it_hears_the_beacon() {
 
 #[test]
 #[ignore = "slow: make test-full"]
+fn an_unconfirmed_route_that_cuts_off_the_peer_is_reverted() {
+    let Some(pair) = Pair::start() else { return };
+    let (cluster, text) = (&pair.cluster, &pair.text);
+    let peer = cluster.name_of(&pair.backup).unwrap();
+    let text = format!(
+        "{text}VirtualHost front floating\n Address 10.1.0.177/24\n Route blackhole {peer}\n\
+         EndVirtualHost\n"
+    );
+    let applied = cluster.apply(&pair.active, &text, &["--confirm-within", "10s"]);
+    println!("{}", applied.unwrap().stderr);
+    assert_eq!(pair.wait_until_alone().config_version, 2);
+    let is_reverted = |status: &Status| status.config_version == 3 && !status.alone;
+    pair.wait_for("the revert", &pair.active, is_reverted);
+    wait_for_level(cluster, &pair.active, Level::Ok);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
 fn source_ports_and_sticky_clients_of_the_time_alone_survive() {
     let Some(pair) = Pair::start_with(|text| {
         let text = text.replace(" tunnel", " nat source=10.1.0.50");
