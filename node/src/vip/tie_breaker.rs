@@ -222,6 +222,11 @@ impl TieBreakerDriver {
             if survey != before {
                 surveys.send_replace(survey);
             }
+            if self.node.local.is_registered() {
+                for server in self.node.state_machine.take_unmerged() {
+                    warn!(server, "an admin state that was set while alone is lost");
+                }
+            }
         }
     }
 

@@ -115,6 +115,21 @@ impl Fork {
         true
     }
 
+    /// Returns the servers whose `saved` admin state differs from that in `group`. Returns `None`
+    /// while a later fork could still [`restore`](Self::restore) them, or if nothing is saved.
+    pub fn unmerged(saved: &[u8], group: &State) -> Option<Vec<String>> {
+        let Ok(Command::Control(Control::Merge(saved))) = Command::decode(saved) else {
+            return None;
+        };
+        let differs = |server: &&String| {
+            let own = |(key, _): &(&OverrideKey, &Override)| key.server == **server;
+            let in_group = group.overrides().iter().filter(own);
+            !saved.overrides.iter().filter(own).eq(in_group)
+        };
+        let servers = saved.administered.iter().filter(differs);
+        (group.events().last() > saved.last_event).then(|| servers.cloned().collect())
+    }
+
     pub(crate) const fn administered(&self) -> &BTreeSet<String> {
         &self.administered
     }

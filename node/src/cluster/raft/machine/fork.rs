@@ -168,6 +168,32 @@ impl StateMachine {
         let _shutting_down = tokio::spawn(save).await;
     }
 
+    /// Deletes the saved admin states once no fork can restore them, and returns the servers for
+    /// which the group has others. Does not wait for the disk.
+    pub(crate) fn take_unmerged(&self) -> Vec<String> {
+        let saved = &self.shared.forking.saved;
+        let bytes = saved.borrow().clone();
+        if bytes.is_empty() || self.is_forked() {
+            return Vec::new();
+        }
+        let Some(servers) = self.read_group(|group| Fork::unmerged(&bytes, group)) else {
+            return Vec::new();
+        };
+        // A new fork may have saved its own meanwhile.
+        saved.send_if_modified(|now| *now == bytes && !std::mem::take(now).is_empty());
+        let this = self.clone();
+        tokio::spawn(async move {
+            let forking = &this.shared.forking;
+            let _writing = forking.writing.lock().await;
+            if forking.saved.borrow().is_empty() {
+                let path = forking.path.clone();
+                let remove = move || std::fs::remove_file(path);
+                let _tried_at_next_start = host::blocking(&*this.shared.host, remove).await;
+            }
+        });
+        servers
+    }
+
     /// Returns copies of the fork and of Raft's own state, or `None` if there is no fork.
     pub(crate) fn fork_and_group(&self) -> Option<(Fork, State)> {
         let core = self.core();
@@ -331,7 +357,8 @@ mod tests {
             by: "root".into(),
             at_ms: 1,
         };
-        let disabled = machine.apply_to_fork(Command::Control(disable));
+        let disable = Command::Control(disable);
+        let disabled = machine.apply_to_fork(disable.clone());
         disabled.await.unwrap();
         machine.save_fork().await;
         apply(&log[3..]).await;
@@ -350,5 +377,15 @@ mod tests {
         machine.drop_fork(None, false).await;
         assert_eq!(machine.read(ports), [1, 2, 9]);
         assert_eq!(*packets.0.lock().unwrap(), [1, 2, 9]);
+
+        assert!(machine.take_unmerged().is_empty(), "still restorable");
+        let saved = machine.shared.forking.saved.borrow().clone();
+        let mut merged = machine.read_group(State::clone);
+        merged.apply(disable);
+        assert_eq!(Fork::unmerged(&saved, &merged), Some(Vec::new()));
+        let other = Control::apply_text(format!("{FILE}#\n"), BTreeMap::new(), None, "root");
+        machine.core().state.apply(Command::Control(other.unwrap()));
+        assert_eq!(machine.take_unmerged(), ["a"]);
+        assert!(machine.take_unmerged().is_empty(), "reported once");
     }
 }
