@@ -543,8 +543,10 @@ async fn stay_member(
     };
     let attending =
         local.monitor_membership(member, peers, unknown, (raft, &node.lease, &node.store));
-    match tokio::join!(founding, attending) {
-        (Err(error), _) | (Ok(()), error) => error,
+    tokio::select! {
+        biased;
+        Err(error) = founding => error,
+        error = attending => error,
     }
 }
 

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, wait_until};
-use chaos_tests::lab::ready;
+use chaos_tests::lab::{GATEWAY_NAME, ready};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Kind, Observer, Prober};
 
@@ -110,4 +110,38 @@ fn the_younger_of_two_groups_yields_the_vip_and_both_say_so() {
     }
     start_anew(&cluster, &young, &all);
     become_these(&cluster, &all);
+}
+
+/// Both ATMs wait for the same moment here, as when keepalived is stopped after they have started.
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_first_start_founds_one_group_once_the_vip_is_free() {
+    if !ready() {
+        return;
+    }
+    let cluster = Cluster::start_pair().unwrap();
+    let (lab, address) = (cluster.lab(), format!("{}/32", cluster.vip()));
+    let change_address = |verb| {
+        let argv = ["ip", "address", verb, &address, "dev", "eth0"];
+        let gateway = lab.host(GATEWAY_NAME).unwrap();
+        gateway.capture_stdout(argv).unwrap();
+    };
+    for atm in cluster.atms() {
+        lab.inject(Fault::KILL, &atm).unwrap();
+        fs::remove_dir_all(lab.host(&atm).unwrap().dir().join("data")).unwrap();
+    }
+    change_address("add");
+    for atm in cluster.atms() {
+        lab.inject(Fault::RESTART, &atm).unwrap();
+    }
+    for atm in cluster.atms() {
+        wait_until("the wait for the VIP", SETTLE_MAX, || {
+            let log = cluster.log(&atm).unwrap();
+            log.contains("answers for").then_some(()).ok_or(log)
+        })
+        .unwrap();
+    }
+    change_address("del");
+    cluster.active().unwrap();
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
 }

@@ -252,7 +252,11 @@ impl LocalNode {
                         None => return Ok(self.found(atms, &founders, &host.new_group_id())),
                         // The VIP may belong to an older group whose ATMs are not in the
                         // configuration file.
-                        Some(who) => missing.push(who),
+                        Some(who) => {
+                            missing.push(who);
+                            // The earlier ATMs get their head start again once the VIP is free.
+                            complete = None;
+                        }
                     }
                 }
             }
@@ -391,7 +395,16 @@ fn is_unknown(
     replies: &[(PeerClient, Result<v1::HelloResponse, Status>)],
 ) -> bool {
     let nodes = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
-    let nodes = nodes.map(|reply| reply.caller_node);
+    // Another group that was founded at the same time has the same node IDs.
+    let is_foreign =
+        |reply: &v1::HelloResponse| !reply.group.is_empty() && reply.group != member.group();
+    let nodes = nodes.map(|reply| {
+        if is_foreign(reply) {
+            0
+        } else {
+            reply.caller_node
+        }
+    });
     let unaware = 1 + nodes.clone().filter(|node| *node != member.node).count();
     let is_known = nodes.clone().any(|node| node == member.node);
     !is_known && unaware > replies.len().div_ceil(2)
