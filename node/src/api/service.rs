@@ -45,7 +45,11 @@ impl AdminService {
 
     pub(super) fn api(&self) -> Result<&Api, Status> {
         self.api.get().ok_or_else(|| {
-            errors::try_again("an ATM that was asked does not belong to a group yet: it waits for all ATMs to start with the same configuration, or to be added to a group; its log names the missing ATMs")
+            errors::try_again(
+                "an ATM that was asked does not belong to a group yet: it waits for all ATMs to \
+                 start with the same configuration, for another host to release a VIP, or to be \
+                 added to a group; its log says which",
+            )
         })
     }
 }

@@ -118,8 +118,9 @@ impl Problems {
             let name = &atm.name;
             let text = match tie_breaker.address.as_str() {
                 "" => format!(
-                    "{name} has no usable tie-breaker, so it cannot serve alone: set `TieBreaker` \
-                     to a host of its network that is neither an ATM nor a VIP"
+                    "{name} has no usable tie-breaker, so it cannot serve alone: give it a \
+                     default route, or set `TieBreaker` to a host of its network \
+                     that is neither an ATM nor a VIP"
                 ),
                 address => format!(
                     "the tie-breaker {address} does not answer {name}, so it cannot serve alone: \
