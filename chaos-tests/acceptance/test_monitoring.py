@@ -243,7 +243,7 @@ class Faults(Scene):
     def test_a_notify_program_fails(self):
         self.lab.apply("Notify /usr/bin/false user=nobody\n" + CONF)
         alerts = [f"AtmNotifyFails instance={atm} result=failed" for atm in self.lab.atms]
-        notices = [self.warning("notice", atm, "/usr/bin/false") for atm in self.lab.atms]
+        notices = [self.warning("notice", atm, "notify") for atm in self.lab.atms]
         self.expect(*alerts, *notices)
         # A Prometheus that starts now never sees the counter grow.
         self.judge({f"count({FIRING}) == bool 3": ["{}"]}, first_scrape=-1)
