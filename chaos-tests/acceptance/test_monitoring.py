@@ -319,6 +319,9 @@ class Output(Scene):
     def test_promtool_the_dashboard_and_the_page_agree_with_the_metrics(self):
         self.make_keys()
         self.lab.atmctl("atm1", "failover")
+        # These lines have metrics of their own.
+        lines = "TieBreaker 10.1.0.11\nTrack process atmd\nEndAtmPool"
+        self.lab.apply(CONF.replace("EndAtmPool", lines))
         # The drain makes a problem, so that `atm_problem` is exported.
         self.lab.atmctl("atm1", "server", "drain", "serv2")
         for _ in range(4):
