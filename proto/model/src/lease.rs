@@ -132,6 +132,11 @@ impl LeaseRules {
     pub fn append_received(&mut self, age: Duration, now: Instant) {
         self.last_append = self.last_append.max(Some(now));
         self.support(now.saturating_sub(age));
+        // An older append is from a leader that does not claim the VIPs. That rules out a lease of
+        // the group only if no quorum is possible without this ATM.
+        if age.is_zero() || self.is_quorum(|id| id != self.me) {
+            self.lone.successor_heard = Some(now);
+        }
     }
 
     /// Returns the arrival time of the latest append from any leader.

@@ -420,7 +420,7 @@ impl TieBreakerRules {
             return (!seen.is_forked && (is_cut_off || is_stuck)).then_some(Task::Fork);
         }
         // After a lapse, the fork is kept for the next takeover, unless another ATM has served.
-        let other = self.other_heard(lease).max(lease.last_append());
+        let other = self.other_heard(lease).max(lease.successor_heard());
         let is_replaced = other.is_some_and(|at| at > lease.held_until());
         (seen.is_forked && is_replaced && !may_take_over).then_some(Task::Discard)
     }

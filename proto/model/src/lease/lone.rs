@@ -47,6 +47,8 @@ pub(super) struct Lone {
     pub(super) held: Option<Lease>,
     /// True if a sole voter is not its own quorum.
     pub(super) needs_second: bool,
+    /// The arrival time of the latest append after which another ATM may have served.
+    pub(super) successor_heard: Option<Instant>,
     begun: Epoch,
     /// No lease of the group is valid in this epoch or an earlier one.
     used: Epoch,
@@ -174,6 +176,10 @@ impl LeaseRules {
 
     pub(crate) fn held_until(&self) -> Instant {
         self.lone.held.map_or(Instant::BOOT, |lease| lease.until)
+    }
+
+    pub(crate) const fn successor_heard(&self) -> Option<Instant> {
+        self.lone.successor_heard
     }
 
     pub(crate) const fn lone_lease(&self) -> Option<Lease> {

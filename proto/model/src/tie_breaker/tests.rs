@@ -459,3 +459,18 @@ fn no_two_members_begin_the_same_epoch() {
         }
     }
 }
+
+#[test]
+fn a_lapsed_fork_outlasts_a_leader_that_does_not_claim() {
+    let mut pair = Pair::active(&[A, B]);
+    pair.pause(A);
+    pair.run(1000);
+    pair.cut(B, true);
+    pair.run(1000);
+    assert_eq!(pair.epochs(), [None, None]);
+    for (age, is_kept) in [(LEASE, true), (Duration::ZERO, false)] {
+        pair.atms[B].lease.append_received(age, pair.now);
+        pair.run(10);
+        assert_eq!(pair.atms[B].seen.is_forked, is_kept, "{age:?}");
+    }
+}
