@@ -260,6 +260,9 @@ impl World<'_> {
                 if self.plan.verbose {
                     eprintln!("{} ms: atm{} starts", self.now_ms, index + 1);
                 }
+                // An ATM that restarts in the millisecond of its exit is never seen to be down.
+                self.connections
+                    .abandon(|_, only_at| only_at == Some(index));
                 self.sim.bounce(self.atms[index].address);
             }
         }
