@@ -379,9 +379,12 @@ fn table(scenario: &Scenario, connections_max: usize) -> ForwardingTable {
             port: None,
         }
     });
+    // The clients are behind a router. On the link, they would never answer ARP requests, and the
+    // forwarder would take that for a flood.
+    let router = server_address(scenario.server, 0);
     ForwardingTable {
         applied_index: 1,
-        next_hop: NextHop::default(),
+        next_hop: NextHop::new(move |_| Some(router.into())),
         sticky: StickyRules::default(),
         vip_ifaces: Vec::new(),
         atms: vec![],
