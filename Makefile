@@ -236,7 +236,8 @@ ipvs-fixtures: tools
 
 # The tests that depend on the kernel, under Debian's own in qemu: filters without tcx, VLANs, bonds,
 # tunnel devices, and the mail tutorial with NFS. GUEST_TESTS=FILTER runs others.
-GUEST_TESTS ?= dataplane:: foreign_traffic:: interface_kinds:: operations::restart:: the_kernel_of_a_server_decapsulates \
+GUEST_TESTS ?= dataplane:: foreign_traffic:: interface_kinds:: operations::restart:: \
+  addresses_routes_and_rules_move_with_the_lease the_kernel_of_a_server_decapsulates \
   the_printed_commands_open_the_kernels_tunnel an_atm_becomes_a_server_as_well
 test-guest: tools mail-packages build
 	$(call install,$(QEMU) exportfs:nfs-kernel-server)

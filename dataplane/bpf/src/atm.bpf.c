@@ -128,6 +128,9 @@ struct map {
 
 SEC("maps") struct map atm_shared = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct shared), 1, BPF_F_MMAPABLE };
 SEC("maps") struct map atm_work = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct work), 1, 0 };
+// The fence builds its key here. Without CAP_PERFMON, the verifier of Linux 6.1 rejects a partial
+// write to a stack slot that holds a constant.
+SEC("maps") struct map atm_source = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct source), 1, 0 };
 SEC("maps") struct map atm_counters = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, 8, 1, 0 };
 // Maps each floating address to the index of its link. Longer prefixes with the value 0 are
 // exceptions.
@@ -516,41 +519,44 @@ INLINE bool is_fenced(struct __sk_buff *skb, const struct source *source)
 // loaded is zero, which matches no address and no exception.
 INLINE bool names_floating(struct __sk_buff *skb)
 {
-	struct source source = { .prefix_len = 160, .address[2] = __builtin_bswap32(0xffff) };
+	struct source *source = only(&atm_source);
+	if (!source)
+		return true;
+	*source = (struct source){ .prefix_len = 160, .address[2] = __builtin_bswap32(0xffff) };
 	if (skb->protocol == swap16(ETH_P_ARP)) {
 		// The sender's protocol address (RFC 826).
-		load_network(skb, 14, &source.address[3], 4);
-		return is_fenced(skb, &source);
+		load_network(skb, 14, &source->address[3], 4);
+		return is_fenced(skb, source);
 	}
 	if (skb->protocol == swap16(ETH_P_IP)) {
 		struct iphdr ip = {};
 		load_network(skb, 0, &ip, sizeof(ip));
-		source.address[3] = ip.saddr;
-		source.protocol = ip.frag_off & swap16(FRAGMENT_OFFSET) ? IPPROTO_FRAGMENT : ip.protocol;
-		load_network(skb, ip.ihl * 4, source.port, 2);
-		return is_fenced(skb, &source);
+		source->address[3] = ip.saddr;
+		source->protocol = ip.frag_off & swap16(FRAGMENT_OFFSET) ? IPPROTO_FRAGMENT : ip.protocol;
+		load_network(skb, ip.ihl * 4, source->port, 2);
+		return is_fenced(skb, source);
 	}
 	if (skb->protocol != swap16(ETH_P_IPV6))
 		return false;
 	__u32 transport = sizeof(struct ipv6hdr);
-	load_network(skb, offsetof(struct ipv6hdr, saddr), source.address, 16);
-	load_network(skb, offsetof(struct ipv6hdr, nexthdr), &source.protocol, 1);
-	if (source.protocol == IPPROTO_FRAGMENT) {
+	load_network(skb, offsetof(struct ipv6hdr, saddr), source->address, 16);
+	load_network(skb, offsetof(struct ipv6hdr, nexthdr), &source->protocol, 1);
+	if (source->protocol == IPPROTO_FRAGMENT) {
 		struct {
 			__u8 protocol, zero;
 			__u16 offset;
 		} fragment = {};
 		load_network(skb, transport, &fragment, sizeof(fragment));
 		if (!(fragment.offset & swap16(FRAGMENT_OFFSET6)))
-			source.protocol = fragment.protocol;
+			source->protocol = fragment.protocol;
 		transport += 8;
 	}
-	load_network(skb, transport, source.port, 2);
-	if (is_fenced(skb, &source))
+	load_network(skb, transport, source->port, 2);
+	if (is_fenced(skb, source))
 		return true;
 	// An advertisement may come from another address than its target (RFC 4861, section 4.4).
-	return source.protocol == IPPROTO_ICMPV6 && source.port[0] == NEIGHBOUR_ADVERTISEMENT &&
-	       load_network(skb, transport + 8, source.address, 16) && is_fenced(skb, &source);
+	return source->protocol == IPPROTO_ICMPV6 && source->port[0] == NEIGHBOUR_ADVERTISEMENT &&
+	       load_network(skb, transport + 8, source->address, 16) && is_fenced(skb, source);
 }
 
 // Runs at the tc egress hook, also after atmd has ended. Once the lease has expired, it drops the
