@@ -537,9 +537,8 @@ class FromKeepalived(unittest.TestCase):
     """
 
     def setUp(self):
-        lab = self.lab = self.enterContext(Lab(None, "--no-daemons"))
+        lab = self.lab = self.enterContext(Lab(None, "--no-daemons", "--atms", "2"))
         self.atms = [self.enterContext(Machine(lab, name)) for name in lab.atms]
-        self.directors = self.atms[:2]
         for name in "atm1", "atm2", "serv1", "serv2", "serv3":
             folder = lab.scratch / f"www-{name}"
             folder.mkdir()
@@ -550,16 +549,15 @@ class FromKeepalived(unittest.TestCase):
                         "net.ipv4.conf.all.arp_announce=2")
                 lab.run(name, "ip", "address", "add", VIP, "dev", "lo")
 
-        at_once(self.directors, "apt-get install --no-install-recommends keepalived")
+        at_once(self.atms, "apt-get install --no-install-recommends keepalived")
         master = (FARM % "/etc/keepalived/notify.sh").replace("TUN", "DR")
         backup = re.sub(r"10\.1\.0\.([12])\b", lambda own: f"10.1.0.{3 - int(own[1])}", master)
         backup = backup.replace("state MASTER", "state BACKUP\npriority 50")
-        for host, conf in zip(self.directors, [master, backup]):
+        for host, conf in zip(self.atms, [master, backup]):
             host.append("/etc/keepalived/keepalived.conf", conf)
             host.append("/etc/default/keepalived", "DAEMON_ARGS=--vrrp\n")
-            host.append("/etc/keepalived/notify.sh", *read_blocks(KEEPALIVED, "Habits"))
-            for state in "master", "backup", "fault", "stop":
-                host.append(f"/etc/keepalived/{state}.sh", f"#!/bin/sh\necho {state} > /root/state")
+            host.append("/etc/keepalived/notify.sh",
+                        '#!/bin/sh\necho "$3" | tr A-Z a-z > /root/state\n')
             host.sh("chmod +x /etc/keepalived/*.sh; systemctl start keepalived")
 
     def expect_answers(self, *hosts):
@@ -567,26 +565,28 @@ class FromKeepalived(unittest.TestCase):
                  lambda: {fetch(self.lab, f"{VIP}/health") for _ in range(6)} == set(hosts))
 
     def expect_state(self, host, state):
-        wait_for(f"{state}.sh on {host.name}", lambda: host.sh("cat state") == state)
+        wait_for(f"the state {state} on {host.name}", lambda: host.sh("cat state") == state)
 
     def translate(self, host):
-        imports, check = read_blocks(KEEPALIVED, "Translate the file")
-        from_keepalived, from_ipvsadm = imports.splitlines()
+        from_keepalived, others, check = read_blocks(KEEPALIVED, "Translate the files")
+        from_ipvsadm = others.splitlines()[-1]
         shutil.copy(ROOT / "cli/import/tests/files/ipvsadm.txt", host.path("/root"))
         host.sh(f"ipvsadm() {{ cat ipvsadm.txt; }}\n{from_ipvsadm}\ngrep AddServer *.conf")
-        host.sh(f"{from_keepalived}\n! {check}")
-        host.sh(f"sed -i 's/<address>/10.1.0.3 witness/' clusterserver.conf\n{check}")
+        for router, name in zip(self.atms, ["lb1.conf", "lb2.conf"]):
+            shutil.copy(router.path("/etc/keepalived/keepalived.conf"), host.path(f"/root/{name}"))
+        host.sh(f"{from_keepalived}\n{check}")
         return host.path("/root/clusterserver.conf").read_text()
 
     def test_switch_over_and_go_back(self):
-        master, backup, witness = self.atms
+        master, backup = self.atms
         at_once(self.atms, documented("Install it"))
         conf = self.translate(master)
+        settings = "".join(re.findall(r"^#   (\w+ = .*\n)", conf, re.M))
         master.sh("atmctl pki init")
         for atm in self.atms:
             atm.path("/root/clusterserver.conf").write_text(conf)
+            atm.append("/etc/clusterserver/atmd.toml", settings)
             shutil.copy(master.path("/root/cluster.key"), atm.path("/etc/clusterserver"))
-        shutil.copytree(master.path("/etc/keepalived"), witness.path("/etc/keepalived"))
         prepare, stop, start, ask = read_blocks(KEEPALIVED, "Switch over")
         at_once(self.atms, prepare)
         self.expect_answers("atm1")
@@ -613,7 +613,7 @@ class FromKeepalived(unittest.TestCase):
         stop, start = read_blocks(KEEPALIVED, "Go back")
         began = time.monotonic()
         at_once(self.atms, stop)
-        for host in self.directors:
+        for host in self.atms:
             self.expect_state(host, "stop")
             host.sh(start)
         self.expect_answers("atm1")
