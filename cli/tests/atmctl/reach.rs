@@ -12,11 +12,10 @@ use tonic_types::{ErrorDetails, StatusExt};
 use crate::double::{Call, Double, Script};
 use crate::run::{atmctl, atmctl_against, command, outcome};
 
-/// Returns an address with no listener. It is on 127.0.0.2, because a parallel test could reuse a
-/// freed port on 127.0.0.1.
+/// Returns an address with no listener. A port that was just closed would not do, because a child
+/// that another test has forked keeps the listener open until it calls exec.
 fn closed_port() -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.2:0").unwrap();
-    listener.local_addr().unwrap()
+    SocketAddr::from(([127, 0, 0, 2], 1))
 }
 
 const ASKING: &[&[&str]] = &[

@@ -98,6 +98,14 @@ mod tests {
         let second = Socket::open(&path).await.map(drop).unwrap_err();
         assert_eq!(second.kind(), io::ErrorKind::AddrInUse);
         drop(first);
+        // A child that another test has forked keeps the socket open until it calls exec.
+        let closed = async {
+            while UnixStream::connect(&path).await.is_ok() {
+                tokio::time::sleep(PAUSE).await;
+            }
+        };
+        let closed = tokio::time::timeout(Duration::from_secs(30), closed).await;
+        closed.expect("the first socket is closed");
         Socket::open(&path).await.unwrap();
         std::fs::remove_file(&path).unwrap();
         std::fs::write(&path, "somebody's file").unwrap();

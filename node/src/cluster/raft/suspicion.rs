@@ -424,10 +424,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_closed_port_is_a_refusal_and_an_answer_is_none() {
-        // Use 127.0.0.2, because another test could reuse a closed port on 127.0.0.1.
-        let listener = tokio::net::TcpListener::bind("127.0.0.2:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        drop(listener);
+        // Bound, but never listening: a closed listener could live on in a forked child.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 2], 0).into()).unwrap();
+        let address = socket.local_addr().unwrap().to_string();
         let channels = Channels::new(Arc::new(Linux), crate::host::Keyring::default());
         let mut client = channels::peer_client(channels.to_peer(&address).unwrap());
         let request = v1::WatchRequest::default();

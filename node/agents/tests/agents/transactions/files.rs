@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use agents::{BuiltInAgent, Options, Target, Transport, check_within};
-use tokio::net::TcpListener;
+use tokio::net::TcpSocket;
 
 use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, recv, send};
 
@@ -196,15 +196,15 @@ async fn a_connection_is_enough_for_connect() {
 
 #[tokio::test]
 async fn nobody_there() {
-    // Use 127.0.0.2, because another test could reuse a closed port on 127.0.0.1.
     let address = Ipv4Addr::new(127, 0, 0, 2);
-    let listener = TcpListener::bind((address, 0)).await.unwrap();
+    // Bound, but never listening: a closed listener could live on in another test's forked child.
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind((address, 0).into()).unwrap();
     let target = Target {
         address: address.into(),
-        port: listener.local_addr().unwrap().port(),
+        port: socket.local_addr().unwrap().port(),
         transport: Transport::Tcp,
     };
-    drop(listener);
     for agent in [
         BuiltInAgent::Connect,
         BuiltInAgent::Smtp,
