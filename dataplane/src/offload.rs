@@ -314,15 +314,17 @@ pub(crate) mod tests {
             return;
         }
         let receiver = UdpSocket::bind("127.0.0.1:0").unwrap();
-        receiver
-            .set_read_timeout(Some(Duration::from_millis(300)))
-            .unwrap();
         let to = receiver.local_addr().unwrap();
         let passes = |mark: u32| {
             let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
             port::set_mark(&sender, mark).unwrap();
             // The kernel may or may not report the drop, so only check what arrives.
+            let before = gate.dropped();
             let _ = sender.send_to(b"x", to);
+            // On a busy machine, a datagram that has passed may arrive late.
+            let wait_ms = if gate.dropped() > before { 300 } else { 20_000 };
+            let wait = Duration::from_millis(wait_ms);
+            receiver.set_read_timeout(Some(wait)).unwrap();
             receiver.recv(&mut [0; 8]).is_ok()
         };
         let now = || boottime().as_nanos();

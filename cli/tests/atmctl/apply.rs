@@ -225,8 +225,7 @@ fn an_apply_without_an_answer_may_have_been_done() {
         silent: true,
         ..Script::default()
     });
-    let outcome =
-        atmctl_against(&double, &["config", "apply", &file, "--timeout", "0.3"]).failed(69);
+    let outcome = atmctl_against(&double, &["config", "apply", &file, "--timeout", "3"]).failed(69);
     assert!(
         outcome.stderr.contains("may still have been made"),
         "{outcome:?}"

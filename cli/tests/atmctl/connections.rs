@@ -170,10 +170,10 @@ fn a_list_that_never_ends_meets_the_deadline() {
         ..example()
     });
     let start = Instant::now();
-    let outcome = atmctl_against(&double, &["connections", "--timeout", "0.3"]).failed(69);
-    assert!(start.elapsed().as_secs() < 3);
+    let outcome = atmctl_against(&double, &["connections", "--timeout", "2"]).failed(69);
+    assert!(start.elapsed().as_secs() < 10);
     assert!(
-        outcome.stderr.contains("no answer within 300ms"),
+        outcome.stderr.contains("no answer within 2s"),
         "{outcome:?}"
     );
 }

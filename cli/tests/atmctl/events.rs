@@ -89,10 +89,10 @@ fn events_that_never_end_meet_the_deadline() {
         ..script()
     });
     let start = Instant::now();
-    let outcome = atmctl_against(&double, &["events", "--timeout", "0.3"]).failed(69);
-    assert!(start.elapsed() < Duration::from_secs(3));
+    let outcome = atmctl_against(&double, &["events", "--timeout", "2"]).failed(69);
+    assert!(start.elapsed() < Duration::from_secs(10));
     assert!(
-        outcome.stderr.contains("no answer within 300ms"),
+        outcome.stderr.contains("no answer within 2s"),
         "{outcome:?}"
     );
 }

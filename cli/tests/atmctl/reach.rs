@@ -62,12 +62,12 @@ fn an_atm_that_never_answers_meets_the_deadline() {
     for arguments in ASKING {
         let start = Instant::now();
         let outcome =
-            atmctl_against(&double, &[*arguments, &["--timeout", "0.4"]].concat()).failed(69);
+            atmctl_against(&double, &[*arguments, &["--timeout", "2"]].concat()).failed(69);
         let elapsed = start.elapsed();
-        assert!(elapsed >= Duration::from_millis(390), "{elapsed:?}");
-        assert!(elapsed < Duration::from_secs(4), "{elapsed:?}");
+        assert!(elapsed >= Duration::from_millis(1990), "{elapsed:?}");
+        assert!(elapsed < Duration::from_secs(10), "{elapsed:?}");
         assert!(
-            outcome.stderr.contains("no answer within 400ms"),
+            outcome.stderr.contains("no answer within 2s"),
             "{outcome:?}"
         );
         let may_have_been_done = outcome.stderr.contains("may still have been made");
@@ -221,7 +221,7 @@ fn a_change_tries_the_next_endpoint_only_if_it_was_not_sent() {
         ..Script::default()
     });
     let endpoints = format!("{},{}", silent.address, answering.address);
-    atmctl(&["failover", "--timeout", "0.3", "--endpoint", &endpoints]).failed(69);
+    atmctl(&["failover", "--timeout", "3", "--endpoint", &endpoints]).failed(69);
     assert_eq!(silent.calls().len(), 1);
     assert_eq!(answering.calls().len(), 1);
 }

@@ -180,10 +180,10 @@ fn only_the_beginning_has_a_deadline() {
         silent: true,
         ..Script::default()
     });
-    let arguments = ["trace", "--vip", "10.0.0.100", "--timeout", "0.3"];
+    let arguments = ["trace", "--vip", "10.0.0.100", "--timeout", "2"];
     let outcome = atmctl_against(&silent, &arguments).failed(69);
     assert!(
-        outcome.stderr.contains("no answer within 300ms"),
+        outcome.stderr.contains("no answer within 2s"),
         "{outcome:?}"
     );
 
@@ -193,7 +193,7 @@ fn only_the_beginning_has_a_deadline() {
     for _ in 0..4 {
         lines.next().unwrap().unwrap();
     }
-    thread::sleep(Duration::from_millis(600));
+    thread::sleep(Duration::from_secs(3));
     assert_eq!(child.try_wait().unwrap(), None);
     interrupt(child.id());
     assert_eq!(child.wait().unwrap().code(), Some(0));

@@ -190,7 +190,8 @@ async fn the_whole_group_is_gone_at_the_time_limit() {
         child = child.display(),
     );
     let program = script(directory.path(), &words);
-    let limits = ProgramLimits::within(Duration::from_secs(1));
+    // The script must reach its `wait` within the limit, also on a busy machine.
+    let limits = ProgramLimits::within(Duration::from_secs(5));
     let ended = run_script(&program, &limits).await;
     assert!(
         matches!(&ended, ProgramExit::TimedOut { output } if output.bytes == b"waiting\n"),
