@@ -232,7 +232,7 @@ mod tests {
                 .map(|_| {
                     scope.spawn(|| {
                         let (mut seen, mut newest) = (0_u64, 0);
-                        while !done.load(Ordering::Relaxed) {
+                        while seen == 0 || !done.load(Ordering::Relaxed) {
                             if let Some(lease) = cell.read() {
                                 assert_eq!(lease.until.as_nanos() >> 8, lease.epoch.0);
                                 assert!(lease.epoch.0 >= newest, "an ownership came back");
@@ -259,9 +259,8 @@ mod tests {
                     cell.revoke();
                 }
             }
-            // Give the readers time to run, even on a single CPU.
+            // This lease stays, so even a reader that starts late sees one.
             assert!(cell.grant(Epoch(EPOCHS + 1), deadline(EPOCHS + 1, 1)));
-            thread::sleep(std::time::Duration::from_millis(50));
             done.store(true, Ordering::Relaxed);
             for reader in readers {
                 assert!(reader.join().unwrap() > 0);

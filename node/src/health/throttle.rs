@@ -51,7 +51,7 @@ impl Throttle {
 mod tests {
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn the_first_request_runs_at_once_and_later_ones_are_coalesced() {
         let mut throttle = Throttle::new(Instant::now());
         assert!(!throttle.try_start(Instant::now()), "nobody has called");

@@ -118,7 +118,9 @@ impl Process {
     /// Returns when it is carried out, or the process has ended.
     fn order(&mut self, order: &str) {
         writeln!(self.child.stdin.as_ref().unwrap(), "{order}").unwrap();
-        let _ = self.responses.find(|line| line.as_ref().unwrap() == "done");
+        // With one test thread, the harness begins the first line with the name of the test.
+        let is_done = |line: &io::Result<String>| line.as_ref().unwrap().ends_with("done");
+        let _ = self.responses.find(is_done);
     }
 
     fn end(mut self) -> Option<i32> {

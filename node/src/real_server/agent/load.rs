@@ -153,7 +153,14 @@ mod tests {
         assert_eq!(ConnectionCounter::default().count(&vips).await, Some(0));
         let _client = TcpStream::connect(address).unwrap();
         let _server = listener.accept().unwrap();
-        assert_eq!(ConnectionCounter::default().count(&vips).await, Some(1));
+        // The kernel may skip or repeat a line of its table while other sockets come and go.
+        let counted = async {
+            while ConnectionCounter::default().count(&vips).await != Some(1) {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        let counted = tokio::time::timeout(Duration::from_secs(30), counted).await;
+        counted.expect("exactly one connection is counted");
         assert_eq!(ConnectionCounter::default().count(&[]).await, None);
     }
 }
