@@ -60,6 +60,9 @@ build:
 TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
 CARGO_TEST = RUST_TEST_THREADS=$(TEST_THREADS) .ci/run-tests cargo test --workspace --no-fail-fast
 
+# A change must not fail by the luck of a draw. test-capture, a part of test-full, draws new cases.
+check test: export PROPTEST_RNG_SEED ?= 1
+
 # Run this before each commit. It needs no root.
 check:
 	cargo fmt --all --check
