@@ -22,7 +22,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::transport::Channel;
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::cluster::lease::LeaseKeeper;
@@ -623,7 +623,7 @@ impl Member {
             group.clone(),
             lease.clone(),
             state_machine.clone(),
-            channels.clone(),
+            channels,
             &host,
         );
         let config = Arc::new(timing.raft_config(host.log_limits()).validate().unwrap());
@@ -661,12 +661,14 @@ impl Member {
             let _ended: Result<(), tonic::transport::Error> =
                 server.serve_with_incoming(incoming).await;
         });
+        // The channel between ATMs would give up after a short pause of a busy machine.
+        let endpoint = Endpoint::from_shared(format!("http://{}", atm.address)).unwrap();
         Self {
             id,
             raft,
             consensus,
             state_machine,
-            client: channels::peer_client(channels.to_peer(&atm.address).unwrap()),
+            client: channels::peer_client(endpoint.connect_lazy()),
             _reports: arrived,
             _serves: AbortOnDropHandle::new(serves),
             _directory: directory,
