@@ -8,15 +8,16 @@ use tokio::net::TcpListener;
 use trust::{Authority, Identity};
 
 use super::*;
+use crate::host::damage;
 
 const DAY: Duration = Duration::from_hours(24);
 
-/// The files of one host.
+/// The files of one host. They are in memory, because a busy disk can outlast `SAVE_TIMEOUT`.
 struct Files(TempDir);
 
 impl Files {
     fn with(authority: &Authority) -> Self {
-        let files = Self(tempfile::tempdir().unwrap());
+        let files = Self(damage::directory());
         files.install(authority);
         files
     }
@@ -77,7 +78,7 @@ fn change_of_authority() -> [Authority; 4] {
 async fn a_host_that_has_had_keys_starts_without_them_only_on_request() {
     let authority = Authority::create().unwrap();
     for role in [Role::Peer, Role::Server] {
-        let files = Files(tempfile::tempdir().unwrap());
+        let files = Files(damage::directory());
         let running = files.open(role).unwrap();
         running.save().await.unwrap();
         assert!(!files.path("state").exists());
@@ -141,7 +142,7 @@ async fn new_keys_are_used_only_if_no_atm_is_lost() {
 #[tokio::test]
 async fn first_keys_must_match_those_of_the_other_atms() {
     let [ours, _, _, other] = change_of_authority();
-    let files = Files(tempfile::tempdir().unwrap());
+    let files = Files(damage::directory());
     let (keyring, atms) = (files.start().await, [atm(&ours).await, down()]);
     files.install(&other);
     assert!(keyring.reload(&atms).await.is_err() && keyring.now().is_none());
