@@ -435,6 +435,7 @@ fn method(method: conf::ForwardingMethod) -> &'static str {
 
 fn scheduler(scheduler: Scheduler) -> &'static str {
     match scheduler {
+        Scheduler::Auto => "auto",
         Scheduler::Wrr => "wrr",
         Scheduler::Wlc => "wlc",
         Scheduler::Maglev => "maglev",

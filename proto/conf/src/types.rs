@@ -358,8 +358,11 @@ impl NotifyState {
 /// The algorithm that assigns new connections to servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scheduler {
-    /// Smooth weighted round robin.
+    /// `Wrr` while the service is quiet, and `Maglev` while it is busy or the log is slow. It is
+    /// always `Wrr` for a service without homes (ADR-0032).
     #[default]
+    Auto,
+    /// Smooth weighted round robin.
     Wrr,
     /// Weighted least connections.
     Wlc,
@@ -371,7 +374,8 @@ pub enum Scheduler {
 
 impl Scheduler {
     /// All schedulers, with their keywords in the configuration file.
-    pub const NAMES: [(&'static str, Self); 4] = [
+    pub const NAMES: [(&'static str, Self); 5] = [
+        ("auto", Self::Auto),
         ("wrr", Self::Wrr),
         ("wlc", Self::Wlc),
         ("maglev", Self::Maglev),
@@ -382,6 +386,7 @@ impl Scheduler {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
+            Self::Auto => "auto",
             Self::Wrr => "wrr",
             Self::Wlc => "wlc",
             Self::Maglev => "maglev",
