@@ -11,7 +11,7 @@ use crate::Prefix;
 use crate::blocks::{BLOCKS_MAX, Block};
 use crate::connections::{BadRecord, CHANGE_LEN, ConnectionChange, ConnectionKey};
 use crate::health::{AdminState, CheckTarget, EventKind, OverrideKey, Role, ScriptStep};
-use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId};
+use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::{Level, UnknownLevel};
 use crate::merge::Merge;
 use crate::revoked::{REVOKED_MAX, RevokedKey};
@@ -87,7 +87,20 @@ pub enum Control {
     },
     /// Records that the active ATM has stopped forwarding, so its successor can skip the lease
     /// wait.
-    EndEpoch { epoch: Epoch },
+    EndEpoch {
+        epoch: Epoch,
+        /// The services of which the ATM has left no connection without a record. All others with
+        /// homes may have orphans from now on (ADR-0032).
+        recorded: Vec<VirtualServiceId>,
+    },
+    /// Makes the next server set of each listed service its current one, and ends its orphans. The
+    /// active ATM proposes this once no connection depends on the old set (ADR-0032).
+    Settle {
+        /// The proposer's epoch.
+        epoch: Epoch,
+        /// The services, each with the version of its homes. One with another version is skipped.
+        services: Vec<(VirtualServiceId, u32)>,
+    },
     /// Records that a member has started.
     Register { node: NodeId, member: MemberEntry },
     /// Allows or forbids an ATM to become active.
@@ -191,7 +204,8 @@ pub enum Response {
     },
     EpochEnded,
     Registered,
-    /// A verdict, admin state, block or revocation was applied. Holds `true` if the state changed.
+    /// A verdict, admin state, block, revocation or `Settle` was applied. Holds `true` if the state
+    /// changed.
     Changed(bool),
     /// An event, script step, confirmation or ATM admin state was recorded. Holds `true` if the
     /// state changed.

@@ -26,7 +26,11 @@ pub struct Fork {
 
 impl Fork {
     /// Forks `state`, which must include every entry of the local log.
-    pub fn new(state: State) -> Self {
+    ///
+    /// A fork always has orphans (ADR-0032). Its ATM may move to a new epoch of the group at any
+    /// time, and then forgets the connections that have no record.
+    pub fn new(mut state: State) -> Self {
+        state.homes.add_orphans(|_, homes| !homes.has_orphans);
         Self {
             first_event: state.events().last(),
             first_blocks: state.blocks.clone(),
@@ -71,12 +75,30 @@ impl Fork {
             return Response::Noted(false);
         }
         let server = administered_by(&command).map(str::to_owned);
+        let command = self.without_idle_settles(command);
         let response = self.state.apply(command);
+        if !matches!(response, Response::Connections { .. }) {
+            self.keep_orphans();
+        }
         // A drain that changes nothing here counts, too: the group may not have the first one.
         if matches!(response, Response::Changed(_)) {
             self.administered.extend(server);
         }
         response
+    }
+
+    /// Leaves out the services of a `Settle` that would only lose their orphans. The sets themselves
+    /// do settle, or a drained server would stay a home for as long as the ATM is alone.
+    fn without_idle_settles(&self, mut command: Command) -> Command {
+        if let Command::Control(Control::Settle { services, .. }) = &mut command {
+            let homes = |id| self.state.homes(id);
+            services.retain(|(id, _)| homes(*id).is_some_and(|it| it.current != it.next));
+        }
+        command
+    }
+
+    fn keep_orphans(&mut self) {
+        self.state.homes.add_orphans(|_, homes| !homes.has_orphans);
     }
 
     /// Encodes the admin states that were set since the fork, for [`restore`](Self::restore).
@@ -111,6 +133,8 @@ impl Fork {
         self.state.replace_overrides(&administered, overrides);
         self.state.health.events.merge(events, 0);
         self.state.choose_writers();
+        self.state.update_homes();
+        self.keep_orphans();
         self.administered = administered;
         true
     }
@@ -178,6 +202,7 @@ fn is_local(control: &Control) -> bool {
         Control::Revoke { .. }
         | Control::BeginEpoch { .. }
         | Control::EndEpoch { .. }
+        | Control::Settle { .. }
         | Control::Verdict { .. }
         | Control::SetRole { .. }
         | Control::SetAdminState { .. }
@@ -196,7 +221,8 @@ const fn epoch_of(command: &Command) -> Option<Epoch> {
         Control::Verdict { epoch, .. }
         | Control::SetRole { epoch, .. }
         | Control::Script { epoch, .. }
-        | Control::EndEpoch { epoch },
+        | Control::Settle { epoch, .. }
+        | Control::EndEpoch { epoch, .. },
     ) = command
     {
         Some(*epoch)

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::ids::{ServerId, VirtualServiceId};
+use crate::planted::{self, Bug};
 use crate::state::{ServiceEntry, State};
 
 /// A broken invariant.
@@ -23,6 +24,8 @@ pub enum Violation {
     SourcePortTwice,
     /// Sticky clients of this service are bound to a server that the sticky rules do not allow.
     Sticky(VirtualServiceId, ServerId),
+    /// A server set of this service is malformed or has an unknown ID, or its current set is empty.
+    Homes(VirtualServiceId),
     /// The current configuration version is not the newest one in the history.
     CurrentNotNewest,
 }
@@ -63,6 +66,14 @@ impl State {
         for (service, server) in self.sticky.counts().keys() {
             if !self.sticky_rules.allows(*service, *server) {
                 found.push(Violation::Sticky(*service, *server));
+            }
+        }
+        for (id, homes) in &self.homes.services {
+            let is_valid = !homes.current.is_empty()
+                && self.is_valid_set(*id, &homes.current)
+                && self.is_valid_set(*id, &homes.next);
+            if !is_valid && !planted::is(Bug::HomeServerDropped) {
+                found.push(Violation::Homes(*id));
             }
         }
         if self.current.as_ref().map(|current| current.number)

@@ -17,6 +17,7 @@ pub mod failover;
 pub mod floating;
 pub mod fork;
 pub mod health;
+pub mod homes;
 pub mod ids;
 pub mod invariants;
 pub mod lease;

@@ -1,8 +1,8 @@
 //! Brings the changes of a [`Fork`] back to the group, as ordinary commands (ADR-0031).
 //!
 //! The group decides the configuration and the members. The fork decides the connections, the
-//! sticky clients and the health, because it has served the clients. Of the admin states and the
-//! blocks, it decides only those that an operator has changed in it.
+//! sticky clients, the homes and the health, because it has served the clients. Of the admin states
+//! and the blocks, it decides only those that an operator has changed in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +14,7 @@ use crate::fork::Fork;
 use crate::health::{
     CheckTarget, ClusterEvent, Outage, Override, OverrideKey, RUNS_MAX, RoleEntry, ScriptRun,
 };
+use crate::homes::HomeServer;
 use crate::ids::{ConfigNumber, Epoch, ServerId, VirtualServiceId};
 use crate::numbering::Numbered;
 use crate::state::{ServerEntry, ServiceEntry, State};
@@ -29,9 +30,13 @@ pub struct Merge {
     pub(crate) epoch: Epoch,
     /// The group's configuration version. The IDs are valid only while it is current.
     pub(crate) version: ConfigNumber,
-    /// The entries that the group lacks, or that have other ports there.
+    /// The entries that are removed, that the group lacks, or that have other ports there.
     pub(crate) servers: BTreeMap<ServerId, ServerEntry>,
     pub(crate) services: BTreeMap<VirtualServiceId, ServiceEntry>,
+    /// The fork's current server sets, where the group has others.
+    pub(crate) homes: BTreeMap<VirtualServiceId, Vec<HomeServer>>,
+    /// The last version that the fork has given to a server set.
+    pub(crate) homes_version: u32,
     /// The targets that the group has as pending, but for which the fork has a verdict.
     pub(crate) judged: Vec<CheckTarget>,
     /// All targets that are down.
@@ -104,6 +109,8 @@ impl Merger {
             version: self.version,
             servers: self.servers.differing(&state.servers, &group.servers),
             services: self.services.differing(&state.services, &group.services),
+            homes: self.homes(state, group),
+            homes_version: state.homes.last_version,
             judged: judged.filter(|it| group.pending().contains(it)).collect(),
             outages: outages.collect(),
             roles: roles.collect(),
@@ -160,6 +167,22 @@ impl Merger {
         }
         records.append(&mut stuck);
         records
+    }
+
+    /// Returns the fork's current server sets that differ from the group's, under the group's IDs.
+    fn homes(&self, fork: &State, group: &State) -> BTreeMap<VirtualServiceId, Vec<HomeServer>> {
+        let home = |home: &HomeServer| {
+            let server = self.servers.in_group(home.server)?;
+            Some(HomeServer { server, ..*home })
+        };
+        let sets = fork.homes.services.iter().filter_map(|(own, homes)| {
+            let id = self.services.in_group(*own)?;
+            let mut set: Vec<_> = homes.current.iter().map(home).collect::<Option<_>>()?;
+            set.sort_unstable_by_key(|it| it.server);
+            let differs = group.homes(id).is_none_or(|known| known.current != set);
+            differs.then_some((id, set))
+        });
+        sets.collect()
     }
 
     /// Returns the connections and sticky clients that may differ, under the group's IDs.
@@ -272,15 +295,17 @@ impl<I: Copy + Ord + From<u16>> Ids<I> {
         self.in_group.iter().all(|(own, other)| own == other)
     }
 
-    /// Returns the fork's entries that the group does not have in the same form.
-    fn differing<T: Clone + PartialEq>(
+    /// Returns the fork's entries that the group does not have in the same form. Removed entries
+    /// always count, because a `Settle` that is still in the group's log may drop them.
+    fn differing<T: Numbered + PartialEq>(
         &self,
         fork: &BTreeMap<I, T>,
         group: &BTreeMap<I, T>,
     ) -> BTreeMap<I, T> {
         let mapped = fork.iter();
         let mapped = mapped.filter_map(|(own, entry)| Some((self.in_group(*own)?, entry)));
-        let differing = mapped.filter(|(id, entry)| group.get(id) != Some(*entry));
+        let differing =
+            mapped.filter(|(id, entry)| !entry.is_configured() || group.get(id) != Some(*entry));
         differing.map(|(id, entry)| (id, entry.clone())).collect()
     }
 }
@@ -316,6 +341,7 @@ impl State {
         self.health.runs = merge.runs.into_iter().take(RUNS_MAX).collect();
         self.health.next_run = advance(self.health.next_run, merge.next_run);
         self.replace_overrides(&merge.administered, merge.overrides);
+        self.merge_homes(merge.homes, merge.homes_version);
         for clients in &merge.unblocked {
             self.blocks.remove(clients);
         }

@@ -72,10 +72,26 @@ pub enum Bug {
     ForkWithoutTail,
     /// An ATM that served alone returns to its group without committing what it did meanwhile.
     MergeSkipped,
+    /// A first packet goes home without a record although the next server set has another home.
+    HomeIgnoresNext,
+    /// A first packet goes home although the log may have a record for another server.
+    HomeDespiteRecord,
+    /// A packet without an entry is refused although its service may have orphans.
+    UnknownPacketRefused,
+    /// The active ATM settles a server set before it has recorded the connections that it moves.
+    SettleBeforeRecords,
+    /// The active ATM settles a server set without waiting for silent orphans.
+    SettleWithoutWait,
+    /// `Settle` takes effect although the next server set has changed since it was decided.
+    SettleAnyVersion,
+    /// A new epoch does not note that the last one may have left connections without a record.
+    OrphansForgotten,
+    /// A removed server or service is dropped although it is in a current server set.
+    HomeServerDropped,
 }
 
 impl Bug {
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 36] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -104,6 +120,14 @@ impl Bug {
         Self::AddressKept,
         Self::ForkWithoutTail,
         Self::MergeSkipped,
+        Self::HomeIgnoresNext,
+        Self::HomeDespiteRecord,
+        Self::UnknownPacketRefused,
+        Self::SettleBeforeRecords,
+        Self::SettleWithoutWait,
+        Self::SettleAnyVersion,
+        Self::OrphansForgotten,
+        Self::HomeServerDropped,
     ];
 
     /// Returns the name that `--bug` and the environment variable `ATM_PLANTED` accept.
@@ -138,6 +162,14 @@ impl Bug {
             Self::AddressKept => "address-kept",
             Self::ForkWithoutTail => "fork-without-tail",
             Self::MergeSkipped => "merge-skipped",
+            Self::HomeIgnoresNext => "home-ignores-next",
+            Self::HomeDespiteRecord => "home-despite-record",
+            Self::UnknownPacketRefused => "unknown-packet-refused",
+            Self::SettleBeforeRecords => "settle-before-records",
+            Self::SettleWithoutWait => "settle-without-wait",
+            Self::SettleAnyVersion => "settle-any-version",
+            Self::OrphansForgotten => "orphans-forgotten",
+            Self::HomeServerDropped => "home-server-dropped",
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::command::{Command, Control, Refusal, Response};
 use crate::confirmed_commit::ConfirmedCommit;
 use crate::connections::ConnectionTable;
 use crate::health::{CheckTarget, EventKind, Health, HealthVerdict};
+use crate::homes::HomeTable;
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
 use crate::numbering::{keeps_number, renumber};
@@ -48,6 +49,7 @@ pub struct State {
     pub(crate) servers: BTreeMap<ServerId, ServerEntry>,
     pub(crate) services: BTreeMap<VirtualServiceId, ServiceEntry>,
     pub(crate) offers: Arc<Offers>,
+    pub(crate) homes: HomeTable,
     /// The configured check targets that are failing their health checks.
     pub(crate) down: BTreeSet<CheckTarget>,
     pub(crate) health: Health,
@@ -163,7 +165,7 @@ pub struct Ownership {
     pub longest_older_lease: Duration,
 }
 
-/// A real server. The entry is kept while the server is configured or has connections.
+/// A real server. The entry is kept while the server is configured or may have connections.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServerEntry {
     pub name: String,
@@ -185,7 +187,7 @@ impl ServerEntry {
     }
 }
 
-/// A virtual service. The entry is kept while the service is configured or has connections.
+/// A virtual service. The entry is kept while the service is configured or may have connections.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceEntry {
     pub vip: IpAddr,
@@ -246,7 +248,10 @@ impl State {
                 lease,
                 above,
             }) => self.begin_epoch(node, name, term, lease, above),
-            Command::Control(Control::EndEpoch { epoch }) => self.end_epoch(epoch),
+            Command::Control(Control::EndEpoch { epoch, recorded }) => {
+                self.end_epoch(epoch, recorded)
+            }
+            Command::Control(Control::Settle { epoch, services }) => self.settle(epoch, services),
             Command::Control(Control::Register { node, member }) => self.register(node, member),
             Command::Control(Control::SetAtmState {
                 name,
@@ -302,6 +307,7 @@ impl State {
         };
         if matches!(response, Ok(Response::Applied(_) | Response::Changed(true))) {
             self.choose_writers();
+            self.update_homes();
         }
         debug_assert_eq!(self.violations(), []);
         response.unwrap_or_else(Response::Refused)
@@ -347,6 +353,7 @@ impl State {
             servers: self.servers.clone(),
             services: self.services.clone(),
             offers: Arc::clone(&self.offers),
+            homes: self.homes.clone(),
             down: self.down.clone(),
             health: self.health.for_forwarding(),
             blocks: self.blocks.clone(),
@@ -419,12 +426,12 @@ impl State {
         self.level
     }
 
-    /// Returns the servers that are configured or still have connections.
+    /// Returns the servers that are configured or may still have connections.
     pub fn servers(&self) -> &BTreeMap<ServerId, ServerEntry> {
         &self.servers
     }
 
-    /// Returns the virtual services that are configured or still have connections.
+    /// Returns the virtual services that are configured or may still have connections.
     pub fn services(&self) -> &BTreeMap<VirtualServiceId, ServiceEntry> {
         &self.services
     }
@@ -487,8 +494,7 @@ impl State {
             config,
             hosts: Arc::new(version.hosts.clone()),
         };
-        let (services_in_use, servers_in_use): (BTreeSet<_>, BTreeSet<_>) =
-            self.connections.counts().keys().copied().unzip();
+        let (services_in_use, servers_in_use): (BTreeSet<_>, BTreeSet<_>) = self.in_use().unzip();
         let servers = renumber(&self.servers, wanted_servers(&current), |id| {
             servers_in_use.contains(&id)
         })?;
@@ -583,6 +589,9 @@ impl State {
             Some(last) if last.ended => (last.epoch, Duration::ZERO),
             Some(last) => (last.epoch, last.lease.max(last.longest_older_lease)),
         };
+        if self.ownership.as_ref().is_some_and(|last| !last.ended) {
+            self.homes.add_orphans(|_, _| true);
+        }
         let epoch = Epoch(latest.max(above).0.saturating_add(1));
         self.ownership = Some(Ownership {
             epoch,
@@ -599,9 +608,16 @@ impl State {
         })
     }
 
-    fn end_epoch(&mut self, epoch: Epoch) -> Result<Response, Refusal> {
+    fn end_epoch(
+        &mut self,
+        epoch: Epoch,
+        mut recorded: Vec<VirtualServiceId>,
+    ) -> Result<Response, Refusal> {
         let ownership = self.current_ownership(epoch)?;
         ownership.ended = true;
+        recorded.sort_unstable();
+        self.homes
+            .add_orphans(|id, _| recorded.binary_search(&id).is_err());
         Ok(Response::EpochEnded)
     }
 

@@ -338,7 +338,10 @@ mod tests {
         expected.active = Some(B);
         assert_eq!(others(&state), expected);
         let epoch = state.ownership().unwrap().epoch;
-        let _ended = state.apply(Command::Control(Control::EndEpoch { epoch }));
+        let _ended = state.apply(Command::Control(Control::EndEpoch {
+            epoch,
+            recorded: Vec::new(),
+        }));
         expected.active = None;
         assert_eq!(others(&state), expected, "it fell silent in order");
         let _begun = state.apply(begin(3, "10.0.0.3", 2));

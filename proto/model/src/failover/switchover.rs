@@ -122,7 +122,11 @@ impl SwitchoverState {
                 Action::CatchUp(self.to, self.requested_at + CATCH_UP_TIMEOUT)
             }
             SwitchoverStep::Stop => Action::StopForwarding(self.reason),
-            SwitchoverStep::End => Action::Propose(Control::EndEpoch { epoch }),
+            // Only the dataplane knows which services are recorded, so the driver adds them.
+            SwitchoverStep::End => Action::Propose(Control::EndEpoch {
+                epoch,
+                recorded: Vec::new(),
+            }),
             SwitchoverStep::CatchUpAgain => {
                 Action::CatchUp(self.to, self.stopped_at + LAST_ENTRY_TIMEOUT)
             }

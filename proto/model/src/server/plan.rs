@@ -92,7 +92,8 @@ impl ServerPart {
 }
 
 /// The setup that a host must keep for live connections, although the current configuration no
-/// longer requires it. A removed server, service or method stays until its connections end.
+/// longer requires it. A removed server, service or method stays until its connections end, and
+/// until it has left the service's current server set (ADR-0032).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Draining {
     /// Names of the `Server` lines, current or removed, that the connections use.
@@ -112,17 +113,17 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
     let mut draining: BTreeMap<IpAddr, Draining> = BTreeMap::new();
     let services = state.services().keys();
     let offering: BTreeMap<_, _> = services.map(|id| (*id, state.offering(*id))).collect();
-    for ((service, server), count) in state.connections().counts() {
-        let servers = offering.get(service);
-        let is_offered = servers.is_some_and(|servers| servers.binary_search(server).is_ok());
+    for (service, server) in state.in_use() {
+        let servers = offering.get(&service);
+        let is_offered = servers.is_some_and(|servers| servers.binary_search(&server).is_ok());
         let (Some(service), Some(server)) =
-            (state.services().get(service), state.servers().get(server))
+            (state.services().get(&service), state.servers().get(&server))
         else {
             continue;
         };
         // NAT and outbound connections use the server's own address, so they need no VIP there.
         let by_own_address = server.method == ForwardingMethod::Nat || service.is_outbound();
-        if *count == 0 || is_offered || by_own_address {
+        if is_offered || by_own_address {
             continue;
         }
         let draining = draining.entry(server.address).or_default();

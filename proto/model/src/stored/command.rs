@@ -6,6 +6,7 @@ use std::time::Duration;
 use store::command::Change;
 use store::set_admin_state::Action as AdminStateForm;
 
+use super::homes::{service_id, settled, settled_from};
 use super::{MalformedRecord, Named, Stored, nanos, narrow, required};
 use crate::Prefix;
 use crate::blocks::Block;
@@ -63,7 +64,14 @@ impl Stored for Control {
                 lease_ns: nanos(lease),
                 above: above.0,
             }),
-            Self::EndEpoch { epoch } => Change::EndEpoch(store::EndEpoch { epoch: epoch.0 }),
+            Self::EndEpoch { epoch, recorded } => Change::EndEpoch(store::EndEpoch {
+                epoch: epoch.0,
+                recorded: recorded.iter().map(|service| service.0.into()).collect(),
+            }),
+            Self::Settle { epoch, services } => Change::Settle(store::Settle {
+                epoch: epoch.0,
+                services: services.into_iter().map(settled).collect(),
+            }),
             Self::Register { node, member } => Change::Register(store::Register {
                 node: node.0,
                 member: Some(member.to_form()),
@@ -179,9 +187,20 @@ impl Stored for Control {
                 lease: Duration::from_nanos(begin.lease_ns),
                 above: Epoch(begin.above),
             },
-            Change::EndEpoch(end) => Self::EndEpoch {
-                epoch: Epoch(end.epoch),
-            },
+            Change::EndEpoch(end) => {
+                let recorded = end.recorded.into_iter().map(service_id);
+                Self::EndEpoch {
+                    epoch: Epoch(end.epoch),
+                    recorded: recorded.collect::<Result<_, _>>()?,
+                }
+            }
+            Change::Settle(settle) => {
+                let services = settle.services.into_iter().map(settled_from);
+                Self::Settle {
+                    epoch: Epoch(settle.epoch),
+                    services: services.collect::<Result<_, _>>()?,
+                }
+            }
             Change::Register(register) => Self::Register {
                 node: NodeId(register.node),
                 member: required::<MemberEntry>(register.member, "member")?,

@@ -4,6 +4,7 @@
 mod command;
 mod config;
 mod floating;
+mod homes;
 mod state;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -149,7 +150,7 @@ macro_rules! named {
 
 named! {
     Protocol = Tcp Udp;
-    Scheduler = Wrr Wlc Maglev Sh;
+    Scheduler = Auto Wrr Wlc Maglev Sh;
     Replication = Quorum Async None;
     OnDown = Keep Reset;
     CheckTls = None Implicit StartTls;

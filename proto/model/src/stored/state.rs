@@ -8,6 +8,7 @@ use std::time::Duration;
 use store::r#override::Mode as ModeForm;
 
 use super::command::{block_from, revoked_from, stored_block, stored_revoked};
+use super::homes::{current_homes, current_homes_from, homes, homes_from};
 use super::{
     MalformedRecord, Named, Stored, address, forms, from_forms, nanos, narrow, port_ranges, ports,
     required, to_bytes,
@@ -17,6 +18,7 @@ use crate::health::{
     Begun, CheckTarget, ClusterEvent, Events, Health, Mode, Outage, Override, OverrideKey,
     RoleEntry, ScriptRun,
 };
+use crate::homes::HomeTable;
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
 use crate::merge::Merge;
@@ -72,6 +74,8 @@ impl Stored for State {
                 .collect(),
             servers: self.servers.iter().map(server).collect(),
             services: self.services.iter().map(service).collect(),
+            homes: self.homes.services.iter().map(homes).collect(),
+            homes_version: self.homes.last_version,
             down: self.down.iter().map(Stored::to_form).collect(),
             pending: pending.iter().map(Stored::to_form).collect(),
             outages: outages.iter().map(outage).collect(),
@@ -123,6 +127,10 @@ impl Stored for State {
                 .collect(),
             servers: all(form.servers, server_from)?,
             services: all(form.services, service_from)?,
+            homes: HomeTable {
+                services: all(form.homes, homes_from)?,
+                last_version: form.homes_version,
+            },
             down: from_forms::<CheckTarget>(form.down)?.into_iter().collect(),
             health: Health {
                 pending: from_forms::<CheckTarget>(form.pending)?
@@ -149,11 +157,14 @@ impl Stored for Merge {
     type Form = store::Merge;
 
     fn to_form(&self) -> store::Merge {
+        let sets = self.homes.iter();
         store::Merge {
             epoch: self.epoch.0,
             version: self.version.0,
             servers: self.servers.iter().map(server).collect(),
             services: self.services.iter().map(service).collect(),
+            homes: sets.map(|(id, set)| current_homes(*id, set)).collect(),
+            homes_version: self.homes_version,
             judged: forms(&self.judged),
             outages: self.outages.iter().map(outage).collect(),
             roles: self.roles.iter().map(role).collect(),
@@ -174,6 +185,8 @@ impl Stored for Merge {
             version: ConfigNumber(form.version),
             servers: all(form.servers, server_from)?,
             services: all(form.services, service_from)?,
+            homes: all(form.homes, current_homes_from)?,
+            homes_version: form.homes_version,
             judged: from_forms(form.judged)?,
             outages: all(form.outages, outage_from)?,
             roles: all(form.roles, role_from)?,

@@ -216,7 +216,10 @@ fn a_switchover_stops_forwarding_then_ends_the_epoch_then_transfers() {
         Action::StopForwarding(StopReason::Requested)
     );
     failover.complete(ActionResult::Stopped, ms(1003));
-    let end = Control::EndEpoch { epoch: Epoch(3) };
+    let end = Control::EndEpoch {
+        epoch: Epoch(3),
+        recorded: Vec::new(),
+    };
     assert_eq!(failover.step(see, ms(1003)), Action::Propose(end));
     failover.complete(ActionResult::Proposed(Ok(Response::EpochEnded)), ms(1004));
     assert_eq!(failover.step(see, ms(1004)), catch_up(2003));

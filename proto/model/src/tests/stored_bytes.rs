@@ -303,7 +303,10 @@ fn the_first_level_is_written_and_read_as_ever() {
             by: "10.1.0.1".to_owned(),
             at_ms: 9,
         },
-        Control::EndEpoch { epoch: Epoch(1) },
+        Control::EndEpoch {
+            epoch: Epoch(1),
+            recorded: Vec::new(),
+        },
     ] {
         let command = Command::Control(last);
         let bytes = command.encode(Level::FIRST);

@@ -109,8 +109,9 @@ impl StateMachine {
         let mut fork = Fork::new(state);
         if fork.restore(&self.shared.forking.saved.borrow()) {
             info!("restored the admin states that were set while alone");
-            deliveries.push(Delivery::Table(Box::new(fork.state().for_forwarding())));
         }
+        // A fork has orphans, even if nothing else differs (ADR-0032).
+        deliveries.push(Delivery::Table(Box::new(fork.state().for_forwarding())));
         for delivery in deliveries {
             self.deliver(delivery, index(applied)).await;
         }

@@ -160,7 +160,7 @@ impl World {
                 by: me,
                 lease: *lease,
             }
-        } else if let Control::EndEpoch { epoch } = control {
+        } else if let Control::EndEpoch { epoch, .. } = control {
             Payload::End { epoch: *epoch }
         } else {
             unreachable!("an ownership does not need {control:?}")

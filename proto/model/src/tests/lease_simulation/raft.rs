@@ -102,7 +102,10 @@ impl Entry {
                 lease,
                 above: Default::default(),
             },
-            Payload::End { epoch } => Control::EndEpoch { epoch },
+            Payload::End { epoch } => Control::EndEpoch {
+                epoch,
+                recorded: Vec::new(),
+            },
             Payload::Noise { by } => Control::Register {
                 node: node_id(by),
                 member: MemberEntry::default(),

@@ -379,7 +379,9 @@ fn ownerships_only_grow(
             prop_assert!(*term < current);
         }
         (
-            Command::Control(Control::EndEpoch { epoch: given })
+            Command::Control(
+                Control::EndEpoch { epoch: given, .. } | Control::Settle { epoch: given, .. },
+            )
             | Command::Connections { epoch: given, .. },
             _,
         ) => {

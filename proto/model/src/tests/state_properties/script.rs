@@ -187,7 +187,10 @@ impl Step {
             Self::Remask => {
                 let current = state.versions().last_key_value();
                 let Some((_, version)) = current else {
-                    return Command::Control(Control::EndEpoch { epoch: epoch(0) });
+                    return Command::Control(Control::EndEpoch {
+                        epoch: epoch(0),
+                        recorded: Vec::new(),
+                    });
                 };
                 let source = version.source.replace("mask=24", "mask=25");
                 let source = source.replace("mask=31", "mask=24");
@@ -197,7 +200,10 @@ impl Step {
             Self::Restore { version } => {
                 let kept: Vec<_> = state.versions().values().collect();
                 match kept.is_empty() {
-                    true => Control::EndEpoch { epoch: epoch(0) },
+                    true => Control::EndEpoch {
+                        epoch: epoch(0),
+                        recorded: Vec::new(),
+                    },
                     false => {
                         let version = version.get(&kept);
                         Control::apply_text(
@@ -225,6 +231,7 @@ impl Step {
             },
             Self::End { behind } => Control::EndEpoch {
                 epoch: epoch(*behind),
+                recorded: Vec::new(),
             },
             Self::Verdict {
                 behind,

@@ -1,0 +1,279 @@
+//! The agreed server sets that give each connection a home (ADR-0032).
+//!
+//! A connection without a record is at the server that the Maglev table of its service's `current`
+//! set gives for it. Invariant: once an ATM has been active, a set that is not empty is replaced
+//! only by `Settle` or by the merge of a fork, and its servers and its service keep their IDs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler, Service};
+
+use crate::command::{Refusal, Response};
+use crate::ids::{Epoch, ServerId, VirtualServiceId};
+use crate::planted::{self, Bug};
+use crate::state::{ServerEntry, ServiceEntry, State};
+
+/// One server of a set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HomeServer {
+    pub server: ServerId,
+    /// The server's effective weight, at least 1.
+    pub weight: u16,
+    /// False if a successor could not translate the server's replies without a record. Such a server
+    /// has its slots in the table, but its connections always wait for their records.
+    pub is_home: bool,
+}
+
+/// The server sets of one virtual service. Each is sorted by ID.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Homes {
+    /// The set on which connections without a record may depend.
+    pub current: Vec<HomeServer>,
+    /// The set that follows from the configuration, the health and the admin states. It is empty if
+    /// no new connection can have a home.
+    pub next: Vec<HomeServer>,
+    /// Changes with `next`, and whenever there may be new orphans. All services draw their versions
+    /// from one counter, so a late `Settle` cannot match a service that has reused an ID.
+    pub version: u32,
+    /// True if an earlier epoch may have left connections of which no ATM has a record or an entry.
+    pub has_orphans: bool,
+}
+
+impl Homes {
+    /// Returns true if `Settle` would change nothing.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        self.current == self.next && !self.has_orphans
+    }
+}
+
+/// The homes of all services. A service whose sets are both empty has no entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct HomeTable {
+    pub(crate) services: BTreeMap<VirtualServiceId, Homes>,
+    /// The version that was given out last.
+    pub(crate) last_version: u32,
+}
+
+impl HomeTable {
+    /// Notes that the services for which `is_affected` holds may have new orphans. The new version
+    /// voids every `Settle` that was decided without knowing of them.
+    pub(crate) fn add_orphans(&mut self, is_affected: impl Fn(VirtualServiceId, &Homes) -> bool) {
+        if planted::is(Bug::OrphansForgotten) {
+            return;
+        }
+        for (id, homes) in &mut self.services {
+            if is_affected(*id, homes) {
+                homes.has_orphans = true;
+                homes.version = advance(&mut self.last_version);
+            }
+        }
+    }
+}
+
+fn advance(version: &mut u32) -> u32 {
+    *version = version.wrapping_add(1);
+    *version
+}
+
+impl State {
+    /// Returns the server sets of a virtual service, or `None` if both are empty.
+    pub fn homes(&self, service: VirtualServiceId) -> Option<&Homes> {
+        self.homes.services.get(&service)
+    }
+
+    /// Returns each service and server that may have a live connection between them: those with a
+    /// record, and those of the `current` sets. A pair may come twice.
+    pub fn in_use(&self) -> impl Iterator<Item = (VirtualServiceId, ServerId)> {
+        let has_homes = self.ownership.is_some() && !planted::is(Bug::HomeServerDropped);
+        let services = self.homes.services.iter().filter(move |_| has_homes);
+        let homes =
+            services.flat_map(|(id, homes)| homes.current.iter().map(|it| (*id, it.server)));
+        self.connections.counts().keys().copied().chain(homes)
+    }
+
+    /// Makes `next` the `current` set of each service whose version is still the given one. Fails
+    /// unless `epoch` is current.
+    pub(crate) fn settle(
+        &mut self,
+        epoch: Epoch,
+        services: Vec<(VirtualServiceId, u32)>,
+    ) -> Result<Response, Refusal> {
+        self.current_ownership(epoch)?;
+        let mut released = Vec::new();
+        for (id, version) in services {
+            if let Some(homes) = self.homes.services.get_mut(&id)
+                && (homes.version == version || planted::is(Bug::SettleAnyVersion))
+                && !homes.is_settled()
+            {
+                released.extend(homes.current.iter().map(|it| (id, it.server)));
+                homes.current.clone_from(&homes.next);
+                homes.has_orphans = false;
+            }
+        }
+        self.drop_removed(&released);
+        Ok(Response::Changed(!released.is_empty()))
+    }
+
+    /// Drops those of the given services and servers that are neither configured nor in use.
+    fn drop_removed(&mut self, released: &[(VirtualServiceId, ServerId)]) {
+        let (services, servers): (BTreeSet<_>, BTreeSet<_>) = self.in_use().unzip();
+        for (service, server) in released {
+            let is_removed = self.services.get(service).is_some_and(|it| !it.configured);
+            if is_removed && !services.contains(service) {
+                self.services.remove(service);
+            }
+            let is_removed = self.servers.get(server).is_some_and(|it| !it.configured);
+            if is_removed && !servers.contains(server) {
+                self.servers.remove(server);
+            }
+        }
+    }
+
+    /// Brings the `next` sets up to date after a change of the configuration, the health, the admin
+    /// states or the `current` sets.
+    pub(crate) fn update_homes(&mut self) {
+        // No connection can depend on a set before the first epoch.
+        let is_unused = self.ownership.is_none();
+        let mut wanted = self.wanted_homes(is_unused);
+        let HomeTable {
+            services,
+            last_version,
+        } = &mut self.homes;
+        for id in wanted.keys() {
+            services.entry(*id).or_default();
+        }
+        services.retain(|id, homes| {
+            let next = wanted.remove(id).unwrap_or_default();
+            if homes.next != next {
+                homes.next = next;
+                homes.version = advance(last_version);
+            }
+            if is_unused || homes.current.is_empty() {
+                homes.current.clone_from(&homes.next);
+                homes.has_orphans = false;
+            }
+            !homes.current.is_empty()
+        });
+    }
+
+    /// Takes over the `current` sets of a fork, whose last version was `fork_version`. The fork has
+    /// served the clients, so the connections without a record are at its homes.
+    pub(crate) fn merge_homes(
+        &mut self,
+        mut sets: BTreeMap<VirtualServiceId, Vec<HomeServer>>,
+        fork_version: u32,
+    ) {
+        sets.retain(|id, set| {
+            let is_new = self.homes(*id).is_none_or(|homes| homes.current != *set);
+            is_new && !set.is_empty() && self.is_valid_set(*id, set)
+        });
+        self.homes.last_version = self.homes.last_version.max(fork_version);
+        for (id, set) in &sets {
+            let homes = self.homes.services.entry(*id).or_default();
+            homes.current.clone_from(set);
+        }
+        self.update_homes();
+        // A `Settle` that was meant for the fork may still reach the group.
+        self.homes.add_orphans(|id, homes| {
+            !homes.has_orphans || homes.version <= fork_version || sets.contains_key(&id)
+        });
+    }
+
+    /// Returns true if a set is sorted, has no weight of 0, and names only known IDs.
+    pub(crate) fn is_valid_set(&self, service: VirtualServiceId, set: &[HomeServer]) -> bool {
+        let is_valid = |it: &HomeServer| it.weight > 0 && self.servers.contains_key(&it.server);
+        self.services.contains_key(&service)
+            && set.iter().all(is_valid)
+            && set.is_sorted_by(|one, other| one.server < other.server)
+    }
+
+    /// Returns the `next` sets that are not empty.
+    fn wanted_homes(&self, ignores_current: bool) -> BTreeMap<VirtualServiceId, Vec<HomeServer>> {
+        let settings = self.current.iter().flat_map(|it| &it.config.services);
+        let names: BTreeSet<&String> = settings
+            .filter(|service| may_have_homes(service))
+            .map(|service| &service.name)
+            .collect();
+        let mut endpoints = NatEndpoints::default();
+        for (id, homes) in self.homes.services.iter().filter(|_| !ignores_current) {
+            for home in homes.current.iter().filter(|it| it.is_home) {
+                if let (Some(service), Some(server)) =
+                    (self.services.get(id), self.servers.get(&home.server))
+                {
+                    endpoints.add(*id, service, server);
+                }
+            }
+        }
+        let mut wanted = BTreeMap::new();
+        for (id, service) in &self.services {
+            if !service.configured || service.is_outbound() || !names.contains(&service.name) {
+                continue;
+            }
+            let mut set = Vec::new();
+            for (server, weight) in self.share(*id) {
+                let Some(entry) = self.servers.get(&server).filter(|_| weight > 0) else {
+                    continue;
+                };
+                let is_home = entry.source.is_none() && endpoints.is_free(*id, service, entry);
+                if is_home {
+                    endpoints.add(*id, service, entry);
+                }
+                set.push(HomeServer {
+                    server,
+                    weight,
+                    is_home,
+                });
+            }
+            // A set without a home would only keep removed servers and admit unknown packets.
+            if set.iter().any(|it| it.is_home) {
+                set.sort_unstable_by_key(|it| it.server);
+                wanted.insert(*id, set);
+            }
+        }
+        wanted
+    }
+}
+
+/// Returns true if the settings of a service let a hash choose its servers, and ask that its
+/// connections survive a failover.
+fn may_have_homes(service: &Service) -> bool {
+    matches!(service.scheduler, Scheduler::Auto | Scheduler::Maglev)
+        && service.replication == Replication::Quorum
+        && !service.sticky
+        && !service.per_packet
+        && !service.is_single_writer()
+}
+
+/// The ports of `nat` servers that are homes, by address and protocol. A reply does not name the
+/// VIP, so without a record each port can belong to only one virtual service.
+#[derive(Default)]
+struct NatEndpoints(BTreeMap<(IpAddr, Protocol), Vec<(VirtualServiceId, Ports)>>);
+
+impl NatEndpoints {
+    fn add(&mut self, id: VirtualServiceId, service: &ServiceEntry, server: &ServerEntry) {
+        if let Some(ports) = nat_ports(service, server) {
+            let owners = self.0.entry((server.address, service.protocol));
+            owners.or_default().push((id, ports));
+        }
+    }
+
+    /// Returns true unless another virtual service has one of the server's ports.
+    fn is_free(&self, id: VirtualServiceId, service: &ServiceEntry, server: &ServerEntry) -> bool {
+        let Some(ports) = nat_ports(service, server) else {
+            return true;
+        };
+        let owners = self.0.get(&(server.address, service.protocol));
+        let mut owners = owners.into_iter().flatten();
+        owners.all(|(owner, taken)| *owner == id || taken.common(&ports).is_empty())
+    }
+}
+
+/// Returns the ports from which a server replies for a service, or `None` unless it uses `nat`.
+fn nat_ports(service: &ServiceEntry, server: &ServerEntry) -> Option<Ports> {
+    (server.method == ForwardingMethod::Nat).then(|| match server.port {
+        Some(port) => port.into(),
+        None => service.ports.with(&service.former_ports),
+    })
+}
