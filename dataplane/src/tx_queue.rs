@@ -189,7 +189,6 @@ impl TxQueue {
 
     /// Sends or discards all queued frames.
     pub(crate) fn flush(&mut self) {
-        self.events.flush();
         let mut ports = std::mem::take(&mut self.ports);
         for port in &mut ports {
             self.flush_port(port);

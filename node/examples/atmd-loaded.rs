@@ -65,11 +65,10 @@ fn obey(orders: &UnixListener, atm: &AtmView) -> Option<()> {
 /// were committed.
 fn load(atm: &AtmView, rate: u32, clients: &mut impl Iterator<Item = Ipv4Addr>) -> Option<f64> {
     let (like, binding) = atm.state(|state, _| state.connections().iter().next())??;
-    let (mut events, begun) = (atm.events()?, Instant::now());
+    let (events, begun) = (atm.events()?, Instant::now());
     let (mut asked, mut last) = (0, like);
     for (made, client) in (0..rate * SECONDS).zip(clients) {
         if made % rate.div_ceil(BURSTS) == 0 {
-            events.flush();
             sleep((Duration::from_secs(1) * made / rate).saturating_sub(begun.elapsed()));
         }
         let client = client.into();
@@ -79,7 +78,6 @@ fn load(atm: &AtmView, rate: u32, clients: &mut impl Iterator<Item = Ipv4Addr>) 
             (asked, last) = (asked + 1, key);
         }
     }
-    events.flush();
     while atm
         .state(|state, _| state.connections().get(&last))?
         .is_none()

@@ -369,14 +369,7 @@ impl Startup {
         store.set_lease(lease.clone());
         let timing = Timing::from_pool(&file.config.atm_pool);
         let channels = self.channels.clone();
-        let network = PeerNetwork::new(
-            id,
-            group.clone(),
-            lease.clone(),
-            state_machine.clone(),
-            channels.clone(),
-            host,
-        );
+        let network = PeerNetwork::new(id, group.clone(), lease.clone(), channels.clone(), host);
         let pause = network.pause();
         let ended = |error: &dyn fmt::Display| ExitReason::ConsensusEnded(error.to_string());
         let config = timing.raft_config(host.log_limits()).validate();

@@ -1,6 +1,5 @@
 //! Connects Raft to the dataplane: installs the applied state and replicates new connections.
 
-mod batcher;
 pub(crate) mod dataplane;
 pub(crate) mod replicator;
 pub(crate) mod unroutable;

@@ -1,7 +1,6 @@
 //! Writes opened and closed connections to the Raft log, one entry at a time.
 //!
-//! Changes that arrive while an entry is in flight go into the next one. Under load, that entry
-//! also waits for more changes (see `batcher.rs`).
+//! Changes that arrive while an entry is in flight go into the next one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,10 +9,8 @@ use std::time::Duration;
 use dataplane::{Handle, SyncEvent, SyncEvents};
 use model::command::{BATCH_CHANGES_MAX, Command, Response};
 use model::connections::ConnectionChange;
-use tokio::time::{Instant, timeout};
 use tracing::debug;
 
-use super::batcher::{Batcher, WINDOW};
 use crate::cluster::Node;
 
 /// The timeout for committing an entry. Waiting longer is pointless, because the engine has dropped
@@ -58,25 +55,10 @@ pub(crate) async fn run(
 
 impl Replicator {
     async fn run(self, mut events: SyncEvents) {
-        let mut batcher = Batcher::new(Instant::now());
         let replicate = async {
-            loop {
-                match batcher.wanted() {
-                    1 => events.wait_for(1).await,
-                    more => drop(timeout(WINDOW, events.wait_for(more)).await),
-                }
-                let changes: Vec<_> = events.take().take(BATCH_CHANGES_MAX).map(change).collect();
-                let opens = |change: &&_| matches!(change, ConnectionChange::Open(..));
-                batcher.note(
-                    changes.len(),
-                    changes.iter().filter(opens).count(),
-                    Instant::now(),
-                );
-                if !changes.is_empty() {
-                    self.propose(changes).await;
-                }
-                // A refusal completes without awaiting, so yield to keep other tasks running.
-                tokio::task::consume_budget().await;
+            let mut batch = Vec::new();
+            while events.recv_many(&mut batch, BATCH_CHANGES_MAX).await > 0 {
+                self.propose(batch.drain(..).map(change).collect()).await;
             }
         };
         self.node.stop.run_until_cancelled(replicate).await;

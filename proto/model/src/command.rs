@@ -342,11 +342,6 @@ impl Command {
         }
     }
 
-    /// Returns true if `stored` is an encoded [`Connections`](Self::Connections) command.
-    pub const fn has_records(stored: &[u8]) -> bool {
-        matches!(stored, [_level, KIND_CONNECTIONS, ..])
-    }
-
     /// Decodes a command that was written by [`encode`](Self::encode).
     pub fn decode(bytes: &[u8]) -> Result<Self, BadCommand> {
         let ([level, kind], rest) = bytes

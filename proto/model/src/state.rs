@@ -399,16 +399,6 @@ impl State {
         self.agree_on_level();
     }
 
-    /// Returns true if the leader may let this ATM's log lag behind.
-    ///
-    /// Only an ATM with an up-to-date log can win an election, so an ATM that is eligible to become
-    /// active must not fall behind a witness or a disabled ATM.
-    pub fn may_lag(&self, name: &str) -> bool {
-        let mut atms = self.current.iter().flat_map(|it| &it.config.atm_pool.atms);
-        (self.disabled_atms.is_empty() && !atms.any(|atm| atm.witness))
-            || self.ineligibility(name).is_some()
-    }
-
     /// Returns the reason why the named ATM may not become active. Returns `None` if it may, or if
     /// it is not configured.
     pub fn ineligibility(&self, name: &str) -> Option<Ineligibility> {

@@ -1,5 +1,4 @@
-//! P2 and P8 under load, when sync records are batched and one backup receives them late
-//! (ADR-0025).
+//! P2 and P8 while connections open and close at a high rate, and one backup lags.
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::injectors::Injectors;
@@ -83,7 +82,7 @@ fn either_backup_takes_over() {
     }
     nothing_is_lost(steady_configuration(3, 3).unwrap(), |cluster, go_on| {
         for _ in 0..2 {
-            // The leader makes the backup with the slow disk its lazy follower.
+            // The backup with the slow disk falls behind the quorum.
             let (active, _) = cluster.active().unwrap();
             let (nemesis, late) = (Nemesis::new(cluster), cluster.others(&active).remove(0));
             let slow = Fault::Disk(DiskFault::SlowSync {

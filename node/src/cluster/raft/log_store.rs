@@ -441,7 +441,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-pub(super) fn command_len(entry: &Entry) -> usize {
+fn command_len(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(command) => command.0.len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,

@@ -5,7 +5,6 @@
 //! Elsewhere, `timing` builds the openraft configuration, and other modules read metrics and
 //! propose commands.
 
-mod coalescer;
 pub(crate) mod codec;
 mod log_store;
 mod machine;

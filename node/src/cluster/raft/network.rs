@@ -30,11 +30,10 @@ use proto::peer::v1::peer_service_client::PeerServiceClient;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::coalescer::coalesced;
 use super::codec::{self, Recipient};
 use super::plausible::{self, Implausible};
 use super::unanswered::HeartbeatPause;
-use super::{Atm, LogId, Snapshot, SnapshotImage, StateMachine, TypeConfig, Vote};
+use super::{Atm, LogId, Snapshot, SnapshotImage, TypeConfig, Vote};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::rpc::channels::{self, Channels};
 use crate::host::Host;
@@ -60,7 +59,6 @@ pub(crate) struct PeerNetwork {
     me: NodeId,
     group: Bytes,
     lease: LeaseKeeper,
-    state_machine: StateMachine,
     channels: Channels,
     clock: Arc<dyn Clock>,
     pause: HeartbeatPause,
@@ -71,7 +69,6 @@ impl PeerNetwork {
         me: NodeId,
         group: Bytes,
         lease: LeaseKeeper,
-        state_machine: StateMachine,
         channels: Channels,
         host: &Arc<dyn Host>,
     ) -> Self {
@@ -79,7 +76,6 @@ impl PeerNetwork {
             me,
             group,
             lease,
-            state_machine,
             channels,
             clock: host.clock(),
             pause: HeartbeatPause::default(),
@@ -307,30 +303,20 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             }
             let sent = Sent::default();
             let (queue, from, to) = (Arc::clone(&sent), self.from.clone(), self.to.clone());
-            let is_lazy = {
-                let (sent, state_machine) = (Arc::clone(&sent), from.state_machine.clone());
-                let name = self.atm.name.clone();
-                move |entry| {
-                    is_unanswered(&sent, entry) && state_machine.read(|state| state.may_lag(&name))
+            let outgoing = stream::iter([first]).chain(input).map(move |request| {
+                let last = request.entries.last().map(RaftEntry::log_id);
+                let last = last.or(request.prev_log_id);
+                let round = from.start_round(&request.vote);
+                queue
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .push_back(Pending { round, last });
+                v1::AppendRequest {
+                    heartbeat,
+                    age_ns: codec::age_to(round.age),
+                    ..codec::append_to(&to, &request)
                 }
-            };
-            let outgoing =
-                stream::iter([first])
-                    .chain(coalesced(input, is_lazy))
-                    .map(move |request| {
-                        let last = request.entries.last().map(RaftEntry::log_id);
-                        let last = last.or(request.prev_log_id);
-                        let round = from.start_round(&request.vote);
-                        queue
-                            .lock()
-                            .unwrap_or_else(PoisonError::into_inner)
-                            .push_back(Pending { round, last });
-                        v1::AppendRequest {
-                            heartbeat,
-                            age_ns: codec::age_to(round.age),
-                            ..codec::append_to(&to, &request)
-                        }
-                    });
+            });
             let mut client = self.client()?;
             let replies = self
                 .call(
@@ -483,11 +469,6 @@ fn responses<'s>(
         let next = outcome.is_ok().then_some((replies, sent));
         Some((Ok(outcome), next))
     })
-}
-
-fn is_unanswered(sent: &Sent, entry: LogId) -> bool {
-    let sent = sent.lock().unwrap_or_else(PoisonError::into_inner);
-    sent.iter().any(|pending| pending.last == Some(entry))
 }
 
 fn oldest(sent: &Sent) -> Option<Instant> {
