@@ -2,6 +2,7 @@
 
 mod failover_rules;
 mod health;
+mod homes;
 mod lease_simulation;
 mod state_properties;
 mod stored_bytes;

@@ -36,6 +36,7 @@ Services
   Service app udp:514 slow scheduler=sh replication=none
   Service any tcp:7 none reject=silent
   Service ssh tcp:22 connect
+  Service ident tcp:113 none scheduler=wrr
 EndServices
 Servers
   Server near 10.2.0.11 nat source=10.1.0.50 noping
@@ -303,9 +304,13 @@ fn the_first_level_is_written_and_read_as_ever() {
             by: "10.1.0.1".to_owned(),
             at_ms: 9,
         },
+        Control::Settle {
+            epoch: Epoch(1),
+            services: vec![(VirtualServiceId(5), 3)],
+        },
         Control::EndEpoch {
             epoch: Epoch(1),
-            recorded: Vec::new(),
+            recorded: vec![VirtualServiceId(4), VirtualServiceId(5)],
         },
     ] {
         let command = Command::Control(last);

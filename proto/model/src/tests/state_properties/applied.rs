@@ -56,6 +56,8 @@ proptest! {
             clients_stick(&before, &state, &response)?;
             ownerships_only_grow(&before, &state, &command, &response)?;
             numbers_keep_their_meaning(&before, &state)?;
+            homes_move_only_when_settled(&before, &state, &command, &response)?;
+            next_sets_follow_the_shares(&before, &state)?;
             health_is_of_the_server(&before, &state, &command)?;
             versions_only_grow(&before, &state, &response)?;
         }
@@ -119,6 +121,67 @@ fn numbers_keep_their_meaning(before: &State, after: &State) -> Checked {
                 && known.ports.without(&ports).is_empty()
         });
         prop_assert!(same, "service {} became {:?}", id, entry);
+    }
+    Ok(())
+}
+
+/// Checks that only a matching `Settle` changes a current set or ends its orphans, and that only an
+/// epoch without a clean end adds orphans (ADR-0032).
+fn homes_move_only_when_settled(
+    before: &State,
+    after: &State,
+    command: &Command,
+    response: &Response,
+) -> Checked {
+    let was_open = before.ownership().is_some_and(|it| !it.ended);
+    for (id, old) in &before.homes.services {
+        let mut expected = (old.current.clone(), old.has_orphans);
+        match (command, response) {
+            (Command::Control(Control::Settle { services, .. }), Response::Changed(_))
+                if services.contains(&(*id, old.version)) =>
+            {
+                expected = (old.next.clone(), false);
+            }
+            (Command::Control(Control::EndEpoch { recorded, .. }), Response::EpochEnded) => {
+                expected.1 |= !recorded.contains(id);
+            }
+            (_, Response::EpochBegun { .. }) => expected.1 |= was_open,
+            (_, _) => {}
+        }
+        let new = after.homes(*id).cloned().unwrap_or_default();
+        prop_assert_eq!((new.current, new.has_orphans), expected);
+        if after.homes(*id).is_some() {
+            let (was, is) = (&before.services()[id], &after.services()[id]);
+            let lost = was.former_ports.without(&is.ports.with(&is.former_ports));
+            prop_assert!(lost.is_empty(), "service {} lost the ports {}", id, lost);
+        }
+    }
+    Ok(())
+}
+
+/// Checks that each next set is the service's share, and that a new one has a new version.
+fn next_sets_follow_the_shares(before: &State, after: &State) -> Checked {
+    for (id, entry) in after.services() {
+        let homes = after.homes(*id).cloned().unwrap_or_default();
+        let mut share = after.share(*id);
+        share.retain(|(_, weight)| *weight > 0);
+        share.sort_unstable();
+        let is_home = |server: &ServerId| after.servers()[server].source.is_none();
+        let has_home = share.iter().any(|(server, _)| is_home(server));
+        if !has_home || entry.is_outbound() || mask(after, *id).is_some() {
+            share.clear();
+        }
+        let next: Vec<_> = homes.next.iter().map(|it| (it.server, it.weight)).collect();
+        prop_assert_eq!(next, share);
+        prop_assert!(
+            homes
+                .next
+                .iter()
+                .all(|it| it.is_home == is_home(&it.server))
+        );
+        if after.homes(*id).is_some() && before.homes(*id).is_none_or(|it| it.next != homes.next) {
+            prop_assert!(homes.version > before.homes.last_version);
+        }
     }
     Ok(())
 }
@@ -207,11 +270,27 @@ fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Che
     let len = after.connections().len();
     prop_assert!(len <= after.connections_max().max(before.connections().len()));
     prop_assert_eq!(after.connections().iter().count(), len);
+    let homes = || {
+        let services = after.homes.services.values();
+        services.flat_map(|homes| &homes.current)
+    };
     if !matches!(response, Response::Applied(_)) {
-        prop_assert_eq!(
-            (before.servers(), before.services()),
-            (after.servers(), after.services())
-        );
+        // Only removed entries that were homes may go, because they have been settled away.
+        let (mut servers, mut services) = (before.servers().clone(), before.services().clone());
+        let (used_services, used_servers): (BTreeSet<_>, BTreeSet<_>) = after.in_use().unzip();
+        for (id, old) in &before.homes.services {
+            if after.homes(*id).is_none() && !used_services.contains(id) {
+                services.retain(|known, entry| known != id || entry.configured);
+            }
+            for home in old
+                .current
+                .iter()
+                .filter(|it| !used_servers.contains(&it.server))
+            {
+                servers.retain(|known, entry| *known != home.server || entry.configured);
+            }
+        }
+        prop_assert_eq!((&servers, &services), (after.servers(), after.services()));
         return Ok(());
     }
     for (id, entry) in after.servers() {
@@ -220,7 +299,7 @@ fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Che
             .iter()
             .any(|(_, binding)| binding.server == *id);
         prop_assert!(
-            entry.configured || is_used,
+            entry.configured || is_used || homes().any(|home| home.server == *id),
             "server {} is kept for nothing",
             id
         );
@@ -231,7 +310,7 @@ fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Che
             .iter()
             .any(|(key, _)| key.service == *id);
         prop_assert!(
-            entry.configured || is_used,
+            entry.configured || is_used || after.homes(*id).is_some(),
             "service {} is kept for nothing",
             id
         );

@@ -86,7 +86,9 @@ proptest! {
         let mut fork = Fork::new(group.clone());
         for action in &in_group {
             let command = action.command(&group);
-            if Fork::accepts(&command) {
+            // If both sides drop entries, two removed services with a common port may be matched.
+            let drops = matches!(command, Command::Control(Control::Settle { .. }));
+            if Fork::accepts(&command) && !drops {
                 group.apply(command);
             }
         }
@@ -100,6 +102,9 @@ proptest! {
         prop_assert_eq!(group.connections(), own.connections());
         prop_assert_eq!(group.source_ports(), own.source_ports());
         prop_assert_eq!(group.sticky(), own.sticky());
+        for (id, homes) in &own.homes.services {
+            prop_assert_eq!(group.homes(*id).map(|it| &it.current), Some(&homes.current));
+        }
         prop_assert_eq!(&group.down, &own.down);
         prop_assert_eq!(&group.health.outages, &own.health.outages);
         prop_assert_eq!(group.script_runs(), own.script_runs());
@@ -135,6 +140,10 @@ proptest! {
         prop_assert_eq!(group.violations(), []);
         prop_assert_eq!(group.versions(), &versions);
         prop_assert_eq!(&State::decode(&group.encode()).unwrap(), &group);
+        prop_assert!(described_homes(&group).is_superset(&described_homes(fork.state())));
+        for homes in group.homes.services.values() {
+            prop_assert!(homes.has_orphans && homes.version > fork.state().homes.last_version);
+        }
         if refused == 0 {
             prop_assert_eq!(described(&group), described(fork.state()));
         } else {
@@ -364,6 +373,20 @@ fn commit(group: &mut State, records: &[ConnectionChange]) -> usize {
         refused.len()
     });
     batches.sum()
+}
+
+/// Describes the current server sets without IDs.
+fn described_homes(state: &State) -> BTreeSet<String> {
+    let sets = state.homes.services.iter().map(|(id, homes)| {
+        let servers = homes.current.iter().map(|home| {
+            let server = &state.servers()[&home.server];
+            (&server.name, server.address, server.method, home.weight)
+        });
+        let service = &state.services()[id];
+        let servers: BTreeSet<_> = servers.collect();
+        format!("{} {:?} {servers:?}", service.vip, service.protocol)
+    });
+    sets.collect()
 }
 
 /// Describes the connections without IDs.

@@ -39,6 +39,12 @@ pub(crate) enum Step {
     },
     End {
         behind: u64,
+        recorded: Vec<u16>,
+    },
+    Settle {
+        behind: u64,
+        /// Services, each with the distance of the given version from its current one.
+        services: Vec<(u16, u32)>,
     },
     Register {
         node: u64,
@@ -229,10 +235,21 @@ impl Step {
                 lease: Duration::from_millis(*lease_ms),
                 above: Default::default(),
             },
-            Self::End { behind } => Control::EndEpoch {
+            Self::End { behind, recorded } => Control::EndEpoch {
                 epoch: epoch(*behind),
-                recorded: Vec::new(),
+                recorded: recorded.iter().copied().map(VirtualServiceId).collect(),
             },
+            Self::Settle { behind, services } => {
+                let services = services.iter().map(|(id, older)| {
+                    let id = VirtualServiceId(*id);
+                    let version = state.homes(id).map_or(0, |homes| homes.version);
+                    (id, version.saturating_sub(*older))
+                });
+                Control::Settle {
+                    epoch: epoch(*behind),
+                    services: services.collect(),
+                }
+            }
             Self::Verdict {
                 behind,
                 server,
@@ -351,7 +368,7 @@ pub(crate) fn shape() -> impl Strategy<Value = Shape> {
     (
         vec((1..4_u8, 0..METHODS.len(), any::<bool>()), 1..5),
         vec(
-            option::weighted(0.7, prop::sample::select(vec![0, 24, 31, 64])),
+            option::weighted(0.5, prop::sample::select(vec![0, 24, 31, 64])),
             1..=SERVICES.len(),
         ),
         0..PORTS.len(),
@@ -413,7 +430,10 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
         2 => any::<prop::sample::Index>().prop_map(|version| Step::Restore { version }),
         4 => (1..4_u64, 0..4_u64, 50..200_u64)
             .prop_map(|(node, term, lease_ms)| Step::Begin { node, term, lease_ms }),
-        2 => late().prop_map(|behind| Step::End { behind }),
+        2 => (late(), vec(1..8_u16, 0..8))
+            .prop_map(|(behind, recorded)| Step::End { behind, recorded }),
+        3 => (late(), vec((1..8_u16, prop::sample::select(vec![0, 0, 0, 1])), 0..8))
+            .prop_map(|(behind, services)| Step::Settle { behind, services }),
         1 => (1..3_u64, 0..2_u8, 1..=Level::newest().0)
             .prop_map(|(node, starts, reads)| Step::Register { node, starts, reads }),
         4 => (late(), 1..6_u16, 0..=SERVICES.len(), 0..2_usize, any::<bool>())

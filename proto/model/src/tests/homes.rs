@@ -1,0 +1,356 @@
+//! Example-based tests of the server sets, their orphans and `Settle` (ADR-0032).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::command::{Command, Control, Refusal, Response};
+use crate::connections::{ConnectionChange, ConnectionKey};
+use crate::fork::Fork;
+use crate::health::{AdminState, HOST, OverrideKey};
+use crate::homes::HomeServer;
+use crate::ids::{Epoch, NodeId, ServerId, VirtualServiceId};
+use crate::invariants::Violation;
+use crate::merge::Merger;
+use crate::server::draining;
+use crate::snapshot::BadSnapshot;
+use crate::state::State;
+
+const WEB: VirtualServiceId = VirtualServiceId(1);
+const OTHER: VirtualServiceId = VirtualServiceId(2);
+
+/// Returns a configuration with one service on the VIPs with these last bytes. The server `a` has
+/// the address 10.0.1.10, `b` 10.0.1.11, and so on.
+fn text(service: &str, servers: &[&str], vips: &[u8]) -> String {
+    let (mut lines, mut added) = (String::new(), String::new());
+    for server in servers {
+        let (name, method) = server.split_once(' ').unwrap_or((*server, "tunnel"));
+        let last = u8::from_str_radix(name, 16).unwrap();
+        lines += &format!(" Server {name} 10.0.1.{last} {method}\n");
+        added += &format!(" AddServer {name} web/1\n");
+    }
+    let vips = vips.iter().map(|last| format!(" Address 10.0.0.{last}\n"));
+    format!(
+        "NAT\n Gateway 10.0.1.1\nEndNAT\nServices\n Service web {service}\nEndServices\n\
+         Servers\n{lines}EndServers\nServerPool p\n{added}EndServerPool\n\
+         AtmPool atms\n AddAtm 10.0.0.1\nEndAtmPool\n\
+         VirtualHost www\n{} AddAtmPool atms\n AddServerPool p\nEndVirtualHost\n",
+        vips.collect::<Vec<_>>().concat()
+    )
+}
+
+fn config(text: String) -> Control {
+    Control::apply_text(text, BTreeMap::new(), None, "root").unwrap()
+}
+
+/// Returns a version whose service has no checks, so that a new server joins it at once.
+fn web(servers: &[&str], vips: &[u8]) -> Control {
+    let text = text("tcp:80 none", servers, vips);
+    config(text.replace(" tunnel\n", " tunnel noping\n"))
+}
+
+/// Applies a command after passing both it and the state through their stored forms.
+fn apply(state: &mut State, control: Control) -> Response {
+    *state = State::decode(&state.encode()).unwrap();
+    let stored = Command::Control(control).encode(state.level());
+    state.apply(Command::decode(&stored).unwrap())
+}
+
+fn begin() -> Control {
+    Control::BeginEpoch {
+        node: NodeId(1),
+        name: "10.0.0.1".into(),
+        term: 1,
+        lease: Duration::from_secs(1),
+        above: Epoch(0),
+    }
+}
+
+fn active(config: Control) -> State {
+    let mut state = State::default();
+    apply(&mut state, config);
+    apply(&mut state, begin());
+    state
+}
+
+fn epoch(state: &State) -> Epoch {
+    state.ownership().unwrap().epoch
+}
+
+/// Returns the `Settle` that the active ATM would decide on now.
+fn settlement(state: &State) -> Control {
+    let services = state.homes.services.iter();
+    Control::Settle {
+        epoch: epoch(state),
+        services: services.map(|(id, homes)| (*id, homes.version)).collect(),
+    }
+}
+
+fn settle(state: &mut State) -> Response {
+    let command = settlement(state);
+    apply(state, command)
+}
+
+fn set(server: &str, action: AdminState) -> Control {
+    Control::SetAdminState {
+        key: OverrideKey {
+            server: server.into(),
+            service: HOST.into(),
+        },
+        action,
+        by: "root".into(),
+        at_ms: 1,
+    }
+}
+
+/// Describes a service's sets as `current>next`. A server that is no home is in parentheses, and a
+/// `!` stands for orphans.
+fn sets(state: &State, service: VirtualServiceId) -> String {
+    let Some(homes) = state.homes(service) else {
+        return String::new();
+    };
+    let name = |home: &HomeServer| match &state.servers()[&home.server].name {
+        name if home.is_home => name.clone(),
+        name => format!("({name})"),
+    };
+    let names = |set: &[HomeServer]| set.iter().map(name).collect::<String>();
+    let orphans = if homes.has_orphans { "!" } else { "" };
+    format!("{}>{}{orphans}", names(&homes.current), names(&homes.next))
+}
+
+#[test]
+fn only_a_replicated_service_that_may_go_by_hash_has_homes() {
+    for (service, expected) in [
+        ("tcp:80 connect", "ab>ab"),
+        ("udp:53 none scheduler=auto", "ab>ab"),
+        ("tcp:80 connect scheduler=maglev", "ab>ab"),
+        ("tcp:80 connect scheduler=wrr", ""),
+        ("tcp:80 connect scheduler=wlc", ""),
+        ("tcp:80 connect scheduler=sh", ""),
+        ("tcp:80 connect sticky", ""),
+        ("tcp:80 connect replication=async", ""),
+        ("tcp:80 connect replication=none", ""),
+        ("udp:53 none per-packet", ""),
+        ("tcp:80 connect expect=master standby=slave", ""),
+    ] {
+        let state = active(config(text(service, &["a", "b"], &[100])));
+        assert_eq!(sets(&state, WEB), expected, "{service}");
+        assert_eq!(state.for_forwarding().homes(WEB), state.homes(WEB));
+    }
+}
+
+#[test]
+fn the_order_of_the_file_does_not_change_a_set() {
+    let mut state = active(web(&["a", "b", "c"], &[100]));
+    let before = state.homes(WEB).cloned();
+    apply(&mut state, web(&["c", "a", "b"], &[100]));
+    assert_eq!(state.homes(WEB), before.as_ref());
+}
+
+#[test]
+fn only_a_settle_of_the_current_epoch_and_version_moves_the_homes() {
+    let mut state = active(web(&["a", "b", "c"], &[100]));
+    apply(&mut state, set("a", AdminState::Drain { sticky: true }));
+    let early = settlement(&state);
+    apply(&mut state, set("b", AdminState::Disable));
+    assert_eq!(apply(&mut state, early.clone()), Response::Changed(false));
+    assert_eq!(sets(&state, WEB), "abc>c");
+    // The same set again is another version: connections may have opened under the one between.
+    apply(&mut state, set("b", AdminState::Enable));
+    assert_eq!(apply(&mut state, early), Response::Changed(false));
+
+    let late = settlement(&state);
+    apply(&mut state, begin());
+    assert!(matches!(
+        apply(&mut state, late),
+        Response::Refused(Refusal::StaleEpoch { .. })
+    ));
+    assert_eq!(sets(&state, WEB), "abc>bc!");
+    assert_eq!(settle(&mut state), Response::Changed(true));
+    assert_eq!(sets(&state, WEB), "bc>bc");
+    assert_eq!(settle(&mut state), Response::Changed(false));
+}
+
+#[test]
+fn a_settle_that_was_decided_before_an_epoch_does_not_end_its_orphans() {
+    let mut state = active(web(&["a", "b"], &[100]));
+    apply(&mut state, begin());
+    let services = vec![(WEB, state.homes(WEB).unwrap().version)];
+    apply(&mut state, begin());
+    let epoch = epoch(&state);
+    apply(&mut state, Control::Settle { epoch, services });
+    assert_eq!(sets(&state, WEB), "ab>ab!");
+}
+
+#[test]
+fn only_a_switchover_that_has_recorded_everything_leaves_no_orphans() {
+    let mut state = active(web(&["a"], &[100, 101]));
+    let switch_over = |state: &mut State, recorded| {
+        let epoch = epoch(state);
+        apply(state, Control::EndEpoch { epoch, recorded });
+        apply(state, begin());
+        [WEB, OTHER].map(|id| state.homes(id).unwrap().has_orphans)
+    };
+    assert_eq!(switch_over(&mut state, vec![OTHER, WEB]), [false, false]);
+    assert_eq!(switch_over(&mut state, vec![OTHER]), [true, false]);
+    let older = switch_over(&mut state, vec![OTHER, WEB]);
+    assert_eq!(older, [true, false], "older orphans stay");
+    apply(&mut state, begin());
+    assert_eq!(sets(&state, OTHER), "a>a!");
+}
+
+#[test]
+fn an_empty_set_is_replaced_at_once() {
+    let mut state = active(web(&["a"], &[100]));
+    apply(&mut state, set("a", AdminState::Disable));
+    assert_eq!(sets(&state, WEB), "a>");
+    settle(&mut state);
+    assert_eq!(state.homes(WEB), None);
+    apply(&mut state, begin());
+    apply(&mut state, set("a", AdminState::Enable));
+    assert_eq!(sets(&state, WEB), "a>a");
+}
+
+#[test]
+fn nothing_is_kept_before_the_first_epoch() {
+    let mut state = State::default();
+    apply(&mut state, web(&["a", "b"], &[100]));
+    apply(&mut state, web(&["b"], &[100]));
+    assert_eq!(
+        (sets(&state, WEB).as_str(), state.servers().len()),
+        ("b>b", 1)
+    );
+}
+
+#[test]
+fn a_removed_home_keeps_its_id_and_its_vip_until_it_is_settled() {
+    let mut state = active(web(&["a", "b", "c"], &[100]));
+    let key = ConnectionKey {
+        client: [192, 0, 2, 1].into(),
+        port: 1,
+        service: WEB,
+        vip_port: 80,
+    };
+    let changes = vec![ConnectionChange::Open(key, ServerId(2).into())];
+    let epoch = epoch(&state);
+    state.apply(Command::Connections { epoch, changes });
+    // Without the homes, the second version would give the ID of `a` to `e`.
+    apply(&mut state, web(&["c", "d"], &[100]));
+    apply(&mut state, web(&["c", "d", "e"], &[100]));
+    assert_eq!(sets(&state, WEB), "abc>cde");
+    let kept = |state: &State| -> Vec<String> {
+        let servers = draining(state).into_values();
+        servers.flat_map(|it| it.names).collect()
+    };
+    assert_eq!(kept(&state), ["a", "b"]);
+    settle(&mut state);
+    assert_eq!(kept(&state), ["b"], "it has a record");
+    assert!(!state.servers().contains_key(&ServerId(1)));
+}
+
+#[test]
+fn a_removed_service_stays_until_it_is_settled_and_its_id_gets_other_versions() {
+    let mut state = active(web(&["a"], &[100]));
+    let first = state.homes(WEB).unwrap().version;
+    apply(&mut state, web(&["a"], &[101]));
+    assert_eq!([WEB, OTHER].map(|id| sets(&state, id)), ["a>", "a>a"]);
+    let repeated = settlement(&state);
+    apply(&mut state, repeated.clone());
+    assert!(!state.services().contains_key(&WEB));
+
+    apply(&mut state, web(&["a", "b"], &[101, 102]));
+    assert!(state.homes(WEB).unwrap().version > first);
+    apply(&mut state, set("b", AdminState::Disable));
+    assert_eq!(apply(&mut state, repeated), Response::Changed(false));
+    assert_eq!(sets(&state, WEB), "ab>a");
+}
+
+#[test]
+fn a_removed_port_can_still_be_recorded_two_versions_later() {
+    let with = |ports: &str| config(text(&format!("tcp:{ports} none"), &["a"], &[100]));
+    let mut state = active(with("80,443"));
+    apply(&mut state, with("80"));
+    apply(&mut state, with("80,8080"));
+    assert!(state.services()[&WEB].had_port(443));
+}
+
+#[test]
+fn a_revert_finds_the_homes_as_they_were() {
+    let mut state = active(web(&["a", "b"], &[100]));
+    let before = state.homes(WEB).unwrap().current.clone();
+    apply(&mut state, web(&["c"], &[101]).awaiting_confirmation(1));
+    let in_flight = settlement(&state);
+    let revert = Control::EndConfirmedCommit {
+        version: state.config_number(),
+        confirmed_by: None,
+        at_ms: 2,
+    };
+    apply(&mut state, revert);
+    assert_eq!(apply(&mut state, in_flight), Response::Changed(false));
+    assert_eq!([WEB, OTHER].map(|id| sets(&state, id)), ["ab>ab", "c>"]);
+    assert_eq!(state.homes(WEB).unwrap().next, before);
+}
+
+#[test]
+fn a_nat_port_is_a_home_of_one_service_at_a_time() {
+    let servers = ["a nat", "b nat source=10.0.0.50", "c"];
+    let both = |state: &State| [WEB, OTHER].map(|id| sets(state, id));
+    let mut state = active(web(&servers, &[100, 101]));
+    assert_eq!(both(&state), ["a(b)c>a(b)c", "(a)(b)c>(a)(b)c"]);
+    apply(&mut state, web(&servers, &[101]));
+    assert_eq!(both(&state), ["a(b)c>", "(a)(b)c>(a)(b)c"]);
+    settle(&mut state);
+    assert_eq!(both(&state), ["", "(a)(b)c>a(b)c"]);
+    settle(&mut state);
+    // The service with the lower ID does not take the port back.
+    apply(&mut state, web(&servers, &[100, 101]));
+    assert_eq!(both(&state), ["(a)(b)c>(a)(b)c", "a(b)c>a(b)c"]);
+
+    let full_nat = active(web(&servers[1..2], &[100]));
+    assert_eq!(full_nat.homes(WEB), None);
+}
+
+#[test]
+fn a_snapshot_with_an_unknown_home_is_refused() {
+    let mut state = active(web(&["a", "b"], &[100]));
+    apply(&mut state, web(&["b"], &[100]));
+    state.servers.remove(&ServerId(1));
+    match State::decode(&state.encode()) {
+        Err(BadSnapshot::Inconsistent(found)) => assert_eq!(found, [Violation::Homes(WEB)]),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_fork_settles_its_sets_but_keeps_its_orphans() {
+    let mut group = active(web(&["a", "b"], &[100]));
+    let mut fork = Fork::new(group.clone());
+    let settle_fork = |fork: &mut Fork, group: &State| {
+        fork.apply(Command::Control(settlement(fork.state())), group)
+    };
+    assert_eq!(settle_fork(&mut fork, &group), Response::Changed(false));
+    fork.apply(Command::Control(set("a", AdminState::Disable)), &group);
+    assert_eq!(settle_fork(&mut fork, &group), Response::Changed(true));
+    assert_eq!(sets(fork.state(), WEB), "b>b!");
+
+    let in_flight = settlement(fork.state());
+    let merger = Merger::new(fork.state(), &group);
+    group.apply(merger.command(&fork, &group, epoch(&group)));
+    assert_eq!(apply(&mut group, in_flight), Response::Changed(false));
+    assert_eq!(sets(&group, WEB), "b>b!");
+}
+
+#[test]
+fn a_merge_brings_back_the_homes_that_the_group_has_settled_away() {
+    let mut group = active(web(&["a", "b"], &[100]));
+    apply(&mut group, web(&["b"], &[100]));
+    let fork = Fork::new(group.clone());
+    let merger = Merger::new(fork.state(), &group);
+    // The `Settle` is in the group's log, but is applied only after the merge has begun.
+    let first = merger.command(&fork, &group, epoch(&group));
+    settle(&mut group);
+    assert_eq!(group.servers().len(), 1);
+    group.apply(first);
+    assert_eq!(group.servers().len(), 2, "the records may need it");
+    group.apply(merger.command(&fork, &group, epoch(&group)));
+    assert_eq!(sets(&group, WEB), "ab>b!");
+}
