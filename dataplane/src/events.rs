@@ -1,6 +1,7 @@
 //! The bounded queue through which the engine requests sync records.
 
 use model::connections::{Binding, ConnectionKey};
+use model::ids::{Epoch, VirtualServiceId};
 use model::sticky::StickyKey;
 use tokio::sync::mpsc;
 
@@ -13,6 +14,9 @@ pub enum SyncEvent {
     Close(ConnectionKey),
     /// A sticky client has expired.
     Unstick(StickyKey),
+    /// The homes of a service may move to this version of its server set (ADR-0032). That holds
+    /// only in the epoch in which the engine found it, because a later one may bring orphans.
+    Settle(Epoch, VirtualServiceId, u32),
 }
 
 /// The receiving end of the event queue.

@@ -11,7 +11,7 @@ use dataplane_bpf::{Kernel, TX_MARK};
 use dataplane_core::{FlowKey, IfaceId, Lease, MacAddr, Sink, TsoParams};
 use model::Instant;
 use model::connections::{Binding, ConnectionKey};
-use model::ids::Epoch;
+use model::ids::{Epoch, VirtualServiceId};
 use model::planted::{self, Bug};
 use model::sticky::StickyKey;
 use rustix::io::Errno;
@@ -391,6 +391,11 @@ impl Sink for TxQueue {
     fn unstick(&mut self, key: StickyKey) -> bool {
         self.send_event(SyncEvent::Unstick(key))
     }
+
+    fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
+        self.authorised
+            .is_some_and(|epoch| self.send_event(SyncEvent::Settle(epoch, service, version)))
+    }
 }
 
 impl TxQueue {
@@ -718,12 +723,26 @@ mod tests {
     }
 
     #[test]
+    fn a_request_to_settle_names_the_epoch_of_its_batch() {
+        let (mut tx_queue, lease, _stats, mut events) = tx_queue();
+        let service = VirtualServiceId(1);
+        assert!(!tx_queue.settle(service, 7));
+        lease.grant(Epoch(3), soon());
+        tx_queue.begin(boottime());
+        lease.grant(Epoch(4), soon());
+        assert!(tx_queue.settle(service, 7));
+        let runtime = tokio::runtime::Builder::new_current_thread().build();
+        let event = runtime.unwrap().block_on(events.recv());
+        assert_eq!(event, Some(SyncEvent::Settle(Epoch(3), service, 7)));
+    }
+
+    #[test]
     fn a_full_channel_is_a_refusal() {
         let (mut tx_queue, _lease, stats, _events) = tx_queue();
         let key = ConnectionKey {
             client: std::net::Ipv4Addr::LOCALHOST.into(),
             port: 1,
-            service: model::ids::VirtualServiceId(1),
+            service: VirtualServiceId(1),
             vip_port: 25,
         };
         assert!(tx_queue.open(key, model::ids::ServerId(1).into()));

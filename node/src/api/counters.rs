@@ -98,6 +98,10 @@ pub(crate) async fn counters(
         read(&replicator.not_stuck),
     ));
     counters.push(counter(
+        "replicator-settled".into(),
+        read(&replicator.settled),
+    ));
+    counters.push(counter(
         "leader-silence-max-us".into(),
         u64::try_from(node.lease.longest_silence().as_micros()).unwrap_or(u64::MAX),
     ));

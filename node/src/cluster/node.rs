@@ -220,15 +220,18 @@ impl Node {
 }
 
 /// Returns the backlog at which `command` is refused. A full queue of writes would stop the
-/// leader's heartbeats. New connections are refused first, so that an operator can still enable a
-/// successor, and a switchover is never refused.
+/// leader's heartbeats. The engine's requests are refused first, so that an operator can still
+/// enable a successor, and a switchover is never refused.
 fn backlog_max(command: &Command) -> usize {
     if matches!(
         command,
         Command::Control(Control::BeginEpoch { .. } | Control::EndEpoch { .. })
     ) {
         usize::MAX
-    } else if matches!(command, Command::Connections { .. }) {
+    } else if matches!(
+        command,
+        Command::Connections { .. } | Command::Control(Control::Settle { .. })
+    ) {
         QUEUE_MAX / 4 * 3
     } else {
         QUEUE_MAX / 8 * 7

@@ -537,15 +537,21 @@ fn snat_sources(table: &ForwardingTable) -> Vec<IpAddr> {
 }
 
 /// Returns the addresses and ports from which NAT servers reply. This includes services that a
-/// server no longer offers but still has connections for.
+/// server no longer offers but still has connections for, or is still a home of.
 fn nat_servers(state: &State) -> Vec<NatServer> {
     let live = state.connections().counts().keys().copied();
     let offered = state.services().keys().flat_map(|service| {
         let servers = state.offered(*service).into_iter();
         servers.map(|(server, _weight)| (*service, server))
     });
+    let homes = state.services().keys().flat_map(|service| {
+        let servers = state.homes(*service).into_iter();
+        let servers = servers.flat_map(|homes| &homes.current);
+        servers.map(|home| (*service, home.server))
+    });
     let mut found: Vec<_> = offered
         .chain(live)
+        .chain(homes)
         .filter_map(|(service, server)| {
             let service = state.services().get(&service)?;
             let server = state.servers().get(&server)?;
@@ -658,6 +664,15 @@ mod tests {
             checked_from: None,
         });
         assert_eq!(nat_servers(&state), both);
+    }
+
+    #[test]
+    fn the_replies_of_a_removed_nat_server_are_expected_while_it_is_a_home() {
+        let mut state = State::default();
+        apply(&mut state, &config("nat"));
+        let before = nat_servers(&state);
+        apply(&mut state, &config("tunnel"));
+        assert_eq!(nat_servers(&state), before);
     }
 
     /// A route change recompiles the table. The test observes this in the ARP requests that the

@@ -1,14 +1,19 @@
 //! Writes opened and closed connections to the Raft log, one entry at a time.
 //!
-//! Changes that arrive while an entry is in flight go into the next one.
+//! Changes that arrive while an entry is in flight go into the next one. Requests to
+//! settle homes (ADR-0032) have an entry of their own, which no sync record waits for.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use dataplane::{Handle, SyncEvent, SyncEvents};
-use model::command::{BATCH_CHANGES_MAX, Command, Response};
+use futures_util::future::join;
+use model::command::{BATCH_CHANGES_MAX, Command, Control, Response};
 use model::connections::ConnectionChange;
+use model::ids::{Epoch, VirtualServiceId};
+use tokio::sync::mpsc;
 use tracing::debug;
 
 use crate::cluster::Node;
@@ -17,10 +22,17 @@ use crate::cluster::Node;
 /// the buffered packet by then.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The most requests to settle that wait, and that one entry carries. The engine repeats a request
+/// each second, so one that does not fit is dropped.
+const SETTLES_MAX: usize = 1024;
+
+/// The fields of [`SyncEvent::Settle`].
+type SettleRequest = (Epoch, VirtualServiceId, u32);
+
 /// Replication counters since the process started.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicatorCounters {
-    /// Log entries proposed.
+    /// Log entries of sync records proposed.
     pub(crate) entries: AtomicU64,
     /// Connection changes committed.
     pub(crate) committed: AtomicU64,
@@ -29,6 +41,8 @@ pub(crate) struct ReplicatorCounters {
     /// Connection changes refused because the lease or quorum was lost, the epoch was stale, or the
     /// table was full.
     pub(crate) refused: AtomicU64,
+    /// Log entries that settled the homes of one or more services.
+    pub(crate) settled: AtomicU64,
 }
 
 struct Replicator {
@@ -54,14 +68,51 @@ pub(crate) async fn run(
 }
 
 impl Replicator {
-    async fn run(self, mut events: SyncEvents) {
-        let replicate = async {
-            let mut batch = Vec::new();
-            while events.recv_many(&mut batch, BATCH_CHANGES_MAX).await > 0 {
-                self.propose(batch.drain(..).map(change).collect()).await;
+    async fn run(self, events: SyncEvents) {
+        let (settles, requests) = mpsc::channel(SETTLES_MAX);
+        let both = join(self.replicate(events, settles), self.settle(requests));
+        self.node.stop.run_until_cancelled(both).await;
+    }
+
+    /// Commits the sync records, and passes on each request to settle after those before it.
+    async fn replicate(&self, mut events: SyncEvents, settles: mpsc::Sender<SettleRequest>) {
+        let mut batch = Vec::new();
+        while events.recv_many(&mut batch, BATCH_CHANGES_MAX).await > 0 {
+            let (mut changes, mut requests) = (Vec::with_capacity(batch.len()), Vec::new());
+            for event in batch.drain(..) {
+                match event {
+                    SyncEvent::Open(key, to) => changes.push(ConnectionChange::Open(key, to)),
+                    SyncEvent::Close(key) => changes.push(ConnectionChange::Close(key)),
+                    SyncEvent::Unstick(key) => changes.push(ConnectionChange::Unstick(key)),
+                    SyncEvent::Settle(epoch, id, version) => requests.push((epoch, id, version)),
+                }
             }
-        };
-        self.node.stop.run_until_cancelled(replicate).await;
+            if !changes.is_empty() {
+                self.propose(changes).await;
+            }
+            for request in requests {
+                let _repeated_if_full = settles.try_send(request);
+            }
+        }
+    }
+
+    /// Commits the requests to settle. None is retried, because the engine repeats them.
+    async fn settle(&self, mut requests: mpsc::Receiver<SettleRequest>) {
+        let mut batch = Vec::new();
+        while requests.recv_many(&mut batch, SETTLES_MAX).await > 0 {
+            let lease = self.node.lease.current();
+            let control = lease.and_then(|lease| settlement(lease.epoch, &batch));
+            batch.clear();
+            let Some(command) = control.map(Command::Control) else {
+                continue;
+            };
+            match self.node.propose(&command, COMMIT_TIMEOUT).await {
+                Ok((Response::Changed(true), _)) => {
+                    self.counters.settled.fetch_add(1, Ordering::Relaxed);
+                }
+                outcome => debug!(?outcome, "homes not settled"),
+            }
+        }
     }
 
     async fn propose(&self, changes: Vec<ConnectionChange>) {
@@ -125,10 +176,33 @@ impl Replicator {
     }
 }
 
-fn change(event: SyncEvent) -> ConnectionChange {
-    match event {
-        SyncEvent::Open(key, binding) => ConnectionChange::Open(key, binding),
-        SyncEvent::Close(key) => ConnectionChange::Close(key),
-        SyncEvent::Unstick(key) => ConnectionChange::Unstick(key),
+/// Builds the command for the latest request of each service in `epoch`, if there is any.
+fn settlement(epoch: Epoch, requests: &[SettleRequest]) -> Option<Control> {
+    let mut latest = BTreeMap::new();
+    for (_, service, version) in requests.iter().filter(|(found_in, ..)| *found_in == epoch) {
+        latest.insert(*service, *version);
+    }
+    let services: Vec<_> = latest.into_iter().collect();
+    (!services.is_empty()).then_some(Control::Settle { epoch, services })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_latest_requests_of_the_present_epoch_are_proposed() {
+        let [web, mail, dns] = [1, 2, 3].map(VirtualServiceId);
+        let (before, epoch) = (Epoch(4), Epoch(5));
+        let requests = [
+            (before, dns, 1),
+            (epoch, mail, 7),
+            (epoch, web, 2),
+            (epoch, mail, 8),
+        ];
+        let services = vec![(web, 2), (mail, 8)];
+        let expected = Control::Settle { epoch, services };
+        assert_eq!(settlement(epoch, &requests), Some(expected));
+        assert_eq!(settlement(Epoch(6), &requests), None);
     }
 }

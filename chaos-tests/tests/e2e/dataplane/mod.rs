@@ -85,6 +85,7 @@ impl Router {
                     SyncEvent::Open(key, binding) => ConnectionChange::Open(key, binding),
                     SyncEvent::Close(key) => ConnectionChange::Close(key),
                     SyncEvent::Unstick(key) => ConnectionChange::Unstick(key),
+                    SyncEvent::Settle(..) => continue,
                 };
                 if replicator.commit(vec![change]).await.is_err() {
                     return;

@@ -85,6 +85,8 @@ pub(crate) struct StateWatch {
     pub(crate) ownership: Option<Ownership>,
     /// The sequence number of the latest event.
     pub(crate) events: u64,
+    /// The number of virtual services whose homes wait to move to another server set.
+    pub(crate) moving_homes: usize,
 }
 
 /// The replicated state machine, shared by all clones.
@@ -223,7 +225,7 @@ impl StateMachine {
         self.shared.writing.try_lock().is_err()
     }
 
-    /// Subscribes to changes of the configuration, the ownership and the event log.
+    /// Subscribes to changes of the configuration, the ownership, the event log and the homes.
     pub(crate) fn watch(&self) -> watch::Receiver<StateWatch> {
         self.shared.state_watch.subscribe()
     }
@@ -308,6 +310,10 @@ impl StateMachine {
                 config: state.config_number(),
                 ownership: state.ownership().cloned(),
                 events: state.events().last(),
+                moving_homes: (state.services().keys())
+                    .filter_map(|service| state.homes(*service))
+                    .filter(|homes| homes.current != homes.next)
+                    .count(),
             });
             let changed = *last != state_watch;
             *last = state_watch;

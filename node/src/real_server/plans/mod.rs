@@ -347,9 +347,13 @@ impl Servers {
         let mut state_watches = self.machine.watch();
         let mut tick = tokio::time::interval(DRAIN_CHECK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut moving_homes = 0;
         loop {
-            let version = state_watches.borrow_and_update().config;
-            if version != self.version.borrow().version {
+            let seen = state_watches.borrow_and_update().clone();
+            // A server keeps a removed VIP or tunnel until the homes have left it.
+            let have_moved = seen.moving_homes < moving_homes;
+            moving_homes = seen.moving_homes;
+            if have_moved || seen.config != self.version.borrow().version {
                 self.refresh();
             }
             self.refresh_revoked();
