@@ -22,6 +22,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use super::installed::{InstalledTable, orphaned};
 use crate::cluster::raft::Applied;
 use crate::host::{Host, HostFirewall, HostFloating, Routes, View};
 
@@ -39,6 +40,8 @@ pub(crate) struct Dataplane {
     /// Information about the other ATMs. It has its own lock, so that a failover never waits for a
     /// firewall update.
     others: Mutex<OtherAtmsState>,
+    /// It has its own lock for the same reason. The lock is held until the engine has the table.
+    installed: Mutex<InstalledTable>,
     routes: std::sync::Mutex<Option<Box<dyn Routes>>>,
 }
 
@@ -128,6 +131,7 @@ impl Dataplane {
             inputs: Mutex::new(inputs),
             firewall_inputs: Mutex::default(),
             others: Mutex::default(),
+            installed: Mutex::default(),
             routes: std::sync::Mutex::default(),
         }
     }
@@ -343,6 +347,7 @@ impl Dataplane {
         let mut inputs = self.inputs.lock().await;
         let version = last.state.config_number().0;
         inputs.last = Some(last);
+        self.installed.lock().await.state_changed();
         let sizes = self.install(&mut inputs).await;
         // Health and admin state changes also recompile the table, but are logged elsewhere.
         let before = std::mem::replace(&mut inputs.logged, (version, sizes));
@@ -426,10 +431,15 @@ impl Dataplane {
         self.set_other_atms(last.state.clone(), own, next_hop).await;
         self.firewall(|firewall_inputs| firewall_inputs.spec = spec)
             .await;
+        let mut installed = self.installed.lock().await;
+        self.send_table(installed.replace(table)).await;
+        Some(sizes)
+    }
+
+    async fn send_table(&self, table: ForwardingTable) {
         if self.handle.install(table).await.is_err() {
             warn!("the engine has stopped; the table is not installed");
         }
-        Some(sizes)
     }
 
     /// Resolves the interfaces that the configuration assigns to VIPs
@@ -587,8 +597,14 @@ impl Applied for Dataplane {
     }
 
     fn ownership(&self, state: &State) -> BoxFuture<'_, ()> {
-        let ownership = state.ownership().cloned();
+        let (ownership, orphaned) = (state.ownership().cloned(), orphaned(state));
         Box::pin(async move {
+            {
+                let mut installed = self.installed.lock().await;
+                if let Some(table) = installed.add_orphans(orphaned) {
+                    self.send_table(table).await;
+                }
+            }
             let mut others = self.others.lock().await;
             others.ownership = ownership;
             self.send_other_atms(&mut others).await;

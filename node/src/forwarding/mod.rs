@@ -1,5 +1,6 @@
 //! Connects Raft to the dataplane: installs the applied state and replicates new connections.
 
 pub(crate) mod dataplane;
+mod installed;
 pub(crate) mod replicator;
 pub(crate) mod unroutable;

@@ -50,7 +50,8 @@ pub(crate) trait Applied: Send + Sync + 'static {
     fn connections(&self, changes: Vec<ConnectionChange>) -> BoxFuture<'_, ()>;
     /// Called when an input of the forwarding table has changed.
     fn table(&self, state: &State, index: u64) -> BoxFuture<'_, ()>;
-    /// Called when an ATM's ownership of the VIPs begins or ends.
+    /// Called when an ATM's ownership of the VIPs begins or ends, and when the state is forked.
+    /// Services may have got orphans.
     fn ownership(&self, state: &State) -> BoxFuture<'_, ()>;
     /// Called at startup, and when a snapshot replaces the whole state.
     fn replaced(&self, state: &State, index: u64) -> BoxFuture<'_, ()>;

@@ -107,6 +107,7 @@ impl StateMachine {
             }
         }
         let mut fork = Fork::new(state);
+        deliveries.push(Delivery::Ownership(Box::new(fork.state().for_forwarding())));
         if fork.restore(&self.shared.forking.saved.borrow()) {
             info!("restored the admin states that were set while alone");
         }

@@ -1,0 +1,118 @@
+//! Adds the orphans of a new epoch (ADR-0032) to the forwarding table without compiling it.
+//!
+//! Compiling a table also updates the host firewall, and a failover must not wait for that.
+
+use std::collections::BTreeSet;
+
+use dataplane_core::ForwardingTable;
+use model::ids::VirtualServiceId;
+use model::state::State;
+
+/// A copy of the table that the engine got last.
+#[derive(Default)]
+pub(super) struct InstalledTable {
+    table: Option<ForwardingTable>,
+    /// The services that have orphans although the state behind the table may not say so.
+    orphaned: BTreeSet<VirtualServiceId>,
+}
+
+impl InstalledTable {
+    /// Records that the next table is compiled from a new state, which has all orphans itself.
+    pub(super) fn state_changed(&mut self) {
+        self.orphaned.clear();
+    }
+
+    /// Returns `table` with the orphans that were added since the state last changed.
+    pub(super) fn replace(&mut self, mut table: ForwardingTable) -> ForwardingTable {
+        mark(&mut table, &self.orphaned);
+        self.table = Some(table.clone());
+        table
+    }
+
+    /// Gives orphans to these services. Returns the table if the engine needs it again.
+    pub(super) fn add_orphans(
+        &mut self,
+        orphaned: Vec<VirtualServiceId>,
+    ) -> Option<ForwardingTable> {
+        self.orphaned.extend(orphaned);
+        let table = self.table.as_mut()?;
+        mark(table, &self.orphaned).then(|| table.clone())
+    }
+}
+
+/// Returns the services that have orphans.
+pub(super) fn orphaned(state: &State) -> Vec<VirtualServiceId> {
+    let services = state.services().keys().copied();
+    let has_orphans =
+        |id: &VirtualServiceId| state.homes(*id).is_some_and(|homes| homes.has_orphans);
+    services.filter(has_orphans).collect()
+}
+
+/// Gives orphans to these services of `table`. Returns true if that changed it.
+fn mark(table: &mut ForwardingTable, orphaned: &BTreeSet<VirtualServiceId>) -> bool {
+    let mut is_changed = false;
+    for service in &mut table.services {
+        if orphaned.contains(&service.id) && !service.homes.has_orphans {
+            service.homes.has_orphans = true;
+            is_changed = true;
+        }
+    }
+    is_changed
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::time::Duration;
+
+    use dataplane_core::NextHop;
+    use model::command::{Command, Control};
+    use model::ids::{Epoch, NodeId};
+
+    use super::*;
+
+    const FILE: &str = "\
+        Services\n Service web tcp:80 connect\nEndServices\n\
+        Servers\n Server a 10.0.0.11 tunnel\nEndServers\n\
+        ServerPool p\n AddServer a web/1\nEndServerPool\n\
+        AtmPool atms\n AddAtm 10.0.0.1\nEndAtmPool\n\
+        VirtualHost 10.0.0.100\n AddAtmPool atms\n AddServerPool p\nEndVirtualHost\n";
+
+    fn begin_epoch(state: &mut State, term: u64) {
+        state.apply(Command::Control(Control::BeginEpoch {
+            node: NodeId(term),
+            name: "10.0.0.1".into(),
+            term,
+            lease: Duration::from_secs(1),
+            above: Epoch(0),
+        }));
+    }
+
+    fn has_orphans(table: &ForwardingTable) -> bool {
+        table.services.iter().any(|it| it.homes.has_orphans)
+    }
+
+    #[test]
+    fn the_orphans_of_a_failover_outlast_a_route_change() {
+        let mut state = State::default();
+        let config = Control::apply_text(FILE, BTreeMap::new(), None, "root").unwrap();
+        state.apply(Command::Control(config));
+        begin_epoch(&mut state, 1);
+        let next_hop = NextHop::new(|address| Some(address.into()));
+        let compiled = ForwardingTable::compile(&state, 1, next_hop, |_| false);
+        let mut installed = InstalledTable::default();
+        assert!(!has_orphans(&installed.replace(compiled.clone())));
+        assert!(installed.add_orphans(orphaned(&state)).is_none());
+
+        begin_epoch(&mut state, 2);
+        assert!(has_orphans(
+            &installed.add_orphans(orphaned(&state)).unwrap()
+        ));
+        assert!(installed.add_orphans(orphaned(&state)).is_none());
+        // A route change compiles the state from before the failover again.
+        assert!(has_orphans(&installed.replace(compiled.clone())));
+
+        installed.state_changed();
+        assert!(!has_orphans(&installed.replace(compiled)));
+    }
+}
