@@ -67,7 +67,7 @@ pub(crate) enum EngineRequest {
     Replace(Replacement),
     Refuse(ConnectionKey),
     Barrier(oneshot::Sender<()>),
-    Relinquish(oneshot::Sender<()>),
+    Relinquish(oneshot::Sender<Vec<VirtualServiceId>>),
     Snapshot(oneshot::Sender<EngineSnapshot>),
     Read(ReadFn),
     Trace(TraceSender, oneshot::Sender<Result<(), TraceError>>),
@@ -184,6 +184,7 @@ impl RxBatch {
 #[derive(Default)]
 pub(crate) struct PendingResponses {
     reached: Vec<oneshot::Sender<()>>,
+    relinquished: Vec<oneshot::Sender<Vec<VirtualServiceId>>>,
     snapshots: Vec<oneshot::Sender<EngineSnapshot>>,
     pub(crate) shutdown: bool,
 }
@@ -193,6 +194,7 @@ impl Engine {
     pub(crate) fn run(mut self) -> EngineExit {
         let mut responses = PendingResponses {
             reached: Vec::with_capacity(CONTROL_PER_BATCH_MAX),
+            relinquished: Vec::new(),
             snapshots: Vec::with_capacity(CONTROL_PER_BATCH_MAX),
             shutdown: false,
         };
@@ -460,10 +462,10 @@ impl Engine {
                 EngineRequest::Replace(with) => self.replacement = Some(with),
                 EngineRequest::Refuse(key) => self.forwarder.refuse(key, now),
                 EngineRequest::Barrier(reached) => responses.reached.push(reached),
-                EngineRequest::Relinquish(reached) => {
+                EngineRequest::Relinquish(stopped) => {
                     self.tx_queue.relinquish();
                     self.forwarder.set_lease(None, now, &mut self.tx_queue);
-                    responses.reached.push(reached);
+                    responses.relinquished.push(stopped);
                 }
                 EngineRequest::Snapshot(wanted) => responses.snapshots.push(wanted),
                 EngineRequest::Read(read) => read(&self.forwarder, now),
@@ -501,6 +503,9 @@ impl Engine {
     fn respond(&mut self, responses: &mut PendingResponses) {
         for reached in responses.reached.drain(..) {
             let _gone = reached.send(());
+        }
+        for stopped in responses.relinquished.drain(..) {
+            let _gone = stopped.send(self.forwarder.recorded_services(self.clock.now()));
         }
         for wanted in responses.snapshots.drain(..) {
             let ports = self.ports.iter_mut().zip(self.tx_queue.sent());

@@ -13,6 +13,7 @@ use dataplane_core::{
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
+use model::ids::VirtualServiceId;
 use model::tie_breaker::Request;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::info;
@@ -460,7 +461,10 @@ impl Handle {
 
     /// Waits until every frame of the current epoch has been sent or discarded. After that the
     /// engine stays fenced until a newer epoch is granted. Revoke the lease first.
-    pub async fn relinquish(&self) -> Result<(), Gone> {
+    ///
+    /// Returns the services for which the epoch leaves no orphans (ADR-0032). The engine lists them
+    /// after its last frame, so no connection can have been opened since.
+    pub async fn relinquish(&self) -> Result<Vec<VirtualServiceId>, Gone> {
         self.request(EngineRequest::Relinquish).await
     }
 

@@ -16,7 +16,7 @@ use model::failover::{
 };
 pub(crate) use model::failover::{SwitchedOver, SwitchoverError, Timeline};
 use model::health::EventKind;
-use model::ids::{ConfigNumber, Epoch, NodeId};
+use model::ids::{ConfigNumber, Epoch, NodeId, VirtualServiceId};
 use model::planted::{self, Bug};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
@@ -97,6 +97,8 @@ struct DriverState {
     /// True once this ATM has logged that its disk is stalled and no successor is available.
     is_stuck: bool,
     election: Election,
+    /// The services that had no unrecorded connection when forwarding stopped for a switchover.
+    recorded: Vec<VirtualServiceId>,
 }
 
 /// The circumstances of the latest election that this ATM won.
@@ -135,6 +137,7 @@ impl FailoverDriver {
             is_fenced: false,
             is_stuck: false,
             election: Election::default(),
+            recorded: Vec::new(),
         };
         run.tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut state_watches = self.node.state_machine.watch();
@@ -287,7 +290,9 @@ impl FailoverDriver {
                 Some(ActionResult::Proposed(self.propose_first_config().await))
             }
             Action::Propose(control) => {
-                Some(ActionResult::Proposed(self.propose_step(control).await))
+                let recorded = std::mem::take(&mut run.recorded);
+                let result = self.propose_step(control, recorded).await;
+                Some(ActionResult::Proposed(result))
             }
             Action::Barrier => Some(ActionResult::BarrierPassed(
                 self.dataplane.engine().barrier().await.is_ok(),
@@ -325,9 +330,10 @@ impl FailoverDriver {
                     StopReason::Requested => info!("releasing the lease for a switchover"),
                 }
                 self.node.lease.ownership_ended();
-                // Ignore errors: they mean that the engine has stopped, so it sends no packets
-                // anyway.
-                let _ = self.dataplane.engine().relinquish().await;
+                // An error means that the engine has stopped. It sends no packets then, and any
+                // service may have orphans.
+                let recorded = self.dataplane.engine().relinquish().await;
+                run.recorded = recorded.unwrap_or_default();
                 Some(ActionResult::Stopped)
             }
             Action::FindSuccessor => {
@@ -587,7 +593,13 @@ impl FailoverDriver {
         result
     }
 
-    async fn propose_step(&self, mut control: Control) -> Result<Response, String> {
+    /// Proposes the start or the end of an epoch. The end lists the services in `complete` as
+    /// recorded.
+    async fn propose_step(
+        &self,
+        mut control: Control,
+        complete: Vec<VirtualServiceId>,
+    ) -> Result<Response, String> {
         if let Control::BeginEpoch { above, .. } = &mut control {
             // The acknowledgements of this term's first entry say what the voters have done alone.
             let may_claim = self.node.tie_breaker().is_none() || self.wait_for_commit().await;
@@ -595,10 +607,14 @@ impl FailoverDriver {
                 return Err("the other ATMs are silent, or one serves alone".to_owned());
             }
             *above = self.node.lease.used_epoch();
-        } else if let Control::EndEpoch { epoch } = control {
+        } else if let Control::EndEpoch { epoch, recorded } = &mut control {
+            // The engine's list holds neither for a fork's IDs nor after another lease.
+            if !self.node.is_alone() && self.node.lease.current().is_none() {
+                *recorded = complete;
+            }
             // The state may have been forked during the switchover. The successor needs its
             // connections.
-            let merged = self.node.rejoin(epoch).await;
+            let merged = self.node.rejoin(*epoch).await;
             merged.map_err(|error| error.to_string())?;
         }
         let result = self.propose(&Command::Control(control)).await;
