@@ -83,8 +83,14 @@ fn describe(
         0 => String::new(),
         idle => format!(", and {idle} idle"),
     };
+    let orphans = match done.orphans {
+        true => {
+            "it may also have silent connections from before a failover, which are not counted\n"
+        }
+        false => "",
+    };
     format!(
-        "{target} {what}{before}; {} connections left{idle}\n",
+        "{target} {what}{before}; {} connections left{idle}\n{orphans}",
         done.connections
     )
 }

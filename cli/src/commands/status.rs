@@ -58,6 +58,7 @@ fn sections(status: &v1::GetStatusResponse, color: bool) -> String {
     append(&mut text, &floating(status), color);
     append(&mut text, &hosts, color);
     append(&mut text, &servers, color);
+    append(&mut text, &moving_homes(status), color);
     append(&mut text, &down(status), color);
     append(&mut text, &admin_states(status), color);
     append(&mut text, &clients::table(&status.blocked), color);
@@ -327,6 +328,30 @@ fn state(service: &v1::ServerServiceStatus) -> Cell {
         (true, _, true) => Cell::new("fallback", Tone::Plain),
         (true, _, false) => Cell::new("up", Tone::Plain),
     }
+}
+
+/// Lists the virtual services whose homes have not followed a change of their servers yet.
+fn moving_homes(status: &v1::GetStatusResponse) -> Table<4> {
+    let mut table = Table::new([
+        Column::Left("MOVING HOMES"),
+        Column::Left("ADDRESS"),
+        Column::Left("LEAVING"),
+        Column::Left("WAITING FOR"),
+    ]);
+    for service in status.virtual_hosts.iter().flat_map(|host| &host.services) {
+        let Some(homes) = service.homes.as_ref().filter(|homes| homes.moving) else {
+            continue;
+        };
+        let leaving = homes.leaving.join(",");
+        let cause = if homes.orphans { "orphans" } else { "records" };
+        table.push([
+            (&service.name).into(),
+            (&service.vip).into(),
+            output::or_dash(&leaving).into(),
+            cause.into(),
+        ]);
+    }
+    table
 }
 
 /// Lists the servers and services that are down, with the time and the reason.

@@ -13,6 +13,7 @@ fn double(changed: bool) -> Double {
             connections: 3,
             index: 77,
             idle_connections: 2,
+            orphans: false,
         },
         ..Script::default()
     })
@@ -80,6 +81,24 @@ fn sends_and_reports_each_admin_state() {
 }
 
 #[test]
+fn a_drain_says_when_its_count_may_lack_orphans() {
+    let double = Double::start(Script {
+        server_state: v1::SetServerStateResponse {
+            changed: true,
+            orphans: true,
+            ..Default::default()
+        },
+        ..Script::default()
+    });
+    let outcome = atmctl_against(&double, &["server", "drain", "serv1", "--all"]).done();
+    assert_eq!(
+        outcome.stdout,
+        "serv1 gets no new connections; 0 connections left\n\
+         it may also have silent connections from before a failover, which are not counted\n"
+    );
+}
+
+#[test]
 fn force_is_sent_along() {
     for arguments in [
         &["drain", "a"][..],
@@ -105,7 +124,7 @@ fn reports_an_unchanged_state() {
     let json = atmctl_against(&double, &["server", "drain", "serv1", "--output", "json"]).done();
     assert_eq!(
         json.json(),
-        json!({"changed": false, "connections": 3, "idle_connections": 2, "index": 77})
+        json!({"changed": false, "connections": 3, "idle_connections": 2, "index": 77, "orphans": false})
     );
 }
 

@@ -117,6 +117,11 @@ fn example() -> v1::GetStatusResponse {
                     servers_configured: 1,
                     only_server: "serv1".into(),
                     single_writer: false,
+                    homes: Some(v1::HomesStatus {
+                        moving: false,
+                        orphans: true,
+                        leaving: Vec::new(),
+                    }),
                 }],
             },
             v1::VirtualHostStatus {
@@ -184,6 +189,7 @@ fn example() -> v1::GetStatusResponse {
         idle_connections: 3,
         connections_max: 100_000,
         unreplicated_connections: 2,
+        unrecorded_connections: 5,
         notices: vec!["atm3 has \x1b[2Janother file".into()],
         last_failover: Some(v1::FailoverTimeline {
             epoch: 7,
@@ -308,6 +314,22 @@ fn the_table_of_a_cluster_without_an_active_atm() {
     assert!(outcome.stdout.contains("Active:           none\n"));
     assert!(outcome.stdout.contains("Lease left:       none\n"));
     assert_eq!(outcome.stdout.lines().count(), 8);
+}
+
+#[test]
+fn homes_are_listed_while_they_wait_to_move() {
+    let mut status = example();
+    status.virtual_hosts[0].services[0].homes = Some(v1::HomesStatus {
+        moving: true,
+        orphans: true,
+        leaving: vec!["serv1".into(), "serv2".into()],
+    });
+    let output = atmctl_against(&double(status), &["status"]).done();
+    let table = "
+MOVING HOMES  ADDRESS     LEAVING      WAITING FOR
+smtp          10.0.0.100  serv1,serv2  orphans
+";
+    assert!(output.stdout.contains(table), "{}", output.stdout);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use model::command::{Command, Control, Response as Outcome};
 use model::health::{AdminState, HOST, OverrideKey};
+use model::ids::{ServerId, VirtualServiceId};
 use model::state::State;
 use proto::admin::v1;
 use tokio::sync::Mutex;
@@ -56,6 +57,7 @@ pub(super) async fn set_server_state(
         connections,
         idle_connections,
         index,
+        orphans: node.read(|state| may_have_orphans(state, &key)),
     })
 }
 
@@ -100,12 +102,24 @@ fn action(request: &v1::SetServerStateRequest) -> Result<AdminState, Status> {
 
 /// Counts the live and idle connections of a server, or of one of its services.
 fn connections(state: &State, loads: &Loads, key: &OverrideKey) -> (u64, u64) {
-    sum(loads.iter().filter(|((service, server), _)| {
-        let server = state.servers().get(server);
-        let service = state.services().get(service);
-        server.is_some_and(|known| known.name == key.server)
-            && (key.service == HOST || service.is_some_and(|known| known.name == key.service))
-    }))
+    let loads = loads.iter();
+    sum(loads.filter(|((service, server), _)| is_named(state, key, *service, *server)))
+}
+
+/// Returns true if the server, or one of its services, is a home of a service with orphans.
+fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
+    state.services().keys().any(|service| {
+        let homes = state.homes(*service).filter(|homes| homes.has_orphans);
+        let mut servers = homes.into_iter().flat_map(|homes| &homes.current);
+        servers.any(|home| home.is_home && is_named(state, key, *service, home.server))
+    })
+}
+
+fn is_named(state: &State, key: &OverrideKey, service: VirtualServiceId, server: ServerId) -> bool {
+    let server = state.servers().get(&server);
+    let service = state.services().get(&service);
+    server.is_some_and(|known| known.name == key.server)
+        && (key.service == HOST || service.is_some_and(|known| known.name == key.service))
 }
 
 #[cfg(test)]

@@ -239,6 +239,7 @@ fn virtual_service(
     v1::VirtualServiceStatus {
         servers_accepting: u32::try_from(accepting.len()).unwrap_or(u32::MAX),
         servers_configured: u32::try_from(state.offered(*id).len()).unwrap_or(u32::MAX),
+        homes: homes(state, *id),
         only_server: only_server.map_or_else(String::new, |server| server.name.clone()),
         name: entry.name.clone(),
         protocol: protocol(entry.protocol).into(),
@@ -263,6 +264,22 @@ fn virtual_service(
             .map_or("", |service| service.on_down.as_str())
             .into(),
     }
+}
+
+fn homes(state: &State, service: VirtualServiceId) -> Option<v1::HomesStatus> {
+    let homes = state.homes(service).filter(|it| !it.current.is_empty())?;
+    let leaving = homes.current.iter().filter(|home| {
+        let next = homes
+            .next
+            .binary_search_by_key(&home.server, |it| it.server);
+        home.is_home && next.is_err()
+    });
+    let leaving = leaving.filter_map(|home| state.servers().get(&home.server));
+    Some(v1::HomesStatus {
+        moving: homes.current != homes.next,
+        orphans: homes.has_orphans,
+        leaving: leaving.map(|server| server.name.clone()).collect(),
+    })
 }
 
 /// Returns the servers that take the connections of new clients of a virtual service.

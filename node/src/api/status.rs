@@ -239,6 +239,7 @@ impl StatusSources {
             ));
         }
         let snapshot = self.dataplane.engine().snapshot().await.ok();
+        let unrecorded = snapshot.as_ref().map_or(0, |it| it.unrecorded as u64);
         let known = snapshot.as_ref().map_or(0, |snapshot| {
             (snapshot.connections.saturating_sub(snapshot.pending)) as u64
         });
@@ -290,10 +291,11 @@ impl StatusSources {
             idle_connections,
             connections_max: state.connections_max() as u64,
             unreplicated_connections: if is_active {
-                known.saturating_sub(committed)
+                known.saturating_sub(committed + unrecorded)
             } else {
                 0
             },
+            unrecorded_connections: if is_active { unrecorded } else { 0 },
             notices,
             last_failover: is_active.then(|| self.timeline()),
             conflicts: conflicts.into_iter().map(convert::conflict).collect(),

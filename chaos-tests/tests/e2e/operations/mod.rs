@@ -3,6 +3,7 @@
 mod alone;
 mod failover_time;
 mod failure_detection;
+mod homes;
 mod large_cluster;
 mod lost_directory;
 mod monitoring;

@@ -134,6 +134,7 @@ impl Scrape {
                 "atm_unreplicated_connections",
                 status.unreplicated_connections,
             ),
+            ("atm_unrecorded_connections", status.unrecorded_connections),
             ("atm_vip_conflicts", status.conflicts.len() as u64),
             ("atm_notices", status.notices.len() as u64),
         ] {
@@ -177,6 +178,10 @@ impl Scrape {
                     labels,
                     service.servers_accepting,
                 );
+                if let Some(homes) = &service.homes {
+                    self.add("atm_service_homes_moving", labels, homes.moving);
+                    self.add("atm_service_orphans", labels, homes.orphans);
+                }
             }
         }
         for server in &status.servers {

@@ -1,0 +1,102 @@
+//! The operator's view of homes (ADR-0032): `status`, drains, and the plans of servers.
+
+use chaos_tests::cluster::{
+    Cluster, SETTLE_MAX, Status, only_lines, steady_configuration, wait_until,
+};
+use chaos_tests::lab::{Lab, read_configuration, ready};
+use chaos_tests::nemesis::Fault;
+use conf::{Scheduler, print};
+use proto::admin::v1::assessment::Level;
+use proto::admin::v1::{HomesStatus, SetServerStateResponse};
+
+/// Returns a configuration whose only service always goes by hash.
+fn configuration() -> String {
+    let text = only_lines(&steady_configuration(3, 3).unwrap()).unwrap();
+    let mut config = read_configuration("generated", &text).unwrap();
+    for service in &mut config.services {
+        service.scheduler = Scheduler::Maglev;
+    }
+    print(&config)
+}
+
+fn homes(status: &Status) -> &HomesStatus {
+    status.virtual_hosts[0].services[0].homes.as_ref().unwrap()
+}
+
+/// Waits until the active ATM's status satisfies `holds`.
+fn until(cluster: &Cluster, what: &str, holds: impl Fn(&Status) -> bool) -> Status {
+    let holds = |status: &Status| status.active.is_some() && holds(status);
+    let status = cluster.wait_for(what, &cluster.atms(), SETTLE_MAX, holds);
+    status.unwrap()
+}
+
+fn is_ok(status: &Status) -> bool {
+    let assessment = status.assessment.as_ref();
+    assessment.is_some_and(|assessment| assessment.level() == Level::Ok)
+}
+
+fn start() -> Cluster {
+    let cluster = Cluster::start_with(Lab::builder().conf(configuration())).unwrap();
+    until(&cluster, "OK", is_ok);
+    cluster
+}
+
+fn drain(cluster: &Cluster, server: &str) -> SetServerStateResponse {
+    wait_until("the drain", SETTLE_MAX, || {
+        let (active, _) = cluster.active().map_err(|error| error.to_string())?;
+        let output = cluster.atmctl(&active, &["server", "drain", server]);
+        let response = output.and_then(|output| output.json());
+        response.map_err(|error| error.to_string())
+    })
+    .unwrap()
+}
+
+#[test]
+fn after_a_crash_homes_wait_for_orphans_and_the_cluster_is_ok() {
+    if !ready() {
+        return;
+    }
+    let cluster = start();
+    let injected = cluster.fail_over(Fault::KILL).unwrap();
+    assert!(homes(&injected.status).orphans);
+    cluster.heal(&injected).unwrap();
+
+    assert!(drain(&cluster, "serv3").orphans);
+    let status = until(&cluster, "OK while the homes wait", |status| {
+        is_ok(status) && homes(status).leaving.len() == 1
+    });
+    let homes = homes(&status);
+    assert!(homes.moving && homes.orphans, "{homes:?}");
+    assert!(homes.leaving[0].starts_with("serv3"), "{homes:?}");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn after_a_switchover_homes_settle_at_once() {
+    if !ready() {
+        return;
+    }
+    let cluster = start();
+    let is_settled = |status: &Status| *homes(status) == HomesStatus::default();
+    until(&cluster, "settled homes", is_settled);
+    let lines = cluster.lines(30).unwrap();
+    // The connections are less than a second old, so most have no record yet.
+    let drained = drain(&cluster, "serv3");
+    let report = lines.snapshot();
+    let servers = report.per_connection.iter();
+    let on_serv3 = servers.filter(|it| it.server.as_deref() == Some("serv3"));
+    assert_eq!(drained.connections, on_serv3.count() as u64);
+    assert!(!drained.orphans);
+    let before = until(&cluster, "records and settled homes", |status| {
+        status.unrecorded_connections == 0 && is_settled(status)
+    });
+    assert_eq!(before.unreplicated_connections, 0);
+
+    let (active, _) = cluster.active().unwrap();
+    cluster.switchover(&cluster.others(&active)[0]).unwrap();
+    assert!(!drain(&cluster, "serv2").orphans);
+    until(&cluster, "settled homes", is_settled);
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
