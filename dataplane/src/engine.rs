@@ -48,9 +48,11 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 const REOPEN_MIN: Duration = Duration::from_millis(20);
 const REOPEN_MAX: Duration = Duration::from_secs(1);
 
-/// The time between two probes of an interface's neighbours. It is less than [`WAIT_MAX`], so that
-/// an idle engine probes each time it wakes up.
+/// The time between two probes of an interface's neighbours.
 const PROBE_INTERVAL: Duration = Duration::from_millis(900);
+/// The time between two checks of an expired lease. An extension may revive it, and does not wake
+/// the engine.
+const EXPIRED_LEASE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A function that inspects the forwarder between two batches.
 pub(crate) type ReadFn = Box<dyn FnOnce(&Forwarder, Instant) + Send>;
@@ -141,6 +143,9 @@ pub(crate) struct Engine {
     /// Publishes the frames that concern the tie-breaker, at most once per batch.
     pub(crate) heard: watch::Sender<Heard>,
     pub(crate) clock: Arc<dyn Clock>,
+    /// The time by which the lease must be read again, if there is one. Announcements and the
+    /// hairpin device depend on its deadline.
+    pub(crate) lease_due: Option<Instant>,
 }
 
 /// The receiving side of one interface.
@@ -233,6 +238,13 @@ impl Engine {
         self.stats.add(Count::Batches, 1);
         let now = arrived.stale.unwrap_or_else(|| self.clock.now());
         let lease = self.tx_queue.begin(now);
+        self.lease_due = lease.map(|lease| {
+            if now < lease.until {
+                lease.until
+            } else {
+                now + EXPIRED_LEASE_INTERVAL
+            }
+        });
         self.forwarder.set_lease(lease, now, &mut self.tx_queue);
         self.take_control(now, responses);
         self.traces.drop_ended();
@@ -368,7 +380,14 @@ impl Engine {
     fn wait(&mut self) {
         let closed = self.ports.iter().filter(|port| port.receiver.is_none());
         let opening = closed.map(|port| port.opener.next).min();
-        let due = [self.forwarder.poll_timeout(), opening];
+        let open = self.ports.iter().filter(|port| port.receiver.is_some());
+        let probe = open.map(|port| port.probed.0 + PROBE_INTERVAL).min();
+        let due = [
+            self.forwarder.poll_timeout(),
+            opening,
+            probe,
+            self.lease_due,
+        ];
         let due = due.into_iter().flatten().min();
         let now = self.clock.now();
         let timeout = due.map_or(WAIT_MAX, |due| due.saturating_since(now).min(WAIT_MAX));

@@ -336,6 +336,7 @@ fn assemble(
         traces: Traces::default(),
         heard: heard_sender,
         clock,
+        lease_due: None,
     };
     let (exit_sender, ended) = watch::channel(None);
     let shared = HandleState {
