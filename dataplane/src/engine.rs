@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane_core::{
-    Conflict, Counters, Forwarder, ForwardingTable, Frame, Heard, Hop, IfaceId, Interface, Load,
-    MacAddr, OtherAtms, Outlier, Rank, Replacement, Rival,
+    Conflict, Counters, Event, Forwarder, ForwardingTable, Frame, Heard, Hop, IfaceId, Interface,
+    Load, MacAddr, OtherAtms, Outlier, Rank, Replacement, Rival,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
@@ -102,7 +102,7 @@ pub struct EngineSnapshot {
 /// The frame counters of one interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IfaceCounters {
-    /// Frames that the core or the fast path received.
+    /// Frames that the core or the fast path received, or that bypassed the core.
     pub received: u64,
     /// Frames that the kernel accepted for sending.
     pub sent: u64,
@@ -450,6 +450,7 @@ impl Engine {
                         self.tx_queue.open_local_delivery();
                     }
                     self.forwarder.install(*table, now);
+                    self.offload.follow_table(&self.forwarder);
                 }
                 EngineRequest::Link(iface, link) => {
                     if let Some(mac) = link.mac {
@@ -540,6 +541,16 @@ impl Engine {
                     ifaces[usize::from(from)].received += frames;
                     ifaces[usize::from(to)].sent += frames;
                 }
+                let mut for_host = 0;
+                for (counters, iface) in ifaces.iter_mut().zip(0..=u8::MAX) {
+                    let bypassed = kernel.bypassed(iface);
+                    counters.received += bypassed.host;
+                    counters.missed.other_vlan += bypassed.other_vlan;
+                    for_host += bypassed.host;
+                }
+                let counted = self.forwarder.counters().event(Event::Bypassed);
+                self.forwarder
+                    .count_bypassed(for_host.saturating_sub(counted));
             }
             let _gone = wanted.send(EngineSnapshot {
                 verdicts: self.forwarder.counters().clone(),

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::{io, thread};
 
 use dataplane_bpf::{Kernel, uses_tc_filters};
-use dataplane_core::{FastPath, IfaceId};
+use dataplane_core::{FastPath, Forwarder, IfaceId};
 use model::planted::{self, Bug};
 use tokio::sync::oneshot;
 use tracing::info;
@@ -113,6 +113,18 @@ impl KernelOffload {
             .wrong_size
             .lock()
             .unwrap_or_else(PoisonError::into_inner) = wrong_size;
+    }
+
+    /// Adapts the programs to the table that `forwarder` has just installed. Call this before any
+    /// new VIP is announced.
+    pub(crate) fn follow_table(&self, forwarder: &Forwarder) {
+        let Some(kernel) = self.fast_path() else {
+            return;
+        };
+        let all = forwarder.cluster_addresses();
+        if let Err(error) = kernel.set_bypass(&all.balanced, &all.floating, &all.behind_nat) {
+            self.note("has copied its host's own traffic to user space", &error);
+        }
     }
 
     /// Enables the fast path on an interface whose port has just been opened. Without

@@ -1,9 +1,10 @@
-// The kernel's part of the packet path: the egress gate (ADR-0006), the fast path (ADR-0022) and
-// the fence of the floating addresses (ADR-0030). `make bpf` compiles this file.
+// The kernel's part of the packet path: the egress gate (ADR-0006), the fast path (ADR-0022), the
+// fence of the floating addresses (ADR-0030) and the bypass for the host's own traffic (ADR-0033).
+// `make bpf` compiles this file.
 //
 // The fast path is only a cache. A flow entry records how the user-space core forwarded one packet,
 // and the fast path forwards the flow's other ordinary packets the same way. All remaining packets
-// go to user space unchanged.
+// for the cluster go to user space unchanged.
 //
 // Packets are accessed only through helpers, and little is kept on the stack. Without CAP_PERFMON,
 // the verifier refuses pointer comparisons and adds a barrier after each store to the stack.
@@ -51,10 +52,12 @@ HELPER(long, xdp_adjust_head, void *, int);
 #define OTHER_VLAN_LEN 12
 // After the fast path loses a packet, it leaves all forwarding to user space for this long (10 s).
 #define PAUSE_NS 10000000000ull
+// The number of interfaces that have a bypass. Their list is searched for each frame.
+#define BYPASS_INTERFACES 16
 
 // `SharedField` in shared.rs must match this layout.
 struct shared {
-	__u64 deadline, dropped, epoch, generation, lost, paused_until;
+	__u64 deadline, dropped, epoch, generation, lost, paused_until, has_roles;
 	__u64 interfaces[256];
 };
 
@@ -113,6 +116,16 @@ struct work {
 	// program has sent it.
 	__u32 taken;
 	__u32 interface_in, interface_out, ip_len;
+	// The keys of `atm_roles` and `atm_bypassed`. An IPv4 address is mapped into IPv6.
+	__u32 address[4], iface;
+};
+
+// The bits of a value in `atm_roles`. They must match those in bypass.rs.
+enum role { BALANCED = 1, FLOATING = 2, BEHIND_NAT = 4 };
+
+// The numbers of frames that have bypassed user space on one interface.
+struct bypassed {
+	__u64 host, other_vlan;
 };
 
 // The source of a packet. An IPv4 address is mapped into IPv6, and a later fragment has the
@@ -132,6 +145,9 @@ SEC("maps") struct map atm_work = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct 
 // write to a stack slot that holds a constant.
 SEC("maps") struct map atm_source = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct source), 1, 0 };
 SEC("maps") struct map atm_counters = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, 8, 1, 0 };
+// The addresses whose packets user space acts on. Valid only while `has_roles` is set.
+SEC("maps") struct map atm_roles = { BPF_MAP_TYPE_HASH, 16, 4, 1 << 16, BPF_F_NO_PREALLOC };
+SEC("maps") struct map atm_bypassed = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct bypassed), BYPASS_INTERFACES, 0 };
 // Maps each floating address to the index of its link. Longer prefixes with the value 0 are
 // exceptions.
 SEC("maps") struct map atm_fenced = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct source), 4, 1 << 18, BPF_F_NO_PREALLOC };
@@ -435,15 +451,89 @@ INLINE int send_taken(struct __sk_buff *skb)
 	return redirect(work->interface_out, 0);
 }
 
-// The packet socket's filter. It alone decides whether a frame takes the fast path or goes to user
-// space. It runs before the tc ingress hook, on the same CPU.
+INLINE __u32 roles_of(struct work *work, const void *address, bool is_ipv6)
+{
+	if (is_ipv6) {
+		copy(work->address, (const __u32 *)address, 16);
+	} else {
+		work->address[0] = work->address[1] = 0;
+		work->address[2] = __builtin_bswap32(0xffff);
+		work->address[3] = *(const __u32 *)address;
+	}
+	const __u32 *roles = map_lookup_elem(&atm_roles, work->address);
+	return roles ? *roles : 0;
+}
+
+// Returns whether user space is certain to leave this frame to the host, and to learn nothing from
+// it. This mirrors `Forwarder::classify`.
+INLINE bool is_for_host(struct __sk_buff *skb, struct work *work, volatile struct shared *shared)
+{
+	const struct iphdr *v4 = &work->in.v4.ip;
+	const struct ipv6hdr *v6 = &work->in.v6.ip;
+	__u32 from, to;
+	if (!shared->has_roles || skb_load_bytes(skb, 0, work->in.link, ETH_HLEN + sizeof(*v4)))
+		return false;
+	if (work->in.type == swap16(ETH_P_IP)) {
+		if ((v4->protocol != IPPROTO_TCP && v4->protocol != IPPROTO_UDP) ||
+		    v4->frag_off & ~swap16(DONT_FRAGMENT))
+			return false;
+		from = roles_of(work, &v4->saddr, false);
+		to = roles_of(work, &v4->daddr, false);
+	} else {
+		if (work->in.type != swap16(ETH_P_IPV6) ||
+		    (v6->nexthdr != IPPROTO_TCP && v6->nexthdr != IPPROTO_UDP) ||
+		    skb_load_bytes(skb, ETH_HLEN, &work->in.v6.ip, sizeof(*v6)))
+			return false;
+		from = roles_of(work, &v6->saddr, true);
+		to = roles_of(work, &v6->daddr, true);
+	}
+	if (from & BEHIND_NAT || to & BALANCED)
+		return false;
+	// Without the lease, user space relays the packets for a floating address.
+	return !(to & FLOATING) || ktime_get_boot_ns() < shared->deadline;
+}
+
+INLINE bool is_other_vlan(struct __sk_buff *skb)
+{
+	return skb->vlan_present && skb->vlan_tci & VLAN_ID_MASK;
+}
+
+// Returns whether user space has no use for this frame, and counts the frame if so.
+INLINE bool bypass(struct __sk_buff *skb)
+{
+	struct work *work = only(&atm_work);
+	volatile struct shared *shared = only(&atm_shared);
+	if (!work || !shared)
+		return false;
+	work->iface = BYPASS_INTERFACES;
+#pragma unroll
+	for (int at = 0; at < BYPASS_INTERFACES; at++) {
+		if (shared->interfaces[at] == skb->ifindex) {
+			work->iface = at;
+			break;
+		}
+	}
+	struct bypassed *bypassed = map_lookup_elem(&atm_bypassed, &work->iface);
+	if (!bypassed)
+		return false;
+	if (is_other_vlan(skb))
+		bypassed->other_vlan++;
+	else if (is_for_host(skb, work, shared))
+		bypassed->host++;
+	else
+		return false;
+	return true;
+}
+
+// The packet socket's filter. It alone decides whether a frame takes the fast path, goes to user
+// space or is left to the host. It runs before the tc ingress hook, on the same CPU.
 SEC("socket") int atm_filter(struct __sk_buff *skb)
 {
-	if (take(skb))
+	if (take(skb) || bypass(skb))
 		return 0;
 	// The pnet port cannot see VLAN tags, so truncate frames from other VLANs to a length that it
 	// recognizes.
-	return skb->vlan_present && skb->vlan_tci & VLAN_ID_MASK ? OTHER_VLAN_LEN : skb->len;
+	return is_other_vlan(skb) ? OTHER_VLAN_LEN : skb->len;
 }
 
 // Runs at the tc ingress hook, and sends the frame that the filter has claimed.
@@ -458,6 +548,12 @@ SEC("classifier") int atm_rehearse(struct __sk_buff *skb)
 {
 	take(skb);
 	return send_taken(skb);
+}
+
+// Returns whether `atm_filter` would let this frame bypass user space, for tests.
+SEC("classifier") int atm_rehearse_bypass(struct __sk_buff *skb)
+{
+	return bypass(skb);
 }
 
 // Runs in the network driver. Frames sent by XDP bypass the egress gate, so the lease is not

@@ -11,6 +11,7 @@ use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions};
 use aya::programs::{Link, SchedClassifier, TcAttachType};
 
+use crate::bypass::address_key;
 use crate::{Kernel, flatten_error, lock};
 
 /// The handle of the fence's tc filter, at the egress hook.
@@ -57,12 +58,8 @@ impl FenceKey {
 
     /// Matches an address, and the first `bits` bits of the protocol and the port.
     fn new(address: IpAddr, protocol: u8, port: u16, bits: u32) -> Self {
-        let address = match address {
-            IpAddr::V4(v4) => v4.to_ipv6_mapped(),
-            IpAddr::V6(v6) => v6,
-        };
         let mut bytes = [0; 20];
-        bytes[..16].copy_from_slice(&address.octets());
+        bytes[..16].copy_from_slice(&address_key(address));
         bytes[16] = protocol;
         bytes[17..19].copy_from_slice(&port.to_be_bytes());
         let bits = u128::BITS + bits;

@@ -3,9 +3,10 @@
 //! The egress gate drops marked frames after the lease's deadline (ADR-0006). The fast path
 //! forwards packets by flow entries, which the core builds and this crate treats as opaque bytes
 //! (ADR-0022). The fence drops the packets of floating addresses after the same deadline
-//! (ADR-0030). All need Linux 5.18, CAP_BPF and CAP_NET_ADMIN. Times are nanoseconds of this
-//! process's CLOCK_BOOTTIME.
+//! (ADR-0030). The bypass keeps the host's own traffic from the engine (ADR-0033). All need Linux
+//! 5.18, CAP_BPF and CAP_NET_ADMIN. Times are nanoseconds of this process's CLOCK_BOOTTIME.
 
+mod bypass;
 mod fence;
 mod shared;
 
@@ -26,6 +27,7 @@ use aya::programs::{
 use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
 
+pub use bypass::Bypassed;
 pub use fence::{FENCE_HANDLE, FenceKey, detach_fence};
 use shared::{SharedField, SharedPage};
 
@@ -66,6 +68,8 @@ pub struct Kernel {
     entries: Mutex<Entries>,
     counters: PerCpuArray<MapData, u64>,
     fenced: Mutex<fence::FenceMap>,
+    roles: Mutex<bypass::Roles>,
+    bypassed: PerCpuArray<MapData, [u64; 2]>,
     shared: SharedPage,
     /// The offset of this process's clock from the kernel's, which is nonzero in a time namespace.
     ahead: i64,
@@ -110,7 +114,10 @@ impl Kernel {
         if entries_max > 0 {
             current.set(0, &entries.map, 0).map_err(flatten_error)?;
         }
+        let roles = map("atm_roles")?.try_into().map_err(flatten_error)?;
         Ok(Self {
+            roles: Mutex::new(bypass::Roles::new(roles)),
+            bypassed: map("atm_bypassed")?.try_into().map_err(flatten_error)?,
             current: Mutex::new(current),
             entries: Mutex::new(entries),
             counters: map("atm_counters")?.try_into().map_err(flatten_error)?,
@@ -152,8 +159,8 @@ impl Kernel {
     }
 
     /// Attaches the fast path to an interface, replacing the filter of its packet socket. Frames
-    /// that match a flow entry no longer reach that socket. Forwarding ends when the socket is
-    /// closed.
+    /// that match a flow entry or the [bypass](Self::set_bypass) no longer reach that socket.
+    /// Forwarding ends when the socket is closed.
     pub fn attach_fast_path(
         &self,
         iface: u8,

@@ -20,6 +20,7 @@ pub(crate) enum SharedField {
     Epoch,
     Generation,
     Lost,
+    HasRoles,
     Interface(u8),
 }
 
@@ -59,7 +60,8 @@ impl SharedPage {
             SharedField::Epoch => 2,
             SharedField::Generation => 3,
             SharedField::Lost => 4,
-            SharedField::Interface(iface) => 6 + usize::from(iface),
+            SharedField::HasRoles => 6,
+            SharedField::Interface(iface) => 7 + usize::from(iface),
         };
         // SAFETY: the mapping is one aligned page that lives as long as `self`, and `index` is less
         // than 512, the number of `u64` values in a page.

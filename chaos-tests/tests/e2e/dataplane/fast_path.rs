@@ -116,7 +116,7 @@ fn the_kernel_forwards_for_a_stopped_engine_until_the_deadline_and_no_longer() {
 }
 
 /// Starts an engine that holds the lease and knows the connection of [`Stream`].
-fn start(
+pub(super) fn start(
     (port, mode): (PortKind, OffloadMode),
     method: ForwardingMethod,
     mtu: u16,

@@ -43,6 +43,8 @@ pub enum Event {
     HeldReleased,
     /// The kernel forwarded a frame, which also counts as transmitted.
     Offloaded,
+    /// The kernel kept a frame from the forwarder, which also counts as left to the host.
+    Bypassed,
     /// This ATM opened a connection.
     ConnectionOpened,
     /// A connection ended after a FIN or an RST.
@@ -81,6 +83,7 @@ impl Event {
         Self::RefusalSent,
         Self::HeldReleased,
         Self::Offloaded,
+        Self::Bypassed,
         Self::ConnectionOpened,
         Self::ConnectionClosed,
         Self::ConnectionExpired,
@@ -109,6 +112,7 @@ impl Event {
             Self::RefusalSent => "refusal-sent",
             Self::HeldReleased => "held-released",
             Self::Offloaded => "offloaded",
+            Self::Bypassed => "bypassed",
             Self::ConnectionOpened => "connection-opened",
             Self::ConnectionClosed => "connection-closed",
             Self::ConnectionExpired => "connection-expired",
@@ -178,6 +182,11 @@ impl Counters {
         self.events[Event::Offloaded as usize] += frames;
         self.by_service
             .add(labels, Verdict::Transmit, false, frames);
+    }
+
+    pub(crate) fn count_bypassed(&mut self, frames: u64) {
+        self.verdicts[Verdict::Host.index()] += frames;
+        self.events[Event::Bypassed as usize] += frames;
     }
 
     /// Drops the per-service counts of services and servers that are not in `table`.

@@ -62,6 +62,7 @@ use floating::HostTraffic;
 use flows::FlowTracker;
 use relay::Relay;
 
+pub use offload::ClusterAddresses;
 pub use replacement::Replacement;
 
 /// The virtual service and the server associated with a frame, if known.
@@ -190,6 +191,8 @@ impl Forwarder {
         self.flows.connections.pending()
     }
 
+    /// The kernel withholds the TCP and UDP packets that would get [`Verdict::Host`] here. If this
+    /// function needs more of them, extend [`cluster_addresses`](Self::cluster_addresses).
     fn classify(
         &mut self,
         iface: IfaceId,

@@ -1,6 +1,6 @@
-//! Decides which flows are offloaded to the BPF fast path.
+//! Decides which flows are offloaded to the BPF fast path, and which frames bypass the forwarder.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use dataplane_wire::ip::Ip;
 
@@ -12,7 +12,37 @@ use crate::routing::Path;
 use crate::transport::Segment;
 use crate::{FastPath, FiveTuple, Gso};
 
+/// The addresses whose TCP and UDP packets the forwarder must receive. It leaves all others to the
+/// host and learns nothing from them, so they may bypass it (ADR-0033).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterAddresses {
+    /// Packets to these VIPs are always needed.
+    pub balanced: Vec<IpAddr>,
+    /// Packets to these floating addresses without services are needed unless the lease is valid.
+    pub floating: Vec<IpAddr>,
+    /// Packets from these addresses are always needed. The list may have duplicates.
+    pub behind_nat: Vec<IpAddr>,
+}
+
 impl Forwarder {
+    /// Returns the addresses of the installed table whose packets must not bypass the forwarder.
+    pub fn cluster_addresses(&self) -> ClusterAddresses {
+        let table = &self.routing.table;
+        let vips = table.vips.iter().copied();
+        let (floating, balanced) =
+            vips.partition(|vip| table.is_floating(*vip) && !table.is_mixed(*vip));
+        ClusterAddresses {
+            balanced,
+            floating,
+            behind_nat: table.behind_nat().collect(),
+        }
+    }
+
+    /// Counts frames that have bypassed the forwarder, as left to the host.
+    pub fn count_bypassed(&mut self, frames: u64) {
+        self.counters.count_bypassed(frames);
+    }
+
     /// Returns the flow entries for the kernel's fast path.
     pub const fn fast_path(&mut self) -> &mut FastPath {
         &mut self.flows.connections.fast_path

@@ -460,6 +460,13 @@ impl ServiceTable {
         !self.behind_nat.is_empty() && self.behind_nat.contains(&address.into())
     }
 
+    /// Returns the addresses for which [`is_behind_nat`](Self::is_behind_nat) holds.
+    pub(crate) fn behind_nat(&self) -> impl Iterator<Item = IpAddr> {
+        let servers = self.servers.iter().map(|server| server.address);
+        let all = servers.chain(self.services.iter().map(|service| service.vip));
+        all.filter(|address| self.is_behind_nat(*address))
+    }
+
     /// Returns whether a NAT server offers a service on this port.
     pub(crate) fn serves_port(&self, server: IpAddr, protocol: Protocol, port: u16) -> bool {
         let ports = self.nat_ports.get(&ServiceKey::new(server, protocol, 0));

@@ -3,6 +3,7 @@
 mod arp;
 mod blind;
 mod blocked;
+mod bypass;
 mod capture;
 mod checker;
 mod connections;
@@ -313,6 +314,7 @@ impl Rig {
         }
         let before = self.oracle.run(&mut self.forwarder, iface, bytes, self.now);
         let sent = self.out.frames.len();
+        let bypasses = self.oracle.bypasses(&self.forwarder, bytes, self.now);
         let frame = Frame {
             bytes: &mut bytes.to_vec(),
             offload,
@@ -320,6 +322,10 @@ impl Rig {
         let verdict = self
             .forwarder
             .receive(iface, frame, waited, self.now, &mut self.out);
+        if bypasses {
+            let outcome = (verdict, self.out.frames.len());
+            assert_eq!(outcome, (Verdict::Host, sent), "{bytes:02x?} is withheld");
+        }
         // A BPF test run supports neither offloads nor stale frames.
         if offload == Offload::default() && verdict != drop(DropReason::Stale) {
             let after = self.oracle.run(&mut self.forwarder, iface, bytes, self.now);

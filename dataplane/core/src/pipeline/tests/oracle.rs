@@ -2,7 +2,7 @@
 //!
 //! The kernel gets each frame twice: before the forwarder, to expose stale flow entries, and after
 //! it, to try the entry that the frame created. The forwarder must send whatever the kernel would,
-//! byte for byte.
+//! byte for byte. It must also leave to the host whatever the kernel would withhold from it.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -12,7 +12,7 @@ use dataplane_bpf::Kernel;
 use dataplane_wire::ipv4;
 use model::Instant;
 
-use crate::{FastPath, FlowKey, Forwarder, IfaceId};
+use crate::{ClusterAddresses, FastPath, FlowKey, Forwarder, IfaceId};
 
 /// A pool of loaded BPF programs, because loading is slow. `None` if BPF is unavailable.
 static SPARE: LazyLock<Option<Mutex<Vec<Kernel>>>> = LazyLock::new(|| {
@@ -28,11 +28,32 @@ fn load() -> std::io::Result<Kernel> {
 pub(super) struct KernelOracle {
     kernel: Option<Kernel>,
     pub(super) rules: BTreeSet<FlowKey>,
+    addresses: Option<ClusterAddresses>,
 }
 
 impl KernelOracle {
     pub(super) fn is_there() -> bool {
         SPARE.is_some()
+    }
+
+    /// Returns whether the socket filter would keep this frame from the forwarder.
+    pub(super) fn bypasses(&mut self, forwarder: &Forwarder, frame: &[u8], now: Instant) -> bool {
+        // The kernel would strip a VLAN tag first, as it does for the ports.
+        let is_tagged = matches!(frame.get(12..14), Some([0x81, 0] | [0x88, 0xa8]));
+        let kernel = borrow(&mut self.kernel).filter(|_| can_rehearse(frame) && !is_tagged);
+        let Some(kernel) = kernel else {
+            return false;
+        };
+        let all = forwarder.cluster_addresses();
+        if self.addresses.as_ref() != Some(&all) {
+            kernel
+                .set_bypass(&all.balanced, &all.floating, &all.behind_nat)
+                .unwrap();
+            self.addresses = Some(all);
+        }
+        kernel.set_deadline(forwarder.gate.check_lease(now).map_or(1, |()| u64::MAX));
+        kernel.set_interface(0, 1);
+        kernel.rehearse_bypass(frame).unwrap()
     }
 
     /// Returns the frames that tc and XDP would send for this frame.
@@ -43,17 +64,9 @@ impl KernelOracle {
         frame: &[u8],
         now: Instant,
     ) -> Vec<Vec<u8>> {
-        let Some(spare) = &*SPARE else {
+        let Some(kernel) = borrow(&mut self.kernel) else {
             return Vec::new();
         };
-        let take = || {
-            spare
-                .lock()
-                .unwrap()
-                .pop()
-                .unwrap_or_else(|| load().unwrap())
-        };
-        let kernel = self.kernel.get_or_insert_with(take);
         forwarder.fast_path().enable();
         for (key, rule) in forwarder.fast_path().take_changes() {
             kernel.set_entry(&key, rule.as_ref());
@@ -62,9 +75,7 @@ impl KernelOracle {
                 None => self.rules.remove(&key),
             };
         }
-        // `BPF_PROG_TEST_RUN` needs a whole IP header, and a frame that fits into a page.
-        let shortest = if frame.get(12) == Some(&0x86) { 54 } else { 34 };
-        if self.rules.is_empty() || !(shortest..3000).contains(&frame.len()) {
+        if self.rules.is_empty() || !can_rehearse(frame) {
             return Vec::new();
         }
         kernel.set_generation(forwarder.fast_path().generation());
@@ -77,6 +88,21 @@ impl KernelOracle {
         assert_eq!(kernel.lost(), 0);
         sent.into_iter().flatten().collect()
     }
+}
+
+/// Fills `place` from the pool on first use. Returns `None` if BPF is unavailable.
+fn borrow(place: &mut Option<Kernel>) -> Option<&Kernel> {
+    let spare = SPARE.as_ref()?;
+    Some(place.get_or_insert_with(|| {
+        let unused = spare.lock().unwrap().pop();
+        unused.unwrap_or_else(|| load().unwrap())
+    }))
+}
+
+/// `BPF_PROG_TEST_RUN` needs a whole IP header, and a frame that fits into a page.
+fn can_rehearse(frame: &[u8]) -> bool {
+    let shortest = if frame.get(12) == Some(&0x86) { 54 } else { 34 };
+    (shortest..3000).contains(&frame.len())
 }
 
 impl Drop for KernelOracle {

@@ -534,7 +534,7 @@ function mapLine(from, to, total) {
 const FORWARDED = ["transmit", "deliver", "relayed", "held-released"];
 const REPLIED = ["replied", "reset", "fragmentation-needed", "time-exceeded"];
 // These frames are also counted under another verdict, or belong to the host.
-const NOT_PLOTTED = ["offloaded", "held", "host"];
+const NOT_PLOTTED = ["offloaded", "bypassed", "held", "host"];
 
 /** Returns a series for served frames, and one for each of the commonest reasons for a drop. */
 function verdictSeries() {

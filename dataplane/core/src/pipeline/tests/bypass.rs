@@ -1,0 +1,78 @@
+//! Tests of which frames the kernel keeps from the forwarder. `oracle.rs` checks in every test that
+//! the forwarder has no use for them.
+
+use super::ipv6::{ATM6, CLIENT6, DIRECT6, VIP6};
+use super::*;
+use crate::testing::Packet6;
+
+const FLOATING: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
+const SSH: u16 = 2222;
+
+impl Rig {
+    fn bypasses(&mut self, frame: &[u8]) -> bool {
+        let bypasses = self.oracle.bypasses(&self.forwarder, frame, self.now);
+        let _compared = self.raw(frame);
+        bypasses
+    }
+}
+
+fn syn(from: Ipv4Addr, to: Ipv4Addr) -> Packet {
+    Packet::tcp((from, 1), (to, SSH), SYN, b"")
+}
+
+#[test]
+fn only_whole_tcp_and_udp_packets_of_the_host_bypass_the_forwarder() {
+    if !KernelOracle::is_there() {
+        return;
+    }
+    let mut rig = Rig::active6();
+    let udp = || Packet::udp((CLIENT, 1), (ATM_ADDRESS, 53), b"a query!");
+    let routed = Ipv4Addr::new(172, 17, 0, 2);
+    let ping = Packet::icmp(CLIENT, ATM_ADDRESS, 8, 0, [0; 4], b"ping");
+    let tunnel = syn(CLIENT, VIP).in_tunnel(SERVERS[0], ATM_ADDRESS, 1);
+    for (what, packet, bypasses) in [
+        ("TCP", syn(CLIENT, ATM_ADDRESS), true),
+        ("UDP", udp(), true),
+        ("a container", syn(CLIENT, routed), true),
+        ("from a direct server", syn(SERVERS[1], ATM_ADDRESS), true),
+        ("from a NAT server", syn(SERVERS[2], ATM_ADDRESS), false),
+        ("a VIP", syn(CLIENT, VIP), false),
+        (
+            "a first fragment",
+            udp().with(|p| p.fragment = 0x2000),
+            false,
+        ),
+        ("a last fragment", udp().with(|p| p.fragment = 3), false),
+        ("ICMP", ping, false),
+        ("a tunnel", tunnel, false),
+    ] {
+        assert_eq!(rig.bypasses(&packet.frame(ROUTER, ATM)), bypasses, "{what}");
+    }
+    let to = |address| Packet6::tcp((CLIENT6, 1), (address, DIRECT6), SYN, b"");
+    assert!(rig.bypasses(&to(ATM6).frame(ROUTER, ATM)));
+    assert!(!rig.bypasses(&to(VIP6).frame(ROUTER, ATM)));
+    let fragment = Packet6::new(CLIENT6, ATM6, 44, vec![6; 32]);
+    assert!(!rig.bypasses(&fragment.frame(ROUTER, ATM)));
+}
+
+#[test]
+fn a_floating_address_is_bypassed_only_under_the_lease_and_without_services() {
+    if !KernelOracle::is_there() {
+        return;
+    }
+    let mut rig = Rig::backup();
+    let [plain, mixed] = [FLOATING, VIP].map(|to| syn(CLIENT, to).frame(ROUTER, ATM));
+    assert!(rig.bypasses(&plain), "not the cluster's address yet");
+    let mut with_floating = table();
+    with_floating.vips.push(FLOATING.into());
+    with_floating.floating = with_floating.vips.clone();
+    rig.forwarder.install(with_floating, rig.now);
+    assert!(!rig.bypasses(&plain), "a backup relays it");
+    rig.lease(1, at(1000));
+    assert!(rig.bypasses(&plain));
+    assert!(!rig.bypasses(&mixed));
+    rig.now = at(1000);
+    assert!(!rig.bypasses(&plain), "the lease has expired");
+    rig.forwarder.install(table(), rig.now);
+    assert!(rig.bypasses(&plain), "no longer the cluster's address");
+}
