@@ -312,6 +312,13 @@ impl Engine {
             return;
         };
         let fast_path = self.forwarder.fast_path();
+        let mut has_failed = false;
+        for (counter, offset) in fast_path.take_offsets() {
+            has_failed |= kernel.set_offset(counter, offset).is_err();
+        }
+        if has_failed {
+            fast_path.invalidate_all();
+        }
         kernel.set_generation(fast_path.generation());
         for (key, entry) in fast_path.take_changes() {
             if !kernel.set_entry(&key, entry.as_ref()) {
@@ -450,7 +457,7 @@ impl Engine {
                         self.tx_queue.open_local_delivery();
                     }
                     self.forwarder.install(*table, now);
-                    self.offload.follow_table(&self.forwarder);
+                    self.offload.follow_table(&mut self.forwarder);
                 }
                 EngineRequest::Link(iface, link) => {
                     if let Some(mac) = link.mac {

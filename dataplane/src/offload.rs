@@ -117,10 +117,13 @@ impl KernelOffload {
 
     /// Adapts the programs to the table that `forwarder` has just installed. Call this before any
     /// new VIP is announced.
-    pub(crate) fn follow_table(&self, forwarder: &Forwarder) {
+    pub(crate) fn follow_table(&self, forwarder: &mut Forwarder) {
         let Some(kernel) = self.fast_path() else {
             return;
         };
+        if kernel.take_resized() {
+            forwarder.fast_path().invalidate_all();
+        }
         let all = forwarder.cluster_addresses();
         if let Err(error) = kernel.set_bypass(&all.balanced, &all.floating, &all.behind_nat) {
             self.note("has copied its host's own traffic to user space", &error);

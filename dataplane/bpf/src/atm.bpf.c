@@ -145,6 +145,8 @@ SEC("maps") struct map atm_work = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct 
 // write to a stack slot that holds a constant.
 SEC("maps") struct map atm_source = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct source), 1, 0 };
 SEC("maps") struct map atm_counters = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, 8, 1, 0 };
+// For each counter, the distance of its flow entries' generation from the common one.
+SEC("maps") struct map atm_offsets = { BPF_MAP_TYPE_ARRAY, 4, 4, 1, 0 };
 // The addresses whose packets user space acts on. Valid only while `has_roles` is set.
 SEC("maps") struct map atm_roles = { BPF_MAP_TYPE_HASH, 16, 4, 1 << 16, BPF_F_NO_PREALLOC };
 SEC("maps") struct map atm_bypassed = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct bypassed), BYPASS_INTERFACES, 0 };
@@ -281,9 +283,11 @@ INLINE bool decide(struct work *work, void *frame, long (*load)(void *, __u32, v
 	if ((segment ? headers + segment : work->ip_len) > entry->mtu ||
 	    (entry->action >= TUNNEL4 && work->ip_len > 0xffff - 40))
 		return false;
+	const __u32 *offset = map_lookup_elem(&atm_offsets, &entry->counter);
+	if (!offset || entry->generation != (__u32)(shared->generation + *offset))
+		return false;
 	__u64 now = ktime_get_boot_ns();
-	if (now >= shared->deadline || entry->epoch != (__u32)shared->epoch ||
-	    entry->generation != shared->generation || now < shared->paused_until)
+	if (now >= shared->deadline || entry->epoch != (__u32)shared->epoch || now < shared->paused_until)
 		return false;
 	found->last_use = now;
 	work->interface_out = shared->interfaces[entry->iface_out];

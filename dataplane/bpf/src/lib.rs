@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
-use aya::maps::{ArrayOfMaps, HashMap, Map, MapData, PerCpuArray};
+use aya::maps::{Array, ArrayOfMaps, HashMap, Map, MapData, PerCpuArray};
 use aya::programs::tc::{NlOptions, SchedClassifierLink, TcAttachOptions, TcHandle};
 use aya::programs::{
     Link, LinkOrder, Program, ProgramError, SchedClassifier, SocketFilter, TcAttachType, TestRun,
@@ -67,6 +67,7 @@ pub struct Kernel {
     current: Mutex<ArrayOfMaps<MapData, EntryMap>>,
     entries: Mutex<Entries>,
     counters: PerCpuArray<MapData, u64>,
+    offsets: Mutex<Array<MapData, u32>>,
     fenced: Mutex<fence::FenceMap>,
     roles: Mutex<bypass::Roles>,
     bypassed: PerCpuArray<MapData, [u64; 2]>,
@@ -80,6 +81,8 @@ struct Entries {
     max: u32,
     /// The time at which this map replaced the previous one.
     since: Option<u64>,
+    /// Set until the caller has learned that the previous map's entries are lost.
+    is_new: bool,
 }
 
 struct Programs {
@@ -96,6 +99,7 @@ impl Kernel {
         let mut object = EbpfLoader::new()
             .btf(None)
             .map_max_entries("atm_counters", counters_max.max(1))
+            .map_max_entries("atm_offsets", counters_max.max(1))
             .load(aya::include_bytes_aligned!("atm.bpf.o"))
             .map_err(flatten_error)?;
         let Some(Map::Array(shared)) = object.map("atm_shared") else {
@@ -110,6 +114,7 @@ impl Kernel {
             map: EntryMap::create(entries_max.max(1), NO_PREALLOC).map_err(flatten_error)?,
             max: entries_max,
             since: None,
+            is_new: false,
         };
         if entries_max > 0 {
             current.set(0, &entries.map, 0).map_err(flatten_error)?;
@@ -121,6 +126,7 @@ impl Kernel {
             current: Mutex::new(current),
             entries: Mutex::new(entries),
             counters: map("atm_counters")?.try_into().map_err(flatten_error)?,
+            offsets: Mutex::new(map("atm_offsets")?.try_into().map_err(flatten_error)?),
             fenced: Mutex::new(map("atm_fenced")?.try_into().map_err(flatten_error)?),
             programs: Mutex::new(Programs {
                 object,
@@ -147,9 +153,19 @@ impl Kernel {
         // The programs switch first, so that every removal reaches the map that they read. The
         // system call returns when no program uses the old map any more.
         current.set(0, &map, 0).map_err(flatten_error)?;
-        let since = Some(now());
-        let _old = std::mem::replace(&mut *lock(&self.entries), Entries { map, max, since });
+        let new = Entries {
+            map,
+            max,
+            since: Some(now()),
+            is_new: true,
+        };
+        let _old = std::mem::replace(&mut *lock(&self.entries), new);
         Ok(())
+    }
+
+    /// Returns whether [`resize`](Self::resize) has replaced the map since the last call.
+    pub fn take_resized(&self) -> bool {
+        std::mem::take(&mut lock(&self.entries).is_new)
     }
 
     /// Attaches the egress gate to an interface in the calling thread's network namespace. Any
@@ -219,6 +235,13 @@ impl Kernel {
     /// Sets the current generation, which invalidates flow entries of other generations.
     pub fn set_generation(&self, generation: u32) {
         self.store(SharedField::Generation, generation.into());
+    }
+
+    /// Sets the offset that is added to the current generation for the flow entries that share
+    /// `counter`. Fails only if there is no such counter.
+    pub fn set_offset(&self, counter: u32, offset: u32) -> io::Result<()> {
+        let mut offsets = lock(&self.offsets);
+        offsets.set(counter, offset, 0).map_err(flatten_error)
     }
 
     /// Adds, replaces or removes a flow entry. Returns `false` if the map is full.

@@ -4,7 +4,7 @@
 //! An entry tells the kernel to handle a flow the way the forwarder handled one of its packets.
 //! Invariant: an entry of the current generation does what the forwarder would do now. A change to
 //! one connection withdraws its entries, and a change that may affect many connections starts a new
-//! generation.
+//! generation: for all entries, or for those of some services and servers (ADR-0033).
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -14,7 +14,7 @@ use conf::Protocol;
 use dataplane_wire::ipv4;
 use model::Instant;
 use model::connections::Binding;
-use model::ids::Epoch;
+use model::ids::{Epoch, ServerId, VirtualServiceId};
 
 use crate::conntrack::Flow;
 use crate::conntrack::packed::Interner;
@@ -46,6 +46,10 @@ pub struct FastPath {
     /// The key of each kernel counter, and the counter's value when it was last read.
     counters: Vec<(CounterKey, u64)>,
     counter_of: ConfigMap<CounterKey, u32>,
+    /// For each kernel counter, the distance of its entries' generation from `generation`.
+    offsets: Vec<u32>,
+    /// The counters whose offset the kernel has not received yet.
+    new_offsets: Vec<u32>,
 }
 
 /// The number of connections per page of `installed`.
@@ -58,6 +62,7 @@ struct EntryShape {
     protocol: Protocol,
     /// The source and destination endpoints. An address of `None` stands for the client.
     tuple: [(Option<IpAddr>, ShapePort); 2],
+    counter: u32,
     generation: u32,
 }
 
@@ -80,7 +85,7 @@ fn ports((flow, binding): EntryOwner) -> [u16; 3] {
 }
 
 impl EntryShape {
-    fn new(tuple: &FiveTuple, owner: EntryOwner, generation: u32) -> Self {
+    fn new(tuple: &FiveTuple, owner: EntryOwner, counter: u32, generation: u32) -> Self {
         let end = |end: SocketAddr| {
             let own = ports(owner).iter().position(|port| *port == end.port());
             let port = own.map_or(ShapePort::Fixed(end.port()), ShapePort::Own);
@@ -89,6 +94,7 @@ impl EntryShape {
         Self {
             protocol: tuple.protocol,
             tuple: [end(tuple.source), end(tuple.destination)],
+            counter,
             generation,
         }
     }
@@ -144,15 +150,23 @@ impl FastPath {
     /// The number of kernel counters: enough for 1,000 servers with 8 services, in both directions.
     pub const COUNTERS_MAX: u32 = 16_384;
 
-    /// Enables offloading. From then on, the caller must call `take_changes` after each batch of
-    /// frames.
+    /// Enables offloading. From then on, the caller must call `take_offsets` and `take_changes`
+    /// after each batch of frames.
     pub const fn enable(&mut self) {
         self.enabled = true;
     }
 
-    /// Returns the current generation. The kernel ignores flow entries from other generations.
+    /// Returns the common generation. The kernel ignores a flow entry unless its generation is the
+    /// sum of this and its counter's offset.
     pub const fn generation(&self) -> u32 {
         self.generation
+    }
+
+    /// Returns the kernel counters whose offset has changed, each with its new offset.
+    pub fn take_offsets(&mut self) -> impl Iterator<Item = (u32, u32)> {
+        let offsets = &self.offsets;
+        let counters = self.new_offsets.drain(..);
+        counters.map(move |counter| (counter, offsets[counter as usize]))
     }
 
     /// Returns the entries to insert and the keys to remove (`None`), in order.
@@ -172,8 +186,29 @@ impl FastPath {
     }
 
     /// Invalidates all entries. The next packet of each connection creates its entry again.
-    pub(crate) const fn invalidate_all(&mut self) {
+    pub const fn invalidate_all(&mut self) {
         self.generation = self.generation.wrapping_add(2);
+    }
+
+    /// Invalidates the entries of the services and servers for which `is_stale` holds, and all
+    /// entries that are counted without labels.
+    pub(crate) fn invalidate(&mut self, is_stale: impl Fn(VirtualServiceId, ServerId) -> bool) {
+        let all = self.counters.iter().zip(&mut self.offsets);
+        for (counter, (((labels, ..), _), offset)) in (0..).zip(all) {
+            let labels = labels.service.zip(labels.server);
+            if labels.is_none_or(|(service, server)| is_stale(service, server)) {
+                *offset = offset.wrapping_add(2);
+                self.new_offsets.push(counter);
+            }
+        }
+    }
+
+    fn generation_of(&self, counter: u32) -> u32 {
+        self.generation.wrapping_add(self.offsets[counter as usize])
+    }
+
+    fn is_current(&self, shape: &EntryShape) -> bool {
+        shape.generation & !NO_OFFLOAD == self.generation_of(shape.counter)
     }
 
     /// Creates a connection's flow entry for one direction, unless an up-to-date entry exists.
@@ -185,26 +220,28 @@ impl FastPath {
         flow_spec: &FlowSpec,
     ) -> Option<()> {
         let counter = self.counter(flow_spec)?;
-        let generation = self.generation | if flow_spec.no_offload { NO_OFFLOAD } else { 0 };
-        let new = EntryShape::new(&flow_spec.tuple, owner, generation);
-        let (pages, page) = (&mut self.installed[direction as usize], id as usize / PAGE);
+        let generation = self.generation_of(counter);
+        let mark = if flow_spec.no_offload { NO_OFFLOAD } else { 0 };
+        let new = EntryShape::new(&flow_spec.tuple, owner, counter, generation | mark);
+        let (page, at) = (id as usize / PAGE, id as usize % PAGE);
+        let pages = &mut self.installed[direction as usize];
         pages.resize_with(pages.len().max(page + 1), Vec::new);
         pages[page].resize(PAGE, None);
-        let installed = &mut pages[page][id as usize % PAGE];
-        if let Some(number) = *installed {
+        let installed = pages[page][at];
+        if let Some(number) = installed {
             let old = self.shapes.get(number);
             if (old.protocol, old.tuple) != (new.protocol, new.tuple) {
                 self.changes.push((old.key(owner), None));
-            } else if old.generation == generation || old.generation == generation | NO_OFFLOAD {
+            } else if self.is_current(&old) && old.generation & mark == mark {
                 return None;
             }
             self.shapes.release(number);
         }
-        *installed = Some(self.shapes.intern(new));
+        self.installed[direction as usize][page][at] = Some(self.shapes.intern(new));
         if flow_spec.is_on_link {
             self.on_link.insert((owner.0.client(), id));
         }
-        let entry = (!flow_spec.no_offload).then(|| flow_spec.entry(self.generation, counter));
+        let entry = (!flow_spec.no_offload).then(|| flow_spec.entry(generation, counter));
         self.changes.push((key(&flow_spec.tuple), entry));
         Some(())
     }
@@ -215,7 +252,7 @@ impl FastPath {
     pub(crate) fn withdraw(&mut self, id: u32, owner: EntryOwner) {
         if self
             .entries(id)
-            .any(|installed| installed.generation & !NO_OFFLOAD == self.generation)
+            .any(|installed| self.is_current(&installed))
         {
             self.remove(id, owner);
         }
@@ -283,6 +320,7 @@ impl FastPath {
             }
             if next + spared < Self::COUNTERS_MAX {
                 self.counters.push((counted, 0));
+                self.offsets.push(0);
                 self.counter_of.insert(counted, next);
                 return Some(next);
             }

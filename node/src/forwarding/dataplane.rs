@@ -49,6 +49,8 @@ struct TableInputs {
     last: Option<AppliedState>,
     /// The kernel's routes and addresses, or `None` if they cannot be read.
     view: Option<View>,
+    /// The lookup in the routes of `view`. Tables that share it keep their flow entries.
+    next_hop: NextHop,
     /// The configuration version and table sizes that were last logged.
     logged: (u64, Option<Sizes>),
     /// The VIPs of the last table, each with the interface that announces it.
@@ -117,6 +119,7 @@ impl Dataplane {
         let inputs = TableInputs {
             last: None,
             view: None,
+            next_hop: NextHop::default(),
             logged: (0, None),
             announced: Vec::new(),
             without_ipv4: None,
@@ -377,6 +380,10 @@ impl Dataplane {
                 warn!("the engine has stopped; interface addresses not updated");
             }
         }
+        if inputs.view.as_ref().map(|old| &old.routes) != Some(&view.routes) {
+            let routes = Arc::clone(&view.routes);
+            inputs.next_hop = NextHop::new(move |address| routes.next_hop(address));
+        }
         inputs.view = Some(view);
         if self.install(&mut inputs).await.is_some() {
             info!("the kernel's routes or addresses changed; forwarding table compiled");
@@ -389,11 +396,7 @@ impl Dataplane {
         let inputs = &mut **inputs;
         let last = inputs.last.as_ref()?;
         let view = inputs.view.as_ref();
-        let routes = view.map(|view| Arc::clone(&view.routes));
-        let next_hop = NextHop::new(move |address| match &routes {
-            Some(routes) => routes.next_hop(address),
-            None => Some(address.into()),
-        });
+        let next_hop = inputs.next_hop.clone();
         let own = view.map_or_else(|| self.host.addresses(), |view| view.own.clone());
         // An ARP request for one of this host's own addresses would be an announcement.
         let routers = view.into_iter().flat_map(|view| view.routes.routers());

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use chaos_tests::lab::{skipped, tool_path};
 use conf::ForwardingMethod::{self, Direct, Tunnel};
+use conf::Ports;
 use dataplane::OffloadMode::{self, Auto, Xdp};
 use dataplane::PortKind::{self, Pnet, Ring};
 use dataplane::{Count, boottime};
@@ -48,9 +49,13 @@ fn each_packet_is_forwarded_once_while_flow_entries_come_and_go() {
         let stream = Stream::start(&lab, Duration::from_micros(100));
         for round in 0..100 {
             wait_for_offloading(&router);
-            // Every tenth table also replaces the map.
+            // Every tenth table replaces the map, and most others change the service's ports.
             let mut table = table(Direct);
             table.connections_max = [10, 100_000][round / 10 % 2];
+            if matches!(round % 10, 1 | 3 | 5 | 7) {
+                let ports = &mut table.services[0].ports;
+                *ports = ports.with(&Ports::from(8080));
+            }
             block_on(router.handle.install(table)).unwrap();
         }
         drop(stream);

@@ -45,7 +45,7 @@ impl Forwarder {
         let previous = self.routing.install(table, now);
         let vips_changed = !self.routing.table.has_vips_of(&previous);
         let keys_changed = !self.routing.table.has_reverse_keys_of(&previous);
-        self.fast_path().invalidate_all();
+        self.invalidate_changed(&previous);
 
         if keys_changed {
             self.flows.connections.begin_scan();

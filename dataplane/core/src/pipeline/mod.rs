@@ -17,6 +17,7 @@ mod flows;
 mod fragments;
 mod handshakes;
 mod held;
+mod invalidation;
 mod neighbours;
 mod offload;
 mod outbound;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use model::Prefix;
 
 /// The first and last address of each network. The ranges are sorted and disjoint.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Blocklist(Vec<(IpAddr, IpAddr)>);
 
 impl Blocklist {

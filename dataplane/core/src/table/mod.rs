@@ -8,7 +8,7 @@ pub(crate) mod services;
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
@@ -127,6 +127,9 @@ pub struct NextHop {
 
 impl NextHop {
     /// Wraps a lookup function, which must be fast and must always give the same result.
+    ///
+    /// Functions cannot be compared, so a table with a new one invalidates the whole fast path.
+    /// Clone this value for as long as the routes stay the same.
     pub fn new(rule: impl Fn(IpAddr) -> Option<Hop> + Send + Sync + 'static) -> Self {
         Self {
             rule: Arc::new(rule),
@@ -144,6 +147,11 @@ impl NextHop {
         }
     }
 
+    /// Returns whether both have the same routers, and are clones of the same function.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.rule, &other.rule) && self.routers == other.routers
+    }
+
     pub(crate) fn routers(&self) -> &[Hop] {
         &self.routers
     }
@@ -157,7 +165,9 @@ impl NextHop {
 impl Default for NextHop {
     /// Treats every address as on-link on the first interface.
     fn default() -> Self {
-        Self::new(|address| Some(address.into()))
+        static ON_LINK: LazyLock<NextHop> =
+            LazyLock::new(|| NextHop::new(|address| Some(address.into())));
+        ON_LINK.clone()
     }
 }
 

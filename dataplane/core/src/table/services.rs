@@ -63,6 +63,7 @@ pub(crate) struct CompiledService {
     pub(crate) id: VirtualServiceId,
     pub(crate) vip: IpAddr,
     pub(crate) protocol: Protocol,
+    pub(crate) ports: Ports,
     /// The healthy servers in rotation with their weights, sorted by ID. A server with weight 0
     /// accepts only its sticky clients.
     share: Vec<(ServerId, u16)>,
@@ -85,7 +86,7 @@ pub(crate) struct CompiledService {
 }
 
 /// A [`RealServer`] with the index of its next hop in the neighbour table.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CompiledServer {
     pub(crate) address: IpAddr,
     pub(crate) method: ForwardingMethod,
@@ -93,6 +94,7 @@ pub(crate) struct CompiledServer {
     pub(crate) source: Option<IpAddr>,
     /// The port on which the server listens, if NAT replaces the port of the service.
     pub(crate) port: Option<u16>,
+    pub(crate) next_hop: Option<Hop>,
     /// The interface of the server's next hop.
     pub(crate) iface: IfaceId,
     /// The next hop's index in the neighbour table of `iface`, or `None` if there is no next hop.
@@ -138,6 +140,7 @@ impl ServiceTable {
                 id: service.id,
                 vip: service.vip,
                 protocol: service.protocol,
+                ports: service.ports.clone(),
                 share: sorted(service.share.iter().copied()),
                 serving: sorted(service.serving.iter().copied()),
                 reset: sorted(service.reset.iter().copied()),
@@ -278,6 +281,7 @@ impl ServiceTable {
                         method,
                         source,
                         port,
+                        next_hop,
                         iface: next_hop.map_or(IfaceId::FIRST, |next_hop| next_hop.iface),
                         neighbour: next_hop.and_then(|Hop { iface, address }| {
                             ifaces.get(iface).neighbours.position(address)
@@ -535,6 +539,11 @@ impl ServiceTable {
 
     pub(crate) fn is_tunnel_end(&self, address: IpAddr) -> bool {
         self.tunnel_ends.contains(&address.into())
+    }
+
+    /// Returns the next hop of each server that has one.
+    pub(crate) fn next_hops(&self) -> impl Iterator<Item = Hop> {
+        self.servers.iter().filter_map(|server| server.next_hop)
     }
 
     /// Returns the addresses of the servers on other hosts.

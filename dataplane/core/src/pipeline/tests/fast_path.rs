@@ -19,7 +19,7 @@ impl Rig {
     }
 
     /// Opens a connection, and establishes it with `frame`.
-    fn offload(&mut self, first: &[u8], frame: &[u8]) {
+    pub(super) fn offload(&mut self, first: &[u8], frame: &[u8]) {
         let _held_or_sent = self.raw(first);
         self.record();
         assert!(!self.is_offloaded(frame));
@@ -113,8 +113,10 @@ fn any_change_of_path_withdraws_the_flow_entry() {
     let changes: [(&str, Change); 9] = [
         ("FIN", |rig| send(rig, FIN | ACK)),
         ("RST", |rig| send(rig, RST)),
-        ("a table", |rig| {
-            rig.forwarder.install(nat::nat_table(), rig.now)
+        ("routes", |rig| {
+            let mut table = nat::nat_table();
+            table.next_hop = NextHop::new(|address| Some(address.into()));
+            rig.forwarder.install(table, rig.now);
         }),
         ("an MTU", |rig| {
             rig.forwarder.set_link(IfaceId::FIRST, ATM, 1400)

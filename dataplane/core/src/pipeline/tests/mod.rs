@@ -15,6 +15,7 @@ mod fragments;
 mod fuzz;
 mod icmp;
 mod ifaces;
+mod invalidation;
 mod ipv6;
 mod lease;
 mod local_delivery;

@@ -28,6 +28,8 @@ fn load() -> std::io::Result<Kernel> {
 pub(super) struct KernelOracle {
     kernel: Option<Kernel>,
     pub(super) rules: BTreeSet<FlowKey>,
+    /// The counters whose offset has been set.
+    offsets: BTreeSet<u32>,
     addresses: Option<ClusterAddresses>,
 }
 
@@ -68,6 +70,10 @@ impl KernelOracle {
             return Vec::new();
         };
         forwarder.fast_path().enable();
+        for (counter, offset) in forwarder.fast_path().take_offsets() {
+            kernel.set_offset(counter, offset).unwrap();
+            self.offsets.insert(counter);
+        }
         for (key, rule) in forwarder.fast_path().take_changes() {
             kernel.set_entry(&key, rule.as_ref());
             match rule {
@@ -110,6 +116,9 @@ impl Drop for KernelOracle {
         if let (Some(kernel), Some(spare)) = (self.kernel.take(), &*SPARE) {
             for key in &self.rules {
                 kernel.set_entry(key, None);
+            }
+            for counter in &self.offsets {
+                kernel.set_offset(*counter, 0).unwrap();
             }
             spare.lock().unwrap().push(kernel);
         }

@@ -1,0 +1,107 @@
+//! Finds the flow entries that a new forwarding table makes wrong (ADR-0033).
+//!
+//! Invariant: everything in the table that the path of an established connection's packet depends
+//! on is compared here.
+
+use std::collections::BTreeSet;
+
+use conf::Protocol;
+use model::ids::{ServerId, VirtualServiceId};
+
+use super::Forwarder;
+use crate::table::services::{CompiledServer, CompiledService, ServiceTable};
+
+/// The most entries of the connection table that are searched for refused clients. Forwarding
+/// pauses meanwhile, so this must take well under the 11 ms for which the ring has room.
+const SEARCH_MAX: usize = 1 << 17;
+
+impl Forwarder {
+    /// Invalidates the flow entries that depend on a difference between `old` and the installed
+    /// table.
+    pub(super) fn invalidate_changed(&mut self, old: &ServiceTable) {
+        if !self.flows.connections.fast_path.is_enabled() {
+            return;
+        }
+        let Some(of_clients) = self.changed_for_clients(old) else {
+            return self.fast_path().invalidate_all();
+        };
+        let (new, fast_path) = (&self.routing.table, &mut self.flows.connections.fast_path);
+        fast_path.invalidate(|service, server| {
+            of_clients.contains(&(service, server))
+                || Forwarding::of(old, service, server) != Forwarding::of(new, service, server)
+        });
+    }
+
+    /// Returns the services and servers of the connections whose client the installed table treats
+    /// differently from `old`. Returns `None` if that may be any client.
+    fn changed_for_clients(
+        &self,
+        old: &ServiceTable,
+    ) -> Option<BTreeSet<(VirtualServiceId, ServerId)>> {
+        let (new, connections) = (&self.routing.table, &self.flows.connections);
+        if !new.next_hop.is_same(&old.next_hop) {
+            return None;
+        }
+        // A client that was a server's next hop has lost its neighbour entry, so nothing would
+        // notice a change of its MAC address.
+        let forgotten = old.next_hops().filter(|hop| {
+            let neighbours = &self.routing.ifaces.get(hop.iface).neighbours;
+            !neighbours.has(hop.address)
+        });
+        let mut ids: Vec<u32> = forgotten
+            .flat_map(|hop| connections.fast_path.on_link(hop.address))
+            .collect();
+        if new.blocked != old.blocked || new.vips.iter().any(|vip| !old.is_vip(*vip)) {
+            let all = connections.slice(0, SEARCH_MAX + 1);
+            if all.len() > SEARCH_MAX {
+                return None;
+            }
+            ids.extend(all.filter(|id| {
+                let client = connections.get(*id).map(|entry| entry.flow.client());
+                client.is_some_and(|it| new.is_vip(it) || new.blocked.contains(it))
+            }));
+        }
+        let entries = ids.into_iter().filter_map(|id| connections.get(id));
+        let labels = entries.map(|entry| (entry.flow.service(), entry.binding.server));
+        Some(labels.collect())
+    }
+}
+
+/// The settings by which a table forwards the connections of one service to one server.
+struct Forwarding<'a> {
+    service: &'a CompiledService,
+    server: &'a CompiledServer,
+    /// Clear if a client's packet is dropped, gets a reset, or moves its flow to another server.
+    keeps_server: bool,
+}
+
+impl<'a> Forwarding<'a> {
+    /// Returns `None` if the table lacks the service or the server.
+    fn of(table: &'a ServiceTable, service: VirtualServiceId, id: ServerId) -> Option<Self> {
+        let (service, server) = (table.service_of(service).ok()?, table.server(id).ok()?);
+        let keeps_server = match service.protocol {
+            Protocol::Tcp => !service.resets(id),
+            Protocol::Udp => !service.per_packet && service.is_healthy(id),
+        };
+        Some(Self {
+            service,
+            server,
+            keeps_server: keeps_server && table.is_vip(service.vip),
+        })
+    }
+}
+
+impl PartialEq for Forwarding<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        let service = |it: &CompiledService| (it.vip, it.protocol, it.outbound);
+        // The index of a neighbour changes whenever an earlier one is removed.
+        let server = |it: &CompiledServer| CompiledServer {
+            neighbour: None,
+            ..*it
+        };
+        self.keeps_server == other.keeps_server
+            && service(self.service) == service(other.service)
+            && self.service.ports == other.service.ports
+            && server(self.server) == server(other.server)
+    }
+}
