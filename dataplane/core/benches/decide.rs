@@ -349,6 +349,10 @@ impl Sink for Null {
         black_box((head, body));
     }
 
+    fn settle(&mut self, _service: VirtualServiceId, _version: u32) -> bool {
+        true
+    }
+
     fn unstick(&mut self, _key: StickyKey) -> bool {
         true
     }
@@ -402,6 +406,7 @@ fn table(scenario: &Scenario, connections_max: usize) -> ForwardingTable {
             former_ports: Default::default(),
             outbound: false,
             per_packet: false,
+            homes: Default::default(),
             scheduler: Scheduler::Wrr,
             replication: Replication::Async,
             silent: false,

@@ -1,8 +1,9 @@
 //! Blocks the forwarder's output unless this ATM holds a valid lease (P1).
 //!
 //! Invariant: only this file calls [`Sink::transmit`], [`Sink::deliver`], [`Sink::relay`],
-//! [`Sink::open`], [`Sink::close`] and [`Sink::unstick`]. Sending on behalf of a VIP needs a
-//! [`TxPermit`], which exists only within a call whose `now` is before the lease's deadline.
+//! [`Sink::open`], [`Sink::close`], [`Sink::unstick`] and [`Sink::settle`]. Sending on behalf of a
+//! VIP needs a [`TxPermit`], which exists only within a call whose `now` is before the lease's
+//! deadline.
 //!
 //! Without the lease, an ATM can only resolve next hops from its own address ([`solicit`]), tell
 //! its group what it does ([`broadcast`]), and pass packets to another ATM ([`relay`]).
@@ -14,7 +15,7 @@ use dataplane_wire::beacon::MemberBeacon;
 use dataplane_wire::{ethernet, nd, word};
 use model::Instant;
 use model::connections::{Binding, ConnectionKey};
-use model::ids::Epoch;
+use model::ids::{Epoch, VirtualServiceId};
 use model::lease::Lease;
 use model::planted::{self, Bug};
 use model::sticky::StickyKey;
@@ -133,6 +134,11 @@ impl<S: Sink> TxPermit<'_, S> {
     pub(crate) fn unstick(&mut self, key: StickyKey) -> bool {
         self.out.unstick(key)
     }
+
+    #[must_use]
+    pub(crate) fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
+        self.out.settle(service, version)
+    }
 }
 
 /// Sends an ARP request or a neighbour solicitation for `target`, by unicast if its MAC address is
@@ -244,6 +250,10 @@ impl<S: Sink> Sink for Resolving<'_, S> {
         self.out.close(key)
     }
 
+    fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
+        self.out.settle(service, version)
+    }
+
     fn unstick(&mut self, key: StickyKey) -> bool {
         self.out.unstick(key)
     }
@@ -298,6 +308,10 @@ impl<S: Sink> Sink for ToAtm<'_, S> {
     }
 
     fn close(&mut self, _key: ConnectionKey) -> bool {
+        false
+    }
+
+    fn settle(&mut self, _service: VirtualServiceId, _version: u32) -> bool {
         false
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use model::Instant;
 
 /// Allows up to `burst` events at once, and one more every `interval`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Limiter {
     interval: Duration,
     burst: u32,
@@ -24,6 +24,11 @@ impl Limiter {
             tokens: burst,
             credited: Instant::BOOT,
         }
+    }
+
+    /// Returns whether the bucket has all of its tokens.
+    pub(crate) fn is_full(&self, now: Instant) -> bool {
+        now >= self.credited + self.interval * (self.burst - self.tokens)
     }
 
     /// Takes a token if there is one.

@@ -2,6 +2,7 @@
 
 use model::Instant;
 use model::connections::{Binding, ConnectionKey};
+use model::ids::VirtualServiceId;
 use model::sticky::StickyKey;
 
 use crate::{FlowKey, IfaceId, TsoParams};
@@ -48,4 +49,8 @@ pub trait Sink {
     /// Requests that all ATMs forget a sticky client. Returns `false` if the queue is full; the
     /// forwarder retries later.
     fn unstick(&mut self, key: StickyKey) -> bool;
+
+    /// Requests that a service's `next` set of homes become its `current` one, if it still has this
+    /// version (ADR-0032). Returns `false` if the queue is full; the forwarder retries later.
+    fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool;
 }

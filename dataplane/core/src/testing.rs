@@ -6,6 +6,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use model::connections::{Binding, ConnectionKey};
+use model::ids::VirtualServiceId;
 use model::sticky::StickyKey;
 use pnet_packet::arp::{ArpHardwareTypes, ArpOperation, MutableArpPacket};
 use pnet_packet::ethernet::{EtherType, EtherTypes, MutableEthernetPacket};
@@ -38,6 +39,8 @@ pub struct Recorder {
     pub closed: Vec<ConnectionKey>,
     /// The requested unstick records.
     pub unstuck: Vec<StickyKey>,
+    /// The requests to settle a service, with the version of its homes.
+    pub settled: Vec<(VirtualServiceId, u32)>,
     /// Set this to simulate a full replicator queue.
     pub full: bool,
 }
@@ -66,6 +69,13 @@ impl Sink for Recorder {
     fn close(&mut self, key: ConnectionKey) -> bool {
         if !self.full {
             self.closed.push(key);
+        }
+        !self.full
+    }
+
+    fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
+        if !self.full {
+            self.settled.push((service, version));
         }
         !self.full
     }

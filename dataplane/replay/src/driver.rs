@@ -15,7 +15,7 @@ use dataplane_wire::summary::Summary;
 use model::Instant;
 use model::command::{BATCH_CHANGES_MAX, Command, Response};
 use model::connections::{Binding, ConnectionChange, ConnectionKey};
-use model::ids::{Epoch, ServerId};
+use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::state::State;
 use model::sticky::StickyKey;
 
@@ -440,6 +440,11 @@ impl Sink for ReplaySink<'_, '_> {
 
     fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
         self.changes.push(ConnectionChange::Open(key, binding));
+        true
+    }
+
+    /// The servers of a replay never change and it has no earlier epoch, so it is always settled.
+    fn settle(&mut self, _service: VirtualServiceId, _version: u32) -> bool {
         true
     }
 

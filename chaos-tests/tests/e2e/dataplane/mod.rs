@@ -170,6 +170,7 @@ fn table(method: ForwardingMethod) -> ForwardingTable {
             former_ports: Default::default(),
             outbound: false,
             per_packet: false,
+            homes: Default::default(),
             scheduler: Scheduler::Wrr,
             replication: Replication::Quorum,
             silent: false,

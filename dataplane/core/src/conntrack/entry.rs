@@ -211,9 +211,28 @@ pub(crate) enum SyncState {
     CloseRequested,
     /// An earlier connection with this key is still committed, and this one is pending.
     Reopening,
+    /// The connection went to its home server, and no record is in flight (ADR-0032).
+    Home,
+    /// As `Home`, but its open record has been requested in the background.
+    Recording,
 }
 
 impl SyncState {
+    /// Returns whether a successor would find the connection's server only by the hash.
+    pub(crate) const fn relies_on_home(self) -> bool {
+        matches!(self, Self::Home | Self::Recording)
+    }
+
+    /// Returns whether the connection can end without a close record.
+    pub(crate) const fn is_local(self) -> bool {
+        matches!(self, Self::Local | Self::Home)
+    }
+
+    /// Returns whether the connection's first open record is in flight.
+    pub(crate) const fn is_requested(self) -> bool {
+        matches!(self, Self::Requested | Self::Recording)
+    }
+
     /// Returns whether the replicated state, as far as this ATM has applied it, has the key.
     pub(crate) const fn is_recorded(self) -> bool {
         matches!(

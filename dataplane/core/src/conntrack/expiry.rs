@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use conf::Protocol;
 use model::Instant;
 
 use super::Connections;
@@ -24,6 +25,17 @@ const HANDSHAKE: Duration = Duration::from_secs(4);
 const SWEEP: Duration = Duration::from_secs(1);
 /// The number of entries examined per timeout call, which takes about 100 µs.
 const EXPIRE_BATCH: usize = 512;
+
+/// Returns how long an idle connection is kept, unless `ConnectionTimeout` is longer.
+pub(crate) const fn idle_max(protocol: Protocol) -> Duration {
+    match protocol {
+        // RFC 5382 REQ-5 requires 2 h 4 min, so that TCP keepalives arrive in time (RFC 1122
+        // §4.2.3.6).
+        Protocol::Tcp => Duration::from_mins(124),
+        // RFC 4787 REQ-5 recommends five minutes.
+        Protocol::Udp => Duration::from_mins(5),
+    }
+}
 
 /// The reason why a connection has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -255,10 +267,8 @@ impl Connections {
             ExpiryQueue::Over => Duration::from_mins(4),
             // RFC 4787 REQ-5 requires two minutes for UDP, and recommends five.
             ExpiryQueue::Exchange => Duration::from_mins(2),
-            ExpiryQueue::IdleUdp => Duration::from_mins(5).max(self.timeout),
-            // RFC 5382 REQ-5 requires 2 h 4 min, so that TCP keepalives arrive in time (RFC 1122
-            // §4.2.3.6).
-            ExpiryQueue::IdleTcp => Duration::from_mins(124).max(self.timeout),
+            ExpiryQueue::IdleUdp => idle_max(Protocol::Udp).max(self.timeout),
+            ExpiryQueue::IdleTcp => idle_max(Protocol::Tcp).max(self.timeout),
             // Long enough for several elections. After that, the record is presumed lost.
             ExpiryQueue::Leaving => Duration::from_secs(5),
         };

@@ -9,6 +9,7 @@ mod clients;
 mod entry;
 mod expiry;
 mod held;
+mod homes;
 mod index;
 mod loads;
 pub(crate) mod packed;
@@ -35,8 +36,9 @@ use crate::{DropReason, FastPath, FlowKey, HashSeed, Limits, Offload};
 use clients::Clients;
 pub(crate) use entry::{Connection, Flow, SegmentKind, SyncState};
 use entry::{FlowState, GRACE, HOLD_MAX, LINGER};
-pub(crate) use expiry::Expiry;
+pub(crate) use expiry::{Expiry, idle_max};
 use held::HeldPackets;
+use homes::Unrecorded;
 use index::Index;
 pub use loads::Load;
 use loads::LoadTable;
@@ -89,6 +91,9 @@ pub(crate) struct Connections {
     wheel: Wheel,
     held: HeldPackets,
     pending: usize,
+    /// The time since which packets have been held without any record being committed.
+    waiting_since: Option<Instant>,
+    unrecorded: Unrecorded,
     loads: LoadTable,
     clients: Clients,
     by_reverse_key: ReverseIndex,
@@ -117,6 +122,8 @@ impl Connections {
             wheel: Wheel::new(),
             held: HeldPackets::new(limits.pending_max),
             pending: 0,
+            waiting_since: None,
+            unrecorded: Unrecorded::default(),
             loads: LoadTable::default(),
             clients: Clients::default(),
             by_reverse_key: ReverseIndex::new(seed),
@@ -339,11 +346,14 @@ impl Connections {
         Some(self.insert(flow, protocol, binding, state, SyncState::Committed, now))
     }
 
-    /// Marks a connection's record as committed. A pending connection takes the record's binding.
+    /// Marks a connection's record as committed. A pending connection takes the record's binding,
+    /// and so does one that went to its home.
     pub(crate) fn confirm(&mut self, id: u32, binding: Binding, now: Instant) {
         let Some(entry) = self.entries.get_mut(id as usize) else {
             return;
         };
+        let was_at_home = entry.record.relies_on_home();
+        self.unrecorded.remove(id, entry);
         entry.record = if entry.is_leaving() || entry.record == SyncState::CloseRequested {
             SyncState::CloseRequested
         } else {
@@ -352,6 +362,8 @@ impl Connections {
         if entry.waits() {
             let first = FlowState::first(entry.protocol);
             self.set_state(id, first, now);
+            self.set_binding(id, binding);
+        } else if was_at_home {
             self.set_binding(id, binding);
         }
     }
@@ -533,10 +545,13 @@ impl Connections {
 
     /// Marks a connection as waiting for its close record to be committed.
     pub(crate) fn leave(&mut self, id: u32, now: Instant) {
-        if let Some(entry) = self.entries.get_mut(id as usize)
-            && entry.record.is_recorded()
-        {
-            entry.record = SyncState::CloseRequested;
+        if let Some(entry) = self.entries.get_mut(id as usize) {
+            if entry.record.is_recorded() {
+                entry.record = SyncState::CloseRequested;
+            } else if entry.record == SyncState::Recording {
+                self.unrecorded.remove(id, entry);
+                entry.record = SyncState::Requested;
+            }
         }
         self.set_state(id, FlowState::Leaving, now);
     }
@@ -560,6 +575,7 @@ impl Connections {
         debug_assert!(!entry.has_held(), "a held packet without an end");
         let (flow, server, before) = (entry.flow, entry.binding.server, entry.state);
         entry.state = FlowState::Gone;
+        self.unrecorded.remove(id, entry);
         self.by_reverse_key.remove(id, entry);
         self.fast_path.remove(id, entry.owner());
         self.by_flow.remove(&flow, id);
@@ -608,6 +624,7 @@ impl Connections {
             sequence: 0,
             trust: Trust::None,
         };
+        self.unrecorded.add(&entry);
         let id = match self.free.pop() {
             Some(id) => {
                 self.entries[id as usize] = entry;
@@ -641,6 +658,12 @@ impl Connections {
         let queue = entry.queue();
         if before == FlowState::Established && state != before {
             self.fast_path.withdraw(id, entry.owner());
+        }
+        if entry.record == SyncState::Home {
+            self.update_lasting(id);
+        }
+        if state == FlowState::Pending {
+            self.waiting_since.get_or_insert(seen);
         }
         self.scan.refresh(id);
         self.count(id, flow, server, before, state);

@@ -74,6 +74,9 @@ impl Connections {
                 self.forget_if_unrecorded(id);
             }
         }
+        // They are orphans like any other, because another ATM may have been active meanwhile.
+        self.forget_homes();
+        self.waiting_since = None;
         self.sticky.begin_ownership(now);
         self.active = true;
         self.latest = now;

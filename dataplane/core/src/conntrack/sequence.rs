@@ -12,7 +12,7 @@ use super::{Connections, TICK, ticks};
 
 /// A blind guess falls into this many sequence numbers with a probability of 1 in 4,096. A client
 /// that sends more bytes than this keeps its entry for `ConnectionTimeout` after it has closed.
-const WINDOW: u32 = 1 << 20;
+pub(super) const WINDOW: u32 = 1 << 20;
 
 /// How far the sequence number in an entry can be trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

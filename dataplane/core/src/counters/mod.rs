@@ -47,6 +47,12 @@ pub enum Event {
     Bypassed,
     /// This ATM opened a connection.
     ConnectionOpened,
+    /// A first packet went to its home server without waiting. The connection also counts as opened.
+    ConnectionAtHome,
+    /// A TCP connection without an entry got one at its home server. It also counts as opened.
+    ConnectionAdopted,
+    /// A packet was forwarded to or from its home server, and its connection got no entry.
+    PacketUntracked,
     /// A connection ended after a FIN or an RST.
     ConnectionClosed,
     /// A connection ended because it was idle.
@@ -85,6 +91,9 @@ impl Event {
         Self::Offloaded,
         Self::Bypassed,
         Self::ConnectionOpened,
+        Self::ConnectionAtHome,
+        Self::ConnectionAdopted,
+        Self::PacketUntracked,
         Self::ConnectionClosed,
         Self::ConnectionExpired,
         Self::ConnectionDisplaced,
@@ -114,6 +123,9 @@ impl Event {
             Self::Offloaded => "offloaded",
             Self::Bypassed => "bypassed",
             Self::ConnectionOpened => "connection-opened",
+            Self::ConnectionAtHome => "connection-at-home",
+            Self::ConnectionAdopted => "connection-adopted",
+            Self::PacketUntracked => "packet-untracked",
             Self::ConnectionClosed => "connection-closed",
             Self::ConnectionExpired => "connection-expired",
             Self::ConnectionDisplaced => "connection-displaced",

@@ -41,6 +41,11 @@ impl Forwarder {
         self.flows
             .connections
             .count_clients(limited.map(|service| service.id));
+        let services = table.services.iter();
+        let with_homes = services.filter(|service| !service.homes.current.is_empty());
+        self.flows
+            .in_doubt
+            .set_services(with_homes.map(|service| service.id));
         self.counters.retain(&table);
         let previous = self.routing.install(table, now);
         let vips_changed = !self.routing.table.has_vips_of(&previous);
@@ -52,6 +57,7 @@ impl Forwarder {
         }
         self.flows
             .scan_some(&self.routing.table, &mut self.counters);
+        self.begin_settling(now);
         if vips_changed {
             self.announcer.vips_changed(now);
         }
@@ -98,6 +104,7 @@ impl Forwarder {
                 self.flows
                     .drop_held(&mut self.counters, DropReason::NotActive);
                 self.flows.connections.end_ownership();
+                self.flows.in_doubt.end_epoch();
                 self.routing.table.forget_outliers();
             }
             LeaseChange::NewEpoch => {
@@ -106,6 +113,11 @@ impl Forwarder {
                 self.flows
                     .drop_held(&mut self.counters, DropReason::LeaseExpired);
                 self.flows.connections.begin_ownership(now);
+                self.flows.in_doubt.end_epoch();
+                for service in self.routing.table.services_mut() {
+                    service.homes.begin_epoch(now);
+                }
+                self.begin_settling(now);
                 self.routing.table.forget_outliers();
                 self.flows
                     .scan_some(&self.routing.table, &mut self.counters);
@@ -131,6 +143,9 @@ impl Forwarder {
     pub fn commit(&mut self, changes: &[ConnectionChange], now: Instant, out: &mut impl Sink) {
         let mut out = Resolving::new(out);
         self.apply_records(changes, now, &mut out);
+        if !changes.is_empty() {
+            self.flows.connections.note_commit(now);
+        }
         self.queue_unresolved(out.unresolved);
     }
 
@@ -155,7 +170,19 @@ impl Forwarder {
             {
                 self.counters.count_event(Event::ClientUnroutable);
             }
+            let is_closing = if matches!(change, ConnectionChange::Open(..)) {
+                self.flows.in_doubt.apply_open(flow, now)
+            } else {
+                self.flows.in_doubt.apply_close(flow, now);
+                false
+            };
+            let entry = known.and_then(|id| self.flows.connections.get(id));
+            let waits = entry.is_some_and(|entry| entry.waits());
             match (*change, known) {
+                (ConnectionChange::Open(_, binding), Some(id)) if is_closing && waits => {
+                    self.flows.connections.confirm_closing(id, binding);
+                    self.flows.link(&self.routing.table, &mut self.counters, id);
+                }
                 (ConnectionChange::Open(_, binding), Some(id)) => {
                     self.flows.drop_if_rebound(
                         &self.routing.table,
@@ -186,6 +213,9 @@ impl Forwarder {
                         .flows
                         .connections
                         .adopt(flow, protocol, binding, first_hand, now);
+                    if is_closing && let Some(id) = id {
+                        self.flows.connections.leave(id, now);
+                    }
                     let sticky = &mut self.flows.connections.sticky;
                     sticky.set(flow, binding.server, true, id.is_some(), now);
                     match id {
@@ -204,9 +234,11 @@ impl Forwarder {
     }
 
     /// Reports that a connection's sync record was rejected or abandoned. A connection that was
-    /// waiting for it is dropped with its packets. Any other continues unreplicated.
-    pub fn refuse(&mut self, key: ConnectionKey, _now: Instant) {
-        let Some(id) = self.flows.connections.find(Flow::from_key(&key)) else {
+    /// waiting for it is dropped with its packets. One at its home asks again, and any other
+    /// continues unreplicated.
+    pub fn refuse(&mut self, key: ConnectionKey, now: Instant) {
+        let flow = Flow::from_key(&key);
+        let Some(id) = self.flows.connections.find(flow) else {
             return;
         };
         let Some(entry) = self.flows.connections.get(id) else {
@@ -216,10 +248,19 @@ impl Forwarder {
             (_, true) => {
                 self.flows
                     .forget_held(&mut self.counters, id, DropReason::RecordRefused);
+                self.flows.connections.note_refusal(now);
             }
-            (SyncState::Requested, false) => self.flows.connections.forget_record(id),
+            (SyncState::Requested, false) => {
+                self.flows.connections.forget_record(id);
+                self.flows.in_doubt.note_abandoned(flow, now);
+            }
+            (SyncState::Recording, false) => {
+                self.flows.connections.set_recording(id, false);
+                self.flows.in_doubt.note_abandoned(flow, now);
+            }
             (
                 SyncState::Local
+                | SyncState::Home
                 | SyncState::Committed
                 | SyncState::CloseRequested
                 | SyncState::Reopening,
@@ -243,6 +284,7 @@ impl Forwarder {
             parts,
             self.routing.path_mtus.poll_timeout(),
             self.flows.connections.poll_timeout(),
+            self.poll_homes(),
         ]
         .into_iter()
         .flatten()
@@ -275,6 +317,7 @@ impl Forwarder {
         self.flows
             .scan_some(&self.routing.table, &mut self.counters);
         self.flows.expire(&self.gate, &mut self.counters, now, out);
+        self.tend_homes(now, out);
     }
 
     /// Sets the other ATMs on an interface's network, and which of them is active.

@@ -9,6 +9,7 @@ use model::planted::{self, Bug};
 
 use super::FlowLabels;
 use super::fragments::FragmentTarget;
+use super::in_doubt::InDoubt;
 use crate::conntrack::{Connections, Expiry, Flow, SyncState};
 use crate::fragments::{Bounds, Fragments};
 use crate::gate::{Gate, TxPermit};
@@ -21,6 +22,7 @@ use crate::{Counters, DropReason, Event, HashSeed, Limits, Sink};
 #[derive(Debug)]
 pub(super) struct FlowTracker {
     pub(super) connections: Connections,
+    pub(super) in_doubt: InDoubt,
     pub(super) fragments: Fragments<FragmentTarget>,
     /// The buffer in which a held packet is rewritten on its way out.
     pub(super) scratch: Vec<u8>,
@@ -30,13 +32,15 @@ impl FlowTracker {
     pub(super) fn new(limits: &Limits, seed: &HashSeed) -> Self {
         Self {
             connections: Connections::new(limits, seed),
+            in_doubt: InDoubt::new(),
             fragments: Fragments::new(Bounds::default()),
             scratch: Vec::new(),
         }
     }
 
     /// Looks for the connection under the services that previously used this port, because a
-    /// connection stays with the service on which it was opened.
+    /// connection stays with the service on which it was opened. A TCP connection without an entry
+    /// is attributed to the first service that may have such connections.
     #[cold]
     pub(super) fn former_flow(
         &self,
@@ -50,9 +54,18 @@ impl FlowTracker {
         if now.as_ref().is_ok_and(is_known) {
             return now;
         }
-        let services = table.former_services(vip.0, protocol, vip.1);
-        let mut flows = services.map(|service| Flow::new(client.0, client.1, service, vip.1));
-        flows.find(is_known).map_or(now, Ok)
+        let former = || {
+            let services = table.former_services(vip.0, protocol, vip.1);
+            services.map(|service| Flow::new(client.0, client.1, service, vip.1))
+        };
+        let may_be_unknown = |flow: &Flow| {
+            let service = table.service_of(flow.service());
+            protocol == Protocol::Tcp && service.is_ok_and(|it| it.homes.unknown_until().is_some())
+        };
+        former()
+            .find(is_known)
+            .or_else(|| now.into_iter().chain(former()).find(may_be_unknown))
+            .map_or(now, Ok)
     }
 
     /// Updates a connection for a packet from the side that did not open it. An RST from there
@@ -102,7 +115,7 @@ impl FlowTracker {
         let Some(entry) = self.connections.get(id) else {
             return true;
         };
-        if entry.record == SyncState::Local {
+        if entry.record.is_local() {
             self.connections.remove(id);
             return true;
         }
@@ -128,6 +141,10 @@ impl FlowTracker {
         };
         let (flow, binding, record) = (entry.flow, entry.binding, entry.record);
         let lives = entry.is_open() || entry.may_be_alive();
+        if record.relies_on_home() {
+            // The record closes an older connection with the same key.
+            return;
+        }
         if entry.waits() {
             // The record closes an older connection with the same key.
             return self.connections.reopened(id);
@@ -230,8 +247,13 @@ impl FlowTracker {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<(), DropReason> {
+        let entry = self.connections.get(id);
+        let logged = entry.filter(|it| !it.record.is_local()).map(|it| it.flow);
         if !self.end(id, now, permit) {
             return Err(DropReason::ReplicatorFull);
+        }
+        if let Some(flow) = logged {
+            self.in_doubt.note_evicted(flow, now);
         }
         self.connections.remove(id);
         Ok(())

@@ -19,8 +19,9 @@ use crate::{DropReason, Sink, Verdict};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FragmentTarget {
     pub(super) flow: Flow,
-    /// The server of the first fragment, for a `per-packet` service, which has no connections.
-    server: Option<ServerId>,
+    /// The server of the first fragment, if it has no entry: the service is `per-packet`, or the
+    /// connection is untracked.
+    pub(super) server: Option<ServerId>,
 }
 
 impl From<Flow> for FragmentTarget {
@@ -53,7 +54,9 @@ impl Forwarder {
                 let waits = verdict == Verdict::Held;
                 if waits || matches!(verdict, Verdict::Transmit | Verdict::Deliver) {
                     let service = self.routing.table.service_of(flow.service())?;
-                    let server = self.labels.server.filter(|_| service.per_packet);
+                    let is_untracked = self.flows.connections.find(flow).is_none();
+                    let server = self.labels.server;
+                    let server = server.filter(|_| service.per_packet || is_untracked);
                     let decision = FragmentTarget { flow, server };
                     let early = self.flows.fragments.first(key, decision, waits, now);
                     if !early.is_empty() {

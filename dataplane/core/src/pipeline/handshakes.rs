@@ -6,7 +6,7 @@ use model::ids::ServerId;
 
 use super::Forwarder;
 use crate::Outlier;
-use crate::conntrack::{SegmentKind, SyncState};
+use crate::conntrack::SegmentKind;
 
 impl Forwarder {
     /// Returns the servers at which handshakes do not complete. Only the active ATM has any.
@@ -42,7 +42,7 @@ impl Forwarder {
                 let sticks = connections.sticky.has_completed_handshake(flow)
                     && !service.outliers.releases_sticky_clients(server, now);
                 // The record for the old server must not be logged after that for the new one.
-                if !should_move || sticks || entry.record == SyncState::Requested {
+                if !should_move || sticks || entry.record.is_requested() {
                     return None;
                 }
                 let load = |server| connections.load(flow.service(), server);

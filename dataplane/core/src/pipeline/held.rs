@@ -138,6 +138,8 @@ impl FlowTracker {
         let labels = self.flow_labels(flow);
         self.drop_held_of(counters, id, labels, reason);
         self.connections.abandon(id);
+        self.in_doubt
+            .note_abandoned(flow, self.connections.latest());
         self.drop_fragments(counters, flow, labels, reason);
     }
 

@@ -17,6 +17,8 @@ mod flows;
 mod fragments;
 mod handshakes;
 mod held;
+mod homes;
+mod in_doubt;
 mod invalidation;
 mod neighbours;
 mod offload;
@@ -26,6 +28,7 @@ mod replacement;
 mod reverse;
 mod schedule;
 mod segment;
+mod settle;
 #[cfg(test)]
 mod tests;
 
@@ -49,6 +52,7 @@ use crate::fragments::part::FragmentInfo;
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::{Gate, Resolving, TxPermit};
 use crate::icmp::IcmpResponder;
+use crate::limiter::Limiter;
 use crate::nat::NatState;
 use crate::neighbour::ifaces::Nic;
 use crate::rewrite::{self, PlanError};
@@ -62,6 +66,7 @@ use emitter::{Emitter, Piece};
 use floating::HostTraffic;
 use flows::FlowTracker;
 use relay::Relay;
+use settle::HomeTimers;
 
 pub use offload::ClusterAddresses;
 pub use replacement::Replacement;
@@ -83,6 +88,9 @@ pub struct Forwarder {
     gate: Gate,
     routing: Routing,
     flows: FlowTracker,
+    home_timers: HomeTimers,
+    /// The quota for connections that get an entry without a handshake.
+    adoptions: Limiter,
     nat: NatState,
     announcer: Announcer,
     icmp: IcmpResponder,
@@ -101,6 +109,8 @@ impl Forwarder {
             gate: Gate::default(),
             routing: Routing::new(interface),
             flows: FlowTracker::new(&limits, seed),
+            home_timers: HomeTimers::new(),
+            adoptions: homes::adoption_quota(),
             nat: NatState::default(),
             announcer: Announcer::default(),
             icmp: IcmpResponder::new(),
@@ -329,7 +339,7 @@ impl Forwarder {
             Icmp::EchoRequest => self
                 .icmp
                 .echo(&mut self.routing, packet, frame, now, permit),
-            Icmp::Error(quote) => self.forward_icmp_error(&quote, packet, frame, permit),
+            Icmp::Error(quote) => self.forward_icmp_error(&quote, packet, frame, now, permit),
             Icmp::Other => Err(DropReason::UnsupportedIcmp),
         }
     }
@@ -340,6 +350,7 @@ impl Forwarder {
         quote: &Quote,
         packet: &mut Ip<&mut [u8]>,
         frame: FrameInfo,
+        now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         if quote.source != packet.destination() {
@@ -352,12 +363,14 @@ impl Forwarder {
         let client = (quote.destination, quote.destination_port);
         let vip = (quote.source, quote.source_port);
         let flow = self.lookup_flow(client, vip, protocol, false)?;
-        let id = self
-            .flows
-            .connections
-            .find(flow)
-            .ok_or(DropReason::NoConnection)?;
-        let path = self.path_to_server(flow, self.flows.connections.binding(id)?)?;
+        let binding = match self.flows.connections.find(flow) {
+            Some(id) => self.flows.connections.binding(id)?,
+            None => {
+                let home = self.home_of_unknown(flow, now);
+                home.ok_or(DropReason::NoConnection)?.into()
+            }
+        };
+        let path = self.path_to_server(flow, binding)?;
         let translation = path
             .translation
             .map(|to| (to.without_source(), to.reversed()));

@@ -1,16 +1,17 @@
 //! The reverse path: packets from servers behind NAT, which leave with the VIP as their source.
 //!
-//! A packet that matches no connection is left to the host. Such servers may have other traffic,
-//! which this host's kernel routes.
+//! A packet that matches no connection, not even by its home, is left to the host. Such servers may
+//! have other traffic, which this host's kernel routes.
 
 use dataplane_wire::icmp::{self, Icmp, Quote};
 use dataplane_wire::ip::Ip;
 use model::Instant;
+use model::ids::ServerId;
 
 use super::Forwarder;
 use super::emitter::Piece;
 use super::fragments::FragmentTarget;
-use crate::conntrack::{Flow, ReverseKey};
+use crate::conntrack::{Flow, ReverseKey, SegmentKind};
 use crate::fast_path::Direction;
 use crate::fragments::part::{FragmentInfo, FragmentKind};
 use crate::fragments::{DatagramKey, LaterFragment};
@@ -61,12 +62,19 @@ impl Forwarder {
         let (id, segment) = match part.map(|(key, part)| (key, part.place())) {
             Some((_, Err(_suspect))) => return None,
             Some((key, Ok(FragmentKind::Later))) => {
-                let Some(FragmentTarget { flow, .. }) = self.flows.fragments.decision(key, now)
+                let Some(FragmentTarget { flow, server }) = self.flows.fragments.decision(key, now)
                 else {
                     return self.hold_early_fragment(key, frame, packet, now);
                 };
                 let Some(id) = self.flows.connections.find(flow) else {
-                    return Some(Err(DropReason::NoConnection));
+                    let Some(home) = server else {
+                        return Some(Err(DropReason::NoConnection));
+                    };
+                    if !self.routing.came_from_server(home, frame) {
+                        return None;
+                    }
+                    let (to, piece) = ((flow, home), Piece::Later);
+                    return Some(self.send_untracked_reply(frame, packet, to, piece, now, out));
                 };
                 (id, None)
             }
@@ -79,7 +87,18 @@ impl Forwarder {
                     peer: packet.destination(),
                     peer_port: segment.destination_port,
                 };
-                let Some(id) = self.flows.connections.find_reverse(&peer) else {
+                let mut found = self.flows.connections.find_reverse(&peer);
+                if found.is_none()
+                    && segment.kind != SegmentKind::Syn
+                    && let Some(unknown) = self.find_unknown_reply(peer, frame, now)
+                {
+                    found = self.adopt_by_reply(unknown, &segment, frame, now);
+                    if found.is_none() {
+                        let key = part.map(|(key, _)| key);
+                        return Some(self.forward_untracked(unknown, key, frame, packet, now, out));
+                    }
+                }
+                let Some(id) = found else {
                     if let Some(relayed) = self.relay_early_reply(&peer, frame, packet, now, out) {
                         return Some(relayed);
                     }
@@ -129,6 +148,39 @@ impl Forwarder {
         }
         self.flows.count_lost_fragments(&mut self.counters);
         Some(result)
+    }
+
+    /// Forwards a reply on a connection that has no entry. If it is the first fragment of
+    /// `datagram`, the others follow it.
+    #[cold]
+    fn forward_untracked<S: Sink>(
+        &mut self,
+        (flow, home): (Flow, ServerId),
+        datagram: Option<DatagramKey>,
+        frame: FrameInfo,
+        packet: &mut Ip<&mut [u8]>,
+        now: Instant,
+        out: &mut S,
+    ) -> Result<Verdict, DropReason> {
+        let to = (flow, home);
+        let verdict = self.send_untracked_reply(frame, packet, to, Piece::WithHeader, now, out)?;
+        if let (Some(key), Verdict::Transmit) = (datagram, verdict) {
+            let server = Some(home);
+            let target = FragmentTarget { flow, server };
+            for mut part in self.flows.fragments.first(key, target, false, now) {
+                let sent = Ip::parse_mut(&mut part)
+                    .map_err(DropReason::Malformed)
+                    .and_then(|mut part| {
+                        self.send_untracked_reply(frame, &mut part, to, Piece::Later, now, out)
+                    });
+                match sent {
+                    Ok(_sent) => self.counters.count_held_released(self.labels),
+                    Err(reason) => self.counters.count_held_dropped(reason, self.labels),
+                }
+            }
+            self.flows.count_lost_fragments(&mut self.counters);
+        }
+        Ok(verdict)
     }
 
     /// Relays a server's first reply if it reaches a backup before the connection's sync record

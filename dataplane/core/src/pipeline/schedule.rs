@@ -3,6 +3,7 @@
 use conf::ForwardingMethod;
 use model::Instant;
 use model::ids::ServerId;
+use model::planted::{self, Bug};
 
 use crate::DropReason;
 use crate::conntrack::{Connections, Flow};
@@ -18,6 +19,14 @@ pub(super) fn pick_server(
 ) -> Result<ServerId, DropReason> {
     let service = table.service_mut_of(flow.service())?;
     service.end_ejections(now);
+    let is_log_slow = connections.is_log_slow(now);
+    service.homes.note_first_packet(is_log_slow, now);
+    if planted::is(Bug::HomeIgnoresNext)
+        && service.homes.is_hashing()
+        && let Some(home) = service.homes.current(flow)
+    {
+        return Ok(home);
+    }
     if let Some(server) = connections.sticky.server(flow)
         && service.is_healthy(server)
     {
@@ -32,7 +41,7 @@ pub(super) fn pick_server(
         return Ok(picked);
     }
     let service = table.service_mut_of(flow.service())?;
-    let another = service.picker.pick_another(picked, client, port);
+    let another = service.picker().pick_another(picked, client, port);
     let another = another.filter(|server| service.takes(*server));
     Ok(another.unwrap_or(picked))
 }

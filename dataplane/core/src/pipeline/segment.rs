@@ -69,6 +69,13 @@ impl Forwarder {
         if service.outbound {
             return self.forward_outbound_reply(id, frame, packet, segment, now, permit);
         }
+        if segment.kind == SegmentKind::Syn
+            && self.flows.connections.is_reused_home(id, segment.sequence)
+        {
+            self.flows.connections.remove(id);
+            self.counters.count_event(Event::ConnectionClosed);
+            return self.new_flow(frame, packet, segment, flow, now, permit);
+        }
         self.flows
             .connections
             .check_sequence(id, segment.kind, segment.sequence, now);
@@ -101,7 +108,10 @@ impl Forwarder {
         }
         let was_open = self.flows.connections.is_open(id);
         // Refresh the connection even if this packet is later dropped, because the client is alive.
-        self.flows.connections.touch(id, segment.kind, now);
+        let connections = &mut self.flows.connections;
+        if !connections.misses_handshake(id, segment.kind, segment.sequence) {
+            connections.touch(id, segment.kind, now);
+        }
         if let Some(limit) = max_per_client {
             let connections = &mut self.flows.connections;
             connections.check_half_close(id, segment.acknowledgement, limit, now)?;
@@ -177,6 +187,9 @@ impl Forwarder {
         let connections = &mut self.flows.connections;
         let entry = connections.get(id).ok_or(DropReason::NoConnection)?;
         let ((flow, binding), record) = (entry.owner(), entry.record);
+        if record.relies_on_home() {
+            return Ok(false);
+        }
         let must_stick = !was_open && !connections.sticky.is_recorded(flow, binding.server);
         if must_stick {
             connections
@@ -226,7 +239,7 @@ impl Forwarder {
         let entry = self.flows.connections.get(id)?;
         // Do not reschedule while a sync record is in flight, or the record for the old server
         // could be logged after the record for the new one.
-        if entry.record == SyncState::Requested {
+        if entry.record.is_requested() {
             return None;
         }
         let before = entry.binding.server;
@@ -274,7 +287,7 @@ impl Forwarder {
             return self.open(frame, packet, flow, server, None, now, permit);
         }
         if !segment.opens {
-            return Err(DropReason::NoConnection);
+            return self.handle_unknown_segment(frame, packet, segment, flow, now, permit);
         }
         let service = self.routing.table.service_of(flow.service())?;
         if service.outbound {
@@ -287,9 +300,18 @@ impl Forwarder {
         if schedule::is_client_full(&self.routing.table, &self.flows.connections, flow)? {
             return Err(DropReason::ClientFull);
         }
-        let server =
-            schedule::pick_server(&mut self.routing.table, &self.flows.connections, flow, now)?;
-        self.open(frame, packet, flow, server, None, now, permit)
+        let server = if let Some(home) = self.home_of_datagram(flow, now) {
+            let service = self.routing.table.service_mut_of(flow.service())?;
+            service.homes.restart_scan();
+            home
+        } else {
+            schedule::pick_server(&mut self.routing.table, &self.flows.connections, flow, now)?
+        };
+        let opened = self.open(frame, packet, flow, server, None, now, permit);
+        if opened == Err(DropReason::TableFull) {
+            return self.overflow_to_home(frame, packet, flow, now, permit);
+        }
+        opened
     }
 
     /// Schedules and sends one datagram of a `per-packet` service.
@@ -331,11 +353,21 @@ impl Forwarder {
             server,
             now,
         )?;
-        let replication = replication(service, binding);
+        // The record of the connection that this one replaces may still be in the log.
+        let is_at_home = (before.is_none() || planted::is(Bug::HomeDespiteRecord))
+            && self.goes_home(flow, server, now);
+        let replication = if is_at_home {
+            Replication::None
+        } else {
+            replication(service, binding)
+        };
         let hold = replication == Replication::Quorum;
         if before.is_none() {
             self.flows.make_room(&mut self.counters, now, permit);
             self.flows.connections.admit(hold)?;
+        }
+        if hold && !self.flows.in_doubt.has_room_for(flow) {
+            return Err(DropReason::PendingFull);
         }
         let path = self.path_to_server(flow, binding)?;
         let plan = match rewrite::plan(packet, frame.offload, &path.egress) {
@@ -377,7 +409,10 @@ impl Forwarder {
                 .connections
                 .open_held(flow, protocol, binding, first, now)?
         } else {
-            let record = if recorded {
+            let record = if is_at_home {
+                self.counters.count_event(Event::ConnectionAtHome);
+                SyncState::Home
+            } else if recorded {
                 SyncState::Requested
             } else {
                 SyncState::Local

@@ -8,11 +8,11 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use model::ids::ServerId;
 
-use super::hash;
+use super::{CLIENT, hash};
 use crate::hashing::ConfigMap;
 
 /// The number of slots: the smaller of the two primes in the Maglev paper (§5.3). Shares are
@@ -27,20 +27,29 @@ const SEED: u64 = 3;
 /// The seed, id and weight (1..=65535) of each server, sorted.
 type Share = [(u64, ServerId, u16)];
 
+/// The slots of a table, which are filled when they are first needed.
+type Places = LazyLock<Arc<[ServerId]>, Box<dyn FnOnce() -> Arc<[ServerId]> + Send>>;
+
 /// One lookup table of 128 KiB. Services with the same servers and weights share it.
 #[derive(Clone, Debug)]
 pub(crate) struct Lookup {
     share: Arc<Share>,
     /// The server for each of the `PLACES` slots. Empty if there are no servers.
-    places: Arc<[ServerId]>,
+    places: Arc<Places>,
 }
 
 impl Lookup {
     fn new(share: Arc<Share>) -> Self {
+        let servers = Arc::clone(&share);
         Self {
-            places: fill(&share),
+            places: Arc::new(Places::new(Box::new(move || fill(&servers)))),
             share,
         }
+    }
+
+    /// Returns the server that the `maglev` scheduler picks for a client's address and port.
+    pub(crate) fn server_of(&self, client: IpAddr, port: u16) -> Option<ServerId> {
+        self.pick(hash::client(CLIENT, client, Some(port)))
     }
 
     /// Returns the server for a hash, or `None` if no server has a non-zero weight.
@@ -76,7 +85,7 @@ pub(crate) struct LookupTables {
 }
 
 impl LookupTables {
-    pub(super) fn keep(&mut self, lookup: &Lookup) {
+    pub(crate) fn keep(&mut self, lookup: &Lookup) {
         self.all.insert(Arc::clone(&lookup.share), lookup.clone());
     }
 
@@ -93,6 +102,14 @@ impl LookupTables {
     /// Returns the lookup table for the servers in `share` with a non-zero weight, building it if
     /// it is not cached.
     pub(super) fn get(&mut self, share: &[(ServerId, u16)]) -> Lookup {
+        let lookup = self.get_unfilled(share);
+        LazyLock::force(&*lookup.places);
+        lookup
+    }
+
+    /// Like [`get`](Self::get), but a new table is filled only at its first use. A quiet service
+    /// never uses the tables of its homes.
+    pub(crate) fn get_unfilled(&mut self, share: &[(ServerId, u16)]) -> Lookup {
         let seed = |id: ServerId| self.seeds.get(&id).copied().unwrap_or(id.0.into());
         let weighted = share.iter().filter(|(_, weight)| *weight > 0);
         let mut share: Vec<_> = weighted
@@ -250,7 +267,10 @@ mod tests {
     fn the_order_of_the_configuration_does_not_matter() {
         let mut turned = share(&[5, 3, 0, 9]);
         turned.reverse();
-        assert_eq!(lookup(&turned).places, lookup(&share(&[5, 3, 0, 9])).places);
+        assert_eq!(
+            lookup(&turned).places.to_vec(),
+            lookup(&share(&[5, 3, 0, 9])).places.to_vec()
+        );
     }
 
     /// ATMs of different versions must build the same table.

@@ -17,8 +17,7 @@ use conf::Scheduler;
 use model::ids::ServerId;
 
 use crate::DropReason;
-use lookup::Lookup;
-pub(crate) use lookup::LookupTables;
+pub(crate) use lookup::{Lookup, LookupTables};
 pub(crate) use slow_start::{FULL, SlowStart};
 use wlc::Wlc;
 use wrr::Wrr;

@@ -68,6 +68,7 @@ impl ForwardingTable {
                 offering: state.offering(*id),
                 serving: state.serving(*id),
                 reset: state.reset(*id),
+                homes: state.homes(*id).cloned().unwrap_or_default(),
             });
         }
         let servers = state.servers().iter().map(|(id, entry)| {

@@ -3,6 +3,7 @@
 
 mod blocked;
 mod compile;
+pub(crate) mod homes;
 mod rotation;
 pub(crate) mod services;
 
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use model::Prefix;
+use model::homes::Homes;
 use model::ids::{ServerId, VirtualServiceId};
 use model::sticky::StickyRules;
 
@@ -216,6 +218,8 @@ pub struct VirtualService {
     pub serving: Vec<ServerId>,
     /// The servers that are down and whose connections must be reset, sorted.
     pub reset: Vec<ServerId>,
+    /// The server sets that give connections their homes (ADR-0032). Empty if there are none.
+    pub homes: Homes,
 }
 
 /// A server behind a VIP.

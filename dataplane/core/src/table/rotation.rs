@@ -7,7 +7,7 @@ use model::ids::ServerId;
 
 use super::services::CompiledService;
 use crate::conntrack::{Flow, SegmentKind};
-use crate::scheduler::FULL;
+use crate::scheduler::{FULL, Picker};
 use crate::{DropReason, VirtualService};
 
 impl CompiledService {
@@ -44,6 +44,11 @@ impl CompiledService {
             .expire(now, |server| self.slow_start.begin(server, now));
     }
 
+    /// Returns the scheduler for the latest first packet.
+    pub(crate) fn picker(&mut self) -> &mut Picker {
+        self.homes.picker().unwrap_or(&mut self.picker)
+    }
+
     /// Picks a server that is neither suspect nor ejected, if there is one.
     pub(crate) fn pick_for_trial(
         &mut self,
@@ -64,7 +69,7 @@ impl CompiledService {
     ) -> Result<ServerId, DropReason> {
         let ejected: Vec<ServerId> = self.outliers.ejected().collect();
         if self.slow_start.is_empty() && ejected.is_empty() {
-            return self.picker.pick(client.0, client.1, load);
+            return self.picker().pick(client.0, client.1, load);
         }
         self.slow_start.expire(now);
         self.pick_except(&ejected, client, load, now)
@@ -92,6 +97,7 @@ impl CompiledService {
             let scaled = u16::from(percent(server)) * u16::from(FULL) / u16::from(highest);
             u8::try_from(scaled).unwrap_or(FULL)
         };
-        self.picker.pick_reduced(client, draw, load, relative)
+        let picker = self.homes.picker().unwrap_or(&mut self.picker);
+        picker.pick_reduced(client, draw, load, relative)
     }
 }

@@ -15,6 +15,7 @@ use crate::neighbour::ifaces::Ifaces;
 use crate::outliers::Outliers;
 use crate::scheduler::{LookupTables, Picker, SlowStart};
 use crate::table::blocked::Blocklist;
+use crate::table::homes::{ReplySources, ServiceHomes};
 use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer};
 
 /// Port ranges up to this length are stored as single ports, which are found faster.
@@ -28,6 +29,7 @@ pub(crate) struct ServiceTable {
     pub(crate) arp_interval: Duration,
     pub(crate) next_hop: NextHop,
     pub(crate) blocked: Blocklist,
+    pub(crate) reply_sources: ReplySources,
     vip_ifaces: ConfigMap<AddressKey, IfaceId>,
     gateways: Vec<IpAddr>,
     floating: ConfigSet<AddressKey>,
@@ -79,7 +81,8 @@ pub(crate) struct CompiledService {
     /// Set if rejected packets get no reply.
     pub(crate) silent: bool,
     pub(crate) max_per_client: Option<u32>,
-    pub(crate) picker: Picker,
+    pub(super) picker: Picker,
+    pub(crate) homes: ServiceHomes,
     pub(super) slow_start: SlowStart,
     pub(super) passive_checks: bool,
     pub(crate) outliers: Outliers,
@@ -127,6 +130,9 @@ impl ServiceTable {
             .collect();
         let mut tables =
             LookupTables::from_pickers(previous.services.iter().map(|service| &service.picker));
+        for service in &previous.services {
+            service.homes.keep_tables(&mut tables);
+        }
         tables.set_addresses(
             table
                 .servers
@@ -155,6 +161,13 @@ impl ServiceTable {
                     &service.share,
                     before.get(&service.id).map(|service| &service.picker),
                     &mut tables,
+                ),
+                homes: ServiceHomes::new(
+                    service,
+                    table.connection_timeout,
+                    before.get(&service.id).map(|service| &service.homes),
+                    &mut tables,
+                    now,
                 ),
                 slow_start: SlowStart::default(),
                 passive_checks: service.passive_checks,
@@ -241,6 +254,7 @@ impl ServiceTable {
             table.floating.iter().map(|it| (*it).into()).collect();
         let with_services = table.services.iter().map(|it| AddressKey::from(it.vip));
         Self {
+            reply_sources: ReplySources::new(&table),
             mixed: with_services.filter(|vip| floating.contains(vip)).collect(),
             floating,
             applied_index: table.applied_index,
@@ -432,6 +446,10 @@ impl ServiceTable {
 
     pub(crate) fn services(&self) -> &[CompiledService] {
         &self.services
+    }
+
+    pub(crate) fn services_mut(&mut self) -> &mut [CompiledService] {
+        &mut self.services
     }
 
     /// Discards the results of the passive checks, which only the active ATM can keep up to date.

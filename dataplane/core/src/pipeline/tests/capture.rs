@@ -12,6 +12,7 @@ use std::thread;
 
 use model::Instant;
 use model::connections::{Binding, ConnectionKey};
+use model::ids::VirtualServiceId;
 use model::sticky::StickyKey;
 use pcap_file::DataLink;
 use pcap_file::pcapng::PcapNgWriter;
@@ -92,6 +93,10 @@ impl Sink for Capture {
 
     fn relay(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
         self.recorder.relay(iface, head, body);
+    }
+
+    fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
+        self.recorder.settle(service, version)
     }
 
     fn unstick(&mut self, key: StickyKey) -> bool {

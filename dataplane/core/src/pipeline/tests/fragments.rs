@@ -26,6 +26,7 @@ fn rig() -> Rig {
             former_ports: Default::default(),
             outbound: false,
             per_packet: false,
+            homes: Default::default(),
             scheduler: Scheduler::Wrr,
             replication,
             silent: false,

@@ -34,6 +34,7 @@ pub(super) fn table6() -> ForwardingTable {
         former_ports: Default::default(),
         outbound: false,
         per_packet: false,
+        homes: Default::default(),
         scheduler: Scheduler::Wrr,
         replication: Replication::None,
         silent: false,

@@ -117,6 +117,7 @@ fn table() -> ForwardingTable {
         former_ports: Default::default(),
         outbound: false,
         per_packet: false,
+        homes: Default::default(),
         scheduler: Scheduler::Wrr,
         replication,
         silent: false,

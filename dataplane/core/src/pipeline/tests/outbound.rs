@@ -28,6 +28,7 @@ fn table() -> ForwardingTable {
             former_ports: Default::default(),
             outbound: true,
             per_packet: false,
+            homes: Default::default(),
             scheduler: Scheduler::Wrr,
             replication: Replication::Quorum,
             silent: false,

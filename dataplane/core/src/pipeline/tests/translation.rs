@@ -301,6 +301,7 @@ fn ipv6_by_nat() {
         former_ports: Default::default(),
         outbound: false,
         per_packet: false,
+        homes: Default::default(),
         scheduler: Scheduler::Wrr,
         replication: Replication::None,
         silent: false,

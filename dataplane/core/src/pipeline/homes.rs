@@ -1,0 +1,239 @@
+//! Forwards packets to their home server without a record (ADR-0032): first packets, and packets of
+//! connections that have no entry. `settle` records such connections in the background.
+//!
+//! Invariant: a live connection without a record is at the server that the `current` set of its
+//! service gives for it.
+
+use std::time::Duration;
+
+use conf::Protocol;
+use dataplane_wire::ip::Ip;
+use model::Instant;
+use model::ids::ServerId;
+use model::planted::{self, Bug};
+
+use super::Forwarder;
+use super::emitter::Piece;
+use crate::conntrack::{Flow, ReverseKey};
+use crate::frame::{FrameInfo, is_stale};
+use crate::gate::TxPermit;
+use crate::limiter::Limiter;
+use crate::nat;
+use crate::transport::Segment;
+use crate::{DropReason, Event, Sink, Verdict};
+
+/// At most 100 TCP connections a second are adopted, after a burst of 1,000. Each costs a record,
+/// and nothing tells a forged segment from a real one.
+const ADOPTION_INTERVAL: Duration = Duration::from_millis(10);
+const ADOPTION_BURST: u32 = 1000;
+
+/// Returns a full quota of adoptions.
+pub(super) const fn adoption_quota() -> Limiter {
+    Limiter::new(ADOPTION_INTERVAL, ADOPTION_BURST)
+}
+
+impl Forwarder {
+    /// Returns whether a first packet may go to `server` without waiting for a record.
+    pub(super) fn goes_home(&self, flow: Flow, server: ServerId, now: Instant) -> bool {
+        let Ok(service) = self.routing.table.service_of(flow.service()) else {
+            return false;
+        };
+        let homes = &service.homes;
+        let is_hashed_home = homes.is_hashing()
+            && (homes.lasting(flow) == Some(server)
+                || (planted::is(Bug::HomeIgnoresNext) && homes.current(flow) == Some(server)));
+        (is_hashed_home && self.may_go_unrecorded(flow, server, now))
+            || self.home_of_datagram(flow, now) == Some(server)
+    }
+
+    /// Returns the server for a datagram that has no entry and may belong to an existing flow. Such
+    /// a flow stays on its server as long as that is healthy.
+    pub(super) fn home_of_datagram(&self, flow: Flow, now: Instant) -> Option<ServerId> {
+        let service = self.routing.table.service_of(flow.service()).ok()?;
+        if service.protocol != Protocol::Udp {
+            return None;
+        }
+        self.home_of_unknown(flow, now)
+            .filter(|home| service.is_healthy(*home) && self.may_go_unrecorded(flow, *home, now))
+    }
+
+    /// Returns the server of a live connection that has no entry, if there may be one.
+    pub(super) fn home_of_unknown(&self, flow: Flow, now: Instant) -> Option<ServerId> {
+        if planted::is(Bug::UnknownPacketRefused) {
+            return None;
+        }
+        let service = self.routing.table.service_of(flow.service()).ok()?;
+        service.homes.home_of_unknown(flow, now)
+    }
+
+    /// Returns whether nothing speaks against a new connection to `home` without a record.
+    fn may_go_unrecorded(&self, flow: Flow, home: ServerId, now: Instant) -> bool {
+        let (table, connections) = (&self.routing.table, &self.flows.connections);
+        (!self.flows.in_doubt.contains(flow) || planted::is(Bug::HomeDespiteRecord))
+            && table
+                .server(home)
+                .is_ok_and(|server| server.address != flow.client())
+            && !nat::is_taken(table, connections, flow, home, now)
+    }
+
+    /// Sends a first packet to its home without an entry, because the table is full.
+    #[cold]
+    pub(super) fn overflow_to_home<S: Sink>(
+        &mut self,
+        frame: FrameInfo,
+        packet: &mut Ip<&mut [u8]>,
+        flow: Flow,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<Verdict, DropReason> {
+        let service = self.routing.table.service_of(flow.service())?;
+        let home = self.home_of_datagram(flow, now).or_else(|| {
+            let home = service.homes.lasting(flow);
+            home.filter(|home| service.takes(*home) && self.may_go_unrecorded(flow, *home, now))
+        });
+        // A connection without an entry could not be counted towards its client's limit.
+        let home = home.filter(|_| service.max_per_client.is_none() && !self.collides(flow, home));
+        let home = home.ok_or(DropReason::TableFull)?;
+        self.note_untracked(flow, true, now);
+        self.send_untracked(frame, packet, (flow, home), now, permit)
+    }
+
+    /// Handles a client's TCP segment that has no entry and opens no connection.
+    #[cold]
+    pub(super) fn handle_unknown_segment<S: Sink>(
+        &mut self,
+        frame: FrameInfo,
+        packet: &mut Ip<&mut [u8]>,
+        segment: &Segment,
+        flow: Flow,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<Verdict, DropReason> {
+        let home = self.home_of_unknown(flow, now);
+        let home = home.filter(|_| !self.collides(flow, home));
+        let home = home.ok_or(DropReason::NoConnection)?;
+        if self.routing.table.service_of(flow.service())?.resets(home) && !segment.resets() {
+            self.labels.server = Some(home);
+            return self
+                .icmp
+                .reset(&mut self.routing, packet, frame, now, permit);
+        }
+        if !segment.resets() && self.adopt(flow, home, now).is_some() {
+            return self.handle_segment(frame, packet, segment, now, permit);
+        }
+        self.note_untracked(flow, !segment.resets(), now);
+        self.send_untracked(frame, packet, (flow, home), now, permit)
+    }
+
+    /// Returns the connection without an entry to which a server's packet may belong, and its home.
+    #[cold]
+    pub(super) fn find_unknown_reply(
+        &self,
+        reply: ReverseKey,
+        frame: FrameInfo,
+        now: Instant,
+    ) -> Option<(Flow, ServerId)> {
+        let mut candidates = self.routing.table.reply_sources.candidates(reply);
+        let found = candidates.find(|(flow, server)| {
+            self.home_of_unknown(*flow, now) == Some(*server)
+                && self.flows.connections.find(*flow).is_none()
+                && self.routing.came_from_server(*server, frame)
+        })?;
+        // The replies to health checks come from the same ports.
+        let is_for_client =
+            !self.routing.is_atm_address(reply.peer) && !self.routing.table.is_martian(reply.peer);
+        (is_for_client && self.gate.check_lease(now).is_ok()).then_some(found)
+    }
+
+    /// Adopts the connection of a server's packet if that is allowed, and returns its ID.
+    pub(super) fn adopt_by_reply(
+        &mut self,
+        (flow, home): (Flow, ServerId),
+        segment: &Segment,
+        frame: FrameInfo,
+        now: Instant,
+    ) -> Option<u32> {
+        // A server also answers forged packets, with a SYN-ACK or an RST. A UDP flow gets its entry
+        // from the client's next datagram, so that a single exchange stays one.
+        let shows_life = !segment.accepts && !segment.resets() && !is_stale(frame.waited);
+        if shows_life
+            && segment.protocol == Protocol::Tcp
+            && let Some(id) = self.adopt(flow, home, now)
+        {
+            return Some(id);
+        }
+        self.note_untracked(flow, shows_life, now);
+        None
+    }
+
+    /// Sends a server's packet to the client of a connection that has no entry.
+    pub(super) fn send_untracked_reply<S: Sink>(
+        &mut self,
+        frame: FrameInfo,
+        packet: &mut Ip<&mut [u8]>,
+        (flow, home): (Flow, ServerId),
+        piece: Piece,
+        now: Instant,
+        out: &mut S,
+    ) -> Result<Verdict, DropReason> {
+        self.labels.service = Some(flow.service());
+        self.labels.server = Some(home);
+        let mut permit = self.gate.permit(now, out)?;
+        if is_stale(frame.waited) {
+            return Err(DropReason::Stale);
+        }
+        let path = self.routing.reverse_path(flow, home.into(), false, now)?;
+        if piece == Piece::WithHeader && packet.ttl() <= 1 {
+            let routing = &mut self.routing;
+            return self
+                .icmp
+                .send_time_exceeded(routing, packet, frame, now, &mut permit);
+        }
+        self.transmit(frame, packet, &path, piece, now, &mut permit)
+    }
+
+    /// Gives an entry to a TCP connection at its home, unless the quota or the room is used up.
+    fn adopt(&mut self, flow: Flow, home: ServerId, now: Instant) -> Option<u32> {
+        if !self.flows.connections.has_room_to_spare() || !self.adoptions.take(now) {
+            return None;
+        }
+        let service = self.routing.table.service_mut_of(flow.service()).ok()?;
+        service.homes.restart_scan();
+        let id = self.flows.connections.adopt_at_home(flow, home, now);
+        self.flows.link(&self.routing.table, &mut self.counters, id);
+        self.counters.count_event(Event::ConnectionAdopted);
+        self.counters.count_event(Event::ConnectionOpened);
+        Some(id)
+    }
+
+    /// Returns whether the replies of `home` on this connection would match another one's entry.
+    fn collides(&self, flow: Flow, home: Option<ServerId>) -> bool {
+        let reply = home.and_then(|home| nat::reverse_key(&self.routing.table, flow, home.into()));
+        reply.is_some_and(|reply| self.flows.connections.find_reverse(&reply).is_some())
+    }
+
+    /// Counts a packet without an entry. If it `shows_life`, its connection may go on.
+    fn note_untracked(&mut self, flow: Flow, shows_life: bool, now: Instant) {
+        self.counters.count_event(Event::PacketUntracked);
+        if shows_life && let Ok(service) = self.routing.table.service_mut_of(flow.service()) {
+            service.homes.note_untracked(now);
+        }
+    }
+
+    fn send_untracked<S: Sink>(
+        &mut self,
+        frame: FrameInfo,
+        packet: &mut Ip<&mut [u8]>,
+        (flow, home): (Flow, ServerId),
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<Verdict, DropReason> {
+        let path = self.path_to_server(flow, home.into())?;
+        if path.translation.is_some() && packet.ttl() <= 1 {
+            return self
+                .icmp
+                .send_time_exceeded(&mut self.routing, packet, frame, now, permit);
+        }
+        self.transmit(frame, packet, &path, Piece::WithHeader, now, permit)
+    }
+}

@@ -1,0 +1,181 @@
+//! Remembers the keys for which the log may have, or may still get, a record that no entry shows:
+//! the open record was given up, or the entry was evicted before its close record was committed.
+//!
+//! A connection with such a key must not go to its home without a record, because a successor would
+//! follow the old record to another server (ADR-0032). The doubt ends when an open record is
+//! committed, which creates an entry, or a close record that follows every open record.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::time::Duration;
+
+use model::Instant;
+use model::ids::VirtualServiceId;
+
+use crate::Sink;
+use crate::conntrack::{Connections, Flow, SyncState};
+use crate::gate::TxPermit;
+use crate::hashing::ConfigSet;
+
+/// With this many keys in doubt, no record is requested for another one. Records that are already
+/// in flight can exceed the limit.
+const KEYS_MAX: usize = 1 << 18;
+/// The time after which a key in doubt is closed. It is long enough for several elections.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// The time between two passes over the keys.
+const PASS_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of keys examined per call, which takes about 100 µs.
+const SLICE: usize = 256;
+
+/// The keys in doubt, of the services that have homes.
+#[derive(Debug)]
+pub(super) struct InDoubt {
+    services: ConfigSet<VirtualServiceId>,
+    keys: BTreeMap<Flow, Doubt>,
+    last_commit: Instant,
+    next_pass: Instant,
+    /// The key after which the current pass continues.
+    cursor: Bound<Flow>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Doubt {
+    /// Set if an open record may be in flight that no close record is known to follow.
+    may_open: bool,
+    /// Set if a close record has been requested in this epoch, and is not committed yet.
+    is_closing: bool,
+    since: Instant,
+}
+
+impl InDoubt {
+    pub(super) fn new() -> Self {
+        Self {
+            services: ConfigSet::default(),
+            keys: BTreeMap::new(),
+            last_commit: Instant::BOOT,
+            next_pass: Instant::BOOT,
+            cursor: Bound::Unbounded,
+        }
+    }
+
+    /// Sets the services that have homes. The keys of other services are never in doubt.
+    pub(super) fn set_services(&mut self, services: impl Iterator<Item = VirtualServiceId>) {
+        self.services = services.collect();
+    }
+
+    pub(super) fn contains(&self, flow: Flow) -> bool {
+        self.keys.contains_key(&flow)
+    }
+
+    /// Returns whether a record may be requested for this key.
+    pub(super) fn has_room_for(&self, flow: Flow) -> bool {
+        self.keys.len() < KEYS_MAX
+            || !self.services.contains(&flow.service())
+            || self.contains(flow)
+    }
+
+    /// Notes that an open record was given up, although it may still be committed.
+    pub(super) fn note_abandoned(&mut self, flow: Flow, now: Instant) {
+        if let Some(doubt) = self.insert(flow, now) {
+            doubt.may_open = true;
+        }
+    }
+
+    /// Notes that an entry was removed while its close record is in flight.
+    pub(super) fn note_evicted(&mut self, flow: Flow, now: Instant) {
+        if let Some(doubt) = self.insert(flow, now) {
+            (doubt.is_closing, doubt.since) = (true, now);
+        }
+    }
+
+    /// Applies a committed open record. Returns whether a close record of this ATM follows it.
+    pub(super) fn apply_open(&mut self, flow: Flow, now: Instant) -> bool {
+        self.last_commit = now;
+        let Some(doubt) = self.keys.get(&flow).copied() else {
+            return false;
+        };
+        if !doubt.is_closing {
+            self.keys.remove(&flow);
+        }
+        doubt.is_closing
+    }
+
+    /// Applies a committed close record.
+    pub(super) fn apply_close(&mut self, flow: Flow, now: Instant) {
+        self.last_commit = now;
+        let Some(doubt) = self.keys.get_mut(&flow).filter(|doubt| doubt.is_closing) else {
+            return;
+        };
+        if doubt.may_open {
+            (doubt.is_closing, doubt.since) = (false, now);
+        } else {
+            self.keys.remove(&flow);
+        }
+    }
+
+    /// Gives up the close records in flight, because their epoch is over. The keys stay in doubt.
+    pub(super) fn end_epoch(&mut self) {
+        for doubt in self.keys.values_mut() {
+            doubt.is_closing = false;
+        }
+    }
+
+    /// Returns when [`close_some`](Self::close_some) is due.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        (!self.keys.is_empty()).then_some(self.next_pass)
+    }
+
+    /// Delays the next pass, because no record can be requested right now.
+    pub(super) fn postpone(&mut self, now: Instant) {
+        self.next_pass = now + PASS_INTERVAL;
+    }
+
+    /// Requests close records for the next slice of keys that have been in doubt for long.
+    pub(super) fn close_some<S: Sink>(
+        &mut self,
+        connections: &Connections,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) {
+        if self.poll_timeout().is_none_or(|due| now < due) {
+            return;
+        }
+        for _ in 0..SLICE {
+            let mut rest = self.keys.range_mut((self.cursor, Bound::Unbounded));
+            let Some((&flow, doubt)) = rest.next() else {
+                self.cursor = Bound::Unbounded;
+                return self.postpone(now);
+            };
+            self.cursor = Bound::Excluded(flow);
+            // While the log hangs, the last close record is late rather than lost.
+            let is_in_flight = doubt.is_closing && self.last_commit <= doubt.since;
+            if is_in_flight || now < doubt.since + PATIENCE {
+                continue;
+            }
+            match connections.find(flow).and_then(|id| connections.get(id)) {
+                Some(entry) if entry.record == SyncState::Committed => {
+                    self.keys.remove(&flow);
+                }
+                // The key is in use, and its connection must not be closed.
+                Some(_) => {}
+                None => {
+                    if !permit.close(flow.key()) {
+                        return self.postpone(now);
+                    }
+                    (doubt.may_open, doubt.is_closing, doubt.since) = (false, true, now);
+                }
+            }
+        }
+    }
+
+    fn insert(&mut self, flow: Flow, now: Instant) -> Option<&mut Doubt> {
+        if !self.services.contains(&flow.service()) {
+            return None;
+        }
+        Some(self.keys.entry(flow).or_insert(Doubt {
+            may_open: false,
+            is_closing: false,
+            since: now,
+        }))
+    }
+}

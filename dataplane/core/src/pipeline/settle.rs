@@ -1,0 +1,208 @@
+//! The active ATM's background work for homes (ADR-0032). It records the connections that last, and
+//! requests `Settle` once no connection without a record depends on a service's `current` set.
+
+use std::time::Duration;
+
+use model::Instant;
+use model::ids::VirtualServiceId;
+use model::planted::{self, Bug};
+
+use super::Forwarder;
+use crate::Sink;
+use crate::conntrack::Connections;
+use crate::gate::TxPermit;
+use crate::table::homes::{ServiceHomes, Settling};
+
+/// The time between two passes over the lasting connections. The records of one pass share a log
+/// entry.
+const RECORD_INTERVAL: Duration = Duration::from_millis(250);
+/// The number of lasting connections examined per call, which takes about 100 µs.
+const RECORD_SLICE: usize = 512;
+/// The time after which a waiting scan looks again, and `Settle` is repeated.
+const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of entries that a scan examines per call, which takes about 100 µs.
+const SCAN_SLICE: usize = 1024;
+
+/// The timers of the background work.
+#[derive(Debug)]
+pub(super) struct HomeTimers {
+    next_recording: Instant,
+    /// The ID at which the current pass over the lasting connections continues.
+    record_from: u32,
+    next_settling: Option<Instant>,
+}
+
+impl HomeTimers {
+    pub(super) const fn new() -> Self {
+        Self {
+            next_recording: Instant::BOOT,
+            record_from: 0,
+            next_settling: None,
+        }
+    }
+}
+
+impl Forwarder {
+    /// Returns the number of connections that went to their home server and have no committed
+    /// record.
+    pub const fn unrecorded(&self) -> usize {
+        self.flows.connections.unrecorded()
+    }
+
+    /// Returns the services of which this ATM's latest epoch leaves no connection without a record.
+    /// The result holds only once the ATM has stopped forwarding.
+    pub fn recorded_services(&self, now: Instant) -> Vec<VirtualServiceId> {
+        let services = self.routing.table.services().iter();
+        let recorded = services.filter(|service| {
+            !self.flows.connections.has_unrecorded(service.id) && !service.homes.has_untracked(now)
+        });
+        recorded.map(|service| service.id).collect()
+    }
+
+    /// Looks at the unsettled services at once, after a new table or at a new epoch.
+    pub(super) fn begin_settling(&mut self, now: Instant) {
+        let mut services = self.routing.table.services().iter();
+        let is_unsettled = services.any(|service| !service.homes.agreed().is_settled());
+        self.home_timers.next_settling = is_unsettled.then_some(now);
+    }
+
+    /// Returns when [`tend_homes`](Self::tend_homes) is due.
+    pub(super) fn poll_homes(&self) -> Option<Instant> {
+        self.gate.lease()?;
+        let timers = &self.home_timers;
+        let lasting = self.flows.connections.lasting_from(0);
+        [
+            lasting.map(|_| timers.next_recording),
+            timers.next_settling,
+            self.flows.in_doubt.poll_timeout(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+
+    /// Does a bounded part of the background work that is due.
+    pub(super) fn tend_homes(&mut self, now: Instant, out: &mut impl Sink) {
+        if self.poll_homes().is_none_or(|due| now < due) {
+            return;
+        }
+        let Ok(mut permit) = self.gate.permit(now, out) else {
+            // The lease has expired, but may be renewed.
+            let (timers, later) = (&mut self.home_timers, now + RECORD_INTERVAL);
+            timers.next_recording = later;
+            timers.next_settling = timers.next_settling.map(|due| due.max(later));
+            return self.flows.in_doubt.postpone(now);
+        };
+        if self.home_timers.next_recording <= now && self.record_some(now, &mut permit) {
+            self.home_timers.next_recording = now + RECORD_INTERVAL;
+            self.home_timers.record_from = 0;
+        }
+        let connections = &self.flows.connections;
+        self.flows
+            .in_doubt
+            .close_some(connections, now, &mut permit);
+        if self.home_timers.next_settling.is_some_and(|due| due <= now) {
+            let mut budget = SCAN_SLICE;
+            let services = self.routing.table.services_mut().iter_mut();
+            let due = services.filter_map(|service| {
+                let (id, homes) = (service.id, &mut service.homes);
+                settle(id, homes, connections, &mut budget, now, &mut permit)
+            });
+            self.home_timers.next_settling = due.min();
+        }
+    }
+
+    /// Requests the records of the next slice of lasting connections. Returns whether the pass is
+    /// over.
+    fn record_some<S: Sink>(&mut self, now: Instant, permit: &mut TxPermit<'_, S>) -> bool {
+        let connections = &mut self.flows.connections;
+        for _ in 0..RECORD_SLICE {
+            let Some(id) = connections.lasting_from(self.home_timers.record_from) else {
+                return true;
+            };
+            self.home_timers.record_from = id + 1;
+            if let Some((flow, binding)) = connections.get(id).map(|entry| entry.owner())
+                && connections.is_old(id, now)
+                && self.flows.in_doubt.has_room_for(flow)
+            {
+                if !permit.open(flow.key(), binding) {
+                    return true;
+                }
+                connections.set_recording(id, true);
+            }
+        }
+        false
+    }
+}
+
+/// Takes the next step towards settling a service. Returns when the one after it is due, or `None`
+/// if the service is settled. Each entry examined decrements `budget`.
+fn settle<S: Sink>(
+    service: VirtualServiceId,
+    homes: &mut ServiceHomes,
+    connections: &Connections,
+    budget: &mut usize,
+    now: Instant,
+    permit: &mut TxPermit<'_, S>,
+) -> Option<Instant> {
+    if homes.agreed().is_settled() {
+        return None;
+    }
+    let due = match homes.settling {
+        Settling::Ready(due) => due,
+        Settling::Scanning(_)
+            if homes.expects_unknown(now) && !planted::is(Bug::SettleWithoutWait) =>
+        {
+            return homes.unknown_until();
+        }
+        Settling::Scanning(from) => match scan(service, homes, connections, from, budget) {
+            Some(next) => {
+                homes.settling = Settling::Scanning(next);
+                let is_waiting = *budget > 0;
+                return Some(if is_waiting {
+                    now + SETTLE_INTERVAL
+                } else {
+                    now
+                });
+            }
+            None => now,
+        },
+    };
+    if now < due {
+        return Some(due);
+    }
+    let _repeated_anyway = permit.settle(service, homes.agreed().version);
+    homes.settling = Settling::Ready(now + SETTLE_INTERVAL);
+    Some(now + SETTLE_INTERVAL)
+}
+
+/// Looks for an unrecorded connection, from ID `from` on, that `next` would send to another server.
+/// Returns the ID at which to continue, or `None` if there is no such connection.
+///
+/// One pass is enough, because a new connection goes without a record only if both sets agree on
+/// its home. An adopted one restarts the scan.
+fn scan(
+    service: VirtualServiceId,
+    homes: &ServiceHomes,
+    connections: &Connections,
+    from: usize,
+    budget: &mut usize,
+) -> Option<usize> {
+    if !connections.has_unrecorded(service)
+        || homes.agreed().current == homes.agreed().next
+        || planted::is(Bug::SettleBeforeRecords)
+    {
+        return None;
+    }
+    let mut ids = connections.slice(from, *budget);
+    let len = ids.len();
+    let depending = ids.position(|id| {
+        connections.get_unrecorded(id).is_some_and(|entry| {
+            entry.flow.service() == service && homes.next(entry.flow) != Some(entry.binding.server)
+        })
+    });
+    let passed = depending.unwrap_or(len);
+    let is_complete = depending.is_none() && len < *budget;
+    *budget -= passed;
+    (!is_complete).then_some(from + passed)
+}

@@ -1,0 +1,274 @@
+//! The homes of one virtual service (ADR-0032): its two Maglev tables, whether it goes by hash, and
+//! how long it may have connections that nobody tracks.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use conf::{ForwardingMethod, Ports, Protocol, Scheduler};
+use model::Instant;
+use model::homes::{HomeServer, Homes};
+use model::ids::{ServerId, VirtualServiceId};
+
+use crate::conntrack::{Flow, ReverseKey, idle_max};
+use crate::hashing::ConfigMap;
+use crate::limiter::Limiter;
+use crate::scheduler::{Lookup, LookupTables, Picker};
+use crate::{ForwardingTable, VirtualService};
+
+/// A service is busy once it has exceeded 20 new connections a second by 64, and until it has made
+/// up for them.
+const QUIET_INTERVAL: Duration = Duration::from_millis(50);
+const QUIET_BURST: u32 = 64;
+
+/// The agreed server sets of a service, and what the active ATM has observed about them.
+#[derive(Debug)]
+pub(crate) struct ServiceHomes {
+    agreed: Homes,
+    current: Lookup,
+    next: Lookup,
+    scheduler: Scheduler,
+    /// The scheduler that `auto` changes to.
+    by_hash: Picker,
+    /// Set if the latest first packet was scheduled by the hash of `next`.
+    is_hashing: bool,
+    /// The longest time for which a connection may be silent and still go on (ADR-0016).
+    longest_silence: Duration,
+    activity: Activity,
+    pub(crate) settling: Settling,
+}
+
+/// The observations that outlast a forwarding table.
+#[derive(Clone, Debug)]
+struct Activity {
+    first_packets: Limiter,
+    is_busy: bool,
+    /// No orphan has had a packet forwarded by another ATM since this time.
+    orphaned: Instant,
+    last_untracked: Option<Instant>,
+}
+
+/// The progress towards making `next` the `current` set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Settling {
+    /// The entries below this ID do not depend on `current`.
+    Scanning(usize),
+    /// No connection depends on `current`. `Settle` is requested, again, at this time.
+    Ready(Instant),
+}
+
+impl ServiceHomes {
+    /// Compiles the homes of `service`, which had `old` in the previous table.
+    pub(super) fn new(
+        service: &VirtualService,
+        connection_timeout: Duration,
+        old: Option<&Self>,
+        tables: &mut LookupTables,
+        now: Instant,
+    ) -> Self {
+        let agreed = service.homes.clone();
+        let mut lookup = |set: &[HomeServer]| {
+            let share: Vec<_> = set.iter().map(|it| (it.server, it.weight)).collect();
+            tables.get_unfilled(&share)
+        };
+        let (current, next) = (lookup(&agreed.current), lookup(&agreed.next));
+        let mut activity = old.map_or_else(|| Activity::new(now), |old| old.activity.clone());
+        if old.is_some_and(|old| !old.agreed.has_orphans) {
+            activity.orphaned = now;
+        }
+        let is_removed = service.ports.is_empty();
+        Self {
+            by_hash: Picker::Maglev(next.clone()),
+            current,
+            next,
+            scheduler: service.scheduler,
+            is_hashing: false,
+            longest_silence: if is_removed {
+                connection_timeout
+            } else {
+                connection_timeout.max(idle_max(service.protocol))
+            },
+            activity,
+            settling: old
+                .filter(|old| old.agreed == agreed)
+                .map_or(Settling::Scanning(0), |old| old.settling),
+            agreed,
+        }
+    }
+
+    /// Offers the two lookup tables to the next forwarding table.
+    pub(super) fn keep_tables(&self, tables: &mut LookupTables) {
+        tables.keep(&self.current);
+        tables.keep(&self.next);
+    }
+
+    pub(crate) const fn agreed(&self) -> &Homes {
+        &self.agreed
+    }
+
+    /// Forgets what an earlier epoch has observed. Its untracked connections are orphans now.
+    pub(crate) fn begin_epoch(&mut self, now: Instant) {
+        self.activity = Activity::new(now);
+        self.settling = Settling::Scanning(0);
+    }
+
+    /// Counts a first packet, and decides whether it is scheduled by hash.
+    pub(crate) fn note_first_packet(&mut self, is_log_slow: bool, now: Instant) {
+        self.is_hashing = !self.agreed.next.is_empty()
+            && match self.scheduler {
+                Scheduler::Auto => self.activity.count_first_packet(now) || is_log_slow,
+                Scheduler::Maglev => true,
+                Scheduler::Wrr | Scheduler::Wlc | Scheduler::Sh => false,
+            };
+    }
+
+    pub(crate) const fn is_hashing(&self) -> bool {
+        self.is_hashing
+    }
+
+    /// Returns the scheduler that replaces the service's own for the latest first packet, if any.
+    pub(super) fn picker(&mut self) -> Option<&mut Picker> {
+        self.is_hashing.then_some(&mut self.by_hash)
+    }
+
+    /// Returns a connection's home in the `current` set, if it has one.
+    pub(crate) fn current(&self, flow: Flow) -> Option<ServerId> {
+        home(&self.agreed.current, &self.current, flow)
+    }
+
+    /// Returns a connection's home in the `next` set, if it has one.
+    pub(crate) fn next(&self, flow: Flow) -> Option<ServerId> {
+        home(&self.agreed.next, &self.next, flow)
+    }
+
+    /// Returns a connection's home if both sets give the same one.
+    pub(crate) fn lasting(&self, flow: Flow) -> Option<ServerId> {
+        self.current(flow)
+            .filter(|home| self.next(flow) == Some(*home))
+    }
+
+    /// Returns the time after which every orphan and every untracked connection has either had an
+    /// entry or been silent for too long. `None` if there have been none.
+    pub(crate) fn unknown_until(&self) -> Option<Instant> {
+        let orphaned = self.agreed.has_orphans.then_some(self.activity.orphaned);
+        let latest = orphaned.max(self.activity.last_untracked)?;
+        Some(latest + self.longest_silence)
+    }
+
+    /// Returns whether a packet without an entry may belong to a live connection.
+    pub(crate) fn expects_unknown(&self, now: Instant) -> bool {
+        self.unknown_until().is_some_and(|until| now < until)
+    }
+
+    /// Returns the server of a live connection that has no entry, if there may be one.
+    pub(crate) fn home_of_unknown(&self, flow: Flow, now: Instant) -> Option<ServerId> {
+        match self.settling {
+            _ if !self.expects_unknown(now) => None,
+            Settling::Scanning(_) => self.current(flow),
+            // A `Settle` may be in flight, so nothing may come to depend on `current` again.
+            Settling::Ready(_) => self.lasting(flow),
+        }
+    }
+
+    /// Notes that a packet was forwarded for a connection that has no entry.
+    pub(crate) fn note_untracked(&mut self, now: Instant) {
+        self.activity.last_untracked = Some(now);
+    }
+
+    /// Returns whether an untracked connection of this epoch may still be alive.
+    pub(crate) fn has_untracked(&self, now: Instant) -> bool {
+        let last = self.activity.last_untracked;
+        last.is_some_and(|last| now < last + self.longest_silence)
+    }
+
+    /// Restarts the scan, because a new entry may depend on `current`.
+    pub(crate) const fn restart_scan(&mut self) {
+        if let Settling::Scanning(next) = &mut self.settling {
+            *next = 0;
+        }
+    }
+}
+
+fn home(set: &[HomeServer], lookup: &Lookup, flow: Flow) -> Option<ServerId> {
+    let server = lookup.server_of(flow.client(), flow.port())?;
+    let at = set.binary_search_by_key(&server, |it| it.server).ok()?;
+    set[at].is_home.then_some(server)
+}
+
+impl Activity {
+    const fn new(now: Instant) -> Self {
+        Self {
+            first_packets: Limiter::new(QUIET_INTERVAL, QUIET_BURST),
+            is_busy: false,
+            orphaned: now,
+            last_untracked: None,
+        }
+    }
+
+    /// Counts a first packet, and returns whether the service is busy.
+    fn count_first_packet(&mut self, now: Instant) -> bool {
+        let is_still_busy = self.is_busy && !self.first_packets.is_full(now);
+        self.is_busy = !self.first_packets.take(now) || is_still_busy;
+        self.is_busy
+    }
+}
+
+/// The homes whose replies pass through the ATM, by the source address of those replies.
+#[derive(Debug, Default)]
+pub(crate) struct ReplySources(ConfigMap<IpAddr, Vec<ReplySource>>);
+
+#[derive(Debug)]
+struct ReplySource {
+    service: VirtualServiceId,
+    server: ServerId,
+    protocol: Protocol,
+    vip_ports: Ports,
+    /// The server's `port=`, which stands for the service's only port.
+    port: Option<u16>,
+}
+
+impl ReplySources {
+    pub(super) fn new(table: &ForwardingTable) -> Self {
+        let servers: ConfigMap<_, _> = table.servers.iter().map(|it| (it.id, it)).collect();
+        let mut sources = Self::default();
+        for service in &table.services {
+            let homes = service.homes.current.iter().filter(|it| it.is_home);
+            for server in homes.filter_map(|it| servers.get(&it.server)) {
+                let address = if server.method == ForwardingMethod::Nat {
+                    server.address
+                } else if table.snat_servers.contains(&server.id) {
+                    service.vip
+                } else {
+                    continue;
+                };
+                sources.0.entry(address).or_default().push(ReplySource {
+                    service: service.id,
+                    server: server.id,
+                    protocol: service.protocol,
+                    vip_ports: if server.port.is_some() && !service.ports.is_empty() {
+                        service.ports.clone()
+                    } else {
+                        service.ports.with(&service.former_ports)
+                    },
+                    port: server.port,
+                });
+            }
+        }
+        sources
+    }
+
+    /// Returns the connections to which a reply may belong, each with the server that would have
+    /// sent it.
+    pub(crate) fn candidates(&self, reply: ReverseKey) -> impl Iterator<Item = (Flow, ServerId)> {
+        let sources = self.0.get(&reply.server).into_iter().flatten();
+        sources.filter_map(move |source| {
+            let vip_port = match source.port {
+                Some(port) if port == reply.server_port => source.vip_ports.first(),
+                Some(_) => return None,
+                None => reply.server_port,
+            };
+            let flow = Flow::new(reply.peer, reply.peer_port, source.service, vip_port);
+            let fits = source.protocol == reply.protocol && source.vip_ports.contains(vip_port);
+            fits.then_some((flow, source.server))
+        })
+    }
+}
