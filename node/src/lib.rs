@@ -28,7 +28,7 @@ pub use app::{
 pub use host::realtime::runtime;
 pub use host::{
     Caller, Change, ConnectionInfo, EthernetLink, Host, HostFirewall, HostFloating, IfaceView,
-    Keyring, Linux, Listener, LogContents, LogDisk, LogLimits, Routes, RpcConnection,
+    Keyring, Linux, Listener, LogContents, LogDisk, LogLimits, Pings, Routes, RpcConnection,
     StaticNetwork, View,
 };
 pub use rules::{BadRule, Rule, Rules};

@@ -233,6 +233,11 @@ impl Dataplane {
         })
     }
 
+    /// Returns the host's replacement for pings, if it has one.
+    pub(crate) fn pings(&self) -> Option<crate::host::Pings> {
+        self.host.pings()
+    }
+
     /// Returns the interfaces that have no carrier, according to the kernel.
     pub(crate) async fn without_link(&self) -> Vec<String> {
         let inputs = self.inputs.lock().await;

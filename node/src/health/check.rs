@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 
 use super::error::{CheckError, Reason};
 use super::ping::Pinger;
-use crate::host::{self, Programs, Run};
+use crate::host::{self, Pings, Programs, Run};
 
 /// The maximum number of concurrent built-in checks in each of the two pools, for responsive and
 /// for slow targets. Checking 10,000 services every 30 s starts 333 checks per second, and the
@@ -137,6 +137,12 @@ impl Checks {
             open_path,
             path: Arc::default(),
         }
+    }
+
+    /// Uses `pings`, if given, in place of ICMP sockets.
+    pub(super) fn with_pings(mut self, pings: Option<Pings>) -> Self {
+        self.pinger.replacement = pings;
+        self
     }
 
     /// Checks a target once. Time spent waiting for a slot does not count towards the timeout.

@@ -9,6 +9,7 @@ use surge_ping::{Client, Config, ICMP, PingIdentifier, PingSequence, SurgeError}
 use tracing::warn;
 
 use super::error::{CheckError, Reason};
+use crate::host::Pings;
 
 /// The echo request payload, about as long as the one that ping(8) sends.
 const PAYLOAD: &[u8] = b"cluster router health check; an answer is all it asks";
@@ -18,11 +19,16 @@ const PAYLOAD: &[u8] = b"cluster router health check; an answer is all it asks";
 pub(super) struct Pinger {
     sockets: Arc<[OnceLock<Option<Client>>; 2]>,
     next: Arc<AtomicU16>,
+    pub(super) replacement: Option<Pings>,
 }
 
 impl Pinger {
     /// Succeeds if `address` replies within `timeout`.
     pub(super) async fn ping(&self, address: IpAddr, timeout: Duration) -> Result<(), CheckError> {
+        if let Some(replies) = &self.replacement {
+            let silence = CheckError::Failed(Reason::PingTimeout(timeout));
+            return replies(address).then_some(()).ok_or(silence);
+        }
         let Some(client) = self.socket(address) else {
             return Err(CheckError::Local(Reason::PingNotPermitted));
         };

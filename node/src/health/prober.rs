@@ -76,9 +76,10 @@ impl Prober {
         programs: Programs,
     ) -> Self {
         let (sender, results) = mpsc::channel(RESULTS_MAX);
-        let own = dataplane.sends_from();
+        let (own, pings) = (dataplane.sends_from(), dataplane.pings());
+        let checks = Checks::new(own, Arc::new(move || dataplane.probe_path()), programs);
         Self {
-            checks: Checks::new(own, Arc::new(move || dataplane.probe_path()), programs),
+            checks: checks.with_pings(pings),
             me,
             tasks: JoinSet::new(),
             running: BTreeMap::new(),

@@ -65,6 +65,9 @@ pub use static_network::StaticNetwork;
 /// Child programs inherit the limit, and some are slow to close a million descriptors.
 const DESCRIPTORS_MAX: usize = 65_536;
 
+/// Returns whether the host with an address replies to a ping.
+pub type Pings = Arc<dyn Fn(IpAddr) -> bool + Send + Sync>;
+
 /// The operating system services that an ATM uses.
 pub trait Host: Send + Sync {
     /// Returns the host name in lower case.
@@ -160,6 +163,11 @@ pub trait Host: Send + Sync {
     /// Opens the path for health checks that are addressed to a VIP. See [`ProbePath::open`].
     fn probe_path(&self, _ifaces: &[IfaceEntry]) -> io::Result<ProbePath> {
         Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Returns a replacement for ICMP echo requests, on a host without raw sockets.
+    fn pings(&self) -> Option<Pings> {
+        None
     }
 
     /// Finds the MAC address that answers for an IP address on an interface. See
