@@ -51,6 +51,7 @@ pub use neighbour::ifaces::{Hop, IfaceId};
 pub use neighbour::probe::Silence;
 pub use outliers::Outlier;
 pub use pipeline::{ClusterAddresses, FlowLabels, Forwarder, Replacement};
+pub use scheduler::home_table::HomeTable;
 pub use sink::Sink;
 pub use table::{ForwardingTable, Interface, Limits, NextHop, RealServer, VirtualService};
 pub use verdict::{DropReason, Verdict};

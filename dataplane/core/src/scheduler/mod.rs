@@ -4,6 +4,7 @@
 //! existing connection. This module does not depend on packets or on the connection table.
 
 mod hash;
+pub(crate) mod home_table;
 mod lookup;
 mod slow_start;
 #[cfg(test)]

@@ -1,0 +1,30 @@
+//! Finds the home of a connection without a forwarder, for programs that check one.
+
+use std::net::IpAddr;
+
+use model::homes::HomeServer;
+use model::ids::ServerId;
+use model::state::State;
+
+use super::lookup::{Lookup, LookupTables};
+use super::{CLIENT, hash};
+
+/// The Maglev table of one server set (ADR-0032). Building it takes milliseconds.
+#[derive(Clone, Debug)]
+pub struct HomeTable(Lookup);
+
+impl HomeTable {
+    /// Builds the table of `set`, whose servers have the addresses that `state` gives them.
+    pub fn new(state: &State, set: &[HomeServer]) -> Self {
+        let mut tables = LookupTables::default();
+        let servers = state.servers().iter();
+        tables.set_addresses(servers.map(|(id, server)| (*id, (server.address, server.port))));
+        let share: Vec<_> = set.iter().map(|home| (home.server, home.weight)).collect();
+        Self(tables.get(&share))
+    }
+
+    /// Returns the server for a client's address and port, or `None` if the set is empty.
+    pub fn server(&self, client: IpAddr, port: u16) -> Option<ServerId> {
+        self.0.pick(hash::client(CLIENT, client, Some(port)))
+    }
+}
