@@ -32,6 +32,8 @@ pub(crate) const FENCING: &str = "fencing";
 pub(crate) const IFACES_TOGETHER: &str = "interfaces-together";
 /// The active ATM has lost an acknowledged connection, or sends it to another server (P2, P3).
 pub(crate) const CONNECTIONS: &str = "connections";
+/// A new connection goes to a server that is drained, down or removed.
+pub(crate) const ROTATION: &str = "rotation";
 /// Reads and writes of the configuration are not linearizable (P7).
 pub(crate) const REGISTER: &str = "register";
 /// Two data directories share a node ID, or an ATM becomes a voter before it has caught up.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use proto::admin::v1;
 use proto::admin::v1::admin_service_client::AdminServiceClient;
+use proto::admin::v1::set_server_state_request::Action;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 use tonic_types::StatusExt;
@@ -77,6 +78,25 @@ impl Client {
                     source: reply.source,
                 })
             }
+        }
+    }
+
+    /// Drains a server, or enables it again.
+    pub(crate) async fn drain(&mut self, server: &str, drains: bool) -> Result<(), CallError> {
+        let action = if drains {
+            Action::Drain
+        } else {
+            Action::Enable
+        };
+        let request = v1::SetServerStateRequest {
+            server: server.into(),
+            action: action.into(),
+            ..Default::default()
+        };
+        match tokio::time::timeout(self.deadline, self.admin.set_server_state(request)).await {
+            Err(_) => Err(CallError::Unknown("timed out".into())),
+            Ok(Err(status)) => Err(classify(&status)),
+            Ok(Ok(_)) => Ok(()),
         }
     }
 

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use dataplane_core::MacAddr;
 use model::planted::Bug;
+use serde::Serialize;
 
 /// The address of the only virtual service, on the first interface's network.
 pub(crate) const VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 100);
@@ -19,8 +20,12 @@ pub(crate) const TIE_BREAKER: (MacAddr, Ipv4Addr) =
     (MacAddr([2, 0, 0, 0, 3, 1]), Ipv4Addr::new(10, 0, 0, 254));
 pub(crate) const HEARTBEAT_MS: u64 = 100;
 pub(crate) const PORT: u16 = 7000;
-/// The number of real servers.
-pub(crate) const SERVERS: u8 = 3;
+/// The number of real servers. No fault concerns the first, so the service always has one.
+pub(crate) const SERVERS: u8 = 4;
+/// The server that is behind NAT, on the private network.
+const NAT_SERVER: u8 = 2;
+/// The server that is not configured until a fault adds it.
+const SPARE_SERVER: u8 = 3;
 
 /// The largest supported number of ATMs.
 pub(crate) const ATMS_MAX: usize = 9;
@@ -69,6 +74,49 @@ impl Cluster {
     }
 }
 
+/// The scheduler of the service. With any but the first, servers come and go, and clients open
+/// connections in bursts, leave them idle, and reuse their ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Scheduler {
+    /// Every connection waits for its record
+    Wrr,
+    /// Connections go to their homes while the service is busy or the log is slow
+    Auto,
+    /// Connections go to their homes whenever they can
+    Maglev,
+}
+
+impl Scheduler {
+    /// Returns the scheduler for a seed, or one with which `target` can show.
+    pub(crate) fn choose(seed: u64, target: Option<Bug>) -> Self {
+        match (target.map(concerns_homes), seed % 3) {
+            (Some(false), _) | (None, 0) => Self::Wrr,
+            (Some(true) | None, 2) => Self::Auto,
+            (Some(true) | None, _) => Self::Maglev,
+        }
+    }
+
+    pub(crate) fn has_homes(self) -> bool {
+        self != Self::Wrr
+    }
+}
+
+/// Returns whether `bug` breaks a rule of ADR-0032.
+fn concerns_homes(bug: Bug) -> bool {
+    let of_homes = [
+        Bug::HomeIgnoresNext,
+        Bug::HomeDespiteRecord,
+        Bug::UnknownPacketRefused,
+        Bug::SettleBeforeRecords,
+        Bug::SettleWithoutWait,
+        Bug::SettleAnyVersion,
+        Bug::OrphansForgotten,
+        Bug::HomeServerDropped,
+    ];
+    of_homes.contains(&bug)
+}
+
 /// Returns an ATM's address on the client network.
 pub(crate) fn atm(index: usize) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, number(index, 1)).into()
@@ -88,9 +136,8 @@ pub(crate) fn operator(index: usize) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, number(index, 200)).into()
 }
 
-/// Returns a server's address. The last server is behind NAT, on the private network.
 pub(crate) fn server(index: u8) -> Ipv4Addr {
-    if index + 1 == SERVERS {
+    if index == NAT_SERVER {
         Ipv4Addr::new(172, 16, 0, 50 + index)
     } else {
         Ipv4Addr::new(10, 0, 0, 50 + index)
@@ -103,7 +150,7 @@ pub(crate) fn server_mac(index: u8) -> MacAddr {
 
 /// Returns whether a server accepts packets with this destination address.
 pub(crate) fn is_served(address: Ipv4Addr) -> bool {
-    address == VIP || address == server(SERVERS - 1)
+    address == VIP || address == server(NAT_SERVER)
 }
 
 /// Resolves `address` on the network of `iface`. A host's kernel answers ARP even if its daemon is
@@ -119,10 +166,13 @@ pub(crate) fn neighbour(iface: usize, address: Ipv4Addr) -> Option<MacAddr> {
     all.find(|(known, _)| *known == address).map(|(_, mac)| mac)
 }
 
-/// The members of the `AtmPool`. Clones share `out` and `may_be_stale`.
+/// The contents of the configuration. Clones share the cells.
 #[derive(Clone)]
 pub(crate) struct Pool {
     pub(crate) cluster: Cluster,
+    pub(crate) scheduler: Scheduler,
+    /// A bit for each server that new versions omit, or for the spare server if they have it.
+    pub(crate) toggled: Rc<Cell<u8>>,
     /// The total number of ATMs.
     pub(crate) atms: usize,
     /// Whether the last ATM is a witness.
@@ -142,26 +192,31 @@ impl Pool {
 /// Returns a clusterserver.conf. Its first line stores `value`, so that the configuration can be
 /// tested as a register.
 pub(crate) fn text(pool: &Pool, value: u64) -> String {
+    let (scheduler, ping) = match pool.scheduler {
+        Scheduler::Wrr => (" scheduler=wrr", " noping"),
+        Scheduler::Auto => ("", ""),
+        Scheduler::Maglev => (" scheduler=maglev", ""),
+    };
     let mut text = format!(
-        "# value {value}\nServices\n  Service lines tcp:{PORT} none\nEndServices\nServers\n"
+        "# value {value}\nServices\n  Service lines tcp:{PORT} none{scheduler}\nEndServices\n\
+         Servers\n"
     );
-    for index in 0..SERVERS {
-        let method = if index + 1 == SERVERS {
-            "nat"
-        } else {
-            "direct"
-        };
+    let omitted = pool.toggled.get() ^ (1 << SPARE_SERVER);
+    let servers = || (0..SERVERS).filter(move |index| omitted & (1 << index) == 0);
+    for index in servers() {
+        let method = if index == NAT_SERVER { "nat" } else { "direct" };
         let _ = writeln!(
             text,
-            "  Server serv{index} {} {method} noping",
+            "  Server serv{index} {} {method}{ping}",
             server(index)
         );
     }
     let _ = write!(
         text,
-        "EndServers\nNAT\n  Gateway {GATEWAY}\nEndNAT\nServerPool Pool\n"
+        "EndServers\nNAT\n  Gateway {GATEWAY}\nEndNAT\nServerPool Pool\n  \
+         CheckServerFrequency 200ms\n  CheckServerTimeout 100ms\n"
     );
-    for index in 0..SERVERS {
+    for index in servers() {
         let _ = writeln!(text, "  AddServer serv{index} lines/1");
     }
     text.push_str("EndServerPool\nAtmPool ATMs\n");

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use dataplane_core::MacAddr;
 
 use crate::configuration::{self, SERVERS};
-use crate::frames::{self, ACK, SYN};
+use crate::frames::{ACK, Endpoint, FIN, SYN, Segment};
 
 /// The interval between retransmissions of an unanswered SYN.
 const RETRY_MS: u64 = 300;
@@ -19,53 +19,109 @@ const KEEPALIVE_MS: u64 = 400;
 /// The number of SYNs after which an undisturbed ATM must have served a connection.
 const SYNS_ENOUGH: u32 = 4;
 
+/// The time between a client's FIN and its next SYN from the same port. An earlier SYN could be a
+/// delayed one, and would keep its server (ADR-0016).
+const RECONNECT_MS: u64 = 700;
+/// The distance between the sequence numbers of two connections from one port.
+const SEQUENCE_STEP: u32 = 1 << 24;
+
 /// The client's side of a connection.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Connection {
     /// The server that received the SYN. The connection is acknowledged once this is set.
     server: Option<u8>,
+    /// The sequence number of the SYN. It is 0 for the first connection from a port.
+    sequence: u32,
     syns: u32,
+    opened_ms: u64,
     next_ms: u64,
+    /// The silence that follows the handshake.
+    idle_ms: u64,
     /// The time of the last packet, until that packet reaches a server.
     unforwarded_ms: Option<u64>,
+    /// The time of the last packet that reached the server after the SYN.
+    forwarded_ms: u64,
     /// The only ATM that can know the connection, because it had no other voter at the time.
     only_at: Option<usize>,
 }
 
 impl Connection {
-    /// A connection whose client has given up.
-    const ABANDONED: Self = Self {
-        server: None,
-        syns: SYNS_MAX,
-        next_ms: 0,
-        unforwarded_ms: None,
-        only_at: None,
-    };
+    fn segment(&self, client: Endpoint, flags: u8) -> Segment {
+        Segment {
+            client,
+            flags,
+            sequence: self.sequence + u32::from(flags != SYN),
+        }
+    }
+}
+
+/// A connection whose SYN has reached a server.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Acknowledged {
+    pub(crate) client: Endpoint,
+    pub(crate) server: u8,
+    pub(crate) opened_ms: u64,
+    /// The time of the last packet that reached the server after the SYN, or 0.
+    pub(crate) forwarded_ms: u64,
+    /// Whether an earlier connection had the same port.
+    pub(crate) reuses_port: bool,
 }
 
 #[derive(Default)]
 pub(crate) struct Connections {
-    all: BTreeMap<(Ipv4Addr, u16), Connection>,
+    all: BTreeMap<Endpoint, Connection>,
     next: u16,
+    /// The clients that were acknowledged since [`Self::take_new`].
+    new: Vec<Endpoint>,
+    /// The mistakes of ATMs since [`Self::take_broken`].
+    mistakes: Vec<(Endpoint, String)>,
 }
 
 impl Connections {
-    /// Adds a connection whose first SYN is due at once.
-    pub(crate) fn open(&mut self, now_ms: u64) {
+    /// Adds a connection whose first SYN is due at once. After its handshake, it sends nothing for
+    /// `idle_ms`.
+    pub(crate) fn open(&mut self, now_ms: u64, idle_ms: u64) {
         let client = Ipv4Addr::new(10, 9, 0, 1);
         self.next += 1;
         let connection = Connection {
-            server: None,
-            syns: 0,
+            opened_ms: now_ms,
             next_ms: now_ms,
-            unforwarded_ms: None,
-            only_at: None,
+            idle_ms,
+            ..Connection::default()
         };
         self.all.insert((client, 10_000 + self.next), connection);
     }
 
-    /// Returns the client address and TCP flags of each packet that is due.
-    pub(crate) fn due_packets(&mut self, now_ms: u64) -> Vec<((Ipv4Addr, u16), u8)> {
+    /// Closes every `one_in`th acknowledged connection, and returns the FINs. Each client then
+    /// connects again from the same port.
+    pub(crate) fn reconnect(&mut self, now_ms: u64, one_in: usize) -> Vec<Segment> {
+        let all = self.all.iter_mut().rev();
+        let chosen = all.filter(|(_, connection)| connection.server.is_some());
+        let close = |(client, connection): (&Endpoint, &mut Connection)| {
+            let fin = connection.segment(*client, FIN | ACK);
+            *connection = Connection {
+                sequence: connection.sequence + SEQUENCE_STEP,
+                opened_ms: now_ms + RECONNECT_MS,
+                next_ms: now_ms + RECONNECT_MS,
+                ..Connection::default()
+            };
+            fin
+        };
+        chosen.step_by(one_in.max(1)).map(close).collect()
+    }
+
+    /// Ends the silence of all idle connections.
+    pub(crate) fn wake(&mut self, now_ms: u64) {
+        for connection in self.all.values_mut() {
+            connection.idle_ms = 0;
+            if connection.server.is_some() {
+                connection.next_ms = connection.next_ms.min(now_ms + KEEPALIVE_MS);
+            }
+        }
+    }
+
+    /// Returns the packets that are due.
+    pub(crate) fn due_packets(&mut self, now_ms: u64) -> Vec<Segment> {
         let mut packets = Vec::new();
         for (client, connection) in &mut self.all {
             if connection.next_ms > now_ms {
@@ -74,25 +130,26 @@ impl Connections {
             if connection.server.is_some() {
                 connection.next_ms = now_ms + KEEPALIVE_MS;
                 connection.unforwarded_ms = Some(now_ms);
-                packets.push((*client, ACK));
+                packets.push(connection.segment(*client, ACK));
             } else if connection.syns < SYNS_MAX {
                 connection.syns += 1;
                 connection.next_ms = now_ms + RETRY_MS;
-                packets.push((*client, SYN));
+                packets.push(connection.segment(*client, SYN));
             }
         }
         packets
     }
 
-    /// Records that a client's packet was sent to the MAC address `to`. Fails if that is not the
-    /// connection's server. `only_at` is the sender, if no other ATM learns its connections.
+    /// Records that a client's packet was sent to the MAC address `to`. Fails if that is no server,
+    /// or the client is unknown. `only_at` is the sender, if no other ATM learns its connections.
     pub(crate) fn arrived(
         &mut self,
+        now_ms: u64,
         to: MacAddr,
-        client: (Ipv4Addr, u16),
-        flags: u8,
+        segment: Segment,
         only_at: Option<usize>,
     ) -> Result<(), String> {
+        let client = segment.client;
         let Some(server) = (0..SERVERS).find(|index| configuration::server_mac(*index) == to)
         else {
             return Err(format!(
@@ -102,17 +159,55 @@ impl Connections {
         let Some(connection) = self.all.get_mut(&client) else {
             return Err(format!("a packet of the unknown client {client:?}"));
         };
-        connection.unforwarded_ms = None;
-        match connection.server {
-            None if flags & SYN != 0 => {
-                (connection.server, connection.only_at) = (Some(server), only_at);
-                Ok(())
-            }
-            Some(known) if known != server => Err(format!(
-                "the connection of {client:?} belongs to serv{known}, but a packet went to serv{server}"
-            )),
-            None | Some(_) => Ok(()),
+        if segment.sequence < connection.sequence {
+            // The client has closed the connection to which this packet belongs.
+            return Ok(());
         }
+        match connection.server {
+            None if segment.flags == SYN => {
+                (connection.server, connection.only_at) = (Some(server), only_at);
+                self.new.push(client);
+                if connection.idle_ms > 0 {
+                    connection.next_ms = now_ms;
+                }
+            }
+            Some(known) if known != server => {
+                let flags = segment.flags;
+                let mistake = format!("a packet with the flags {flags:#x} went to serv{server}");
+                self.mistakes.push((client, mistake));
+            }
+            Some(_) if segment.flags != SYN => {
+                (connection.unforwarded_ms, connection.forwarded_ms) = (None, now_ms);
+                let idle_ms = std::mem::take(&mut connection.idle_ms);
+                connection.next_ms = connection.next_ms.max(now_ms + idle_ms);
+            }
+            None | Some(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Records that an ATM has sent an RST to a client.
+    pub(crate) fn reset(&mut self, client: Endpoint) {
+        self.mistakes.push((client, "an ATM has reset it".into()));
+    }
+
+    /// Describes a connection that an ATM has broken since the last call, unless it has been
+    /// abandoned meanwhile.
+    pub(crate) fn take_broken(&mut self) -> Option<String> {
+        let mistakes = std::mem::take(&mut self.mistakes);
+        mistakes.into_iter().find_map(|(client, mistake)| {
+            let server = self.all.get(&client)?.server?;
+            Some(format!(
+                "the connection of {client:?} belongs to serv{server}, but {mistake}"
+            ))
+        })
+    }
+
+    /// Returns the connections that have been acknowledged since the last call.
+    pub(crate) fn take_new(&mut self) -> Vec<Acknowledged> {
+        let new = std::mem::take(&mut self.new).into_iter();
+        new.filter_map(|client| acknowledged(client, self.all.get(&client)?))
+            .collect()
     }
 
     /// Records that `atm` has replicated all its connections.
@@ -122,12 +217,17 @@ impl Connections {
         }
     }
 
-    /// Ends the acknowledged connections that no promise covers any more. `is_lost` gets the client
-    /// and the only ATM that knows the connection, if there is just one.
-    pub(crate) fn abandon(&mut self, is_lost: impl Fn((Ipv4Addr, u16), Option<usize>) -> bool) {
+    /// Ends the acknowledged connections that no promise covers any more. `is_lost` also gets the
+    /// only ATM that knows the connection, if there is just one.
+    pub(crate) fn abandon(&mut self, mut is_lost: impl FnMut(Acknowledged, Option<usize>) -> bool) {
         for (client, connection) in &mut self.all {
-            if connection.server.is_some() && is_lost(*client, connection.only_at) {
-                *connection = Connection::ABANDONED;
+            if acknowledged(*client, connection).is_some_and(|it| is_lost(it, connection.only_at)) {
+                // Packets that are still on their way must not revive it.
+                *connection = Connection {
+                    sequence: connection.sequence + SEQUENCE_STEP,
+                    syns: SYNS_MAX,
+                    ..Connection::default()
+                };
             }
         }
     }
@@ -150,15 +250,18 @@ impl Connections {
         })
     }
 
-    /// Returns the acknowledged connections and their servers.
-    pub(crate) fn acknowledged(&self) -> impl Iterator<Item = ((Ipv4Addr, u16), u8)> {
-        self.all
-            .iter()
-            .filter_map(|(client, connection)| Some((*client, connection.server?)))
+    pub(crate) fn acknowledged(&self) -> impl Iterator<Item = Acknowledged> {
+        let all = self.all.iter();
+        all.filter_map(|(client, connection)| acknowledged(*client, connection))
     }
+}
 
-    /// Builds the frame that carries a client's packet to an ATM.
-    pub(crate) fn frame(atm: usize, client: (Ipv4Addr, u16), flags: u8) -> Vec<u8> {
-        frames::to_vip(configuration::atm_mac(atm), client, flags)
-    }
+fn acknowledged(client: Endpoint, connection: &Connection) -> Option<Acknowledged> {
+    Some(Acknowledged {
+        client,
+        server: connection.server?,
+        opened_ms: connection.opened_ms,
+        forwarded_ms: connection.forwarded_ms,
+        reuses_port: connection.sequence > 0,
+    })
 }

@@ -1,5 +1,6 @@
 //! The fault schedule, which is generated from the seed before a run starts.
 
+mod homes;
 mod hosts;
 
 use model::planted::Bug;
@@ -74,6 +75,18 @@ pub(crate) enum Fault {
     Split { atm: usize, for_ms: u64 },
     /// A host that is no ATM replies to ARP requests for the VIP.
     ForeignOwner { for_ms: u64 },
+    /// The active ATM crashes, or else the next one that becomes active.
+    CrashActive { down_ms: u64 },
+    /// Clients open connections at once, which are silent for `idle_ms` after their handshakes.
+    Burst { count: u16, idle_ms: u64 },
+    /// Some clients close their connections, and connect again from the same ports.
+    Reconnect { one_in: usize },
+    /// An operator drains a server.
+    Drain { server: u8, for_ms: u64 },
+    /// A server replies to no ping. It keeps its connections.
+    DeadServer { server: u8, for_ms: u64 },
+    /// An operator removes a server from the configuration, or adds the spare one.
+    Reconfigure { server: u8, for_ms: u64 },
 }
 
 /// A fault and its start time.

@@ -7,8 +7,21 @@ use dataplane_core::MacAddr;
 use crate::configuration::{self, FLOATING, GATEWAY, PORT, VIP};
 
 /// TCP flags (RFC 9293 section 3.1).
+pub(crate) const FIN: u8 = 0x01;
 pub(crate) const SYN: u8 = 0x02;
+const RST: u8 = 0x04;
 pub(crate) const ACK: u8 = 0x10;
+
+/// A client's address and port.
+pub(crate) type Endpoint = (Ipv4Addr, u16);
+
+/// A client's TCP segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Segment {
+    pub(crate) client: Endpoint,
+    pub(crate) flags: u8,
+    pub(crate) sequence: u32,
+}
 
 /// The kind of a frame that an ATM has sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,11 +36,9 @@ pub(crate) enum FrameKind {
     /// An ARP reply for the ATM's own address, which carries a message to other ATMs.
     Beacon,
     /// A client's packet, forwarded to a server.
-    Forwarded {
-        to: MacAddr,
-        client: (Ipv4Addr, u16),
-        flags: u8,
-    },
+    Forwarded { to: MacAddr, segment: Segment },
+    /// The RST that tells a client that its connection is unknown.
+    Reset { client: Endpoint },
     /// A client's packet, relayed to another ATM.
     Relayed { to: MacAddr },
     /// Any other frame. Only the lease holder may send these.
@@ -35,12 +46,14 @@ pub(crate) enum FrameKind {
 }
 
 /// Builds a frame with a client's TCP packet for the VIP, addressed to the MAC address `to`.
-pub(crate) fn to_vip(to: MacAddr, client: (Ipv4Addr, u16), flags: u8) -> Vec<u8> {
+pub(crate) fn to_vip(to: MacAddr, packet: Segment) -> Vec<u8> {
+    let client = packet.client;
     let mut segment = vec![0; 20];
     segment[0..2].copy_from_slice(&client.1.to_be_bytes());
     segment[2..4].copy_from_slice(&PORT.to_be_bytes());
+    segment[4..8].copy_from_slice(&packet.sequence.to_be_bytes());
     segment[12] = 5 << 4;
-    segment[13] = flags;
+    segment[13] = packet.flags;
     let mut pseudo = [client.0.octets(), VIP.octets()].concat();
     pseudo.extend([0, 6, 0, 20]);
     pseudo.extend(&segment);
@@ -109,11 +122,18 @@ pub(crate) fn classify(frame: &[u8]) -> FrameKind {
             (Some(to), Some(client), Some(destination), Some(tcp))
                 if frame.get(23) == Some(&6) && configuration::is_served(destination) =>
             {
-                FrameKind::Forwarded {
-                    to,
+                let segment = Segment {
                     client: (client, u16::from_be_bytes([tcp[0], tcp[1]])),
                     flags: tcp[13],
-                }
+                    sequence: u32::from_be_bytes([tcp[4], tcp[5], tcp[6], tcp[7]]),
+                };
+                FrameKind::Forwarded { to, segment }
+            }
+            (_, Some(VIP), Some(client), Some(tcp))
+                if frame.get(23) == Some(&6) && tcp[13] == RST =>
+            {
+                let client = (client, u16::from_be_bytes([tcp[2], tcp[3]]));
+                FrameKind::Reset { client }
             }
             _ => FrameKind::Other,
         },

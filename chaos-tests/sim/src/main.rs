@@ -26,7 +26,7 @@ use model::planted::Bug;
 use serde_json::{Value, json};
 
 use crate::checker::{PANIC, Violation};
-use crate::configuration::Cluster;
+use crate::configuration::{Cluster, Scheduler};
 use crate::fault::Schedule;
 use crate::run::Plan;
 
@@ -80,6 +80,9 @@ struct Options {
     /// Kind of cluster [default: quorum, or the one that exposes the bug]
     #[arg(long, value_enum)]
     cluster: Option<Cluster>,
+    /// Scheduler of the service [default: by the seed, or one that exposes the bug]
+    #[arg(long, value_enum)]
+    scheduler: Option<Scheduler>,
     /// Length of the fault phase, in milliseconds of simulated time
     #[arg(long, default_value_t = 20_000)]
     ms: u64,
@@ -97,6 +100,7 @@ impl Options {
         Ok(Plan {
             seed: self.seed,
             cluster: cluster.unwrap_or_default(),
+            scheduler: self.scheduler.unwrap_or(Scheduler::choose(self.seed, bug)),
             faults_ms: self.ms,
             target: bug,
             schedule: self.schedule.as_deref().map(read_schedule).transpose()?,
@@ -250,6 +254,9 @@ fn seed_command(options: &Options, seed: u64, bug: Option<Bug>) -> Result<Comman
     ]);
     if let Some(cluster) = options.cluster.and_then(|it| it.to_possible_value()) {
         command.args(["--cluster", cluster.get_name()]);
+    }
+    if let Some(scheduler) = options.scheduler.and_then(|it| it.to_possible_value()) {
+        command.args(["--scheduler", scheduler.get_name()]);
     }
     if let Some(schedule) = &options.schedule {
         command.arg("--schedule").arg(schedule);

@@ -107,6 +107,50 @@ pub(crate) async fn run_operator(
     }
 }
 
+/// A change of the servers that a fault asks for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ServerChange {
+    Drain(u8),
+    Enable(u8),
+    /// Applies the configuration with the servers that the [`Pool`] has by now.
+    Reconfigure,
+}
+
+/// The changes that no operator has begun yet, each with the ATM to ask first.
+pub(crate) type ServerChanges = Rc<RefCell<Vec<(usize, ServerChange)>>>;
+
+/// Makes the requested changes until the simulation ends. They may overtake each other.
+pub(crate) async fn change_servers(pool: Pool, requested: ServerChanges) {
+    loop {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        for (atm, change) in requested.take() {
+            tokio::task::spawn_local(change_server(pool.clone(), atm, change));
+        }
+    }
+}
+
+/// Asks each ATM in turn, twice at most, until one makes the change.
+async fn change_server(pool: Pool, first: usize, change: ServerChange) {
+    for atm in (first..).take(2 * pool.atms) {
+        let address = format!("{}:{OPERATORS_PORT}", configuration::atm(atm % pool.atms));
+        let Some(mut client) = Client::new(&address, DEADLINE) else {
+            continue;
+        };
+        let outcome = match change {
+            ServerChange::Drain(server) => client.drain(&format!("serv{server}"), true).await,
+            ServerChange::Enable(server) => client.drain(&format!("serv{server}"), false).await,
+            ServerChange::Reconfigure => {
+                let text = configuration::text(&pool, 0);
+                client.apply(text, None).await.map(drop)
+            }
+        };
+        if outcome.is_ok() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
 /// Checks that `history` is linearizable, and describes the first violation.
 pub(crate) fn check_history(history: &[Operation]) -> Result<(), String> {
     let mut values: BTreeMap<u64, u64> = BTreeMap::new();

@@ -4,6 +4,7 @@ mod ethernet;
 mod nemesis;
 mod observe;
 mod promises;
+mod tables;
 
 use std::cell::RefCell;
 use std::io;
@@ -24,12 +25,14 @@ use turmoil::Sim;
 
 use crate::checker::{ABORTED, Checker, LIVENESS, REGISTER, Violation};
 use crate::client::Client;
-use crate::configuration::{self, Cluster, Pool};
+use crate::configuration::{self, Cluster, Pool, Scheduler};
 use crate::connections::Connections;
 use crate::fault::{Fault, Schedule};
+use crate::frames::{self, Segment};
 use crate::machine::{Clock, Machine, OPERATORS_PORT};
-use crate::operators::{self, History};
+use crate::operators::{self, History, ServerChanges};
 use promises::Promises;
+use tables::Tables;
 
 /// The time that the cluster gets to form before the first fault.
 const FORMING_MS: u64 = 3_000;
@@ -49,6 +52,7 @@ const CONNECT_MS: (u64, u64) = (40, 900);
 pub(crate) struct Plan {
     pub(crate) seed: u64,
     pub(crate) cluster: Cluster,
+    pub(crate) scheduler: Scheduler,
     /// The length of the fault phase, in milliseconds of simulated time.
     pub(crate) faults_ms: u64,
     /// The bug that the cluster and the faults are chosen to expose. It need not be planted.
@@ -70,7 +74,21 @@ impl Plan {
                 Schedule::draw_for_hosts(seed, atms, FORMING_MS..until_ms, self.target)
             }
         };
-        self.schedule.clone().unwrap_or_else(drawn)
+        let with_homes = || {
+            let times_ms = FORMING_MS..until_ms;
+            let mut schedule = Schedule::draw_for_homes(seed, atms, &times_ms, self.scheduler);
+            // Other faults soon leave orphans, and then the homes no longer change.
+            if (seed / 6).is_multiple_of(2) && self.target.is_none() {
+                schedule.0.extend(drawn().0);
+                schedule.0.sort_by_key(|step| step.at_ms);
+            }
+            schedule
+        };
+        match &self.schedule {
+            Some(schedule) => schedule.clone(),
+            None if self.scheduler.has_homes() => with_homes(),
+            None => drawn(),
+        }
     }
 
     fn atms(&self, rng: &mut Pcg64) -> usize {
@@ -89,6 +107,7 @@ pub(crate) struct Summary {
     pub(crate) seed: u64,
     pub(crate) atms: usize,
     pub(crate) has_witness: bool,
+    pub(crate) scheduler: Scheduler,
     /// The number of injected faults.
     pub(crate) faults: usize,
     /// The number of epochs in which an ATM held a lease.
@@ -101,6 +120,12 @@ pub(crate) struct Summary {
     pub(crate) outages: Vec<Outage>,
     /// The number of acknowledged connections.
     pub(crate) connections: usize,
+    /// The number of connections that had no record when their server got the SYN.
+    pub(crate) at_home: u64,
+    /// The number of connections without a record, summed over all takeovers.
+    pub(crate) orphans: u64,
+    /// The number of times that the agreed server set of the homes has changed.
+    pub(crate) settles: u64,
     /// The number of operator calls that succeeded or may have had an effect.
     pub(crate) operations: usize,
     /// The highest applied log index.
@@ -175,11 +200,15 @@ struct World<'a> {
     checker: Checker,
     promises: Promises,
     connections: Connections,
+    tables: Tables,
     /// The tie-breaker's replies that are on their way: the time of arrival, the ATM and the frame.
     late_replies: Vec<(u64, usize, Vec<u8>)>,
     history: History,
     pending_heals: Vec<PendingHeal>,
+    /// The time that the ATM stays down, for each crash that waits for an active one.
+    pending_crashes: Vec<u64>,
     requests: Rc<RefCell<Vec<usize>>>,
+    server_changes: ServerChanges,
     faults: usize,
     outages: Vec<Outage>,
     fingerprint: u64,
@@ -208,6 +237,8 @@ impl<'a> World<'a> {
         let has_witness = rng.random_ratio(1, 2) || plan.target == Some(Bug::WitnessClaims);
         let pool = Pool {
             cluster: plan.cluster,
+            scheduler: plan.scheduler,
+            toggled: Rc::default(),
             atms: count,
             has_witness: has_witness && count > 2,
             out: Rc::default(),
@@ -277,6 +308,17 @@ impl<'a> World<'a> {
             let asked = Rc::clone(&asked);
             async move { switchovers(count, asked).await }
         });
+        let server_changes = ServerChanges::default();
+        if plan.scheduler.has_homes() {
+            let (pool, requested) = (pool.clone(), Rc::clone(&server_changes));
+            sim.host(configuration::operator(8), move || {
+                let (pool, requested) = (pool.clone(), Rc::clone(&requested));
+                async move {
+                    operators::change_servers(pool, requested).await;
+                    Ok(())
+                }
+            });
+        }
         Ok(Self {
             plan,
             sim,
@@ -285,10 +327,13 @@ impl<'a> World<'a> {
             checker: Checker::default(),
             promises: Promises::new(count),
             connections: Connections::default(),
+            tables: Tables::default(),
             late_replies: Vec::new(),
             history,
             pending_heals: Vec::new(),
+            pending_crashes: Vec::new(),
             requests,
+            server_changes,
             faults: 0,
             outages: Vec::new(),
             fingerprint: 0xcbf2_9ce4_8422_2325,
@@ -305,6 +350,7 @@ impl<'a> World<'a> {
             while let Some(step) = steps.next_if(|step| step.at_ms <= self.now_ms) {
                 self.inject(step.fault);
             }
+            self.crash_active();
             self.heal_due();
             self.restart_due();
             self.send_client_packets();
@@ -356,16 +402,20 @@ impl<'a> World<'a> {
         Duration::from_millis(self.now_ms)
     }
 
-    /// Opens connections and sends the packets that are due. Every ATM receives each packet, as on
-    /// a hub.
+    /// Opens connections and sends the packets that are due.
     fn send_client_packets(&mut self) {
         if self.now_ms > 1000 && self.now_ms.is_multiple_of(self.connect_ms) {
-            self.connections.open(self.now_ms);
+            self.connections.open(self.now_ms, 0);
         }
-        for (client, flags) in self.connections.due_packets(self.now_ms) {
-            for atm in 0..self.atms.len() {
-                self.deliver(atm, 0, Connections::frame(atm, client, flags));
-            }
+        for segment in self.connections.due_packets(self.now_ms) {
+            self.send(segment);
+        }
+    }
+
+    /// Sends a client's packet. Every ATM receives it, as on a hub.
+    fn send(&self, segment: Segment) {
+        for atm in 0..self.atms.len() {
+            self.deliver(atm, 0, frames::to_vip(configuration::atm_mac(atm), segment));
         }
     }
 
@@ -382,12 +432,16 @@ impl<'a> World<'a> {
             seed: self.plan.seed,
             atms: self.atms.len(),
             has_witness: self.pool.has_witness,
+            scheduler: self.plan.scheduler,
             faults: self.faults,
             outages: self.outages,
             ownerships: self.checker.ownerships,
             alone_ms: self.promises.alone_ms,
             overlap_ms: self.promises.overlap_ms,
             connections: self.connections.acknowledged().count(),
+            at_home: self.tables.at_home,
+            orphans: self.tables.orphans,
+            settles: self.tables.settles,
             operations: history.len(),
             applied: applied.map(|role| role.applied).max().unwrap_or(0),
             fingerprint: self.fingerprint,

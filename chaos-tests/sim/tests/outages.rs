@@ -78,7 +78,9 @@ fn outages(seed: u64, faults: &[(u64, Value)], until_ms: u64) -> Vec<u64> {
     let mut program = Command::new(env!("CARGO_BIN_EXE_sim"));
     // The faults are healed a second after `until_ms`, because the cluster forms for 3 seconds.
     let (number, ms) = (seed.to_string(), (until_ms - 2000).to_string());
-    program.args(["run", "--seed", &number, "--ms", &ms, "--schedule"]);
+    // With `wrr`, each new connection needs the log.
+    program.args(["run", "--scheduler", "wrr", "--seed", &number]);
+    program.args(["--ms", &ms, "--schedule"]);
     let output = program.arg(schedule.path()).output().expect("it is built");
     assert!(output.status.success(), "{output:?}");
     let summary: Value = serde_json::from_slice(&output.stdout).expect("a line of JSON");

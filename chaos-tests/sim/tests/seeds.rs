@@ -32,6 +32,22 @@ fn promises_hold_in_many_seeds() {
     check_seeds(32);
 }
 
+/// These seeds have `maglev` and the default scheduler, and no faults but those for homes.
+#[test]
+fn connections_without_a_record_survive_two_crashes_while_servers_change() {
+    for seed in [7, 8] {
+        let summary = run_seed("quorum", seed, 10_000);
+        for (what, least) in [
+            ("at_home", 1),
+            ("orphans", 1),
+            ("settles", 1),
+            ("ownerships", 3),
+        ] {
+            assert!(summary[what].as_u64() >= Some(least), "{what}: {summary}");
+        }
+    }
+}
+
 #[test]
 fn promises_hold_for_a_few_pairs() {
     check_hosts("pair", 3);
@@ -61,7 +77,8 @@ fn promises_hold_for_floating_addresses_without_a_tie_breaker() {
 fn a_restarted_atm_accepts_a_member_that_only_its_log_lists() {
     let schedule = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/unapplied_member.json");
     let mut program = Command::new(env!("CARGO_BIN_EXE_sim"));
-    program.args(["run", "--seed", "22", "--schedule", schedule]);
+    program.args(["run", "--scheduler", "wrr", "--seed", "22"]);
+    program.args(["--schedule", schedule]);
     let output = program.output().expect("it is built");
     assert!(output.status.success(), "{output:?}");
 }

@@ -19,7 +19,7 @@ use dataplane_core::Interface;
 use futures_util::future::BoxFuture;
 use node::{
     App, AtmView, Host, HostFirewall, HostFloating, IfaceView, Keyring, Listener, LogContents,
-    LogDisk, LogLimits, Routes, Rules, Settings, StaticNetwork, View,
+    LogDisk, LogLimits, Pings, Routes, Rules, Settings, StaticNetwork, View,
 };
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -52,6 +52,8 @@ pub(crate) struct Machine {
     directory: PathBuf,
     rng: Mutex<Pcg64>,
     atm: Mutex<Option<AtmView>>,
+    /// The servers that reply to no ping.
+    dead_servers: Arc<Mutex<Vec<IpAddr>>>,
     /// Wakes the task that forces an election.
     pub(crate) election: Notify,
     /// Starts an orderly shutdown.
@@ -89,6 +91,7 @@ impl Machine {
             directory,
             rng: Mutex::new(Pcg64::seed_from_u64(seed)),
             atm: Mutex::default(),
+            dead_servers: Arc::default(),
             election: Notify::new(),
             terminate: Notify::new(),
         })
@@ -136,6 +139,10 @@ impl Machine {
         for (_, port) in &self.ifaces {
             port.clear();
         }
+    }
+
+    pub(crate) fn set_dead_servers(&self, servers: Vec<IpAddr>) {
+        *lock(&self.dead_servers) = servers;
     }
 
     pub(crate) fn port(&self, iface: usize) -> &SimPort {
@@ -246,6 +253,11 @@ impl Host for Machine {
 
     fn floating(&self, _: &[String], _: &Handle) -> Box<dyn HostFloating> {
         Box::new(self.kernel.clone())
+    }
+
+    fn pings(&self) -> Option<Pings> {
+        let dead = Arc::clone(&self.dead_servers);
+        Some(Arc::new(move |server| !lock(&dead).contains(&server)))
     }
 
     /// Steps the engine from a task. A stalled engine stops in the middle of a batch, after it has

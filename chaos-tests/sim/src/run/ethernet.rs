@@ -45,18 +45,23 @@ impl World<'_> {
                         continue;
                     }
                     FrameKind::Beacon if self.plan.cluster.has_tie_breaker() => continue,
-                    FrameKind::Forwarded { to, client, flags } if self.has_link(index) => {
+                    FrameKind::Forwarded { to, segment } if self.has_link(index) => {
                         // Two owners may each choose a server for the same connection.
                         let is_private = self.has_no_backup(index) || self.promises.may_overlap();
                         let only_at = is_private.then_some(index);
-                        if let Err(message) = self.connections.arrived(to, client, flags, only_at)
-                            && !self.promises.may_overlap()
-                        {
+                        let arrived = self.connections.arrived(self.now_ms, to, segment, only_at);
+                        if let Err(message) = arrived {
                             self.checker.report(CONNECTIONS, self.now(), message);
                         }
                     }
+                    FrameKind::Reset { client } if self.has_link(index) => {
+                        self.connections.reset(client);
+                    }
                     FrameKind::ArpClaim { address } => claimed.push((iface, address)),
-                    FrameKind::Beacon | FrameKind::Forwarded { .. } | FrameKind::Other => {}
+                    FrameKind::Beacon
+                    | FrameKind::Forwarded { .. }
+                    | FrameKind::Reset { .. }
+                    | FrameKind::Other => {}
                 }
                 let held = [before, self.atms[index].lease];
                 if !held.iter().flatten().any(|lease| at < lease.until) {

@@ -4,8 +4,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::{Atm, LATENCY, PendingHeal, World};
+use crate::configuration;
 use crate::fault::Fault;
 use crate::machine::{Disk, DiskFault, Machine};
+use crate::operators::ServerChange;
 
 impl World<'_> {
     pub(super) fn inject(&mut self, fault: Fault) {
@@ -64,7 +66,32 @@ impl World<'_> {
             }
             Fault::TieBreakerDown { for_ms, .. }
             | Fault::SlowTieBreaker { for_ms, .. }
+            | Fault::DeadServer { for_ms, .. }
             | Fault::ForeignOwner { for_ms } => for_ms,
+            Fault::CrashActive { down_ms } => {
+                self.pending_crashes.push(down_ms);
+                return;
+            }
+            Fault::Burst { count, idle_ms } => {
+                for _ in 0..count {
+                    self.connections.open(self.now_ms, idle_ms);
+                }
+                return;
+            }
+            Fault::Reconnect { one_in } => {
+                for fin in self.connections.reconnect(self.now_ms, one_in) {
+                    self.send(fin);
+                }
+                return;
+            }
+            Fault::Drain { server, for_ms } => {
+                self.request(ServerChange::Drain(server));
+                for_ms
+            }
+            Fault::Reconfigure { server, for_ms } => {
+                self.toggle(server);
+                for_ms
+            }
             Fault::Bridge { atm, for_ms } => {
                 let others = self.others(atm);
                 for (position, a) in others.iter().enumerate() {
@@ -139,6 +166,27 @@ impl World<'_> {
         self.update_kernels();
     }
 
+    /// Crashes the active ATM if a [`Fault::CrashActive`] waits for one.
+    pub(super) fn crash_active(&mut self) {
+        if let Some(atm) = self.active()
+            && let Some(down_ms) = self.pending_crashes.pop()
+        {
+            self.inject(Fault::Crash { atm, down_ms });
+        }
+    }
+
+    fn request(&self, change: ServerChange) {
+        let atm = self.active().unwrap_or(0);
+        self.server_changes.borrow_mut().push((atm, change));
+    }
+
+    /// Removes a server from the configuration, or adds it.
+    fn toggle(&self, server: u8) {
+        let toggled = &self.pool.toggled;
+        toggled.set(toggled.get() ^ (1 << server));
+        self.request(ServerChange::Reconfigure);
+    }
+
     /// Returns true if a fault that is in effect satisfies `is_meant`.
     pub(super) fn suffers(&self, is_meant: impl Fn(Fault) -> bool) -> bool {
         self.pending_heals.iter().any(|heal| is_meant(heal.fault))
@@ -149,7 +197,15 @@ impl World<'_> {
     }
 
     fn update_kernels(&self) {
+        let is_dead = |index: &u8| {
+            self.suffers(
+                |fault| matches!(fault, Fault::DeadServer { server, .. } if server == *index),
+            )
+        };
+        let dead = (0..configuration::SERVERS).filter(is_dead);
+        let dead: Vec<IpAddr> = dead.map(|it| configuration::server(it).into()).collect();
         for (index, Atm { machine, .. }) in self.atms.iter().enumerate() {
+            machine.set_dead_servers(dead.clone());
             let is_down = |fault: Fault| matches!(fault, Fault::LinkDown { atm, silent: false, .. } if atm == index);
             machine.kernel.set_carrier(!self.suffers(is_down));
             machine.kernel.set_paused(self.is_paused(index));
@@ -235,7 +291,13 @@ impl World<'_> {
                 Fault::HungDisks { atms, .. } => self.set_disk_faults(atms, DiskFault::None),
                 Fault::Leaves { .. } => self.pool.out.set(None),
                 Fault::StalledEngine { atm, .. } => self.atms[atm].machine.stall(false),
+                Fault::Drain { server, .. } => self.request(ServerChange::Enable(server)),
+                Fault::Reconfigure { server, .. } => self.toggle(server),
                 Fault::Crash { .. }
+                | Fault::CrashActive { .. }
+                | Fault::Burst { .. }
+                | Fault::Reconnect { .. }
+                | Fault::DeadServer { .. }
                 | Fault::Kill { .. }
                 | Fault::Stop { .. }
                 | Fault::TieBreakerDown { .. }
@@ -274,6 +336,8 @@ impl World<'_> {
             heal.at_ms = 0;
         }
         self.heal_due();
+        self.pending_crashes.clear();
+        self.connections.wake(self.now_ms);
         for atm in &mut self.atms {
             atm.machine.disk.set_fault(DiskFault::None);
             atm.machine.stall(false);

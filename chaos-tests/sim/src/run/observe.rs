@@ -1,14 +1,11 @@
 //! Observes the cluster after every simulated millisecond, and decides whether it has recovered.
 
-use std::net::{IpAddr, Ipv4Addr};
-
-use model::connections::ConnectionKey;
 use model::state::State;
 use node::AtmView;
 
 use super::{Atm, RESTART_MS, World, mix};
-use crate::checker::{CATCH_UP_BARRIER, CONNECTIONS, FENCING, Held};
-use crate::configuration::{self, Cluster};
+use crate::checker::{CATCH_UP_BARRIER, FENCING, Held};
+use crate::configuration::Cluster;
 
 /// State digests are compared at log indexes that are multiples of this.
 const DIGEST_EVERY: u64 = 8;
@@ -94,10 +91,11 @@ impl World<'_> {
             Cluster::Quorum => self.checker.check_leases(now, &held, false),
             Cluster::Floating | Cluster::Pair | Cluster::TieBreaker => self.check_hosts(&mut held),
         }
+        self.check_packets(&held);
         if let [active] = held[..]
             && (begun || self.now_ms.is_multiple_of(25))
         {
-            self.check_connections(active.atm);
+            self.check_table(active.atm, begun);
             self.check_members(active.atm);
         }
         for index in 0..self.atms.len() {
@@ -114,28 +112,6 @@ impl World<'_> {
                 }
                 atm.starts_at = Some(self.now_ms + atm.stops_for.take().unwrap_or(RESTART_MS));
             }
-        }
-    }
-
-    /// Checks that the active ATM's state has every acknowledged connection with the right server.
-    fn check_connections(&mut self, active: usize) {
-        let Some(view) = self.atms[active].machine.atm() else {
-            return;
-        };
-        let wrong = view.state_in_use(|state| {
-            let mut acknowledged = self.connections.acknowledged();
-            acknowledged.find_map(|((client, port), server)| {
-                let address = server_of(state, (client, port));
-                (address != Some(configuration::server(server).into())).then(|| {
-                    format!(
-                        "atm{} is active and has {address:?} for the connection of {client}:{port}, which serv{server} acknowledged",
-                        active + 1
-                    )
-                })
-            })
-        });
-        if let Some(message) = wrong.flatten() {
-            self.checker.report(CONNECTIONS, self.now(), message);
         }
     }
 
@@ -165,12 +141,11 @@ impl World<'_> {
         })
     }
 
-    /// Checks that an ATM is active, that all ATMs have caught up, and that no membership change is
-    /// pending. One operation after the first `answered_before` must also have succeeded.
+    /// Checks that an ATM serves all connections, that all ATMs have caught up, and that no
+    /// membership change is pending. One operation after the first `answered_before` must also have
+    /// succeeded.
     pub(super) fn recovered(&self, answered_before: usize) -> Result<(), String> {
-        if self.active().is_none() {
-            return Err("no ATM is active".into());
-        }
+        self.serves_all(self.active().ok_or("no ATM is active")?)?;
         let roles: Vec<_> = self.atms.iter().map(Atm::role).collect();
         let applied = || roles.iter().map(|role| role.map_or(0, |role| role.applied));
         if applied().min().unwrap_or(0) + 50 < applied().max().unwrap_or(0) {
@@ -191,16 +166,4 @@ impl World<'_> {
         }
         Ok(())
     }
-}
-
-/// Returns the address of the server that `state` has for the connection of a client.
-pub(super) fn server_of(state: &State, (client, port): (Ipv4Addr, u16)) -> Option<IpAddr> {
-    let key = ConnectionKey {
-        client: client.into(),
-        port,
-        service: *state.services().keys().next()?,
-        vip_port: configuration::PORT,
-    };
-    let binding = state.connections().get(&key)?;
-    Some(state.servers().get(&binding.server)?.address)
 }

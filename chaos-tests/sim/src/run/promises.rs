@@ -14,10 +14,10 @@
 use model::ids::Epoch;
 use model::state::State;
 
-use super::observe::server_of;
+use super::tables::record;
 use super::{Atm, World};
 use crate::checker::{FLOATING_ADDRESS, Held, NO_GAP, TAKEOVER};
-use crate::configuration::{Cluster, HEARTBEAT_MS};
+use crate::configuration::{self, Cluster, HEARTBEAT_MS};
 use crate::fault::Fault;
 
 /// The time for which a fault of an ATM may still cost it the lease after that fault has ended.
@@ -214,9 +214,15 @@ impl World<'_> {
                     .abandon(|_, only_at| only_at.is_some_and(is_other));
             }
             if may_lag && view.is_alone() && self.plan.cluster != Cluster::Pair {
-                let lacks = |client| view.state_in_use(|state| server_of(state, client).is_none());
-                self.connections
-                    .abandon(|client, _| lacks(client) == Some(true));
+                view.state_in_use(|state| {
+                    let route = self.tables.router(state);
+                    self.connections.abandon(|it, _| {
+                        // The record of a reused port may be that of its earlier connection.
+                        let may_lack = it.reuses_port || record(state, it.client).is_none();
+                        may_lack
+                            && route(it.client) != Some(configuration::server(it.server).into())
+                    });
+                });
             }
             if !self.has_no_backup(atm) && !self.promises.may_overlap() {
                 self.connections.share(atm);
