@@ -54,7 +54,7 @@ EndNAT
 Services
   Service streams tcp:5001-5004 none
   Service echo udp:7 none
-  Service discard udp:9 none
+  Service discard udp:9 none scheduler=wrr
 EndServices
 Servers
   Server serv1 10.1.0.11 tunnel

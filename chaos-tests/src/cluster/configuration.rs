@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use conf::Scheduler;
+
 use crate::lab::{LabError, default_configuration, read_configuration, with_tie_breaker};
 
 /// HeartBeatDelay and MaxLostHeartbeats that outlast the pauses of a busy machine, and so let
@@ -54,6 +56,15 @@ pub fn only_lines(text: &str) -> Result<String, LabError> {
         for server in &mut pool.servers {
             server.offers.retain(|offer| offer.service == "lines");
         }
+    }
+    Ok(conf::print(&config))
+}
+
+/// Gives every service the scheduler `scheduler`.
+pub fn with_scheduler(text: &str, scheduler: Scheduler) -> Result<String, LabError> {
+    let mut config = read_configuration("generated", text)?;
+    for service in &mut config.services {
+        service.scheduler = scheduler;
     }
     Ok(conf::print(&config))
 }

@@ -14,7 +14,7 @@ mod wait;
 
 pub use configuration::{
     enlarged, fast_configuration, only_lines, pair_configuration, steady_configuration,
-    steady_configuration_on, with_heartbeats,
+    steady_configuration_on, with_heartbeats, with_scheduler,
 };
 pub use error::ClusterError;
 pub use fault::{InjectedFault, SETTLE_MAX};

@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::configuration::{pair_configuration, steady_configuration};
 use super::error::ClusterError;
+use super::fault::SETTLE_MAX;
 use super::status::{AtmStatus, Status};
 use super::wait::wait_until;
 use crate::injectors::Injectors;
@@ -335,6 +336,23 @@ impl Cluster {
             .into_iter()
             .map(|c| (c.client, c.server))
             .collect())
+    }
+
+    /// Waits until the ATM on `host` lists `count` connections, and returns them. A connection at
+    /// its home is listed only after a second (ADR-0032).
+    pub fn wait_for_records(
+        &self,
+        host: &str,
+        count: usize,
+    ) -> Result<BTreeMap<String, String>, ClusterError> {
+        wait_until(
+            &format!("{count} records on {host}"),
+            SETTLE_MAX,
+            || match self.connections(host) {
+                Ok(listed) if listed.len() == count => Ok(listed),
+                other => Err(format!("{other:?}")),
+            },
+        )
     }
 
     /// Returns a field of /proc/PID/status of the atmd on `host`, such as `VmRSS`, in bytes.

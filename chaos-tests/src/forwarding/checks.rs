@@ -41,6 +41,10 @@ const SESSION_MAX: Duration = Duration::from_secs(10);
 /// Rounds over all servers; with equal weights each server is met in each of them.
 const ROUNDS: usize = 2;
 
+/// The most rounds of UDP flows. After a failover they go by hash, which misses one of two servers
+/// in so many rounds with a probability of 2^-63.
+const UDP_ROUNDS_MAX: usize = 32;
+
 /// Size of a datagram that needs no fragmentation. The large one needs at least three fragments.
 const SMALL_BYTES: usize = 512;
 const LARGE_BYTES: usize = 4000;
@@ -144,15 +148,38 @@ fn udp_fragments(rig: &Rig) -> Result<Option<String>, String> {
 
 fn flows(rig: &Rig, length: usize) -> Result<Option<String>, String> {
     for target in rig.targets_at(Ports::ECHO) {
-        let mut met = BTreeSet::new();
-        for mut flow in open_flows(rig, target, ROUNDS * servers(rig))? {
-            for _ in 0..3 {
-                met.insert(flow.exchange(length, SESSION_MAX)?);
+        let mut flows = Vec::new();
+        meet_all_by_udp(rig, target.ip(), || {
+            let open = || Flow::open(target);
+            let mut flow = inside(rig, open)?.map_err(text)?;
+            for _ in 0..2 {
+                flow.exchange(length, SESSION_MAX)?;
             }
-        }
-        all_met(rig, target.ip(), &met)?;
+            let server = flow.exchange(length, SESSION_MAX)?;
+            // The next flow must get another port.
+            flows.push(flow);
+            Ok(server)
+        })?;
     }
     Ok(None)
+}
+
+/// Calls `ask`, which opens a flow and names the server that replied, until all servers have.
+fn meet_all_by_udp(
+    rig: &Rig,
+    target: IpAddr,
+    mut ask: impl FnMut() -> Result<String, String>,
+) -> Result<(), String> {
+    let mut met = BTreeSet::new();
+    for round in 1..=UDP_ROUNDS_MAX {
+        for _ in 0..servers(rig) {
+            met.insert(ask()?);
+        }
+        if round >= ROUNDS && met.len() == servers(rig) {
+            break;
+        }
+    }
+    all_met(rig, target, &met)
 }
 
 /// Looks NAME up COUNT times at SERVER as programs do, and prints how often both addresses came.
@@ -177,11 +204,11 @@ fn dns(rig: &Rig) -> Result<Option<String>, String> {
         ));
     }
     for target in rig.targets_at(Ports::DNS) {
-        let mut met = BTreeSet::new();
-        for id in (1..).take(ROUNDS * servers(rig)) {
-            met.insert(inside(rig, || ask_txt(target, DNS_NAME, id, SESSION_MAX))??);
-        }
-        all_met(rig, target.ip(), &met)?;
+        let mut id = 0;
+        meet_all_by_udp(rig, target.ip(), || {
+            id += 1;
+            inside(rig, || ask_txt(target, DNS_NAME, id, SESSION_MAX))?
+        })?;
         look_up(rig, target.ip())?;
     }
     Ok(None)

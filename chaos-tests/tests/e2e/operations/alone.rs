@@ -270,7 +270,7 @@ fn a_large_table_is_merged_while_new_connections_come() {
     let Some(pair) = Pair::start_with(|text| {
         let text = text.replace(
             "EndServices",
-            "  Service many udp:1000-5999 none\nEndServices",
+            "  Service many udp:1000-5999 none scheduler=wrr\nEndServices",
         );
         let mut config = conf::check("generated", &text.replace("lines/1", "lines/1 many/1"));
         let config = config.config.as_mut().unwrap();

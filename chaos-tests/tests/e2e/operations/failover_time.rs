@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use chaos_tests::clock::realtime_ns;
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, fast_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, fast_configuration, wait_until, with_scheduler};
 use chaos_tests::lab::Lab;
 use chaos_tests::lab::ready;
 use chaos_tests::nemesis::Fault;
@@ -100,8 +100,9 @@ fn a_connect_takes_at_most_5_ms_at_the_median() {
     if !ready() {
         return;
     }
-    let cluster =
-        Cluster::start_with(Lab::builder().conf(fast_configuration(3, 3).unwrap())).unwrap();
+    // With `wrr`, every connection waits for a commit.
+    let text = with_scheduler(&fast_configuration(3, 3).unwrap(), conf::Scheduler::Wrr).unwrap();
+    let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
     // A busy machine slows down some series, whereas a timer in the product would slow down all.
     wait_until("a series of quick connects", 3 * SETTLE_MAX, || {
         let median = median_connect_ms(&cluster);

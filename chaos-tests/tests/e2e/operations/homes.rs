@@ -1,22 +1,18 @@
 //! The operator's view of homes (ADR-0032): `status`, drains, and the plans of servers.
 
 use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, Status, only_lines, steady_configuration, wait_until,
+    Cluster, SETTLE_MAX, Status, only_lines, steady_configuration, wait_until, with_scheduler,
 };
-use chaos_tests::lab::{Lab, read_configuration, ready};
+use chaos_tests::lab::{Lab, ready};
 use chaos_tests::nemesis::Fault;
-use conf::{Scheduler, print};
+use conf::Scheduler;
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::{HomesStatus, SetServerStateResponse};
 
 /// Returns a configuration whose only service always goes by hash.
 fn configuration() -> String {
     let text = only_lines(&steady_configuration(3, 3).unwrap()).unwrap();
-    let mut config = read_configuration("generated", &text).unwrap();
-    for service in &mut config.services {
-        service.scheduler = Scheduler::Maglev;
-    }
-    print(&config)
+    with_scheduler(&text, Scheduler::Maglev).unwrap()
 }
 
 fn homes(status: &Status) -> &HomesStatus {

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{
     Applied, Cluster, SETTLE_MAX, ServerReport, Status, steady_configuration, wait_until,
+    with_scheduler,
 };
 use chaos_tests::lab::{ATMD, LINES_PORT, Lab, program, read_configuration, ready, skipped};
 use chaos_tests::nemesis::Fault;
-use conf::print;
+use conf::{Scheduler, print};
 
 /// The VIP of the second virtual host.
 const SECOND: &str = "10.1.0.101";
@@ -34,6 +35,12 @@ fn configuration() -> String {
     let mut config = read_configuration("fast", &text).unwrap();
     config.atm_pool.connection_timeout = Duration::from_secs(5);
     print(&config)
+}
+
+/// Returns [`configuration`] without homes. A server that is a home stays for hours after a
+/// failover (ADR-0032), and a loaded machine can cause one at any time.
+fn without_homes() -> String {
+    with_scheduler(&configuration(), Scheduler::Wrr).unwrap()
 }
 
 /// Adds a second virtual host with the same pools.
@@ -143,7 +150,7 @@ fn servers_follow_each_version_and_connections_go_on() {
     if !ready() {
         return;
     }
-    let text = configuration();
+    let text = without_homes();
     let cluster = Cluster::start_with(Lab::builder().conf(text.clone())).unwrap();
     let servers = ["serv1", "serv2", "serv3"];
     let first = cluster.vip().to_string();
@@ -218,13 +225,28 @@ fn servers_follow_each_version_and_connections_go_on() {
 
 #[test]
 fn a_removed_server_keeps_its_vip_until_its_connections_close() {
+    removed_server_keeps_its_vip(without_homes());
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_removed_home_keeps_its_vip_until_its_connections_close() {
+    removed_server_keeps_its_vip(with_scheduler(&configuration(), Scheduler::Maglev).unwrap());
+}
+
+fn removed_server_keeps_its_vip(text: String) {
     if !ready() {
         return;
     }
-    let text = configuration();
     let cluster = Cluster::start_with(Lab::builder().conf(text.clone())).unwrap();
     let first = cluster.vip().to_string();
-    let lines = cluster.lines(9).unwrap();
+    let lines = wait_until("a connection to serv3", SETTLE_MAX, || {
+        let lines = cluster.lines(9).unwrap();
+        let servers = lines.snapshot().servers;
+        let is_there = servers.contains_key("serv3");
+        is_there.then_some(lines).ok_or(format!("{servers:?}"))
+    });
+    let lines = lines.unwrap();
     let version = apply(&cluster, &without(&text, "serv3"));
     for host in ["serv1", "serv2"] {
         until_report(&cluster, host, "the version in force", |report| {
@@ -302,7 +324,7 @@ fn a_removed_server_releases_its_vips_and_can_be_added_again() {
     if !ready() {
         return;
     }
-    let text = configuration();
+    let text = without_homes();
     let cluster = Cluster::start_with(Lab::builder().conf(text.clone())).unwrap();
     let first = cluster.vip().to_string();
     until_vip(&cluster, "serv3", &first, true);

@@ -1,10 +1,11 @@
 //! P2 and P8 while connections open and close at a high rate, and one backup lags.
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until, with_scheduler};
 use chaos_tests::injectors::Injectors;
 use chaos_tests::lab::{ATMD, Lab, heavy_load_lock, program, ready};
 use chaos_tests::lines::Churn;
 use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, Target};
+use conf::Scheduler;
 
 /// New connections per second. Each sends `LINES` lines.
 const OPENINGS: u32 = 600;
@@ -33,6 +34,11 @@ fn nothing_is_lost(configuration: String, fault: impl FnOnce(&Cluster, &dyn Fn()
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
 }
 
+/// Returns a configuration with which every connection waits for its record, so the log is busy.
+fn all_recorded() -> String {
+    with_scheduler(&steady_configuration(3, 3).unwrap(), Scheduler::Wrr).unwrap()
+}
+
 fn wait_for_more(churn: &Churn) {
     let enough = churn.snapshot().opened + u64::from(OPENINGS);
     wait_until("more connections", SETTLE_MAX, || match churn.snapshot() {
@@ -48,7 +54,7 @@ fn either_backup_may_stop_or_slow_down() {
     if !ready() {
         return;
     }
-    nothing_is_lost(steady_configuration(3, 3).unwrap(), |cluster, go_on| {
+    nothing_is_lost(all_recorded(), |cluster, go_on| {
         wait_until("a check that finds no ATM behind", SETTLE_MAX, || {
             let output = cluster
                 .atmctl("atm1", &["status", "--check"])
@@ -80,7 +86,7 @@ fn either_backup_takes_over() {
     if !ready() {
         return;
     }
-    nothing_is_lost(steady_configuration(3, 3).unwrap(), |cluster, go_on| {
+    nothing_is_lost(all_recorded(), |cluster, go_on| {
         for _ in 0..2 {
             // The backup with the slow disk falls behind the quorum.
             let (active, _) = cluster.active().unwrap();

@@ -26,8 +26,7 @@ fn nothing_is_lost_under(fault: Fault) {
     let cluster = Cluster::start().unwrap();
     let lines = cluster.lines(CONNECTIONS).unwrap();
     let (active, _) = cluster.active().unwrap();
-    let before = cluster.connections(&active).unwrap();
-    assert_eq!(before.len(), CONNECTIONS, "{before:?}");
+    let before = cluster.wait_for_records(&active, CONNECTIONS).unwrap();
     let mut welcomed = BTreeMap::new();
     for server in before.values() {
         *welcomed.entry(server.clone()).or_insert(0) += 1;

@@ -26,7 +26,13 @@ fn barrier_holds_under(fault: Fault) {
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
     let lines = cluster.lines(CONNECTIONS).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let unknown = |host: &str| cluster.counter(host, "no-connection").unwrap();
+    let (active, _) = cluster.active().unwrap();
+    cluster.wait_for_records(&active, CONNECTIONS).unwrap();
+    // After a crash, an unknown packet is sent to its home instead of being refused.
+    let unknown = |host: &str| {
+        let counters = ["no-connection", "connection-adopted", "packet-untracked"];
+        counters.map(|name| cluster.counter(host, name).unwrap())
+    };
     let atms = cluster.atms();
     let unknown_before: BTreeMap<_, _> = atms.iter().map(|h| (h.clone(), unknown(h))).collect();
 

@@ -11,10 +11,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
-use chaos_tests::cluster::{Cluster, OPEN_MAX, SETTLE_MAX, on_every_address, steady_configuration};
+use chaos_tests::cluster::{
+    Cluster, OPEN_MAX, SETTLE_MAX, on_every_address, steady_configuration, with_scheduler,
+};
 use chaos_tests::lab::{LINES_PORT, Lab, connector, heavy_load_lock, read_configuration, ready};
 use chaos_tests::lines::{Client, Options};
 use chaos_tests::nemesis::Fault;
+use conf::Scheduler;
 use dataplane_core::testing::{Packet, SYN};
 use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
@@ -102,11 +105,12 @@ fn come_and_go(cluster: &Cluster, count: u64, rate: u32) -> u64 {
 /// Keeps `waiting` connections idle while `count` short ones pass through a table of `places`
 /// entries. Then kills the active ATM, connects `new` clients, and opens `count / 10` more short
 /// connections.
-fn crowd(places: u32, waiting: usize, count: u64, rate: u32, new: usize) {
+fn crowd(scheduler: Scheduler, places: u32, waiting: usize, count: u64, rate: u32, new: usize) {
     if !ready() {
         return;
     }
-    let cluster = cluster(places);
+    let text = with_scheduler(&configuration(places), scheduler).unwrap();
+    let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
     for server in ["serv1", "serv2"] {
         greet(&cluster, server);
     }
@@ -157,13 +161,21 @@ fn the_table_follows_its_limit_without_a_restart() {
 
 #[test]
 fn idle_connections_survive_a_full_table() {
-    crowd(1_000, 100, 4_000, 200, 100);
+    crowd(Scheduler::Auto, 1_000, 100, 4_000, 200, 100);
+}
+
+/// With `wrr`, the short connections also fill the replicated table, and no home stands in for an
+/// evicted entry.
+#[test]
+#[ignore = "slow: make test-full"]
+fn idle_connections_survive_a_table_full_of_records() {
+    crowd(Scheduler::Wrr, 1_000, 100, 4_000, 200, 100);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn idle_connections_survive_a_million_short_ones() {
-    crowd(10_000, 1_000, 1_000_000, 2_000, 1_000);
+    crowd(Scheduler::Auto, 10_000, 1_000, 1_000_000, 2_000, 1_000);
 }
 
 /// Sends `rate` spoofed SYNs per second until `stop` is set, counting them in `sent`.

@@ -67,8 +67,9 @@ fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
         (applied.version, applied.unchanged),
         (Some(status.config_version + 1), false)
     );
-    let lines = cluster.lines(60).unwrap();
-    let before = cluster.connections(&active).unwrap();
+    // The default scheduler takes the servers in turn for up to 64 connections at once.
+    let lines = cluster.lines(30).unwrap();
+    let before = cluster.wait_for_records(&active, 30).unwrap();
     assert!(before.values().any(|server| server == "serv1"));
     assert!(!before.values().any(|server| server == "serv4"));
 
