@@ -2,8 +2,9 @@
 //! every ATM that has applied its record, and its data flows until the client closes it.
 //!
 //! A client does not know the log index of its connection, but listings give upper bounds: any
-//! listing that shows it, and any linearizable listing that started after the SYN-ACK. Every
-//! listing at or after the lowest bound must show it. Before that, an ATM may lag.
+//! listing that shows it, and the listings at the end of a run, which wait for the records of
+//! connections at their homes (ADR-0032). Every listing at or after the lowest bound must show it.
+//! Before that, an ATM may lag.
 
 use std::collections::BTreeMap;
 

@@ -4,6 +4,9 @@
 //! must recover. It never takes more ATMs down than the cluster promises to survive, counting the
 //! time that an ATM needs to return. The exception is an audit of P13, which follows some calms:
 //! it kills an ATM, possibly on top of a fault that the cluster must have reported.
+//!
+//! Some storms are preceded by a succession: two active ATMs in a row are killed while servers are
+//! out of rotation. It endangers the connections that have no record (ADR-0032).
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -12,6 +15,8 @@ use super::disk::DiskFault;
 use super::fault::{Family, Fault, TargetedFault};
 use super::inject::{Bounds, Impact};
 use super::network::NetworkFault;
+use super::operation::OperationFault;
+use super::rotation::Absence;
 use super::schedule::{STEPS_MAX, Schedule};
 use super::target::Target;
 
@@ -42,6 +47,12 @@ const AUDIT_HALF_MS: u64 = 6_000;
 /// The number of storms between two audits.
 const AUDIT_EVERY: u64 = 3;
 
+/// Length of a succession.
+const SUCCESSION_MS: u64 = 9_000;
+
+/// The time between the starts of two successions, at least.
+const SUCCESSION_EVERY_MS: u64 = 90_000;
+
 /// Draws a schedule of `length_ms` with faults of `families` from `seed`. The same arguments give
 /// the same schedule.
 ///
@@ -52,7 +63,24 @@ pub fn generate(seed: u64, families: &[Family], bounds: &Bounds, length_ms: u64)
     let mut planned: Vec<Planned> = Vec::new();
     let mut now = START_MS;
     let (mut storms, mut audits) = (0_u64, 0_u64);
+    let needed = [Family::Process, Family::Operation];
+    let has_successions = needed.iter().all(|family| families.contains(family))
+        && bounds.down_max() > 0
+        && bounds.servers >= 3;
+    let mut succession_ms = START_MS;
     while now < length_ms {
+        if has_successions
+            && now >= succession_ms
+            && now + SUCCESSION_MS + CALM_MS.1 <= length_ms
+            && schedule.steps.len() + 8 <= STEPS_MAX
+            && planned.iter().all(|other| other.gone_ms <= now)
+        {
+            for (from, until, fault) in succession(&mut rng, bounds) {
+                schedule.add(now + from, now + until, fault);
+            }
+            succession_ms = now + SUCCESSION_EVERY_MS;
+            now += SUCCESSION_MS + CALM_MS.1;
+        }
         let storm_end = now + rng.random_range(STORM_MS.0..=STORM_MS.1);
         let calm = rng.random_range(CALM_MS.0..=CALM_MS.1);
         let storm_end = storm_end.min(length_ms.saturating_sub(calm));
@@ -92,6 +120,36 @@ pub fn generate(seed: u64, families: &[Family], bounds: &Bounds, length_ms: u64)
         }
     }
     schedule
+}
+
+/// Draws the faults of a succession, each with its start and end. One server leaves around the first
+/// kill, and another between the two.
+fn succession(rng: &mut Pcg64, bounds: &Bounds) -> [(u64, u64, TargetedFault); 4] {
+    let kill = |at_ms| {
+        (
+            at_ms,
+            at_ms + 500,
+            TargetedFault::new(Target::Active, Fault::KILL),
+        )
+    };
+    let servers = u16::try_from(bounds.servers).unwrap_or(u16::MAX);
+    let (first, mut absences) = (rng.random_range(1..=servers), Absence::ALL);
+    absences.shuffle(rng);
+    let out = |at_ms, server, absence| {
+        let fault = Fault::Operation(OperationFault::ServerOut { server, absence });
+        (
+            at_ms,
+            SUCCESSION_MS,
+            TargetedFault::new(Target::AllAtms, fault),
+        )
+    };
+    let killed_ms = rng.random_range(1_000..2_000);
+    [
+        out(rng.random_range(0..2_000), first, absences[0]),
+        kill(killed_ms),
+        out(killed_ms + 1_000, first % servers + 1, absences[1]),
+        kill(killed_ms + 500 + RETURN_MS),
+    ]
 }
 
 /// Draws the fault that precedes the kill of an audit, if any. It harms no client by itself, but
@@ -330,6 +388,9 @@ mod tests {
             "clone",
             "lost-keys",
             "failover",
+            "drained-server",
+            "removed-server",
+            "dead-server",
         ] {
             assert!(names.contains(name), "{name} is missing in {names:?}");
         }

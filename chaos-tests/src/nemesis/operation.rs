@@ -20,6 +20,7 @@ use crate::lab::{ATMD, Condition, Lab, LabError, ROGUE_NAME, Signal, program, wi
 
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::{take_down, wait_until_back};
+use super::rotation::Absence;
 use super::target::Target;
 
 /// Most changes in one fault. It is small because the fault cannot be interrupted.
@@ -51,6 +52,13 @@ pub enum OperationFault {
     /// Copies the ATM's files to the host `rogue` and starts `atmd` there, as if its virtual
     /// machine had been cloned. Healing stops the clone.
     Clone,
+    /// Takes a server out of rotation, through any ATM. The target is not the server, because its
+    /// connections must survive.
+    ServerOut {
+        /// The number of the server, counted from 1.
+        server: u16,
+        absence: Absence,
+    },
 }
 
 impl Inject for OperationFault {
@@ -60,13 +68,17 @@ impl Inject for OperationFault {
             Self::ConfigChurn { .. } => ("config-churn", Impact::Tolerated),
             Self::LostDirectory => ("lost-directory", Impact::Amnesia),
             Self::Clone => ("clone", Impact::Tolerated),
+            Self::ServerOut { absence, .. } => (absence.name(), Impact::Tolerated),
         }
     }
 
     fn partner(&self) -> Option<Target> {
         match self {
             Self::Failover { to } => to.clone(),
-            Self::ConfigChurn { .. } | Self::LostDirectory | Self::Clone => None,
+            Self::ConfigChurn { .. }
+            | Self::LostDirectory
+            | Self::Clone
+            | Self::ServerOut { .. } => None,
         }
     }
 
@@ -87,6 +99,7 @@ impl Inject for OperationFault {
                 Some(host) => start_clone(host, injection, undo),
                 None => Ok(()),
             },
+            Self::ServerOut { server, absence } => absence.begin(*server, injection, undo),
         }
     }
 }

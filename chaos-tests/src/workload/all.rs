@@ -1,5 +1,6 @@
 //! Runs all workloads together.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -76,6 +77,8 @@ pub struct Workloads {
     hosts: Vec<(String, String, PathBuf)>,
     clients: Vec<Worker>,
     connections: Connections,
+    /// The client addresses of the connections that are open after [`Self::settle`].
+    open: BTreeSet<SocketAddr>,
     probes: Option<Probes>,
     outages: Arc<Mutex<Outages>>,
     wire: WireMonitor,
@@ -131,6 +134,7 @@ impl Workloads {
             hosts,
             clients,
             connections,
+            open: BTreeSet::new(),
             probes: Some(probes),
             outages,
             wire,
@@ -161,17 +165,23 @@ impl Workloads {
         self.connections.burst();
     }
 
-    /// Stops the workloads that change state. Connections stay open.
+    /// Stops the workloads that change state. Connections stay open, unless they are idle.
     pub fn settle(&mut self) {
         self.shared.stop.store(true, Ordering::SeqCst);
         self.clients.clear();
         self.probes = None;
-        self.connections.settle();
+        self.open = self.connections.settle();
     }
 
     /// Waits until all ATMs have the same state, then records each one's version and connections.
     /// Call [`Self::settle`] first.
     pub fn demand(&self, limit: Duration) -> Result<(), String> {
+        // A connection at its home gets its record later (ADR-0032). The checker reports one that
+        // never does.
+        let by = Instant::now() + limit / 2;
+        while !self.are_all_recorded() && Instant::now() < by {
+            std::thread::sleep(POLL_INTERVAL);
+        }
         let by = Instant::now() + limit;
         loop {
             let missing = match self.same_state() {
@@ -195,6 +205,21 @@ impl Workloads {
         drop(self.connections);
         self.wire.finish(&recorder);
         self.leases.finish()
+    }
+
+    fn are_all_recorded(&self) -> bool {
+        let tables = self.each(|_, atm| {
+            Box::pin(async move {
+                let table = atm.connections().await;
+                table.map_err(|error| error.why().to_owned())
+            })
+        });
+        tables.is_ok_and(|tables| {
+            tables.iter().all(|table| {
+                let clients = table.iter().filter_map(|it| it.client.parse().ok());
+                self.open.is_subset(&clients.collect())
+            })
+        })
     }
 
     fn same_state(&self) -> Result<u64, String> {

@@ -2,6 +2,7 @@
 //! connection must keep its server and carry numbered lines until the client closes it.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,13 +25,17 @@ const OPEN_MAX: Duration = Duration::from_secs(20);
 /// Between two lines of a connection.
 const LINES_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Between two lines of an idle connection: longer than any of them lives.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Between two groups of connections.
 const GROUP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Connections opened together.
 const GROUP: usize = 3;
 
-/// Connections opened right before a fault.
+/// Connections opened right before a fault. As many again are opened that stay idle, so that no
+/// successor learns of those that have no record.
 const BURST: usize = 8;
 
 /// Connections that last as long as the run.
@@ -57,8 +62,8 @@ pub(crate) struct Counts {
 
 enum Command {
     Burst,
-    /// Stops opening and closing, and replies once no connection is half open or half closed.
-    Settle(Sender<()>),
+    /// Closes the idle connections, stops opening and closing, and replies with the open ones.
+    Settle(Sender<BTreeSet<SocketAddr>>),
     Finish,
 }
 
@@ -104,13 +109,13 @@ impl Connections {
         let _ = self.commands.send(Command::Burst);
     }
 
-    /// Stops opening and closing, and waits until no connection is half open or half closed. The
-    /// tables then stay unchanged.
-    pub(crate) fn settle(&self) {
+    /// Closes the idle connections, stops opening and closing, and waits until no connection is
+    /// half open or half closed. Returns the client addresses of the open ones.
+    pub(crate) fn settle(&self) -> BTreeSet<SocketAddr> {
         let (done, is_done) = channel();
-        if self.commands.send(Command::Settle(done)).is_ok() {
-            let _ = is_done.recv();
-        }
+        // If the worker has died, the reply channel is dropped with the command.
+        let _ = self.commands.send(Command::Settle(done));
+        is_done.recv().unwrap_or_default()
     }
 }
 
@@ -133,14 +138,14 @@ struct Keeper {
 
 impl Keeper {
     fn run(mut self, commands: &Receiver<Command>) {
-        let lasting = self.maker.open(LASTING);
+        let lasting = self.maker.open(LASTING, LINES_INTERVAL);
         let mut due = Instant::now();
         let mut opens = true;
         loop {
             let now = Instant::now();
             if opens && now >= due {
                 due = now + GROUP_INTERVAL;
-                self.begin(GROUP);
+                self.begin(GROUP, LINES_INTERVAL);
             }
             if opens {
                 self.end_those_over(now);
@@ -150,12 +155,18 @@ impl Keeper {
             let wait = if opens { wait } else { now + GROUP_INTERVAL };
             match commands.recv_timeout(wait.saturating_duration_since(Instant::now())) {
                 Err(RecvTimeoutError::Timeout) => {}
-                Ok(Command::Burst) if opens => self.begin(BURST),
+                Ok(Command::Burst) if opens => {
+                    self.begin(BURST, LINES_INTERVAL);
+                    self.begin(BURST, IDLE_INTERVAL);
+                }
                 Ok(Command::Burst) => {}
                 Ok(Command::Settle(done)) => {
                     opens = false;
+                    self.end_idle();
                     self.rest();
-                    let _ = done.send(());
+                    let groups = self.live.iter().map(|(_, group)| group).chain(&lasting);
+                    let opened = groups.flat_map(|group| lock(&group.opened).clone());
+                    let _ = done.send(opened.map(|one| one.link.client).collect());
                 }
                 Ok(Command::Finish) | Err(RecvTimeoutError::Disconnected) => break,
             }
@@ -166,10 +177,10 @@ impl Keeper {
         }
     }
 
-    fn begin(&mut self, count: usize) {
+    fn begin(&mut self, count: usize, interval: Duration) {
         let life = self.rng.random_range(LIFE_MS);
         let until = Instant::now() + Duration::from_millis(life);
-        if let Some(group) = self.maker.open(count) {
+        if let Some(group) = self.maker.open(count, interval) {
             self.live.push((until, group));
         }
     }
@@ -181,6 +192,14 @@ impl Keeper {
             .partition(|(until, _)| *until <= now);
         self.live = live;
         for (_, group) in over {
+            self.end(group);
+        }
+    }
+
+    /// An idle connection from before a crash gets no record, so no table has to list it.
+    fn end_idle(&mut self) {
+        let idle = self.live.extract_if(.., |(_, group)| group.is_idle);
+        for (_, group) in idle.collect::<Vec<_>>() {
             self.end(group);
         }
     }
@@ -221,11 +240,11 @@ struct Maker {
 }
 
 impl Maker {
-    fn open(&mut self, count: usize) -> Option<Group> {
+    fn open(&mut self, count: usize, interval: Duration) -> Option<Group> {
         self.groups += 1;
         let options = Options {
             prefix: format!("g{}.", self.groups),
-            ..Options::new(count, LINES_INTERVAL)
+            ..Options::new(count, interval)
         };
         let opened: Arc<Mutex<Vec<Opened>>> = Arc::default();
         let over = Arc::new(AtomicBool::new(false));
@@ -241,6 +260,7 @@ impl Maker {
         let client = Client::open(options, move || opener.open()).ok()?;
         Some(Group {
             client,
+            is_idle: interval == IDLE_INTERVAL,
             opened,
             over,
             recorder: self.recorder.clone(),
@@ -313,6 +333,7 @@ impl Opener {
 /// Connections that were opened together and end together.
 struct Group {
     client: Client,
+    is_idle: bool,
     opened: Arc<Mutex<Vec<Opened>>>,
     over: Arc<AtomicBool>,
     recorder: Recorder,

@@ -121,14 +121,14 @@ const fn setting_for(bug: Bug) -> (usize, &'static str) {
         | Bug::WitnessClaims
         | Bug::HalfDoneChange
         | Bug::PromotedBeforeDemotion
-        | Bug::HomeIgnoresNext
+        | Bug::GatewayAlone => (3, "process"),
+        Bug::HomeIgnoresNext
         | Bug::HomeDespiteRecord
         | Bug::UnknownPacketRefused
         | Bug::SettleBeforeRecords
         | Bug::SettleWithoutWait
         | Bug::SettleAnyVersion
         | Bug::OrphansForgotten
-        | Bug::HomeServerDropped
-        | Bug::GatewayAlone => (3, "process"),
+        | Bug::HomeServerDropped => (3, "process,operation"),
     }
 }
