@@ -7,6 +7,7 @@ mod p01_planted_bug;
 mod p01_two_groups;
 mod p02_busy_cluster;
 mod p02_connections_survive;
+mod p02_homes;
 mod p03_catch_up_first;
 mod p04_same_state;
 mod p05_every_packet_is_counted;

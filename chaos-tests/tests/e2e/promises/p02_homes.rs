@@ -1,0 +1,242 @@
+//! P2, P6 and P11 for connections that go to their homes without waiting for a record (ADR-0032).
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, sleep};
+use std::time::Duration;
+
+use chaos_tests::cluster::{
+    Cluster, OPEN_MAX, SETTLE_MAX, Status, eventually, only_lines, steady_configuration,
+    steady_configuration_on, with_scheduler,
+};
+use chaos_tests::injectors::Injectors;
+use chaos_tests::lab::{ATMD, LINES_PORT, Lab, program, read_configuration, ready};
+use chaos_tests::lines::{Client, Options};
+use chaos_tests::nemesis::{Absence, DiskFault, Fault, Nemesis, OperationFault, Target};
+use conf::Scheduler;
+use dataplane_core::testing::{ACK, Packet, SYN};
+use rustix::net::{
+    AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
+};
+
+/// The interval between the lines of an idle connection. No test lasts so long.
+const IDLE: Duration = Duration::from_secs(60);
+
+/// The most forged connections of one flood: two minutes of them.
+const FORGED_MAX: u16 = 12_000;
+
+fn open_idle(cluster: &Cluster, count: usize) -> Client {
+    let client = Client::open(Options::new(count, IDLE), cluster.connector().unwrap()).unwrap();
+    assert!(client.wait_open(OPEN_MAX), "{:#?}", client.snapshot());
+    client
+}
+
+fn assert_unbroken(client: Client) {
+    let report = client.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+/// Returns the sum of a counter over all ATMs.
+fn total(cluster: &Cluster, counter: &str) -> u64 {
+    let atms = cluster.atms().into_iter();
+    atms.map(|atm| cluster.counter(&atm, counter).unwrap())
+        .sum()
+}
+
+/// A successor that hashed with the servers of the moment would lose these connections:
+/// <https://github.com/metallb/metallb/issues/3>
+fn idle_connections_survive_two_crashes(networks: usize, method: &str) {
+    if !ready() {
+        return;
+    }
+    let text = only_lines(&steady_configuration_on(networks, 3, 4).unwrap()).unwrap();
+    let text = with_scheduler(&text.replace(" tunnel", method), Scheduler::Maglev).unwrap();
+    let cluster = Cluster::start_with(Lab::builder().conf(text).networks(networks)).unwrap();
+    let nemesis = Nemesis::new(&cluster);
+    let take_out = |server, absence| {
+        let fault = Fault::Operation(OperationFault::ServerOut { server, absence });
+        nemesis.inject(Target::AllAtms, fault).unwrap().1
+    };
+    let until = |what, holds: fn(&Status) -> bool| {
+        let holds = |status: &Status| status.active.is_some() && holds(status);
+        let status = cluster.wait_for(what, &cluster.atms(), SETTLE_MAX, holds);
+        status.unwrap();
+    };
+    let mut removal = take_out(4, Absence::Removed);
+    assert_unbroken(open_idle(&cluster, 40));
+    assert!(total(&cluster, "connection-at-home") > 0);
+
+    let first = open_idle(&cluster, 40);
+    let injected = cluster.fail_over(Fault::KILL).unwrap();
+    cluster.heal(&injected).unwrap();
+    removal.run(&nemesis).unwrap();
+    for (server, absence) in (1..).zip(Absence::ALL) {
+        take_out(server, absence);
+    }
+    until("serv3 is dead and serv4 is checked", |status| {
+        let added = status.server("serv4").and_then(|it| it.service("lines"));
+        status.server("serv3").is_some_and(|it| it.down.is_some())
+            && added.is_some_and(|it| it.healthy && !it.unchecked)
+    });
+
+    let second = open_idle(&cluster, 20);
+    cluster.fail_over(Fault::KILL).unwrap();
+    let servers: Vec<_> = second.snapshot().servers.into_keys().collect();
+    assert_eq!(servers, ["serv4"]);
+    assert_unbroken(first);
+    assert_unbroken(second);
+}
+
+#[test]
+fn idle_connections_survive_two_crashes_while_all_servers_change() {
+    idle_connections_survive_two_crashes(1, " tunnel");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn idle_connections_survive_two_crashes_by_direct() {
+    idle_connections_survive_two_crashes(1, " direct");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn idle_connections_survive_two_crashes_by_nat() {
+    idle_connections_survive_two_crashes(2, " nat");
+}
+
+#[test]
+fn new_clients_are_served_while_all_disks_hang() {
+    if !ready() {
+        return;
+    }
+    let lab = Lab::builder().conf(only_lines(&steady_configuration(3, 3).unwrap()).unwrap());
+    let (atmd, injectors) = (program(ATMD).unwrap(), Injectors::for_disk_faults());
+    let cluster = Cluster::start_with_injectors(lab, &atmd, &[], &injectors).unwrap();
+    let before = cluster.lines(3).unwrap();
+    let nemesis = Nemesis::new(&cluster);
+    let hang = Fault::Disk(DiskFault::HangSync);
+    let (_, mut undo) = nemesis.inject(Target::AllAtms, hang).unwrap();
+    // The first client finds out that the log hangs, and waits for its record in vain.
+    eventually("a new connection", SETTLE_MAX, || {
+        let limit = Duration::from_millis(700);
+        cluster.connect(cluster.target(), LINES_PORT, limit).is_ok()
+    })
+    .unwrap();
+    let meanwhile = cluster.lines(10).unwrap();
+    cluster.wait_until_all_flow(&meanwhile, SETTLE_MAX).unwrap();
+
+    undo.run(&nemesis).unwrap();
+    let recorded = |status: &Status| {
+        status.active.is_some() && status.connections >= 13 && status.unrecorded_connections == 0
+    };
+    let status = cluster.wait_for("13 records", &cluster.atms(), SETTLE_MAX, recorded);
+    status.unwrap();
+    assert_unbroken(before);
+    assert_unbroken(meanwhile);
+}
+
+/// Starts a cluster whose table has `places` entries, each guaranteed for five minutes.
+fn small_table(places: u32, scheduler: Scheduler) -> Cluster {
+    let text = only_lines(&steady_configuration(3, 3).unwrap()).unwrap();
+    let mut config = read_configuration("generated", &text).unwrap();
+    config.atm_pool.num_connections = places;
+    config.atm_pool.connection_timeout = Duration::from_mins(5);
+    let text = with_scheduler(&conf::print(&config), scheduler).unwrap();
+    Cluster::start_with(Lab::builder().conf(text)).unwrap()
+}
+
+/// Sets a flag when it is dropped, so that a failed assertion ends the flood.
+struct Stop<'a>(&'a AtomicBool);
+
+impl Drop for Stop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Runs `work` while 100 forged clients a second each send a segment for each of `flags`, with the
+/// sequence numbers of a handshake.
+fn during_flood(cluster: &Cluster, flags: &[u8], work: impl FnOnce()) {
+    let (to, stop) = (
+        SocketAddrV4::new(cluster.vip(), LINES_PORT),
+        AtomicBool::new(false),
+    );
+    let flood = || {
+        let (family, raw) = (AddressFamily::INET, Some(ipproto::RAW));
+        let socket = socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, raw).unwrap();
+        for number in (0..FORGED_MAX).take_while(|_| !stop.load(Ordering::Relaxed)) {
+            // Benchmarking addresses (RFC 2544) never reply.
+            let [high, low] = number.to_be_bytes();
+            let from = (Ipv4Addr::new(198, 18, high, low), 2000);
+            for (sequence, flags) in (4711_u32..).zip(flags) {
+                let packet = Packet::tcp(from, (*to.ip(), to.port()), *flags, b"").with(|it| {
+                    it.payload[4..8].copy_from_slice(&sequence.to_be_bytes());
+                    it.set_tcp_checksum();
+                });
+                sendto(&socket, &packet.bytes(), SendFlags::empty(), &to).unwrap();
+            }
+            sleep(Duration::from_millis(10));
+        }
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| cluster.lab().in_netns("client", flood).unwrap());
+        let _stop = Stop(&stop);
+        work();
+    });
+}
+
+/// Switches over four times during a flood of SYNs, as two rolling restarts do. Returns the number
+/// of records that the flood has left.
+fn flood_and_switch_over(scheduler: Scheduler) -> usize {
+    let cluster = small_table(400, scheduler);
+    during_flood(&cluster, &[SYN], || {
+        for round in 0..=4 {
+            if round > 0 {
+                let (active, _) = cluster.active().unwrap();
+                cluster.switchover(&cluster.others(&active)[0]).unwrap();
+            }
+            // More SYNs than the quarter of the table that half-open connections may take.
+            let enough = total(&cluster, "connection-opened") + 200;
+            let has_flooded = || total(&cluster, "connection-opened") >= enough;
+            eventually("200 more SYNs", SETTLE_MAX, has_flooded).unwrap();
+            assert_unbroken(cluster.lines(3).unwrap());
+        }
+    });
+    let listed = cluster.connections(&cluster.active().unwrap().0).unwrap();
+    listed.keys().filter(|it| it.starts_with("198.18.")).count()
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_flood_of_syns_leaves_nothing_for_a_successor() {
+    if ready() {
+        assert_eq!(flood_and_switch_over(Scheduler::Maglev), 0);
+    }
+}
+
+/// Each ATM takes the first SYNs in turn, and so records them.
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_default_serves_clients_through_a_flood_and_four_switchovers() {
+    if ready() {
+        println!("{} records", flood_and_switch_over(Scheduler::Auto));
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn clients_are_served_when_forged_handshakes_have_filled_the_table() {
+    if !ready() {
+        return;
+    }
+    let cluster = small_table(200, Scheduler::Auto);
+    during_flood(&cluster, &[SYN, ACK], || {
+        let is_full = || total(&cluster, "packet-untracked") > 0;
+        eventually("a full table", SETTLE_MAX, is_full).unwrap();
+    });
+    let lines = cluster.lines(20).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    cluster.fail_over(Fault::KILL).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    assert_unbroken(lines);
+}
