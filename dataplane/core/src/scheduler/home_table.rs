@@ -7,7 +7,6 @@ use model::ids::ServerId;
 use model::state::State;
 
 use super::lookup::{Lookup, LookupTables};
-use super::{CLIENT, hash};
 
 /// The Maglev table of one server set (ADR-0032). Building it takes milliseconds.
 #[derive(Clone, Debug)]
@@ -25,6 +24,6 @@ impl HomeTable {
 
     /// Returns the server for a client's address and port, or `None` if the set is empty.
     pub fn server(&self, client: IpAddr, port: u16) -> Option<ServerId> {
-        self.0.pick(hash::client(CLIENT, client, Some(port)))
+        self.0.server_of(client, port)
     }
 }
