@@ -694,6 +694,13 @@ mod tests {
     fn the_replies_of_a_removed_nat_server_are_expected_while_it_is_a_home() {
         let mut state = State::default();
         apply(&mut state, &config("nat"));
+        state.apply(Command::Control(Control::BeginEpoch {
+            node: model::ids::NodeId(1),
+            name: "10.9.0.2".into(),
+            term: 1,
+            lease: Duration::from_secs(1),
+            above: Default::default(),
+        }));
         let before = nat_servers(&state);
         apply(&mut state, &config("tunnel"));
         assert_eq!(nat_servers(&state), before);

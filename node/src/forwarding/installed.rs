@@ -2,18 +2,21 @@
 //!
 //! Compiling a table also updates the host firewall, and a failover must not wait for that.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use dataplane_core::ForwardingTable;
 use model::ids::VirtualServiceId;
 use model::state::State;
+
+/// The services that have orphans, each with the version that a `Settle` must name to end them.
+type Orphaned = BTreeMap<VirtualServiceId, u32>;
 
 /// A copy of the table that the engine got last.
 #[derive(Default)]
 pub(super) struct InstalledTable {
     table: Option<ForwardingTable>,
     /// The services that have orphans although the state behind the table may not say so.
-    orphaned: BTreeSet<VirtualServiceId>,
+    orphaned: Orphaned,
 }
 
 impl InstalledTable {
@@ -30,10 +33,7 @@ impl InstalledTable {
     }
 
     /// Gives orphans to these services. Returns the table if the engine needs it again.
-    pub(super) fn add_orphans(
-        &mut self,
-        orphaned: Vec<VirtualServiceId>,
-    ) -> Option<ForwardingTable> {
+    pub(super) fn add_orphans(&mut self, orphaned: Orphaned) -> Option<ForwardingTable> {
         self.orphaned.extend(orphaned);
         let table = self.table.as_mut()?;
         mark(table, &self.orphaned).then(|| table.clone())
@@ -41,19 +41,21 @@ impl InstalledTable {
 }
 
 /// Returns the services that have orphans.
-pub(super) fn orphaned(state: &State) -> Vec<VirtualServiceId> {
+pub(super) fn orphaned(state: &State) -> Orphaned {
     let services = state.services().keys().copied();
-    let has_orphans =
-        |id: &VirtualServiceId| state.homes(*id).is_some_and(|homes| homes.has_orphans);
-    services.filter(has_orphans).collect()
+    let homes = services.filter_map(|id| Some((id, state.homes(id)?)));
+    let orphaned = homes.filter(|(_, homes)| homes.has_orphans);
+    orphaned.map(|(id, homes)| (id, homes.version)).collect()
 }
 
 /// Gives orphans to these services of `table`. Returns true if that changed it.
-fn mark(table: &mut ForwardingTable, orphaned: &BTreeSet<VirtualServiceId>) -> bool {
+fn mark(table: &mut ForwardingTable, orphaned: &Orphaned) -> bool {
     let mut is_changed = false;
     for service in &mut table.services {
-        if orphaned.contains(&service.id) && !service.homes.has_orphans {
-            service.homes.has_orphans = true;
+        if let Some(version) = orphaned.get(&service.id)
+            && service.homes.version != *version
+        {
+            (service.homes.has_orphans, service.homes.version) = (true, *version);
             is_changed = true;
         }
     }
@@ -62,7 +64,6 @@ fn mark(table: &mut ForwardingTable, orphaned: &BTreeSet<VirtualServiceId>) -> b
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::time::Duration;
 
     use dataplane_core::NextHop;
@@ -111,6 +112,12 @@ mod tests {
         assert!(installed.add_orphans(orphaned(&state)).is_none());
         // A route change compiles the state from before the failover again.
         assert!(has_orphans(&installed.replace(compiled.clone())));
+
+        // Each epoch has another version, and `Settle` is ignored without it.
+        begin_epoch(&mut state, 3);
+        let table = installed.add_orphans(orphaned(&state)).unwrap();
+        let service = &table.services[0];
+        assert_eq!(Some(&service.homes), state.homes(service.id));
 
         installed.state_changed();
         assert!(!has_orphans(&installed.replace(compiled)));

@@ -83,11 +83,6 @@ impl State {
         self.homes.services.get(&service)
     }
 
-    /// Returns true if any virtual service has orphans.
-    pub fn has_orphans(&self) -> bool {
-        self.homes.services.values().any(|homes| homes.has_orphans)
-    }
-
     /// Returns each service and server that may have a live connection between them: those with a
     /// record, and those of the `current` sets. A pair may come twice.
     pub fn in_use(&self) -> impl Iterator<Item = (VirtualServiceId, ServerId)> {

@@ -382,13 +382,7 @@ impl StateMachine {
         let packets = &self.shared.packets;
         match delivery {
             Delivery::Nothing => {}
-            Delivery::Ownership(state) => {
-                packets.ownership(&state).await;
-                // The new active ATM must know of orphans before it forwards, or it resets them.
-                if state.has_orphans() && state.ownership().is_some_and(|it| !it.ended) {
-                    packets.table(&state, index).await;
-                }
-            }
+            Delivery::Ownership(state) => packets.ownership(&state).await,
             Delivery::Table(state) => packets.table(&state, index).await,
             Delivery::Connections(changes) => packets.connections(changes).await,
         }
