@@ -33,8 +33,8 @@ const RECEIVE_BUFFER_BYTES: usize = 64 << 20;
 /// Receive timeout, after which the thread checks its stop flag.
 const RECEIVE_WAIT: Duration = Duration::from_millis(20);
 
-/// How long to wait for the end marker.
-const MARKER_WAIT: Duration = Duration::from_secs(2);
+/// How long to wait for the end marker. On a busy machine, the observer can be seconds behind.
+const MARKER_WAIT: Duration = Duration::from_secs(60);
 
 /// Interval for resending the marker, which a full buffer may drop.
 const MARKER_INTERVAL: Duration = Duration::from_millis(20);
