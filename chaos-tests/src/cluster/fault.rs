@@ -12,7 +12,8 @@ use crate::nemesis::{Fault, Nemesis, Target, Undo};
 use crate::worker::lock;
 
 /// Time limit for a failover or an ATM's return on a busy machine. Other tests measure the speed.
-pub const SETTLE_MAX: Duration = Duration::from_secs(20);
+/// TCP's backoff can keep a connection silent for as long again as the outage lasted.
+pub const SETTLE_MAX: Duration = Duration::from_secs(60);
 
 /// Attempts to cause a failover, in case spontaneous ones come first.
 const ATTEMPTS_MAX: usize = 5;

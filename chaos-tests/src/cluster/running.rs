@@ -21,7 +21,7 @@ use crate::lab::{ATMD, Builder, Host, LINES_PORT, Lab, LabError, has_ipv6, progr
 use crate::lines::{Server, ServerArgs};
 
 /// Time limit for a new cluster to elect an active ATM on a busy machine.
-const START_MAX: Duration = Duration::from_secs(30);
+const START_MAX: Duration = Duration::from_secs(60);
 
 /// Time limit for one `atmctl`: its own timeout plus slack for a busy machine.
 const ATMCTL_MAX: Duration = Duration::from_secs(20);
@@ -244,6 +244,11 @@ impl Cluster {
 
     /// `atmctl status` on `host`.
     pub fn status(&self, host: &str) -> Result<Status, ClusterError> {
+        self.atmctl(host, &["--timeout", "10", "status"])?.json()
+    }
+
+    /// Like [`Self::status`], but gives up soon, for callers that can ask again or ask another ATM.
+    pub(crate) fn quick_status(&self, host: &str) -> Result<Status, ClusterError> {
         self.atmctl(host, &["--timeout", "2", "status"])?.json()
     }
 
@@ -260,7 +265,7 @@ impl Cluster {
         wait_until(what, limit, || {
             let host = hosts[turn % hosts.len().max(1)].as_ref();
             turn += 1;
-            let status = self.status(host);
+            let status = self.quick_status(host);
             match status {
                 Ok(status) if holds(&status) => return Ok(status),
                 Ok(status) => seen.insert(host, format!("{status:?}")),

@@ -188,7 +188,7 @@ fn find_active(cluster: &Cluster) -> Option<String> {
         for host in cluster.atms() {
             let answers = answers.clone();
             scope.spawn(move || {
-                let Ok(status) = cluster.status(&host) else {
+                let Ok(status) = cluster.quick_status(&host) else {
                     return;
                 };
                 let itself = status.active.as_ref() == Some(&status.answered_by);

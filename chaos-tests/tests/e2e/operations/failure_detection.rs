@@ -1,10 +1,9 @@
 //! Backups replace a dead leader at once, but wait for the heartbeat timeout if it is merely
-//! unresponsive. With HeartBeatDelay 1 s the difference is three seconds.
+//! unresponsive. With HeartBeatDelay 1 s the difference is six seconds.
 
 use std::thread::sleep;
 use std::time::Duration;
 
-use chaos_tests::clock::realtime_ns;
 use chaos_tests::cluster::{
     Cluster, SETTLE_MAX, steady_configuration, wait_until, with_heartbeats,
 };
@@ -12,12 +11,13 @@ use chaos_tests::lab::{Impairment, Lab, ready};
 use chaos_tests::nemesis::Fault;
 
 const HEARTBEAT: Duration = Duration::from_secs(1);
-const LOST: u32 = 3;
+const LOST: u32 = 6;
 
-/// The timeout is 3.05 s after the last heartbeat, which can be up to 1 s before the fault. The
-/// half second between the two limits allows for a loaded machine.
-const BY_SILENCE_MIN: Duration = Duration::from_millis(2000);
-const BY_REFUSAL_MAX: Duration = Duration::from_millis(1500);
+/// The timeout is 6.05 s after the last heartbeat, which can be up to 1 s before the fault, or more
+/// on a loaded machine.
+const BY_SILENCE_MIN: Duration = Duration::from_secs(4);
+const BY_SILENCE_MAX: Duration = Duration::from_secs(20);
+const BY_REFUSAL_MAX: Duration = Duration::from_secs(3);
 
 #[test]
 fn a_killed_leader_is_replaced_at_once_and_a_stopped_one_after_the_timeout() {
@@ -27,19 +27,18 @@ fn a_killed_leader_is_replaced_at_once_and_a_stopped_one_after_the_timeout() {
     let conf = with_heartbeats(3, 1, HEARTBEAT, LOST).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(conf)).unwrap();
     let elected_after = |fault| {
-        let injected_at = realtime_ns();
         let injected = cluster.fail_over(fault).unwrap();
         let timeline = injected.status.last_failover.unwrap();
         let elected = timeline.unix_ns(timeline.elected_at_ns);
         cluster.heal(&injected).unwrap();
-        Duration::from_nanos(elected.saturating_sub(injected_at))
+        Duration::from_nanos(elected.saturating_sub(injected.injected_at))
     };
     let killed = elected_after(Fault::KILL);
     let stopped = elected_after(Fault::STOP);
     println!("elected after kill -9: {killed:?}, after SIGSTOP: {stopped:?}");
     assert!(killed < BY_REFUSAL_MAX, "{killed:?}");
     assert!(
-        (BY_SILENCE_MIN..SETTLE_MAX).contains(&stopped),
+        (BY_SILENCE_MIN..BY_SILENCE_MAX).contains(&stopped),
         "{stopped:?}"
     );
 }

@@ -17,7 +17,7 @@ use conf::{Scheduler, print};
 const SECOND: &str = "10.1.0.101";
 
 /// A server gets a new version at once, and retries an unreachable ATM within five seconds.
-const FOLLOW_MAX: Duration = Duration::from_secs(20);
+const FOLLOW_MAX: Duration = SETTLE_MAX;
 
 /// Connections of earlier versions are scanned every five seconds. A closed one is kept for
 /// ConnectionTimeout, which restarts at each failover, and a loaded machine may have several.

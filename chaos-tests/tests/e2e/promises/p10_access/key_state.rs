@@ -1,6 +1,7 @@
 //! Revocations and keys last through restarts, lost files, wrong files and a new group.
 
 use std::fs;
+use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, steady_configuration, wait_until};
 use chaos_tests::lab::{ATMD, Condition, Lab, ready};
@@ -122,7 +123,8 @@ fn an_atm_does_not_use_a_key_of_another_authority() {
     };
     let (lab, (active, _)) = (cluster.lab(), cluster.active().unwrap());
     let [wrong, other]: [String; 2] = cluster.others(&active).try_into().unwrap();
-    let give = |authority| lab.give_key(&wrong, authority, SETTLE_MAX).unwrap();
+    let valid = Duration::from_hours(1);
+    let give = |authority| lab.give_key(&wrong, authority, valid).unwrap();
     let foreign = Authority::create().unwrap();
     give(&foreign);
     wait_for_notice(&cluster, "does not use the new keys");
