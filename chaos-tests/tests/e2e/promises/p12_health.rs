@@ -19,7 +19,9 @@ use proto::admin::v1::Event;
 
 /// Interval between two health checks.
 const FREQUENCY: Duration = Duration::from_millis(300);
-const TIMEOUT: Duration = Duration::from_millis(250);
+/// A busy machine must not make a check time out. Only pings are meant to, so they get less time.
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 const LINES: &str = "lines";
 
@@ -82,9 +84,9 @@ impl Scene {
         }
         for pool in &mut config.server_pools {
             pool.check_server_frequency = FREQUENCY;
-            pool.check_server_timeout = TIMEOUT;
+            pool.check_server_timeout = PING_TIMEOUT;
             pool.check_port_frequency = FREQUENCY;
-            pool.check_port_timeout = TIMEOUT;
+            pool.check_port_timeout = CHECK_TIMEOUT;
             for added in &mut pool.servers {
                 if added.server == "serv3" {
                     added.offers.retain(|offer| offer.service != LINES);

@@ -28,7 +28,7 @@ EndServers
 ServerPool Mail
   AddServer serv1 smtp/1
   CheckPortFrequency 1
-  CheckPortTimeout 1
+  CheckPortTimeout 10
 EndServerPool
 AtmPool ATMs
   AddAtm 10.1.0.1

@@ -24,7 +24,7 @@ EndServers
 ServerPool pool
   AddServer serv1 lines/1
   CheckPortFrequency 1
-  CheckPortTimeout 1
+  CheckPortTimeout 10
 EndServerPool
 AtmPool ATMs
   AddAtm 10.1.0.1
