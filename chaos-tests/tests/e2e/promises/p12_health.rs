@@ -316,14 +316,21 @@ fn admin_states_take_servers_out_of_rotation_and_survive_a_failover() {
 
 #[test]
 fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
-    const TIME: Duration = Duration::from_secs(5);
+    const TIME: Duration = Duration::from_secs(10);
     let Some(scene) = Scene::start() else { return };
     let lasting = scene.cluster.lines(2).unwrap();
     let began = Instant::now();
-    scene.atmctl(&["client", "block", "10.1.0.200", "--for", "5s"]);
+    scene.atmctl(&["client", "block", "10.1.0.200", "--for", "10s"]);
     let injected = scene.cluster.fail_over(Fault::KILL).unwrap();
     let (active, _) = scene.cluster.active().unwrap();
-    let dropped = || scene.cluster.counter(&active, "client-blocked").unwrap() > 0;
+    let dropped = || {
+        // The open connections have backed off, and may send nothing more during the block.
+        let limit = Duration::from_millis(100);
+        let _blocked = scene
+            .cluster
+            .connect(scene.cluster.target(), LINES_PORT, limit);
+        scene.cluster.counter(&active, "client-blocked").unwrap() > 0
+    };
     eventually("a packet is dropped", SETTLE_MAX, dropped).unwrap();
     scene
         .cluster
