@@ -381,6 +381,23 @@ impl Cluster {
             .map(|b| String::from_utf8_lossy(&b).into_owned())
             .unwrap_or_default())
     }
+
+    /// Waits until the log of atmd on `host` contains `text`, and returns it. A thread of its own
+    /// writes the log, so a line can appear after the effect that it reports.
+    pub fn wait_for_log(&self, host: &str, text: &str) -> Result<String, ClusterError> {
+        wait_until(
+            &format!("{text:?} in the log of {host}"),
+            SETTLE_MAX,
+            || {
+                let log = self.log(host).map_err(|error| error.to_string())?;
+                if log.contains(text) {
+                    Ok(log)
+                } else {
+                    Err(log)
+                }
+            },
+        )
+    }
 }
 
 /// Starts a server for `lines`, named after its host, on each host that `is_chosen` selects.

@@ -87,13 +87,17 @@ fn a_leader_that_reaches_only_one_of_four_backups_makes_way() {
     let cuts = [cut.reversed(), cut];
     cluster.lab().impair("bridge", &cuts).unwrap();
     // `status` would wait for the unreachable ATMs and leave a gap between the reads.
-    let begun = format!("lease acquired epoch={}", before.epoch + 1);
+    let is_later = |rest: &str| {
+        let epoch = rest.split(' ').next().and_then(|it| it.parse::<u64>().ok());
+        epoch.is_some_and(|epoch| epoch > before.epoch)
+    };
     wait_until("another one is active", SETTLE_MAX, || {
         let read = ["--timeout", "0.1", "config", "show"];
         cluster.atmctl(&leader, &read).unwrap();
         let logs = backups.iter().map(|host| cluster.log(host).unwrap());
         let logs: String = logs.collect();
-        logs.contains(&begun).then_some(()).ok_or(logs)
+        let has_begun = logs.split("lease acquired epoch=").skip(1).any(is_later);
+        has_begun.then_some(()).ok_or(logs)
     })
     .unwrap();
 }

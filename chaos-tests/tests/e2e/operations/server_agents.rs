@@ -330,11 +330,8 @@ fn a_removed_server_releases_its_vips_and_can_be_added_again() {
     until_vip(&cluster, "serv3", &first, true);
     apply(&cluster, &without(&text, "serv3"));
     until_vip(&cluster, "serv3", &first, false);
-    let log = cluster.log("serv3").unwrap();
-    assert!(
-        log.contains("this server is not in the configuration"),
-        "{log}"
-    );
+    let removed = "this server is not in the configuration";
+    cluster.wait_for_log("serv3", removed).unwrap();
     let version = apply(&cluster, &text);
     until_vip(&cluster, "serv3", &first, true);
     until_report(&cluster, "serv3", "the version in force", |report| {
@@ -421,7 +418,8 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     let cluster = cluster.unwrap();
     let lab = cluster.lab();
     until_vip(&cluster, host, &cluster.vip().to_string(), true);
-    if !cluster.log(host).unwrap().contains("decapsulation=Process") {
+    let log = cluster.wait_for_log(host, "decapsulation=").unwrap();
+    if !log.contains("decapsulation=Process") {
         skipped("this kernel decapsulates the tunnel itself");
         return;
     }

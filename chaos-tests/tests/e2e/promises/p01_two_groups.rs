@@ -36,7 +36,7 @@ fn one_atm() -> Cluster {
 fn wait_for_notice(cluster: &Cluster, host: &str, text: &str) {
     let has_it = |status: &Status| status.notices.iter().any(|notice| notice.contains(text));
     cluster.wait_for(text, &[host], SETTLE_MAX, has_it).unwrap();
-    assert!(cluster.log(host).unwrap().contains(text));
+    cluster.wait_for_log(host, text).unwrap();
 }
 
 #[test]

@@ -78,8 +78,7 @@ fn damaged_atms_rejoin_in_turn_and_connections_survive() {
         let fault = Fault::Disk(DiskFault::DamagedFile { damage });
         let (hosts, mut undo) = nemesis.inject(target, fault).unwrap();
         undo.run(&nemesis).unwrap();
-        let log = cluster.log(&hosts[0]).unwrap();
-        assert!(log.contains("was damaged"), "{log}");
+        let log = cluster.wait_for_log(&hosts[0], "was damaged").unwrap();
         assert!(!log.contains("is not an ATM"), "{log}");
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     }

@@ -258,6 +258,17 @@ fn removed_atms_serve_until_replaced_and_never_bootstrap_a_second_cluster() {
     let cluster = Cluster::start().unwrap();
     let lines = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    // Another ATM founds the group if the first one is slow.
+    let has_founded = |host: &String| cluster.log(host).unwrap().contains("group founded");
+    let founder = wait_until("the founder", SETTLE_MAX, || {
+        cluster
+            .atms()
+            .into_iter()
+            .find(has_founded)
+            .ok_or_else(String::new)
+    });
+    let founder = founder.unwrap();
+
     // None of the newly configured ATMs exists.
     let (active, before) = cluster.active().unwrap();
     let nobody = with(&["4", "5"]);
@@ -286,10 +297,11 @@ fn removed_atms_serve_until_replaced_and_never_bootstrap_a_second_cluster() {
     // Wait longer than any of the others would before bootstrapping in place of the first ATM.
     thread::sleep(Duration::from_secs(6));
     for other in &others {
-        let log = cluster.log(other).unwrap();
-        assert!(log.contains("waiting for the group"), "{log}");
+        let log = cluster
+            .wait_for_log(other, "waiting for the group")
+            .unwrap();
         let begun = log.matches("group founded").count();
-        assert!(begun == 0, "{other}: {log}");
+        assert_eq!(begun, usize::from(*other == founder), "{other}: {log}");
         // The process has executed itself again, and `pgrep` must still find it.
         let name = cluster.process_status(other, "Name:");
         assert_eq!(name.as_deref(), Some(ATMD));

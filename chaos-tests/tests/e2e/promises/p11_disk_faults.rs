@@ -105,8 +105,7 @@ fn an_active_atm_whose_disk_hangs_is_fenced_and_another_takes_over() {
     undo.run(&nemesis).unwrap();
     let whole = cluster.wait_until_whole(SETTLE_MAX).unwrap();
     assert_eq!(whole.config_version, version);
-    let log = cluster.log(&active).unwrap();
-    assert!(log.contains("disk stalled"), "{log}");
+    cluster.wait_for_log(&active, "disk stalled").unwrap();
     drop(churn);
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
