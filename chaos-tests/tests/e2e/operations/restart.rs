@@ -2,7 +2,9 @@
 
 use std::fs;
 
-use chaos_tests::cluster::{Applied, Cluster, SETTLE_MAX, steady_configuration, wait_until};
+use chaos_tests::cluster::{
+    Applied, Cluster, SETTLE_MAX, eventually, steady_configuration, wait_until,
+};
 use chaos_tests::lab::{OBSERVER_INTERFACE, Signal, ready};
 use chaos_tests::nemesis::Fault;
 
@@ -130,6 +132,22 @@ fn wait_for_state(cluster: &Cluster, what: &str, [settings, rules]: [&str; 2]) {
     .unwrap();
 }
 
+/// Waits for the new process to take the server role, because what the killed one left behind can
+/// look the same.
+fn kill_and_restart(cluster: &Cluster, host: &str) {
+    let starts = || {
+        cluster
+            .log(host)
+            .unwrap()
+            .matches("in the server role")
+            .count()
+    };
+    cluster.lab().inject(Fault::KILL, host).unwrap();
+    let before = starts();
+    cluster.lab().inject(Fault::RESTART, host).unwrap();
+    eventually("the server role", SETTLE_MAX, || starts() > before).unwrap();
+}
+
 #[test]
 fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orderly_end() {
     if !ready() {
@@ -137,12 +155,14 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
     }
     let cluster = Cluster::start().unwrap();
     let vip = cluster.vip().to_string();
+    // The cluster can be whole before its servers have applied their plans.
+    let applied = "configuration applied on this server version=1";
+    cluster.wait_for_log("serv1", applied).unwrap();
     let running = [SETTINGS, RULES].map(|script| state_of(&cluster, "serv1", script));
     let running = running.each_ref().map(String::as_str);
     assert!(running[0].contains(&format!("{vip}/32")), "{running:#?}");
 
-    cluster.lab().inject(Fault::KILL, "serv1").unwrap();
-    cluster.lab().inject(Fault::RESTART, "serv1").unwrap();
+    kill_and_restart(&cluster, "serv1");
     wait_for_state(&cluster, "the server role as it was", running);
     let lines = cluster.lines(30).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
@@ -155,8 +175,7 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
     drop(lines);
 
     // Kill it again, so that the graceful shutdown has to undo another process's changes.
-    cluster.lab().inject(Fault::KILL, "serv1").unwrap();
-    cluster.lab().inject(Fault::RESTART, "serv1").unwrap();
+    kill_and_restart(&cluster, "serv1");
     wait_for_state(&cluster, "the server role once more", running);
     cluster
         .lab()

@@ -100,6 +100,8 @@ fn hosts_that_lose_their_key_files_do_not_run_without_them() {
         return;
     };
     let (lab, nemesis) = (cluster.lab(), Nemesis::new(&cluster));
+    // The cluster can be whole before the server has read its key.
+    wait_for_log(&cluster, "serv1", "server agent connected to ATM");
     lab.hide_key("serv1").unwrap();
     wait_for_notice(&cluster, "cannot restart without its keys");
     lab.restart("serv1", ATMD).unwrap();
