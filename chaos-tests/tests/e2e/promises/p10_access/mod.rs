@@ -7,7 +7,7 @@ mod privileges;
 use std::fs;
 use std::path::Path;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, eventually, steady_configuration, wait_until};
 use chaos_tests::lab::{Host, Lab, PEER_PORT, program, ready};
 use chaos_tests::nemesis::Fault;
 use futures_util::stream;
@@ -287,17 +287,26 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         assert_eq!(code, Some(0), "{who:?} {args:?}: {printed}");
     }
     // Revoking a certificate also closes its open connections.
+    let followed = cluster.lab().dir().join("followed");
     let watching = std::thread::scope(|scope| {
         let watching = scope.spawn(|| {
-            let follow = ["events", "--follow"];
-            with_key(&cluster, &active, &viewer, &follow)
+            let script = format!(
+                "{} --endpoint {} --key {} events --follow > {}",
+                program("atmctl").unwrap().display(),
+                cluster.lab().host(&active).unwrap().address(),
+                viewer.display(),
+                followed.display()
+            );
+            let client = cluster.lab().host("client").unwrap();
+            client.exec(["sh", "-c", &script]).unwrap()
         });
-        std::thread::sleep(std::time::Duration::from_secs(1));
+        let is_open = || fs::read(&followed).is_ok_and(|events| !events.is_empty());
+        eventually("the first events", SETTLE_MAX, is_open).unwrap();
         let revoked = cluster.atmctl(&active, &["pki", "revoke", viewer.to_str().unwrap()]);
         assert_eq!(revoked.unwrap().code, Some(0));
         watching.join().unwrap()
     });
-    assert_eq!(watching.0, Some(69), "{watching:?}");
+    assert_eq!(watching.status.code(), Some(69), "{watching:?}");
     for atm in cluster.atms() {
         wait_until("the key is of no use", SETTLE_MAX, || {
             match with_key(&cluster, &atm, &viewer, &["status"]) {
