@@ -18,7 +18,10 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
     let copy = |hosts: &[&str], number| {
         for host in hosts {
             let directory = cluster.lab().host(host).unwrap().dir();
-            fs::write(directory.join("clusterserver.conf"), file(number)).unwrap();
+            // An ATM that read half a file would forget the edit that it was started with.
+            let new = directory.join("clusterserver.new");
+            fs::write(&new, file(number)).unwrap();
+            fs::rename(new, directory.join("clusterserver.conf")).unwrap();
         }
     };
     let reload = |host: &str| atmd(cluster.lab(), host, "--reload");

@@ -449,7 +449,10 @@ fn a_server_that_answers_no_ping_is_down_and_an_atm_alone_is_not_believed() {
     let name = scene.cluster.name_of(&blind).unwrap();
     let cut = "table ip cut { chain out { type filter hook output priority 0; icmp type echo-request drop; }; }";
     scene.nft(&blind, cut);
-    fs::write(scene.dir.path().join("blind"), &name).unwrap();
+    // An empty file would make every ATM blind.
+    let new = scene.dir.path().join("blind.new");
+    fs::write(&new, &name).unwrap();
+    fs::rename(new, scene.dir.path().join("blind")).unwrap();
     scene.until("the blind ATM is suspected", |status| {
         let mut atms = status.atms.iter();
         atms.any(|atm| atm.name == name && atm.suspected)
