@@ -145,9 +145,15 @@ impl Bench {
     fn assert_ports_are_free(&self, host: &str) {
         let place = self.lab.host(host).unwrap();
         let own = place.address();
-        let bind = || TcpListener::bind((own, PEER_PORT)).map(drop);
+        let bind = || TcpListener::bind((own, PEER_PORT)).map(release);
         place.in_netns(bind).unwrap().unwrap();
     }
+}
+
+/// Frees the port at once. Closing is not enough while a child that another test has just forked
+/// holds a copy of the socket.
+fn release(listener: TcpListener) {
+    rustix::net::shutdown(listener, rustix::net::Shutdown::Read).unwrap();
 }
 
 impl End {
@@ -298,7 +304,7 @@ fn a_taken_port_is_named() {
     bench
         .run("atm1")
         .is(UNAVAILABLE, &[&port, "in use", way_out]);
-    drop(taken.unwrap());
+    release(taken.unwrap());
     bench.assert_nothing_left("atm1");
     let taken = UnixListener::bind(host.admin_socket()).unwrap();
     bench
