@@ -437,9 +437,14 @@ fn calls() -> Vec<(String, &'static [Role])> {
     let reflection = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
     let mut calls = vec![(reflection.to_owned(), PEOPLE)];
     calls.push(("/grpc.health.v1.Health/Check".to_owned(), PEOPLE));
-    for (package, service) in [("admin", "Admin"), ("peer", "Peer"), ("server", "Plan")] {
-        let path = format!("../proto/atm/{package}/v1/{package}.proto");
-        let contract = std::fs::read_to_string(path).unwrap();
+    let admin = include_str!("../../../../../proto/atm/admin/v1/admin.proto");
+    let peer = include_str!("../../../../../proto/atm/peer/v1/peer.proto");
+    let server = include_str!("../../../../../proto/atm/server/v1/server.proto");
+    for (package, service, contract) in [
+        ("admin", "Admin", admin),
+        ("peer", "Peer", peer),
+        ("server", "Plan", server),
+    ] {
         for call in contract.split("\n  rpc ").skip(1) {
             let (name, rest) = call.split_once('(').unwrap();
             let roles = match (package, name) {
