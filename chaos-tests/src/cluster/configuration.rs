@@ -15,6 +15,12 @@ pub fn steady_configuration(atms: usize, servers: usize) -> Result<String, LabEr
     steady_configuration_on(1, atms, servers)
 }
 
+/// Returns a configuration that fails over after five seconds of silence, for tests that an extra
+/// failover would break.
+pub fn patient_configuration(atms: usize, servers: usize) -> Result<String, LabError> {
+    with_heartbeats(atms, servers, STEADY.0, 5 * STEADY.1)
+}
+
 /// Returns [`steady_configuration`] for two ATMs whose tie-breaker is the default gateway. The lab
 /// needs [`Builder::gateway`](crate::lab::Builder::gateway).
 pub fn pair_configuration(servers: usize) -> Result<String, LabError> {

@@ -13,8 +13,8 @@ mod traffic;
 mod wait;
 
 pub use configuration::{
-    enlarged, fast_configuration, only_lines, pair_configuration, steady_configuration,
-    steady_configuration_on, with_heartbeats, with_scheduler,
+    enlarged, fast_configuration, only_lines, pair_configuration, patient_configuration,
+    steady_configuration, steady_configuration_on, with_heartbeats, with_scheduler,
 };
 pub use error::ClusterError;
 pub use fault::{InjectedFault, SETTLE_MAX};

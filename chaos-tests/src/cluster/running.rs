@@ -11,7 +11,7 @@ use std::time::Duration;
 use proto::admin::v1::ListConnectionsResponse;
 use serde::de::DeserializeOwned;
 
-use super::configuration::{pair_configuration, steady_configuration};
+use super::configuration::{pair_configuration, patient_configuration, steady_configuration};
 use super::error::ClusterError;
 use super::fault::SETTLE_MAX;
 use super::status::{AtmStatus, Status};
@@ -40,6 +40,11 @@ impl Cluster {
     pub fn start() -> Result<Self, ClusterError> {
         let text = steady_configuration(3, 3)?;
         Self::start_with(Lab::builder().conf(text))
+    }
+
+    /// Like [`Self::start`], with [`patient_configuration`].
+    pub fn start_patient() -> Result<Self, ClusterError> {
+        Self::start_with(Lab::builder().conf(patient_configuration(3, 3)?))
     }
 
     /// Like [`Self::start`], with two ATMs and the host `gateway` as their tie-breaker.

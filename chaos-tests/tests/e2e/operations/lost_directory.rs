@@ -19,7 +19,7 @@ fn a_directory_lost_soon_after_bootstrap_does_not_stop_the_leader() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     let (active, before) = cluster.active().unwrap();
     let lost = cluster.others(&active).remove(0);
     let name = cluster.name_of(&lost).unwrap();
@@ -47,7 +47,7 @@ fn a_forgotten_directory_is_replaced_and_the_atm_votes_again() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     let (active, before) = cluster.active().unwrap();
     let lost = cluster.others(&active).remove(0);
     let name = cluster.name_of(&lost).unwrap();

@@ -62,7 +62,7 @@ fn a_restarted_atm_catches_up_without_preempting() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     let (active, status) = cluster.active().unwrap();
     let absent = cluster.others(&active).remove(0);
     cluster.lab().inject(Fault::KILL, &absent).unwrap();

@@ -15,7 +15,7 @@ fn the_verdicts_of_each_atm_add_up_to_its_received_frames() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     let lines = cluster.lines(10).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let send = || {

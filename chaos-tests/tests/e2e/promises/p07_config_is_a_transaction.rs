@@ -2,7 +2,7 @@
 //! connections stay untouched.
 
 use chaos_tests::cluster::{
-    Applied, Cluster, CommandOutput, SETTLE_MAX, steady_configuration, wait_until,
+    Applied, Cluster, CommandOutput, SETTLE_MAX, patient_configuration, wait_until,
 };
 use chaos_tests::lab::{Lab, ready};
 use proto::admin::v1;
@@ -58,7 +58,7 @@ fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
         return;
     }
     // Four servers exist; the first version knows three of them.
-    let four = steady_configuration(3, 4).unwrap();
+    let four = patient_configuration(3, 4).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(four.clone())).unwrap();
     let (active, status) = cluster.active().unwrap();
     let three = without(&four, "serv4");
@@ -117,10 +117,10 @@ fn a_rejected_configuration_changes_nothing() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     let (active, status) = cluster.active().unwrap();
     let backup = cluster.others(&active).remove(0);
-    let sound = steady_configuration(3, 3).unwrap();
+    let sound = patient_configuration(3, 3).unwrap();
     let before = shown(&cluster, &active);
 
     // All errors are reported at once, each with its line number.

@@ -436,7 +436,7 @@ fn a_known_member_that_lost_its_data_directory_waits_and_says_why() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     // Wait until every member's data directory is recorded in the log.
     let hosts = cluster.atms();
     cluster

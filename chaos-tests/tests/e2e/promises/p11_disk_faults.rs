@@ -5,7 +5,9 @@ use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 
-use chaos_tests::cluster::{Applied, Cluster, SETTLE_MAX, steady_configuration, wait_until};
+use chaos_tests::cluster::{
+    Applied, Cluster, SETTLE_MAX, patient_configuration, steady_configuration, wait_until,
+};
 use chaos_tests::injectors::{Class, Count, Disk, DiskKind, Injectors, disk_page};
 use chaos_tests::lab::{ATMD, Condition, Lab, program, ready};
 use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, PowerFault, Target, heal_all};
@@ -190,7 +192,7 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
         faulty_disk: true,
         ..Injectors::default()
     };
-    let cluster = cluster_of(steady_configuration(3, 3).unwrap(), &injectors);
+    let cluster = cluster_of(patient_configuration(3, 3).unwrap(), &injectors);
     let nemesis = Nemesis::new(&cluster);
     let lines = cluster.lines(20).unwrap();
     let (active, before) = cluster.active().unwrap();

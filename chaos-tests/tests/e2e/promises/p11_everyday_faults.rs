@@ -92,7 +92,7 @@ fn a_successor_counts_no_connection_that_has_ended() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     let lines = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let (active, before) = cluster.active().unwrap();

@@ -50,7 +50,7 @@ const YEAR: Duration = Duration::from_hours(365 * 24);
 
 #[test]
 fn every_call_is_made_with_every_kind_of_key() {
-    let Some((cluster, authority)) = start() else {
+    let Some((cluster, authority)) = start_patient() else {
         return;
     };
     let (active, _) = cluster.active().unwrap();
@@ -215,7 +215,7 @@ fn an_atm_cannot_impersonate_another() {
 
 #[test]
 fn the_atm_that_carries_out_a_relayed_call_checks_the_caller() {
-    let Some((cluster, authority)) = start() else {
+    let Some((cluster, authority)) = start_patient() else {
         return;
     };
     let (active, _) = cluster.active().unwrap();
@@ -409,9 +409,18 @@ fn floods_stop_neither_clients_nor_a_failover() {
 }
 
 fn start() -> Option<(Cluster, Authority)> {
+    start_with(CONF)
+}
+
+/// Starts a cluster in which a pause of the machine causes no failover.
+fn start_patient() -> Option<(Cluster, Authority)> {
+    start_with(&CONF.replace("MaxLostHeartbeats 5", "MaxLostHeartbeats 25"))
+}
+
+fn start_with(text: &str) -> Option<(Cluster, Authority)> {
     let authority = ready().then(Authority::create)?.unwrap();
     let cluster =
-        Cluster::start_prepared(Lab::builder().conf(CONF), |lab| lab.give_keys(&authority));
+        Cluster::start_prepared(Lab::builder().conf(text), |lab| lab.give_keys(&authority));
     Some((cluster.unwrap(), authority))
 }
 

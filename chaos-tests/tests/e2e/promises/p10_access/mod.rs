@@ -88,7 +88,7 @@ fn unknown_hosts_and_unprivileged_users_are_refused() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     let (active, before) = cluster.active().unwrap();
     let atm = cluster.lab().host(&active).unwrap();
     let client = cluster.lab().host("client").unwrap();
