@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -15,6 +16,9 @@ use crate::lab::{ATMD, Signal};
 
 use super::inject::{Injection, Undo};
 use super::process::take_down;
+
+/// Time after which a fault is skipped, because another one keeps an ATM from voting.
+pub(super) const VOTES_MAX: Duration = Duration::from_secs(20);
 
 const SECTOR_BYTES: usize = 512;
 
@@ -85,7 +89,7 @@ impl Damage {
         };
         // The ATM may need a majority of the others to get its data back.
         let hosts = [host.to_owned()];
-        let settled = cluster.wait_for("a vote for every ATM", &hosts, SETTLE_MAX, all_vote);
+        let settled = cluster.wait_for("a vote for every ATM", &hosts, VOTES_MAX, all_vote);
         settled.map_err(|why| ClusterError::Ineffective(why.to_string()))?;
         undo.push(move |nemesis| {
             let cluster = nemesis.cluster("damaged-file")?;

@@ -18,6 +18,7 @@ use crate::cluster::{Cluster, ClusterError, SETTLE_MAX, Status, wait_until};
 use crate::injectors::Disk;
 use crate::lab::{ATMD, Condition, Lab, LabError, ROGUE_NAME, Signal, program, with_note};
 
+use super::damage::VOTES_MAX;
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::{take_down, wait_until_back};
 use super::rotation::Absence;
@@ -205,7 +206,7 @@ fn lose_directory(
     let settled = cluster.wait_for(
         "a vote for every ATM",
         &cluster.others(host),
-        SETTLE_MAX,
+        VOTES_MAX,
         all_vote,
     );
     settled.map_err(|why| ClusterError::Ineffective(why.to_string()))?;
