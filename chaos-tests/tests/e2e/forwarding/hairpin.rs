@@ -207,6 +207,7 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr, containers: Contain
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn every_host_uses_every_service_by_ipv4() {
     every_host_uses_every_service(IpAddr::V4, Containers::None);
 }

@@ -27,6 +27,7 @@ const TUNNEL: Scenario = Scenario {
 };
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn without_keys_every_method_survives_a_failover() {
     if !can_run() {
         return;

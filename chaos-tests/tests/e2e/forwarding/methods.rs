@@ -31,7 +31,13 @@ fn holds(wanted: impl Fn(&Scenario) -> bool) {
 
 #[test]
 fn tunnel_serves_every_client() {
-    holds(alone(Method::Tunnel));
+    holds(|row| alone(Method::Tunnel)(row) && row.vips == Vips::Both);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn tunnel_serves_every_client_with_each_ip_version_inside_each() {
+    holds(|row| alone(Method::Tunnel)(row) && row.vips != Vips::Both);
 }
 
 #[test]
@@ -50,16 +56,19 @@ fn full_nat_serves_every_client() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn a_mixed_pool_serves_every_client() {
     holds(|row| row.path == Path::Flat && row.servers[0] != row.servers[1]);
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn servers_on_a_network_of_their_own_serve_every_client() {
     holds(|row| row.path == Path::TwoNetworks);
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn servers_behind_a_router_serve_every_client() {
     holds(|row| row.path == Path::ServerRouter);
 }

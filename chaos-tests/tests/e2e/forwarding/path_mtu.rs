@@ -22,11 +22,13 @@ fn tunnel_learns_the_path_mtu_of_clients() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn direct_learns_the_path_mtu_of_clients() {
     client_behind_router(Method::Direct);
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn nat_learns_the_path_mtu_of_clients() {
     client_behind_router(Method::Nat);
 }

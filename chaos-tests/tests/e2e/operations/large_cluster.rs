@@ -7,6 +7,7 @@ use chaos_tests::lab::{heavy_load_lock, ready};
 
 /// Two such calls used to occupy both threads that send heartbeats, as in etcd-io/etcd#5870.
 #[test]
+#[ignore = "slow: make test-full"]
 fn concurrent_readers_of_a_large_cluster_cause_no_failover() {
     if !ready() {
         return;

@@ -40,6 +40,7 @@ fn survives(seed: u64, faults: &str) {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn ten_seconds_of_mixed_faults() {
     survives(1, "mixed");
 }

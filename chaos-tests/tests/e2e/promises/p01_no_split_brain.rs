@@ -90,6 +90,7 @@ fn single_owner_at_a_planned_switchover() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn single_owner_on_pnet_when_the_active_atm_is_stopped_and_continued() {
     single_owner_in(Lab::builder().port(PortKind::Pnet), Fault::STOP);
 }

@@ -206,6 +206,7 @@ fn flood(to: SocketAddr, rate: u32, stop: &AtomicBool, sent: &AtomicU64) -> io::
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn new_clients_connect_during_a_flood_of_syns() {
     connect_during_a_flood(1_000);
 }

@@ -237,6 +237,7 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
     if !ready() {
         return;

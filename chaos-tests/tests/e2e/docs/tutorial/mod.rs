@@ -72,6 +72,7 @@ fn play_mail(part: Option<&str>) {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn a_web_farm_is_built_and_looked_after() {
     let pages = WEB_FARM.map(|page| blocks(&pages::read(page)).expect(page));
     if can_play() {
@@ -121,6 +122,7 @@ fn an_atm_becomes_a_server_as_well() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn servers_behind_two_networks_are_reached_and_reach_the_outside() {
     if can_play() {
         let all = blocks(NAT).unwrap();
