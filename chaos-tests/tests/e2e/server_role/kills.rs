@@ -4,8 +4,9 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use chaos_tests::cluster::{SETTLE_MAX, wait_until};
 use chaos_tests::lab::skipped;
-use node::real_server::role::{clean_up, start};
+use node::real_server::role::{ServerRoleError, clean_up, start};
 
 use super::hosts::{Hosts, VIP, VIP6};
 use super::{plan, plan_in};
@@ -40,7 +41,7 @@ fn after_a_kill_the_host_is_put_back_by_the_next_start() {
     }
     child.kill();
     assert_ne!(lab.snapshot(), before, "the killed role left its changes");
-    let done = lab.on_server(async || clean_up(&plan(&lab).state_dir).await.unwrap());
+    let done = clean_up_after_kill(&lab);
     for vip in [VIP, VIP6] {
         assert!(
             done.contains(&format!("VIP {vip} taken off lo")),
@@ -71,7 +72,7 @@ fn a_kill_at_any_moment_of_the_start_is_put_back() {
     let whole = begun.elapsed();
     child.kill();
     for moment in 0..=MOMENTS {
-        lab.on_server(async || clean_up(&plan(&lab).state_dir).await.unwrap());
+        clean_up_after_kill(&lab);
         lab.assert_unchanged(
             &before,
             &format!("killed at {moment} of {MOMENTS} of {whole:?}"),
@@ -81,8 +82,18 @@ fn a_kill_at_any_moment_of_the_start_is_put_back() {
         std::thread::sleep(whole * moment / MOMENTS);
         child.kill();
     }
-    lab.on_server(async || clean_up(&plan(&lab).state_dir).await.unwrap());
+    clean_up_after_kill(&lab);
     lab.assert_unchanged(&before, "killed at the end of the start");
+}
+
+/// An `nft` child of the killed role holds the journal's lock until it exits, which on a busy
+/// machine takes longer than [`clean_up`] waits.
+fn clean_up_after_kill(lab: &Hosts) -> Vec<String> {
+    let attempt = || match lab.on_server(async || clean_up(&lab.state_dir()).await) {
+        Err(busy @ ServerRoleError::Busy(_)) => Err(busy.to_string()),
+        done => Ok(done.unwrap()),
+    };
+    wait_until("the journal's lock", SETTLE_MAX, attempt).unwrap()
 }
 
 const STATE: &str = "SERVER_ROLE_TEST_STATE";

@@ -1,7 +1,8 @@
 //! A server never advertises an IPv6 VIP on the network.
 
 use std::net::{IpAddr, UdpSocket};
-use std::time::Duration;
+
+use chaos_tests::cluster::SETTLE_MAX;
 
 use super::encapsulator::{Checksums, Encapsulator};
 use super::hosts::{CLIENT6, Hosts, SERVER, SERVER6, VIP6};
@@ -51,9 +52,7 @@ fn the_server_answers_no_solicitation_for_a_vip_and_makes_none_with_it() {
             let _encapsulator = Encapsulator::start(Checksums::Finished, SERVER);
             let socket = UdpSocket::bind((CLIENT6, 0)).unwrap();
             socket.connect((VIP6, 5353)).unwrap();
-            socket
-                .set_read_timeout(Some(Duration::from_secs(10)))
-                .unwrap();
+            socket.set_read_timeout(Some(SETTLE_MAX)).unwrap();
             socket.send(b"who").unwrap();
             let mut reply = [0; 64];
             assert_eq!(socket.recv(&mut reply).unwrap(), 3);
@@ -78,9 +77,15 @@ fn the_server_answers_no_solicitation_for_a_vip_and_makes_none_with_it() {
             );
             asked(&lab, VIP6);
             // The entry fails after three unanswered solicitations, one second apart (RFC 4861
-            // §10).
+            // §10). The kernel may remove a failed entry before the test has seen it.
             until(
-                || neighbour(&lab, VIP6).contains("FAILED"),
+                || {
+                    let entry = neighbour(&lab, VIP6);
+                    if entry.is_empty() {
+                        asked(&lab, VIP6);
+                    }
+                    entry.contains("FAILED")
+                },
                 || format!("forwarding {forwarding}: {}", neighbour(&lab, VIP6)),
             );
             assert!(!neighbour(&lab, VIP6).contains("lladdr"));

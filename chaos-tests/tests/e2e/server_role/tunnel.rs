@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use chaos_tests::cluster::wait_until;
+use chaos_tests::cluster::{SETTLE_MAX, wait_until};
 use chaos_tests::lab::skipped;
 use dataplane_core::testing::{Packet, Packet6};
 use node::real_server::role::{Decapsulation, Method, Plan, ServerRole};
@@ -76,7 +76,7 @@ fn tcp(
     what: &str,
 ) {
     const BYTES: usize = 400_000;
-    let listener = TcpListener::bind((vip, 8080)).unwrap();
+    let listener = bound(|| TcpListener::bind((vip, 8080)));
     let echo = std::thread::spawn(move || {
         let (mut stream, peer) = listener.accept().unwrap();
         let mut received = vec![0; BYTES];
@@ -86,8 +86,7 @@ fn tcp(
     });
     let seen = lab.on("client", || {
         let mut encapsulator = Encapsulator::start(checksums, server);
-        let mut stream =
-            connect(vip, Duration::from_secs(5)).unwrap_or_else(|error| panic!("{what}: {error}"));
+        let mut stream = connect(vip, SETTLE_MAX).unwrap_or_else(|error| panic!("{what}: {error}"));
         let sent: Vec<u8> = (0..BYTES)
             .map(|i| u8::try_from(i * 7 % 251).unwrap())
             .collect();
@@ -131,10 +130,8 @@ fn datagrams_reach_the_vip_through_each_tunnel() {
             let Some(role) = start_or_skip(plan_to(&lab, server)).await else {
                 return;
             };
-            let service = UdpSocket::bind((vip, 5353)).unwrap();
-            service
-                .set_read_timeout(Some(Duration::from_secs(5)))
-                .unwrap();
+            let service = bound(|| UdpSocket::bind((vip, 5353)));
+            service.set_read_timeout(Some(SETTLE_MAX)).unwrap();
             let echo = std::thread::spawn(move || {
                 let mut buffer = [0; 2000];
                 let (length, peer) = service.recv_from(&mut buffer).unwrap();
@@ -144,9 +141,7 @@ fn datagrams_reach_the_vip_through_each_tunnel() {
             lab.on("client", || {
                 let _encapsulator = Encapsulator::start(Checksums::Finished, server);
                 let socket = UdpSocket::bind((client(vip), 0)).unwrap();
-                socket
-                    .set_read_timeout(Some(Duration::from_secs(5)))
-                    .unwrap();
+                socket.set_read_timeout(Some(SETTLE_MAX)).unwrap();
                 socket.connect((vip, 5353)).unwrap();
                 socket.send(&request).unwrap();
                 let mut reply = [0; 2000];
@@ -156,7 +151,11 @@ fn datagrams_reach_the_vip_through_each_tunnel() {
                 assert!(reply[..length] == request[..], "{vip} in {server}");
             });
             echo.join().unwrap();
-            assert_eq!(role.counters().delivered, 1, "{vip} in {server}");
+            // A packet is counted after its delivery.
+            until(
+                || role.counters().delivered == 1,
+                || format!("{vip} in {server}: {:?}", role.counters()),
+            );
             role.stop().await.unwrap();
         });
     }
@@ -247,10 +246,9 @@ fn the_tunnel_reaches_only_the_ports_of_services() {
             };
             // 8080 is the port of a TCP service only.
             let [service, private] = [5353, 8080].map(|port| {
-                let socket = UdpSocket::bind((vip, port)).unwrap();
+                let socket = bound(|| UdpSocket::bind((vip, port)));
                 socket.connect((client(vip), 4000)).unwrap();
-                let patience = Duration::from_secs(5);
-                socket.set_read_timeout(Some(patience)).unwrap();
+                socket.set_read_timeout(Some(SETTLE_MAX)).unwrap();
                 socket
             });
             let mut buffer = [0; 100];
@@ -396,16 +394,18 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
             let Some(mut role) = start_or_skip(foreign_plan).await else {
                 return;
             };
-            lab.on("client", || {
-                let _encapsulator = Encapsulator::start(Checksums::Finished, server);
+            let mut encapsulator = lab.on("client", || {
+                let encapsulator = Encapsulator::start(Checksums::Finished, server);
                 assert!(connect(VIP, Duration::from_millis(300)).is_err());
                 assert!(connect(VIP6, Duration::from_millis(300)).is_err());
+                encapsulator
             });
-            assert!(
-                role.counters().outer_source > 1 && role.counters().delivered == 0,
-                "{server}: {:?}",
-                role.counters()
-            );
+            let state = || format!("{server}: {:?}", role.counters());
+            until(|| role.counters().outer_source > 1, state);
+            // A SYN that is still queued would be delivered after the update.
+            let seen = encapsulator.stop().unwrap();
+            until(|| role.counters().outer_source == seen.tunnelled, state);
+            assert_eq!(role.counters().delivered, 0);
 
             // A new configuration can change the list of ATMs.
             let known = plan_to(&lab, server);
@@ -455,14 +455,21 @@ fn an_ipv6_vip_that_comes_later_serves_connections() {
     lab.assert_unchanged(&before, "at the end");
 }
 
+/// Waits for a port. A process that another test is starting holds a copy of every socket until it
+/// runs its program, so a closed socket may keep its port for a moment.
+fn bound<T>(bind: impl Fn() -> std::io::Result<T>) -> T {
+    let bind = || bind().map_err(|error| error.to_string());
+    wait_until("a free port", SETTLE_MAX, bind).unwrap()
+}
+
 fn connect(vip: IpAddr, patience: Duration) -> std::io::Result<TcpStream> {
     let stream = TcpStream::connect_timeout(&SocketAddr::from((vip, 8080)), patience)?;
-    stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-    stream.set_write_timeout(Some(Duration::from_secs(10)))?;
+    stream.set_read_timeout(Some(SETTLE_MAX))?;
+    stream.set_write_timeout(Some(SETTLE_MAX))?;
     Ok(stream)
 }
 
 pub(super) fn until(holds: impl Fn() -> bool, state: impl Fn() -> String) {
     let check = || holds().then_some(()).ok_or_else(&state);
-    wait_until("a condition", Duration::from_secs(5), check).unwrap();
+    wait_until("a condition", SETTLE_MAX, check).unwrap();
 }
