@@ -16,8 +16,8 @@ mod split_brain;
 pub use capture::{EVENTS_MAX, Observation, Observer};
 pub use event::{Event, Flow, Kind, Mac, Scope, classify};
 pub use probe::{PROBER_MAC, Prober, Sender, arp_request, gratuitous_arp};
-pub use raw::RawPort;
 pub(crate) use raw::link_address;
+pub use raw::{RawPort, listen};
 pub use split_brain::{
     ActivePeriod, Detector, Evidence, SPLIT_BRAINS_MAX, SplitBrain, active_periods, split_brains,
 };

@@ -51,7 +51,7 @@ pub(crate) fn link_address(interface: &str) -> io::Result<LinkAddr> {
 ///
 /// The socket receives from all interfaces until it is bound, so the caller must discard earlier
 /// frames.
-pub(super) fn listen(interface: &str) -> io::Result<OwnedFd> {
+pub fn listen(interface: &str) -> io::Result<OwnedFd> {
     let fd = socket(
         AddressFamily::Packet,
         SockType::Raw,

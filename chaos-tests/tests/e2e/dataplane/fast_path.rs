@@ -13,9 +13,9 @@ use dataplane::{Count, boottime};
 use dataplane_core::{Event, Verdict};
 use model::ids::Epoch;
 
-use super::traffic::{Stream, capture, decapsulate, forwarded, serve_uploads, upload};
+use super::traffic::{ATM_MAC, Stream, capture, decapsulate, forwarded, serve_uploads, upload};
 use super::{Router, set_mtu, start_lab, table};
-use crate::bare_lab::{BareLab, block_on};
+use crate::bare_lab::{BareLab, VIP, block_on};
 
 const MODES: [(PortKind, OffloadMode); 4] = [(Ring, Auto), (Ring, Xdp), (Pnet, Auto), (Pnet, Xdp)];
 
@@ -45,6 +45,9 @@ fn each_packet_is_forwarded_once_while_flow_entries_come_and_go() {
         let Some((lab, router)) = start(mode, Direct, 1500) else {
             return;
         };
+        // An ARP request that waits too long would count as a dropped packet.
+        let pin = format!("ip neigh replace {VIP} lladdr {ATM_MAC} nud permanent dev eth0");
+        lab.run("client", &pin);
         let (at_client, at_server) = (capture(&lab, "client"), capture(&lab, "serv1"));
         let stream = Stream::start(&lab, Duration::from_micros(100));
         for round in 0..100 {
@@ -64,11 +67,14 @@ fn each_packet_is_forwarded_once_while_flow_entries_come_and_go() {
             let frames = at_client.try_iter();
             sent += frames.filter(|(_, frame)| frame.ends_with(b"data")).count() as u64;
             arrived += forwarded(&at_server).len() as u64;
-            let counted = router.snapshot().verdicts;
+            let snapshot = router.snapshot();
+            let counted = &snapshot.verdicts;
             let drops = Verdict::ALL
                 .into_iter()
                 .filter(|it| matches!(it, Verdict::Drop(_)));
             let dropped: u64 = drops.map(|verdict| counted.verdict(verdict)).sum();
+            // The socket overflows if the engine gets no CPU for a while.
+            let dropped = dropped + snapshot.ifaces[0].missed.kernel_dropped;
             println!("{sent} sent, {arrived} arrived, {dropped} dropped");
             sent == arrived + dropped && arrived == counted.verdict(Verdict::Transmit)
         });

@@ -1,6 +1,6 @@
 //! P1 in the engine: without the lease it sends no frame for the VIP, even after being stopped.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use super::traffic::{Stream, capture, claims, forwarded};
 use super::{LIMIT, PORTS, Router, start_lab};
 use crate::bare_lab::block_on;
 
-/// The longest delay of a capturing thread on a busy machine.
+/// The longest time from the engine's check of the lease to the capture of a frame.
 const CAPTURE_DELAY: Duration = Duration::from_millis(150);
 const MILLISECOND: Duration = Duration::from_millis(1);
-/// Much shorter than the stop, but long enough to be renewed on a busy machine.
+/// Much shorter than the stop, but longer than the pause between two polls, which renew it.
 const LEASE: Duration = Duration::from_millis(400);
 /// With the feature `planted`, these tests disable the lease and must notice the late frames.
 const PLANTED: bool = cfg!(feature = "planted");
@@ -42,19 +42,26 @@ fn an_expired_lease_fences_both_ports() {
         let stream = Stream::start(&lab, MILLISECOND);
         sleep(200 * MILLISECOND);
         let granted = boottime();
-        let until = granted + 500 * MILLISECOND;
+        let mut until = granted + LEASE;
         assert!(router.lease.grant(Epoch(1), until));
-        sleep(700 * MILLISECOND);
+        let (mut packets, mut arps) = (Vec::new(), Vec::new());
+        router.wait_for(&format!("packets and gratuitous ARPs on {port}"), || {
+            until = boottime() + LEASE;
+            router.lease.extend(Epoch(1), until);
+            packets.extend(forwarded(&at_server));
+            arps.extend(claims(&at_client));
+            packets.len() > 50 && arps.len() > 2
+        });
+        sleep(LEASE + 200 * MILLISECOND);
         lab.run("client", "ip neigh flush all");
         sleep(500 * MILLISECOND);
         drop(stream);
 
-        let (packets, claims) = (forwarded(&at_server), claims(&at_client));
-        assert!(packets.len() > 50, "{port}: {} packets", packets.len());
-        assert!(claims.len() > 2, "{port}: too few gratuitous ARPs");
-        let early = packets.iter().chain(&claims).any(|at| *at < granted);
+        packets.extend(forwarded(&at_server));
+        arps.extend(claims(&at_client));
+        let early = packets.iter().chain(&arps).any(|at| *at < granted);
         assert!(!early, "{port}: sent before the lease was granted");
-        let late = [&packets, &claims].map(|times| count_after(times, until + CAPTURE_DELAY) > 0);
+        let late = [&packets, &arps].map(|times| count_after(times, until + CAPTURE_DELAY) > 0);
         assert_eq!(late, [PLANTED; 2], "{port}: late packets and ARP");
         if !PLANTED {
             let last = router.handle.stats().last_transmit_at();
@@ -94,6 +101,7 @@ fn after_a_stop_neither_port_forwards_its_backlog() {
         let stream = Stream::start(&lab, MILLISECOND);
         let mut before = 0;
         let forwards = || {
+            engine.extend_lease();
             before += forwarded(&at_server).len();
             before > 100
         };
@@ -123,6 +131,7 @@ impl EngineProcess {
             .args(["--exact", "dataplane::fencing::child_engine"])
             .args(["--ignored", "--nocapture"])
             .env("DATAPLANE_TEST_PORT", port.to_string())
+            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
@@ -131,6 +140,12 @@ impl EngineProcess {
         let ready = lines.any(|line| line.unwrap().contains("engine ready"));
         assert!(ready, "the engine exited: {:?}", engine.0.try_wait());
         engine
+    }
+
+    /// Sends the child a deadline. Reading it late does not make the lease last longer.
+    fn extend_lease(&self) {
+        let mut input = self.0.stdin.as_ref().unwrap();
+        writeln!(input, "{}", (boottime() + LEASE).as_nanos()).unwrap();
     }
 
     fn signal(&self, signal: Signal) {
@@ -154,16 +169,11 @@ fn child_engine() {
     plant();
     let router = Router::start_here(port.parse().unwrap(), Direct, OffloadMode::Off);
     router.commit_stream();
-    let mut until = boottime() + LEASE;
-    assert!(router.lease.grant(Epoch(1), until));
+    assert!(router.lease.grant(Epoch(1), boottime() + LEASE));
     println!("\nengine ready");
-    // Act like a quorum: extend the lease while it is valid, but never after it has expired.
-    let mut now = boottime();
-    while now < until {
-        until = now + LEASE;
+    // The test acts as the quorum, and sends no deadline once it has stopped this process.
+    for line in std::io::stdin().lines() {
+        let until = Instant::from_nanos(line.unwrap().parse().unwrap());
         router.lease.extend(Epoch(1), until);
-        sleep(20 * MILLISECOND);
-        now = boottime();
     }
-    sleep(Duration::from_secs(60));
 }

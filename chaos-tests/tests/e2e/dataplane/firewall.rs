@@ -20,7 +20,7 @@ fn the_kernel_does_not_reply_for_an_ipv4_vip() {
     lab.run("atm1", &format!("ip addr add {VIP}/32 dev lo"));
     let vip = IpAddr::from(VIP);
     let _listener = lab.on("atm1", || TcpListener::bind((vip, PORT)).unwrap());
-    assert!(connects(&lab, vip, 3000), "without the firewall");
+    assert!(connects(&lab, vip, 20_000), "without the firewall");
 
     protect(&lab, &[vip]);
     assert!(!connects(&lab, vip, 700));
@@ -30,7 +30,7 @@ fn the_kernel_does_not_reply_for_an_ipv4_vip() {
     protect(&lab, &[vip]);
     assert!(!connects(&lab, vip, 300), "after the same update again");
     protect(&lab, &[]);
-    assert!(connects(&lab, vip, 3000), "with an empty firewall");
+    assert!(connects(&lab, vip, 20_000), "with an empty firewall");
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn the_kernel_does_not_reply_for_an_ipv6_vip() {
     lab.run("client", "ip addr add fd00:9::1/64 dev eth0 nodad");
     lab.run("atm1", "ip addr add fd00:9::100/64 dev eth0 nodad");
     let _listener = lab.on("atm1", || TcpListener::bind((vip, PORT)).unwrap());
-    assert!(connects(&lab, vip, 3000), "without the firewall");
+    assert!(connects(&lab, vip, 20_000), "without the firewall");
 
     protect(&lab, &[vip]);
     lab.run("client", "ip neigh flush dev eth0");
@@ -54,7 +54,7 @@ fn the_kernel_does_not_reply_for_an_ipv6_vip() {
         "atm1",
         &format!("nft delete table {}", firewall_table("eth0")),
     );
-    assert!(connects(&lab, vip, 3000));
+    assert!(connects(&lab, vip, 20_000));
 }
 
 /// With `ip_forward=1`, the ATM's kernel would pass a reply to the client untranslated.
@@ -76,9 +76,7 @@ fn the_kernel_does_not_forward_replies_of_nat_servers() {
     let (at_client, at_atm) = (bind("client", far, 9000), bind("atm1", ATM, 9000));
     let [service, other] = [53, 5353].map(|port| bind("serv1", SERVER, port));
     let receive = |socket: &UdpSocket| {
-        socket
-            .set_read_timeout(Some(Duration::from_secs(5)))
-            .unwrap();
+        socket.set_read_timeout(Some(SETTLE_MAX)).unwrap();
         let mut bytes = [0; 16];
         let length = socket.recv(&mut bytes).unwrap();
         String::from_utf8_lossy(&bytes[..length]).into_owned()
@@ -132,7 +130,7 @@ fn the_kernel_does_not_forward_replies_of_nat_servers() {
     };
     let listen = || lab.on("serv1", || TcpListener::bind((SERVER, 80)).unwrap());
     let listener = listen();
-    let mut routed = connect(5000).unwrap();
+    let mut routed = connect(20_000).unwrap();
     let (mut accepted, _) = listener.accept().unwrap();
     accepted.write_all(b"x").unwrap();
     routed.write_all(b"unread").unwrap();

@@ -9,7 +9,7 @@ use dataplane_core::Verdict;
 use model::ids::Epoch;
 
 use super::traffic::{Stream, decapsulate, serve_uploads, upload};
-use super::{PORTS, Router, config, set_mtu, start_lab};
+use super::{LIMIT, PORTS, Router, config, set_mtu, start_lab};
 use crate::bare_lab::block_on;
 
 const UPLOAD_BYTES: usize = 5 << 20;
@@ -45,8 +45,7 @@ fn dropping_the_last_handle_stops_a_busy_engine() {
     });
     drop(handle);
     // The engine closes the event channel when it stops.
-    let event =
-        block_on(async { tokio::time::timeout(Duration::from_secs(5), events.recv()).await });
+    let event = block_on(async { tokio::time::timeout(LIMIT, events.recv()).await });
     assert_eq!(event, Ok(None));
 }
 

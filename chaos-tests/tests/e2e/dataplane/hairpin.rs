@@ -1,19 +1,15 @@
 //! Routing of the packets that a cluster host itself sends to a VIP (ADR-0017).
 
-use std::time::Duration;
-
 use chaos_tests::cluster::eventually;
 use conf::ForwardingMethod;
 use dataplane::PortKind;
 use dataplane::network::HairpinRoutes;
 
 use super::traffic::{serve_uploads, upload};
-use super::{Router, start_lab};
+use super::{LIMIT, Router, start_lab};
 use crate::bare_lab::{BareLab, SERVER, VIP};
 
 const BULK_BYTES: usize = 1 << 20;
-/// The kernel may take a second to notice a change of carrier.
-const CARRIER_MAX: Duration = Duration::from_secs(5);
 
 #[test]
 fn an_active_atm_uses_its_own_engine_and_a_backup_uses_the_network() {
@@ -22,7 +18,7 @@ fn an_active_atm_uses_its_own_engine_and_a_backup_uses_the_network() {
     let router = Router::start(&lab, PortKind::Ring, ForwardingMethod::Direct);
     lab.on("atm1", || install(HairpinRoutes::Engine));
     assert!(routes_via(&lab, "atm1", "eth0"));
-    let wait_for = |device| eventually(device, CARRIER_MAX, || routes_via(&lab, "atm1", device));
+    let wait_for = |device| eventually(device, LIMIT, || routes_via(&lab, "atm1", device));
     for epoch in [1, 2] {
         router.grant(epoch);
         wait_for("atmvip0").unwrap();

@@ -2,9 +2,10 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use chaos_tests::cluster::eventually;
 use dataplane::{GroupError, SolicitedNodes};
 
-use super::start_lab;
+use super::{LIMIT, start_lab};
 use crate::bare_lab::VIP;
 
 #[test]
@@ -35,7 +36,8 @@ fn the_groups_of_ipv6_vips_are_joined_and_left() {
     follow(&[second]);
     assert!(is_joined("ff02::1:ffbb:200"));
     drop(nodes);
-    assert!(!is_joined("ff02::1:ffbb:200"));
+    // A process that another test is starting may still hold a copy of the socket.
+    eventually("no group", LIMIT, || !is_joined("ff02::1:ffbb:200")).unwrap();
 }
 
 #[test]

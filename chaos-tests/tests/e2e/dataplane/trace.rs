@@ -24,7 +24,7 @@ fn a_slow_reader_misses_decisions_but_costs_no_packet() {
         router.handle.stats().last_transmit_at().is_some()
     });
     drop(warm_up);
-    std::thread::sleep(Duration::from_millis(100));
+    wait_until_drained(&router);
 
     let mut trace = block_on(router.handle.trace(filter())).unwrap();
     let transmitted = || router.snapshot().verdicts.verdict(Verdict::Transmit);
@@ -36,7 +36,7 @@ fn a_slow_reader_misses_decisions_but_costs_no_packet() {
     let stream = Stream::start(&lab, Duration::ZERO);
     router.wait_for("many packets", || transmitted() - before > FRAMES);
     drop(stream);
-    std::thread::sleep(Duration::from_millis(100));
+    wait_until_drained(&router);
     let frames = transmitted() - before;
     let sent = router.count(Count::Sent) - sent_before;
     assert!(sent >= frames, "{sent} of {frames}: {}", router.counters());
@@ -77,6 +77,15 @@ fn dropping_a_trace_frees_its_slot_in_an_idle_engine() {
     router.shutdown();
     assert!(block_on(last.next()).is_none());
     assert_eq!(begin().err(), Some(TraceError::Gone));
+}
+
+/// Each snapshot takes a batch of its own, and a batch without frames shows that none is queued.
+fn wait_until_drained(router: &Router) {
+    let received = || router.snapshot().ifaces[0].received;
+    router.wait_for("an empty queue", || {
+        let before = received();
+        received() == before
+    });
 }
 
 fn filter() -> TraceFilter {

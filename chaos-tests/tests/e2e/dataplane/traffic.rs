@@ -1,18 +1,23 @@
 //! Generates, captures and checks traffic. Packets are built and parsed with `pnet`, as a second
 //! opinion on our own parser.
 
-use std::io::{self, Read, Write};
+use std::io::{self, IoSliceMut, Read, Write};
 use std::net::{Shutdown, SocketAddrV4, TcpListener, TcpStream};
-use std::os::fd::{IntoRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, IntoRawFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
-use std::thread;
-use std::time::Duration;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, UNIX_EPOCH};
 
+use chaos_tests::observer::listen;
 use dataplane::boottime;
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
+use nix::errno::Errno;
+use nix::sys::socket::sockopt::ReceiveTimestampns;
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt};
+use nix::sys::time::TimeSpec;
 use pnet::datalink::{self, Channel, DataLinkReceiver, DataLinkSender};
 use pnet::packet::Packet;
 use pnet::packet::arp::ArpPacket;
@@ -38,7 +43,8 @@ pub(super) type Captured = (Instant, Vec<u8>);
 /// Sends one TCP segment from the client again and again, until it is dropped. Unlike a real TCP
 /// sender, it does not slow down when there is no reply.
 pub(super) struct Stream {
-    _running: Arc<()>,
+    running: Option<Arc<()>>,
+    thread: Option<JoinHandle<()>>,
 }
 
 impl Stream {
@@ -48,7 +54,7 @@ impl Stream {
         });
         let running = Arc::new(());
         let (alive, packet) = (Arc::downgrade(&running), stream_packet());
-        thread::spawn(move || {
+        let thread = thread::spawn(move || {
             while alive.strong_count() > 0 {
                 // This fails with EHOSTUNREACH while no ATM answers ARP.
                 let _ = sendto(
@@ -60,7 +66,20 @@ impl Stream {
                 thread::sleep(pause);
             }
         });
-        Self { _running: running }
+        Self {
+            running: Some(running),
+            thread: Some(thread),
+        }
+    }
+}
+
+impl Drop for Stream {
+    /// Returns after the last segment has been sent.
+    fn drop(&mut self) {
+        drop(self.running.take());
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
     }
 }
 
@@ -121,14 +140,40 @@ pub(super) fn open_channel(
 
 /// Captures every frame that a host sends or receives from now on.
 pub(super) fn capture(lab: &BareLab, host: &str) -> mpsc::Receiver<Captured> {
-    let (_, mut channel) = open_channel(lab, host);
+    let socket = lab.on(host, || listen("eth0").unwrap());
+    enlarge_buffer(&socket);
+    setsockopt(&socket, ReceiveTimestampns, &true).unwrap();
+    sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(LIMIT)).unwrap();
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
-        while let Ok(frame) = channel.next()
-            && sender.send((boottime(), frame.to_vec())).is_ok()
-        {}
+        let mut buffer = vec![0; 70_000];
+        loop {
+            match receive(&socket, &mut buffer) {
+                Ok(frame) => {
+                    if sender.send(frame).is_err() {
+                        return;
+                    }
+                }
+                Err(Errno::EINTR) => {}
+                Err(_) => return,
+            }
+        }
     });
     receiver
+}
+
+/// Reads a frame with the kernel's timestamp, because the capturing thread may run much later.
+fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> nix::Result<Captured> {
+    let (fd, mut control) = (socket.as_raw_fd(), nix::cmsg_space!(TimeSpec));
+    let mut parts = [IoSliceMut::new(buffer)];
+    let message = recvmsg::<()>(fd, &mut parts, Some(&mut control), MsgFlags::empty())?;
+    let (length, note) = (message.bytes, message.cmsgs()?.next());
+    let Some(ControlMessageOwned::ScmTimestampns(stamp)) = note else {
+        panic!("no timestamp, but {note:?}")
+    };
+    let arrived = UNIX_EPOCH + Duration::from(stamp);
+    let age = arrived.elapsed().unwrap_or_default();
+    Ok((boottime().saturating_sub(age), buffer[..length].to_vec()))
 }
 
 /// Takes the frames captured so far, and returns when the ATM forwarded a packet for the VIP.
@@ -210,11 +255,15 @@ fn is_valid_tunnel_packet(bytes: &[u8]) -> bool {
 /// Opens a raw socket with a large receive buffer.
 fn raw_socket(family: AddressFamily, protocol: Option<Protocol>) -> OwnedFd {
     let socket = socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, protocol).unwrap();
-    // In a user namespace the buffer cannot exceed the host's limit.
-    sockopt::set_socket_recv_buffer_size_force(&socket, 64 << 20)
-        .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, 64 << 20))
-        .unwrap();
+    enlarge_buffer(&socket);
     socket
+}
+
+fn enlarge_buffer(socket: &OwnedFd) {
+    // In a user namespace the buffer cannot exceed the host's limit.
+    sockopt::set_socket_recv_buffer_size_force(socket, 64 << 20)
+        .or_else(|_| sockopt::set_socket_recv_buffer_size(socket, 64 << 20))
+        .unwrap();
 }
 
 /// Accepts two uploads at the VIP. Replies to each with its length, or 0 if it was damaged.
@@ -232,7 +281,7 @@ pub(super) fn serve_uploads(lab: &BareLab) {
 
 /// Uploads `length` bytes to the VIP, and returns the server's reply.
 pub(super) fn upload(length: usize) -> io::Result<usize> {
-    let mut stream = TcpStream::connect_timeout(&(VIP, PORT).into(), Duration::from_secs(5))?;
+    let mut stream = TcpStream::connect_timeout(&(VIP, PORT).into(), LIMIT)?;
     stream.set_read_timeout(Some(LIMIT))?;
     stream.set_write_timeout(Some(LIMIT))?;
     stream.write_all(&pattern(length))?;

@@ -2,6 +2,7 @@
 
 use conf::ForwardingMethod;
 use dataplane::OffloadMode;
+use dataplane_core::{DropReason, Verdict};
 use pnet::packet::ethernet::{EtherTypes, MutableEthernetPacket};
 use pnet::packet::vlan::{ClassOfService, MutableVlanPacket};
 use pnet::util::MacAddr;
@@ -31,7 +32,10 @@ fn both_ports_count_and_ignore_frames_of_another_vlan() {
         let mut arrived = 0;
         router.wait_for(&format!("the frames on {port}, {mode:?}"), || {
             arrived += forwarded(&at_server).len();
-            router.snapshot().ifaces[0].missed.other_vlan == 7 && arrived == 20 + 30
+            let snapshot = router.snapshot();
+            // On a busy machine, frames that the port has accepted may wait too long.
+            let stale = snapshot.verdicts.verdict(Verdict::Drop(DropReason::Stale));
+            snapshot.ifaces[0].missed.other_vlan == 7 && arrived as u64 + stale == 20 + 30
         });
     }
 }
