@@ -90,7 +90,7 @@ pub fn configuration(scenario: &Scenario) -> String {
         }
         text.push('\n');
     }
-    // The services start after the cluster, and must not be found down before that.
+    // Rare checks keep the servers in rotation on a busy machine.
     text += " CheckPortFrequency 30\nEndServerPool\nAtmPool ATMs\n";
     let peers = match family {
         Family::V4 | Family::V6 => Family::V4,

@@ -9,8 +9,8 @@ use super::ftp;
 use super::quic::QuicServer;
 use super::rig::RigError;
 use super::scenario::{Family, Method, Scenario};
-use crate::cluster::{Cluster, SETTLE_MAX, on_every_address, wait_until};
-use crate::lab::{Host, tool_path};
+use crate::cluster::{SETTLE_MAX, on_every_address, wait_until};
+use crate::lab::{Host, Lab, tool_path};
 use crate::services::{EchoServer, HttpServer};
 
 /// The name whose TXT record is the name of the server. It has these addresses, too.
@@ -21,6 +21,7 @@ pub(super) const DNS_ADDRESSES: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 const ADDRESS_MAX: Duration = SETTLE_MAX;
 
 /// Running programs. Dropping it ends them; dnsmasq ends with the lab.
+#[derive(Default)]
 pub(super) struct Programs {
     http: Vec<HttpServer>,
     echo: Vec<EchoServer>,
@@ -33,13 +34,10 @@ pub(super) fn dnsmasq() -> Option<PathBuf> {
 }
 
 impl Programs {
-    pub(super) fn start(scenario: &Scenario, cluster: &Cluster) -> Result<Self, RigError> {
-        let lab = cluster.lab();
-        let mut programs = Self {
-            http: Vec::new(),
-            echo: Vec::new(),
-            quic: Vec::new(),
-        };
+    /// Starts the programs that have a health check. Call this before the daemons start, or a first
+    /// check could take a server out of rotation.
+    pub(super) fn start_checked(scenario: &Scenario, lab: &Lab) -> Result<Self, RigError> {
+        let mut programs = Self::default();
         let hosts = lab.hosts();
         let servers = hosts.iter().filter(|host| host.is_server());
         for (host, method) in servers.zip(scenario.servers) {
@@ -48,25 +46,33 @@ impl Programs {
             programs
                 .http
                 .push(http.map_err(failed(format!("serve HTTP on {name}")))?);
+            ftp::start(host, *method, &lab.virtual_addresses())?;
+        }
+        Ok(programs)
+    }
+
+    /// Starts the UDP programs, which need the addresses that the daemons add.
+    pub(super) fn start_udp(&mut self, scenario: &Scenario, lab: &Lab) -> Result<(), RigError> {
+        let hosts = lab.hosts();
+        let servers = hosts.iter().filter(|host| host.is_server());
+        for (host, method) in servers.zip(scenario.servers) {
+            let name = host.name().to_owned();
             let served = served_addresses(scenario, *method, host, &lab.virtual_addresses());
             for address in &served {
                 let at = SocketAddr::from((*address, Ports::ECHO));
                 let echo = host.in_netns(|| EchoServer::start(at, &name))?;
-                programs
-                    .echo
+                self.echo
                     .push(echo.map_err(failed(format!("echo on {name}")))?);
             }
             start_dns(host, &served)?;
             for address in &served {
                 let at = SocketAddr::from((*address, Ports::QUIC));
                 let quic = host.in_netns(|| QuicServer::start(at, &name))?;
-                programs
-                    .quic
+                self.quic
                     .push(quic.map_err(failed(format!("serve QUIC on {name}")))?);
             }
-            ftp::start(host, *method, &lab.virtual_addresses())?;
         }
-        Ok(programs)
+        Ok(())
     }
 }
 

@@ -67,9 +67,16 @@ impl Rig {
             Path::ServerRouter => builder.servers_behind_router(None),
             Path::TwoNetworks => builder.networks(2),
         };
-        let cluster = Cluster::start_prepared(builder, prepare)?;
+        let mut programs = Ok(Programs::default());
+        let cluster = Cluster::start_prepared(builder, |lab| {
+            prepare(lab)?;
+            programs = Programs::start_checked(scenario, lab);
+            Ok(())
+        })?;
+        let mut programs = programs?;
+        programs.start_udp(scenario, cluster.lab())?;
         Ok(Self {
-            _programs: Programs::start(scenario, &cluster)?,
+            _programs: programs,
             cluster,
             scenario: *scenario,
             silent: OnceLock::new(),

@@ -36,7 +36,20 @@ fn the_tutorials_file_runs_with_its_single_atm() {
         return;
     }
     let text = include_str!("../../../../docs/examples/tutorial.conf");
-    let cluster = Cluster::start_with(Lab::builder().conf_named("tutorial.conf", text)).unwrap();
+    // The servers start before the daemons, or the first health check could find a closed port.
+    let mut servers = Vec::new();
+    let builder = Lab::builder().conf_named("tutorial.conf", text);
+    let cluster = Cluster::start_prepared(builder, |lab| {
+        for name in ["serv1", "serv2"] {
+            let args = ServerArgs {
+                listen: SocketAddr::from(([0, 0, 0, 0], SERVICE_PORT)),
+                name: name.to_owned(),
+            };
+            servers.push(lab.in_netns(name, || Server::start(args))?.unwrap());
+        }
+        Ok(())
+    });
+    let cluster = cluster.unwrap();
     let (active, status) = cluster.active().unwrap();
     assert_eq!(
         (active.as_str(), status.active.as_deref()),
@@ -44,20 +57,6 @@ fn the_tutorials_file_runs_with_its_single_atm() {
     );
     assert_eq!(status.servers.len(), 3);
 
-    let _servers: Vec<Server> = ["serv1", "serv2"]
-        .map(|name| {
-            let listen = SocketAddr::from(([0, 0, 0, 0], SERVICE_PORT));
-            let args = ServerArgs {
-                listen,
-                name: name.to_owned(),
-            };
-            cluster
-                .lab()
-                .in_netns(name, || Server::start(args))
-                .unwrap()
-                .unwrap()
-        })
-        .into();
     let address = SocketAddr::from((cluster.vip(), SERVICE_PORT));
     let namespace = cluster.lab().host("client").unwrap().namespace().to_owned();
     let connect = move || {

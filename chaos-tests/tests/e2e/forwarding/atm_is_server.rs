@@ -79,7 +79,7 @@ fn configuration(layout: &Layout) -> String {
     for server in ["on-atm1", "on-atm2", "on-atm3", "alone"] {
         writeln!(text, " AddServer {server} lines/1 http/1 closed/1").unwrap();
     }
-    // The HTTP servers start after the cluster, and must not be found down before that.
+    // Rare checks keep the servers in rotation on a busy machine.
     text += " CheckPortFrequency 30\nEndServerPool\nAtmPool ATMs\n";
     for atm in 1..=3 {
         writeln!(text, " AddAtm 10.1.0.{atm}").unwrap();
@@ -111,7 +111,16 @@ fn rig(layout: &Layout) -> Option<Rig> {
         skipped("this kernel has no IPv6");
         return None;
     }
-    let cluster = Cluster::start_with(Lab::builder().conf(configuration(layout))).unwrap();
+    // The services start before the daemons, or the first health check could mark them down.
+    let mut http = Vec::new();
+    let cluster = Cluster::start_prepared(Lab::builder().conf(configuration(layout)), |lab| {
+        for name in SERVERS {
+            let start = || HttpServer::start(on_every_address(HTTP_PORT), name);
+            http.push(lab.in_netns(name, start)?.unwrap());
+        }
+        Ok(())
+    });
+    let cluster = cluster.unwrap();
     let hosts = cluster.lab().hosts();
     let names: Vec<&str> = hosts
         .iter()
@@ -119,13 +128,8 @@ fn rig(layout: &Layout) -> Option<Rig> {
         .map(|host| host.name())
         .collect();
     assert_eq!(names, SERVERS);
-    let http = hosts.iter().filter(|host| host.is_server()).map(|host| {
-        let address = on_every_address(HTTP_PORT);
-        let server = host.in_netns(|| HttpServer::start(address, host.name()));
-        server.unwrap().unwrap()
-    });
     let rig = Rig {
-        _http: http.collect(),
+        _http: http,
         cluster,
     };
     rig.watch_resets();
