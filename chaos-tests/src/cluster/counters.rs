@@ -5,7 +5,29 @@ use proto::admin::v1::GetCountersResponse;
 use super::error::ClusterError;
 use super::running::Cluster;
 
+/// The endings of the counters of frames that an ATM discards because it or its disk was paused.
+const AFTER_A_PAUSE: [&str; 5] = [
+    "stale",
+    "hold-expired",
+    "lease-expired",
+    "not-active",
+    "withheld-at-send",
+];
+
 impl Cluster {
+    /// Returns how many frames all ATMs have discarded because of pauses.
+    pub fn dropped_after_pauses(&self) -> Result<u64, ClusterError> {
+        let mut dropped = 0;
+        for atm in self.atms() {
+            let response: GetCountersResponse = self.atmctl(&atm, &["counters"])?.json()?;
+            let counters = response.counters.iter();
+            let late =
+                counters.filter(|(name, _)| AFTER_A_PAUSE.iter().any(|it| name.ends_with(it)));
+            dropped += late.map(|(_, count)| *count).sum::<u64>();
+        }
+        Ok(dropped)
+    }
+
     /// Value of the counter `name` of the ATM on `host`.
     pub fn counter(&self, host: &str, name: &str) -> Result<u64, ClusterError> {
         let response = self.atmctl(host, &["counters"])?;

@@ -59,6 +59,26 @@ const FLOWS: usize = 20;
 /// Lookups of a name's addresses.
 const LOOKUPS: usize = 100;
 
+/// Attempts of a step that no pause of an ATM may disturb.
+const ATTEMPTS_MAX: usize = 5;
+
+/// Runs a step that sends each datagram only once. An ATM rightly discards packets that have waited
+/// for 100 ms, so a failure does not count if the counters show such a loss during the step.
+pub(super) fn without_a_pause(
+    rig: &Rig,
+    step: impl Fn() -> Result<(), String>,
+) -> Result<(), String> {
+    let dropped = || rig.cluster().dropped_after_pauses().map_err(text);
+    for _ in 1..ATTEMPTS_MAX {
+        let before = dropped()?;
+        let result = step();
+        if result.is_ok() || dropped()? == before {
+            return result;
+        }
+    }
+    step()
+}
+
 /// Every server answers, at every virtual address.
 fn all_servers_serve(rig: &Rig) -> Result<Option<String>, String> {
     for target in rig.targets() {
@@ -96,7 +116,8 @@ fn bulk(
 ) -> Result<Option<String>, String> {
     for target in rig.targets() {
         let mut met = BTreeSet::new();
-        for _ in 0..servers(rig) {
+        // One round meets every server, unless a SYN is scheduled again after a pause.
+        for _ in 0..2 * ROUNDS * servers(rig) {
             let reply = http(rig, target, &transfer)?;
             if reply.body != expected {
                 let (came, server) = (reply.body.len(), reply.server);
@@ -105,6 +126,9 @@ fn bulk(
                 ));
             }
             met.insert(reply.server);
+            if met.len() == servers(rig) {
+                break;
+            }
         }
         all_met(rig, target, &met)?;
     }
@@ -209,7 +233,7 @@ fn dns(rig: &Rig) -> Result<Option<String>, String> {
             id += 1;
             inside(rig, || ask_txt(target, DNS_NAME, id, SESSION_MAX))?
         })?;
-        look_up(rig, target.ip())?;
+        without_a_pause(rig, || look_up(rig, target.ip()))?;
     }
     Ok(None)
 }

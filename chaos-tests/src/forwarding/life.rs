@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use nix::sys::socket::{setsockopt, sockopt::UdpGsoSegment};
 
-use super::checks::{Check, inside, open, text};
+use super::checks::{Check, inside, open, text, without_a_pause};
 use super::configuration::{CONNECTION_TIMEOUT, Ports};
 use super::rig::Rig;
 use crate::cluster::OPEN_MAX;
@@ -34,7 +34,9 @@ const DATAGRAM_BYTES: u16 = 1200;
 /// Checks that all datagrams sent before the first reply arrive, even as one GSO frame.
 fn first_flight(rig: &Rig) -> Result<Option<String>, String> {
     for target in rig.targets_at(Ports::ECHO) {
-        inside(rig, || fly(target))?.map_err(|error| format!("at {target}: {error}"))?;
+        without_a_pause(rig, || {
+            inside(rig, || fly(target))?.map_err(|error| format!("at {target}: {error}"))
+        })?;
     }
     Ok(None)
 }
@@ -87,12 +89,12 @@ fn refusal(rig: &Rig) -> Result<Option<String>, String> {
             client.send(b"?")?;
             client.recv(&mut [0; 1]).map(drop)
         };
-        for reply in inside(rig, || [connect(), ask()])? {
-            match reply {
-                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
-                other => return Err(format!("at {target}: {other:?} is no refusal")),
-            }
-        }
+        let refused = |reply: io::Result<()>| match reply {
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
+            other => Err(format!("at {target}: {other:?} is no refusal")),
+        };
+        refused(inside(rig, connect)?)?;
+        without_a_pause(rig, || refused(inside(rig, ask)?))?;
     }
     Ok(None)
 }
