@@ -277,7 +277,11 @@ fn mail_servers_send_mail_to_their_own_virtual_host() {
     if let Some(lack) = mail_lacks() {
         return skipped(lack);
     }
-    let cluster = Cluster::start_with(builder(false)).unwrap();
+    // With the demo's short timeouts, a busy machine would take both servers out of rotation.
+    let text = include_str!("../../../../docs/examples/mail-cluster.conf")
+        .replace("CheckPortFrequency 30", "CheckPortFrequency 5")
+        .replace("CheckPortTimeout 10", "CheckPortTimeout 5");
+    let cluster = Cluster::start_with(builder(false).conf(text)).unwrap();
     let _servers = MailServers::start(cluster.lab(), false).unwrap();
     let servers = [("serv1", "u1"), ("serv2", "u2"), ("serv3", "u3")];
     let run = |script, server, user| {

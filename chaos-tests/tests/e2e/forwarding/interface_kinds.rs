@@ -104,8 +104,10 @@ fn is_guarded(cluster: &Cluster, atm: &str, interface: &str) -> Result<(), Strin
     let host = cluster.lab().host(atm).unwrap();
     let [vips, rules] = [firewall_table(interface), nat_table(interface)].map(|table| {
         let list = ["nft", "list", "table"].into_iter();
-        host.capture_stdout(list.chain(table.split(' '))).unwrap()
+        let listed = host.capture_stdout(list.chain(table.split(' ')));
+        listed.map_err(|error| error.to_string())
     });
+    let (vips, rules) = (vips?, rules?);
     // Only the replies of NAT servers arrive on this interface, so the VIPs' rules count nothing.
     if !vips.contains(&format!("device \"{interface}\"")) {
         return Err(vips);

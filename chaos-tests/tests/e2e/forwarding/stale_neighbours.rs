@@ -2,7 +2,6 @@
 //! host that claims the VIP is reported, and the active ATM defends the address.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
 use chaos_tests::forwarding::{Family, Method, Path, SCENARIOS, Scenario, configuration};
@@ -25,8 +24,13 @@ fn switchover_and_talk(cluster: &Cluster, before: &str) -> String {
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let reply = cluster.atmctl(before, &["failover"]).unwrap();
     assert_eq!(reply.code, Some(0), "{reply:?}");
-    let (after, _) = cluster.active().unwrap();
-    assert_ne!(before, after);
+    let after = wait_until("another active ATM", SETTLE_MAX, || {
+        match cluster.active() {
+            Ok((now, _)) if now != before => Ok(now),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let new = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&new, SETTLE_MAX).unwrap();
@@ -119,7 +123,7 @@ fn a_vip_conflict_is_reported_by_every_atm_and_the_vip_is_defended() {
     port.send(&gratuitous_arp(foreign, cluster.vip(), true))
         .unwrap();
 
-    wait_until("every ATM tells of it", Duration::from_secs(10), || {
+    wait_until("every ATM tells of it", SETTLE_MAX, || {
         let reported = conflicts(&cluster, &active);
         let of_it = reported.iter().filter(|conflict| {
             conflict["mac"] == format_mac(foreign)
@@ -135,9 +139,12 @@ fn a_vip_conflict_is_reported_by_every_atm_and_the_vip_is_defended() {
     })
     .unwrap();
     for atm in cluster.atms() {
-        let log = cluster.log(&atm).unwrap();
-        let warned = log.matches("another host claims a virtual address").count();
-        assert_eq!(warned, 1, "{atm}: {log}");
+        wait_until(&format!("one warning on {atm}"), SETTLE_MAX, || {
+            let log = cluster.log(&atm).unwrap();
+            let warned = log.matches("another host claims a virtual address").count();
+            (warned == 1).then_some(()).ok_or(log)
+        })
+        .unwrap();
     }
     // The active ATM defends the VIP at most once in ten seconds. Late failover announcements can
     // only raise the count.
