@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::configuration::{read_configuration, with_tie_breaker};
 use super::default_conf::default_configuration;
@@ -23,6 +23,9 @@ use super::teardown::{end, end_stale_labs};
 
 /// How long a new daemon must survive to be considered started.
 const SETTLE: Duration = Duration::from_millis(300);
+
+/// How long to wait for the first line of the daemons' logs. A daemon may have nothing to say.
+const FIRST_LINE_MAX: Duration = Duration::from_secs(10);
 
 /// Kernel settings for every host. A new namespace may inherit the machine's, such as IP
 /// forwarding.
@@ -379,6 +382,14 @@ fn start_daemons(lab: &Lab, daemon: &Path) -> Result<(), LabError> {
     for host in &hosts {
         let config = host.dir().join("atmd.toml").to_string_lossy().into_owned();
         host.spawn(ATMD, [daemon.as_str(), "--config", &config], &[])?;
+    }
+    // On a busy machine, entering a host can take longer than `SETTLE`.
+    let give_up = Instant::now() + FIRST_LINE_MAX;
+    for host in &hosts {
+        let is_silent = || fs::metadata(host.log(ATMD)).is_ok_and(|log| log.len() == 0);
+        while is_silent() && Instant::now() < give_up {
+            thread::sleep(Duration::from_millis(10));
+        }
     }
     thread::sleep(SETTLE);
     for host in &hosts {
