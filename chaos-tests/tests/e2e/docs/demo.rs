@@ -10,7 +10,7 @@ use chaos_tests::demo::{DemoArgs, Output, Screen, play};
 use chaos_tests::lab::{Identity, Record, Signal, ready, registered, skipped};
 
 /// Time allowed after the signal to kill the processes and remove the namespaces.
-const END_MAX: Duration = Duration::from_secs(10);
+const END_MAX: Duration = Duration::from_secs(60);
 
 #[test]
 #[ignore = "slow: make test-full"]

@@ -2,6 +2,8 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -44,7 +46,7 @@ enum Fault {
 /// Relays lines between clients and `server`, applying `fault` to each.
 fn relay<F>(server: SocketAddr, fault: F) -> SocketAddr
 where
-    F: Fn(&str) -> Fault + Copy + Send + 'static,
+    F: Fn(&str) -> Fault + Clone + Send + 'static,
 {
     let listener = TcpListener::bind(SocketAddr::from(LOOPBACK)).unwrap();
     let address = listener.local_addr().unwrap();
@@ -54,6 +56,7 @@ where
             let server = TcpStream::connect(server).unwrap();
             for (from, to) in [(&client, &server), (&server, &client)] {
                 let (from, to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+                let fault = fault.clone();
                 thread::spawn(move || pass(from, to, fault));
             }
         }
@@ -91,13 +94,19 @@ fn only(at: &'static str, fault: Fault) -> impl Fn(&str) -> Fault + Copy {
 /// Runs one connection through a faulty relay for a while.
 fn report_of(fault: impl Fn(&str) -> Fault + Copy + Send + 'static) -> Report {
     let server = server("serv1");
-    let client = client(relay(server.address(), fault), 1);
-    eventually("thirty lines, or the end", DEADLINE, || {
+    let server_has_sent = Arc::new(AtomicBool::new(false));
+    let seen = Arc::clone(&server_has_sent);
+    let watched = move |line: &str| {
+        seen.fetch_or(line == "S c0 29", Ordering::Relaxed);
+        fault(line)
+    };
+    let client = client(relay(server.address(), watched), 1);
+    eventually("thirty lines each way, or the end", DEADLINE, || {
         let report = client.snapshot();
-        report.alive == 0 || report.lines_sent >= 30
+        report.alive == 0 || (report.lines_sent >= 30 && server_has_sent.load(Ordering::Relaxed))
     })
     .unwrap();
-    client.finish(Duration::from_secs(2))
+    client.finish(DEADLINE)
 }
 
 fn faults(report: &Report) -> [u64; 5] {

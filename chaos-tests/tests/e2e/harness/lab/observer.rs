@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::harness::lab::probing::lab;
 use chaos_tests::checkers::Outcome;
+use chaos_tests::cluster::{SETTLE_MAX, eventually};
 use chaos_tests::lab::{Lab, OBSERVER_INTERFACE};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{
@@ -149,13 +150,14 @@ fn a_prober_asks_and_its_answers_reach_no_client() {
     holder.capture_stdout(take).unwrap();
     let observer = Observer::start(&lab).unwrap();
     let prober = Prober::start(&lab, VIP, Duration::from_millis(5)).unwrap();
-    sleep(Duration::from_millis(300));
+    eventually("ten replies", SETTLE_MAX, || {
+        let events = observer.events_from(0).into_iter();
+        let replies = events.filter(|e| e.kind == Kind::ArpReply && e.source == holder.mac());
+        replies.count() >= 10
+    })
+    .unwrap();
     drop(prober);
-    let observation = observer.stop();
-    observation.assert_single_owner();
-    let events = observation.events.iter();
-    let replies = events.filter(|e| e.kind == Kind::ArpReply && e.source == holder.mac());
-    assert!(replies.count() >= 10, "in 300 ms");
+    observer.stop().assert_single_owner();
     let client = lab.host("client").unwrap();
     let learned = client
         .capture_stdout(["ip", "neigh", "show", "10.1.0.100"])

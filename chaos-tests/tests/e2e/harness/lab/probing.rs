@@ -3,6 +3,7 @@
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
+use chaos_tests::cluster::SETTLE_MAX;
 use chaos_tests::lab::{Lab, format_mac, ready};
 
 /// Starts a lab with a server, a client and ATMs without daemons. Returns `None` if namespaces are
@@ -46,7 +47,7 @@ pub(crate) fn pin_neighbours(lab: &Lab) {
 
 /// Returns whether a datagram arrives. Keeps trying for longer than a link takes to come up.
 pub(crate) fn passes(lab: &Lab, from: &str, to: &str) -> bool {
-    arrives_within(lab, from, to, Duration::from_secs(3))
+    arrives_within(lab, from, to, SETTLE_MAX)
 }
 
 /// Returns whether all datagrams sent during 100 ms are lost.

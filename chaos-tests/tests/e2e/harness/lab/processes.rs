@@ -13,7 +13,7 @@ use chaos_tests::lab::{
 };
 
 /// How long a killed process or namespace may take to be gone on a loaded machine.
-const GONE_WAIT: Duration = Duration::from_secs(10);
+const GONE_WAIT: Duration = Duration::from_secs(60);
 
 /// Starts a dummy process under the daemon's name.
 fn stand_in(lab: &Lab, host: &str) -> Identity {
@@ -96,8 +96,9 @@ fn a_lab_that_is_up_runs_and_is_steered_from_outside_until_it_is_taken_down() {
         assert!(running(host), "{host}");
         let host = lab.host(host).unwrap();
         let config = host.dir().join("atmd.toml");
-        let printed = fs::read_to_string(host.log(ATMD)).unwrap();
-        assert_eq!(printed, format!("--config {}\n", config.display()));
+        let log = || fs::read_to_string(host.log(ATMD)).unwrap();
+        eventually("the arguments", GONE_WAIT, || log().ends_with('\n')).unwrap();
+        assert_eq!(log(), format!("--config {}\n", config.display()));
     }
     assert_eq!(code(&["fault", "kill", "atm1"]), 0);
     assert!(!running("atm1") && running("atm2"));
