@@ -15,9 +15,6 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
 const CONNECTIONS: usize = 40;
 
-/// Time limit for finding a fault that only probes reveal. That can take over ten seconds.
-const PROBED_MAX: Duration = Duration::from_secs(60);
-
 /// Starts three ATMs, each attached to `networks` networks.
 fn cluster(networks: usize) -> Cluster {
     let text = steady_configuration_on(networks, 3, 3).unwrap();
@@ -152,7 +149,7 @@ fn an_atm_switches_over_when_its_public_interface_fails_with_carrier_up() {
             &active,
             &command.replace("SWITCH", &switch).replace("HOST", &active),
         );
-        let moved = cluster.wait_for(reason, &cluster.atms(), PROBED_MAX, |status| {
+        let moved = cluster.wait_for(reason, &cluster.atms(), SETTLE_MAX, |status| {
             let is_reported = status.notices.iter().any(|notice| notice.contains(reason));
             is_reported && status.active.is_some() && status.active != before.active
         });
@@ -177,7 +174,7 @@ fn move_to_another_vlan(cluster: &Cluster, hosts: &[String]) {
     let socket = in_namespace(&switch, || UdpSocket::bind("172.30.0.1:0").unwrap()).unwrap();
     socket.set_broadcast(true).unwrap();
     std::thread::spawn(move || {
-        for _ in 0..5 * PROBED_MAX.as_secs() {
+        for _ in 0..5 * SETTLE_MAX.as_secs() {
             // This fails once the lab is gone.
             let _ = socket.send_to(b"noise", "172.30.0.255:9");
             std::thread::sleep(Duration::from_millis(200));
@@ -194,7 +191,7 @@ fn an_atm_in_the_wrong_vlan_switches_over() {
     let lines = cluster.lines(CONNECTIONS).unwrap();
     let (active, before) = cluster.active().unwrap();
     move_to_another_vlan(&cluster, &[active]);
-    let moved = cluster.wait_for("a switchover", &cluster.atms(), PROBED_MAX, |status| {
+    let moved = cluster.wait_for("a switchover", &cluster.atms(), SETTLE_MAX, |status| {
         let faulty = status.atms.iter().filter(|atm| !atm.fault.is_empty());
         faulty.count() == 1 && status.active.is_some() && status.active != before.active
     });
@@ -215,7 +212,7 @@ fn the_active_atm_stays_when_its_backups_are_in_the_wrong_vlan() {
     let (active, before) = cluster.active().unwrap();
     move_to_another_vlan(&cluster, &cluster.others(&active));
     let warning = format!("{} gets no reply from", cluster.name_of(&active).unwrap());
-    let warned = cluster.wait_for("a warning", &cluster.atms(), PROBED_MAX, |status| {
+    let warned = cluster.wait_for("a warning", &cluster.atms(), SETTLE_MAX, |status| {
         status.notices.iter().any(|it| it.contains(&warning))
     });
     assert_eq!(warned.unwrap().epoch, before.epoch);
