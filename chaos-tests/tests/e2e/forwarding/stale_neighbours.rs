@@ -48,7 +48,7 @@ fn a_client_with_a_stale_entry_goes_on_talking_after_a_failover() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     let (before, _) = cluster.active().unwrap();
     pin_neighbour(&cluster, "client", cluster.vip().into(), &before);
     let observer = Observer::start(cluster.lab()).unwrap();
@@ -109,7 +109,7 @@ fn a_vip_conflict_is_reported_by_every_atm_and_the_vip_is_defended() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     let (active, _) = cluster.active().unwrap();
     // The active ATM's own announcements are not reported as conflicts.
     assert_eq!(conflicts(&cluster, &active), Vec::<Value>::new());
