@@ -54,7 +54,7 @@ impl Picker {
         tables: &mut LookupTables,
     ) -> Self {
         match kind {
-            Scheduler::Wrr => Self::Wrr(Wrr::new(
+            Scheduler::Auto | Scheduler::Wrr => Self::Wrr(Wrr::new(
                 share,
                 match previous {
                     Some(Self::Wrr(wrr)) => Some(wrr),
