@@ -557,19 +557,12 @@ fn snat_sources(table: &ForwardingTable) -> Vec<IpAddr> {
 /// Returns the addresses and ports from which NAT servers reply. This includes services that a
 /// server no longer offers but still has connections for, or is still a home of.
 fn nat_servers(state: &State) -> Vec<NatServer> {
-    let live = state.connections().counts().keys().copied();
     let offered = state.services().keys().flat_map(|service| {
         let servers = state.offered(*service).into_iter();
         servers.map(|(server, _weight)| (*service, server))
     });
-    let homes = state.services().keys().flat_map(|service| {
-        let servers = state.homes(*service).into_iter();
-        let servers = servers.flat_map(|homes| &homes.current);
-        servers.map(|home| (*service, home.server))
-    });
     let mut found: Vec<_> = offered
-        .chain(live)
-        .chain(homes)
+        .chain(state.in_use())
         .filter_map(|(service, server)| {
             let service = state.services().get(&service)?;
             let server = state.servers().get(&server)?;
@@ -648,6 +641,7 @@ mod tests {
     use dataplane::{EngineConfig, LeaseCell, PortKind};
     use dataplane_core::Limits;
     use model::command::{Command, Control, Response};
+    use model::ids::{Epoch, NodeId};
     use rustix::net::sockopt::{Timeout, set_socket_timeout};
     use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socket_with};
 
@@ -695,11 +689,11 @@ mod tests {
         let mut state = State::default();
         apply(&mut state, &config("nat"));
         state.apply(Command::Control(Control::BeginEpoch {
-            node: model::ids::NodeId(1),
+            node: NodeId(1),
             name: "10.9.0.2".into(),
             term: 1,
             lease: Duration::from_secs(1),
-            above: Default::default(),
+            above: Epoch(0),
         }));
         let before = nat_servers(&state);
         apply(&mut state, &config("tunnel"));
