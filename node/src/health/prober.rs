@@ -105,6 +105,9 @@ impl Prober {
             let stays = specs.get(target) == Some(spec);
             if !stays {
                 task.abort();
+            }
+            // Without its result, this ATM would leave the verdict to one that disagrees.
+            if !specs.get(target).is_some_and(|new| new.asks_the_same(spec)) {
                 found.remove(target);
                 unable.remove(target);
             }

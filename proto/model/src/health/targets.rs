@@ -51,6 +51,14 @@ pub struct CheckSpec {
 }
 
 impl CheckSpec {
+    /// Returns true if `other` differs at most in its timing and thresholds, so that the results of
+    /// one are valid for the other.
+    #[must_use]
+    pub fn asks_the_same(&self, other: &Self) -> bool {
+        (&self.check, self.address, self.vip, self.method)
+            == (&other.check, other.address, other.vip, other.method)
+    }
+
     /// Returns the text by which a standby is recognised, if the service has a single writer.
     #[must_use]
     pub fn standby_text(&self) -> Option<Vec<u8>> {
