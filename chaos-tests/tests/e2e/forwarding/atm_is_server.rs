@@ -423,7 +423,16 @@ fn a_backups_kernel_does_not_answer_stale_arp_frames() {
         host.capture_stdout(argv).unwrap()
     };
     let tables = || on_backup(&["nft", "list", "ruleset"]);
-    let before = without_counts(&tables());
+    // The first health check adds this address of the probe path, and so completes the rules.
+    let before = wait_until("the backup checks its servers", SETTLE_MAX, || {
+        let now = without_counts(&tables());
+        if now.contains("247.84.0.1") {
+            Ok(now)
+        } else {
+            Err(now)
+        }
+    })
+    .unwrap();
     assert!(
         before.contains("atm_guard_eth0") && before.contains("atm_server"),
         "{before}"
