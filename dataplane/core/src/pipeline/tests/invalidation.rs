@@ -14,7 +14,11 @@ type Change = (&'static str, fn(&mut ForwardingTable), &'static [usize]);
 
 const CHANGES: [Change; 17] = [
     ("nothing", |_| {}, &[]),
-    ("a weight", |it| service(it, 1).share[0].1 = 7, &[]),
+    (
+        "a weight",
+        |it| service(it, 1).share = vec![(ServerId(0), 7)],
+        &[],
+    ),
     (
         "a scheduler",
         |it| service(it, 1).scheduler = Scheduler::Wlc,
@@ -123,6 +127,7 @@ fn a_change_invalidates_exactly_the_flows_that_it_concerns() {
         assert_eq!(not_offloaded(&mut rig, &frames), *concerned, "{what}");
 
         rig.forwarder.install(nat_table(), rig.now);
+        rig.resolve_neighbours();
         for frame in &frames {
             assert_eq!(rig.raw(frame), Verdict::Transmit, "after {what}");
         }
@@ -171,6 +176,7 @@ proptest! {
             let mut table = nat_table();
             changes.into_iter().for_each(|at| CHANGES[at].1(&mut table));
             rig.forwarder.install(table, rig.now);
+            rig.resolve_neighbours();
             for at in sent {
                 let _compared = rig.raw(&frames[at]);
             }
