@@ -126,11 +126,10 @@ fn new_clients_are_served_while_all_disks_hang() {
     cluster.wait_until_all_flow(&meanwhile, SETTLE_MAX).unwrap();
 
     undo.run(&nemesis).unwrap();
-    let recorded = |status: &Status| {
-        status.active.is_some() && status.connections >= 13 && status.unrecorded_connections == 0
-    };
-    let status = cluster.wait_for("13 records", &cluster.atms(), SETTLE_MAX, recorded);
-    status.unwrap();
+    for atm in cluster.atms() {
+        let has_all = || cluster.connections(&atm).is_ok_and(|all| all.len() >= 13);
+        eventually("a record of each connection", SETTLE_MAX, has_all).unwrap();
+    }
     assert_unbroken(before);
     assert_unbroken(meanwhile);
 }
