@@ -144,10 +144,28 @@ impl Connections {
         self.len() * 4 < self.max * 3
     }
 
-    /// Adds an established TCP connection whose handshake this ATM has not tracked.
-    pub(crate) fn adopt_at_home(&mut self, flow: Flow, server: ServerId, now: Instant) -> u32 {
-        let (state, record) = (FlowState::Established, SyncState::Home);
-        self.insert(flow, Protocol::Tcp, server.into(), state, record, now)
+    /// Adds a TCP connection whose SYN this ATM has not tracked. It is half-open if the number of
+    /// that `syn` is given, and otherwise established.
+    pub(crate) fn adopt_at_home(
+        &mut self,
+        flow: Flow,
+        server: ServerId,
+        syn: Option<u32>,
+        now: Instant,
+    ) -> u32 {
+        let state = syn.map_or(FlowState::Established, |_| FlowState::HalfOpen);
+        let id = self.insert(
+            flow,
+            Protocol::Tcp,
+            server.into(),
+            state,
+            SyncState::Home,
+            now,
+        );
+        if let Some(syn) = syn {
+            self.set_initial_sequence(id, syn);
+        }
+        id
     }
 
     /// Removes the connections at their homes that have no committed record.

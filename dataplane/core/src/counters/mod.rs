@@ -47,7 +47,7 @@ pub enum Event {
     Bypassed,
     /// This ATM opened a connection.
     ConnectionOpened,
-    /// A first packet went to its home server without waiting. The connection also counts as opened.
+    /// A connection went to its home server without waiting. It also counts as opened.
     ConnectionAtHome,
     /// A TCP connection without an entry got one at its home server. It also counts as opened.
     ConnectionAdopted,

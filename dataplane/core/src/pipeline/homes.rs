@@ -118,7 +118,7 @@ impl Forwarder {
                 .icmp
                 .reset(&mut self.routing, packet, frame, now, permit);
         }
-        if !segment.resets() && self.adopt(flow, home, now).is_some() {
+        if !segment.resets() && self.adopt(flow, home, None, now).is_some() {
             return self.handle_segment(frame, packet, segment, now, permit);
         }
         self.note_untracked(flow, !segment.resets(), now);
@@ -153,16 +153,20 @@ impl Forwarder {
         frame: FrameInfo,
         now: Instant,
     ) -> Option<u32> {
-        // A server also answers forged packets, with a SYN-ACK or an RST. A UDP flow gets its entry
-        // from the client's next datagram, so that a single exchange stays one.
-        let shows_life = !segment.accepts && !segment.resets() && !is_stale(frame.waited);
-        if shows_life
+        let is_current = !segment.resets() && !is_stale(frame.waited);
+        // The client may repeat its SYN before it gets this SYN-ACK, and must keep its server.
+        let syn = segment
+            .accepts
+            .then(|| segment.acknowledgement.wrapping_sub(1));
+        // A UDP flow gets its entry from the client's next datagram, so that an exchange stays one.
+        if is_current
             && segment.protocol == Protocol::Tcp
-            && let Some(id) = self.adopt(flow, home, now)
+            && let Some(id) = self.adopt(flow, home, syn, now)
         {
             return Some(id);
         }
-        self.note_untracked(flow, shows_life, now);
+        // A server also answers forged SYNs.
+        self.note_untracked(flow, is_current && !segment.accepts, now);
         None
     }
 
@@ -192,14 +196,16 @@ impl Forwarder {
         self.transmit(frame, packet, &path, piece, now, &mut permit)
     }
 
-    /// Gives an entry to a TCP connection at its home, unless the quota or the room is used up.
-    fn adopt(&mut self, flow: Flow, home: ServerId, now: Instant) -> Option<u32> {
-        if !self.flows.connections.has_room_to_spare() || !self.adoptions.take(now) {
+    /// Gives an entry to a TCP connection at its home, unless the quota or the room is used up. One
+    /// that is half-open after its `syn` costs no record, and so needs no quota.
+    fn adopt(&mut self, flow: Flow, home: ServerId, syn: Option<u32>, now: Instant) -> Option<u32> {
+        let has_room = self.flows.connections.has_room_to_spare();
+        if !has_room || (syn.is_none() && !self.adoptions.take(now)) {
             return None;
         }
         let service = self.routing.table.service_mut_of(flow.service()).ok()?;
         service.homes.restart_scan();
-        let id = self.flows.connections.adopt_at_home(flow, home, now);
+        let id = self.flows.connections.adopt_at_home(flow, home, syn, now);
         self.flows.link(&self.routing.table, &mut self.counters, id);
         self.counters.count_event(Event::ConnectionAdopted);
         self.counters.count_event(Event::ConnectionOpened);

@@ -103,7 +103,7 @@ impl LookupTables {
     /// it is not cached.
     pub(super) fn get(&mut self, share: &[(ServerId, u16)]) -> Lookup {
         let lookup = self.get_unfilled(share);
-        LazyLock::force(&*lookup.places);
+        LazyLock::force(&lookup.places);
         lookup
     }
 
