@@ -104,7 +104,8 @@ impl Forwarder {
                 self.flows
                     .drop_held(&mut self.counters, DropReason::NotActive);
                 self.flows.connections.end_ownership();
-                self.flows.in_doubt.end_epoch();
+                self.flows
+                    .end_epoch(&self.routing.table, &mut self.counters, now);
                 self.routing.table.forget_outliers();
             }
             LeaseChange::NewEpoch => {
@@ -112,8 +113,9 @@ impl Forwarder {
                 self.fast_path().invalidate_all();
                 self.flows
                     .drop_held(&mut self.counters, DropReason::LeaseExpired);
+                self.flows
+                    .end_epoch(&self.routing.table, &mut self.counters, now);
                 self.flows.connections.begin_ownership(now);
-                self.flows.in_doubt.end_epoch();
                 for service in self.routing.table.services_mut() {
                     service.homes.begin_epoch(now);
                 }
@@ -170,6 +172,7 @@ impl Forwarder {
             {
                 self.counters.count_event(Event::ClientUnroutable);
             }
+            self.flows.evicted.remove(&flow);
             let is_closing = if matches!(change, ConnectionChange::Open(..)) {
                 self.flows.in_doubt.apply_open(flow, now)
             } else {

@@ -1,10 +1,12 @@
 //! Manages the life cycle of connections, and keeps replication and the counters in step with the
 //! connection table.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use conf::Protocol;
 use model::Instant;
+use model::connections::Binding;
 use model::planted::{self, Bug};
 
 use super::FlowLabels;
@@ -23,6 +25,9 @@ use crate::{Counters, DropReason, Event, HashSeed, Limits, Sink};
 pub(super) struct FlowTracker {
     pub(super) connections: Connections,
     pub(super) in_doubt: InDoubt,
+    /// The committed connections that were evicted, until the next record of their key. The
+    /// replicated table still has them, and so bounds their number.
+    pub(super) evicted: BTreeMap<Flow, Binding>,
     pub(super) fragments: Fragments<FragmentTarget>,
     /// The buffer in which a held packet is rewritten on its way out.
     pub(super) scratch: Vec<u8>,
@@ -33,6 +38,7 @@ impl FlowTracker {
         Self {
             connections: Connections::new(limits, seed),
             in_doubt: InDoubt::new(),
+            evicted: BTreeMap::new(),
             fragments: Fragments::new(Bounds::default()),
             scratch: Vec::new(),
         }
@@ -240,6 +246,25 @@ impl FlowTracker {
         }
     }
 
+    /// Gives up the close records in flight, because their epoch is over. Evicted connections get
+    /// their entries back, for the next active ATM has them and may use them again.
+    pub(super) fn end_epoch(
+        &mut self,
+        table: &ServiceTable,
+        counters: &mut Counters,
+        now: Instant,
+    ) {
+        self.in_doubt.end_epoch();
+        for (flow, binding) in std::mem::take(&mut self.evicted) {
+            let protocol = table.protocol_of(flow);
+            if self.connections.find(flow).is_none()
+                && let Some(id) = self.connections.adopt(flow, protocol, binding, false, now)
+            {
+                self.link(table, counters, id);
+            }
+        }
+    }
+
     /// Ends a connection and removes it at once, so that a new one can take its key or port.
     pub(super) fn evict<S: Sink>(
         &mut self,
@@ -248,12 +273,17 @@ impl FlowTracker {
         permit: &mut TxPermit<'_, S>,
     ) -> Result<(), DropReason> {
         let entry = self.connections.get(id);
-        let logged = entry.filter(|it| !it.record.is_local()).map(|it| it.flow);
+        let logged = entry
+            .filter(|it| !it.record.is_local())
+            .map(|it| (it.owner(), it.record));
         if !self.end(id, now, permit) {
             return Err(DropReason::ReplicatorFull);
         }
-        if let Some(flow) = logged {
+        if let Some(((flow, binding), record)) = logged {
             self.in_doubt.note_evicted(flow, now);
+            if record.is_recorded() {
+                self.evicted.insert(flow, binding);
+            }
         }
         self.connections.remove(id);
         Ok(())

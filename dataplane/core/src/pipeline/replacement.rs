@@ -101,6 +101,7 @@ impl FlowTracker {
             ReplaceStep::Sweep => {
                 ids.for_each(|id| connections.remove_unless_in(id, &with.table));
                 if is_last {
+                    self.evicted.clear();
                     // Drop this reference, so that the next step frees the snapshot slice by slice.
                     with.table = ConnectionTable::default();
                 }

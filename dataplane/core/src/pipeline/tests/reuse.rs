@@ -152,3 +152,25 @@ fn a_close_record_is_requested_again_if_both_records_are_lost() {
     assert_eq!(wait_for_close(&mut rig), key(1, 1));
     assert_eq!(rig.counters().held_dropped(DropReason::HoldExpired), 1);
 }
+
+/// The next active ATM has the record, and serves a new connection by it without another one.
+#[test]
+fn an_evicted_connection_is_back_if_its_epoch_ends_before_its_close() {
+    for is_committed in [false, true] {
+        let mut rig = Rig::connected();
+        let mut moved = table();
+        moved.services[0].share = vec![(ServerId(1), 1)];
+        moved.services[0].serving = vec![ServerId(1)];
+        rig.forwarder.install(moved, rig.now);
+        rig.sleep(Duration::from_secs(1));
+        assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
+        assert_eq!(rig.out.closed, [key(1, 1)]);
+        if is_committed {
+            rig.commit(&[ConnectionChange::Close(key(1, 1))]);
+        }
+        rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+        rig.lease(3, at(3_600_000));
+        let verdict = rig.packet(&tcp(1, QUORUM, ACK, b""));
+        assert_eq!(verdict == Verdict::Transmit, !is_committed);
+    }
+}
