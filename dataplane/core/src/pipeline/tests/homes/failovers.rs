@@ -1,0 +1,211 @@
+//! A property test of P2: two ATMs take turns over a log that commits late, while the servers
+//! change. No connection whose SYN was forwarded may ever reach another server.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use model::connections::Binding;
+use proptest::prelude::*;
+
+use super::*;
+
+const SETS: [&[u16]; 3] = [ALL, FEWER, &[0]];
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    /// The client of this port sends its SYN, or a segment once that has been forwarded.
+    Send(u16),
+    /// The log commits up to this many requests.
+    Commit(usize),
+    /// The requests in flight time out, but may still be committed.
+    TimeOut,
+    Wait(Duration),
+    Change(usize),
+    Crash,
+    Switchover,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        12 => (1_u16..16).prop_map(Step::Send),
+        6 => (1_usize..12).prop_map(Step::Commit),
+        1 => Just(Step::TimeOut),
+        6 => (0_u64..3000).prop_map(|ms| Step::Wait(Duration::from_millis(ms))),
+        1 => Just(Step::Wait(Duration::from_mins(70))),
+        2 => (0..SETS.len()).prop_map(Step::Change),
+        1 => Just(Step::Crash),
+        1 => Just(Step::Switchover),
+    ]
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Request {
+    Change(ConnectionChange),
+    Settle(u32),
+}
+
+struct Cluster {
+    /// The active ATM and the backup.
+    atms: [Rig; 2],
+    scheduler: Scheduler,
+    connections_max: usize,
+    epoch: u64,
+    homes: Homes,
+    records: BTreeMap<u16, Binding>,
+    in_flight: VecDeque<Request>,
+    /// The server of each live connection, and the time of its last packet.
+    live: BTreeMap<u16, (u16, Instant)>,
+}
+
+impl Cluster {
+    fn new(scheduler: Scheduler, connections_max: usize) -> Self {
+        let mut cluster = Self {
+            atms: [Rig::backup(), Rig::backup()],
+            scheduler,
+            connections_max,
+            epoch: 1,
+            homes: homes(ALL, ALL, 1),
+            records: BTreeMap::new(),
+            in_flight: VecDeque::new(),
+            live: BTreeMap::new(),
+        };
+        cluster.install();
+        cluster.atms[0].take_over(1);
+        cluster
+    }
+
+    fn run(&mut self, step: Step) {
+        match step {
+            Step::Send(port) => self.send(port),
+            Step::Commit(count) => (0..count).for_each(|_| self.commit()),
+            Step::TimeOut => {
+                let active = &mut self.atms[0];
+                for request in &self.in_flight {
+                    if let Request::Change(ConnectionChange::Open(key, _)) = request {
+                        active.forwarder.refuse(*key, active.now);
+                    }
+                }
+            }
+            Step::Wait(duration) => self.atms.iter_mut().for_each(|atm| atm.skip(duration)),
+            Step::Change(at) => {
+                self.homes.next = set(SETS[at]);
+                self.homes.version += 1;
+                self.install();
+            }
+            Step::Crash => self.fail_over(false),
+            Step::Switchover => self.fail_over(true),
+        }
+        self.collect();
+    }
+
+    fn send(&mut self, port: u16) {
+        let (active, known) = (&mut self.atms[0], self.live.get(&port).copied());
+        let now = active.now;
+        match known {
+            // With a small table, an idle connection may be evicted.
+            Some((_, last)) if self.connections_max < 16 && now >= last + TIMEOUT => {}
+            Some((_, last)) if now >= last + TCP_SILENCE => {}
+            Some((server, _)) => {
+                assert_eq!(
+                    active.server_of(&segment(port, ACK, 1)),
+                    Some(server),
+                    "{port}"
+                );
+                self.live.insert(port, (server, now));
+            }
+            None => {
+                if let Some(server) = active.server_of(&segment(port, SYN, 0)) {
+                    self.accept(port, server);
+                }
+            }
+        }
+    }
+
+    /// Completes the handshake of a connection whose SYN has reached `server`.
+    fn accept(&mut self, port: u16, server: u16) {
+        self.live.insert(port, (server, self.atms[0].now));
+        self.send(port);
+    }
+
+    /// Moves the active ATM's requests into the log's queue.
+    fn collect(&mut self) {
+        let active = &mut self.atms[0];
+        let closed = active.out.closed.drain(..).map(ConnectionChange::Close);
+        self.in_flight.extend(closed.map(Request::Change));
+        for (key, binding) in active.out.opened.drain(..) {
+            let change = ConnectionChange::Open(key, binding);
+            self.in_flight.push_back(Request::Change(change));
+        }
+        let settles = active.settles().into_iter();
+        self.in_flight.extend(settles.map(Request::Settle));
+    }
+
+    fn commit(&mut self) {
+        let change = match self.in_flight.pop_front() {
+            Some(Request::Change(change)) => change,
+            Some(Request::Settle(version)) if version == self.homes.version => {
+                self.homes.current.clone_from(&self.homes.next);
+                self.homes.has_orphans = false;
+                return self.install();
+            }
+            Some(Request::Settle(_)) | None => return,
+        };
+        let mut opened = None;
+        if let ConnectionChange::Open(key, binding) = change {
+            if *self.records.entry(key.port).or_insert(binding) != binding {
+                let active = &mut self.atms[0];
+                return active.forwarder.refuse(key, active.now);
+            }
+            opened = Some(key.port);
+        } else if let ConnectionChange::Close(key) = change {
+            self.records.remove(&key.port);
+        }
+        for atm in &mut self.atms {
+            atm.sent();
+            atm.commit(&[change]);
+        }
+        if let Some((port, server)) = opened.zip(self.atms[0].last_server()) {
+            self.accept(port, server);
+        }
+        self.collect();
+    }
+
+    fn fail_over(&mut self, is_planned: bool) {
+        let old = &mut self.atms[0];
+        old.forwarder.set_lease(None, old.now, &mut old.out);
+        let recorded = old.forwarder.recorded_services(old.now);
+        if !is_planned || !recorded.contains(&STREAMS) {
+            self.homes.has_orphans = true;
+            self.homes.version += 1;
+        }
+        self.in_flight.clear();
+        self.atms.swap(0, 1);
+        self.install();
+        self.epoch += 1;
+        self.atms[0].take_over(self.epoch);
+    }
+
+    fn install(&mut self) {
+        let mut table = table_with(self.scheduler, &self.homes);
+        table.services.truncate(1);
+        table.connections_max = self.connections_max;
+        for atm in &mut self.atms {
+            atm.forwarder.install(table.clone(), atm.now);
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn no_connection_changes_its_server(
+        scheduler in prop_oneof![Just(Scheduler::Auto), Just(Scheduler::Maglev)],
+        connections_max in prop_oneof![Just(4_usize), Just(1000)],
+        steps in proptest::collection::vec(step(), 1..120),
+    ) {
+        let mut cluster = Cluster::new(scheduler, connections_max);
+        for step in steps.into_iter().chain([Step::Crash]).chain((1..16).map(Step::Send)) {
+            cluster.run(step);
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! Tests which first packets wait, and which connections are recorded later.
+
+use super::*;
+
+fn default_rig() -> Rig {
+    Rig::serving(table_with(Scheduler::Auto, &homes(ALL, ALL, 1)))
+}
+
+/// Sends a SYN, commits its record if it has one, and returns whether it waited.
+fn waits(rig: &mut Rig, port: u16) -> bool {
+    let verdict = rig.packet(&segment(port, SYN, 0));
+    rig.record();
+    verdict == Verdict::Held
+}
+
+#[test]
+fn short_connections_and_floods_never_reach_the_log() {
+    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+    for port in 1..=20 {
+        rig.connect_home(port);
+        rig.wait(Duration::from_millis(400));
+        rig.forward(&segment(port, FIN | ACK, 1));
+        rig.forward(&segment(port, ACK, 2));
+        rig.forward(&segment(100 + port, SYN, 0));
+        // These do not follow their SYN.
+        rig.forward(&segment(100 + port, ACK, 0));
+        rig.forward(&segment(100 + port, ACK, 1 << 30));
+        assert!(rig.server_of(&datagram(port)).is_some());
+    }
+    assert_eq!(rig.forwarder.unrecorded(), 60);
+    assert_eq!(rig.events(Event::ConnectionAtHome), 60);
+    rig.wait(Duration::from_secs(245));
+    assert_eq!(
+        (rig.forwarder.connections(), rig.forwarder.unrecorded()),
+        (0, 0)
+    );
+    assert!(rig.out.opened.is_empty() && rig.out.closed.is_empty());
+}
+
+#[test]
+fn a_connection_that_lasts_is_recorded_until_that_succeeds() {
+    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+    let server = rig.connect_home(7);
+    let record = (key(7, 1), ServerId(server).into());
+    rig.wait(SECOND);
+    assert_eq!(rig.out.opened, []);
+    rig.out.full = true;
+    rig.wait(SECOND);
+    rig.out.full = false;
+    rig.wait(SECOND);
+    assert_eq!(std::mem::take(&mut rig.out.opened), [record]);
+    assert_eq!(rig.server_of(&segment(7, ACK, 1)), Some(server));
+    rig.forwarder.refuse(key(7, 1), rig.now);
+    rig.wait(SECOND);
+    assert_eq!(rig.out.opened, [record]);
+    assert_eq!(rig.forwarder.unrecorded(), 1);
+    assert_eq!(rig.forwarder.recorded_services(rig.now), [DATAGRAMS]);
+    rig.record();
+    assert_eq!(rig.forwarder.unrecorded(), 0);
+    assert_eq!(
+        rig.forwarder.recorded_services(rig.now),
+        [STREAMS, DATAGRAMS]
+    );
+    rig.forward(&segment(7, RST, 1));
+    rig.wait(Duration::from_secs(242));
+    assert_eq!(rig.record(), [key(7, 1)]);
+}
+
+#[test]
+fn half_closed_downloads_doubtful_closes_and_long_udp_flows_are_recorded() {
+    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+    for (port, offset) in [(1, 1), (2, 1 << 30)] {
+        rig.connect_home(port);
+        rig.forward(&segment(port, FIN | ACK, offset));
+    }
+    rig.forward(&datagram(3));
+    rig.wait(3 * SECOND);
+    rig.forward(&segment(1, ACK, 2));
+    rig.forward(&datagram(3));
+    rig.wait(SECOND);
+    let keys: Vec<_> = rig.out.opened.iter().map(|it| it.0).collect();
+    assert_eq!(keys, [key(2, 1), key(1, 1), key(3, 50)]);
+}
+
+#[test]
+fn a_first_packet_waits_unless_both_sets_give_it_the_same_home() {
+    let mut changing = homes(ALL, FEWER, 2);
+    changing.next[1].is_home = false;
+    let mut rig = Rig::hashing(&changing);
+    assert_eq!(rig.connect_home(port(1, 1)), 1);
+    assert!(waits(&mut rig, port(0, 1)));
+    assert_eq!(rig.last_server(), Some(1));
+    assert!(waits(&mut rig, port(2, 2)));
+}
+
+#[test]
+fn the_default_scheduler_goes_by_hash_only_while_it_is_busy() {
+    let mut rig = default_rig();
+    for port in 0..200 {
+        assert!(waits(&mut rig, 1000 + port));
+        assert_eq!(rig.last_server(), Some(port % 3));
+        rig.wait(Duration::from_millis(50));
+    }
+    let burst = (1..=100).filter(|port| waits(&mut rig, *port));
+    assert_eq!(burst.collect::<Vec<_>>(), Vec::from_iter(1..=64));
+    rig.wait(3 * SECOND);
+    assert!(!waits(&mut rig, 101));
+    rig.wait(SECOND);
+    assert!(waits(&mut rig, 102));
+}
+
+#[test]
+fn a_named_scheduler_waits_however_busy_it_is() {
+    for scheduler in [Scheduler::Wrr, Scheduler::Wlc, Scheduler::Sh] {
+        let mut rig = Rig::serving(table_with(scheduler, &homes(ALL, ALL, 1)));
+        assert!((1..=100).all(|port| waits(&mut rig, port)));
+    }
+}
+
+#[test]
+fn the_default_scheduler_goes_by_hash_while_the_log_is_slow() {
+    let mut rig = default_rig();
+    assert_eq!(rig.packet(&segment(1, SYN, 0)), Verdict::Held);
+    rig.wait(SECOND / 2);
+    assert_eq!(rig.packet(&segment(2, SYN, 0)), Verdict::Held);
+    for port in 3..6 {
+        rig.wait(SECOND);
+        assert_eq!(rig.packet(&segment(port, SYN, 0)), Verdict::Transmit);
+    }
+    rig.record();
+    assert!(waits(&mut rig, 6));
+}
+
+#[test]
+fn a_prompt_refusal_does_not_make_the_log_slow() {
+    let mut rig = default_rig();
+    assert_eq!(rig.packet(&segment(1, SYN, 0)), Verdict::Held);
+    rig.forwarder.refuse(key(1, 1), rig.now);
+    rig.wait(SECOND);
+    assert_eq!(rig.packet(&segment(2, SYN, 0)), Verdict::Held);
+}
+
+/// Returns a rig that has given up a record of `port` for server 0, and goes by hash.
+fn abandoned(port: u16) -> Rig {
+    let mut rig = default_rig();
+    assert_eq!(rig.packet(&segment(port, SYN, 0)), Verdict::Held);
+    assert_eq!(rig.out.opened, [(key(port, 1), ServerId(0).into())]);
+    rig.out.opened.clear();
+    rig.change(&homes(ALL, ALL, 1));
+    rig.wait(2 * SECOND);
+    assert_eq!(rig.forwarder.connections(), 0);
+    rig
+}
+
+#[test]
+fn a_key_whose_record_may_come_late_does_not_go_home() {
+    let port = port(1, 1);
+    let mut rig = abandoned(port);
+    assert_eq!(rig.packet(&segment(port, SYN, 0)), Verdict::Held);
+    rig.commit(&[ConnectionChange::Open(key(port, 1), ServerId(0).into())]);
+    assert_eq!(rig.last_server(), Some(0));
+}
+
+#[test]
+fn an_abandoned_key_goes_home_again_once_it_is_closed() {
+    let port = port(1, 1);
+    let mut rig = abandoned(port);
+    rig.wait(60 * SECOND);
+    assert_eq!(
+        rig.record(),
+        [key(port, 1)],
+        "one close, however long the log hangs"
+    );
+    assert_eq!(rig.connect_home(port), 1);
+}
+
+#[test]
+fn a_late_record_releases_no_packet_if_its_close_follows() {
+    let port = port(1, 1);
+    let mut rig = abandoned(port);
+    rig.wait(10 * SECOND);
+    assert_eq!(rig.packet(&segment(port, SYN, 0)), Verdict::Held);
+    rig.sent();
+    rig.commit(&[ConnectionChange::Open(key(port, 1), ServerId(0).into())]);
+    rig.commit(&[ConnectionChange::Close(key(port, 1))]);
+    assert_eq!(rig.last_server(), None);
+    rig.commit(&[ConnectionChange::Open(key(port, 1), ServerId(1).into())]);
+    assert_eq!(rig.last_server(), Some(1));
+}
+
+#[test]
+fn a_flow_that_leaves_a_recorded_server_waits_even_at_its_second_try() {
+    let port = port(1, 1);
+    let mut rig = Rig::hashing(&homes(FEWER, FEWER, 1));
+    rig.commit(&[ConnectionChange::Open(key(port, 50), ServerId(0).into())]);
+    for _ in 0..2 {
+        assert_eq!(rig.packet(&datagram(port)), Verdict::Held);
+        rig.wait(2 * SECOND);
+    }
+}
+
+#[test]
+fn a_syn_after_the_close_is_a_new_connection_unless_it_is_a_duplicate() {
+    for (offset, waits) in [(0, false), (1 << 24, true)] {
+        let port = port(0, 1);
+        let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+        rig.connect_home(port);
+        rig.forward(&segment(port, FIN | ACK, 1));
+        let mut table = table_with(Scheduler::Maglev, &homes(ALL, FEWER, 2));
+        table.services[0].share.push((ServerId(0), 1));
+        rig.forwarder.install(table, rig.now);
+        let verdict = rig.packet(&segment(port, SYN, offset));
+        assert_eq!(verdict == Verdict::Held, waits, "{offset}");
+    }
+}
+
+#[test]
+fn with_a_full_table_a_client_is_served_at_its_home() {
+    let mut table = table_with(Scheduler::Maglev, &homes(ALL, FEWER, 2));
+    table.connections_max = 8;
+    let mut rig = Rig::serving(table.clone());
+    let mut at_home = ports(1, 1);
+    for port in at_home.by_ref().take(8) {
+        rig.connect_home(port);
+    }
+    let full = drop(DropReason::TableFull);
+    assert_eq!(rig.packet(&segment(port(0, 1), SYN, 0)), full);
+    assert_eq!(rig.connect_home(at_home.next().unwrap()), 1);
+    assert_eq!(rig.events(Event::PacketUntracked), 2);
+    assert_eq!(rig.forwarder.connections(), 8);
+
+    rig.wait(2 * SECOND);
+    rig.record();
+    assert_eq!(rig.forwarder.recorded_services(rig.now), [DATAGRAMS]);
+    table.services[0].max_per_client = Some(100);
+    rig.forwarder.install(table, rig.now);
+    assert_eq!(rig.packet(&segment(at_home.next().unwrap(), SYN, 0)), full);
+}

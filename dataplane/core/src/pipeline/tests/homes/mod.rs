@@ -1,0 +1,177 @@
+//! Tests of connections that go to their home server without waiting for a record (ADR-0032).
+
+mod failovers;
+mod first_packets;
+mod settling;
+mod unknown;
+
+use model::homes::{HomeServer, Homes};
+
+use super::blind::numbered;
+use super::*;
+use crate::Event;
+use crate::scheduler::LookupTables;
+use crate::testing::{FIN, RST};
+
+/// The TCP service, at the port `QUORUM`, and the UDP service.
+const STREAMS: VirtualServiceId = VirtualServiceId(1);
+const DATAGRAMS: VirtualServiceId = VirtualServiceId(50);
+/// The sequence number of every client's SYN.
+const INITIAL: u32 = u32::MAX;
+/// Two server sets. Server 2 is behind NAT.
+const ALL: &[u16] = &[0, 1, 2];
+const FEWER: &[u16] = &[1, 2];
+const SECOND: Duration = Duration::from_secs(1);
+const TCP_SILENCE: Duration = Duration::from_mins(124);
+
+fn set(servers: &[u16]) -> Vec<HomeServer> {
+    let home = |id: &u16| HomeServer {
+        server: ServerId(*id),
+        weight: 1,
+        is_home: true,
+    };
+    servers.iter().map(home).collect()
+}
+
+fn homes(current: &[u16], next: &[u16], version: u32) -> Homes {
+    Homes {
+        current: set(current),
+        next: set(next),
+        version,
+        has_orphans: false,
+    }
+}
+
+fn with_orphans(homes: Homes) -> Homes {
+    Homes {
+        has_orphans: true,
+        ..homes
+    }
+}
+
+/// Returns a table whose two services have these homes, and use the servers of the `next` set.
+fn table_with(scheduler: Scheduler, homes: &Homes) -> ForwardingTable {
+    let mut table = table();
+    let all: Vec<ServerId> = ALL.iter().copied().map(ServerId).collect();
+    let streams = VirtualService {
+        scheduler,
+        share: homes.next.iter().map(|it| (it.server, 1)).collect(),
+        offering: all.clone(),
+        serving: all,
+        homes: homes.clone(),
+        ..table.services[0].clone()
+    };
+    let datagrams = VirtualService {
+        id: DATAGRAMS,
+        protocol: Protocol::Udp,
+        ports: Ports::from(UDP),
+        ..streams.clone()
+    };
+    table.services = vec![streams, datagrams];
+    table.connections_max = 10_000;
+    table
+}
+
+/// Returns the client ports whose homes in `ALL` and in `FEWER` are these two servers.
+fn ports(in_all: u16, in_fewer: u16) -> impl Iterator<Item = u16> {
+    let mut tables = LookupTables::default();
+    tables.set_addresses((0..).map(ServerId).zip(SERVERS.map(|it| (it.into(), None))));
+    let [all, fewer] = [ALL, FEWER].map(|servers| {
+        let share: Vec<_> = servers.iter().map(|id| (ServerId(*id), 1)).collect();
+        tables.get_unfilled(&share)
+    });
+    (1..u16::MAX).filter(move |port| {
+        all.server_of(CLIENT.into(), *port) == Some(ServerId(in_all))
+            && fewer.server_of(CLIENT.into(), *port) == Some(ServerId(in_fewer))
+    })
+}
+
+/// Returns the first such port.
+fn port(in_all: u16, in_fewer: u16) -> u16 {
+    ports(in_all, in_fewer).next().unwrap()
+}
+
+/// Builds a client's segment whose sequence number is `offset` beyond that of its SYN.
+fn segment(port: u16, flags: u8, offset: u32) -> Packet {
+    numbered(
+        tcp(port, QUORUM, flags, b""),
+        4,
+        INITIAL.wrapping_add(offset),
+    )
+}
+
+fn datagram(port: u16) -> Packet {
+    Packet::udp((CLIENT, port), (VIP, UDP), b"query")
+}
+
+impl Rig {
+    /// Returns an ATM that has just become active with this table.
+    fn serving(table: ForwardingTable) -> Self {
+        let mut rig = Self::backup();
+        rig.forwarder.install(table, rig.now);
+        rig.take_over(1);
+        rig
+    }
+
+    /// Returns an active ATM whose services always go by hash.
+    fn hashing(homes: &Homes) -> Self {
+        Self::serving(table_with(Scheduler::Maglev, homes))
+    }
+
+    fn take_over(&mut self, epoch: u64) {
+        self.lease(epoch, at(u64::MAX / 4_000_000));
+    }
+
+    fn change(&mut self, homes: &Homes) {
+        self.forwarder
+            .install(table_with(Scheduler::Maglev, homes), self.now);
+    }
+
+    /// Like `sleep`, but the servers stay resolved.
+    fn wait(&mut self, duration: Duration) {
+        self.sleep(duration);
+        self.resolve_neighbours();
+    }
+
+    /// Sets the clock forward without running the timers on the way.
+    fn skip(&mut self, duration: Duration) {
+        self.now = self.now + duration;
+        self.wait(Duration::ZERO);
+    }
+
+    /// Returns the server to which a packet is sent at once, if any.
+    fn server_of(&mut self, packet: &Packet) -> Option<u16> {
+        self.sent();
+        (self.packet(packet) == Verdict::Transmit).then(|| self.last_server().unwrap())
+    }
+
+    /// Passes a packet to the forwarder, which must send it at once.
+    fn forward(&mut self, packet: &Packet) {
+        assert_eq!(self.packet(packet), Verdict::Transmit);
+    }
+
+    /// Returns the server that got the last frame sent, if any did.
+    fn last_server(&self) -> Option<u16> {
+        let frame = self.out.frames.last()?;
+        let mut servers = (0..).zip(SERVER_MACS);
+        let found = servers.find(|(_, mac)| frame[..6] == mac.0);
+        found.map(|(id, _)| id)
+    }
+
+    /// Opens a connection that must not wait, and returns its server.
+    fn connect_home(&mut self, port: u16) -> u16 {
+        let server = self.server_of(&segment(port, SYN, 0)).unwrap();
+        assert_eq!(self.server_of(&segment(port, ACK, 1)), Some(server));
+        server
+    }
+
+    fn events(&self, event: Event) -> u64 {
+        self.counters().event(event)
+    }
+
+    /// Returns the versions for which the TCP service was asked to settle since the last call.
+    fn settles(&mut self) -> Vec<u32> {
+        let all = std::mem::take(&mut self.out.settled).into_iter();
+        all.filter(|it| it.0 == STREAMS).map(|it| it.1).collect()
+    }
+}
