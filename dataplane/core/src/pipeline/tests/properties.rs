@@ -373,7 +373,8 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
             counters.verdict(Verdict::Held),
             ended
                 + counters.event(Event::HeldReleased)
-                + rig.forwarder.flows.connections.held() as u64,
+                + rig.forwarder.flows.connections.held() as u64
+                + rig.forwarder.flows.fragments.held() as u64,
             "every held frame has an end"
         );
         prop_assert!(
