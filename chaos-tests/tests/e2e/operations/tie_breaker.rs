@@ -29,8 +29,11 @@ fn wait_until_alone(cluster: &Cluster, host: &str) -> Status {
 
 fn wait_until_merged(cluster: &Cluster) -> Status {
     let is_merged = |status: &Status| status.active.is_some() && !status.alone;
-    let merged = cluster.wait_for("the merge", &cluster.atms(), SETTLE_MAX, is_merged);
-    merged.unwrap();
+    // A majority may have an active ATM while another one still serves alone.
+    for host in cluster.atms() {
+        let merged = cluster.wait_for("the merge", &[host], SETTLE_MAX, is_merged);
+        merged.unwrap();
+    }
     cluster.wait_until_whole(SETTLE_MAX).unwrap()
 }
 
