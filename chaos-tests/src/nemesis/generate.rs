@@ -108,7 +108,9 @@ pub fn generate(seed: u64, families: &[Family], bounds: &Bounds, length_ms: u64)
             && planned.iter().all(|other| other.gone_ms <= now)
         {
             // The first audit has no hidden fault, so that even a short run has a kill after OK.
-            let hidden = (audits > 0).then(|| hidden_fault(&mut rng, families, bounds));
+            // The second has one, and so do two thirds of the others.
+            let hides = audits == 1 || (audits > 1 && rng.random_ratio(2, 3));
+            let hidden = hides.then(|| hidden_fault(&mut rng, families, bounds));
             let kill = TargetedFault::new(bounds.some_atm(&mut rng), Fault::KILL);
             let hidden = hidden.flatten().map(|fault| (now, fault));
             for (from, fault) in hidden.into_iter().chain([(kill_at, kill)]) {
@@ -159,7 +161,7 @@ fn hidden_fault(rng: &mut Pcg64, families: &[Family], bounds: &Bounds) -> Option
         TargetedFault::new(Target::Active, Fault::Network(NetworkFault::Bridge)),
         TargetedFault::new(Target::Backup(1), Fault::Disk(DiskFault::HangSync)),
     ];
-    let fault = faults.into_iter().nth(rng.random_range(0..3))?;
+    let fault = faults.into_iter().nth(rng.random_range(0..2))?;
     (bounds.atms >= 3 && families.contains(&fault.family())).then_some(fault)
 }
 
