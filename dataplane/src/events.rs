@@ -17,6 +17,8 @@ pub enum SyncEvent {
     /// The homes of a service may move to this version of its server set (ADR-0032). That holds
     /// only in the epoch in which the engine found it, because a later one may bring orphans.
     Settle(Epoch, VirtualServiceId, u32),
+    /// A service opens connections without a record, or is about to (ADR-0032).
+    MarkHashed(VirtualServiceId),
 }
 
 /// The receiving end of the event queue.

@@ -392,6 +392,10 @@ impl Sink for TxQueue {
         self.send_event(SyncEvent::Unstick(key))
     }
 
+    fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {
+        self.send_event(SyncEvent::MarkHashed(service))
+    }
+
     fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
         self.authorised
             .is_some_and(|epoch| self.send_event(SyncEvent::Settle(epoch, service, version)))

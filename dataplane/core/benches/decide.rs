@@ -349,6 +349,10 @@ impl Sink for Null {
         black_box((head, body));
     }
 
+    fn mark_hashed(&mut self, _service: VirtualServiceId) -> bool {
+        true
+    }
+
     fn settle(&mut self, _service: VirtualServiceId, _version: u32) -> bool {
         true
     }

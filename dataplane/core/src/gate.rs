@@ -136,6 +136,11 @@ impl<S: Sink> TxPermit<'_, S> {
     }
 
     #[must_use]
+    pub(crate) fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {
+        self.out.mark_hashed(service)
+    }
+
+    #[must_use]
     pub(crate) fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
         self.out.settle(service, version)
     }
@@ -250,6 +255,10 @@ impl<S: Sink> Sink for Resolving<'_, S> {
         self.out.close(key)
     }
 
+    fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {
+        self.out.mark_hashed(service)
+    }
+
     fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
         self.out.settle(service, version)
     }
@@ -308,6 +317,10 @@ impl<S: Sink> Sink for ToAtm<'_, S> {
     }
 
     fn close(&mut self, _key: ConnectionKey) -> bool {
+        false
+    }
+
+    fn mark_hashed(&mut self, _service: VirtualServiceId) -> bool {
         false
     }
 

@@ -41,6 +41,8 @@ pub struct Recorder {
     pub unstuck: Vec<StickyKey>,
     /// The requests to settle a service, with the version of its homes.
     pub settled: Vec<(VirtualServiceId, u32)>,
+    /// The requests to mark a service as hashed.
+    pub marked: Vec<VirtualServiceId>,
     /// Set this to simulate a full replicator queue.
     pub full: bool,
 }
@@ -69,6 +71,13 @@ impl Sink for Recorder {
     fn close(&mut self, key: ConnectionKey) -> bool {
         if !self.full {
             self.closed.push(key);
+        }
+        !self.full
+    }
+
+    fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {
+        if !self.full {
+            self.marked.push(service);
         }
         !self.full
     }

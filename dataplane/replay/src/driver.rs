@@ -134,10 +134,13 @@ impl Replay {
         let names = &setup.interfaces;
         let sides = setup::sides(names, &setup.own, setup.mtu, &state, &network)?;
         let next_hop = setup::next_hop(names, &sides, &state);
-        let table = ForwardingTable::compile(&state, 1, next_hop, |address| {
+        let mut table = ForwardingTable::compile(&state, 1, next_hop, |address| {
             let mut interfaces = sides.iter().map(|side| &side.interface);
             interfaces.any(|it| it.addresses().any(|own| own == address))
         });
+        for service in &mut table.services {
+            service.homes.is_hashed = true;
+        }
         let limits = Limits {
             // Held frames are released before the next frame, so few are ever pending.
             pending_max: BATCH_CHANGES_MAX,
@@ -440,6 +443,11 @@ impl Sink for ReplaySink<'_, '_> {
 
     fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
         self.changes.push(ConnectionChange::Open(key, binding));
+        true
+    }
+
+    /// The table of a replay never changes, so its services are marked from the start.
+    fn mark_hashed(&mut self, _service: VirtualServiceId) -> bool {
         true
     }
 

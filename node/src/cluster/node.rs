@@ -230,7 +230,8 @@ fn backlog_max(command: &Command) -> usize {
         usize::MAX
     } else if matches!(
         command,
-        Command::Connections { .. } | Command::Control(Control::Settle { .. })
+        Command::Connections { .. }
+            | Command::Control(Control::Settle { .. } | Control::MarkHashed { .. })
     ) {
         QUEUE_MAX / 4 * 3
     } else {

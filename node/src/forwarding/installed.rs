@@ -5,17 +5,24 @@
 use std::collections::BTreeMap;
 
 use dataplane_core::ForwardingTable;
+use model::homes::Homes;
 use model::ids::VirtualServiceId;
 use model::state::State;
 
-/// The services that have orphans, each with the version that a `Settle` must name to end them.
-type Orphaned = BTreeMap<VirtualServiceId, u32>;
+/// The services that have homes, each with the part of them that a new epoch can change.
+type Orphaned = BTreeMap<VirtualServiceId, Orphans>;
+
+pub(super) struct Orphans {
+    /// The version that a `Settle` must name to end the orphans, if there are any.
+    version: Option<u32>,
+    is_hashed: bool,
+}
 
 /// A copy of the table that the engine got last.
 #[derive(Default)]
 pub(super) struct InstalledTable {
     table: Option<ForwardingTable>,
-    /// The services that have orphans although the state behind the table may not say so.
+    /// The orphans that the state behind the table may not show.
     orphaned: Orphaned,
 }
 
@@ -40,22 +47,33 @@ impl InstalledTable {
     }
 }
 
-/// Returns the services that have orphans.
+/// Returns the orphans of all services that have homes.
 pub(super) fn orphaned(state: &State) -> Orphaned {
     let services = state.services().keys().copied();
     let homes = services.filter_map(|id| Some((id, state.homes(id)?)));
-    let orphaned = homes.filter(|(_, homes)| homes.has_orphans);
-    orphaned.map(|(id, homes)| (id, homes.version)).collect()
+    let orphans = |homes: &Homes| Orphans {
+        version: homes.has_orphans.then_some(homes.version),
+        is_hashed: homes.is_hashed,
+    };
+    homes.map(|(id, homes)| (id, orphans(homes))).collect()
 }
 
 /// Gives orphans to these services of `table`. Returns true if that changed it.
 fn mark(table: &mut ForwardingTable, orphaned: &Orphaned) -> bool {
     let mut is_changed = false;
     for service in &mut table.services {
-        if let Some(version) = orphaned.get(&service.id)
-            && service.homes.version != *version
+        let Some(orphans) = orphaned.get(&service.id) else {
+            continue;
+        };
+        if let Some(version) = orphans.version
+            && service.homes.version != version
         {
-            (service.homes.has_orphans, service.homes.version) = (true, *version);
+            (service.homes.has_orphans, service.homes.version) = (true, version);
+            is_changed = true;
+        }
+        // The engine must not rely on a mark that the new epoch has cleared.
+        if service.homes.is_hashed && !orphans.is_hashed {
+            service.homes.is_hashed = false;
             is_changed = true;
         }
     }
@@ -91,6 +109,26 @@ mod tests {
 
     fn has_orphans(table: &ForwardingTable) -> bool {
         table.services.iter().any(|it| it.homes.has_orphans)
+    }
+
+    #[test]
+    fn a_clean_switchover_clears_the_mark_of_a_hashed_service() {
+        let mut state = State::default();
+        let config = Control::apply_text(FILE, BTreeMap::new(), None, "root").unwrap();
+        state.apply(Command::Control(config));
+        begin_epoch(&mut state, 1);
+        let (epoch, recorded) = (Epoch(1), Vec::from_iter(state.services().keys().copied()));
+        let services = recorded.clone();
+        state.apply(Command::Control(Control::MarkHashed { epoch, services }));
+        let next_hop = NextHop::new(|address| Some(address.into()));
+        let compiled = ForwardingTable::compile(&state, 1, next_hop, |_| false);
+        let mut installed = InstalledTable::default();
+        assert!(installed.replace(compiled).services[0].homes.is_hashed);
+
+        state.apply(Command::Control(Control::EndEpoch { epoch, recorded }));
+        begin_epoch(&mut state, 2);
+        let table = installed.add_orphans(orphaned(&state)).unwrap();
+        assert!(!table.services[0].homes.is_hashed && !has_orphans(&table));
     }
 
     #[test]

@@ -1,15 +1,16 @@
 //! Writes opened and closed connections to the Raft log, one entry at a time.
 //!
 //! Changes that arrive while an entry is in flight go into the next one. Requests to
-//! settle homes (ADR-0032) have an entry of their own, which no sync record waits for.
+//! settle homes (ADR-0032) have an entry of their own, which no sync record waits for. So
+//! have those to mark a service as hashed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use dataplane::{Handle, SyncEvent, SyncEvents};
-use futures_util::future::join;
+use futures_util::future::join3;
 use model::command::{BATCH_CHANGES_MAX, Command, Control, Response};
 use model::connections::ConnectionChange;
 use model::ids::{Epoch, VirtualServiceId};
@@ -70,12 +71,19 @@ pub(crate) async fn run(
 impl Replicator {
     async fn run(self, events: SyncEvents) {
         let (settles, requests) = mpsc::channel(SETTLES_MAX);
-        let both = join(self.replicate(events, settles), self.settle(requests));
-        self.node.stop.run_until_cancelled(both).await;
+        let (marks, to_mark) = mpsc::channel(SETTLES_MAX);
+        let replicate = self.replicate(events, settles, marks);
+        let all = join3(replicate, self.settle(requests), self.mark_hashed(to_mark));
+        self.node.stop.run_until_cancelled(all).await;
     }
 
     /// Commits the sync records, and passes on each request to settle after those before it.
-    async fn replicate(&self, mut events: SyncEvents, settles: mpsc::Sender<SettleRequest>) {
+    async fn replicate(
+        &self,
+        mut events: SyncEvents,
+        settles: mpsc::Sender<SettleRequest>,
+        marks: mpsc::Sender<VirtualServiceId>,
+    ) {
         let mut batch = Vec::new();
         while events.recv_many(&mut batch, BATCH_CHANGES_MAX).await > 0 {
             let (mut changes, mut requests) = (Vec::with_capacity(batch.len()), Vec::new());
@@ -85,6 +93,9 @@ impl Replicator {
                     SyncEvent::Close(key) => changes.push(ConnectionChange::Close(key)),
                     SyncEvent::Unstick(key) => changes.push(ConnectionChange::Unstick(key)),
                     SyncEvent::Settle(epoch, id, version) => requests.push((epoch, id, version)),
+                    SyncEvent::MarkHashed(id) => {
+                        let _repeated_if_full = marks.try_send(id);
+                    }
                 }
             }
             if !changes.is_empty() {
@@ -111,6 +122,24 @@ impl Replicator {
                     self.counters.settled.fetch_add(1, Ordering::Relaxed);
                 }
                 outcome => debug!(?outcome, "homes not settled"),
+            }
+        }
+    }
+
+    /// Commits the requests to mark services as hashed. The engine repeats these, too.
+    async fn mark_hashed(&self, mut requests: mpsc::Receiver<VirtualServiceId>) {
+        let mut batch = Vec::new();
+        while requests.recv_many(&mut batch, SETTLES_MAX).await > 0 {
+            let services: BTreeSet<_> = batch.drain(..).collect();
+            let Some(lease) = self.node.lease.current() else {
+                continue;
+            };
+            let command = Command::Control(Control::MarkHashed {
+                epoch: lease.epoch,
+                services: services.into_iter().collect(),
+            });
+            if let Err(error) = self.node.propose(&command, COMMIT_TIMEOUT).await {
+                debug!(%error, "services not marked as hashed");
             }
         }
     }

@@ -101,6 +101,14 @@ pub enum Control {
         /// The services, each with the version of its homes. One with another version is skipped.
         services: Vec<(VirtualServiceId, u32)>,
     },
+    /// Notes that the listed services may open connections without a record, so that a successor
+    /// sends their SYNs home (ADR-0032).
+    MarkHashed {
+        /// The proposer's epoch.
+        epoch: Epoch,
+        /// The services. One without homes is skipped.
+        services: Vec<VirtualServiceId>,
+    },
     /// Records that a member has started.
     Register { node: NodeId, member: MemberEntry },
     /// Allows or forbids an ATM to become active.

@@ -203,6 +203,7 @@ fn is_local(control: &Control) -> bool {
         | Control::BeginEpoch { .. }
         | Control::EndEpoch { .. }
         | Control::Settle { .. }
+        | Control::MarkHashed { .. }
         | Control::Verdict { .. }
         | Control::SetRole { .. }
         | Control::SetAdminState { .. }
@@ -222,6 +223,7 @@ const fn epoch_of(command: &Command) -> Option<Epoch> {
         | Control::SetRole { epoch, .. }
         | Control::Script { epoch, .. }
         | Control::Settle { epoch, .. }
+        | Control::MarkHashed { epoch, .. }
         | Control::EndEpoch { epoch, .. },
     ) = command
     {

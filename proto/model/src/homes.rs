@@ -38,6 +38,9 @@ pub struct Homes {
     pub version: u32,
     /// True if an earlier epoch may have left connections of which no ATM has a record or an entry.
     pub has_orphans: bool,
+    /// True if a service with the scheduler `auto` may have opened connections without a record. An
+    /// epoch that begins without orphans clears it.
+    pub is_hashed: bool,
 }
 
 impl Homes {
@@ -114,6 +117,22 @@ impl State {
         }
         self.drop_removed(&released);
         Ok(Response::Changed(!released.is_empty()))
+    }
+
+    /// Sets [`Homes::is_hashed`] of each service that has homes. Fails unless `epoch` is current.
+    pub(crate) fn mark_hashed(
+        &mut self,
+        epoch: Epoch,
+        services: &[VirtualServiceId],
+    ) -> Result<Response, Refusal> {
+        self.current_ownership(epoch)?;
+        let mut is_changed = false;
+        for id in services {
+            if let Some(homes) = self.homes.services.get_mut(id) {
+                is_changed |= !std::mem::replace(&mut homes.is_hashed, true);
+            }
+        }
+        Ok(Response::Changed(is_changed))
     }
 
     /// Drops those of the given services and servers that are neither configured nor in use.

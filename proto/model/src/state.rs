@@ -252,6 +252,9 @@ impl State {
                 self.end_epoch(epoch, recorded)
             }
             Command::Control(Control::Settle { epoch, services }) => self.settle(epoch, services),
+            Command::Control(Control::MarkHashed { epoch, services }) => {
+                self.mark_hashed(epoch, &services)
+            }
             Command::Control(Control::Register { node, member }) => self.register(node, member),
             Command::Control(Control::SetAtmState {
                 name,
@@ -581,6 +584,9 @@ impl State {
         };
         if self.ownership.as_ref().is_some_and(|last| !last.ended) {
             self.homes.add_orphans(|_, _| true);
+        }
+        for homes in self.homes.services.values_mut() {
+            homes.is_hashed &= homes.has_orphans;
         }
         let epoch = Epoch(latest.max(above).0.saturating_add(1));
         self.ownership = Some(Ownership {

@@ -86,7 +86,7 @@ impl Router {
                     SyncEvent::Open(key, binding) => ConnectionChange::Open(key, binding),
                     SyncEvent::Close(key) => ConnectionChange::Close(key),
                     SyncEvent::Unstick(key) => ConnectionChange::Unstick(key),
-                    SyncEvent::Settle(..) => continue,
+                    SyncEvent::Settle(..) | SyncEvent::MarkHashed(_) => continue,
                 };
                 if replicator.commit(vec![change]).await.is_err() {
                     return;

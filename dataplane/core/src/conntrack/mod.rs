@@ -590,10 +590,12 @@ impl Connections {
         self.set_binding(id, binding);
     }
 
-    /// Removes a replicated connection that is missing from `snapshot`.
+    /// Removes a replicated connection that is missing from `snapshot`. One that relies on its home
+    /// becomes an orphan, because the snapshot of a merge may give its IDs another meaning.
     pub(crate) fn remove_unless_in(&mut self, id: u32, snapshot: &ConnectionTable) {
         let entry = &self.entries[id as usize];
-        if entry.record.is_recorded() && snapshot.get(&entry.flow.key()).is_none() {
+        let is_replicated = entry.record.is_recorded() || self.get_unrecorded(id).is_some();
+        if is_replicated && snapshot.get(&entry.flow.key()).is_none() {
             if entry.waits() {
                 self.reopened(id);
             } else {

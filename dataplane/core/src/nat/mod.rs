@@ -160,9 +160,9 @@ pub(crate) fn reverse_translation(
     })
 }
 
-/// Finds the connection of the client packet that an ICMP error quotes.
-pub(crate) fn find_quoted(connections: &Connections, quote: &Quote) -> Option<u32> {
-    connections.find_reverse(&ReverseKey {
+/// Returns the reverse key of the client packet that an ICMP error quotes.
+pub(crate) fn quoted_key(quote: &Quote) -> Option<ReverseKey> {
+    Some(ReverseKey {
         protocol: protocol(quote.protocol)?,
         server: quote.destination,
         server_port: quote.destination_port,
@@ -183,6 +183,26 @@ pub(crate) fn is_taken(
     // With full NAT no port is allocated yet, so there is no reverse key and no collision.
     find_collision(table, connections, flow, server.into())
         .is_some_and(|id| connections.evictable_idle(id, now).is_none())
+}
+
+/// Like [`is_taken`], for the connections without an entry that the client may have to other
+/// services (ADR-0032).
+pub(crate) fn may_be_taken(
+    table: &ServiceTable,
+    connections: &Connections,
+    flow: Flow,
+    server: ServerId,
+    now: Instant,
+) -> bool {
+    let Some(reply) = reverse_key(table, flow, server.into()) else {
+        return false;
+    };
+    table.reply_sources.candidates(reply).any(|(other, home)| {
+        let homes = table.service_of(other.service()).map(|it| &it.homes);
+        other.service() != flow.service()
+            && homes.is_ok_and(|it| it.has_hashed() && it.home_of_unknown(other, now) == Some(home))
+            && connections.find(other).is_none()
+    })
 }
 
 /// Finds an existing connection whose reverse key equals the one for `flow` and `binding`.

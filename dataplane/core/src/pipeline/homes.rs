@@ -34,27 +34,62 @@ pub(super) const fn adoption_quota() -> Limiter {
 
 impl Forwarder {
     /// Returns whether a first packet may go to `server` without waiting for a record.
-    pub(super) fn goes_home(&self, flow: Flow, server: ServerId, now: Instant) -> bool {
+    pub(super) fn goes_home(
+        &self,
+        flow: Flow,
+        server: ServerId,
+        frame: FrameInfo,
+        now: Instant,
+    ) -> bool {
         let Ok(service) = self.routing.table.service_of(flow.service()) else {
             return false;
         };
         let homes = &service.homes;
-        let is_hashed_home = homes.is_hashing()
+        let is_hashed_home = homes.may_skip_record()
             && (homes.lasting(flow) == Some(server)
                 || (planted::is(Bug::HomeIgnoresNext) && homes.current(flow) == Some(server)));
-        (is_hashed_home && self.may_go_unrecorded(flow, server, now))
-            || self.home_of_datagram(flow, now) == Some(server)
+        (is_hashed_home && self.may_go_unrecorded(flow, server, frame, now))
+            || self.home_of_datagram(flow, frame, now) == Some(server)
     }
 
     /// Returns the server for a datagram that has no entry and may belong to an existing flow. Such
     /// a flow stays on its server as long as that is healthy.
-    pub(super) fn home_of_datagram(&self, flow: Flow, now: Instant) -> Option<ServerId> {
+    pub(super) fn home_of_datagram(
+        &self,
+        flow: Flow,
+        frame: FrameInfo,
+        now: Instant,
+    ) -> Option<ServerId> {
         let service = self.routing.table.service_of(flow.service()).ok()?;
         if service.protocol != Protocol::Udp {
             return None;
         }
-        self.home_of_unknown(flow, now)
-            .filter(|home| service.is_healthy(*home) && self.may_go_unrecorded(flow, *home, now))
+        self.home_of_unknown(flow, now).filter(|home| {
+            service.is_healthy(*home) && self.may_go_unrecorded(flow, *home, frame, now)
+        })
+    }
+
+    /// Returns the server for a SYN that has no entry, if it may be a repeated or forged one of an
+    /// existing connection. Such a SYN is not scheduled, but counts as a first packet.
+    pub(super) fn home_of_syn(
+        &mut self,
+        flow: Flow,
+        frame: FrameInfo,
+        now: Instant,
+    ) -> Option<ServerId> {
+        let home = self.home_of_unknown(flow, now)?;
+        if !self.may_go_unrecorded(flow, home, frame, now) {
+            return None;
+        }
+        let service = self.routing.table.service_mut_of(flow.service()).ok()?;
+        service.end_ejections(now);
+        if service.protocol != Protocol::Tcp || !service.homes.has_hashed() || !service.takes(home)
+        {
+            return None;
+        }
+        let is_log_slow = self.flows.connections.is_log_slow(now);
+        service.homes.note_first_packet(is_log_slow, now);
+        Some(home)
     }
 
     /// Returns the server of a live connection that has no entry, if there may be one.
@@ -67,8 +102,19 @@ impl Forwarder {
     }
 
     /// Returns whether nothing speaks against a new connection to `home` without a record.
-    fn may_go_unrecorded(&self, flow: Flow, home: ServerId, now: Instant) -> bool {
+    fn may_go_unrecorded(
+        &self,
+        flow: Flow,
+        home: ServerId,
+        frame: FrameInfo,
+        now: Instant,
+    ) -> bool {
         let (table, connections) = (&self.routing.table, &self.flows.connections);
+        // A reply to an ATM's host is never matched by its home: it may be for a health check.
+        let is_from_atm = frame.is_local() || self.routing.is_atm_address(flow.client());
+        if is_from_atm && nat::reverse_key(table, flow, home.into()).is_some() {
+            return false;
+        }
         (!self.flows.in_doubt.contains(flow) || planted::is(Bug::HomeDespiteRecord))
             && table
                 .server(home)
@@ -87,13 +133,18 @@ impl Forwarder {
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         let service = self.routing.table.service_of(flow.service())?;
-        let home = self.home_of_datagram(flow, now).or_else(|| {
+        let home = self.home_of_datagram(flow, frame, now).or_else(|| {
             let home = service.homes.lasting(flow);
-            home.filter(|home| service.takes(*home) && self.may_go_unrecorded(flow, *home, now))
+            home.filter(|home| {
+                service.takes(*home) && self.may_go_unrecorded(flow, *home, frame, now)
+            })
         });
         // A connection without an entry could not be counted towards its client's limit.
         let home = home.filter(|_| service.max_per_client.is_none() && !self.collides(flow, home));
         let home = home.ok_or(DropReason::TableFull)?;
+        let service = self.routing.table.service_mut_of(flow.service())?;
+        service.homes.note_overflow();
+        self.begin_marking(flow.service(), now);
         self.note_untracked(flow, true, now);
         self.send_untracked(frame, packet, (flow, home), now, permit)
     }
@@ -133,12 +184,18 @@ impl Forwarder {
         frame: FrameInfo,
         now: Instant,
     ) -> Option<(Flow, ServerId)> {
-        let mut candidates = self.routing.table.reply_sources.candidates(reply);
-        let found = candidates.find(|(flow, server)| {
+        let candidates = self.routing.table.reply_sources.candidates(reply);
+        let mut matching = candidates.filter(|(flow, server)| {
             self.home_of_unknown(*flow, now) == Some(*server)
                 && self.flows.connections.find(*flow).is_none()
                 && self.routing.came_from_server(*server, frame)
-        })?;
+        });
+        let found = matching.next()?;
+        // Two services may share a port of a home after one has gained ports. Only the client's
+        // next packet then tells which VIP it uses.
+        if matching.next().is_some() {
+            return None;
+        }
         // The replies to health checks come from the same ports.
         let is_for_client =
             !self.routing.is_atm_address(reply.peer) && !self.routing.table.is_martian(reply.peer);
@@ -180,12 +237,7 @@ impl Forwarder {
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        self.labels.service = Some(flow.service());
-        self.labels.server = Some(home);
-        let mut permit = self.gate.permit(now, out)?;
-        if is_stale(frame.waited) {
-            return Err(DropReason::Stale);
-        }
+        let mut permit = self.permit_for((flow, home), frame, now, out)?;
         let path = self.routing.reverse_path(flow, home.into(), false, now)?;
         if piece == Piece::WithHeader && packet.ttl() <= 1 {
             let routing = &mut self.routing;

@@ -65,9 +65,16 @@ impl Forwarder {
     /// tables.
     ///
     /// Connections missing from the snapshot are removed, unless they are unreplicated or their
-    /// record is still in flight. The others are assigned the server given in the snapshot. Their
-    /// held packets are dropped, because an ATM that needs a snapshot is behind and must not send.
+    /// record is still in flight. Those that rely on their home are removed in either case. The
+    /// others are assigned the server given in the snapshot. Their held packets are dropped, because
+    /// an ATM that needs a snapshot is behind and must not send.
     pub fn replace_some(&mut self, with: &mut Replacement, now: Instant) -> bool {
+        if (with.step, with.next) == (0, 0) && self.unrecorded() > 0 {
+            // These connections lose their entries, and their services may have other IDs by now.
+            for service in self.routing.table.services_mut() {
+                service.homes.note_untracked(now);
+            }
+        }
         while let Some(step) = STEPS.get(with.step) {
             if self
                 .flows

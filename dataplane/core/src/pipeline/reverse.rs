@@ -6,6 +6,7 @@
 use dataplane_wire::icmp::{self, Icmp, Quote};
 use dataplane_wire::ip::Ip;
 use model::Instant;
+use model::connections::Binding;
 use model::ids::ServerId;
 
 use super::Forwarder;
@@ -35,11 +36,16 @@ impl Forwarder {
             let Ok(Icmp::Error(quote)) = Icmp::parse(packet) else {
                 return None;
             };
-            let id = nat::find_quoted(&self.flows.connections, &quote)?;
-            if !self
-                .routing
-                .came_from_server(self.flows.connections.get(id)?.binding.server, frame)
-            {
+            let key = nat::quoted_key(&quote)?;
+            let id = self.flows.connections.find_reverse(&key);
+            let (flow, server) = match id {
+                Some(id) => {
+                    let entry = self.flows.connections.get(id)?;
+                    (entry.flow, entry.binding.server)
+                }
+                None => self.find_unknown_reply(key, frame, now)?,
+            };
+            if !self.routing.came_from_server(server, frame) {
                 return None;
             }
             // The server itself may have a VIP or an address in a blocked network.
@@ -48,7 +54,8 @@ impl Forwarder {
             {
                 return Some(Err(reason));
             }
-            let result = self.forward_reverse_error(id, &quote, frame, packet, now, out);
+            let result =
+                self.forward_reverse_error((flow, server), &quote, frame, packet, now, out);
             return Some(self.relay.relay_if_fenced(
                 &self.routing.ifaces,
                 result,
@@ -74,7 +81,9 @@ impl Forwarder {
                         return None;
                     }
                     let (to, piece) = ((flow, home), Piece::Later);
-                    return Some(self.send_untracked_reply(frame, packet, to, piece, now, out));
+                    let sent = self.send_untracked_reply(frame, packet, to, piece, now, out);
+                    let (relay, ifaces) = (&mut self.relay, &self.routing.ifaces);
+                    return Some(relay.relay_if_fenced(ifaces, sent, frame, packet, now, out));
                 };
                 (id, None)
             }
@@ -99,7 +108,10 @@ impl Forwarder {
                     }
                 }
                 let Some(id) = found else {
-                    if let Some(relayed) = self.relay_early_reply(&peer, frame, packet, now, out) {
+                    let key = part.map(|(key, _)| key);
+                    if let Some(relayed) =
+                        self.relay_early_reply(&peer, key, frame, packet, now, out)
+                    {
                         return Some(relayed);
                     }
                     let opened = self.try_outbound(frame, packet, &segment, now, out)?;
@@ -183,22 +195,27 @@ impl Forwarder {
         Ok(verdict)
     }
 
-    /// Relays a server's first reply if it reaches a backup before the connection's sync record
-    /// does. The host firewall keeps the kernel from routing it.
+    /// Relays a server's reply if it reaches a backup that has no sync record of the connection. The
+    /// host firewall keeps the kernel from routing it. If it is the first fragment of `datagram`
+    /// and comes from a home, the later fragments are relayed as well.
     #[cold]
     fn relay_early_reply<S: Sink>(
         &mut self,
         peer: &ReverseKey,
+        datagram: Option<DatagramKey>,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         now: Instant,
         out: &mut S,
     ) -> Option<Result<Verdict, DropReason>> {
         let fenced = self.gate.check_lease(now).err()?;
-        let is_reply = self
-            .routing
-            .table
-            .serves_port(peer.server, peer.protocol, peer.server_port)
+        let table = &self.routing.table;
+        let at_home = table
+            .reply_sources
+            .candidates(*peer)
+            .find(|(_, home)| self.routing.came_from_server(*home, frame));
+        let is_reply = (at_home.is_some()
+            || table.serves_port(peer.server, peer.protocol, peer.server_port))
             && !self.routing.is_atm_address(peer.peer)
             && !self.routing.is_spoofed(peer.server, frame);
         self.routing
@@ -207,6 +224,13 @@ impl Forwarder {
             .atms
             .relay_to(frame.link.source)?;
         is_reply.then(|| {
+            if let (Some(key), Some((flow, home))) = (datagram, at_home) {
+                let server = Some(home);
+                let target = FragmentTarget { flow, server };
+                // Only an ATM with a lease holds fragments.
+                self.flows.fragments.first(key, target, false, now);
+                self.flows.count_lost_fragments(&mut self.counters);
+            }
             self.relay
                 .relay_packet(&self.routing.ifaces, frame, packet, fenced, now, out)
         })
@@ -245,7 +269,9 @@ impl Forwarder {
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let (flow, mut permit) = self.permit_for(id, frame, now, out)?;
+        let entry = self.flows.connections.get(id);
+        let (flow, Binding { server, .. }) = entry.ok_or(DropReason::NoConnection)?.owner();
+        let mut permit = self.permit_for((flow, server), frame, now, out)?;
         let outbound = self.routing.table.is_outbound(flow);
         let Ok(binding) = self.flows.connections.binding(id) else {
             // A server's further packets on a pending outbound connection are held as well.
@@ -298,17 +324,20 @@ impl Forwarder {
     /// packet back.
     fn forward_reverse_error<S: Sink>(
         &mut self,
-        id: u32,
+        (flow, server): (Flow, ServerId),
         quote: &Quote,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let (flow, mut permit) = self.permit_for(id, frame, now, out)?;
-        let binding = self.flows.connections.binding(id)?;
+        let mut permit = self.permit_for((flow, server), frame, now, out)?;
+        let connections = &self.flows.connections;
+        let (binding, is_local) = match connections.find(flow) {
+            Some(id) => (connections.binding(id)?, connections.is_local(id)),
+            None => (server.into(), false),
+        };
         let reply = nat::reverse_translation(&self.routing.table, flow, binding)?;
-        let is_local = self.flows.connections.is_local(id);
         let egress = self
             .routing
             .egress_to_client(flow.client(), is_local, now)?;
@@ -319,27 +348,20 @@ impl Forwarder {
             .send_error(quote, packet, frame, egress, translation, &mut permit)
     }
 
-    /// Labels a server's frame, checks the lease and the frame's age, and returns its flow with a
-    /// permit to send.
-    fn permit_for<'a, S: Sink>(
+    /// Labels a server's frame, checks the lease and the frame's age, and returns a permit to send.
+    pub(super) fn permit_for<'a, S: Sink>(
         &mut self,
-        id: u32,
+        (flow, server): (Flow, ServerId),
         frame: FrameInfo,
         now: Instant,
         out: &'a mut S,
-    ) -> Result<(Flow, TxPermit<'a, S>), DropReason> {
-        let entry = self
-            .flows
-            .connections
-            .get(id)
-            .ok_or(DropReason::NoConnection)?;
-        let flow = entry.flow;
+    ) -> Result<TxPermit<'a, S>, DropReason> {
         self.labels.service = Some(flow.service());
-        self.labels.server = Some(entry.binding.server);
+        self.labels.server = Some(server);
         let permit = self.gate.permit(now, out)?;
         if is_stale(frame.waited) {
             return Err(DropReason::Stale);
         }
-        Ok((flow, permit))
+        Ok(permit)
     }
 }

@@ -37,7 +37,9 @@ pub(super) fn pick_server(
     let picked = service.pick((client, port), load, now)?;
     // Avoid connecting a server to itself through the VIP: a mail server would report a loop.
     let is_itself = table.server(picked)?.address == client;
-    if !is_itself && !nat::is_taken(table, connections, flow, picked, now) {
+    let is_taken = nat::is_taken(table, connections, flow, picked, now)
+        || nat::may_be_taken(table, connections, flow, picked, now);
+    if !is_itself && !is_taken {
         return Ok(picked);
     }
     let service = table.service_mut_of(flow.service())?;

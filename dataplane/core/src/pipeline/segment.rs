@@ -300,9 +300,11 @@ impl Forwarder {
         if schedule::is_client_full(&self.routing.table, &self.flows.connections, flow)? {
             return Err(DropReason::ClientFull);
         }
-        let server = if let Some(home) = self.home_of_datagram(flow, now) {
+        let server = if let Some(home) = self.home_of_datagram(flow, frame, now) {
             let service = self.routing.table.service_mut_of(flow.service())?;
             service.homes.restart_scan();
+            home
+        } else if let Some(home) = self.home_of_syn(flow, frame, now) {
             home
         } else {
             schedule::pick_server(&mut self.routing.table, &self.flows.connections, flow, now)?
@@ -344,6 +346,7 @@ impl Forwarder {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
+        self.begin_marking(flow.service(), now);
         let service = self.routing.table.service_of(flow.service())?;
         let protocol = service.protocol;
         let (binding, displaced) = self.nat.bind(
@@ -353,9 +356,12 @@ impl Forwarder {
             server,
             now,
         )?;
-        // The record of the connection that this one replaces may still be in the log.
-        let is_at_home = (before.is_none() || planted::is(Bug::HomeDespiteRecord))
-            && self.goes_home(flow, server, now);
+        // The record of a connection that this one replaces or displaces may still be in the log.
+        let displaced_entry = displaced.and_then(|id| self.flows.connections.get(id));
+        let follows_record =
+            before.is_some() || displaced_entry.is_some_and(|entry| !entry.record.is_local());
+        let is_at_home = (!follows_record || planted::is(Bug::HomeDespiteRecord))
+            && self.goes_home(flow, server, frame, now);
         let replication = if is_at_home {
             Replication::None
         } else {

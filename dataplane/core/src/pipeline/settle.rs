@@ -18,7 +18,7 @@ use crate::table::homes::{ServiceHomes, Settling};
 const RECORD_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of lasting connections examined per call, which takes about 100 µs.
 const RECORD_SLICE: usize = 512;
-/// The time after which a waiting scan looks again, and `Settle` is repeated.
+/// The time after which a waiting scan looks again, and a request is repeated.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of entries that a scan examines per call, which takes about 100 µs.
 const SCAN_SLICE: usize = 1024;
@@ -30,6 +30,7 @@ pub(super) struct HomeTimers {
     /// The ID at which the current pass over the lasting connections continues.
     record_from: u32,
     next_settling: Option<Instant>,
+    next_marking: Option<Instant>,
 }
 
 impl HomeTimers {
@@ -38,6 +39,7 @@ impl HomeTimers {
             next_recording: Instant::BOOT,
             record_from: 0,
             next_settling: None,
+            next_marking: None,
         }
     }
 }
@@ -64,6 +66,17 @@ impl Forwarder {
         let mut services = self.routing.table.services().iter();
         let is_unsettled = services.any(|service| !service.homes.agreed().is_settled());
         self.home_timers.next_settling = is_unsettled.then_some(now);
+        let mut services = self.routing.table.services().iter();
+        let needs_mark = services.any(|service| service.homes.needs_mark());
+        self.home_timers.next_marking = needs_mark.then_some(now);
+    }
+
+    /// Starts the requests to mark a service as hashed, if its latest first packet calls for that.
+    pub(super) fn begin_marking(&mut self, service: VirtualServiceId, now: Instant) {
+        let service = self.routing.table.service_of(service);
+        if service.is_ok_and(|service| service.homes.needs_mark()) {
+            self.home_timers.next_marking.get_or_insert(now);
+        }
     }
 
     /// Returns when [`tend_homes`](Self::tend_homes) is due.
@@ -74,6 +87,7 @@ impl Forwarder {
         [
             lasting.map(|_| timers.next_recording),
             timers.next_settling,
+            timers.next_marking,
             self.flows.in_doubt.poll_timeout(),
         ]
         .into_iter()
@@ -91,8 +105,21 @@ impl Forwarder {
             let (timers, later) = (&mut self.home_timers, now + RECORD_INTERVAL);
             timers.next_recording = later;
             timers.next_settling = timers.next_settling.map(|due| due.max(later));
+            timers.next_marking = timers.next_marking.map(|due| due.max(later));
             return self.flows.in_doubt.postpone(now);
         };
+        if self
+            .home_timers
+            .next_marking
+            .take_if(|due| *due <= now)
+            .is_some()
+        {
+            let services = self.routing.table.services().iter();
+            for service in services.filter(|service| service.homes.needs_mark()) {
+                let _repeated_anyway = permit.mark_hashed(service.id);
+                self.home_timers.next_marking = Some(now + SETTLE_INTERVAL);
+            }
+        }
         if self.home_timers.next_recording <= now && self.record_some(now, &mut permit) {
             self.home_timers.next_recording = now + RECORD_INTERVAL;
             self.home_timers.record_from = 0;

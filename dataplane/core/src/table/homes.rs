@@ -31,6 +31,8 @@ pub(crate) struct ServiceHomes {
     by_hash: Picker,
     /// Set if the latest first packet was scheduled by the hash of `next`.
     is_hashing: bool,
+    /// Set if it may also go without a record.
+    may_skip_record: bool,
     /// The longest time for which a connection may be silent and still go on (ADR-0016).
     longest_silence: Duration,
     activity: Activity,
@@ -42,6 +44,8 @@ pub(crate) struct ServiceHomes {
 struct Activity {
     first_packets: Limiter,
     is_busy: bool,
+    /// Set once the service has gone by hash, or sent a first packet home untracked.
+    has_hashed: bool,
     /// No orphan has had a packet forwarded by another ATM since this time.
     orphaned: Instant,
     last_untracked: Option<Instant>,
@@ -75,6 +79,18 @@ impl ServiceHomes {
         if old.is_some_and(|old| !old.agreed.has_orphans) {
             activity.orphaned = now;
         }
+        // The merge of a fork keeps the orphans, but not the mark.
+        activity.has_hashed |=
+            agreed.has_orphans && !agreed.is_hashed && old.is_some_and(|old| old.agreed.is_hashed);
+        // The mark does not void a `Settle` that is in flight.
+        let is_same = |old: &Homes| {
+            let is_hashed = agreed.is_hashed;
+            agreed
+                == Homes {
+                    is_hashed,
+                    ..old.clone()
+                }
+        };
         let is_removed = service.ports.is_empty();
         Self {
             by_hash: Picker::Maglev(next.clone()),
@@ -82,6 +98,7 @@ impl ServiceHomes {
             next,
             scheduler: service.scheduler,
             is_hashing: false,
+            may_skip_record: false,
             longest_silence: if is_removed {
                 connection_timeout
             } else {
@@ -89,7 +106,7 @@ impl ServiceHomes {
             },
             activity,
             settling: old
-                .filter(|old| old.agreed == agreed)
+                .filter(|old| is_same(&old.agreed))
                 .map_or(Settling::Scanning(0), |old| old.settling),
             agreed,
         }
@@ -119,6 +136,36 @@ impl ServiceHomes {
                 Scheduler::Maglev => true,
                 Scheduler::Wrr | Scheduler::Wlc | Scheduler::Sh => false,
             };
+        self.activity.has_hashed |= self.is_hashing;
+        // A slow log could not commit the mark either.
+        self.may_skip_record = self.is_hashing && (is_log_slow || !self.needs_mark());
+    }
+
+    /// Notes that a first packet went home untracked.
+    pub(crate) const fn note_overflow(&mut self) {
+        self.activity.has_hashed = true;
+    }
+
+    /// Returns whether the log has yet to say that the service opens connections without a record.
+    pub(crate) const fn needs_mark(&self) -> bool {
+        matches!(self.scheduler, Scheduler::Auto)
+            && self.activity.has_hashed
+            && !self.agreed.is_hashed
+            && !self.agreed.next.is_empty()
+    }
+
+    /// Returns whether the service may have opened connections without a record. One that has always
+    /// been quiet has not, and so goes on taking turns after a crash.
+    pub(crate) const fn has_hashed(&self) -> bool {
+        !self.agreed.next.is_empty()
+            && (matches!(self.scheduler, Scheduler::Maglev)
+                || self.agreed.is_hashed
+                || self.activity.has_hashed)
+    }
+
+    /// Returns whether the latest first packet may go to its home without a record.
+    pub(crate) const fn may_skip_record(&self) -> bool {
+        self.may_skip_record
     }
 
     pub(crate) const fn is_hashing(&self) -> bool {
@@ -199,6 +246,7 @@ impl Activity {
         Self {
             first_packets: Limiter::new(QUIET_INTERVAL, QUIET_BURST),
             is_busy: false,
+            has_hashed: false,
             orphaned: now,
             last_untracked: None,
         }

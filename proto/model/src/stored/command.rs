@@ -72,6 +72,10 @@ impl Stored for Control {
                 epoch: epoch.0,
                 services: services.into_iter().map(settled).collect(),
             }),
+            Self::MarkHashed { epoch, services } => Change::MarkHashed(store::MarkHashed {
+                epoch: epoch.0,
+                services: services.iter().map(|service| service.0.into()).collect(),
+            }),
             Self::Register { node, member } => Change::Register(store::Register {
                 node: node.0,
                 member: Some(member.to_form()),
@@ -198,6 +202,13 @@ impl Stored for Control {
                 let services = settle.services.into_iter().map(settled_from);
                 Self::Settle {
                     epoch: Epoch(settle.epoch),
+                    services: services.collect::<Result<_, _>>()?,
+                }
+            }
+            Change::MarkHashed(mark) => {
+                let services = mark.services.into_iter().map(service_id);
+                Self::MarkHashed {
+                    epoch: Epoch(mark.epoch),
                     services: services.collect::<Result<_, _>>()?,
                 }
             }

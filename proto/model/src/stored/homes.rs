@@ -31,6 +31,7 @@ pub(super) fn homes((service, homes): (&VirtualServiceId, &Homes)) -> store::Hom
         next: forms(&homes.next),
         version: homes.version,
         has_orphans: homes.has_orphans,
+        is_hashed: homes.is_hashed,
     }
 }
 
@@ -40,6 +41,7 @@ pub(super) fn homes_from(form: store::Homes) -> Result<(VirtualServiceId, Homes)
         next: from_forms(form.next)?,
         version: form.version,
         has_orphans: form.has_orphans,
+        is_hashed: form.is_hashed,
     };
     Ok((service_id(form.service)?, homes))
 }

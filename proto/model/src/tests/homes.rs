@@ -354,3 +354,28 @@ fn a_merge_brings_back_the_homes_that_the_group_has_settled_away() {
     group.apply(merger.command(&fork, &group, epoch(&group)));
     assert_eq!(sets(&group, WEB), "ab>b!");
 }
+
+#[test]
+fn a_service_stays_hashed_until_an_epoch_begins_without_orphans() {
+    let mut state = active(web(&["a", "b"], &[100, 101]));
+    let is_hashed = |state: &State| [WEB, OTHER].map(|id| state.homes(id).unwrap().is_hashed);
+    let mark = |epoch, service| Control::MarkHashed {
+        epoch,
+        services: vec![service],
+    };
+    let first = epoch(&state);
+    assert_eq!(apply(&mut state, mark(first, WEB)), Response::Changed(true));
+    assert_eq!(
+        apply(&mut state, mark(first, WEB)),
+        Response::Changed(false)
+    );
+    apply(&mut state, begin());
+    apply(&mut state, mark(first, OTHER));
+    settle(&mut state);
+    assert_eq!(is_hashed(&state), [true, false]);
+
+    let (epoch, recorded) = (epoch(&state), vec![WEB, OTHER]);
+    apply(&mut state, Control::EndEpoch { epoch, recorded });
+    apply(&mut state, begin());
+    assert_eq!(is_hashed(&state), [false, false]);
+}

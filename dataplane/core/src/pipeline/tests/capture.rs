@@ -95,6 +95,10 @@ impl Sink for Capture {
         self.recorder.relay(iface, head, body);
     }
 
+    fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {
+        self.recorder.mark_hashed(service)
+    }
+
     fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
         self.recorder.settle(service, version)
     }

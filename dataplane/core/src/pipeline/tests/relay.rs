@@ -41,7 +41,7 @@ fn introduced(mut rig: Rig, active: Option<Ipv4Addr>) -> Rig {
     rig
 }
 
-fn backup() -> Rig {
+pub(super) fn backup() -> Rig {
     introduced(Rig::backup(), Some(ACTIVE_ADDRESS))
 }
 
