@@ -2,6 +2,7 @@
 
 mod failovers;
 mod first_packets;
+mod orphans;
 mod settling;
 mod unknown;
 
@@ -39,6 +40,7 @@ fn homes(current: &[u16], next: &[u16], version: u32) -> Homes {
         next: set(next),
         version,
         has_orphans: false,
+        is_hashed: true,
     }
 }
 
