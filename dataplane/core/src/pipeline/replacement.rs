@@ -66,8 +66,8 @@ impl Forwarder {
     ///
     /// Connections missing from the snapshot are removed, unless they are unreplicated or their
     /// record is still in flight. Those that rely on their home are removed in either case. The
-    /// others are assigned the server given in the snapshot. Their held packets are dropped, because
-    /// an ATM that needs a snapshot is behind and must not send.
+    /// others are assigned the server given in the snapshot. Their held packets are dropped,
+    /// because an ATM that needs a snapshot is behind and must not send.
     pub fn replace_some(&mut self, with: &mut Replacement, now: Instant) -> bool {
         if (with.step, with.next) == (0, 0) && self.unrecorded() > 0 {
             // These connections lose their entries, and their services may have other IDs by now.

@@ -154,8 +154,8 @@ impl ServiceHomes {
             && !self.agreed.next.is_empty()
     }
 
-    /// Returns whether the service may have opened connections without a record. One that has always
-    /// been quiet has not, and so goes on taking turns after a crash.
+    /// Returns whether the service may have opened connections without a record. One that has
+    /// always been quiet has not, and so goes on taking turns after a crash.
     pub(crate) const fn has_hashed(&self) -> bool {
         !self.agreed.next.is_empty()
             && (matches!(self.scheduler, Scheduler::Maglev)
