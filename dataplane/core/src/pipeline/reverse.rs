@@ -196,8 +196,8 @@ impl Forwarder {
     }
 
     /// Relays a server's reply if it reaches a backup that has no sync record of the connection.
-    /// The host firewall keeps the kernel from routing it. If it is the first fragment of `datagram`
-    /// and comes from a home, the later fragments are relayed as well.
+    /// The host firewall keeps the kernel from routing it. If it is the first fragment of
+    /// `datagram` and comes from a home, the later fragments are relayed as well.
     #[cold]
     fn relay_early_reply<S: Sink>(
         &mut self,
