@@ -87,6 +87,10 @@ impl Forwarder {
         {
             return None;
         }
+        // An added server must not wait for its share until the homes can change.
+        if service.homes.next(flow) != Some(home) && !service.homes.expects_repeated_syns(now) {
+            return None;
+        }
         let is_log_slow = self.flows.connections.is_log_slow(now);
         service.homes.note_first_packet(is_log_slow, now);
         Some(home)
@@ -143,7 +147,7 @@ impl Forwarder {
         let home = home.filter(|_| service.max_per_client.is_none() && !self.collides(flow, home));
         let home = home.ok_or(DropReason::TableFull)?;
         let service = self.routing.table.service_mut_of(flow.service())?;
-        service.homes.note_overflow();
+        service.homes.note_overflow(now);
         self.begin_marking(flow.service(), now);
         self.note_untracked(flow, true, now);
         self.send_untracked(frame, packet, (flow, home), now, permit)

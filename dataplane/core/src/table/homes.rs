@@ -19,6 +19,9 @@ use crate::{ForwardingTable, VirtualService};
 /// up for them.
 const QUIET_INTERVAL: Duration = Duration::from_millis(50);
 const QUIET_BURST: u32 = 64;
+/// A duplicate of a SYN arrives within this time, the maximum segment lifetime (RFC 9293 §3.4.2).
+/// Linux has stopped repeating its SYN-ACK by then, too.
+const SYN_LIFETIME: Duration = Duration::from_mins(2);
 
 /// The agreed server sets of a service, and what the active ATM has observed about them.
 #[derive(Debug)]
@@ -49,6 +52,8 @@ struct Activity {
     /// No orphan has had a packet forwarded by another ATM since this time.
     orphaned: Instant,
     last_untracked: Option<Instant>,
+    /// The time of the latest first packet that went home untracked.
+    last_overflow: Option<Instant>,
 }
 
 /// The progress towards making `next` the `current` set.
@@ -142,8 +147,16 @@ impl ServiceHomes {
     }
 
     /// Notes that a first packet went home untracked.
-    pub(crate) const fn note_overflow(&mut self) {
+    pub(crate) const fn note_overflow(&mut self, now: Instant) {
         self.activity.has_hashed = true;
+        self.activity.last_overflow = Some(now);
+    }
+
+    /// Returns whether the client of an unknown connection may still repeat its SYN.
+    pub(crate) fn expects_repeated_syns(&self, now: Instant) -> bool {
+        let orphaned = self.agreed.has_orphans.then_some(self.activity.orphaned);
+        let latest = orphaned.max(self.activity.last_overflow);
+        latest.is_some_and(|latest| now < latest + SYN_LIFETIME)
     }
 
     /// Returns whether the log has yet to say that the service opens connections without a record.
@@ -249,6 +262,7 @@ impl Activity {
             has_hashed: false,
             orphaned: now,
             last_untracked: None,
+            last_overflow: None,
         }
     }
 

@@ -65,6 +65,15 @@ fn a_syn_goes_to_its_old_home_only_if_that_takes_connections() {
 }
 
 #[test]
+fn an_added_server_gets_its_share_once_no_syn_can_be_repeated() {
+    let mut rig = Rig::hashing(&with_orphans(homes(FEWER, ALL, 2)));
+    rig.skip(119 * SECOND);
+    assert_eq!(servers_of(&mut rig, ports(0, 1)), [1, 1, 1]);
+    rig.skip(2 * SECOND);
+    assert_eq!(servers_of(&mut rig, ports(0, 1).skip(3)), [0, 0, 0]);
+}
+
+#[test]
 fn a_busy_service_waits_until_it_is_marked() {
     let table = |is_hashed| table_with(Scheduler::Auto, &marked(is_hashed, homes(ALL, ALL, 1)));
     let mut rig = Rig::serving(table(false));
