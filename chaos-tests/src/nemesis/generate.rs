@@ -124,8 +124,8 @@ pub fn generate(seed: u64, families: &[Family], bounds: &Bounds, length_ms: u64)
     schedule
 }
 
-/// Draws the faults of a succession, each with its start and end. One server leaves around the first
-/// kill, and another between the two.
+/// Draws the faults of a succession, each with its start and end. One server leaves around the
+/// first kill, and another between the two.
 fn succession(rng: &mut Pcg64, bounds: &Bounds) -> [(u64, u64, TargetedFault); 4] {
     let kill = |at_ms| {
         (

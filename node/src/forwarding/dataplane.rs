@@ -40,7 +40,7 @@ pub(crate) struct Dataplane {
     /// Information about the other ATMs. It has its own lock, so that a failover never waits for a
     /// firewall update.
     others: Mutex<OtherAtmsState>,
-    /// It has its own lock for the same reason. The lock is held until the engine has the table.
+    /// A separate lock, for the same reason. The lock is held until the engine has the table.
     installed: Mutex<InstalledTable>,
     routes: std::sync::Mutex<Option<Box<dyn Routes>>>,
 }

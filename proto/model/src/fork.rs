@@ -87,8 +87,8 @@ impl Fork {
         response
     }
 
-    /// Leaves out the services of a `Settle` that would only lose their orphans. The sets themselves
-    /// do settle, or a drained server would stay a home for as long as the ATM is alone.
+    /// Leaves out the services of a `Settle` that would only lose their orphans. The sets
+    /// themselves do settle, or a drained server would stay a home while the ATM is alone.
     fn without_idle_settles(&self, mut command: Command) -> Command {
         if let Command::Control(Control::Settle { services, .. }) = &mut command {
             let homes = |id| self.state.homes(id);

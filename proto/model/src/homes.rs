@@ -20,8 +20,8 @@ pub struct HomeServer {
     pub server: ServerId,
     /// The server's effective weight, at least 1.
     pub weight: u16,
-    /// False if a successor could not translate the server's replies without a record. Such a server
-    /// has its slots in the table, but its connections always wait for their records.
+    /// False if a successor could not translate the server's replies without a record. Such a
+    /// server has its slots in the table, but its connections always wait for their records.
     pub is_home: bool,
 }
 

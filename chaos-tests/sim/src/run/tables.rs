@@ -1,8 +1,8 @@
 //! Checks where the packets of connections go, and where the active ATM's state would send them.
 //!
 //! A state sends a connection to the server of its record or, without a record, to its home
-//! (ADR-0032). That must be the server that got the SYN, at all times: any ATM may have to take over
-//! with that state.
+//! (ADR-0032). That must be the server that got the SYN, at all times: any ATM may have to take
+//! over with that state.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
