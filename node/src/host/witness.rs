@@ -16,7 +16,7 @@ use super::Keyring;
 use crate::rules::Rules;
 
 use super::{
-    Host, HostFirewall, IfaceView, Listener, LogContents, LogDisk, LogLimits, Routes,
+    Host, HostFirewall, IfaceView, Listener, LogContents, LogDisk, LogLimits, Pings, Routes,
     StaticNetwork, View,
 };
 
@@ -122,6 +122,10 @@ impl Host for WitnessHost {
 
     fn firewall(&self, _: &[String]) -> Box<dyn HostFirewall> {
         Box::new(empty_network())
+    }
+
+    fn pings(&self) -> Option<Pings> {
+        self.0.pings()
     }
 
     fn start_engine(
