@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use dataplane_core::IfaceId;
 use model::ids::NodeId;
@@ -316,7 +317,13 @@ impl StatusSources {
     fn timeline(&self) -> v1::FailoverTimeline {
         let timeline = *self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
         let stats = self.dataplane.engine().stats();
-        let nanos = |at: Option<model::Instant>| at.map_or(0, model::Instant::as_nanos);
+        // Until the engine has sent a frame in this epoch, its times are those of an earlier one.
+        let is_current = stats.epoch() == Some(timeline.epoch);
+        let nanos = |at: Option<model::Instant>| {
+            at.filter(|_| is_current)
+                .map_or(0, model::Instant::as_nanos)
+        };
+        let (now, since_1970) = self.read_clocks();
         v1::FailoverTimeline {
             epoch: timeline.epoch.0,
             elected_at_ns: timeline.leader.as_nanos(),
@@ -326,10 +333,22 @@ impl StatusSources {
             claimed_at_ns: timeline.claimed.as_nanos(),
             first_arp_at_ns: nanos(stats.first_gratuitous_arp_of_epoch_at()),
             first_forward_at_ns: nanos(stats.first_transmit_of_epoch_at()),
-            now_ns: self.node.clock.now().as_nanos(),
-            now_unix_ns: u64::try_from(self.node.clock.since_1970().as_nanos()).unwrap_or(u64::MAX),
+            now_ns: now.as_nanos(),
+            now_unix_ns: u64::try_from(since_1970.as_nanos()).unwrap_or(u64::MAX),
             last_contact_at_ns: timeline.last_heard.as_nanos(),
         }
+    }
+
+    /// Returns the monotonic and the wall-clock time of one moment. The thread may be preempted
+    /// between the two, so this takes the quicker of two attempts.
+    fn read_clocks(&self) -> (model::Instant, Duration) {
+        let clock = &self.node.clock;
+        let [first, second] = [(); 2].map(|()| {
+            let (now, since_1970) = (clock.now(), clock.since_1970());
+            (clock.now().saturating_since(now), now, since_1970)
+        });
+        let (_, now, since_1970) = first.min(second);
+        (now, since_1970)
     }
 }
 
