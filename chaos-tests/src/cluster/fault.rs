@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::error::ClusterError;
 use super::running::Cluster;
-use super::status::{AtmStatus, Status};
+use super::status::{AtmStatus, FailoverTimeline, Status};
 use super::wait::wait_until;
 use crate::clock::realtime_ns;
 use crate::nemesis::{Fault, Nemesis, Target, Undo};
@@ -55,6 +55,18 @@ impl Cluster {
             what: "a failover that the fault caused".to_owned(),
             limit: SETTLE_MAX,
             last: format!("{early:?}"),
+        })
+    }
+
+    /// Returns the times of the failover that made `host` active. An ATM is active a moment before
+    /// it has announced the VIP, so this waits for the announcement.
+    pub fn failover_times(&self, host: &str) -> Result<FailoverTimeline, ClusterError> {
+        wait_until("the first gratuitous ARP", SETTLE_MAX, || {
+            let status = self.quick_status(host).map_err(|error| error.to_string())?;
+            let timeline = status.last_failover;
+            timeline
+                .filter(|timeline| timeline.first_arp_at_ns > 0)
+                .ok_or_else(|| format!("{timeline:?}"))
         })
     }
 

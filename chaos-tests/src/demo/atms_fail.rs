@@ -92,15 +92,7 @@ fn failover(
     let observed = wait_until("a packet through the next ATM", SETTLE_MAX, || {
         WireTimes::among(&checklist.observed(), old, since).ok_or_else(|| "none".to_owned())
     })?;
-    let status = cluster.wait_for(
-        "the failover times of the new active ATM",
-        &[&injected.after],
-        SETTLE_MAX,
-        |status| {
-            let timeline = status.last_failover.as_ref();
-            timeline.is_some_and(|timeline| timeline.first_arp_at_ns > 0)
-        },
-    )?;
+    let timeline = cluster.failover_times(&injected.after)?;
     let first = ms(since, observed.first_new);
     checklist.row(
         "another ATM forwards after",
@@ -119,7 +111,7 @@ fn failover(
         cause: case.to_owned(),
         from: injected.before.clone(),
         to: injected.after.clone(),
-        milestones: observed.milestones(status.last_failover.as_ref(), since),
+        milestones: observed.milestones(Some(&timeline), since),
     });
     Ok(())
 }

@@ -37,7 +37,7 @@ fn barrier_holds_under(fault: Fault) {
     let unknown_before: BTreeMap<_, _> = atms.iter().map(|h| (h.clone(), unknown(h))).collect();
 
     let injected = cluster.fail_over(fault).unwrap();
-    let timeline = injected.status.last_failover.unwrap();
+    let timeline = cluster.failover_times(&injected.after).unwrap();
     let timestamps = [
         timeline.committed_at_ns,
         timeline.table_at_ns,
