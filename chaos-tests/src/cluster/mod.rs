@@ -5,6 +5,7 @@
 
 mod configuration;
 mod counters;
+mod editing;
 mod error;
 mod fault;
 mod running;
@@ -16,6 +17,7 @@ pub use configuration::{
     enlarged, fast_configuration, only_lines, pair_configuration, patient_configuration,
     steady_configuration, steady_configuration_on, with_heartbeats, with_scheduler,
 };
+pub use editing::Edits;
 pub use error::ClusterError;
 pub use fault::{InjectedFault, SETTLE_MAX};
 pub use running::{Cluster, CommandOutput, on_every_address};

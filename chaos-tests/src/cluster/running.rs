@@ -12,6 +12,7 @@ use proto::admin::v1::ListConnectionsResponse;
 use serde::de::DeserializeOwned;
 
 use super::configuration::{pair_configuration, patient_configuration, steady_configuration};
+use super::editing::Edits;
 use super::error::ClusterError;
 use super::fault::SETTLE_MAX;
 use super::status::{AtmStatus, Status};
@@ -32,6 +33,7 @@ pub struct Cluster {
     _servers: Vec<Server>,
     lab: Lab,
     pub(super) atmctl: PathBuf,
+    edits: Edits,
 }
 
 impl Cluster {
@@ -137,8 +139,13 @@ impl Cluster {
         Ok(Self {
             lab,
             atmctl,
+            edits: Edits::default(),
             _servers: servers,
         })
+    }
+
+    pub fn edits(&self) -> &Edits {
+        &self.edits
     }
 
     pub fn lab(&self) -> &Lab {

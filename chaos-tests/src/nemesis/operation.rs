@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use proto::admin::v1::GetConfigResponse;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
@@ -181,10 +180,8 @@ fn churn(
 /// Changes a comment in the current configuration, provided that no other version replaces it
 /// meanwhile.
 fn change_comment(cluster: &Cluster, host: &str, mark: &str) -> Result<(), ClusterError> {
-    let shown: GetConfigResponse = cluster.atmctl(host, &["config", "show"])?.json()?;
-    let text = with_note(&shown.source, "churn", mark);
-    let version = shown.version.to_string();
-    let response = cluster.apply(host, &text, &["--expect-version", &version])?;
+    let edit = || cluster.edit(host, |text| with_note(text, "churn", mark));
+    let response = cluster.edits().during(edit)?;
     if response.code == Some(0) {
         return Ok(());
     }

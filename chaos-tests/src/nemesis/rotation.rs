@@ -1,6 +1,5 @@
 //! Takes a server out of rotation and back. It keeps serving the connections that it has.
 
-use proto::admin::v1::GetConfigResponse;
 use serde::{Deserialize, Serialize};
 
 use super::inject::{Injection, Undo};
@@ -82,15 +81,8 @@ impl Absence {
 
 /// Applies `change` to the current configuration, without overwriting any other change.
 fn edit(cluster: &Cluster, change: impl Fn(&str) -> String) -> Result<(), ClusterError> {
-    at_any_atm(cluster, |host| {
-        let output = cluster.atmctl(host, &["config", "show"])?;
-        let shown: GetConfigResponse = output.json()?;
-        let (text, version) = (change(&shown.source), shown.version.to_string());
-        if text == shown.source {
-            return Ok(output);
-        }
-        cluster.apply(host, &text, &["--expect-version", &version])
-    })
+    let edit = || at_any_atm(cluster, |host| cluster.edit(host, &change));
+    cluster.edits().during(edit)
 }
 
 /// Runs `command` on each ATM in turn until it succeeds.

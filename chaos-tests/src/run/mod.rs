@@ -82,7 +82,7 @@ fn play(
         leases: !families.contains(&Family::Clock),
         ..workload::Options::new(schedule.seed, time)
     };
-    let workloads = Workloads::start(cluster.lab(), &recorder, &workloads)?;
+    let workloads = Workloads::start(&cluster, &recorder, &workloads)?;
     let sender = || Sender::start(cluster.lab(), FLOATING.0, FLOATING.1);
     let _sender = (options.atms == 2).then(sender).transpose()?;
     let screen = Screen::new(time);

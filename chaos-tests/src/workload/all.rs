@@ -20,8 +20,9 @@ use super::pace::Pace;
 use super::probe::{ProbeResult, Probes};
 use super::versions::{self, Shared};
 use super::wire::WireMonitor;
+use crate::cluster::Cluster;
 use crate::history::{Kind, Op, Probe, Recorder};
-use crate::lab::{LINES_PORT, Lab, LabError, in_namespace};
+use crate::lab::{LINES_PORT, LabError, in_namespace};
 use crate::worker::{Worker, lock};
 
 /// Timeout of one call. It exceeds a failover, so few outcomes stay unknown.
@@ -87,7 +88,12 @@ pub struct Workloads {
 
 impl Workloads {
     /// Starts all workloads. The cluster must serve `lines`, and its ATMs must log their leases.
-    pub fn start(lab: &Lab, recorder: &Recorder, options: &Options) -> Result<Self, LabError> {
+    pub fn start(
+        cluster: &Cluster,
+        recorder: &Recorder,
+        options: &Options,
+    ) -> Result<Self, LabError> {
+        let lab = cluster.lab();
         let mut rng = Pcg64::seed_from_u64(options.seed);
         let hosts: Vec<_> = lab
             .hosts()
@@ -121,7 +127,7 @@ impl Workloads {
         let connections = Connections::start(&client, service, recorder.clone(), rng.next_u64())
             .map_err(LabError::io("start the connections"))?;
 
-        let shared = Shared::new(recorder.clone());
+        let shared = Shared::new(recorder.clone(), cluster.edits().clone());
         let mut clients = Vec::new();
         for (host, namespace, socket) in &hosts {
             let (shared, host, socket) = (shared.clone(), host.clone(), socket.clone());

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::client::{Atm, NoAnswer, Task, Version};
 use super::pace::Pace;
+use crate::cluster::Edits;
 use crate::history::{Op, Recorder};
 use crate::lab::{note, with_note};
 
@@ -20,6 +21,7 @@ const NOTE: &str = "chaos";
 pub(crate) struct Shared {
     pub(crate) recorder: Recorder,
     pub(crate) stop: Arc<AtomicBool>,
+    edits: Edits,
     /// The latest value; each is written once.
     value: Arc<AtomicU64>,
     /// Number of operations invoked, for the progress line.
@@ -27,10 +29,11 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(recorder: Recorder) -> Self {
+    pub(crate) fn new(recorder: Recorder, edits: Edits) -> Self {
         Self {
             recorder,
             stop: Arc::default(),
+            edits,
             value: Arc::default(),
             operations: Arc::default(),
         }
@@ -41,14 +44,16 @@ impl Shared {
     }
 }
 
-/// A client that reads, and changes every other version that it reads, until it is stopped.
+/// A client that reads, and changes every other version that it reads, until it is stopped. It only
+/// reads while a fault edits the configuration.
 pub(crate) fn client(shared: Shared, atm: Atm, mut pace: Pace) -> Task {
     Box::pin(async move {
         let mut process = shared.recorder.process();
         while !shared.stopped() {
             pace.wait().await;
             let found = read(&shared, &atm, process, false).await;
-            let Some(found) = found.filter(|_| pace.one_in(2)) else {
+            let Some(found) = found.filter(|_| pace.one_in(2) && !shared.edits.is_under_way())
+            else {
                 continue;
             };
             if !change(&shared, &atm, process, &found).await {
