@@ -113,6 +113,8 @@ fn concerns_homes(bug: Bug) -> bool {
         Bug::SettleAnyVersion,
         Bug::OrphansForgotten,
         Bug::HomeServerDropped,
+        Bug::HomeBeforeEntry,
+        Bug::LastingNotRecorded,
     ];
     of_homes.contains(&bug)
 }

@@ -30,10 +30,14 @@ use crate::configuration::{Cluster, Scheduler};
 use crate::fault::Schedule;
 use crate::run::Plan;
 
-/// The bugs that other tests must detect. Simulated connections never time out, simulated hosts run
-/// no programs, and the fence is part of the kernel that the simulator replaces.
-const TESTED_ELSEWHERE: [Bug; 3] = [
+/// The bugs that other tests must detect. Simulated connections never time out, are never short and
+/// never fill the table. Simulated hosts run no programs, and the fence is part of the kernel that
+/// the simulator replaces.
+const TESTED_ELSEWHERE: [Bug; 6] = [
     Bug::ExpiryByLocalClock,
+    Bug::ShortRecorded,
+    Bug::OverflowRefused,
+    Bug::UntrackedForgotten,
     Bug::PromotedBeforeDemotion,
     Bug::NoFence,
 ];

@@ -88,10 +88,20 @@ pub enum Bug {
     OrphansForgotten,
     /// A removed server or service is dropped although it is in a current server set.
     HomeServerDropped,
+    /// A packet goes to its home although its entry names another server.
+    HomeBeforeEntry,
+    /// A connection at its home never gets a record.
+    LastingNotRecorded,
+    /// A connection at its home gets a record although it is short.
+    ShortRecorded,
+    /// A first packet is dropped because the table is full, although it has a home.
+    OverflowRefused,
+    /// The active ATM does not note that it has forwarded a packet without an entry.
+    UntrackedForgotten,
 }
 
 impl Bug {
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 41] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -128,6 +138,11 @@ impl Bug {
         Self::SettleAnyVersion,
         Self::OrphansForgotten,
         Self::HomeServerDropped,
+        Self::HomeBeforeEntry,
+        Self::LastingNotRecorded,
+        Self::ShortRecorded,
+        Self::OverflowRefused,
+        Self::UntrackedForgotten,
     ];
 
     /// Returns the name that `--bug` and the environment variable `ATM_PLANTED` accept.
@@ -170,6 +185,11 @@ impl Bug {
             Self::SettleAnyVersion => "settle-any-version",
             Self::OrphansForgotten => "orphans-forgotten",
             Self::HomeServerDropped => "home-server-dropped",
+            Self::HomeBeforeEntry => "home-before-entry",
+            Self::LastingNotRecorded => "lasting-not-recorded",
+            Self::ShortRecorded => "short-recorded",
+            Self::OverflowRefused => "overflow-refused",
+            Self::UntrackedForgotten => "untracked-forgotten",
         }
     }
 }

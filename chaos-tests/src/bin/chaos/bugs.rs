@@ -129,6 +129,11 @@ const fn setting_for(bug: Bug) -> (usize, &'static str) {
         | Bug::SettleWithoutWait
         | Bug::SettleAnyVersion
         | Bug::OrphansForgotten
-        | Bug::HomeServerDropped => (3, "process,operation"),
+        | Bug::HomeServerDropped
+        | Bug::HomeBeforeEntry
+        | Bug::LastingNotRecorded
+        | Bug::ShortRecorded
+        | Bug::OverflowRefused
+        | Bug::UntrackedForgotten => (3, "process,operation"),
     }
 }

@@ -145,6 +145,7 @@ impl Forwarder {
         });
         // A connection without an entry could not be counted towards its client's limit.
         let home = home.filter(|_| service.max_per_client.is_none() && !self.collides(flow, home));
+        let home = home.filter(|_| !planted::is(Bug::OverflowRefused));
         let home = home.ok_or(DropReason::TableFull)?;
         let service = self.routing.table.service_mut_of(flow.service())?;
         service.homes.note_overflow(now);
@@ -277,6 +278,7 @@ impl Forwarder {
     /// Counts a packet without an entry. If it `shows_life`, its connection may go on.
     fn note_untracked(&mut self, flow: Flow, shows_life: bool, now: Instant) {
         self.counters.count_event(Event::PacketUntracked);
+        let shows_life = shows_life && !planted::is(Bug::UntrackedForgotten);
         if shows_life && let Ok(service) = self.routing.table.service_mut_of(flow.service()) {
             service.homes.note_untracked(now);
         }

@@ -66,6 +66,8 @@ impl Forwarder {
             };
         };
         let service = self.routing.table.service_of(flow.service())?;
+        let home = planted::is(Bug::HomeBeforeEntry).then(|| service.homes.current(flow));
+        let binding = home.flatten().map_or(binding, Binding::from);
         if service.outbound {
             return self.forward_outbound_reply(id, frame, packet, segment, now, permit);
         }

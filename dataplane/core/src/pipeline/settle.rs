@@ -149,7 +149,8 @@ impl Forwarder {
             };
             self.home_timers.record_from = id + 1;
             if let Some((flow, binding)) = connections.get(id).map(|entry| entry.owner())
-                && connections.is_old(id, now)
+                && (connections.is_old(id, now) || planted::is(Bug::ShortRecorded))
+                && !planted::is(Bug::LastingNotRecorded)
                 && self.flows.in_doubt.has_room_for(flow)
             {
                 if !permit.open(flow.key(), binding) {

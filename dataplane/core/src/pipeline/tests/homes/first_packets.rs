@@ -19,6 +19,7 @@ fn short_connections_and_floods_never_reach_the_log() {
     for port in 1..=20 {
         rig.connect_home(port);
         rig.wait(Duration::from_millis(400));
+        assert_eq!(rig.out.opened, [], "a short connection has no record");
         rig.forward(&segment(port, FIN | ACK, 1));
         rig.forward(&segment(port, ACK, 2));
         rig.forward(&segment(100 + port, SYN, 0));
@@ -35,6 +36,14 @@ fn short_connections_and_floods_never_reach_the_log() {
         (0, 0)
     );
     assert!(rig.out.opened.is_empty() && rig.out.closed.is_empty());
+}
+
+#[cfg(feature = "planted")]
+#[test]
+#[should_panic(expected = "a short connection has no record")]
+fn planted_short_recorded_is_detected() {
+    let _planted = model::planted::on_this_thread(model::planted::Bug::ShortRecorded);
+    short_connections_and_floods_never_reach_the_log();
 }
 
 #[test]
@@ -212,6 +221,22 @@ fn a_syn_after_the_close_is_a_new_connection_unless_it_is_a_duplicate() {
         let verdict = rig.packet(&segment(port, SYN, offset));
         assert_eq!(verdict == Verdict::Held, waits, "{offset}");
     }
+}
+
+#[cfg(feature = "planted")]
+#[test]
+#[should_panic(expected = "the SYN goes home at once")]
+fn planted_overflow_refused_is_detected() {
+    let _planted = model::planted::on_this_thread(model::planted::Bug::OverflowRefused);
+    with_a_full_table_a_client_is_served_at_its_home();
+}
+
+#[cfg(feature = "planted")]
+#[test]
+#[should_panic(expected = "the ACK follows the SYN")]
+fn planted_untracked_forgotten_is_detected() {
+    let _planted = model::planted::on_this_thread(model::planted::Bug::UntrackedForgotten);
+    with_a_full_table_a_client_is_served_at_its_home();
 }
 
 #[test]

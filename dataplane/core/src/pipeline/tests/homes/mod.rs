@@ -162,8 +162,10 @@ impl Rig {
 
     /// Opens a connection that must not wait, and returns its server.
     fn connect_home(&mut self, port: u16) -> u16 {
-        let server = self.server_of(&segment(port, SYN, 0)).unwrap();
-        assert_eq!(self.server_of(&segment(port, ACK, 1)), Some(server));
+        let server = self.server_of(&segment(port, SYN, 0));
+        let server = server.expect("the SYN goes home at once");
+        let next = self.server_of(&segment(port, ACK, 1));
+        assert_eq!(next, Some(server), "the ACK follows the SYN");
         server
     }
 
