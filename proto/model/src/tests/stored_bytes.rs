@@ -308,6 +308,10 @@ fn the_first_level_is_written_and_read_as_ever() {
             epoch: Epoch(1),
             services: vec![(VirtualServiceId(5), 3)],
         },
+        Control::MarkHashed {
+            epoch: Epoch(1),
+            services: vec![VirtualServiceId(4), VirtualServiceId(5)],
+        },
         Control::EndEpoch {
             epoch: Epoch(1),
             recorded: vec![VirtualServiceId(4), VirtualServiceId(5)],

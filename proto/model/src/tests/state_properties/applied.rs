@@ -57,6 +57,7 @@ proptest! {
             ownerships_only_grow(&before, &state, &command, &response)?;
             numbers_keep_their_meaning(&before, &state)?;
             homes_move_only_when_settled(&before, &state, &command, &response)?;
+            marks_last_while_there_are_orphans(&before, &state, &command, &response)?;
             next_sets_follow_the_shares(&before, &state)?;
             health_is_of_the_server(&before, &state, &command)?;
             versions_only_grow(&before, &state, &response)?;
@@ -155,6 +156,29 @@ fn homes_move_only_when_settled(
             let lost = was.former_ports.without(&is.ports.with(&is.former_ports));
             prop_assert!(lost.is_empty(), "service {} lost the ports {}", id, lost);
         }
+    }
+    Ok(())
+}
+
+/// Checks that only `MarkHashed` marks a service, that it voids no `Settle`, and that only an epoch
+/// without orphans clears the mark (ADR-0032).
+fn marks_last_while_there_are_orphans(
+    before: &State,
+    after: &State,
+    command: &Command,
+    response: &Response,
+) -> Checked {
+    for (id, new) in &after.homes.services {
+        let old = before.homes(*id).cloned().unwrap_or_default();
+        let expected = match (command, response) {
+            (Command::Control(Control::MarkHashed { services, .. }), Response::Changed(_)) => {
+                prop_assert_eq!(new.version, old.version);
+                old.is_hashed || services.contains(id)
+            }
+            (_, Response::EpochBegun { .. }) => old.is_hashed && new.has_orphans,
+            (_, _) => old.is_hashed,
+        };
+        prop_assert_eq!(new.is_hashed, expected, "service {}", id);
     }
     Ok(())
 }
@@ -459,7 +483,9 @@ fn ownerships_only_grow(
         }
         (
             Command::Control(
-                Control::EndEpoch { epoch: given, .. } | Control::Settle { epoch: given, .. },
+                Control::EndEpoch { epoch: given, .. }
+                | Control::Settle { epoch: given, .. }
+                | Control::MarkHashed { epoch: given, .. },
             )
             | Command::Connections { epoch: given, .. },
             _,

@@ -46,6 +46,10 @@ pub(crate) enum Step {
         /// Services, each with the distance of the given version from its current one.
         services: Vec<(u16, u32)>,
     },
+    MarkHashed {
+        behind: u64,
+        services: Vec<u16>,
+    },
     Register {
         node: u64,
         starts: u8,
@@ -250,6 +254,10 @@ impl Step {
                     services: services.collect(),
                 }
             }
+            Self::MarkHashed { behind, services } => Control::MarkHashed {
+                epoch: epoch(*behind),
+                services: services.iter().copied().map(VirtualServiceId).collect(),
+            },
             Self::Verdict {
                 behind,
                 server,
@@ -434,6 +442,8 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(behind, recorded)| Step::End { behind, recorded }),
         3 => (late(), vec((1..8_u16, prop::sample::select(vec![0, 0, 0, 1])), 0..8))
             .prop_map(|(behind, services)| Step::Settle { behind, services }),
+        2 => (late(), vec(1..8_u16, 0..8))
+            .prop_map(|(behind, services)| Step::MarkHashed { behind, services }),
         1 => (1..3_u64, 0..2_u8, 1..=Level::newest().0)
             .prop_map(|(node, starts, reads)| Step::Register { node, starts, reads }),
         4 => (late(), 1..6_u16, 0..=SERVICES.len(), 0..2_usize, any::<bool>())
