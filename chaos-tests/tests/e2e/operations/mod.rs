@@ -3,6 +3,7 @@
 mod alone;
 mod failover_time;
 mod failure_detection;
+mod hashing;
 mod homes;
 mod large_cluster;
 mod lost_directory;
