@@ -1,5 +1,6 @@
 //! Enables, drains or disables a server, or overrides its weight.
 
+use conf::{Protocol, Scheduler};
 use model::command::{Command, Control, Response as Outcome};
 use model::health::{AdminState, HOST, OverrideKey};
 use model::ids::{ServerId, VirtualServiceId};
@@ -106,10 +107,18 @@ fn connections(state: &State, loads: &Loads, key: &OverrideKey) -> (u64, u64) {
     sum(loads.filter(|((service, server), _)| is_named(state, key, *service, *server)))
 }
 
-/// Returns true if the server, or one of its services, is a home of a service with orphans.
+/// Returns true if the server, or one of its services, is a home of a service with orphans. A TCP
+/// service that has always taken turns has recorded its connections, so it does not count.
 fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
-    state.services().keys().any(|service| {
-        let homes = state.homes(*service).filter(|homes| homes.has_orphans);
+    state.services().iter().any(|(service, entry)| {
+        let mut settings = state
+            .current()
+            .into_iter()
+            .flat_map(|it| &it.config.services);
+        let takes_turns = entry.protocol == Protocol::Tcp
+            && settings.any(|it| it.name == entry.name && it.scheduler == Scheduler::Auto);
+        let homes = state.homes(*service);
+        let homes = homes.filter(|it| it.has_orphans && (it.is_hashed || !takes_turns));
         let mut servers = homes.into_iter().flat_map(|homes| &homes.current);
         servers.any(|home| home.is_home && is_named(state, key, *service, home.server))
     })
@@ -125,6 +134,9 @@ fn is_named(state: &State, key: &OverrideKey, service: VirtualServiceId, server:
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+    use std::time::Duration;
+
+    use model::ids::{Epoch, NodeId};
 
     use super::*;
 
@@ -144,6 +156,39 @@ mod tests {
             action,
             by: "root".to_owned(),
             at_ms: 1,
+        }
+    }
+
+    #[test]
+    fn only_a_service_that_may_have_gone_by_hash_warns_of_orphans() {
+        for (service, is_marked, warns) in [
+            ("tcp:80 none", false, false),
+            ("tcp:80 none", true, true),
+            ("tcp:80 none scheduler=maglev", false, true),
+            ("udp:80 none", false, true),
+        ] {
+            let text = FILE.replace("tcp:80 connect", service);
+            let mut state = State::default();
+            let mut apply = |control| drop(state.apply(Command::Control(control)));
+            let begin = |term| Control::BeginEpoch {
+                node: NodeId(1),
+                name: "10.0.0.1".to_owned(),
+                term,
+                lease: Duration::from_secs(1),
+                above: Epoch(0),
+            };
+            apply(Control::apply_text(text, BTreeMap::new(), None, "root").unwrap());
+            apply(begin(1));
+            if is_marked {
+                let (epoch, services) = (Epoch(1), (0..4).map(VirtualServiceId).collect());
+                apply(Control::MarkHashed { epoch, services });
+            }
+            apply(begin(2));
+            let key = OverrideKey {
+                server: "a".to_owned(),
+                service: "web".to_owned(),
+            };
+            assert_eq!(may_have_orphans(&state, &key), warns, "{service}");
         }
     }
 
