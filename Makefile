@@ -216,7 +216,7 @@ fresh:
 	.ci/fresh $(RUN)
 
 # Measures a cluster beside routing, nftables, HAProxy and IPVS. BENCH='bulk --rounds 3' measures
-# one part and only prints it.
+# one part and only prints it. With `--write docs/PERFORMANCE.md`, it replaces that part's section.
 bench: tools clang
 	$(call install,haproxy:haproxy curl:curl ipvsadm:ipvsadm $(QEMU))
 	cargo build --release --workspace --bin atmd --bin atmctl --bin bench --example atmd-loaded

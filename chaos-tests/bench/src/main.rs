@@ -23,7 +23,7 @@ const UNAVAILABLE: u8 = 69;
 /// Measure ATM beside other load balancers
 #[derive(Parser)]
 enum Command {
-    /// Measure forwarding beside nftables, HAProxy and IPVS (40 minutes)
+    /// Measure forwarding beside nftables, HAProxy and IPVS (45 minutes)
     Performance(performance::Args),
     /// Measure failover beside keepalived, conntrackd and ucarp (90 minutes)
     Failover(failover::Args),

@@ -7,8 +7,19 @@ use serde::Serialize;
 /// The length of the longest bar, in characters.
 const BAR: u8 = 24;
 
+// Colours from Okabe and Ito's palette, which is safe for colour-blind readers.
+pub(crate) const BLUE: &str = "#0072B2";
+pub(crate) const ORANGE: &str = "#D55E00";
+
 /// Fills in a page template. `packages` names the Debian packages whose versions the page lists.
 pub(crate) fn page(template: &str, packages: &[&str], tables: &str) -> String {
+    template
+        .replace("{machine}", &machine(packages))
+        .replace("{tables}", tables.trim_end())
+}
+
+/// Describes the kernel, the CPUs and the versions of these Debian packages.
+pub(crate) fn machine(packages: &[&str]) -> String {
     const MACHINE: &str = r#"cpu=$(grep -m1 'model name' /proc/cpuinfo | cut -d: -f2)
         printf 'Linux %s, %s x%s' "$(uname -r)" "$(nproc)" "$cpu"
         dpkg-query -W -f ', ${Package} ${Version}' "$@""#;
@@ -17,9 +28,7 @@ pub(crate) fn page(template: &str, packages: &[&str], tables: &str) -> String {
         .args(packages)
         .output()
         .unwrap();
-    template
-        .replace("{machine}", &String::from_utf8_lossy(&machine.stdout))
-        .replace("{tables}", tables.trim_end())
+    String::from_utf8_lossy(&machine.stdout).into_owned()
 }
 
 /// Formats a heading and a table. `columns` holds the column titles, separated by `|`.
@@ -33,10 +42,10 @@ pub(crate) fn table(heading: &str, columns: &str, rows: &[Vec<String>]) -> Strin
 }
 
 /// Measurements, grouped into one table for each figure.
-#[derive(Default, Serialize)]
+#[derive(Clone, Default, Serialize)]
 pub(crate) struct Samples(Vec<Row>);
 
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 struct Row {
     figure: String,
     name: String,
@@ -81,7 +90,11 @@ fn format_figure(rows: &[Row]) -> String {
         0
     };
     let cells = |row: &Row| {
-        let (least, middle, most) = (row.samples[0], median(row), row.samples[count - 1]);
+        let (least, middle, most) = (
+            row.samples[0],
+            median(row),
+            row.samples[row.samples.len() - 1],
+        );
         let is_filled = |at: &u8| f64::from(*at) * greatest < middle * f64::from(BAR);
         let ratio = (first > 0.0).then(|| format!("{:.2}", middle / first));
         vec![
@@ -94,5 +107,5 @@ fn format_figure(rows: &[Row]) -> String {
     };
     let columns = format!("| median of {count} | spread | ratio |");
     let cells: Vec<_> = rows.iter().map(cells).collect();
-    table(&format!("## {}", rows[0].figure), &columns, &cells)
+    table(&format!("### {}", rows[0].figure), &columns, &cells)
 }

@@ -1,7 +1,8 @@
 //! An ATM cluster in a lab, with a route to a server through each router that is compared.
 
 use std::fs;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, OPEN_MAX, wait_until, with_heartbeats};
@@ -9,7 +10,8 @@ use chaos_tests::lab::{ATMD, Lab, PortKind, bridge_port, program};
 use trust::Authority;
 
 use crate::Result;
-use crate::performance::sockets::{self, Services};
+use crate::performance::clients;
+use crate::performance::sockets::Services;
 
 /// A path from the client to a server.
 #[derive(Clone, Copy)]
@@ -20,6 +22,13 @@ pub(crate) struct Route {
     /// The host that receives the client's frames, or `None` for the active ATM.
     pub(crate) next_hop: Option<&'static str>,
     pub(crate) server: &'static str,
+}
+
+impl Route {
+    /// Returns the same route with another name for its row.
+    pub(crate) const fn named(self, name: &'static str) -> Self {
+        Self { name, ..self }
+    }
 }
 
 const fn route(
@@ -42,7 +51,7 @@ pub(crate) const DIRECT: Route = route("direct", 102, None, "serv2");
 pub(crate) const NAT: Route = route("nat", 103, None, "serv3");
 pub(crate) const BRIDGE: Route = route("no router", 12, Some("serv2"), "serv2");
 pub(crate) const NFTABLES: Route = route("nftables", 111, Some("peer"), "serv2");
-pub(crate) const HAPROXY: Route = route("HAProxy", 112, Some("peer"), "serv2");
+pub(crate) const HAPROXY: Route = route("HAProxy", 112, Some("proxy"), "serv2");
 pub(crate) const ROUTING: Route = route("routing", 113, Some("router2"), "serv2");
 pub(crate) const IPVS: Route = route("IPVS", 114, Some("director"), "serv1");
 
@@ -52,9 +61,9 @@ NAT
   Gateway 192.168.7.1
 EndNAT
 Services
-  Service streams tcp:5001-5004 none
-  Service echo udp:7 none
-  Service discard udp:9 none scheduler=wrr
+  Service streams tcp:5001-5004 none {options}
+  Service echo udp:7 none {options}
+  Service discard udp:9 none {options}
 EndServices
 Servers
   Server serv1 10.1.0.11 tunnel
@@ -67,8 +76,7 @@ AtmPool ATMs
   AddAtm 10.1.0.3
   HeartBeatDelay {heartbeat}ms
   MaxLostHeartbeats {lost}
-  NumConnections 1200000
-  ConnectionTimeout 15m
+  {pool}
 EndAtmPool
 ";
 
@@ -88,14 +96,14 @@ EndVirtualHost
 const FORWARD: &str = "sysctl -q net.ipv4.ip_forward=1 \
     net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.eth0.send_redirects=0";
 
+/// Translates to many source addresses, because the ports of one would run out within seconds.
 const PEER: &str = "
 ip address add 10.1.0.111/24 dev eth0
-ip address add 10.1.0.112/24 dev eth0
 nft 'table ip bench {
-  chain raw { type filter hook prerouting priority -300; ip daddr 10.1.0.112 notrack; }
-  chain own { type filter hook output priority -300; notrack; }
   chain in { type nat hook prerouting priority -100; ip daddr 10.1.0.111 dnat to 10.1.0.12; }
-  chain out { type nat hook postrouting priority 100; meta l4proto tcp snat to 10.1.0.111; }
+  chain out {
+    type nat hook postrouting priority 100; meta l4proto tcp snat to 10.65.0.1-10.65.255.254
+  }
 }'";
 
 const HAPROXY_CONF: &str = "
@@ -106,14 +114,23 @@ listen bench
   timeout connect 5s
   timeout client 30s
   timeout server 30s
-  bind 10.1.0.112:5001-5004
-  server serv2 10.1.0.12 source 10.1.0.112
+  bind :5001-5004
+  server serv2 10.1.0.12
 ";
 
-/// Drops the small packets at the server's interface, whether or not they are encapsulated.
+/// Drops the generated datagrams and SYNs at the server's interface, whether or not they are
+/// encapsulated.
 const DISCARD: &str = "nft 'table netdev bench { chain in {
-  type filter hook ingress device eth0 priority -600; ip length { 47, 67, 112 } drop
+  type filter hook ingress device eth0 priority -600
+  ip protocol . ip length { udp . 47, tcp . 44, 4 . 64, 4 . 67, 4 . 112 } drop
 }; }'";
+
+/// Without TIME_WAIT, no measurement inherits the sockets of an earlier one. The long timeout keeps
+/// FIN_WAIT2 out of that table as well, so that the client's FIN still gets an ACK.
+const NO_TIME_WAIT: &str = "sysctl -q net.ipv4.tcp_max_tw_buckets=0 net.ipv4.tcp_fin_timeout=120";
+
+/// The clients' addresses. The host `client` is their router, so they need no neighbour entries.
+const CLIENTS: &str = "10.64.0.0/16";
 
 /// Decapsulates in BPF if the kernel has no IPIP. Otherwise the server's atmd would do it in user
 /// space, on the CPUs that are being measured.
@@ -125,6 +142,12 @@ tc filter add dev eth0 ingress bpf direct-action object-file decapsulate.bpf.o s
 /// The lines of `atmd.toml` that short heartbeats need.
 pub(crate) const REALTIME: &str = "realtime = 20\nlock_memory = true\n";
 
+/// The line of `atmd.toml` that leaves every packet to user space.
+pub(crate) const NO_OFFLOAD: &str = "offload = \"off\"\n";
+
+/// The option with which a service records every connection before its first packet.
+pub(crate) const WRR: &str = "scheduler=wrr";
+
 #[derive(Clone, Copy)]
 pub(crate) struct Setup<'a> {
     pub(crate) heartbeat_ms: u64,
@@ -132,6 +155,12 @@ pub(crate) struct Setup<'a> {
     pub(crate) lost: u32,
     /// Further lines of `atmd.toml`.
     pub(crate) toml: &'a str,
+    /// The options of every service.
+    pub(crate) options: &'a str,
+    /// Further lines of `AtmPool`.
+    pub(crate) pool: &'a str,
+    /// Further blocks of `clusterserver.conf`.
+    pub(crate) conf: &'a str,
     pub(crate) port: PortKind,
     pub(crate) tls: bool,
     /// The program that runs as atmd.
@@ -141,27 +170,40 @@ pub(crate) struct Setup<'a> {
 }
 
 impl Setup<'_> {
+    /// The default settings, with keys.
     pub(crate) const DEFAULT: Self = Self {
-        heartbeat_ms: 100,
-        lost: 3,
+        heartbeat_ms: 200,
+        lost: 5,
         toml: "",
+        options: "",
+        pool: "",
+        conf: "",
         port: PortKind::Ring,
         tls: true,
         daemon: ATMD,
         routes: true,
+    };
+
+    /// Has room for a million connections, and fails over after 300 ms.
+    pub(crate) const LARGE: Self = Self {
+        heartbeat_ms: 100,
+        lost: 3,
+        pool: "NumConnections 1200000\n  ConnectionTimeout 15m",
+        ..Self::DEFAULT
     };
 }
 
 pub(crate) struct Rig {
     _services: Option<Services>,
     pub(crate) cluster: Cluster,
+    first_epoch: u64,
 }
 
 impl Rig {
-    pub(crate) fn with_offload(offload: &str) -> Self {
+    pub(crate) fn with_offload(offload: &str, setup: Setup<'_>) -> Self {
         Self::start(Setup {
             toml: &format!("offload = \"{offload}\"\n"),
-            ..Setup::DEFAULT
+            ..setup
         })
     }
 
@@ -172,11 +214,16 @@ impl Rig {
     pub(crate) fn try_start(setup: Setup<'_>) -> Result<Self> {
         let mut lab = Lab::builder().settings(setup.toml).port(setup.port);
         if setup.routes {
-            let conf = CONF.replace("{heartbeat}", &setup.heartbeat_ms.to_string());
+            let conf = CONF
+                .replace("{heartbeat}", &setup.heartbeat_ms.to_string())
+                .replace("{lost}", &setup.lost.to_string())
+                .replace("{options}", setup.options)
+                .replace("{pool}", setup.pool);
             let pools = ["1", "2", "3"].map(|n| POOL.replace('N', n)).concat();
-            lab = lab.conf(conf.replace("{lost}", &setup.lost.to_string()) + &pools);
+            lab = lab.conf(conf + &pools + setup.conf);
             lab = lab
                 .further_host("peer")
+                .further_host("proxy")
                 .further_host("router2")
                 .further_host("director");
         } else {
@@ -193,17 +240,29 @@ impl Rig {
             }
         })?;
         let _services = setup.routes.then(|| Services::start(cluster.lab()));
+        let status = cluster.active()?.1;
+        let rig = Self {
+            _services,
+            cluster,
+            first_epoch: status.epoch,
+        };
         if setup.routes {
-            let notices = cluster.active()?.1.notices;
+            let notices = status.notices;
             assert!(!notices.concat().contains("offload"), "{notices:?}");
             for route in [TUNNEL, DIRECT, NAT, NFTABLES, HAPROXY, ROUTING] {
-                let connect = || cluster.connect(route.address.into(), sockets::GREET, OPEN_MAX);
-                wait_until(route.name, OPEN_MAX, || {
-                    connect().map_err(|it| it.to_string())
-                })?;
+                rig.wait_for(route)?;
             }
         }
-        Ok(Self { _services, cluster })
+        Ok(rig)
+    }
+
+    /// Waits until a client can connect by `route`.
+    pub(crate) fn wait_for(&self, route: Route) -> Result<()> {
+        let visit = || self.lab().in_netns("client", || clients::visit(route));
+        wait_until(route.name, OPEN_MAX, || {
+            visit().unwrap().map_err(|it| it.to_string())
+        })?;
+        Ok(())
     }
 
     pub(crate) fn lab(&self) -> &Lab {
@@ -219,9 +278,33 @@ impl Rig {
         self.cluster.active().unwrap().0
     }
 
-    pub(crate) fn epoch(&self) -> u64 {
-        self.cluster.active().unwrap().1.epoch
+    pub(crate) fn failovers(&self) -> u64 {
+        self.cluster.active().unwrap().1.epoch - self.first_epoch
     }
+
+    /// Panics if a failover has spoiled the measurements.
+    pub(crate) fn assert_no_failover(&self) {
+        assert_eq!(self.failovers(), 0, "the load caused a failover");
+    }
+}
+
+/// Returns an address and port in [`CLIENTS`] that this program has not used yet.
+pub(crate) fn new_client() -> SocketAddrV4 {
+    static USED: AtomicU32 = AtomicU32::new(0);
+    let number = USED.fetch_add(1, Relaxed);
+    // The moduli have no common factor, so a pair only repeats after four billion.
+    let address = Ipv4Addr::new(10, 64, 0, 1).to_bits() + number % 65_521;
+    let port = u16::try_from(1024 + number % 64_000).unwrap();
+    SocketAddrV4::new(address.into(), port)
+}
+
+/// Starts HAProxy on every address of `host`.
+pub(crate) fn start_haproxy(lab: &Lab, host: &str) {
+    let host = lab.host(host).unwrap();
+    let conf = host.dir().join("haproxy.cfg");
+    fs::write(&conf, HAPROXY_CONF).unwrap();
+    let haproxy = ["haproxy", "-db", "-f", conf.to_str().unwrap()];
+    host.spawn("haproxy", haproxy, &[]).unwrap();
 }
 
 /// Runs a shell script on a host.
@@ -243,6 +326,16 @@ fn build_routes(lab: &Lab, has_xdp: bool) {
         // A veth accepts frames from XDP only if it polls, which GRO turns on.
         on_switch(&format!("ethtool -K {} gro on", bridge_port(atm)));
     }
+    let client = lab.host("client").unwrap().address();
+    for host in lab.hosts() {
+        let route = match host.name() {
+            "client" => format!("ip route add local {CLIENTS} dev lo"),
+            // Its default route leads through the active ATM.
+            "serv3" => String::new(),
+            _ => format!("ip route add {CLIENTS} via {client}"),
+        };
+        run_script(lab, host.name(), &format!("{NO_TIME_WAIT}\n{route}"));
+    }
     let (router, routed) = (lab.host("router2").unwrap().address(), ROUTING.address);
     run("client", &format!("ip route add {routed} via {router}"));
     run(
@@ -259,9 +352,8 @@ fn build_routes(lab: &Lab, has_xdp: bool) {
         run(server, DISCARD);
     }
     run("serv2", &format!("ip address add {routed} dev lo"));
+    run("serv2", "ip route add 10.65.0.0/16 via 10.1.0.111");
     run("peer", &format!("{FORWARD}{PEER}"));
-    let (peer, conf) = (lab.host("peer").unwrap(), lab.dir().join("haproxy.cfg"));
-    fs::write(&conf, HAPROXY_CONF).unwrap();
-    let haproxy = ["haproxy", "-db", "-f", conf.to_str().unwrap()];
-    peer.spawn("haproxy", haproxy, &[]).unwrap();
+    run("proxy", "ip address add 10.1.0.112/24 dev eth0");
+    start_haproxy(lab, "proxy");
 }

@@ -6,6 +6,7 @@ use chaos_tests::svg::{Anchor, Svg};
 use super::contender::{CONTENDERS, Contender, Software};
 use super::trial::Trial;
 use super::{FAULTS, select};
+use crate::report::{BLUE, ORANGE};
 
 // Sizes in pixels.
 const LABELS: f64 = 240.0;
@@ -30,8 +31,8 @@ const TICKS: [(f64, &str); 6] = [
 /// Returns a colour from Okabe and Ito's palette, which is safe for colour-blind readers.
 fn colour(software: Software) -> &'static str {
     match software {
-        Software::Atm => "#0072B2",
-        Software::Keepalived => "#D55E00",
+        Software::Atm => BLUE,
+        Software::Keepalived => ORANGE,
         Software::Conntrackd => "#009E73",
         Software::Ucarp => "#8A4F7D",
     }

@@ -9,33 +9,37 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{SETTLE_MAX, Status};
-use chaos_tests::lab::ATMD;
 use chaos_tests::nemesis::Fault;
 
-use super::flows::{FLOWS, Flows, cpu_time, pace};
+use super::cpu::CpuTimes;
+use super::flows::{FLOWS, Flows, pace};
 use crate::report::Samples;
-use crate::rig::{DIRECT, NAT, Rig, Setup, TUNNEL};
+use crate::rig::{DIRECT, NAT, Rig, Setup, TUNNEL, WRR};
 
 const MILLION: u32 = 1_000_000;
 const CPU_TIME: &str = "CPU time of three ATMs for a connection, µs";
 
+/// Every connection gets a record before its first packet.
+const RECORDING: Setup<'static> = Setup {
+    options: WRR,
+    ..Setup::LARGE
+};
+
 /// Opens connections with real packets from the client.
 pub(crate) fn measure_replication(samples: &mut Samples) {
     for rate in [1000, 20_000, 50_000] {
-        let rig = Rig::start(Setup::DEFAULT);
+        let rig = Rig::start(RECORDING);
         let flows = Flows::none(&rig, TUNNEL);
         let name = format!("{rate} a second");
-        let sends = [0, 1, 2].map(|second| flows.sender(second * rate..(second + 1) * rate));
+        let sends = [0, 1].map(|second| flows.sender(second * rate..(second + 1) * rate));
         let before = flows.arrived();
-        // The replicator takes half a second to learn the rate.
-        sends[0](rate);
-        let busy = atms_cpu_time(&rig, || sends[1..].iter().for_each(|send| send(rate)));
+        let busy = CpuTimes::during(|| sends.iter().for_each(|send| send(rate))).of_atms(&rig);
         sleep(Duration::from_millis(100));
         // A first packet only arrives after its record is committed.
-        let lost = f64::from(3 * rate) - (flows.arrived() - before);
+        let lost = f64::from(2 * rate) - (flows.arrived() - before);
         samples.add("First packets that were lost", &name, lost.max(0.0));
         samples.add(CPU_TIME, &name, busy / f64::from(2 * rate));
-        let send = flows.sender(3 * rate..4 * rate);
+        let send = flows.sender(2 * rate..3 * rate);
         // At the lowest rate, the flows that are measured are the load.
         let delays = delays_during(&rig, || (rate > 1000).then(|| send(rate)));
         add_delays(samples, &name, &delays);
@@ -47,7 +51,7 @@ pub(crate) fn measure_replicator(samples: &mut Samples) {
     for rate in [100_000_u32, 200_000, 400_000] {
         let rig = Rig::start(Setup {
             daemon: "examples/atmd-loaded",
-            ..Setup::DEFAULT
+            ..RECORDING
         });
         let active = rig.lab().host(&rig.active()).unwrap().dir();
         let load = || {
@@ -59,7 +63,7 @@ pub(crate) fn measure_replicator(samples: &mut Samples) {
         };
         let (name, mut committed) = (format!("{rate} a second, without packets"), 0.0);
         load();
-        let busy = atms_cpu_time(&rig, || committed = load());
+        let busy = CpuTimes::during(|| committed = load()).of_atms(&rig);
         samples.add(
             "Connections a second that a quorum records",
             &name,
@@ -70,18 +74,6 @@ pub(crate) fn measure_replicator(samples: &mut Samples) {
             add_delays(samples, &name, &delays_during(&rig, load));
         }
     }
-}
-
-pub(super) fn atms_cpu_time(rig: &Rig, work: impl FnOnce()) -> f64 {
-    let processes = rig.lab().record().processes.into_iter();
-    let atms = processes.filter(|it| it.name == ATMD && rig.cluster.atms().contains(&it.host));
-    let atms: Vec<_> = atms
-        .map(|it| format!("/proc/{}", it.identity.pid))
-        .collect();
-    cpu_time(
-        |thread| atms.iter().any(|atm| thread.starts_with(atm)),
-        work,
-    )
 }
 
 fn add_delays(samples: &mut Samples, name: &str, delays: &[f64]) {
@@ -129,7 +121,7 @@ pub(crate) fn measure_million(samples: &mut Samples) {
     const MEMORY: &str = "Bytes of a connection, among a million";
     const HIT: &str = "CPU time of a packet by the size of the table, µs";
     for route in [TUNNEL, NAT] {
-        let rig = Rig::start(Setup::DEFAULT);
+        let rig = Rig::start(RECORDING);
         let (active, name) = (rig.active(), route.name);
         let backup = rig.cluster.others(&active).remove(0);
         let resident = |host| rig.cluster.memory(host, "VmRSS").unwrap() as f64;
@@ -167,7 +159,7 @@ pub(crate) fn measure_million(samples: &mut Samples) {
 /// Opens six million flows, as many as 23 per second make in three days. Once the table is full,
 /// each new flow evicts an old one.
 pub(crate) fn measure_churn(samples: &mut Samples) {
-    let rig = Rig::start(Setup::DEFAULT);
+    let rig = Rig::start(RECORDING);
     let (flows, active) = (Flows::none(&rig, TUNNEL), rig.active());
     for million in 1..=6 {
         flows.sender((million - 1) * MILLION..million * MILLION)(60_000);

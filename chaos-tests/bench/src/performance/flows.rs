@@ -1,19 +1,21 @@
-//! Generates many flows of small UDP packets through a raw socket.
+//! Generates many flows of small UDP packets, or SYNs, through a raw socket.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::net::Ipv4Addr;
-use std::path::PathBuf;
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use chaos_tests::observer::RawPort;
-use pnet_packet::ip::IpNextHeaderProtocols::Udp;
+use pnet_packet::ip::IpNextHeaderProtocol;
+use pnet_packet::ip::IpNextHeaderProtocols::{Tcp, Udp};
 use pnet_packet::ipv4::{self, Ipv4Flags, MutableIpv4Packet};
+use pnet_packet::tcp::{self, MutableTcpPacket, TcpFlags, TcpOption};
 use pnet_packet::udp::{self, MutableUdpPacket};
 use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto, sendto, socket};
 
-use crate::rig::{Rig, Route};
+use super::cpu::CpuTimes;
+use super::sockets::GREET;
+use crate::rig::{Rig, Route, new_client};
 
 pub(crate) const FLOWS: u32 = 100_000;
 
@@ -70,10 +72,23 @@ impl<'a> Flows<'a> {
         // A prime step visits all flows, each far from the last.
         let flow = |at| u32::try_from(u64::from(at) * 7_368_787 % u64::from(self.count)).unwrap();
         let send = self.sender((0..2 * self.rate).map(flow));
+        self.cpu_per_arrival(send, 2 * self.rate)
+    }
+
+    /// Like [`Self::cpu_per_packet`], for SYNs of new clients during one second.
+    pub(crate) fn cpu_per_syn(&self) -> f64 {
+        self.cpu_per_arrival(self.syn_sender(self.rate), self.rate)
+    }
+
+    fn cpu_per_arrival(&self, send: impl Fn(u32), sent: u32) -> f64 {
         let before = self.arrived();
-        let busy = cpu_time(|_| true, || send(self.rate));
+        let busy = CpuTimes::during(|| send(self.rate)).total();
         let arrived = self.arrived() - before;
-        assert!(arrived > f64::from(self.rate), "{arrived} packets arrived");
+        assert!(
+            arrived > f64::from(sent / 2),
+            "{arrived} of {sent} packets arrived by {}",
+            self.route.name
+        );
         busy / arrived
     }
 
@@ -101,11 +116,20 @@ impl<'a> Flows<'a> {
 
     /// Returns a function that sends one packet of each flow, at a given rate per second.
     pub(crate) fn sender<I: Iterator<Item = u32>>(&self, flows: I) -> impl Fn(u32) + use<I> {
+        self.packet_sender(flows.map(|flow| self.packet(flow)).collect())
+    }
+
+    /// Returns a function that sends the SYNs of `count` new clients, at a given rate per second.
+    pub(crate) fn syn_sender(&self, count: u32) -> impl Fn(u32) + use<> {
+        self.packet_sender((0..count).map(|_| syn(self.route.address)).collect())
+    }
+
+    fn packet_sender(&self, packets: Vec<Vec<u8>>) -> impl Fn(u32) + use<> {
         let (lab, active) = (self.rig.lab(), self.rig.active());
         let [from, to] =
             ["client", self.route.next_hop.unwrap_or(&active)].map(|name| lab.host(name).unwrap());
-        let frame = |flow| frame(from.mac(), to.mac(), &self.packet(flow));
-        let frames: Vec<_> = flows.map(frame).collect();
+        let frame = |packet: Vec<u8>| frame(from.mac(), to.mac(), &packet);
+        let frames: Vec<_> = packets.into_iter().map(frame).collect();
         let port = RawPort::open(from.namespace(), "eth0").unwrap();
         move |rate| pace(frames.iter(), rate).for_each(|frame| drop(port.send(frame)))
     }
@@ -142,15 +166,41 @@ fn datagram(from: (Ipv4Addr, u16), to: (Ipv4Addr, u16)) -> Vec<u8> {
     udp.set_destination(to.1);
     udp.set_length(27);
     udp.set_checksum(udp::ipv4_checksum(&udp.to_immutable(), &from.0, &to.0));
+    with_ip_header(bytes, Udp, from.0, to.0)
+}
+
+/// Builds the SYN of a new client, of 44 bytes. The servers drop those as well.
+fn syn(to: Ipv4Addr) -> Vec<u8> {
+    let (from, mut bytes) = (new_client(), vec![0; 44]);
+    let mut tcp = MutableTcpPacket::new(&mut bytes[20..]).unwrap();
+    tcp.set_source(from.port());
+    tcp.set_destination(GREET);
+    tcp.set_sequence(from.ip().to_bits());
+    tcp.set_data_offset(6);
+    tcp.set_flags(TcpFlags::SYN);
+    tcp.set_window(u16::MAX);
+    tcp.set_options(&[TcpOption::mss(1460)]);
+    tcp.set_checksum(tcp::ipv4_checksum(&tcp.to_immutable(), from.ip(), &to));
+    with_ip_header(bytes, Tcp, *from.ip(), to)
+}
+
+/// Fills in the first 20 of `bytes`.
+fn with_ip_header(
+    mut bytes: Vec<u8>,
+    protocol: IpNextHeaderProtocol,
+    from: Ipv4Addr,
+    to: Ipv4Addr,
+) -> Vec<u8> {
+    let length = u16::try_from(bytes.len()).unwrap();
     let mut ip = MutableIpv4Packet::new(&mut bytes).unwrap();
     ip.set_version(4);
     ip.set_header_length(5);
-    ip.set_total_length(47);
+    ip.set_total_length(length);
     ip.set_flags(Ipv4Flags::DontFragment);
     ip.set_ttl(64);
-    ip.set_next_level_protocol(Udp);
-    ip.set_source(from.0);
-    ip.set_destination(to.0);
+    ip.set_next_level_protocol(protocol);
+    ip.set_source(from);
+    ip.set_destination(to);
     ip.set_checksum(ipv4::checksum(&ip.to_immutable()));
     bytes
 }
@@ -172,27 +222,4 @@ pub(crate) fn pace<T>(items: impl Iterator<Item = T>, rate: u32) -> impl Iterato
         }
         item
     })
-}
-
-/// Returns the CPU time in µs during `work` of the threads whose /proc directory passes `filter`.
-pub(crate) fn cpu_time(filter: impl Fn(&PathBuf) -> bool, work: impl FnOnce()) -> f64 {
-    let before = run_times();
-    work();
-    let threads = run_times().into_iter().filter(|(thread, _)| filter(thread));
-    threads
-        .map(|(thread, now)| (now - before.get(&thread).unwrap_or(&0.0)) / 1e3)
-        .sum()
-}
-
-/// Returns the run time in ns of every thread of the machine, including the interrupts that it
-/// served. Unlike non-idle time, this excludes the time that a hypervisor steals.
-fn run_times() -> BTreeMap<PathBuf, f64> {
-    let list = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
-    let processes = list("/proc".into()).filter(|entry| !entry.path().is_symlink());
-    let threads = processes.flat_map(|process| list(process.path().join("task")));
-    let read = |thread: fs::DirEntry| {
-        let stat = fs::read_to_string(thread.path().join("schedstat")).ok()?;
-        Some((thread.path(), stat.split(' ').next()?.parse().ok()?))
-    };
-    threads.filter_map(read).collect()
 }

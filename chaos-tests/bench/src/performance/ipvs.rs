@@ -1,41 +1,47 @@
 //! Compares our tunnel with that of IPVS, under Debian's kernel in qemu.
+//!
+//! The guest's clock advances by one nanosecond for each instruction, so CPU time counts them.
 
 use std::process::Command;
 
+use super::Part;
+use super::connections::HALF_OPEN_MAX;
 use super::flows::{FLOWS, Flows};
 use crate::report::Samples;
 use crate::rig::{BRIDGE, IPVS, Rig, Setup, TUNNEL, run_script};
 
-/// The guest's clock advances by one nanosecond for each instruction.
-const FIGURE: &str = "Instructions for a packet, in a guest with Debian's kernel";
+pub(super) const SYN_RATE: &str = "SYNs that a router forwards with a billion instructions";
 
 const DIRECTOR: &str = "ip address add 10.1.0.114/24 dev eth0
-ipvsadm -A -u 10.1.0.114:9 -s rr
-ipvsadm -a -u 10.1.0.114:9 -r 10.1.0.11 -i";
+for service in '-u 10.1.0.114:9' '-t 10.1.0.114:5004'; do
+  ipvsadm -A $service -s rr
+  ipvsadm -a $service -r 10.1.0.11 -i
+done";
 
-/// Runs this program in the guest, and collects its samples.
-pub(crate) fn measure(rounds: u8, samples: &mut Samples) {
-    eprintln!("IPVS, in qemu: some minutes");
+/// Runs `part` of this program in the guest, and collects its samples.
+pub(super) fn measure(part: Part, rounds: u8, samples: &mut Samples) {
+    eprintln!("{part}, in qemu: some minutes");
     let bench = std::env::current_exe().unwrap().display().to_string();
     // IPVS's default of 4096 buckets is too small for this many flows.
     let script = format!(
-        "modprobe ip_vs conn_tab_bits=20; {bench} performance --in-guest --rounds {rounds}"
+        "modprobe ip_vs conn_tab_bits=20; {bench} performance {part} --in-guest --rounds {rounds}"
     );
     let output = Command::new("chaos-tests/guest/run")
         .arg(script)
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    for (name, sample) in stdout.lines().filter_map(|line| line.split_once('\t')) {
-        samples.add(FIGURE, name, sample.trim().parse().unwrap());
+    for line in String::from_utf8_lossy(&output.stdout).lines() {
+        if let [figure, name, sample] = line.split('\t').collect::<Vec<_>>()[..] {
+            samples.add(figure, name, sample.trim().parse().unwrap());
+        }
     }
 }
 
-pub(crate) fn measure_in_guest(rounds: u8) {
+pub(super) fn measure_packets_in_guest(rounds: u8) {
     let rig = Rig::start(Setup {
         tls: false,
-        ..Setup::DEFAULT
+        ..Setup::LARGE
     });
     run_script(rig.lab(), "director", DIRECTOR);
     let routes = [(IPVS, FLOWS), (BRIDGE, 100), (TUNNEL, FLOWS)].map(|(route, count)| {
@@ -44,6 +50,33 @@ pub(crate) fn measure_in_guest(rounds: u8) {
         (route.name, flows.grow_to(count))
     });
     for (name, flows) in (0..rounds).flat_map(|_| &routes) {
-        println!("{name}\t{}", flows.cpu_per_packet() * 1e3);
+        let instructions = flows.cpu_per_packet() * 1e3;
+        println!("Instructions for a packet\t{name}\t{instructions}");
     }
+}
+
+pub(super) fn measure_syns_in_guest(rounds: u8) {
+    const RATE: u32 = 20_000;
+    let rig = Rig::start(Setup::DEFAULT);
+    run_script(rig.lab(), "director", DIRECTOR);
+    let warm_ups = [(IPVS, 100), (TUNNEL, HALF_OPEN_MAX), (BRIDGE, 100)];
+    let routes = warm_ups.map(|(route, count)| {
+        let mut flows = Flows::none(&rig, route);
+        flows.rate = RATE;
+        flows.syn_sender(count)(RATE);
+        flows
+    });
+    for _ in 0..rounds {
+        let [ipvs, atm, bridge] = routes.each_ref().map(|flows| flows.cpu_per_syn() * 1e3);
+        for (route, instructions) in [(IPVS, ipvs), (TUNNEL, atm)] {
+            // The sender's share would make any two routers look alike.
+            let syns = 1e9 / (instructions - bridge);
+            println!("{SYN_RATE}\t{}\t{syns}", route.name);
+        }
+        for (route, instructions) in [(IPVS, ipvs), (TUNNEL, atm), (BRIDGE, bridge)] {
+            let name = route.name;
+            println!("Instructions for a SYN, with its sender\t{name}\t{instructions}");
+        }
+    }
+    rig.assert_no_failover();
 }

@@ -4,14 +4,11 @@ use std::net::UdpSocket;
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
-use chaos_tests::lab::PortKind;
 use nix::sys::socket::{setsockopt, sockopt::UdpGsoSegment};
 
-use super::conntrack::atms_cpu_time;
 use super::flows::{FLOWS, Flows, pace};
-use super::sockets::{connection_rate, round_trip};
 use crate::report::Samples;
-use crate::rig::{DIRECT, Rig, Setup, TUNNEL};
+use crate::rig::{Rig, Setup, TUNNEL};
 
 /// Returns a function that overloads user space for 2 s. It sends GSO frames of 64 datagrams, which
 /// cost the client little and never take the fast path.
@@ -32,51 +29,10 @@ fn gso_sender(rig: &Rig) -> impl Fn() {
     }
 }
 
-/// Compares the two packet ports, with every packet in user space.
-pub(crate) fn measure_ports(samples: &mut Samples) {
-    const PACKETS: u32 = 300_000;
-    for (name, port) in [("pnet", PortKind::Pnet), ("ring", PortKind::Ring)] {
-        let rig = Rig::start(Setup {
-            toml: "offload = \"off\"\n",
-            port,
-            ..Setup::DEFAULT
-        });
-        let mut add = |figure, sample| samples.add(figure, name, sample);
-        add("Ports: round trip, µs", round_trip(&rig, DIRECT));
-        add(
-            "Ports: one short connection, µs",
-            1e6 / connection_rate(&rig, DIRECT, 1),
-        );
-        let flows = Flows::none(&rig, TUNNEL).grow_to(1000);
-        // One sender alone is no faster than the ring.
-        let senders = [(); 2].map(|()| flows.sender((0..PACKETS).map(|n| n % 1000)));
-        let (batches, arrived, mut elapsed) = (rig.counter("send-batches"), flows.arrived(), 0.0);
-        let cpu = atms_cpu_time(&rig, || {
-            let begun = Instant::now();
-            thread::scope(|scope| {
-                senders
-                    .iter()
-                    .for_each(|send| _ = scope.spawn(|| send(u32::MAX)))
-            });
-            elapsed = begun.elapsed().as_secs_f64();
-        });
-        let (batches, arrived) = (
-            rig.counter("send-batches") - batches,
-            flows.arrived() - arrived,
-        );
-        add("Ports: packets a second", arrived / elapsed);
-        add(
-            "Ports: CPU time of the ATMs for a packet, µs",
-            cpu / arrived,
-        );
-        add("Ports: packets in a batch", arrived / batches);
-    }
-}
-
 /// Floods the fast path and user space together, and counts elections.
 pub(crate) fn measure_saturation(samples: &mut Samples) {
     const MINUTES: u64 = 10;
-    let rig = Rig::start(Setup::DEFAULT);
+    let rig = Rig::start(Setup::LARGE);
     let flows = Flows::open(&rig, TUNNEL);
     let elections = || {
         let logs = rig

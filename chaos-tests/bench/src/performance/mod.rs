@@ -1,13 +1,23 @@
 //! Measures an ATM cluster beside the kernel's routing, nftables, HAProxy and IPVS.
 
 mod api;
+mod chart;
+pub(crate) mod clients;
+mod connections;
 mod conntrack;
+mod cpu;
 mod flows;
 mod ipvs;
 mod load;
+mod page;
+mod ports;
 pub(crate) mod sockets;
 
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
+use std::time::Instant;
+use std::{fmt, fs};
 
 use chaos_tests::clock::realtime_ns;
 use chaos_tests::cluster::{OPEN_MAX, eventually};
@@ -15,48 +25,67 @@ use chaos_tests::flood::Flood;
 use chaos_tests::lab::tool_path;
 use chaos_tests::nemesis::Fault;
 use clap::ValueEnum;
+use serde::Serialize;
 
 use crate::Result;
 use crate::prober::Prober;
-use crate::report::{Samples, page};
+use crate::report::Samples;
 use crate::rig::{
     BRIDGE, DIRECT, HAPROXY, NAT, NFTABLES, REALTIME, ROUTING, Rig, Route, Setup, TUNNEL,
 };
 use flows::Flows;
+use page::Page;
+
+const UPLOAD: &str = "Upload, Gbit/s";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The parts to measure [default: all]
     #[arg(value_enum)]
     parts: Vec<Part>,
+    /// Measure the parts from `connections` to `ports` (17 minutes)
+    #[arg(long, conflicts_with = "parts")]
+    main: bool,
     /// How often to measure each figure; each round measures all of them
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
-    /// Also write the page to this file
+    /// Replace the measured sections of this page, and write performance.svg beside it
     #[arg(long, value_name = "FILE")]
     write: Option<PathBuf>,
-    /// Print every sample as JSON instead of the page
+    /// Print every sample as JSON instead of the tables
     #[arg(long)]
     json: bool,
     #[arg(long, hide = true)]
     in_guest: bool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+/// The parts in the order of the page, where their descriptions are the headings.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
 enum Part {
-    /// CPU time per small packet
-    Packets,
+    /// The rate of short connections, and their cost at 1,000 a second
+    Connections,
+    /// SYNs beside nftables and routing
+    Syns,
+    /// SYNs beside IPVS, in the qemu guest
+    IpvsSyns,
     /// Throughput and round-trip time of one connection
     Bulk,
-    /// New connections per second
-    Connections,
+    /// HAProxy on an ATM's host
+    Host,
+    /// The pnet port beside the ring port
+    Ports,
+    /// CPU time per small packet
+    Packets,
+    /// Instructions per small packet beside IPVS, in the qemu guest
+    Ipvs,
     /// The outage when the active ATM is killed, idle and under load
     Outage,
-    /// The cost of TLS, and of a flood of the Peer port
-    Trust,
     /// The outage with 10 ms heartbeats and real-time scheduling
     FastProfile,
-    /// The cost of replicating a connection, and the delay of its first packet
+    /// The cost of TLS, and of a flood of the Peer port
+    Trust,
+    /// The cost of recording a connection, and the delay of its first packet
     Replication,
     /// Replication at high rates, with generated sync records instead of packets
     Replicator,
@@ -66,126 +95,168 @@ enum Part {
     Calls,
     /// The calls of the Admin service with 1,000 servers and 256 VIPs
     Api,
-    /// The ring port beside the pnet port, without offload
-    Ports,
-    /// Instructions per small packet beside IPVS, in the qemu guest
-    Ipvs,
     /// Memory while millions of connections come and go (one round)
     Churn,
     /// Elections during ten minutes of overload (one round)
     Saturation,
 }
 
+impl Part {
+    /// Returns whether the part runs only once, after the rounds of the others.
+    fn runs_once(self) -> bool {
+        [Self::IpvsSyns, Self::Ipvs, Self::Churn, Self::Saturation].contains(&self)
+    }
+
+    /// Measures one round. The parts in the guest measure all `rounds`, to boot it only once.
+    fn measure(self, rounds: u8, samples: &mut Samples) {
+        match self {
+            Self::Connections => connections::measure(samples),
+            Self::Syns => connections::measure_syns(samples),
+            Self::IpvsSyns | Self::Ipvs => ipvs::measure(self, rounds, samples),
+            Self::Bulk => measure_bulk(samples),
+            Self::Host => connections::measure_host(samples),
+            Self::Ports => ports::measure(samples),
+            Self::Packets => measure_packets(samples),
+            Self::Outage => {
+                measure_outage_under_load("auto", samples);
+                measure_outage_under_load("off", samples);
+            }
+            Self::FastProfile => measure_fast_profile(samples),
+            Self::Trust => measure_trust(samples),
+            Self::Replication => conntrack::measure_replication(samples),
+            Self::Replicator => conntrack::measure_replicator(samples),
+            Self::Million => conntrack::measure_million(samples),
+            Self::Calls => conntrack::measure_calls(samples),
+            Self::Api => api::measure(samples),
+            Self::Churn => conntrack::measure_churn(samples),
+            Self::Saturation => load::measure_saturation(samples),
+        }
+    }
+
+    /// Returns `samples` with those of one more round, or `None` if that fails twice.
+    fn try_twice(self, rounds: u8, samples: &Samples) -> Option<Samples> {
+        let attempt = || {
+            let mut samples = samples.clone();
+            let result = catch_unwind(AssertUnwindSafe(|| self.measure(rounds, &mut samples)));
+            result.ok().map(|()| samples)
+        };
+        attempt().or_else(|| {
+            let mut samples = attempt()?;
+            samples.add(
+                "Failed attempts in the rounds that were repeated",
+                "all",
+                1.0,
+            );
+            Some(samples)
+        })
+    }
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().unwrap().get_name())
+    }
+}
+
+/// Measures the parts and reports them. Fails at the end if a round could not be measured.
 pub(crate) fn run(args: &Args) -> Result<()> {
-    for tool in ["haproxy", "ethtool", "clang-14"] {
+    let is_wanted = |part: &Part| match args.main {
+        true => *part <= Part::Ports,
+        false => args.parts.is_empty() || args.parts.contains(part),
+    };
+    let parts = Part::value_variants().iter().copied().filter(is_wanted);
+    let (once, repeated): (Vec<_>, Vec<_>) = parts.partition(|part| part.runs_once());
+    let needs_ipvs = once.contains(&Part::Ipvs) || once.contains(&Part::IpvsSyns);
+    let tools = ["haproxy", "ethtool", "clang-14"].into_iter();
+    for tool in tools.chain(needs_ipvs.then_some("ipvsadm")) {
         tool_path(tool).ok_or(format!("{tool} is missing: run `make bench`"))?;
     }
     if args.in_guest {
-        ipvs::measure_in_guest(args.rounds);
+        match args.parts[..] {
+            [Part::Ipvs] => ipvs::measure_packets_in_guest(args.rounds),
+            _ => ipvs::measure_syns_in_guest(args.rounds),
+        }
         return Ok(());
     }
-    let wants = |part| args.parts.is_empty() || args.parts.contains(&part);
-    let mut samples = Samples::default();
-    for round in 1..=args.rounds {
-        eprintln!("round {round} of {}", args.rounds);
-        for offload in ["auto", "off"] {
-            if [Part::Packets, Part::Bulk, Part::Connections]
-                .into_iter()
-                .any(wants)
-            {
-                measure_forwarding(offload, &wants, &mut samples);
-            }
-            if wants(Part::Outage) {
-                measure_outage_under_load(offload, &mut samples);
-            }
-        }
-        if wants(Part::Packets) {
-            measure_forwarding("xdp", &|part| part == Part::Packets, &mut samples);
-        }
-        for (part, measure) in [
-            (Part::FastProfile, measure_fast_profile as fn(&mut Samples)),
-            (Part::Replication, conntrack::measure_replication),
-            (Part::Replicator, conntrack::measure_replicator),
-            (Part::Million, conntrack::measure_million),
-            (Part::Calls, conntrack::measure_calls),
-            (Part::Api, api::measure),
-            (Part::Ports, load::measure_ports),
-            (Part::Trust, measure_trust),
-        ] {
-            if wants(part) {
-                measure(&mut samples);
-            }
+    let mut page = match args.write.as_ref().filter(|path| path.exists()) {
+        Some(path) => Page::parse(&fs::read_to_string(path)?),
+        None => Page::default(),
+    };
+    let (run, mut printed) = (page::describe_run(), Page::default());
+    let (mut all, mut failed) = (BTreeMap::<Part, Samples>::new(), Vec::new());
+    let rounds = (1..=args.rounds).flat_map(|round| repeated.iter().map(move |it| (round, *it)));
+    for (round, part) in rounds.chain(once.iter().map(|part| (1, *part))) {
+        let (samples, begun) = (all.entry(part).or_default(), Instant::now());
+        let Some(more) = part.try_twice(args.rounds, samples) else {
+            failed.push(format!("round {round} of {part}"));
+            continue;
+        };
+        eprintln!("round {round} of {part} took {:.0?}", begun.elapsed());
+        page.replace(part, &run, &more);
+        printed.replace(part, &run, &more);
+        *samples = more;
+        // An interrupted run keeps what it has measured.
+        if let Some(path) = &args.write {
+            fs::write(path, page.text())?;
+            fs::write(path.with_file_name("performance.svg"), chart::draw(&page))?;
         }
     }
-    if wants(Part::Ipvs) {
-        ipvs::measure(args.rounds, &mut samples);
+    match args.json {
+        true => println!("{}", serde_json::to_string(&all)?),
+        false => print!("{}", printed.sections()),
     }
-    if wants(Part::Churn) {
-        conntrack::measure_churn(&mut samples);
+    match failed.is_empty() {
+        true => Ok(()),
+        false => Err(format!("could not measure {}", failed.join(", ")).into()),
     }
-    if wants(Part::Saturation) {
-        load::measure_saturation(&mut samples);
-    }
-    let page = page(
-        include_str!("page.md"),
-        &["nftables", "haproxy"],
-        &samples.tables(),
-    );
-    if let Some(path) = &args.write {
-        std::fs::write(path, &page)?;
-    }
-    let json = serde_json::to_string(&samples)? + "\n";
-    print!("{}", if args.json { json } else { page });
-    Ok(())
 }
 
-/// Measures a cluster with this `offload`. The other routers are measured along with `auto` only.
-fn measure_forwarding(offload: &str, wants: &dyn Fn(Part) -> bool, samples: &mut Samples) {
-    let rig = Rig::with_offload(offload);
-    let epoch = rig.epoch();
-    let mut add = |figure: &str, routes: &[Route], measure: &dyn Fn(&Rig, Route) -> f64| {
-        for &route in routes {
-            let name = match route.next_hop {
-                None => format!("{}, offload {offload}", route.name),
-                Some(_) if offload == "auto" => route.name.to_owned(),
-                Some(_) => continue,
-            };
-            samples.add(figure, &name, measure(&rig, route));
-        }
+/// Returns the routes that are measured with this `offload`, with the names of their rows. The
+/// other routers are measured along with `auto` only.
+fn rows(offload: &str, routes: &[Route]) -> Vec<(String, Route)> {
+    let row = |route: &Route| match route.next_hop {
+        None => Some((format!("{}, offload {offload}", route.name), *route)),
+        Some(_) => (offload == "auto").then(|| (route.name.to_owned(), *route)),
     };
-    if wants(Part::Bulk) {
+    routes.iter().filter_map(row).collect()
+}
+
+fn measure_bulk(samples: &mut Samples) {
+    for offload in ["auto", "off"] {
+        let rig = Rig::with_offload(offload, Setup::DEFAULT);
+        let mut add = |figure: &str, routes: &[Route], measure: fn(&Rig, Route) -> f64| {
+            for (name, route) in rows(offload, routes) {
+                samples.add(figure, &name, measure(&rig, route));
+            }
+        };
         let routes = [BRIDGE, NFTABLES, HAPROXY, TUNNEL, DIRECT, NAT];
-        add("Upload, Gbit/s", &routes, &sockets::upload);
-        add("Download, Gbit/s", &routes, &sockets::download);
+        add(UPLOAD, &routes, sockets::upload);
+        add("Download, Gbit/s", &routes, sockets::download);
         add(
             "Round trip, µs",
             &[ROUTING, BRIDGE, DIRECT],
-            &sockets::round_trip,
+            sockets::round_trip,
         );
+        rig.assert_no_failover();
     }
-    for clients in [32, 120, 500]
-        .into_iter()
-        .filter(|_| wants(Part::Connections))
-    {
-        let figure = format!("New connections a second, {clients} clients");
-        let measure = |rig: &Rig, route| sockets::connection_rate(rig, route, clients);
-        add(&figure, &[HAPROXY, BRIDGE, TUNNEL, DIRECT, NAT], &measure);
+}
+
+fn measure_packets(samples: &mut Samples) {
+    for offload in ["auto", "off", "xdp"] {
+        let rig = Rig::with_offload(offload, Setup::LARGE);
+        for (name, route) in rows(offload, &[NFTABLES, ROUTING, BRIDGE, TUNNEL]) {
+            let time = Flows::open(&rig, route).cpu_per_packet();
+            samples.add("CPU time of a packet, µs", &name, time);
+        }
+        let (name, failovers) = (format!("offload {offload}"), rig.failovers());
+        samples.add("Failovers that the load caused", &name, failovers as f64);
     }
-    if wants(Part::Packets) {
-        let measure = |rig: &Rig, route| Flows::open(rig, route).cpu_per_packet();
-        add(
-            "CPU time of a packet, µs",
-            &[NFTABLES, ROUTING, BRIDGE, TUNNEL],
-            &measure,
-        );
-    }
-    let (name, failovers) = (format!("offload {offload}"), rig.epoch() - epoch);
-    samples.add("Failovers that the load caused", &name, failovers as f64);
 }
 
 fn measure_outage_under_load(offload: &str, samples: &mut Samples) {
     const OUTAGE: &str = "Outage after kill -9, ms";
-    let (rig, name) = (Rig::with_offload(offload), format!("offload {offload}"));
+    let rig = Rig::with_offload(offload, Setup::LARGE);
+    let name = format!("offload {offload}");
     samples.add(
         OUTAGE,
         &format!("idle, {name}"),
@@ -204,7 +275,7 @@ fn measure_fast_profile(samples: &mut Samples) {
         heartbeat_ms: 10,
         lost: 6,
         toml: REALTIME,
-        ..Setup::DEFAULT
+        ..Setup::LARGE
     });
     for _ in 0..3 {
         samples.add(OUTAGE, "kill -9", outage_ms(&rig, Fault::KILL));
@@ -220,13 +291,13 @@ fn measure_trust(samples: &mut Samples) {
     ] {
         let rig = Rig::start(Setup {
             tls,
-            ..Setup::DEFAULT
+            ..Setup::LARGE
         });
         let _flood = floods.then(|| Flood::start(rig.lab(), None).unwrap());
         let mut add = |figure, sample| samples.add(figure, name, sample);
         add(
             "Keys: new connections a second",
-            sockets::connection_rate(&rig, DIRECT, 32),
+            clients::rate(&rig, DIRECT, clients::CLIENTS).per_second,
         );
         add("Keys: round trip, µs", sockets::round_trip(&rig, DIRECT));
         for _ in 0..3 {

@@ -2,12 +2,11 @@
 
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::OPEN_MAX;
-use chaos_tests::lab::{Lab, connector};
+use chaos_tests::lab::Lab;
 use rustix::net::{Shutdown, listen, shutdown};
 
 use crate::rig::{Rig, Route};
@@ -26,19 +25,24 @@ pub(crate) struct Services(Vec<TcpListener>);
 
 impl Services {
     pub(crate) fn start(lab: &Lab) -> Self {
+        let cpus = thread::available_parallelism().unwrap().get();
         let mut listeners = Vec::new();
         for host in lab.hosts().iter().filter(|host| host.is_server()) {
             for port in SINK..=GREET {
                 let listener = host.in_netns(|| TcpListener::bind(("0.0.0.0", port)));
                 let listener = listener.unwrap().unwrap();
                 listen(&listener, 1000).unwrap();
-                listeners.push(listener.try_clone().unwrap());
-                thread::spawn(move || {
-                    let mut block = vec![0; BLOCK_BYTES];
-                    for stream in listener.incoming().map_while(Result::ok) {
-                        let _client_has_left = serve(port, stream, &mut block);
-                    }
-                });
+                // A single thread would limit the rate of new connections to that of one CPU.
+                for _ in 0..if port == GREET { cpus } else { 1 } {
+                    let listener = listener.try_clone().unwrap();
+                    thread::spawn(move || {
+                        let mut block = vec![0; BLOCK_BYTES];
+                        for stream in listener.incoming().map_while(Result::ok) {
+                            let _client_has_left = serve(port, stream, &mut block);
+                        }
+                    });
+                }
+                listeners.push(listener);
             }
         }
         Self(listeners)
@@ -86,34 +90,6 @@ pub(crate) fn round_trip(rig: &Rig, route: Route) -> f64 {
         stream
             .write_all(b"?")
             .and_then(|()| stream.read_exact(&mut [0]))
-    })
-}
-
-/// Returns connections per second. Each client connects, reads one byte and closes, in a loop.
-pub(crate) fn connection_rate(rig: &Rig, route: Route, clients: usize) -> f64 {
-    let client = rig.lab().host("client").unwrap();
-    let connect = connector(client.namespace(), (route.address, GREET).into(), OPEN_MAX);
-    let visit = || {
-        let mut stream = connect()?;
-        stream.set_read_timeout(Some(OPEN_MAX))?;
-        stream.read_exact(&mut [0])?;
-        stream.read_to_end(&mut Vec::new()).map(drop)
-    };
-    // Count only after the last client has started.
-    let (visits, running) = (AtomicU32::new(0), AtomicBool::new(true));
-    thread::scope(|scope| {
-        for _ in 0..clients {
-            scope.spawn(|| {
-                while running.load(Relaxed) {
-                    visit().unwrap();
-                    visits.fetch_add(1, Relaxed);
-                }
-            });
-        }
-        let (before, begun) = (visits.load(Relaxed), Instant::now());
-        thread::sleep(TIME);
-        running.store(false, Relaxed);
-        f64::from(visits.load(Relaxed) - before) / begun.elapsed().as_secs_f64()
     })
 }
 

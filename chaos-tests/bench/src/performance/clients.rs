@@ -1,0 +1,128 @@
+//! Clients that open short connections, each from an address and port that none has had before.
+
+use std::io::{self, Read};
+use std::net::{SocketAddrV4, TcpStream};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::thread::{self, sleep};
+use std::time::{Duration, Instant};
+
+use chaos_tests::cluster::{OPEN_MAX, eventually};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, connect, socket_with};
+
+use super::cpu::busy_percent;
+use super::sockets::GREET;
+use crate::rig::{DIRECT, Rig, Route, new_client};
+
+pub(crate) const CLIENTS: usize = 32;
+
+/// Long enough for the clients to start, and for a service to begin going by hash.
+pub(crate) const WARM_UP: Duration = Duration::from_millis(200);
+/// The duration of one turn of a route, after its warm-up.
+const TURN: Duration = Duration::from_millis(800);
+
+/// The time that each finished connection took to connect, in µs.
+pub(crate) struct Visits(Mutex<Vec<f64>>);
+
+impl Visits {
+    pub(crate) fn count(&self) -> usize {
+        self.0.lock().unwrap().len()
+    }
+
+    /// Returns all but the first `count`.
+    pub(crate) fn since(&self, count: usize) -> Vec<f64> {
+        self.0.lock().unwrap()[count..].to_vec()
+    }
+}
+
+/// The result of clients that connect as fast as they can.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Rate {
+    pub(crate) per_second: f64,
+    /// Well below 100, something other than the CPUs has limited the rate.
+    pub(crate) busy_percent: f64,
+}
+
+/// Measures each route `turns` times, and returns their means. The routes take turns, because a
+/// machine's speed drifts within seconds.
+pub(crate) fn compare<const N: usize>(routes: [(&Rig, Route); N], turns: u32) -> [Rate; N] {
+    let mut means = [Rate::default(); N];
+    for _ in 0..turns {
+        for (mean, (rig, route)) in means.iter_mut().zip(routes) {
+            let rate = rate(rig, route, CLIENTS);
+            mean.per_second += rate.per_second / f64::from(turns);
+            mean.busy_percent += rate.busy_percent / f64::from(turns);
+        }
+    }
+    means
+}
+
+/// Measures one turn of a route.
+pub(crate) fn rate(rig: &Rig, route: Route, clients: usize) -> Rate {
+    run_during(rig, route, clients, Duration::ZERO, |visits| {
+        sleep(WARM_UP);
+        let (before, begun) = (visits.count(), Instant::now());
+        let busy_percent = busy_percent(|| sleep(TURN));
+        Rate {
+            per_second: (visits.count() - before) as f64 / begun.elapsed().as_secs_f64(),
+            busy_percent,
+        }
+    })
+}
+
+/// Fills the part of the table that closed connections may have: an eighth of the default size.
+/// Each new connection then also pays for the removal of an old one, as it does in a long run.
+pub(crate) fn fill_table(rig: &Rig) {
+    run_during(rig, DIRECT, CLIENTS, Duration::ZERO, |visits| {
+        let is_full = || visits.count() > 33_000;
+        eventually("a table of closed connections", 4 * OPEN_MAX, is_full).unwrap();
+    });
+}
+
+/// Runs clients during `work`. Together they start at most one connection in each `interval`.
+pub(crate) fn run_during<T: Send>(
+    rig: &Rig,
+    route: Route,
+    clients: usize,
+    interval: Duration,
+    work: impl FnOnce(&Visits) -> T + Send,
+) -> T {
+    let (visits, started) = (Visits(Mutex::default()), AtomicU32::new(0));
+    let begun = Instant::now();
+    let visit_when_due = || {
+        let due = interval * started.fetch_add(1, Relaxed);
+        sleep(due.saturating_sub(begun.elapsed()));
+        let time = visit(route).unwrap_or_else(|error| panic!("{}: {error}", route.name));
+        visits.0.lock().unwrap().push(time.as_secs_f64() * 1e6);
+    };
+    thread::scope(|scope| {
+        let work = scope.spawn(|| work(&visits));
+        let client = || {
+            while !work.is_finished() {
+                visit_when_due();
+            }
+        };
+        // Threads inherit the namespace.
+        let all = || thread::scope(|scope| (0..clients).for_each(|_| _ = scope.spawn(client)));
+        rig.lab().in_netns("client", all).unwrap();
+        work.join().unwrap()
+    })
+}
+
+/// Connects, reads one byte and the end of the stream, and closes. Returns the time to connect. The
+/// calling thread must be in the client's namespace.
+pub(crate) fn visit(route: Route) -> io::Result<Duration> {
+    let flags = SocketFlags::CLOEXEC;
+    let socket = socket_with(AddressFamily::INET, SocketType::STREAM, flags, None)?;
+    bind(&socket, &new_client())?;
+    let mut stream = TcpStream::from(socket);
+    // The timeout for writing also limits `connect` (socket(7)).
+    stream.set_write_timeout(Some(OPEN_MAX))?;
+    stream.set_read_timeout(Some(OPEN_MAX))?;
+    let begun = Instant::now();
+    connect(&stream, &SocketAddrV4::new(route.address, GREET))?;
+    let time = begun.elapsed();
+    stream.read_exact(&mut [0])?;
+    stream.read_to_end(&mut Vec::new())?;
+    Ok(time)
+}

@@ -1,0 +1,71 @@
+//! Measures CPU time, of the whole machine and of the ATMs' processes.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+
+use chaos_tests::lab::ATMD;
+
+use crate::rig::Rig;
+
+/// CPU times in µs, by the threads' directories in /proc. They include the interrupts that a thread
+/// served. Unlike non-idle time, they exclude the time that a hypervisor steals.
+pub(crate) struct CpuTimes(BTreeMap<PathBuf, f64>);
+
+impl CpuTimes {
+    /// Measures every thread that still exists when `work` has ended.
+    pub(crate) fn during(work: impl FnOnce()) -> Self {
+        let before = run_times_ns();
+        work();
+        let mut times = run_times_ns();
+        for (thread, time) in &mut times {
+            *time = (*time - before.get(thread).unwrap_or(&0.0)) / 1e3;
+        }
+        Self(times)
+    }
+
+    pub(crate) fn total(&self) -> f64 {
+        self.0.values().sum()
+    }
+
+    /// Returns the time of the ATMs' `atmd`. The fast path is not part of it, because on a veth it
+    /// runs in the sender's thread.
+    pub(crate) fn of_atms(&self, rig: &Rig) -> f64 {
+        let processes = rig.lab().record().processes.into_iter();
+        let atms = processes.filter(|it| it.name == ATMD && rig.cluster.atms().contains(&it.host));
+        let atms: Vec<_> = atms
+            .map(|it| format!("/proc/{}", it.identity.pid))
+            .collect();
+        let threads = self.0.iter();
+        threads
+            .filter(|(thread, _)| atms.iter().any(|atm| thread.starts_with(atm)))
+            .map(|(_, time)| time)
+            .sum()
+    }
+}
+
+/// Returns the percentage of the CPUs' time that was not idle during `work`.
+pub(crate) fn busy_percent(work: impl FnOnce()) -> f64 {
+    let read = || {
+        let stat = fs::read_to_string("/proc/stat").unwrap();
+        let ticks = stat.split_whitespace().skip(1).take(8);
+        let ticks: Vec<f64> = ticks.map(|it| it.parse().unwrap()).collect();
+        // The fields `idle` and `iowait` of proc_stat(5).
+        (ticks[3] + ticks[4], ticks.iter().sum::<f64>())
+    };
+    let before = read();
+    work();
+    let (idle, all) = read();
+    100.0 * (1.0 - (idle - before.0) / (all - before.1))
+}
+
+fn run_times_ns() -> BTreeMap<PathBuf, f64> {
+    let list = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
+    let processes = list("/proc".into()).filter(|entry| !entry.path().is_symlink());
+    let threads = processes.flat_map(|process| list(process.path().join("task")));
+    let read = |thread: fs::DirEntry| {
+        let stat = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        Some((thread.path(), stat.split(' ').next()?.parse().ok()?))
+    };
+    threads.filter_map(read).collect()
+}
