@@ -24,9 +24,9 @@ SEEDS ?= 100
 
 .PHONY: acceptance bench bench-engine bench-failover bpf bpf-check buf bugs bugs-e2e build chaos \
   check clang contracts databases deb deb-tools demo deny dns fresh ftp gate instructions \
-  ipvs-fixtures lint mail-packages peers planted proxy release-api sim test test-capture \
-  test-clients test-console test-full test-guest test-import test-monitoring test-notify \
-  test-offload-off test-package test-pnet test-slow tools
+  ipvs-fixtures lint mail-packages peers planted proxy release-api routing sim test \
+  test-capture test-clients test-console test-full test-guest test-import test-monitoring \
+  test-notify test-offload-off test-package test-pnet test-slow tools
 
 # Takes PROGRAM:PACKAGE pairs. As root, installs the packages of the missing programs; otherwise,
 # names them.
@@ -82,7 +82,7 @@ test-full:
 # Slow tests load the machine or use short heartbeats, so they run one at a time. Functions named
 # child_* are processes that other tests start.
 test-slow: TEST_THREADS = 1
-test-slow: tools databases dns ftp mail-packages proxy build
+test-slow: tools databases dns ftp mail-packages proxy routing build
 	$(CARGO_TEST) --tests -- --ignored --skip child_ $(ONLY)
 
 # tshark checks every frame that the tests of the forwarding core emit.
@@ -290,6 +290,10 @@ databases:
 # The other programs of the how-to pages about floating addresses.
 proxy:
 	$(call install,haproxy:haproxy ping:iputils-ping)
+
+# The routing daemons of `lab up --routed`.
+routing:
+	$(call install,bird:bird2 /usr/lib/frr/bgpd:frr)
 
 # The mail daemons and clients of the demo and the tutorial.
 mail-packages:

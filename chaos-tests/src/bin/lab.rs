@@ -10,7 +10,7 @@ use std::process::{Command, ExitCode, ExitStatus};
 use chaos_tests::cluster::ClusterError;
 use chaos_tests::demo::{self, DemoArgs, MailServers};
 use chaos_tests::lab::{
-    self, Lab, LabError, PortKind, Privileges, RECORD_FILE, Record, available,
+    self, Lab, LabError, PortKind, Privileges, RECORD_FILE, Record, RoutingDaemon, available,
     enter_user_namespace, join_user_namespace, left_out, program, with_causes,
 };
 use chaos_tests::nemesis::{Fault, HostFault};
@@ -119,6 +119,17 @@ struct Up {
     /// Add the host `gateway` as the ATMs' default gateway and tie-breaker. `--atms 2` implies it.
     #[arg(long, conflicts_with = "scenario")]
     gateway: bool,
+    /// Give each host a network of its own, behind a router with ECMP and BFD. The ATMs announce
+    /// the VIPs by BGP, through this routing daemon.
+    #[arg(
+        long,
+        value_enum,
+        value_name = "DAEMON",
+        num_args = 0..=1,
+        default_missing_value = "bird",
+        conflicts_with_all = ["scenario", "networks", "client_router", "server_router", "gateway"]
+    )]
+    routed: Option<RoutingDaemon>,
     /// Build the hosts without starting atmd.
     #[arg(long)]
     no_daemons: bool,
@@ -295,7 +306,9 @@ fn up(up: Up) -> Result<ExitCode, LabError> {
     if let Some(mtu) = up.server_router {
         builder = builder.servers_behind_router(Some(mtu));
     }
-    if up.gateway || up.atms == 2 {
+    if up.routed.is_some() {
+        builder = builder.routed(up.routed);
+    } else if up.gateway || up.atms == 2 {
         builder = builder.gateway();
     }
     if up.no_daemons {
@@ -308,6 +321,10 @@ fn up(up: Up) -> Result<ExitCode, LabError> {
     if !up.no_daemons {
         println!("  lab exec{dir} atm1 -- atmctl status");
         println!("  lab fault{dir} kill atm1");
+    }
+    if up.routed.is_some() {
+        println!("  lab exec{dir} router -- ip route show proto bird");
+        println!("  lab exec{dir} router -- birdc -s /run/atmd/bird.ctl show protocols");
     }
     println!("  lab exec{dir} client -- ip addr");
     println!("  lab status{dir}\n  lab down{dir}");

@@ -234,6 +234,7 @@ mod tests {
                 ifaces: 1 + usize::from(between),
                 client_router: (!between).then(Router::default),
                 server_router: (!between).then(Router::default),
+                routed: false,
             };
             let text = configuration(scenario);
             let config = read_configuration("generated", &text).unwrap();

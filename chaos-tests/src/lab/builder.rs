@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::configuration::{read_configuration, with_tie_breaker};
+use super::configuration::{read_configuration, with_routing, with_tie_breaker};
 use super::default_conf::default_configuration;
 use super::error::LabError;
 use super::handle::{Lab, Owned, tail};
@@ -18,6 +18,7 @@ use super::plan::{Plan, Router, Surroundings, atmd_toml};
 use super::privileges::{Privileges, Unavailable, available, tool};
 use super::process::{Condition, Identity};
 use super::record::{HostRecord, PortKind, RECORD_FILE, Record, boot_id, reserve_prefix};
+use super::routing::{self, RoutingDaemon};
 use super::spawn::{ATMD, HOSTS_FILE, Janitor, Spawner, program};
 use super::teardown::{end, end_stale_labs};
 
@@ -43,6 +44,7 @@ pub struct Builder {
     atms: usize,
     servers: usize,
     around: Surroundings,
+    routing: Option<RoutingDaemon>,
     rogue: bool,
     gateway: bool,
     further: Vec<String>,
@@ -62,6 +64,7 @@ impl Default for Builder {
             atms: 3,
             servers: 3,
             around: Surroundings::default(),
+            routing: None,
             rogue: false,
             gateway: false,
             further: Vec::new(),
@@ -114,6 +117,15 @@ impl Builder {
     /// the ATMs.
     pub fn networks(mut self, networks: usize) -> Self {
         self.around.ifaces = networks;
+        self
+    }
+
+    /// Gives each host a network of its own, and connects them through the host `router`. The ATMs
+    /// run `daemon` and the router runs BIRD, with BFD and ECMP; `None` starts neither. A
+    /// configuration needs `announce=bgp`: see [`with_routing`].
+    pub fn routed(mut self, daemon: Option<RoutingDaemon>) -> Self {
+        self.around.routed = true;
+        self.routing = daemon;
         self
     }
 
@@ -206,6 +218,9 @@ impl Builder {
                 if self.gateway {
                     text = with_tie_breaker(&text)?;
                 }
+                if self.around.routed {
+                    text = with_routing(&text)?;
+                }
                 ("clusterserver.conf".to_owned(), text)
             }
         };
@@ -234,9 +249,15 @@ impl Builder {
         } else {
             None
         };
+        if let Some(routing) = self.routing {
+            routing.require()?;
+        }
 
         let mut lab = self.reserve(&plan)?;
         self.furnish(&lab, &plan, &text)?;
+        if let Some(routing) = self.routing {
+            routing::start(&lab, routing)?;
+        }
         if let Some(daemon) = daemon {
             start_daemons(&lab, &daemon)?;
         }
@@ -447,6 +468,6 @@ fn anchor() -> Result<Option<Identity>, LabError> {
     Ok(Identity::from_pid(child.id()))
 }
 
-fn write(path: &Path, text: &str) -> Result<(), LabError> {
+pub(super) fn write(path: &Path, text: &str) -> Result<(), LabError> {
     fs::write(path, text).map_err(LabError::io(format!("write {}", path.display())))
 }

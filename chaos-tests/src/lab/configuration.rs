@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
-use conf::{Config, Severity, TieBreaker, check, print, render};
+use conf::{Config, HostAddr, Severity, TieBreaker, check, print, render};
 
 use super::error::PlanError;
-use super::place::PREFIX_LENGTH_V6;
-use super::plan::PREFIX_LENGTH;
+use super::place::{PREFIX_LENGTH_V6, has_ipv6, twin};
+use super::plan::{PREFIX_LENGTH, routed_address};
 
 /// Parses `text`, calling it `file` in errors. Ignores warnings.
 pub fn read_configuration(file: &str, text: &str) -> Result<Config, PlanError> {
@@ -27,6 +27,31 @@ pub fn with_tie_breaker(text: &str) -> Result<String, PlanError> {
     let mut config = read_configuration("generated", text)?;
     config.atm_pool.tie_breaker = TieBreaker::Gateway;
     Ok(print(&config))
+}
+
+/// Adapts a generated configuration to a [routed lab](super::Builder::routed). The ATMs become
+/// 10.1.1.1, 10.1.2.1 and so on, and the servers 10.1.11.1 and so on. Each IPv4 VIP gets its IPv6
+/// twin, and all VIPs are announced by BGP.
+pub fn with_routing(text: &str) -> Result<String, PlanError> {
+    let mut config = read_configuration("generated", text)?;
+    config.network_mask = None;
+    let atms = config.atm_pool.atms.iter_mut().map(|atm| &mut atm.host);
+    let servers = config.servers.iter_mut().map(|server| &mut server.host);
+    for (host, number) in atms.zip(1..=u8::MAX).chain(servers.zip(11..=u8::MAX)) {
+        *host = HostAddr::Address(routed_address(number).into());
+    }
+    for virtual_host in &mut config.virtual_hosts {
+        for address in virtual_host.addresses.clone() {
+            if let (IpAddr::V4(address), true) = (address, has_ipv6()) {
+                virtual_host.addresses.push(twin(address).into());
+            }
+        }
+    }
+    let announce = |line: &str| match line.starts_with("VirtualHost ") {
+        true => format!("{line} announce=bgp\n"),
+        false => format!("{line}\n"),
+    };
+    Ok(print(&config).lines().map(announce).collect())
 }
 
 /// Returns `text` with a floating address for each of `addresses`.

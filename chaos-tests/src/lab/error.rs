@@ -61,6 +61,8 @@ pub enum LabError {
     Record { path: PathBuf, reason: String },
     #[error("no {name} in {dir}; build it, or name its directory in ATM_BIN_DIR", dir = dir.display())]
     MissingBinary { name: String, dir: PathBuf },
+    #[error("the package {0} is missing; as root: apt-get install {0}")]
+    MissingPackage(&'static str),
     #[error("{command} on {host} took longer than {limit:?} and was killed")]
     ExecTimeout {
         host: String,
@@ -102,7 +104,7 @@ impl LabError {
     /// otherwise 1.
     pub fn exit_code(&self) -> u8 {
         match self {
-            Self::Unavailable(_) | Self::NoLab { .. } => 69,
+            Self::Unavailable(_) | Self::NoLab { .. } | Self::MissingPackage(_) => 69,
             Self::Plan(_) => 78,
             Self::Io { .. }
             | Self::Command { .. }
@@ -157,6 +159,10 @@ pub enum PlanError {
     Invalid(String),
     #[error("{address} and {other} are in different /24 networks, and the lab is one /24")]
     TwoNetworks { address: Ipv4Addr, other: Ipv4Addr },
+    #[error("in a routed lab, {0} needs a /24 to itself, in which .254 is left for the router")]
+    SharedNetwork(Ipv4Addr),
+    #[error("a routed lab can have no {0}")]
+    NotRouted(&'static str),
     #[error("no host of the lab can have {0}: write fd00:10:1::11 for the host 10.1.0.11")]
     Ipv6Host(String),
     #[error("a path MTU of {0} bytes asked for; a router of the lab has {min} to {max}", min = super::PATH_MTU_MIN, max = super::PATH_MTU_MAX)]

@@ -1,6 +1,8 @@
 //! Network impairments between sets of hosts, and the `nft` rules that implement them.
 //!
 //! Each named impairment has its own table, so several can be combined and removed separately.
+//! In a routed lab, a bridge sees only the frames between one host and the router, so the router
+//! has a table of the same name for the packets that it forwards.
 
 use std::fmt::Write as _;
 
@@ -9,8 +11,9 @@ use serde::{Deserialize, Serialize};
 use super::error::LabError;
 use super::handle::Lab;
 use super::network::{self, bridge_port, bridge_ports, format_mac};
+use super::place::twin;
 use super::plan::PEER_PORT;
-use super::record::Record;
+use super::record::{HostRecord, Record};
 
 /// 100 %, in parts per million.
 pub const PPM: u32 = 1_000_000;
@@ -135,6 +138,10 @@ impl Lab {
         if impairments.iter().any(|i| i.effect.needs_switch()) {
             return Err(LabError::NeedsSwitch);
         }
+        if let Some(router) = record.central_router() {
+            let rules = router_ruleset(&record, router, name, impairments);
+            network::nft(&router.namespace, &rules)?;
+        }
         let there = tables(&record)?;
         network::nft(
             &record.switch(),
@@ -150,6 +157,9 @@ impl Lab {
             return Ok(());
         }
         let record = self.record();
+        if let Some(router) = record.central_router() {
+            network::nft(&router.namespace, &router_removal(name))?;
+        }
         match removal(name, &tables(&record)?) {
             nothing if nothing.is_empty() => Ok(()),
             text => network::nft(&record.switch(), &text),
@@ -263,6 +273,59 @@ fn ruleset(record: &Record, name: &str, impairments: &[Impairment], there: &str)
     text
 }
 
+/// Returns commands that delete the router's table of `name`, whether or not it exists.
+fn router_removal(name: &str) -> String {
+    format!("table inet {TABLE}{name}\ndelete table inet {TABLE}{name}\n")
+}
+
+/// Returns the rules for the router of a routed lab. They leave out impairments that include the
+/// router itself, because the bridges already apply those to all that it forwards.
+fn router_ruleset(
+    record: &Record,
+    router: &HostRecord,
+    name: &str,
+    impairments: &[Impairment],
+) -> String {
+    let interfaces = |hosts: &[String]| {
+        let known = hosts.iter().filter_map(|name| record.host(name).ok());
+        let names = known.filter_map(|host| host.place.router_interface());
+        name_set(names).filter(|_| !hosts.contains(&router.name))
+    };
+    let mut rules = String::new();
+    for impairment in impairments {
+        if let (Some(from), Some(to), Some(probability)) = (
+            interfaces(&impairment.from),
+            interfaces(&impairment.to),
+            probability(impairment.effect.drop_ppm),
+        ) && impairment.frames != Frames::Announcements
+        {
+            for frames in match_of(record, impairment.frames) {
+                let _ = writeln!(
+                    rules,
+                    "  iifname {from} oifname {to} {frames}{probability}drop"
+                );
+            }
+        }
+    }
+    format!(
+        "{}table inet {TABLE}{name} {{\n chain forward {{\n  \
+         type filter hook forward priority 0; policy accept;\n{rules} }}\n}}\n",
+        router_removal(name)
+    )
+}
+
+/// Returns the matches for the frames of `sender`. A router replaces their MAC address.
+fn sent_by(record: &Record, sender: &HostRecord) -> Vec<String> {
+    if record.central_router().is_some() && !sender.place.router {
+        let address = sender.address;
+        return vec![
+            format!("ip saddr {address}"),
+            format!("ip6 saddr {}", twin(address)),
+        ];
+    }
+    vec![format!("ether saddr {}", format_mac(sender.mac))]
+}
+
 /// Returns the duplication rules for each receiving host.
 fn copies(record: &Record, impairments: &[Impairment]) -> Vec<(String, String)> {
     let mut chains: Vec<(String, String)> = Vec::new();
@@ -272,11 +335,11 @@ fn copies(record: &Record, impairments: &[Impairment]) -> Vec<(String, String)> 
         };
         for to in &impairment.to {
             let senders = impairment.from.iter().filter(|from| *from != to);
-            for sender in senders.filter_map(|from| record.host(from).ok()) {
+            let senders = senders.filter_map(|from| record.host(from).ok());
+            for sender in senders.flat_map(|sender| sent_by(record, sender)) {
                 for frames in match_of(record, impairment.frames) {
                     let rule = format!(
-                        "  ether saddr {mac} {frames}{probability}dup to \"{port}\"\n",
-                        mac = format_mac(sender.mac),
+                        "  {sender} {frames}{probability}dup to \"{port}\"\n",
                         port = bridge_port(to),
                     );
                     match chains.iter_mut().find(|(host, _)| host == to) {
@@ -293,11 +356,13 @@ fn copies(record: &Record, impairments: &[Impairment]) -> Vec<(String, String)> 
 /// Returns the bridge ports of all interfaces of `hosts` as an nft set.
 fn ports(record: &Record, hosts: &[String]) -> Option<String> {
     let known = hosts.iter().filter_map(|name| record.host(name).ok());
-    let ports: Vec<String> = known
-        .flat_map(bridge_ports)
-        .map(|port| format!("\"{port}\""))
-        .collect();
-    (!ports.is_empty()).then(|| format!("{{ {} }}", ports.join(", ")))
+    name_set(known.flat_map(bridge_ports))
+}
+
+/// Returns `names` as an nft set, or `None` if there are none.
+fn name_set(names: impl Iterator<Item = String>) -> Option<String> {
+    let names: Vec<String> = names.map(|name| format!("\"{name}\"")).collect();
+    (!names.is_empty()).then(|| format!("{{ {} }}", names.join(", ")))
 }
 
 /// Returns one match per rule needed. nft cannot compare two fields of a frame, so gratuitous ARP

@@ -30,13 +30,16 @@ mod plan;
 mod privileges;
 mod process;
 mod record;
+mod routing;
 mod spawn;
 mod status;
 mod teardown;
 mod testing;
 
 pub use builder::Builder;
-pub use configuration::{note, read_configuration, with_floating, with_note, with_tie_breaker};
+pub use configuration::{
+    note, read_configuration, with_floating, with_note, with_routing, with_tie_breaker,
+};
 pub use decapsulation::{NoDecapsulation, kernel_has_ipip, require_decapsulation};
 pub use default_conf::{ATMS_MAX, LINES_PORT, NETWORKS_MAX, SERVERS_MAX, default_configuration};
 pub use error::{LabError, PlanError, with_causes};
@@ -62,6 +65,7 @@ pub use privileges::{
 };
 pub use process::{Condition, Identity, Signal};
 pub use record::{HostRecord, PortKind, ProcessRecord, RECORD_FILE, REGISTRY, Record, registered};
+pub use routing::RoutingDaemon;
 pub use spawn::{ATMD, program};
 pub use status::{HostStatus, ProcessStatus, Status};
 pub use teardown::end_stale_labs;

@@ -62,7 +62,8 @@ pub fn bridge_port(host: &str) -> String {
 
 /// Names of the bridge ports of all interfaces of a host.
 pub(super) fn bridge_ports(host: &HostRecord) -> impl Iterator<Item = String> {
-    let letters = ["p", "q", "r"].into_iter();
+    let letters = ["p", "q", "r"].map(str::to_owned).into_iter();
+    let letters = letters.chain((3..).map(|number| format!("p{number}")));
     let interfaces = letters.zip(host.place.interfaces());
     interfaces.map(|(letter, _)| format!("{letter}-{}", host.name))
 }
@@ -139,7 +140,7 @@ fn switch_settings(record: &Record) -> String {
 }
 
 /// The bridges that the hosts' interfaces need; none with the userspace switch.
-fn bridges(record: &Record) -> BTreeSet<&'static str> {
+fn bridges(record: &Record) -> BTreeSet<String> {
     if record.switched {
         return BTreeSet::new();
     }
@@ -213,11 +214,13 @@ fn host_settings(host: &HostRecord, ipv6: bool, observes: bool) -> String {
 /// Limits the packets that a router forwards to `mtu` bytes. Only its routes change, so it sends
 /// the ICMP errors as if a narrower link followed.
 pub(crate) fn set_path_mtu(host: &HostRecord, mtu: Option<u16>) -> Result<(), LabError> {
-    let Some((_, second)) = host.place.others.first().filter(|_| host.place.router) else {
+    if !host.place.router {
         return Err(LabError::NotARouter(host.name.clone()));
-    };
+    }
+    let others = host.place.others.iter().map(|(_, address)| *address);
+    let addresses = std::iter::once(host.address).chain(others);
     let mut batch = String::new();
-    for (interface, address) in [("eth0", host.address), ("eth1", *second)] {
+    for ((interface, _), address) in host.place.interfaces().zip(addresses) {
         let [v4, v6] = Network::containing(address).prefixes();
         let (mut limit, mut locked) = (String::new(), String::new());
         if let Some(mtu) = mtu {

@@ -33,17 +33,21 @@ pub enum Segment {
     Servers,
     /// The ATMs' own network for Raft.
     Peers,
+    /// In a routed lab, the network of one host and of the router's interface with this number.
+    Routed(usize),
 }
 
 impl Segment {
     /// Returns the name of the segment's bridge.
-    pub(crate) fn bridge(self) -> &'static str {
-        match self {
-            Self::Cluster => "br0",
-            Self::Clients => "br1",
-            Self::Servers => "br2",
-            Self::Peers => "br3",
-        }
+    pub(crate) fn bridge(self) -> String {
+        let number = match self {
+            Self::Cluster => 0,
+            Self::Clients => 1,
+            Self::Servers => 2,
+            Self::Peers => 3,
+            Self::Routed(interface) => 4 + interface,
+        };
+        format!("br{number}")
     }
 }
 
@@ -110,6 +114,14 @@ impl Place {
             twin(address).into()
         } else {
             address.into()
+        }
+    }
+
+    /// In a routed lab, returns the name of the router's interface on the network of `eth0`.
+    pub(crate) fn router_interface(&self) -> Option<String> {
+        match self.segment {
+            Segment::Routed(number) => Some(format!("eth{number}")),
+            Segment::Cluster | Segment::Clients | Segment::Servers | Segment::Peers => None,
         }
     }
 

@@ -1,7 +1,8 @@
 //! Derives a lab's hosts, with their names, addresses and roles, from a configuration. No I/O.
 //!
 //! Invariant: no two hosts share an address, and no host has a VIP. All are in one /24, except NAT
-//! servers, which are in their gateway's, and hosts behind a router.
+//! servers, which are in their gateway's, and hosts behind a router. In a routed lab, each host has
+//! a /24 of its own.
 
 mod addresses;
 
@@ -14,6 +15,7 @@ use conf::{Config, HostAddr};
 use super::error::PlanError;
 use super::place::{Network, PATH_MTU_MAX, PATH_MTU_MIN, Place, Route, Segment};
 use super::record::PortKind;
+pub(super) use addresses::routed_address;
 use addresses::{Addresses, DEFAULT_NETWORK, ipv4};
 
 /// Length of the network's prefix; one /24 holds every host the limits allow.
@@ -55,7 +57,7 @@ pub const ROGUE_NAME: &str = "rogue";
 /// Name of the ATMs' default gateway in a lab without routers.
 pub const GATEWAY_NAME: &str = "gateway";
 
-/// Name of the router between the clients and the cluster.
+/// Name of the router between the clients and the cluster. In a routed lab, it connects all hosts.
 pub const CLIENT_ROUTER_NAME: &str = "router";
 
 /// Name of the router between the cluster and the servers.
@@ -73,6 +75,8 @@ pub struct Surroundings {
     /// Interfaces per ATM, up to 3: for the clients' network, the NAT servers' network, and the
     /// ATMs' own.
     pub ifaces: usize,
+    /// Whether each host has a network of its own, with one router between all of them.
+    pub routed: bool,
 }
 
 /// A router of the lab.
@@ -184,8 +188,12 @@ impl Plan {
             };
             plan.add(CLIENT_NAME.to_owned(), address, None, false)?;
         }
-        plan.add_routers(&addresses, surroundings)?;
-        plan.give_places(&addresses, surroundings)?;
+        if surroundings.routed {
+            plan.route_all_hosts()?;
+        } else {
+            plan.add_routers(&addresses, surroundings)?;
+            plan.give_places(&addresses, surroundings)?;
+        }
         let atms = config.atm_pool.atms.iter().map(|atm| &atm.host);
         let mut written = atms.chain(config.servers.iter().map(|server| &server.host));
         let ipv6_only = plan.vips.is_empty()
@@ -194,6 +202,30 @@ impl Plan {
             host.place.ipv6_only = ipv6_only;
         }
         Ok(plan)
+    }
+
+    /// Gives each host a segment of its own, and adds a router with an interface on each.
+    fn route_all_hosts(&mut self) -> Result<(), PlanError> {
+        let mut interfaces = Vec::new();
+        for (number, host) in self.hosts.iter_mut().enumerate() {
+            let via = Network::containing(host.address).host(ROUTER);
+            if via == host.address || interfaces.iter().any(|(_, other)| *other == via) {
+                return Err(PlanError::SharedNetwork(host.address));
+            }
+            host.place.segment = Segment::Routed(number);
+            host.place.routes.push(Route { to: None, via });
+            interfaces.push((host.place.segment, via));
+        }
+        let Some((&(segment, address), others)) = interfaces.split_first() else {
+            return Ok(());
+        };
+        self.add(CLIENT_ROUTER_NAME.to_owned(), address, None, false)?;
+        if let Some(router) = self.hosts.last_mut() {
+            router.place.segment = segment;
+            router.place.others = others.to_vec();
+            router.place.router = true;
+        }
+        Ok(())
     }
 
     /// Adds the routers: `eth0` towards the ATMs, `eth1` away from them.
@@ -347,6 +379,10 @@ impl Plan {
     }
 
     fn add_neighbour(&mut self, name: &str, first: u8) -> Result<(), PlanError> {
+        let is_routed = |host: &HostPlan| host.place.router_interface().is_some();
+        if self.hosts.iter().any(is_routed) {
+            return Err(PlanError::NotRouted("further hosts"));
+        }
         let hosts = self.hosts.iter().map(|host| host.address);
         let taken: Vec<Ipv4Addr> = hosts.chain(self.vips.iter().copied()).collect();
         // The first host is an ATM, so its network and routes suit a neighbour.

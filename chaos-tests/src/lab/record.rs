@@ -152,6 +152,12 @@ impl Record {
             })
     }
 
+    /// Returns the router of a routed lab, or `None` in any other lab.
+    pub fn central_router(&self) -> Option<&HostRecord> {
+        let mut hosts = self.hosts.iter();
+        hosts.find(|host| host.place.router && host.place.router_interface().is_some())
+    }
+
     /// The process called `name` on `host`.
     pub fn process(&self, host: &str, name: &str) -> Result<&ProcessRecord, LabError> {
         self.host(host)?;

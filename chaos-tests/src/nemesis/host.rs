@@ -141,7 +141,11 @@ impl Inject for HostFault {
                 if let Some(host) = hosts.iter().find(|host| !atms.contains(host)) {
                     return Err(LabError::NotAnAtm(host.clone()).into());
                 }
+                // In a routed lab, the ATMs reach each other through the router.
+                let record = nemesis.lab().record();
+                let router = record.central_router().map(|router| &router.name);
                 isolate(injection, undo, |mut cut| {
+                    cut.to.retain(|host| Some(host) != router);
                     cut.to
                         .retain(|host| atms.contains(host) == (*self == Self::PeersCut));
                     both_ways(cut)

@@ -19,11 +19,18 @@ const CLIENT_NETWORKS: [Network; 3] = [
     Network([10, 4, 0]),
 ];
 
+/// Returns the address of the host with this number in a routed lab: 10.1.`number`.1.
+pub(crate) fn routed_address(number: u8) -> Ipv4Addr {
+    Ipv4Addr::new(10, 1, number, 1)
+}
+
 /// The networks of the lab, and which addresses are taken.
 pub(super) struct Addresses {
     /// The /24 of the cluster.
     pub(super) network: Network,
+    /// The numbers in use: host parts, or in a routed lab those of [`routed_address`].
     taken: Vec<u8>,
+    routed: bool,
     /// `Gateway` of the NAT block.
     pub(super) gateway: Option<Ipv4Addr>,
     /// The network of clients behind a router.
@@ -58,6 +65,12 @@ impl Addresses {
             {
                 vips.push(*v4);
             }
+        }
+        if surroundings.routed {
+            if gateway.is_some() {
+                return Err(PlanError::NotRouted("NAT gateway"));
+            }
+            return Self::for_routed_lab(&[ours, servers, vips].concat(), surroundings);
         }
         let private = gateway.map(Network::containing);
         let is_private = |address: &&Ipv4Addr| private == Some(Network::containing(**address));
@@ -113,10 +126,37 @@ impl Addresses {
         Ok(Self {
             network,
             taken,
+            routed: false,
             gateway,
             clients,
             servers: servers_network,
             elsewhere,
+        })
+    }
+
+    /// Reserves the networks of `literals`.
+    fn for_routed_lab(
+        literals: &[Ipv4Addr],
+        surroundings: &Surroundings,
+    ) -> Result<Self, PlanError> {
+        if surroundings.client_router.is_some() || surroundings.server_router.is_some() {
+            return Err(PlanError::NotRouted("second router"));
+        }
+        if surroundings.ifaces > 1 {
+            return Err(PlanError::NotRouted("ATMs with several interfaces"));
+        }
+        let is_taken = |network| literals.iter().any(|a| Network::containing(*a) == network);
+        let numbers = 0..=u8::MAX;
+        Ok(Self {
+            network: DEFAULT_NETWORK,
+            taken: numbers
+                .filter(|number| is_taken(Network::containing(routed_address(*number))))
+                .collect(),
+            routed: true,
+            gateway: None,
+            clients: CLIENT_NETWORKS.into_iter().find(|free| !is_taken(*free)),
+            servers: None,
+            elsewhere: Vec::new(),
         })
     }
 
@@ -153,6 +193,9 @@ impl Addresses {
             .find(|h| !self.taken.contains(h))
             .ok_or(PlanError::NetworkFull)?;
         self.taken.push(host);
+        if self.routed {
+            return Ok(routed_address(host));
+        }
         Ok(self.network.host(host))
     }
 }

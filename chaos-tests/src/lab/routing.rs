@@ -1,0 +1,203 @@
+//! The routing daemons of a routed lab, and the routes that its router has learned.
+//!
+//! The ATMs run the configurations of `packaging/bgp`, with only the addresses replaced.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::net::IpAddr;
+use std::path::Path;
+
+use serde::Deserialize;
+
+use super::builder::write;
+use super::error::LabError;
+use super::handle::Lab;
+use super::netns;
+use super::network;
+use super::place::{has_ipv6, twin};
+use super::plan::CLIENT_ROUTER_NAME;
+use super::privileges::tool_path;
+use super::record::{HostRecord, Record};
+
+const BIRD_CONF: &str = include_str!("../../../packaging/bgp/bird.conf");
+const FRR_CONF: &str = include_str!("../../../packaging/bgp/frr.conf");
+const FRR_SCRIPT: &str = include_str!("frr.sh");
+
+/// BIRD's control socket. Each host has a `/run/atmd` of its own.
+const BIRD_SOCKET: &str = "/run/atmd/bird.ctl";
+
+/// The router's configuration, without its sessions. The AS numbers are those of the examples.
+const ROUTER_CONF: &str = "\
+log stderr all;
+protocol device { scan time 1; }
+protocol bfd { interface \"*\" { interval 100 ms; multiplier 3; }; }
+protocol kernel { merge paths; ipv4 { export where source = RTS_BGP; }; }
+protocol kernel { merge paths; ipv6 { export where source = RTS_BGP; }; }
+template bgp atm { local as 65001; passive; bfd on; error wait time 1, 2; }
+";
+
+/// ECMP by addresses, protocol and ports (ip-sysctl.rst). Policy 1 would use the hash that the
+/// sender's socket left on a packet, which a veth preserves and each retransmission changes.
+const ECMP: [(&str, &str); 2] = [
+    ("fib_multipath_hash_fields", "0x37"),
+    ("fib_multipath_hash_policy", "3"),
+];
+
+/// The daemon that passes an ATM's routes on to the router.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum RoutingDaemon {
+    /// BIRD 2.
+    Bird,
+    /// FRR. It changes to its own user, so the lab needs root.
+    Frr,
+}
+
+impl RoutingDaemon {
+    /// Returns the name of its process on a host, and of its configuration and log there.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Bird => "bird",
+            Self::Frr => "frr",
+        }
+    }
+
+    /// Fails unless this daemon is installed, and BIRD for the router.
+    pub fn require(self) -> Result<(), LabError> {
+        tool_path("bird").ok_or(LabError::MissingPackage("bird2"))?;
+        if self == Self::Frr && !Path::new("/usr/lib/frr/bgpd").exists() {
+            return Err(LabError::MissingPackage("frr"));
+        }
+        Ok(())
+    }
+
+    /// Returns the packaged configuration with the addresses of `atm`.
+    fn configuration(self, atm: &HostRecord) -> String {
+        let mut text = match self {
+            Self::Bird => format!("{BIRD_CONF}log stderr all;\n"),
+            Self::Frr => FRR_CONF.to_owned(),
+        };
+        if let Some(route) = atm.place.routes.first() {
+            text = text
+                .replace("192.0.2.254", &route.via.to_string())
+                .replace("2001:db8::254", &twin(route.via).to_string());
+        }
+        text.replace("192.0.2.1", &atm.address.to_string())
+    }
+
+    fn spawn(self, lab: &Lab, host: &str, configuration: &str) -> Result<(), LabError> {
+        let host = lab.host(host)?;
+        let file = host.dir().join(format!("{}.conf", self.name()));
+        write(&file, configuration)?;
+        let file = file.to_string_lossy();
+        let argv = match self {
+            Self::Bird => vec!["bird", "-f", "-s", BIRD_SOCKET, "-c", &file],
+            Self::Frr => {
+                let unshare = ["unshare", "--pid", "--fork", "--kill-child"];
+                [&unshare[..], &["sh", "-c", FRR_SCRIPT, "frr", &file]].concat()
+            }
+        };
+        host.spawn(self.name(), argv, &[]).map(drop)
+    }
+}
+
+/// Starts BIRD on the router, and `daemon` on each ATM.
+pub(super) fn start(lab: &Lab, daemon: RoutingDaemon) -> Result<(), LabError> {
+    let record = lab.record();
+    let router = require_router(&record)?;
+    netns::in_namespace(&router.namespace, enable_ecmp)??;
+    let atms = || record.hosts.iter().filter(|host| host.atm);
+    let mut text = format!("router id {};\n{ROUTER_CONF}", router.address);
+    for atm in atms() {
+        let addresses: [IpAddr; 2] = [atm.address.into(), twin(atm.address).into()];
+        for (family, address) in ["ipv4", "ipv6"].into_iter().zip(addresses) {
+            let _ = writeln!(
+                text,
+                "protocol bgp {}_{family} from atm {{ neighbor {address} as 65000; \
+                 {family} {{ import all; export none; }}; }}",
+                atm.name
+            );
+        }
+    }
+    RoutingDaemon::Bird.spawn(lab, &router.name, &text)?;
+    atms().try_for_each(|atm| daemon.spawn(lab, &atm.name, &daemon.configuration(atm)))
+}
+
+impl Lab {
+    /// Returns the hosts to which the router of a routed lab has a host route for `address`.
+    pub fn next_hops(&self, address: IpAddr) -> Result<Vec<String>, LabError> {
+        let record = self.record();
+        let family = if address.is_ipv4() { "-4" } else { "-6" };
+        let args = [family, "-json", "route", "show", &address.to_string()];
+        let listed = network::in_namespace(&require_router(&record)?.namespace, "ip", &args)?;
+        let routes: Vec<KernelRoute> = serde_json::from_str(&listed)
+            .map_err(|error| LabError::io("read the router's routes")(error.into()))?;
+        let hops = routes
+            .iter()
+            .flat_map(|route| route.nexthops.iter().chain([route]));
+        let devices: Vec<_> = hops.map(|hop| hop.dev.clone()).collect();
+        let hosts = record.hosts.into_iter().filter(|host| !host.place.router);
+        let hosts = hosts.filter(|host| devices.contains(&host.place.router_interface()));
+        Ok(hosts.map(|host| host.name).collect())
+    }
+}
+
+/// A route in the output of `ip -json route`, or one of its next hops.
+#[derive(Deserialize)]
+struct KernelRoute {
+    dev: Option<String>,
+    #[serde(default)]
+    nexthops: Vec<KernelRoute>,
+}
+
+fn require_router(record: &Record) -> Result<&HostRecord, LabError> {
+    let missing = || LabError::NotARouter(CLIENT_ROUTER_NAME.to_owned());
+    record.central_router().ok_or_else(missing)
+}
+
+fn enable_ecmp() -> Result<(), LabError> {
+    for family in ["ipv4"].into_iter().chain(has_ipv6().then_some("ipv6")) {
+        for (name, value) in ECMP {
+            let path = format!("/proc/sys/net/{family}/{name}");
+            fs::write(&path, value).map_err(LabError::io(format!("write {value} to {path}")))?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::lab::{
+        Plan, PlanError, Surroundings, default_configuration, read_configuration, with_routing,
+    };
+
+    fn plan(text: &str) -> Result<Plan, PlanError> {
+        let around = Surroundings {
+            client: true,
+            routed: true,
+            ..Surroundings::default()
+        };
+        Plan::within(&read_configuration("generated", text)?, &around)
+    }
+
+    #[test]
+    fn each_host_has_a_network_of_its_own_with_the_router_on_it() {
+        let text = with_routing(&default_configuration(3, 2, 1).unwrap()).unwrap();
+        let plan = plan(&text).unwrap();
+        let (router, hosts) = plan.hosts.split_last().unwrap();
+        let addresses: Vec<_> = hosts.iter().map(|host| host.address.to_string()).collect();
+        let expected = "10.1.1.1 10.1.2.1 10.1.3.1 10.1.11.1 10.1.12.1 10.2.0.200";
+        assert_eq!(addresses.join(" "), expected);
+        let mut interfaces = vec![(router.place.segment, router.address)];
+        interfaces.extend(&router.place.others);
+        let places = hosts.iter().map(|host| &host.place);
+        let gateways: Vec<_> = places.map(|it| (it.segment, it.routes[0].via)).collect();
+        assert_eq!(gateways, interfaces);
+    }
+
+    #[test]
+    fn hosts_on_one_network_are_refused() {
+        let text = default_configuration(3, 2, 1).unwrap();
+        let second = [10, 1, 0, 2].into();
+        assert_eq!(plan(&text), Err(PlanError::SharedNetwork(second)));
+    }
+}
