@@ -3,6 +3,7 @@
 #![cfg(test)]
 
 mod bare_lab;
+mod bgp;
 mod dataplane;
 mod docs;
 mod forwarding;

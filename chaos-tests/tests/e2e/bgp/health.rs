@@ -1,0 +1,68 @@
+//! A VIP has a route exactly while it has a healthy server.
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, patient_configuration, wait_until};
+use chaos_tests::lab::{LINES_PORT, RoutingDaemon::Bird};
+
+use super::{
+    Traffic, birdc, start_with, wait_for_check, wait_for_no_routes, wait_for_routes_to_active,
+    wait_until_complete,
+};
+
+/// kube-vip#1397: the route went during a rolling update, although another server was ready.
+/// kube-vip#1145: the route stayed when the last server was down.
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_routes_go_with_the_last_healthy_server_and_return_with_the_first() {
+    let Some(cluster) = start_with(Bird, &patient_configuration(3, 2).unwrap()) else {
+        return;
+    };
+    let active = wait_until_complete(&cluster);
+    let before = count_withdrawals(&cluster, &active);
+    for server in ["serv1", "serv2"] {
+        set_service(&cluster, server, false);
+        wait_for_check(&cluster, &active, "a server down", |code, output| {
+            code == 1 && output.contains(server)
+        });
+        Traffic::start(&cluster).finish();
+        set_service(&cluster, server, true);
+        wait_until_complete(&cluster);
+    }
+    assert_eq!(count_withdrawals(&cluster, &active), before);
+
+    set_service(&cluster, "serv1", false);
+    set_service(&cluster, "serv2", false);
+    wait_for_no_routes(&cluster);
+    wait_for_check(&cluster, &active, "critical", |code, _| code == 2);
+    assert_eq!(count_withdrawals(&cluster, &active), before + 2);
+
+    set_service(&cluster, "serv2", true);
+    wait_for_routes_to_active(&cluster);
+    Traffic::start(&cluster).finish();
+}
+
+/// Opens or closes the port of `lines` on `server`.
+fn set_service(cluster: &Cluster, server: &str, is_open: bool) {
+    let command = match is_open {
+        true => "delete table inet closed".to_owned(),
+        false => format!(
+            "table inet closed {{ chain input {{ type filter hook input priority 0; \
+             tcp dport {LINES_PORT} reject with tcp reset; }}; }}"
+        ),
+    };
+    let server = cluster.lab().host(server).unwrap();
+    server.capture_stdout(["nft", &command]).unwrap();
+}
+
+/// Returns how many routes atmd has withdrawn from BIRD on `host`.
+fn count_withdrawals(cluster: &Cluster, host: &str) -> u64 {
+    wait_until("BIRD's statistics", SETTLE_MAX, || {
+        let shown = birdc(cluster, host, "show protocols all atmd");
+        let counts = shown.split("Import withdraws:").skip(1);
+        let counts = counts.filter_map(|rest| rest.split_whitespace().next()?.parse().ok());
+        match counts.collect::<Vec<u64>>()[..] {
+            [ipv4, ipv6] => Ok(ipv4 + ipv6),
+            _ => Err(shown),
+        }
+    })
+    .unwrap()
+}

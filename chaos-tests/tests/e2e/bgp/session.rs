@@ -1,0 +1,155 @@
+//! The session between atmd and the routing daemon: its faults, and what `status` says about them.
+
+use std::fs;
+use std::net::IpAddr;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
+use chaos_tests::lab::{ATMD, RoutingDaemon::Bird, Signal};
+use serde_json::{Value, json};
+
+use super::{Traffic, start, wait_for_check, wait_for_routes_to_active, wait_until_complete};
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn status_shows_the_routes_and_names_an_atm_without_a_session() {
+    let Some(cluster) = start(Bird) else { return };
+    let active = wait_until_complete(&cluster);
+    let name = cluster.name_of(&active).unwrap();
+    let status: Value = cluster
+        .atmctl(&active, &["status"])
+        .unwrap()
+        .json()
+        .unwrap();
+    let atms = status["atms"].as_array().unwrap();
+    assert_eq!(atms.len(), 3);
+    for atm in atms {
+        let routes = match atm["name"] == name {
+            true => json!(["10.1.0.100/32", "fd00:10:1::100/128"]),
+            false => json!([]),
+        };
+        assert_eq!(atm["bgp"]["state"], "established", "{atm}");
+        assert_eq!(atm["bgp"]["routes"], routes, "{atm}");
+    }
+
+    let backup = &cluster.others(&active)[0];
+    cluster.lab().kill(backup, Bird.name()).unwrap();
+    wait_for_missing_session(&cluster, backup);
+    cluster.lab().restart(backup, Bird.name()).unwrap();
+    wait_until_complete(&cluster);
+}
+
+/// metallb#181: a session that came up again did not get the existing routes.
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_routes_return_after_a_restart_of_bird() {
+    let Some(cluster) = start(Bird) else { return };
+    let traffic = Traffic::start(&cluster);
+    let active = wait_until_complete(&cluster);
+    let everywhere = [cluster.atms(), vec!["router".to_owned()]].concat();
+    for hosts in [vec![active], everywhere] {
+        for host in hosts {
+            cluster.lab().restart(&host, Bird.name()).unwrap();
+        }
+        wait_until_complete(&cluster);
+        traffic.wait_until_it_flows();
+    }
+    traffic.finish();
+}
+
+/// metallb#777: a session whose peer no longer answered stayed up for a quarter of an hour.
+#[test]
+#[ignore = "slow: make test-full"]
+fn an_active_atm_whose_bird_hangs_or_dies_switches_over() {
+    let Some(cluster) = start(Bird) else { return };
+    let traffic = Traffic::start(&cluster);
+    for signal in [Signal::STOP, Signal::KILL] {
+        let active = wait_until_complete(&cluster);
+        cluster.lab().signal(&active, Bird.name(), signal).unwrap();
+        wait_for_missing_session(&cluster, &active);
+        assert_ne!(wait_for_routes_to_active(&cluster), active);
+        traffic.wait_until_it_flows();
+        cluster.lab().restart(&active, Bird.name()).unwrap();
+    }
+    wait_until_complete(&cluster);
+    traffic.finish();
+}
+
+/// metallb#1114: a wrong AS number flooded the log.
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_wrong_as_number_is_named_and_does_not_flood_the_log() {
+    let Some(cluster) = start(Bird) else { return };
+    let backup = &cluster.others(&wait_until_complete(&cluster))[0];
+    let host = cluster.lab().host(backup).unwrap();
+    let file = host.dir().join("atmd.toml");
+    let settings = fs::read_to_string(&file).unwrap();
+    fs::write(&file, format!("{settings}[bgp]\nasn = 64999\n")).unwrap();
+    let earlier = cluster.log(backup).unwrap().len();
+    cluster.lab().restart(backup, ATMD).unwrap();
+
+    wait_for_check(&cluster, backup, "the wrong AS", |code, output| {
+        code == 1 && output.contains("BGP") && output.contains(" AS")
+    });
+    wait_until("five refused sessions", SETTLE_MAX, || {
+        let log = fs::read_to_string(host.log(Bird.name())).unwrap();
+        let refusals = log.matches("Bad peer AS").count();
+        (refusals >= 5).then_some(()).ok_or(log)
+    })
+    .unwrap();
+    let log = cluster.log(backup).unwrap();
+    let lines = log[earlier..].lines().filter(|line| line.contains("BGP"));
+    assert!(lines.count() < 5, "{log}");
+
+    fs::write(&file, settings).unwrap();
+    cluster.lab().restart(backup, ATMD).unwrap();
+    wait_until_complete(&cluster);
+}
+
+/// kube-vip#1563: a host answered ARP for a VIP that it announced by BGP, even after the exit.
+#[test]
+#[ignore = "slow: make test-full"]
+fn no_atm_answers_arp_or_neighbour_discovery_for_a_bgp_address() {
+    let Some(cluster) = start(Bird) else { return };
+    let active = wait_until_complete(&cluster);
+    let host = cluster.lab().host(&active).unwrap();
+    let check = || {
+        for own in [host.address().into(), host.address6().into()] {
+            assert!(answers_for(&cluster, &active, own), "{own}");
+        }
+        for vip in cluster.lab().virtual_addresses() {
+            assert!(!answers_for(&cluster, &active, vip), "{vip}");
+        }
+    };
+    check();
+    cluster.end(&active).unwrap();
+    check();
+}
+
+/// Has the router resolve `address` on the network of `host`, and returns whether it succeeded.
+fn answers_for(cluster: &Cluster, host: &str, address: IpAddr) -> bool {
+    // The ATMs are on the router's first interfaces, in order.
+    let number = cluster.atms().iter().position(|atm| atm == host).unwrap();
+    let entry = format!("{address} dev eth{number}");
+    let router = cluster.lab().host("router").unwrap();
+    let run = |script: String| router.capture_stdout(["sh", "-c", &script]).unwrap();
+    run(format!(
+        "ip neigh del {entry}; ip neigh replace {entry} use"
+    ));
+    wait_until("the end of the resolution", SETTLE_MAX, || {
+        match run(format!("ip neigh show {entry}")) {
+            shown if shown.contains("FAILED") => Ok(false),
+            shown if shown.contains("lladdr") => Ok(true),
+            shown => Err(shown),
+        }
+    })
+    .unwrap()
+}
+
+/// Waits until `status --check` on another ATM warns about the session on `host`.
+fn wait_for_missing_session(cluster: &Cluster, host: &str) {
+    let name = cluster.name_of(host).unwrap();
+    let other = &cluster.others(host)[0];
+    wait_for_check(cluster, other, "a missing session", |code, output| {
+        code == 1 && output.contains(&name) && output.contains("BGP")
+    });
+}
