@@ -85,6 +85,16 @@ pub(crate) fn start_web_farm(blocks: &[Block]) -> Result<Lab, LabError> {
     Ok(lab)
 }
 
+/// Starts the hosts of the configuration in `blocks` around a router, without routing daemons.
+pub(crate) fn start_routed(blocks: &[Block]) -> Result<Lab, LabError> {
+    let builder = Lab::builder().conf(find_configuration(blocks)).client();
+    let lab = builder.routed(None).without_daemons().start()?;
+    for host in hosts(&lab) {
+        start_machine(&lab, &host, Vec::new(), "")?;
+    }
+    Ok(lab)
+}
+
 pub(crate) fn find_configuration(blocks: &[Block]) -> &str {
     let is_configuration = |block: &&Block| block.kind == Kind::File(CONFIGURATION.to_owned());
     &blocks.iter().find(is_configuration).unwrap().text

@@ -12,7 +12,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use chaos_tests::demo::mail_lacks;
-use chaos_tests::lab::{Lab, program, ready, skipped};
+use chaos_tests::lab::{Lab, RoutingDaemon, has_ipv6, program, ready, skipped};
 use document::{Block, blocks};
 
 const MAIL: &str = include_str!("../../../../../docs/tutorial/clustered-mail-server.md");
@@ -129,6 +129,22 @@ fn servers_behind_two_networks_are_reached_and_reach_the_outside() {
         let lab = machines::start_between_networks(&all).unwrap();
         play(&lab, &all, None);
     }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_vip_is_announced_by_bgp() {
+    if !can_play() {
+        return;
+    }
+    if let Err(missing) = RoutingDaemon::Bird.require() {
+        return skipped(missing);
+    }
+    if !has_ipv6() {
+        return skipped("this kernel has no IPv6");
+    }
+    let all = blocks(&pages::read("docs/tutorial/bgp.md")).unwrap();
+    play(&machines::start_routed(&all).unwrap(), &all, None);
 }
 
 #[test]

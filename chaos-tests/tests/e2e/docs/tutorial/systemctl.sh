@@ -41,6 +41,10 @@ start() {
     if [ "$unit" = dnsmasq ]; then
         # The tests install only dnsmasq-base, which has no unit.
         command='dnsmasq --keep-in-foreground --local-service --conf-dir=/etc/dnsmasq.d'
+    elif [ "$unit" = bird ]; then
+        # Its unit also has ExecStartPre and an EnvironmentFile.
+        /usr/lib/bird/prepare-environment
+        command='bird -f -u bird -g bird'
     else
         eval "$(sed -n 's/^Environment=/export /p' "$file")"
         command=$(eval echo "$(sed -n 's/^ExecStart=//p' "$file")")
