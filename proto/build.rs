@@ -43,6 +43,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         .message_attribute(ADMIN, "#[serde(default, deny_unknown_fields)]")
         .enum_attribute(ADMIN, r#"#[serde(rename_all = "kebab-case")]"#)
         .field_attribute(
+            format!("{ADMIN}.AtmStatus.bgp"),
+            r#"#[serde(skip_serializing_if = "Option::is_none")]"#,
+        )
+        .field_attribute(
             format!("{ADMIN}.GetDigestResponse.sha256"),
             r#"#[serde(serialize_with = "crate::json::hex", skip_deserializing)]"#,
         );

@@ -2,12 +2,13 @@
 //! clusterserver.conf.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use dataplane::OffloadMode;
 use model::Prefix;
+use model::bgp::SessionConfig;
 use serde::Deserialize;
 
 use crate::rules::{Rule, Rules};
@@ -92,6 +93,80 @@ pub struct Settings {
     pub log: String,
     #[serde(default)]
     pub log_format: LogFormat,
+    /// The session for addresses with `announce=bgp`.
+    #[serde(default)]
+    pub bgp: BgpSettings,
+}
+
+/// The table `[bgp]`: the session with this host's routing daemon (ADR-0035). The defaults match
+/// the files in packaging/bgp.
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
+#[serde(default, deny_unknown_fields)]
+pub struct BgpSettings {
+    /// The daemon's address and port, on loopback.
+    pub peer: SocketAddr,
+    /// The source address, by which the daemon recognises the session.
+    pub local_address: IpAddr,
+    pub asn: u32,
+    /// The daemon's AS number, if it differs from `asn`.
+    pub peer_asn: Option<u32>,
+    pub router_id: Ipv4Addr,
+    /// The longest time for which the routes of a hung `atmd` stay, from 3 to 240 seconds.
+    pub hold_time_s: u16,
+    /// The next hops of the routes. The daemon replaces them with an address of this host.
+    pub next_hop: Ipv4Addr,
+    pub next_hop6: Ipv6Addr,
+    /// The time for which a stopping `atmd` handles packets after its withdrawal, up to 10 s.
+    pub drain_ms: u64,
+}
+
+impl Default for BgpSettings {
+    fn default() -> Self {
+        Self {
+            peer: (Ipv4Addr::LOCALHOST, 179).into(),
+            local_address: Ipv4Addr::new(127, 0, 0, 2).into(),
+            asn: 65000,
+            peer_asn: None,
+            router_id: Ipv4Addr::new(127, 0, 0, 2),
+            hold_time_s: 3,
+            // FRR refuses a next hop that is on loopback or on its own host.
+            next_hop: Ipv4Addr::new(192, 0, 2, 1),
+            next_hop6: Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1),
+            drain_ms: 1000,
+        }
+    }
+}
+
+impl BgpSettings {
+    pub(crate) fn session(&self) -> SessionConfig {
+        SessionConfig {
+            asn: self.asn,
+            peer_asn: self.peer_asn.unwrap_or(self.asn),
+            router_id: self.router_id,
+            hold_time_s: self.hold_time_s,
+            next_hop: self.next_hop,
+            next_hop6: self.next_hop6,
+        }
+    }
+
+    fn check(&self) -> Result<(), &'static str> {
+        let (peer, local) = (self.peer, self.local_address);
+        if !peer.ip().is_loopback() || peer.port() == 0 {
+            Err("peer must be a loopback address with a port: let BIRD or FRR reach the routers")
+        } else if !local.is_loopback() || local.is_ipv4() != peer.is_ipv4() {
+            Err("local_address must be a loopback address in the IP version of peer")
+        } else if self.asn == 0 || self.peer_asn == Some(0) {
+            Err("asn and peer_asn must be from 1 to 4294967295")
+        } else if self.router_id.is_unspecified() {
+            Err("router_id cannot be 0.0.0.0")
+        } else if !(3..=240).contains(&self.hold_time_s) {
+            Err("hold_time_s must be from 3 to 240")
+        } else if self.drain_ms > 10_000 {
+            Err("drain_ms must be from 0 to 10000")
+        } else {
+            Ok(())
+        }
+    }
 }
 
 /// The backend for packet IO.
@@ -229,7 +304,7 @@ fn default_data_dir() -> PathBuf {
 }
 
 fn default_peer_listen() -> SocketAddr {
-    SocketAddr::from((std::net::Ipv6Addr::UNSPECIFIED, 7410))
+    SocketAddr::from((Ipv6Addr::UNSPECIFIED, 7410))
 }
 
 fn default_key() -> PathBuf {
@@ -327,6 +402,7 @@ impl Settings {
                 return Err(format!("{key}: {path:?} must be an absolute path"));
             }
         }
+        self.bgp.check().map_err(|what| format!("[bgp]: {what}"))?;
         tracing_subscriber::EnvFilter::try_new(&self.log)
             .map_err(|error| format!("log = \"{}\": {error}", self.log))?;
         Ok(())
@@ -365,6 +441,11 @@ mod tests {
             ("interfaces = 3", "a list"),
             ("interface = \"eth0\"\ninterfaces = [\"eth1\"]", "duplicate"),
             ("peer_listen = \"0.0.0.0:0\"", "port 0"),
+            ("[bgp]\npeer = \"10.0.0.254:179\"", "loopback"),
+            ("[bgp]\npeer = \"[::1]:179\"", "local_address"),
+            ("[bgp]\nasn = 0", "from 1"),
+            ("[bgp]\nhold_time_s = 0", "3 to 240"),
+            ("[bgp]\npassword = \"x\"", "password"),
             ("programs = [\"bin\"]", "absolute"),
             ("logins = [\"\"]", "absolute"),
             ("access = [\"permit all\"]", "allow ADDRESS"),

@@ -6,6 +6,9 @@
 mod json;
 mod status;
 
+/// The `state` of a BGP session that can carry routes.
+pub const BGP_ESTABLISHED: &str = "established";
+
 /// The public API, for operators and their programs.
 pub mod admin {
     /// The descriptor set of `admin.proto`, for gRPC server reflection.
@@ -20,6 +23,13 @@ pub mod admin {
 pub mod peer {
     pub mod v1 {
         tonic::include_proto!("atm.peer.v1");
+
+        impl BgpSession {
+            /// Returns true if the ATM could announce all addresses now.
+            pub fn is_usable(&self) -> bool {
+                self.state == crate::BGP_ESTABLISHED && self.error.is_empty()
+            }
+        }
 
         impl TrackedCheck {
             /// Returns true if the check has failed `fall` times, and has not recovered since.

@@ -83,6 +83,13 @@ impl crate::admin::v1::TrackedCheckStatus {
     }
 }
 
+impl crate::admin::v1::BgpSessionStatus {
+    /// Returns true if the ATM could announce all addresses now.
+    pub fn is_usable(&self) -> bool {
+        self.state == crate::BGP_ESTABLISHED && self.error.is_empty()
+    }
+}
+
 impl ServerStatus {
     pub fn service(&self, name: &str) -> Option<&ServerServiceStatus> {
         self.services.iter().find(|service| service.name == name)

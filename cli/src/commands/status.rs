@@ -54,6 +54,7 @@ fn sections(status: &v1::GetStatusResponse, color: bool) -> String {
     let (atms, hosts, servers) = (atms(status), virtual_hosts(status), servers(status));
     append(&mut text, &atms, color);
     append(&mut text, &tracked(status), color);
+    append(&mut text, &bgp_sessions(status), color);
     append(&mut text, &interfaces(status), color);
     append(&mut text, &floating(status), color);
     append(&mut text, &hosts, color);
@@ -194,6 +195,35 @@ fn tracked(status: &v1::GetStatusResponse) -> Table<4> {
                 (&check.name).into(),
                 Cell::new(&check.state, tone),
                 output::or_dash(&check.reason).into(),
+            ]);
+        }
+    }
+    table
+}
+
+/// Lists each ATM's BGP session, with one row for each route.
+fn bgp_sessions(status: &v1::GetStatusResponse) -> Table<4> {
+    let mut table = Table::new([
+        Column::Left("ATM"),
+        Column::Left("BGP PEER"),
+        Column::Left("SESSION"),
+        Column::Left("ROUTE"),
+    ]);
+    for atm in &status.atms {
+        let Some(session) = &atm.bgp else { continue };
+        let tone = if session.is_usable() {
+            Tone::Plain
+        } else {
+            Tone::Bad
+        };
+        let routes = session.routes.iter().map(String::as_str);
+        for route in routes.chain(session.routes.is_empty().then_some(ABSENT)) {
+            let state = Cell::new(&session.state, tone);
+            table.push([
+                (&atm.name).into(),
+                (&session.peer).into(),
+                state,
+                route.into(),
             ]);
         }
     }

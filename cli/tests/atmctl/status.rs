@@ -27,6 +27,7 @@ fn atm(name: &str, node: u64, role: i32, applied_index: u64, reachable: bool) ->
         behind: false,
         tie_breaker_silent: false,
         without_vote: false,
+        bgp: None,
         cannot_reach: Vec::new(),
         tracked: Vec::new(),
         node,

@@ -399,6 +399,7 @@ fn table(scenario: &Scenario, connections_max: usize) -> ForwardingTable {
         floating: vec![],
         snat_servers: vec![],
         vips: vec![vip],
+        routed: vec![],
         silent_vips: vec![],
         gateways: vec![],
         blocked: vec![],

@@ -93,11 +93,13 @@ pub(super) async fn failover(
     }
 }
 
-/// Chooses the successor if `to` names none, and refuses one that `Track` or `Preempt` would make
-/// pass the role straight back. An ATM that is disabled or has failed may go to any successor.
+/// Chooses the successor if `to` names none, and refuses one that would pass the role straight
+/// back because of `Track`, `Preempt` or its BGP session. An ATM that is disabled or has failed may
+/// go to any successor.
 async fn lasting_successor(node: &Node, to: Option<String>) -> Result<Option<String>, Status> {
     let (preemption, own) = (node.preemption(), &node.local.name);
-    let has_checks = !node.local.readiness.tracked().checks.is_empty();
+    let has_checks =
+        !node.local.readiness.tracked().checks.is_empty() || node.local.bgp().is_some();
     if !node.is_active() || (preemption.is_none() && !has_checks) {
         return Ok(to);
     }

@@ -173,7 +173,18 @@ impl StatusSources {
                 Some(hello) => hello.tracked.clone(),
                 None => Vec::new(),
             };
+            let bgp = match hello {
+                _ if mine => self.node.local.bgp(),
+                Some(hello) => hello.bgp.clone(),
+                None => None,
+            };
             v1::AtmStatus {
+                bgp: bgp.map(|session| v1::BgpSessionStatus {
+                    state: session.state,
+                    peer: session.peer,
+                    routes: session.routes,
+                    error: session.error,
+                }),
                 tracked: tracked.into_iter().map(tracked_check).collect(),
                 tie_breaker_silent: tie_breaker.as_ref().is_some_and(|own| match hello {
                     // A witness or a disabled ATM never serves alone.

@@ -29,6 +29,7 @@ use crate::host::Keyring;
 use crate::host::witness::WitnessHost;
 use crate::host::{ApiThread, Host, Listener};
 use crate::settings::{PortSetting, Settings};
+use crate::vip::bgp;
 use crate::vip::conflicts::Conflicts;
 use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
 
@@ -337,9 +338,9 @@ impl AtmRole {
         }
     }
 
-    /// Switches over if this ATM is active, gives up its vote if it is one of two, and then stops
-    /// all tasks and the engine. Returns the dataplane so that the caller can remove the firewall
-    /// once no VIP is left on this host.
+    /// Switches over if this ATM is active, gives up its vote if it is one of two, drains its BGP
+    /// routes, and then stops all tasks and the engine. Returns the dataplane so that the caller
+    /// can remove the firewall once no VIP is left on this host.
     pub(crate) async fn shutdown(mut self) -> Arc<Dataplane> {
         let node = self.node.try_recv().ok().and_then(|node| node.upgrade());
         if let Some(node) = &node {
@@ -369,6 +370,7 @@ impl AtmRole {
         }
         if let Some(node) = node {
             planned_stop::give_up_vote(&node).await;
+            bgp::drain(&node).await;
         }
         // The Peer port stays open, because the successor asks it whether the demotion has ended.
         // The notifier has time limits of its own.

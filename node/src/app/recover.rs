@@ -128,6 +128,10 @@ pub(super) async fn find_vip_owner(
 
 fn vips(file: &ClusterFile) -> Vec<IpAddr> {
     let hosts = file.config.virtual_hosts.iter();
-    let addresses = hosts.flat_map(|host| host.virtual_addresses());
-    addresses.filter_map(|host| file.address(&host)).collect()
+    let by_arp = hosts.flat_map(|host| {
+        let vips = host.virtual_addresses().filter_map(|it| file.address(&it));
+        // A BGP address may be anycast, and a router with proxy ARP would reply for it.
+        vips.filter(move |vip| host.announce_of(*vip) == conf::Announce::Arp)
+    });
+    by_arp.collect()
 }

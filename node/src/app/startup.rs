@@ -49,7 +49,7 @@ use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::{Timing, unix_ms};
 use crate::vip::failover::{self, SwitchoverRequest};
 use crate::vip::tie_breaker::TieBreakerDriver;
-use crate::vip::{floating, rivals};
+use crate::vip::{bgp, floating, rivals};
 
 /// Before bootstrapping a group, wait this long for another host to answer for a VIP.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -402,6 +402,7 @@ impl Startup {
             lease,
             floating_epoch: Default::default(),
             floating_absent: Default::default(),
+            bgp_stopping: Default::default(),
             tie_breaker: Default::default(),
             why_elected: WhyElected::default(),
             timing,
@@ -488,6 +489,7 @@ impl Startup {
             Arc::clone(&timeline),
         ));
         let (cell, conflicts) = (Arc::clone(&shared.cell), shared.conflicts.clone());
+        tasks.spawn(bgp::Speaker::new(node(), host(), shared.settings.bgp, &cell).run());
         tasks.spawn(floating::run(node(), dataplane(), cell, conflicts));
         let tie_breaker = TieBreakerDriver {
             node: node(),

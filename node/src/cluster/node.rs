@@ -46,6 +46,8 @@ pub(crate) struct Node {
     pub(crate) floating_epoch: watch::Sender<Option<Epoch>>,
     /// The floating addresses that this ATM does not have although it is active.
     pub(crate) floating_absent: watch::Sender<Vec<IpAddr>>,
+    /// Set at shutdown to withdraw the BGP routes. Its receiver is dropped once they have drained.
+    pub(crate) bgp_stopping: watch::Sender<bool>,
     /// The state of this ATM's tie-breaker, or `None` if the cluster has none.
     pub(crate) tie_breaker: watch::Sender<Option<TieBreakerStatus>>,
     pub(crate) why_elected: WhyElected,

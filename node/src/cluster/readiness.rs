@@ -41,6 +41,9 @@ pub(crate) enum Need {
     Running,
     /// Every tracked check has a verdict.
     Checked,
+    /// The routing daemon accepts the routes. This comes last, so that an ATM reports it only if it
+    /// has no other fault.
+    Bgp,
 }
 
 impl Need {
@@ -142,6 +145,7 @@ impl Readiness {
             Need::Tracked,
             Need::Running,
             Need::Checked,
+            Need::Bgp,
         ];
         let state = self.lock();
         let mut faults = state.faults.iter();

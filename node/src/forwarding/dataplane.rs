@@ -55,6 +55,8 @@ struct TableInputs {
     logged: (u64, Option<Sizes>),
     /// The VIPs of the last table, each with the interface that announces it.
     announced: Vec<(IpAddr, IfaceId)>,
+    /// Those of them that are announced by BGP instead.
+    routed: Vec<IpAddr>,
     /// An IPv6-only interface, and an IPv4 VIP or server that the last table reaches through it.
     without_ipv4: Option<(IfaceId, IpAddr)>,
     /// Configured interfaces that this ATM does not use. Each is logged only once.
@@ -122,6 +124,7 @@ impl Dataplane {
             next_hop: NextHop::default(),
             logged: (0, None),
             announced: Vec::new(),
+            routed: Vec::new(),
             without_ipv4: None,
             unknown_interfaces: BTreeSet::new(),
         };
@@ -181,9 +184,13 @@ impl Dataplane {
         .collect()
     }
 
-    /// Returns each VIP with the interface on which this ATM announces it while active.
+    /// Returns each VIP with the interface on which this ATM announces it while active. VIPs that
+    /// are announced by BGP have none, and are left out.
     pub(crate) async fn announced(&self) -> Vec<(IpAddr, IfaceId)> {
-        self.inputs.lock().await.announced.clone()
+        let inputs = self.inputs.lock().await;
+        let all = inputs.announced.iter().copied();
+        all.filter(|(vip, _)| !inputs.routed.contains(vip))
+            .collect()
     }
 
     pub(crate) async fn route_to(&self, server: IpAddr) -> ServerRoute {
@@ -421,6 +428,15 @@ impl Dataplane {
             inputs.announced.push((*vip, iface.unwrap_or_default()));
         }
         table.vip_ifaces.clone_from(&inputs.announced);
+        // A removed VIP stays in the table while it has connections, and must not turn to ARP.
+        let configured = model::bgp::configured_vips(&last.state);
+        let removed = inputs.routed.iter().filter(|vip| {
+            let mut services = table.services.iter();
+            !configured.contains_key(*vip) && services.any(|service| service.vip == **vip)
+        });
+        let removed: Vec<IpAddr> = removed.copied().collect();
+        table.routed.extend(removed);
+        inputs.routed.clone_from(&table.routed);
         inputs.without_ipv4 = find_without_ipv4(&table, self.handle.interfaces());
         let sizes = Sizes {
             vips: table.vips.len(),

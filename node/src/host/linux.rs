@@ -14,6 +14,7 @@ use dataplane::{
 };
 use futures_util::future::BoxFuture;
 use model::state::IfaceEntry;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tonic::transport::{Channel, Endpoint};
@@ -95,6 +96,23 @@ impl Host for Linux {
 
     fn listen_web(&self, address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
         super::listener::bind(address)
+    }
+
+    fn connect_bgp(
+        &self,
+        from: IpAddr,
+        to: SocketAddr,
+    ) -> BoxFuture<'static, io::Result<TcpStream>> {
+        Box::pin(async move {
+            let socket = match from {
+                IpAddr::V4(_) => TcpSocket::new_v4()?,
+                IpAddr::V6(_) => TcpSocket::new_v6()?,
+            };
+            socket.bind((from, 0).into())?;
+            let stream = socket.connect(to).await?;
+            stream.set_nodelay(true)?;
+            Ok(stream)
+        })
     }
 
     fn disk_usage(&self, directory: &Path) -> Option<(u64, u64)> {

@@ -115,6 +115,15 @@ pub trait Host: Send + Sync {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    /// Opens the TCP connection to this host's routing daemon, from the address `from`.
+    fn connect_bgp(
+        &self,
+        _from: IpAddr,
+        _to: SocketAddr,
+    ) -> BoxFuture<'static, io::Result<tokio::net::TcpStream>> {
+        Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
+    }
+
     /// Returns the used and total usable bytes of the file system that contains a directory.
     fn disk_usage(&self, _directory: &Path) -> Option<(u64, u64)> {
         None

@@ -1,5 +1,6 @@
 //! Ownership of the VIPs: failover, switchover and address conflicts.
 
+pub(crate) mod bgp;
 pub(crate) mod conflicts;
 pub(crate) mod failover;
 pub(crate) mod floating;

@@ -61,10 +61,14 @@ pub enum EventKind {
     TrackDown,
     /// An ATM passes a tracked check again.
     TrackUp,
+    /// The active ATM announced routes by BGP.
+    RouteAnnounced,
+    /// The active ATM withdrew routes, or lost its BGP session.
+    RouteWithdrawn,
 }
 
 impl EventKind {
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 29] = [
         Self::ServerDown,
         Self::ServerUp,
         Self::ServiceDown,
@@ -92,6 +96,8 @@ impl EventKind {
         Self::WriterChanged,
         Self::TrackDown,
         Self::TrackUp,
+        Self::RouteAnnounced,
+        Self::RouteWithdrawn,
     ];
 
     /// Returns the event kind's kebab-case name. The name is stable, so scripts may depend on it.
@@ -125,6 +131,8 @@ impl EventKind {
             Self::WriterChanged => "writer-changed",
             Self::TrackDown => "track-down",
             Self::TrackUp => "track-up",
+            Self::RouteAnnounced => "route-announced",
+            Self::RouteWithdrawn => "route-withdrawn",
         }
     }
 }

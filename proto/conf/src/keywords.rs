@@ -176,7 +176,7 @@ impl Directive {
             Self::NumServers => "NumServers <n>",
             Self::NumServices => "NumServices <n>",
             Self::ConnectionTimeout => "ConnectionTimeout <duration>",
-            Self::Address => "Address <ip>[/<length>] [dev <interface>]",
+            Self::Address => "Address <ip>[/<length>] [dev <interface>] [announce=arp|bgp]",
             Self::Route => {
                 "Route <network>|default [via <ip>] [dev <interface>] [<word> <value> ...]"
             }
@@ -318,7 +318,8 @@ pub(super) const TRACK_KINDS: &[(&str, &[&str])] = &[
     ("port", &["address="]),
     ("url", &["expect="]),
 ];
-pub(super) const VIRTUAL_HOST_OPTIONS: &[&str] = &["floating", "reject="];
+pub(super) const VIRTUAL_HOST_OPTIONS: &[&str] = &["floating", "reject=", "announce="];
+pub(super) const ADDRESS_OPTIONS: &[&str] = &["announce="];
 
 #[cfg(test)]
 mod tests {

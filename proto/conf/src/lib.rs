@@ -7,6 +7,7 @@
 
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
+mod announce;
 mod bounds;
 mod check;
 mod code;
@@ -36,6 +37,7 @@ mod track;
 mod types;
 mod values;
 
+pub use announce::Announce;
 pub use bounds::*;
 pub use check::{CheckedFile, check, check_bytes};
 pub use code::Code;

@@ -3,6 +3,7 @@
 use std::fmt::{self, Write};
 use std::net::IpAddr;
 
+use super::announce::Announce;
 use super::bounds::RISE_FALL_DEFAULT;
 use super::lex::LINE_BYTES_MAX;
 use super::nat::Outbound;
@@ -392,12 +393,19 @@ fn write_virtual_host(text: &mut String, host: &VirtualHost) -> fmt::Result {
     if host.silent {
         write!(text, " reject=silent")?;
     }
+    if host.announce != Announce::default() {
+        write!(text, " announce={}", host.announce.as_str())?;
+    }
     writeln!(text)?;
     for address in &host.addresses {
-        match host.devices.get(address) {
-            Some(device) => writeln!(text, "  Address {} dev {device}", prefixed(address))?,
-            None => writeln!(text, "  Address {}", prefixed(address))?,
+        write!(text, "  Address {}", prefixed(address))?;
+        if let Some(device) = host.devices.get(address) {
+            write!(text, " dev {device}")?;
         }
+        if let Some(announce) = host.announce_overrides.get(address) {
+            write!(text, " announce={}", announce.as_str())?;
+        }
+        writeln!(text)?;
     }
     host.routes
         .iter()

@@ -70,6 +70,7 @@ pub(super) fn check_addresses(config: &Config, hosts: &Hosts, report: &mut Probl
     let view = ResolvedView::new(config, hosts);
     atms(&view, report);
     networks(&view, report);
+    announcements(&view, report);
     nat::check(&view, report);
     sources::check(&view, report);
     on_atms::check(&view, report);
@@ -178,6 +179,27 @@ fn networks(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
                     Finding::warning(Code::OutsideNetwork, ConfigPath::Atm(i), message)
                         .related(ConfigPath::Atm(first), "the first ATM")
                         .help("a virtual address can only move between ATMs on one network; check `NetworkMask`"),
+                );
+            }
+        }
+    }
+}
+
+/// Checks that virtual hosts that share an address agree on how it is announced.
+fn announcements(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
+    let mut seen = BTreeMap::new();
+    for (host, vips) in view.config.virtual_hosts.iter().zip(&view.vips) {
+        for (vip, subject) in vips {
+            let announce = vip
+                .address()
+                .map_or(host.announce, |it| host.announce_of(it));
+            let (first, at) = *seen.entry(*vip).or_insert((announce, *subject));
+            if first != announce {
+                let message = format!("{vip} has both `announce=arp` and `announce=bgp`");
+                report(
+                    Finding::error(Code::AddressConflict, *subject, message)
+                        .related(at, "first given here")
+                        .help("write the same `announce=` in both places"),
                 );
             }
         }

@@ -6,6 +6,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
+use super::announce::Announce;
 use super::bounds;
 use super::nat::Nat;
 use super::ports::Ports;
@@ -758,6 +759,10 @@ pub struct VirtualHost {
     /// Whether the active ATM has the VIPs in its kernel. True if the block has the flag `floating`,
     /// or no server pool.
     pub is_floating: bool,
+    /// `announce=` on the `VirtualHost` line. See [`announce_of`](Self::announce_of).
+    pub announce: Announce,
+    /// `announce=` on the `Address` lines that have it.
+    pub announce_overrides: BTreeMap<IpAddr, Announce>,
     /// The VIPs from the `Address` lines.
     pub addresses: Vec<IpAddr>,
     /// The interface on which to announce a VIP, for `Address` lines that have `dev <interface>`.
@@ -782,6 +787,8 @@ impl VirtualHost {
             host,
             silent: false,
             is_floating: true,
+            announce: Announce::Arp,
+            announce_overrides: BTreeMap::new(),
             addresses: Vec::new(),
             devices: BTreeMap::new(),
             prefix_lengths: BTreeMap::new(),

@@ -158,6 +158,7 @@ fn table(method: ForwardingMethod) -> ForwardingTable {
         atms: vec![],
         snat_servers: vec![],
         vips: vec![VIP.into()],
+        routed: vec![],
         silent_vips: vec![],
         floating: Default::default(),
         gateways: vec![],

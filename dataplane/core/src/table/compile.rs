@@ -118,6 +118,11 @@ impl ForwardingTable {
         let floating = model::floating::addresses(state).into_iter();
         let floating: Vec<IpAddr> = floating.map(|it| it.address).collect();
         vips.extend(&floating);
+        let mut routed = model::bgp::Addresses::from_state(state);
+        // Servers on the network of a source address look for it by ARP, and follow no route.
+        let is_on_link = |it: IpAddr| next_hop.lookup(it).is_some_and(|hop| hop.address == it);
+        routed.sources.retain(|source| !is_on_link(*source));
+        let routed: Vec<IpAddr> = routed.all().collect();
         let vip_ifaces = vips.iter().filter_map(|vip| {
             let next_hop = next_hop.lookup(*vip)?;
             (next_hop.address == *vip).then_some((*vip, next_hop.iface))
@@ -141,6 +146,7 @@ impl ForwardingTable {
             next_hop,
             sticky: state.sticky_rules().clone(),
             vips: vips.into_iter().collect(),
+            routed,
             floating,
             silent_vips: silent_vips.into_iter().collect(),
             gateways: gateways.into_keys().collect(),

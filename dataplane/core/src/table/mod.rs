@@ -89,6 +89,8 @@ pub struct ForwardingTable {
     /// Maps addresses in `vips` to the interface on their network. Addresses not listed here are
     /// announced on the first interface.
     pub vip_ifaces: Vec<(IpAddr, IfaceId)>,
+    /// The addresses in `vips` that are announced by BGP alone, and so on no interface (ADR-0035).
+    pub routed: Vec<IpAddr>,
     /// The addresses in `vips` that the active ATM's kernel has. It gets all of their traffic that
     /// is not for a service (ADR-0030).
     pub floating: Vec<IpAddr>,

@@ -31,6 +31,8 @@ pub(crate) struct ServiceTable {
     pub(crate) blocked: Blocklist,
     pub(crate) reply_sources: ReplySources,
     vip_ifaces: ConfigMap<AddressKey, IfaceId>,
+    /// The VIPs that are announced by BGP alone, sorted.
+    routed: Vec<IpAddr>,
     gateways: Vec<IpAddr>,
     floating: ConfigSet<AddressKey>,
     /// The floating addresses that also have services.
@@ -260,6 +262,7 @@ impl ServiceTable {
             applied_index: table.applied_index,
             arp_interval: table.send_arp_delay,
             vip_ifaces: vips.chain(elsewhere).collect(),
+            routed: sorted(table.routed.into_iter()),
             gateways: table.gateways,
             silent_vips: table.silent_vips,
             vips: table.vips,
@@ -309,7 +312,7 @@ impl ServiceTable {
     }
 
     pub(crate) fn is_vip(&self, address: IpAddr) -> bool {
-        self.iface_of(address).is_some()
+        self.vip_ifaces.contains_key(&address.into())
     }
 
     /// Returns whether the active ATM's kernel has this address.
@@ -379,12 +382,16 @@ impl ServiceTable {
 
     /// Returns whether `other` has the same VIPs on the same interfaces.
     pub(crate) fn has_vips_of(&self, other: &Self) -> bool {
-        self.vips == other.vips && self.vip_ifaces == other.vip_ifaces
+        self.vips == other.vips
+            && self.vip_ifaces == other.vip_ifaces
+            && self.routed == other.routed
     }
 
-    /// Returns the interface on which a VIP is announced, or `None` if the address is not a VIP.
+    /// Returns the interface on which a VIP is announced, or `None` if the address is not a VIP or
+    /// is announced by BGP.
     pub(crate) fn iface_of(&self, vip: IpAddr) -> Option<IfaceId> {
-        self.vip_ifaces.get(&vip.into()).copied()
+        let iface = self.vip_ifaces.get(&vip.into()).copied();
+        iface.filter(|_| self.routed.binary_search(&vip).is_err())
     }
 
     /// Returns whether this VIP drops packets for unknown ports without a reply.

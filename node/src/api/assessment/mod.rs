@@ -70,6 +70,7 @@ struct Problems(BTreeMap<(Kind, String, String), Problem>);
 impl Problems {
     /// Checks that every member could vote, and would get a change.
     fn check_atms(&mut self, status: &GetStatusResponse) {
+        let uses_bgp = status.atms.iter().any(|atm| atm.bgp.is_some());
         for atm in voters(status) {
             let name = &atm.name;
             let mut add = |kind, subject, text| self.add(kind, name, subject, text);
@@ -83,6 +84,10 @@ impl Problems {
                 add(Kind::AtmFault, "", text);
             } else if atm.suspected {
                 let text = format!("{name} alone sees all servers down");
+                add(Kind::AtmFault, "", text);
+            } else if uses_bgp && lacks_bgp_session(atm) {
+                // The first attempt is no fault until it has failed.
+                let text = format!("{name} has no BGP session yet");
                 add(Kind::AtmFault, "", text);
             }
             let mut checks = atm.tracked.iter();
@@ -279,6 +284,11 @@ const fn level(kind: Kind) -> Level {
 
 fn voters(status: &GetStatusResponse) -> impl Iterator<Item = &AtmStatus> {
     status.atms.iter().filter(|atm| atm.role() != Role::Joining)
+}
+
+fn lacks_bgp_session(atm: &AtmStatus) -> bool {
+    let may_serve = atm.role() != Role::Witness && atm.disabled_by.is_empty();
+    may_serve && atm.bgp.as_ref().is_none_or(|session| !session.is_usable())
 }
 
 fn can_take_over(atm: &AtmStatus) -> bool {

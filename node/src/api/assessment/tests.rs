@@ -373,3 +373,26 @@ fn the_summary_stays_short_when_many_servers_fail() {
          atm1 is active (3 ATMs, 10000 servers)"
     );
 }
+
+/// <https://github.com/metallb/metallb/issues/485>
+#[test]
+fn every_atm_that_may_serve_needs_its_bgp_session() {
+    let with_states = |status: &mut GetStatusResponse, states: [&str; 3]| {
+        for (atm, state) in status.atms.iter_mut().zip(states) {
+            atm.bgp = Some(v1::BgpSessionStatus {
+                state: state.into(),
+                ..Default::default()
+            });
+        }
+    };
+    let one_opening = ["established", "established", "open-sent"];
+    expect(Level::Ok, &[], |it| with_states(it, ["established"; 3]));
+    let summary = expect(Level::Warning, &[Kind::AtmFault], |it| {
+        with_states(it, one_opening);
+    });
+    assert!(summary.contains("atm3 has no BGP session"), "{summary}");
+    expect(Level::Ok, &[], |status| {
+        with_states(status, one_opening);
+        status.atms[2].role = Role::Witness.into();
+    });
+}

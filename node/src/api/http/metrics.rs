@@ -97,6 +97,10 @@ impl Scrape {
         if let Some(tie_breaker) = api.node.tie_breaker() {
             self.add("atm_tie_breaker_up", &[], tie_breaker.answers);
         }
+        if let Some(session) = api.node.local.bgp() {
+            self.add("atm_bgp_session_up", &[], session.is_usable());
+            self.add("atm_bgp_routes", &[], session.routes.len() as u64);
+        }
         let calls = &api.notified;
         for (result, count) in [
             ("ok", &calls.ok),

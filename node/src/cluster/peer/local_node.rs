@@ -79,6 +79,8 @@ pub(crate) struct LocalNode {
     is_yielding: AtomicBool,
     /// True from the promotion by this ATM's `Notify` programs until the end of their demotion.
     is_promoted: AtomicBool,
+    /// The BGP session, or `None` if no address needs one.
+    bgp: Mutex<Option<v1::BgpSession>>,
     participation: OnceLock<Participation>,
 }
 
@@ -163,6 +165,7 @@ impl LocalNode {
             is_reached: AtomicBool::new(false),
             is_yielding: AtomicBool::new(false),
             is_promoted: AtomicBool::new(false),
+            bgp: Mutex::default(),
             participation: OnceLock::new(),
         }
     }
@@ -214,6 +217,18 @@ impl LocalNode {
     /// Tells the other ATMs whether their promotion has to wait for this one.
     pub(crate) fn set_promoted(&self, is_promoted: bool) {
         self.is_promoted.store(is_promoted, Ordering::Relaxed);
+    }
+
+    /// Returns the state of the BGP session, or `None` if no address needs one.
+    pub(crate) fn bgp(&self) -> Option<v1::BgpSession> {
+        self.bgp
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    pub(crate) fn set_bgp(&self, session: Option<v1::BgpSession>) {
+        *self.bgp.lock().unwrap_or_else(PoisonError::into_inner) = session;
     }
 
     /// Returns why this ATM could not vote in an election, or `None` if it knows of no problem.
@@ -388,7 +403,17 @@ impl LocalNode {
         // Servers that answer nobody must not keep a floating address on a host that has failed.
         let is_shared = matches!(self.readiness.failure(), Some((Need::Tracked, _)))
             && self.readiness.fault_of(Need::Servers).as_ref() == Some(&reply.fault);
-        is_current && passes && (reply.fault.is_empty() || is_shared)
+        // Likewise, a routing daemon that is down everywhere must not keep the other addresses here.
+        let needs_no_session = self.bgp().is_none_or(|own| {
+            let failure = self.readiness.failure();
+            !own.is_usable() && failure.is_some_and(|(need, _)| need != Need::Bgp)
+        });
+        let theirs = reply.bgp.as_ref();
+        let lacks_only_session = theirs.is_some_and(|it| it.error == reply.fault);
+        is_current
+            && passes
+            && (needs_no_session || theirs.is_some_and(v1::BgpSession::is_usable))
+            && (reply.fault.is_empty() || is_shared || (needs_no_session && lacks_only_session))
     }
 }
 
@@ -533,6 +558,7 @@ impl HelloHandler for LocalNode {
                 tracked: tracked.checks,
                 tracked_version: tracked.version,
                 promoted: self.is_promoted.load(Ordering::Relaxed),
+                bgp: self.bgp().filter(|_| is_authorized),
                 name: self.name.clone(),
                 digest: Bytes::copy_from_slice(&self.digest),
                 incarnation: self.incarnation.clone(),

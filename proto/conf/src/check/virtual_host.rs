@@ -2,9 +2,10 @@
 
 use std::net::IpAddr;
 
+use super::super::announce::Announce;
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
-use super::super::keywords::{Directive, VIRTUAL_HOST_OPTIONS};
+use super::super::keywords::{ADDRESS_OPTIONS, Directive, VIRTUAL_HOST_OPTIONS};
 use super::super::lex::Token;
 use super::super::parse::{ParsedBlock, ParsedStatement};
 use super::super::places::VirtualHostSpans;
@@ -23,6 +24,7 @@ impl<'a> Checker<'a> {
         let has_pool = lines.any(|line| line.directive == Directive::AddServerPool);
         let mut host = VirtualHost {
             silent: self.silent(&options),
+            announce: self.choice("announce=", &options, &Announce::NAMES),
             is_floating: !has_pool || options.contains_key("floating"),
             ..VirtualHost::floating(no_host(), pool.map_or("", |word| word.text))
         };
@@ -114,17 +116,27 @@ impl<'a> Checker<'a> {
         host: &mut VirtualHost,
         places: &mut VirtualHostSpans,
     ) {
-        let (word, device) = match &statement.arguments[..] {
+        let all = &statement.arguments;
+        let options = all.iter().skip(1).rev();
+        let options = options.take_while(|word| word.text.contains('=')).count();
+        let (words, options) = all.split_at(all.len() - options);
+        let (word, device) = match words {
             [word, dev, device] if dev.text == "dev" => (*word, Some(*device)),
-            _ => match self.only_argument(statement) {
-                Some(word) => (word, None),
-                None => return,
-            },
+            _ => {
+                let (name, usage) = (statement.directive.name(), statement.directive.usage());
+                self.count_words(name, usage, statement.span(), words, 1, 1);
+                let Some(word) = words.first() else { return };
+                (*word, None)
+            }
         };
+        let options = self.options("Address", ADDRESS_OPTIONS, options);
+        let announce = self.chosen("announce=", &options, &Announce::NAMES);
         let device = device.and_then(|device| self.accept(device, values::interface(device.text)));
         if let Some(address) = self.prefixed_address(word, host) {
             host.addresses.push(address);
             host.devices.extend(device.map(|device| (address, device)));
+            host.announce_overrides
+                .extend(announce.map(|announce| (address, announce)));
             places.addresses.push(word.span());
         }
     }

@@ -260,6 +260,8 @@ prop_compose! {
                 rules: if is_floating && h == 0 { rules.clone() } else { Vec::new() },
                 host: host([10, 4], h, named, v6),
                 silent: named,
+                announce: if floats { crate::Announce::Bgp } else { crate::Announce::Arp },
+                announce_overrides: device.map(|address| (*address, crate::Announce::Bgp)).into_iter().collect(),
                 devices: device.map(|address| (*address, "eth1.7".to_owned())).into_iter().collect(),
                 addresses,
                 atm_pool: "ATMs".to_owned(),

@@ -8,9 +8,9 @@ use super::{
     port_ranges, ports, required, to_bytes,
 };
 use conf::{
-    AddAtm, AddServer, Agent, AgentOptions, AtmPool, Config, HostAddr, Nat, Network6, Notify,
-    Offer, Outbound, PrefixLength, Program, Server, ServerPool, Service, TieBreaker, UserCheck,
-    VirtualHost,
+    AddAtm, AddServer, Agent, AgentOptions, Announce, AtmPool, Config, HostAddr, Nat, Network6,
+    Notify, Offer, Outbound, PrefixLength, Program, Server, ServerPool, Service, TieBreaker,
+    UserCheck, VirtualHost,
 };
 
 impl Stored for Config {
@@ -536,6 +536,8 @@ impl Stored for VirtualHost {
             host,
             silent,
             is_floating,
+            announce,
+            announce_overrides,
             addresses,
             devices,
             prefix_lengths,
@@ -554,7 +556,14 @@ impl Stored for VirtualHost {
                 address: to_bytes(*address),
                 length: (*length).into(),
             });
+        let overrides = announce_overrides.iter();
+        let overrides = overrides.map(|(address, announce)| store::AnnounceOverride {
+            address: to_bytes(*address),
+            by_bgp: *announce == Announce::Bgp,
+        });
         store::VirtualHost {
+            announces_by_bgp: *announce == Announce::Bgp,
+            announce_overrides: overrides.collect(),
             is_floating: *is_floating,
             prefix_lengths: prefix_lengths.collect(),
             routes: forms(routes),
@@ -570,8 +579,13 @@ impl Stored for VirtualHost {
 
     fn from_form(form: store::VirtualHost) -> Result<Self, MalformedRecord> {
         let addresses = form.addresses.iter().map(|bytes| address(bytes));
+        let announce = |by_bgp: bool| if by_bgp { Announce::Bgp } else { Announce::Arp };
         Ok(Self {
             host: required(form.host, "host")?,
+            announce: announce(form.announces_by_bgp),
+            announce_overrides: (form.announce_overrides.iter())
+                .map(|it| Ok((address(&it.address)?, announce(it.by_bgp))))
+                .collect::<Result<_, MalformedRecord>>()?,
             silent: form.silent,
             is_floating: form.is_floating,
             prefix_lengths: form

@@ -36,6 +36,7 @@ mod resets;
 mod reuse;
 mod rewriting;
 mod rivals;
+mod routed;
 mod routes;
 mod slow_start;
 mod sticky;
@@ -151,6 +152,7 @@ fn table() -> ForwardingTable {
         atms: vec![],
         snat_servers: vec![],
         floating: vec![],
+        routed: vec![],
         silent_vips: vec![],
         gateways: vec![],
         blocked: vec![],

@@ -38,6 +38,13 @@ pub(super) const CASES: &[Case] = &[
         "AtmPool ATMs b",
         &[(Code::ExtraArgument, "b")],
     ),
+    floating!("Address 10.1.0.80 dev eth0 announce=bgp"),
+    floating!("Address 10.1.0.80 announce=ospf", BadOptionValue "ospf"),
+    floating!("Address 10.1.0.80 anounce=bgp", UnknownOption "anounce=bgp"),
+    at_top!(
+        "VirtualHost 10.1.0.80\nEndVirtualHost\nVirtualHost b announce=bgp\nAddress 10.1.0.80\nEndVirtualHost",
+        AddressConflict "10.1.0.80"
+    ),
     in_pool!("TieBreaker 10.1.0.11"),
     in_pool!("TieBreaker 10.1.0.2", AddressConflict "10.1.0.2"),
     in_pool!("TieBreaker 10.1.0.100", AddressConflict "10.1.0.100"),

@@ -1,0 +1,336 @@
+//! Holds the BGP session with this host's routing daemon, and announces the addresses with
+//! `announce=bgp` while this ATM is active (ADR-0035).
+//!
+//! P1 does not depend on this task. A route that outlives the lease leads to a fenced ATM.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dataplane::LeaseCell;
+use model::Instant;
+use model::bgp::{Addresses, Session, SessionError, SessionState};
+use model::health::EventKind;
+use proto::peer::v1;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use crate::cluster::Node;
+use crate::cluster::raft::StateWatch;
+use crate::cluster::readiness::Need;
+use crate::host::Host;
+use crate::settings::BgpSettings;
+
+/// The interval at which the inputs that wake no task are read.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time allowed to connect, and to write. On loopback, both take microseconds.
+const IO_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The pause before the next connection. It doubles with each failure.
+const RETRY_MIN: Duration = Duration::from_millis(100);
+const RETRY_MAX: Duration = Duration::from_secs(2);
+
+/// A session that has lasted this long resets the pause.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
+
+/// The time for which a BGP error is still reported. After such an error, BIRD refuses connections
+/// for up to five minutes, and that alone would not tell the operator why.
+const ERROR_KEPT_FOR: Duration = Duration::from_mins(5);
+
+/// The reason why a connection has ended.
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error("{0}: start BIRD or FRR, and let it accept this session")]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Bgp(#[from] SessionError),
+}
+
+/// The task that announces routes.
+pub(crate) struct Speaker {
+    node: Arc<Node>,
+    host: Arc<dyn Host>,
+    settings: BgpSettings,
+    wakers: Wakers,
+    addresses: Addresses,
+    /// The balanced VIPs that have a healthy server.
+    with_server: BTreeSet<IpAddr>,
+    /// The routes that the daemon has.
+    announced: BTreeSet<IpAddr>,
+    /// The time until which withdrawn routes may still bring traffic.
+    drained_at: Instant,
+    /// The reason why the last connection ended. Empty once a session is established.
+    failure: String,
+    last_error: Option<(SessionError, Instant)>,
+}
+
+/// The channels that report a change of the inputs.
+struct Wakers {
+    stopping: watch::Receiver<bool>,
+    states: watch::Receiver<StateWatch>,
+    lease_changes: watch::Receiver<()>,
+    lease_extensions: watch::Receiver<()>,
+    /// Changes after each pass over the floating addresses, which also follows `on-fail=drop`.
+    floating: watch::Receiver<Vec<IpAddr>>,
+}
+
+/// Withdraws all routes for good, and waits until the traffic has had the time to move.
+pub(crate) async fn drain(node: &Node) {
+    node.bgp_stopping.send_replace(true);
+    node.bgp_stopping.closed().await;
+}
+
+impl Speaker {
+    pub(crate) fn new(
+        node: Arc<Node>,
+        host: Arc<dyn Host>,
+        settings: BgpSettings,
+        cell: &LeaseCell,
+    ) -> Self {
+        Self {
+            wakers: Wakers {
+                stopping: node.bgp_stopping.subscribe(),
+                states: node.state_machine.watch(),
+                lease_changes: cell.changes(),
+                lease_extensions: cell.extensions(),
+                floating: node.floating_absent.subscribe(),
+            },
+            node,
+            host,
+            settings,
+            addresses: Addresses::default(),
+            with_server: BTreeSet::new(),
+            announced: BTreeSet::new(),
+            drained_at: Instant::BOOT,
+            failure: String::new(),
+            last_error: None,
+        }
+    }
+
+    /// Runs until a [`drain`] has ended. A witness never announces, so it needs no session.
+    pub(crate) async fn run(mut self) {
+        let mut retry = RETRY_MIN;
+        while !self.node.is_portless && !self.is_stopping() {
+            self.read_state();
+            if self.addresses.is_empty() {
+                self.clear();
+                tokio::select! {
+                    biased;
+                    Ok(()) = self.wakers.states.changed() => {}
+                    _ = self.wakers.stopping.changed() => {}
+                }
+                continue;
+            }
+            let started = self.node.clock.now();
+            let Err(failure) = self.connect_and_serve().await else {
+                continue;
+            };
+            self.record_failure(&failure);
+            if self.node.clock.now() >= started + STABLE_AFTER {
+                retry = RETRY_MIN;
+            }
+            let _elapsed = timeout(retry, self.wakers.stopping.changed()).await;
+            retry = (retry * 2).min(RETRY_MAX);
+        }
+        let left = self.drained_at.saturating_since(self.node.clock.now());
+        if !left.is_zero() {
+            sleep(left).await;
+        }
+    }
+
+    /// Runs one session. Returns `Ok` once it is no longer needed.
+    async fn connect_and_serve(&mut self) -> Result<(), Failure> {
+        self.publish("connecting", self.failure.clone());
+        let (from, to) = (self.settings.local_address, self.settings.peer);
+        let mut stream = in_time(self.host.connect_bgp(from, to)).await?;
+        let mut session = Session::new(self.settings.session(), self.node.clock.now());
+        let outcome = self.serve(&mut stream, &mut session).await;
+        if outcome.is_ok() {
+            session.close();
+        }
+        // Closing the connection withdraws the routes, even without the notification.
+        let _unsent = in_time(stream.write_all(&session.take_output())).await;
+        self.record_routes(&BTreeSet::new(), "the session has ended");
+        outcome
+    }
+
+    async fn serve(
+        &mut self,
+        stream: &mut TcpStream,
+        session: &mut Session,
+    ) -> Result<(), Failure> {
+        let mut buffer = vec![0; 4096];
+        in_time(stream.write_all(&session.take_output())).await?;
+        loop {
+            // Input comes first, so that a pause of this process does not expire the hold timer.
+            match stream.try_read(&mut buffer) {
+                Ok(0) => return Err(io::Error::other("the connection was closed").into()),
+                Ok(length) => session.receive(&buffer[..length], self.node.clock.now())?,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) => return Err(error.into()),
+            }
+            let lease_left = self.node.lease.left();
+            let (wanted, why_not) = self.wanted(!lease_left.is_zero());
+            session.advance(&wanted, self.node.clock.now())?;
+            in_time(stream.write_all(&session.take_output())).await?;
+            self.record_routes(session.routes(), why_not);
+            self.publish_session(session);
+            if self.is_stopping() || self.addresses.is_empty() {
+                return Ok(());
+            }
+            // A daemon that exports a full table must not keep other tasks waiting.
+            tokio::task::yield_now().await;
+            let timer = (session.poll_timeout()).saturating_since(self.node.clock.now());
+            let mut wait = timer.min(POLL_INTERVAL);
+            if !lease_left.is_zero() {
+                wait = wait.min(self.node.lease.left());
+            }
+            let wakers = &mut self.wakers;
+            let may_have_changed = tokio::select! {
+                biased;
+                Ok(()) = wakers.states.changed() => true,
+                Ok(()) = wakers.lease_changes.changed() => true,
+                Ok(()) = wakers.lease_extensions.changed(), if lease_left.is_zero() => true,
+                Ok(()) = wakers.floating.changed() => false,
+                Ok(()) = wakers.stopping.changed() => false,
+                () = sleep(wait) => true,
+                _ = stream.readable() => false,
+            };
+            if may_have_changed {
+                self.read_state();
+            }
+        }
+    }
+
+    fn is_stopping(&self) -> bool {
+        *self.wakers.stopping.borrow()
+    }
+
+    fn read_state(&mut self) {
+        (self.addresses, self.with_server) = self.node.read(|state| {
+            let addresses = Addresses::from_state(state);
+            let with_server = addresses.with_server(state);
+            (addresses, with_server)
+        });
+    }
+
+    /// Returns the addresses to announce now, and the reason why any other is not.
+    fn wanted(&self, has_lease: bool) -> (BTreeSet<IpAddr>, &'static str) {
+        let node = &self.node;
+        if !has_lease {
+            return (BTreeSet::new(), "this ATM is not active");
+        } else if self.is_stopping() {
+            return (BTreeSet::new(), "atmd is shutting down");
+        } else if node.withholds_addresses() {
+            return (BTreeSet::new(), "a tracked check fails");
+        }
+        let mut wanted = &self.with_server | &self.addresses.sources;
+        if node.floating_epoch.borrow().is_some() {
+            let absent = node.floating_absent.borrow();
+            let floating = self.addresses.floating.iter();
+            wanted.extend(floating.filter(|address| !absent.contains(address)));
+        }
+        (wanted, "no healthy server, or no longer served")
+    }
+
+    /// Logs how `routes` differ from the last ones, and records that as events.
+    fn record_routes(&mut self, routes: &BTreeSet<IpAddr>, why: &str) {
+        let node = &self.node;
+        let gone = prefixes(self.announced.difference(routes)).join(", ");
+        let new = prefixes(routes.difference(&self.announced)).join(", ");
+        if !gone.is_empty() {
+            info!(routes = gone, why, "BGP routes withdrawn");
+            self.drained_at = node.clock.now() + Duration::from_millis(self.settings.drain_ms);
+            // Without the lease, the event `active` of the successor says it all.
+            if node.is_active() {
+                let text = format!("{} ({why}): {gone}", node.local.name);
+                node.record_event(EventKind::RouteWithdrawn, text);
+            }
+        }
+        if !new.is_empty() {
+            info!(routes = new, "BGP routes announced");
+            let text = format!("{}: {new}", node.local.name);
+            node.record_event(EventKind::RouteAnnounced, text);
+        }
+        self.announced.clone_from(routes);
+    }
+
+    fn record_failure(&mut self, failure: &Failure) {
+        let (peer, now) = (self.settings.peer, self.node.clock.now());
+        self.last_error
+            .take_if(|(_, at)| now >= *at + ERROR_KEPT_FOR);
+        let earlier = self.last_error.map(|(error, _)| error);
+        self.failure = format!("its BGP session with {peer} is down: {failure}");
+        match (failure, earlier) {
+            (Failure::Bgp(error), _) => {
+                if earlier != Some(*error) {
+                    warn!(%peer, %error, "BGP session failed");
+                }
+                self.last_error = Some((*error, now));
+            }
+            (Failure::Io(_), Some(earlier)) => self.failure += &format!("; before that, {earlier}"),
+            (Failure::Io(_), None) => {}
+        }
+        self.publish("idle", self.failure.clone());
+    }
+
+    fn publish_session(&mut self, session: &Session) {
+        match session.state() {
+            SessionState::OpenSent => self.publish("open-sent", self.failure.clone()),
+            SessionState::OpenConfirm => self.publish("open-confirm", self.failure.clone()),
+            SessionState::Established => {
+                let peer = self.settings.peer;
+                let known = self.node.local.bgp();
+                if known.is_none_or(|known| known.state != proto::BGP_ESTABLISHED) {
+                    info!(%peer, "BGP session established");
+                }
+                (self.failure, self.last_error) = (String::new(), None);
+                let refused = self.addresses.all().find(|it| !session.accepts(*it));
+                let error = refused.map(|address| {
+                    let version = if address.is_ipv4() { 4 } else { 6 };
+                    format!(
+                        "its BGP session with {peer} cannot announce {address}: enable \
+                         IPv{version} for that session in BIRD or FRR"
+                    )
+                });
+                self.publish(proto::BGP_ESTABLISHED, error.unwrap_or_default());
+            }
+        }
+    }
+
+    /// Shows the session in `status`. With an `error`, this ATM cannot serve clients.
+    fn publish(&self, state: &str, error: String) {
+        let local = &self.node.local;
+        let fault = (!error.is_empty()).then(|| error.clone());
+        local.readiness.set_fault(Need::Bgp, fault);
+        local.set_bgp(Some(v1::BgpSession {
+            state: state.to_owned(),
+            peer: self.settings.peer.to_string(),
+            routes: prefixes(self.announced.iter()),
+            error,
+        }));
+    }
+
+    /// Forgets the session, because no address needs one.
+    fn clear(&mut self) {
+        (self.failure, self.last_error) = (String::new(), None);
+        self.node.local.readiness.set_fault(Need::Bgp, None);
+        self.node.local.set_bgp(None);
+    }
+}
+
+async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(IO_TIMEOUT, work).await?
+}
+
+/// Formats addresses as host routes.
+fn prefixes<'a>(addresses: impl Iterator<Item = &'a IpAddr>) -> Vec<String> {
+    let length = |address: &IpAddr| if address.is_ipv4() { 32 } else { 128 };
+    addresses.map(|it| format!("{it}/{}", length(it))).collect()
+}

@@ -1,0 +1,38 @@
+//! The option `announce=`: how the network learns which ATM has a VIP (ADR-0035).
+
+use std::net::IpAddr;
+
+use super::types::VirtualHost;
+
+/// The protocol by which the active ATM attracts the traffic for an address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Announce {
+    /// ARP, or neighbour discovery for IPv6.
+    #[default]
+    Arp,
+    /// A host route, which the routing daemon of the ATM's host passes on.
+    Bgp,
+}
+
+impl Announce {
+    /// All values of `announce=`, with their keywords in the configuration file.
+    pub const NAMES: [(&'static str, Self); 2] = [("arp", Self::Arp), ("bgp", Self::Bgp)];
+
+    /// Returns the keyword used in the configuration file.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Arp => "arp",
+            Self::Bgp => "bgp",
+        }
+    }
+}
+
+impl VirtualHost {
+    /// Returns how `vip`, which is one of this virtual host's addresses, is announced.
+    #[must_use]
+    pub fn announce_of(&self, vip: IpAddr) -> Announce {
+        let own = self.announce_overrides.get(&vip);
+        own.copied().unwrap_or(self.announce)
+    }
+}
