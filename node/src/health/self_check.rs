@@ -166,8 +166,8 @@ impl SelfCheck {
             }
         }
         (!others.is_empty()).then(|| {
-            "the ATMs share no Ethernet, so a tie-breaker cannot prevent split brain: add a witness, \
-             or set `TieBreaker none`"
+            "the ATMs share no Ethernet, so a tie-breaker cannot prevent split brain: add a \
+             witness, or set `TieBreaker none`"
                 .to_owned()
         })
     }

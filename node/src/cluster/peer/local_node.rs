@@ -403,7 +403,7 @@ impl LocalNode {
         // Servers that answer nobody must not keep a floating address on a host that has failed.
         let is_shared = matches!(self.readiness.failure(), Some((Need::Tracked, _)))
             && self.readiness.fault_of(Need::Servers).as_ref() == Some(&reply.fault);
-        // Likewise, a routing daemon that is down everywhere must not keep the other addresses here.
+        // Likewise, a routing daemon that is down everywhere must not keep ARP addresses here.
         let needs_no_session = self.bgp().is_none_or(|own| {
             let failure = self.readiness.failure();
             !own.is_usable() && failure.is_some_and(|(need, _)| need != Need::Bgp)

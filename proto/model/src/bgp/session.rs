@@ -1,4 +1,4 @@
-//! The state machine of one BGP session, from the moment when its connection is open (RFC 4271 §8).
+//! The state machine of one BGP session, once its connection is open (RFC 4271 §8).
 //!
 //! Invariant: after [`Session::advance`], the messages sent so far leave the peer with exactly
 //! [`Session::routes`]. Fewer than 4096 bytes of input are kept between calls.

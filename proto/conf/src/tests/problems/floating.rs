@@ -42,7 +42,8 @@ pub(super) const CASES: &[Case] = &[
     floating!("Address 10.1.0.80 announce=ospf", BadOptionValue "ospf"),
     floating!("Address 10.1.0.80 anounce=bgp", UnknownOption "anounce=bgp"),
     at_top!(
-        "VirtualHost 10.1.0.80\nEndVirtualHost\nVirtualHost b announce=bgp\nAddress 10.1.0.80\nEndVirtualHost",
+        "VirtualHost 10.1.0.80\nEndVirtualHost\n\
+         VirtualHost b announce=bgp\nAddress 10.1.0.80\nEndVirtualHost",
         AddressConflict "10.1.0.80"
     ),
     in_pool!("TieBreaker 10.1.0.11"),
