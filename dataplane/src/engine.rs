@@ -5,6 +5,8 @@
 //! sends the resulting frames. Requests are acknowledged last, so any frames that they caused have
 //! been sent or discarded by then.
 
+mod homes;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
@@ -18,7 +20,7 @@ use dataplane_core::{
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
-use model::ids::{ServerId, VirtualServiceId};
+use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 use model::tie_breaker::Request;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -146,6 +148,10 @@ pub(crate) struct Engine {
     /// The time by which the lease must be read again, if there is one. Announcements and the
     /// hairpin device depend on its deadline.
     pub(crate) lease_due: Option<Instant>,
+    /// The epoch of the lease in the last batch.
+    pub(crate) epoch: Option<Epoch>,
+    /// The time at which to look for reports again, if any have come lately.
+    pub(crate) reports_due: Option<Instant>,
 }
 
 /// The receiving side of one interface.
@@ -245,7 +251,13 @@ impl Engine {
                 now + EXPIRED_LEASE_INTERVAL
             }
         });
+        let epoch = lease.map(|lease| lease.epoch);
+        if std::mem::replace(&mut self.epoch, epoch) != epoch {
+            self.withdraw_homes(now);
+        }
         self.forwarder.set_lease(lease, now, &mut self.tx_queue);
+        // A frame or a request may follow a segment that the kernel has sent to its home.
+        self.replay_reports(now);
         self.take_control(now, responses);
         self.traces.drop_ended();
         let mut decide = |iface, frame: Frame<'_>, waited| {
@@ -301,6 +313,7 @@ impl Engine {
             }
         }
         self.update_flow_entries();
+        self.update_homes(now);
         self.respond(responses);
         Ok(())
     }
@@ -383,7 +396,7 @@ impl Engine {
         self.replacement.is_some() || !self.control.is_empty()
     }
 
-    /// Sleeps until a frame arrives, the waker fires, or a timer is due.
+    /// Sleeps until a frame or a report arrives, the waker fires, or a timer is due.
     fn wait(&mut self) {
         let closed = self.ports.iter().filter(|port| port.receiver.is_none());
         let opening = closed.map(|port| port.opener.next).min();
@@ -394,17 +407,22 @@ impl Engine {
             opening,
             probe,
             self.lease_due,
+            self.reports_due,
+            self.next_review(),
         ];
         let due = due.into_iter().flatten().min();
         let now = self.clock.now();
         let timeout = due.map_or(WAIT_MAX, |due| due.saturating_since(now).min(WAIT_MAX));
         let timeout = timespec(timeout);
+        if let Some(kernel) = self.offload.fast_path() {
+            kernel.request_wake_up(self.reports_due.is_none());
+        }
         let mut failed = Vec::new();
         {
             let waker = self.waker.as_fd();
             let sockets = self.ports.iter().map(|port| port.receiver.as_ref()?.fd());
             let hairpin_tun = self.hairpin_tun.as_ref().and_then(HairpinTun::fd);
-            let all = [Some(waker), hairpin_tun]
+            let all = [Some(waker), hairpin_tun, self.offload.reports()]
                 .into_iter()
                 .chain(sockets.clone());
             // Poll a placeholder that requests no events in place of a missing descriptor, so that
@@ -417,7 +435,7 @@ impl Engine {
             // An interrupted poll only ends the wait early.
             let ended = poll(&mut all, Some(&timeout));
             let events = |fd: &PollFd<'_>| fd.revents();
-            let frames = all.iter().skip(2).map(events);
+            let frames = all.iter().skip(3).map(events);
             for (iface, (socket, frames)) in self.ifaces().zip(sockets.zip(frames)) {
                 if let Some(socket) = socket
                     && frames.intersects(PollFlags::ERR | PollFlags::HUP | PollFlags::NVAL)
@@ -456,6 +474,7 @@ impl Engine {
                     if table.servers.iter().any(|server| server.here) {
                         self.tx_queue.open_local_delivery();
                     }
+                    self.withdraw_homes(now);
                     self.forwarder.install(*table, now);
                     self.offload.follow_table(&mut self.forwarder);
                 }
@@ -488,17 +507,28 @@ impl Engine {
                         return;
                     }
                 }
-                EngineRequest::Replace(with) => self.replacement = Some(with),
+                EngineRequest::Replace(with) => {
+                    self.withdraw_homes(now);
+                    self.replacement = Some(with);
+                }
                 EngineRequest::Refuse(key) => self.forwarder.refuse(key, now),
                 EngineRequest::Barrier(reached) => responses.reached.push(reached),
                 EngineRequest::Relinquish(stopped) => {
+                    self.withdraw_homes(now);
                     self.tx_queue.relinquish();
                     self.forwarder.set_lease(None, now, &mut self.tx_queue);
                     responses.relinquished.push(stopped);
                 }
-                EngineRequest::Snapshot(wanted) => responses.snapshots.push(wanted),
-                EngineRequest::Read(read) => read(&self.forwarder, now),
+                EngineRequest::Snapshot(wanted) => {
+                    self.replay_reports(now);
+                    responses.snapshots.push(wanted);
+                }
+                EngineRequest::Read(read) => {
+                    self.replay_reports(now);
+                    read(&self.forwarder, now);
+                }
                 EngineRequest::Trace(trace, begun) => {
+                    self.withdraw_homes(now);
                     // A failed send needs no cleanup: the caller has also dropped its end of the
                     // trace.
                     let _gone = begun.send(self.traces.begin(trace));

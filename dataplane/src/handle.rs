@@ -307,6 +307,9 @@ fn assemble(
     if offload.fast_path().is_some() {
         forwarder.fast_path().enable();
     }
+    if offload.reports().is_some() {
+        forwarder.enable_home_maps();
+    }
     let mut ports = Vec::new();
     for (wanted, (interface, (receiver, sender))) in config.ifaces.into_iter().zip(ifaces) {
         let frame_len_max = port::ETHERNET_OVERHEAD + usize::from(interface.mtu);
@@ -337,6 +340,8 @@ fn assemble(
         heard: heard_sender,
         clock,
         lease_due: None,
+        epoch: None,
+        reports_due: None,
     };
     let (exit_sender, ended) = watch::channel(None);
     let shared = HandleState {

@@ -2,11 +2,12 @@
 //!
 //! Invariant: the fast path uses an interface only while the egress gate is attached to it.
 
+use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{io, thread};
 
 use dataplane_bpf::{Kernel, uses_tc_filters};
-use dataplane_core::{FastPath, Forwarder, IfaceId};
+use dataplane_core::{FastPath, Forwarder, HomeMaps, IfaceId};
 use model::planted::{self, Bug};
 use tokio::sync::oneshot;
 use tracing::info;
@@ -19,6 +20,8 @@ use crate::tc_filters::{FilterKeeper, TcFilters};
 /// The maximum number of flow entries in the kernel. At this size the map takes 64 MiB up front,
 /// plus 192 bytes per entry.
 const ENTRIES_MAX: u32 = 1 << 22;
+
+const WITHOUT_HOMES: &str = "has forwarded short connections in user space";
 
 /// Selects where the packets of established connections are forwarded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,7 +59,14 @@ impl KernelOffload {
         offload.mode = config.offload;
         let loaded = match offload.mode {
             OffloadMode::Off => Kernel::load(0, 0),
-            OffloadMode::Auto | OffloadMode::Xdp => Kernel::load(0, FastPath::COUNTERS_MAX),
+            OffloadMode::Auto | OffloadMode::Xdp => {
+                let counters = FastPath::COUNTERS_MAX;
+                Kernel::load_with_homes(0, counters, &HomeMaps::SIZES).or_else(|error| {
+                    let kernel = Kernel::load(0, counters)?;
+                    offload.note(WITHOUT_HOMES, &error);
+                    Ok(kernel)
+                })
+            }
         };
         let guarded = loaded.and_then(|kernel| {
             let mut ifaces = (0..).zip(&config.ifaces);
@@ -80,6 +90,30 @@ impl KernelOffload {
         self.kernel
             .as_deref()
             .filter(|_| self.mode != OffloadMode::Off)
+    }
+
+    /// Returns the ring of reports, if the fast path has home maps.
+    pub(crate) fn reports(&self) -> Option<BorrowedFd<'_>> {
+        self.fast_path()?.reports()
+    }
+
+    /// Copies the vetoes that have changed to the kernel.
+    pub(crate) fn write_vetoes(&self, forwarder: &mut Forwarder) {
+        if let Some(kernel) = self.fast_path() {
+            for (bit, is_set) in forwarder.take_vetoes() {
+                kernel.set_veto(bit, is_set);
+            }
+        }
+    }
+
+    /// Fills and enables the home maps, which must have been withdrawn.
+    pub(crate) fn publish_homes(&self, maps: &HomeMaps) {
+        if let Some(kernel) = self.fast_path()
+            && let Err(error) =
+                kernel.publish_homes(&maps.services, &maps.slots, &maps.templates, &maps.sources)
+        {
+            self.note(WITHOUT_HOMES, &error);
+        }
     }
 
     /// Sizes the map of flow entries for both directions of `connections` connections. The caller

@@ -3,7 +3,8 @@
 // `make bpf` compiles this file.
 //
 // The fast path is only a cache. A flow entry records how the user-space core forwarded one packet,
-// and the fast path forwards the flow's other ordinary packets the same way. All remaining packets
+// and the fast path forwards the flow's other ordinary packets the same way. The home maps record
+// where the core would send a busy service's other TCP segments (ADR-0034). All remaining packets
 // for the cluster go to user space unchanged.
 //
 // Packets are accessed only through helpers, and little is kept on the stack. Without CAP_PERFMON,
@@ -39,6 +40,10 @@ HELPER(__u64, xdp_get_buff_len, void *);
 HELPER(long, xdp_load_bytes, void *, __u32, void *, __u32);
 HELPER(long, xdp_store_bytes, void *, __u32, const void *, __u32);
 HELPER(long, xdp_adjust_head, void *, int);
+HELPER(void *, ringbuf_reserve, void *, __u64, __u64);
+HELPER(void, ringbuf_submit, void *, __u64);
+HELPER(void, ringbuf_discard, void *, __u64);
+HELPER(__u64, ringbuf_query, void *, __u64);
 
 #define TX_MARK 0x41544d01
 #define DONT_FRAGMENT 0x4000
@@ -54,10 +59,17 @@ HELPER(long, xdp_adjust_head, void *, int);
 #define PAUSE_NS 10000000000ull
 // The number of interfaces that have a bypass. Their list is searched for each frame.
 #define BYPASS_INTERFACES 16
+// The slots of a Maglev table, and the bits of `atm_vetoes`. Both must match dataplane/core.
+#define SLOTS 65537
+#define VETOES (1 << 22)
 
 // `SharedField` in shared.rs must match this layout.
 struct shared {
 	__u64 deadline, dropped, epoch, generation, lost, paused_until, has_roles;
+	// The version of the home maps, or 0 while they are withdrawn.
+	__u64 homes_version;
+	// The number of bytes in `atm_reports` at which user space wants to be woken, or 0.
+	__u64 wake_at;
 	__u64 interfaces[256];
 };
 
@@ -107,6 +119,19 @@ struct headers {
 	};
 } __attribute__((aligned(8)));
 
+// A key of `atm_sources`.
+struct network {
+	__u32 prefix_len, is_ipv6, address[4];
+};
+
+// A segment that was sent to its home. The layout must match dataplane/core/src/pipeline/reports.rs.
+struct report {
+	__u32 client[4];
+	struct tcphdr tcp;
+	// The length of the segment with its header, and the index in `atm_templates`.
+	__u16 len, template;
+};
+
 // Per-CPU scratch space for the current packet.
 struct work {
 	struct key key;
@@ -118,6 +143,15 @@ struct work {
 	__u32 interface_in, interface_out, ip_len;
 	// The keys of `atm_roles` and `atm_bypassed`. An IPv4 address is mapped into IPv6.
 	__u32 address[4], iface;
+	// The length of the largest IP packet that the frame stands for.
+	__u32 packet_len;
+	// Set for a SYN, FIN or RST, which no flow entry covers.
+	__u32 changes_state;
+	// The keys of the home maps.
+	__u32 index;
+	struct network client;
+	struct key service;
+	__u64 now, homes_version, barrier;
 };
 
 // The bits of a value in `atm_roles`. They must match those in bypass.rs.
@@ -153,6 +187,16 @@ SEC("maps") struct map atm_bypassed = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(str
 // Maps each floating address to the index of its link. Longer prefixes with the value 0 are
 // exceptions.
 SEC("maps") struct map atm_fenced = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct source), 4, 1 << 18, BPF_F_NO_PREALLOC };
+// The home maps, which the loader sizes. `atm_services` maps a key without a source to the first
+// word of a table in `atm_slots`. A word has four slots, each an index in `atm_templates` plus one.
+SEC("maps") struct map atm_services = { BPF_MAP_TYPE_HASH, sizeof(struct key), 4, 1, BPF_F_NO_PREALLOC };
+SEC("maps") struct map atm_slots = { BPF_MAP_TYPE_ARRAY, 4, 8, 1, BPF_F_MMAPABLE };
+SEC("maps") struct map atm_templates = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct flow_entry), 1, BPF_F_MMAPABLE };
+// A bitmap of the client hashes whose segments must go to user space.
+SEC("maps") struct map atm_vetoes = { BPF_MAP_TYPE_ARRAY, 4, 8, 1, BPF_F_MMAPABLE };
+// Maps a network to the only interface on which its hosts are ordinary clients, or to 256 for none.
+SEC("maps") struct map atm_sources = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct network), 4, 1, BPF_F_NO_PREALLOC };
+SEC("maps") struct map atm_reports = { BPF_MAP_TYPE_RINGBUF, 0, 0, 4096, 0 };
 // The map of flow entries is the only element of this array, so that `Kernel::resize` can replace
 // it. The loader reads the definition of an inner map only from BTF.
 #define NUMBER(name, value) int (*name)[value]
@@ -209,11 +253,13 @@ INLINE bool is_sealed(const struct work *work)
 INLINE __u32 parse_transport(struct work *work, const union transport *header, __u32 len)
 {
 	work->key.ports = header->ports;
+	work->changes_state = false;
 	if (work->key.protocol == IPPROTO_UDP)
 		return len >= 8 && swap16(header->udp.len) == len ? 8 : 0;
 	const struct tcphdr *tcp = &header->tcp;
-	if (work->key.protocol != IPPROTO_TCP || tcp->syn || tcp->fin || tcp->rst)
+	if (work->key.protocol != IPPROTO_TCP || (tcp->syn && (tcp->ack || tcp->fin || tcp->rst)))
 		return 0;
+	work->changes_state = tcp->syn | tcp->fin | tcp->rst;
 	return tcp->doff >= 5 && tcp->doff * 4u <= len ? tcp->doff * 4 : 0;
 }
 
@@ -252,48 +298,161 @@ INLINE bool is_same_address(const __u16 *one, const __u16 *other)
 	return !((one[0] ^ other[0]) | (one[1] ^ other[1]) | (one[2] ^ other[2]));
 }
 
-// Returns whether the fast path can forward this frame of `len` bytes. `segment` is the GSO segment
+// Returns whether `work->entry` is valid and covers the frame, and prepares the link header if so.
+INLINE bool applies(struct work *work, volatile struct shared *shared, bool is_xdp)
+{
+	const struct flow_entry *entry = &work->entry;
+	if (shared->interfaces[entry->iface_in] != work->interface_in ||
+	    !is_same_address(work->in.link, entry->link_in))
+		return false;
+	if (work->packet_len > entry->mtu || (entry->action >= TUNNEL4 && work->ip_len > 0xffff - 40))
+		return false;
+	const __u32 *offset = map_lookup_elem(&atm_offsets, &entry->counter);
+	if (!offset || entry->generation != (__u32)(shared->generation + *offset))
+		return false;
+	__u64 now = work->now = ktime_get_boot_ns();
+	if (now >= shared->deadline || entry->epoch != (__u32)shared->epoch || now < shared->paused_until)
+		return false;
+	work->interface_out = shared->interfaces[entry->iface_out];
+	copy(work->out.link, entry->link_out, 12);
+	work->out.type = work->in.type;
+	// Leave frames for a different egress interface to tc, because some drivers silently drop frames
+	// that XDP redirects.
+	return is_xdp ? work->interface_out == work->interface_in : work->interface_out != 0;
+}
+
+INLINE bool has_flow_entry(struct work *work, volatile struct shared *shared, bool is_xdp)
+{
+	void *entries = only(&atm_entries);
+	if (!entries || work->changes_state)
+		return false;
+	struct flow_entry *found = map_lookup_elem(entries, &work->key);
+	if (!found)
+		return false;
+	work->entry = *found;
+	asm volatile("" ::: "memory");
+	if (!is_sealed(work) || !applies(work, shared, is_xdp))
+		return false;
+	found->last_use = work->now;
+	return true;
+}
+
+// This and `hash_client` mirror dataplane/core/src/scheduler/hash.rs.
+INLINE __u64 hash_word(__u64 hash, __u64 word)
+{
+	word = (hash ^ word) + 0x9e3779b97f4a7c15;
+	word = (word ^ word >> 30) * 0xbf58476d1ce4e5b9;
+	word = (word ^ word >> 27) * 0x94d049bb133111eb;
+	return word ^ word >> 31;
+}
+
+INLINE __u64 hash_client(const struct key *key)
+{
+	const __u64 *half = (const void *)key->addresses.source;
+	__u64 hash = key->is_ipv6 ?
+		hash_word(hash_word(0, __builtin_bswap64(half[0])), __builtin_bswap64(half[1])) :
+		hash_word(0, __builtin_bswap32(key->addresses.source[0]));
+	return hash_word(hash, swap16(key->ports));
+}
+
+// Returns a word of an array, or `missing` if there is none at this index.
+INLINE __u64 word_at(struct work *work, void *map, __u32 index, __u64 missing)
+{
+	work->index = index;
+	const volatile __u64 *word = map_lookup_elem(map, &work->index);
+	return word ? *word : missing;
+}
+
+// An atomic exchange is the only full memory barrier that BPF has.
+INLINE void memory_barrier(struct work *work)
+{
+	__sync_lock_test_and_set(&work->barrier, 0);
+}
+
+// Copies the template of the segment's home to `work->entry`, and leaves its index in
+// `work->index`. Returns false if there is none, or if the connection or its source is special.
+INLINE bool find_template(struct work *work)
+{
+	work->service = work->key;
+	__builtin_memset(work->service.addresses.source, 0, 16);
+	work->service.ports &= 0xffff0000;
+	const __u32 *table = map_lookup_elem(&atm_services, &work->service);
+	if (!table)
+		return false;
+	__u64 hash = hash_client(&work->key);
+	if (word_at(work, &atm_vetoes, hash % VETOES / 64, -1) >> hash % 64 & 1)
+		return false;
+	__u64 slot = (hash >> 32) * SLOTS >> 32;
+	__u16 number = word_at(work, &atm_slots, *table + slot / 4, 0) >> slot % 4 * 16;
+	work->index = number - 1;
+	const struct flow_entry *template = map_lookup_elem(&atm_templates, &work->index);
+	if (!template)
+		return false;
+	work->entry = *template;
+	work->client.prefix_len = 160;
+	work->client.is_ipv6 = work->key.is_ipv6;
+	copy(work->client.address, work->key.addresses.source, 16);
+	const __u32 *only_on = map_lookup_elem(&atm_sources, &work->client);
+	return (!only_on || *only_on == work->entry.iface_in) &&
+	       !is_same_address(work->in.link, work->in.link + 3);
+}
+
+// Returns whether the segment can go to its home, and reports it to user space if so (ADR-0034).
+INLINE bool goes_home(struct work *work, volatile struct shared *shared, bool is_xdp)
+{
+	work->homes_version = shared->homes_version;
+	if (!work->homes_version || work->key.protocol != IPPROTO_TCP)
+		return false;
+	memory_barrier(work);
+	if (!find_template(work) || !applies(work, shared, is_xdp))
+		return false;
+	struct report *report = ringbuf_reserve(&atm_reports, sizeof(*report), 0);
+	if (!report)
+		return false;
+	// Either user space sees the reservation, or this program sees that the maps were withdrawn.
+	memory_barrier(work);
+	if (shared->homes_version != work->homes_version) {
+		ringbuf_discard(report, BPF_RB_NO_WAKEUP);
+		return false;
+	}
+	copy(report->client, work->key.addresses.source, 16);
+	if (work->key.is_ipv6) {
+		report->tcp = work->in.v6.transport.tcp;
+		report->len = work->ip_len - 40;
+	} else {
+		report->tcp = work->in.v4.transport.tcp;
+		report->len = work->ip_len - 20;
+	}
+	report->template = work->index;
+	__u64 wake_at = shared->wake_at;
+	if (wake_at && ringbuf_query(&atm_reports, BPF_RB_AVAIL_DATA) >= wake_at) {
+		shared->wake_at = 0;
+		ringbuf_submit(report, BPF_RB_FORCE_WAKEUP);
+	} else {
+		ringbuf_submit(report, BPF_RB_NO_WAKEUP);
+	}
+	return true;
+}
+
+// Returns whether the fast path forwards this frame of `len` bytes. `segment` is the GSO segment
 // size, or 0 if this is not a GSO frame.
-INLINE bool decide(struct work *work, void *frame, long (*load)(void *, __u32, void *, __u32),
-		   __u32 len, __u32 segment)
+INLINE bool decide(struct work *work, void *frame, bool is_xdp, __u32 len, __u32 segment)
 {
 	// Load as many bytes of the IP and transport headers as the frame's length allows.
-	if (load(frame, 0, work->in.link, len >= 74 ? 74 : len >= 62 ? 62 : len >= 54 ? 54 : 42))
+	__u32 loaded = len >= 74 ? 74 : len >= 62 ? 62 : len >= 54 ? 54 : 42;
+	if ((is_xdp ? xdp_load_bytes : skb_load_bytes)(frame, 0, work->in.link, loaded))
 		return false;
 	__u32 headers = parse(work), end = ETH_HLEN + work->ip_len;
 	// Bytes after the IP packet are allowed only as padding up to the minimum Ethernet frame size.
 	if (!headers || end > len || (end < len && len > ETH_ZLEN))
 		return false;
-	void *entries = only(&atm_entries);
-	if (!entries)
-		return false;
-	struct flow_entry *found = map_lookup_elem(entries, &work->key), *entry = &work->entry;
-	volatile struct shared *shared = only(&atm_shared);
-	if (!found || !shared)
-		return false;
-	*entry = *found;
-	asm volatile("" ::: "memory");
-	if (!is_sealed(work) || shared->interfaces[entry->iface_in] != work->interface_in ||
-	    !is_same_address(work->in.link, entry->link_in))
-		return false;
 	// Leave UDP GSO frames to user space, because the server would decapsulate one as a single large
 	// datagram.
 	if (segment && (work->key.protocol != IPPROTO_TCP || segment < SEGMENT_MIN))
 		return false;
-	if ((segment ? headers + segment : work->ip_len) > entry->mtu ||
-	    (entry->action >= TUNNEL4 && work->ip_len > 0xffff - 40))
-		return false;
-	const __u32 *offset = map_lookup_elem(&atm_offsets, &entry->counter);
-	if (!offset || entry->generation != (__u32)(shared->generation + *offset))
-		return false;
-	__u64 now = ktime_get_boot_ns();
-	if (now >= shared->deadline || entry->epoch != (__u32)shared->epoch || now < shared->paused_until)
-		return false;
-	found->last_use = now;
-	work->interface_out = shared->interfaces[entry->iface_out];
-	copy(work->out.link, entry->link_out, 12);
-	work->out.type = work->in.type;
-	return work->interface_out;
+	work->packet_len = segment ? headers + segment : work->ip_len;
+	volatile struct shared *shared = only(&atm_shared);
+	return shared && (has_flow_entry(work, shared, is_xdp) || goes_home(work, shared, is_xdp));
 }
 
 // Builds the outer header in the same way as the core (RFC 2003, RFC 2473, RFC 4213).
@@ -429,7 +588,7 @@ INLINE bool take(struct __sk_buff *skb)
 		lose();
 	work->taken = 0;
 	work->interface_in = skb->ifindex;
-	if (skb->vlan_present || !decide(work, skb, skb_load_bytes, skb->len, skb->gso_size))
+	if (skb->vlan_present || !decide(work, skb, false, skb->len, skb->gso_size))
 		return false;
 	work->taken = skb->len;
 	return true;
@@ -568,11 +727,7 @@ SEC("xdp") int atm_xdp(struct xdp_md *xdp)
 	if (!work)
 		return XDP_PASS;
 	work->interface_in = xdp->ingress_ifindex;
-	if (!decide(work, xdp, xdp_load_bytes, xdp_get_buff_len(xdp), 0))
-		return XDP_PASS;
-	// Leave frames for a different egress interface to tc, because some drivers silently drop frames
-	// that XDP redirects.
-	if (work->interface_out != work->interface_in)
+	if (!decide(work, xdp, true, xdp_get_buff_len(xdp), 0))
 		return XDP_PASS;
 	bool failed = false;
 	if (work->entry.action == NAT)

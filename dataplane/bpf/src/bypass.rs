@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use aya::maps::{HashMap, MapData};
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
 
+use crate::homes::update;
 use crate::shared::SharedField;
 use crate::{Kernel, flatten_error, lock};
 
@@ -38,19 +39,13 @@ impl Roles {
     }
 
     fn update(&mut self, wanted: &BTreeMap<[u8; 16], u32>) -> io::Result<()> {
-        let known = self.contents.keys().copied();
-        let stale: Vec<_> = known.filter(|key| !wanted.contains_key(key)).collect();
-        for key in stale {
-            self.map.remove(&key).map_err(flatten_error)?;
-            self.contents.remove(&key);
-        }
-        for (key, roles) in wanted {
-            if self.contents.get(key) != Some(roles) {
-                self.map.insert(key, roles, 0).map_err(flatten_error)?;
-                self.contents.insert(*key, *roles);
+        update(&mut self.contents, wanted, |key, roles| {
+            match roles {
+                Some(roles) => self.map.insert(key, roles, 0),
+                None => self.map.remove(key),
             }
-        }
-        Ok(())
+            .map_err(flatten_error)
+        })
     }
 }
 

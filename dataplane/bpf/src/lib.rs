@@ -3,11 +3,13 @@
 //! The egress gate drops marked frames after the lease's deadline (ADR-0006). The fast path
 //! forwards packets by flow entries, which the core builds and this crate treats as opaque bytes
 //! (ADR-0022). The fence drops the packets of floating addresses after the same deadline
-//! (ADR-0030). The bypass keeps the host's own traffic from the engine (ADR-0033). All need Linux
-//! 5.18, CAP_BPF and CAP_NET_ADMIN. Times are nanoseconds of this process's CLOCK_BOOTTIME.
+//! (ADR-0030). The bypass keeps the host's own traffic from the engine (ADR-0033). The home maps
+//! forward short connections (ADR-0034). All need Linux 5.18, CAP_BPF and CAP_NET_ADMIN. Times are
+//! nanoseconds of this process's CLOCK_BOOTTIME.
 
 mod bypass;
 mod fence;
+mod homes;
 mod shared;
 
 use std::any::Any;
@@ -29,6 +31,7 @@ use aya::{Ebpf, EbpfLoader};
 
 pub use bypass::Bypassed;
 pub use fence::{FENCE_HANDLE, FenceKey, detach_fence};
+pub use homes::ReportBytes;
 use shared::{SharedField, SharedPage};
 
 /// The `SO_MARK` of frames that need the lease. The egress gate lets all other frames pass.
@@ -71,6 +74,7 @@ pub struct Kernel {
     fenced: Mutex<fence::FenceMap>,
     roles: Mutex<bypass::Roles>,
     bypassed: PerCpuArray<MapData, [u64; 2]>,
+    homes: Option<homes::Homes>,
     shared: SharedPage,
     /// The offset of this process's clock from the kernel's, which is nonzero in a time namespace.
     ahead: i64,
@@ -96,7 +100,24 @@ impl Kernel {
     /// Loads the BPF object, with room for `entries_max` flow entries and `counters_max` counters.
     /// The egress gate drops all marked frames until a deadline is set.
     pub fn load(entries_max: u32, counters_max: u32) -> io::Result<Self> {
-        let mut object = EbpfLoader::new()
+        Self::load_with_homes(entries_max, counters_max, &[])
+    }
+
+    /// Like [`load`](Self::load), but also with home maps unless `sizes` is empty. It has the name
+    /// of each map and its number of entries.
+    pub fn load_with_homes(
+        entries_max: u32,
+        counters_max: u32,
+        sizes: &[(&str, u32)],
+    ) -> io::Result<Self> {
+        let mut loader = EbpfLoader::new();
+        for (name, size) in sizes {
+            loader.map_max_entries(name, *size);
+        }
+        if !sizes.is_empty() {
+            loader.map_max_entries("atm_reports", homes::RING_LEN);
+        }
+        let mut object = loader
             .btf(None)
             .map_max_entries("atm_counters", counters_max.max(1))
             .map_max_entries("atm_offsets", counters_max.max(1))
@@ -106,6 +127,8 @@ impl Kernel {
             return Err(io::ErrorKind::NotFound.into());
         };
         let shared = SharedPage::new(shared.fd())?;
+        let homes = (!sizes.is_empty()).then(|| homes::Homes::new(&mut object, sizes));
+        let homes = homes.transpose()?;
         let mut map = |name| object.take_map(name).ok_or(io::ErrorKind::NotFound);
         let offsets = std::fs::read_to_string(TIME_NAMESPACE).unwrap_or_default();
         let mut current: ArrayOfMaps<MapData, EntryMap> =
@@ -132,6 +155,7 @@ impl Kernel {
                 object,
                 links: BTreeMap::new(),
             }),
+            homes,
             shared,
             ahead: boottime_ahead(&offsets),
         })

@@ -1,16 +1,12 @@
-//! A memory-mapped page through which this process and the BPF programs share state without system
-//! calls.
+//! Memory through which this process and the BPF programs share state without system calls.
 #![expect(unsafe_code, reason = "aya cannot map an array into memory")]
 
 use std::io;
 use std::os::fd::AsFd;
 use std::ptr::NonNull;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
-
-/// The size of the mapping in bytes. A memory-mappable array map occupies whole pages.
-const PAGE: usize = 4096;
 
 /// A field of `struct shared`.
 #[derive(Clone, Copy)]
@@ -21,59 +17,97 @@ pub(crate) enum SharedField {
     Generation,
     Lost,
     HasRoles,
+    HomesVersion,
+    WakeAt,
     Interface(u8),
 }
 
-/// This process's mapping of the page.
+/// This process's mapping of `struct shared`.
 #[derive(Debug)]
-pub(crate) struct SharedPage {
-    base: NonNull<AtomicU64>,
-}
-
-// SAFETY: the page is accessed only through atomics, and stays mapped until this value is dropped.
-unsafe impl Send for SharedPage {}
-// SAFETY: all access is through atomics.
-unsafe impl Sync for SharedPage {}
+pub(crate) struct SharedPage(Mapping);
 
 impl SharedPage {
     pub(crate) fn new(map: impl AsFd) -> io::Result<Self> {
-        // SAFETY: the kernel chooses the address, so no existing mapping is affected.
-        let base = unsafe {
-            mmap(
-                std::ptr::null_mut(),
-                PAGE,
-                ProtFlags::READ | ProtFlags::WRITE,
-                MapFlags::SHARED,
-                map,
-                0,
-            )?
-        };
-        NonNull::new(base.cast())
-            .map(|base| Self { base })
-            .ok_or_else(|| io::Error::other("mmap gave address 0"))
+        // A memory-mappable array map occupies whole pages.
+        Mapping::new(map, 0, 4096, true).map(Self)
     }
 
     pub(crate) fn field(&self, field: SharedField) -> &AtomicU64 {
-        let index = match field {
+        self.0.word(match field {
             SharedField::Deadline => 0,
             SharedField::Dropped => 1,
             SharedField::Epoch => 2,
             SharedField::Generation => 3,
             SharedField::Lost => 4,
             SharedField::HasRoles => 6,
-            SharedField::Interface(iface) => 7 + usize::from(iface),
-        };
-        // SAFETY: the mapping is one aligned page that lives as long as `self`, and `index` is less
-        // than 512, the number of `u64` values in a page.
+            SharedField::HomesVersion => 7,
+            SharedField::WakeAt => 8,
+            SharedField::Interface(iface) => 9 + usize::from(iface),
+        })
+    }
+}
+
+/// A part of a BPF map in this process's memory, as an array of 64-bit words.
+#[derive(Debug)]
+pub(crate) struct Mapping {
+    base: NonNull<AtomicU64>,
+    /// The size in bytes.
+    len: usize,
+    is_writable: bool,
+}
+
+// SAFETY: the memory is accessed only through atomics, and stays mapped until this is dropped.
+unsafe impl Send for Mapping {}
+// SAFETY: all access is through atomics.
+unsafe impl Sync for Mapping {}
+
+impl Mapping {
+    /// Maps `len` bytes from `offset`, which must be a multiple of the page size.
+    pub(crate) fn new(
+        map: impl AsFd,
+        offset: usize,
+        len: usize,
+        is_writable: bool,
+    ) -> io::Result<Self> {
+        let mut access = ProtFlags::READ;
+        access.set(ProtFlags::WRITE, is_writable);
+        let (anywhere, offset) = (std::ptr::null_mut(), offset as u64);
+        // SAFETY: the kernel chooses the address, so no existing mapping is affected.
+        let base = unsafe { mmap(anywhere, len, access, MapFlags::SHARED, map, offset)? };
+        let base = NonNull::new(base.cast());
+        Ok(Self {
+            base: base.ok_or_else(|| io::Error::other("mmap gave address 0"))?,
+            len,
+            is_writable,
+        })
+    }
+
+    /// Returns a word of a writable mapping. Panics if `index` is out of bounds.
+    pub(crate) fn word(&self, index: usize) -> &AtomicU64 {
+        assert!(self.is_writable);
+        self.get(index)
+    }
+
+    /// Reads a word with acquire ordering. Panics if `index` is out of bounds.
+    pub(crate) fn read(&self, index: usize) -> u64 {
+        // Only a relaxed load is defined for read-only memory.
+        let word = self.get(index).load(Ordering::Relaxed);
+        fence(Ordering::Acquire);
+        word
+    }
+
+    fn get(&self, index: usize) -> &AtomicU64 {
+        assert!(index < self.len / 8);
+        // SAFETY: the mapping is aligned, lives as long as `self`, and contains this word.
         unsafe { self.base.add(index).as_ref() }
     }
 }
 
-impl Drop for SharedPage {
+impl Drop for Mapping {
     fn drop(&mut self) {
         // SAFETY: `new` created this mapping, and nothing else unmaps it. Every reference into it
         // borrows `self`, so none is left.
-        let unmapped = unsafe { munmap(self.base.as_ptr().cast(), PAGE) };
+        let unmapped = unsafe { munmap(self.base.as_ptr().cast(), self.len) };
         debug_assert!(unmapped.is_ok());
     }
 }

@@ -246,6 +246,12 @@ impl FastPath {
         Some(())
     }
 
+    /// Returns a flow entry of the current generation that belongs to no connection (ADR-0034).
+    pub(crate) fn template(&mut self, flow_spec: &FlowSpec) -> Option<FlowEntry> {
+        let counter = self.counter(flow_spec)?;
+        Some(flow_spec.entry(self.generation_of(counter), counter))
+    }
+
     /// Withdraws a connection's flow entries, so that its packets go to user space again. Entries
     /// from older generations stay in the kernel, to avoid a million system calls at a failover.
     #[cold]
@@ -333,7 +339,7 @@ fn split(tuple: &FiveTuple) -> [(IpAddr, u16); 2] {
     [tuple.source, tuple.destination].map(|end| (end.ip(), end.port()))
 }
 
-fn key(tuple: &FiveTuple) -> FlowKey {
+pub(crate) fn key(tuple: &FiveTuple) -> FlowKey {
     let protocol = match tuple.protocol {
         Protocol::Tcp => ipv4::TCP,
         Protocol::Udp => ipv4::UDP,
@@ -409,7 +415,7 @@ fn encode([from, to]: [(IpAddr, u16); 2]) -> [u8; 36] {
 }
 
 /// Concatenates `parts` and pads the result with zeros.
-fn join<const LEN: usize>(parts: &[&[u8]]) -> [u8; LEN] {
+pub(crate) fn join<const LEN: usize>(parts: &[&[u8]]) -> [u8; LEN] {
     let (mut bytes, mut at) = ([0; LEN], 0);
     for part in parts {
         bytes[at..at + part.len()].copy_from_slice(part);

@@ -50,7 +50,7 @@ pub use neighbour::atms::{Claimant, OtherAtms};
 pub use neighbour::ifaces::{Hop, IfaceId};
 pub use neighbour::probe::Silence;
 pub use outliers::Outlier;
-pub use pipeline::{ClusterAddresses, FlowLabels, Forwarder, Replacement};
+pub use pipeline::{ClusterAddresses, FlowLabels, Forwarder, HomeMaps, Replacement, Report};
 pub use scheduler::home_table::HomeTable;
 pub use sink::Sink;
 pub use table::{ForwardingTable, Interface, Limits, NextHop, RealServer, VirtualService};

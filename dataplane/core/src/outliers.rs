@@ -121,6 +121,12 @@ impl Outliers {
         self.ejected.contains_key(&server)
     }
 
+    /// Returns whether the next repeated SYN may find this server suspect.
+    pub(crate) fn may_move_repeat(&self, server: ServerId) -> bool {
+        let failures = self.servers.get(&server);
+        failures.is_some_and(|it| it.repeats >= REPEATS_MIN - 1)
+    }
+
     /// Returns the servers that are suspect or ejected, sorted.
     pub(crate) fn suspects(&self, now: Instant) -> Vec<ServerId> {
         let suspects = self.servers.iter().filter(|(_, it)| it.is_suspect(now));

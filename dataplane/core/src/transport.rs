@@ -33,6 +33,21 @@ impl Segment {
         self.kind == SegmentKind::Reset
     }
 
+    /// Describes a TCP segment of `len` bytes, which include its header.
+    #[inline(always)]
+    pub(crate) fn from_tcp(tcp: &Tcp, len: usize) -> Self {
+        Self {
+            protocol: Protocol::Tcp,
+            source_port: tcp.source_port,
+            destination_port: tcp.destination_port,
+            kind: segment_kind(tcp, len),
+            sequence: tcp.sequence,
+            acknowledgement: tcp.acknowledgement,
+            opens: tcp.opens(),
+            accepts: tcp.accepts(),
+        }
+    }
+
     /// Parses the transport header. The packet must not be a later fragment.
     // Inlined to avoid store-forwarding stalls; see `pipeline`.
     #[inline(always)]
@@ -40,16 +55,7 @@ impl Segment {
         match protocol(packet.protocol()).ok_or(DropReason::UnsupportedProtocol)? {
             Protocol::Tcp => {
                 let tcp = Tcp::parse(packet.payload()).map_err(DropReason::Malformed)?;
-                Ok(Self {
-                    protocol: Protocol::Tcp,
-                    source_port: tcp.source_port,
-                    destination_port: tcp.destination_port,
-                    kind: segment_kind(&tcp, packet.payload().len()),
-                    sequence: tcp.sequence,
-                    acknowledgement: tcp.acknowledgement,
-                    opens: tcp.opens(),
-                    accepts: tcp.accepts(),
-                })
+                Ok(Self::from_tcp(&tcp, packet.payload().len()))
             }
             Protocol::Udp => {
                 let whole = !packet.is_fragment();

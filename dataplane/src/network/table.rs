@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use dataplane_core::{Hop, IfaceId};
+use model::Prefix;
 
 /// The maximum number of prefixes in the table. A full table takes 6 MB of memory and 100 ms to
 /// read. A host with more prefixes is carrying Internet routes, which do not lead to servers.
@@ -92,6 +93,19 @@ impl RouteTable {
             RouteAction::OnLink(_) | RouteAction::Nowhere => None,
         });
         routers.collect()
+    }
+
+    /// Returns the networks that are reached without a router, each with its interface.
+    pub fn on_link(&self) -> Vec<(Prefix, IfaceId)> {
+        let mut networks = Vec::new();
+        for (Reverse(length), routes) in &self.by_length {
+            for (address, (_, action)) in routes {
+                if let RouteAction::OnLink(iface) = action {
+                    networks.push((Prefix::new(*address, *length), *iface));
+                }
+            }
+        }
+        networks
     }
 
     /// Returns the next hop towards an address, or `None` if it is unreachable.

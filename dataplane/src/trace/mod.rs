@@ -137,6 +137,10 @@ impl Traces {
         }
     }
 
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Copies a frame's headers, or returns `None` if no trace is running.
     pub(crate) fn sample(&self, frame: &[u8]) -> Option<FrameSample> {
         if self.0.is_empty() {

@@ -394,7 +394,8 @@ impl Dataplane {
         }
         if inputs.view.as_ref().map(|old| &old.routes) != Some(&view.routes) {
             let routes = Arc::clone(&view.routes);
-            inputs.next_hop = NextHop::new(move |address| routes.next_hop(address));
+            let next_hop = NextHop::new(move |address| routes.next_hop(address));
+            inputs.next_hop = next_hop.with_on_link(view.routes.on_link());
         }
         inputs.view = Some(view);
         if self.install(&mut inputs).await.is_some() {

@@ -17,7 +17,8 @@ use super::traffic::{ATM_MAC, Stream, capture, decapsulate, forwarded, serve_upl
 use super::{Router, set_mtu, start_lab, table};
 use crate::bare_lab::{BareLab, VIP, block_on};
 
-const MODES: [(PortKind, OffloadMode); 4] = [(Ring, Auto), (Ring, Xdp), (Pnet, Auto), (Pnet, Xdp)];
+pub(super) const MODES: [(PortKind, OffloadMode); 4] =
+    [(Ring, Auto), (Ring, Xdp), (Pnet, Auto), (Pnet, Xdp)];
 
 #[test]
 fn an_upload_arrives_with_right_checksums_and_sizes() {

@@ -7,6 +7,7 @@ mod fencing;
 mod firewall;
 mod forwarding;
 mod hairpin;
+mod homes;
 mod host_traffic;
 mod multicast;
 mod trace;

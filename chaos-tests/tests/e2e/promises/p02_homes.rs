@@ -104,6 +104,56 @@ fn idle_connections_survive_two_crashes_by_nat() {
     idle_connections_survive_two_crashes(2, " nat");
 }
 
+/// Opens short connections until most of their segments stay in the kernel (ADR-0034).
+fn make_busy(cluster: &Cluster) {
+    let (active, _) = cluster.active().unwrap();
+    let counts = || {
+        ["connection-at-home", "transmit", "offloaded"]
+            .map(|it| cluster.counter(&active, it).unwrap())
+    };
+    eventually("short connections in the kernel", SETTLE_MAX, || {
+        let before = counts();
+        for _ in 0..100 {
+            cluster
+                .connect(cluster.target(), LINES_PORT, OPEN_MAX)
+                .unwrap();
+        }
+        let after = counts();
+        let [opened, sent, offloaded] = [0, 1, 2].map(|at| after[at] - before[at]);
+        opened >= 100 && sent - offloaded < 50
+    })
+    .unwrap();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn connections_that_the_kernel_has_opened_are_recorded_and_survive_two_crashes() {
+    if !ready() || dataplane_bpf::Kernel::load(0, 0).is_err() {
+        return;
+    }
+    let text = only_lines(&steady_configuration(3, 3).unwrap()).unwrap();
+    let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
+    let mut clients = Vec::new();
+    for round in 1..=2 {
+        make_busy(&cluster);
+        clients.push(open_idle(&cluster, 20));
+        for atm in cluster.atms() {
+            let has_all = || {
+                cluster
+                    .connections(&atm)
+                    .is_ok_and(|all| all.len() >= 20 * round)
+            };
+            eventually("a record of each connection", SETTLE_MAX, has_all).unwrap();
+        }
+        make_busy(&cluster);
+        clients.push(open_idle(&cluster, 20));
+        let injected = cluster.fail_over(Fault::KILL).unwrap();
+        cluster.heal(&injected).unwrap();
+    }
+    make_busy(&cluster);
+    clients.into_iter().for_each(assert_unbroken);
+}
+
 #[test]
 fn new_clients_are_served_while_all_disks_hang() {
     if !ready() {

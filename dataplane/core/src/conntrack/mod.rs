@@ -18,6 +18,7 @@ mod reverse;
 mod scan;
 mod sequence;
 mod sticky;
+mod vetoes;
 mod wheel;
 
 use std::collections::BTreeMap;
@@ -48,6 +49,8 @@ pub(crate) use reverse::ReverseKey;
 use scan::TableScan;
 use sequence::Trust;
 pub(crate) use sticky::Sticky;
+pub(crate) use vetoes::VETOES;
+use vetoes::Vetoes;
 use wheel::{ExpiryQueue, Wheel};
 
 /// The limit on all entries. It leaves room for the largest replicated table, in addition to the
@@ -99,6 +102,8 @@ pub(crate) struct Connections {
     by_reverse_key: ReverseIndex,
     pub(crate) sticky: Sticky,
     pub(crate) fast_path: FastPath,
+    /// Has the key of every entry that does not rely on its home.
+    pub(crate) vetoes: Vetoes,
     /// The most recent timestamp that a caller has passed in.
     latest: Instant,
     /// `NumConnections`. It limits the connections that this ATM admits, but not committed ones.
@@ -129,6 +134,7 @@ impl Connections {
             by_reverse_key: ReverseIndex::new(seed),
             sticky: Sticky::new(),
             fast_path: FastPath::default(),
+            vetoes: Vetoes::default(),
             latest: Instant::BOOT,
             max: 0,
             timeout: Duration::ZERO,
@@ -354,6 +360,9 @@ impl Connections {
         };
         let was_at_home = entry.record.relies_on_home();
         self.unrecorded.remove(id, entry);
+        if was_at_home {
+            self.vetoes.set(entry.flow, true);
+        }
         entry.record = if entry.is_leaving() || entry.record == SyncState::CloseRequested {
             SyncState::CloseRequested
         } else {
@@ -550,6 +559,7 @@ impl Connections {
                 entry.record = SyncState::CloseRequested;
             } else if entry.record == SyncState::Recording {
                 self.unrecorded.remove(id, entry);
+                self.vetoes.set(entry.flow, true);
                 entry.record = SyncState::Requested;
             }
         }
@@ -576,6 +586,9 @@ impl Connections {
         let (flow, server, before) = (entry.flow, entry.binding.server, entry.state);
         entry.state = FlowState::Gone;
         self.unrecorded.remove(id, entry);
+        if !entry.record.relies_on_home() {
+            self.vetoes.set(flow, false);
+        }
         self.by_reverse_key.remove(id, entry);
         self.fast_path.remove(id, entry.owner());
         self.by_flow.remove(&flow, id);
@@ -627,6 +640,9 @@ impl Connections {
             trust: Trust::None,
         };
         self.unrecorded.add(&entry);
+        if !record.relies_on_home() {
+            self.vetoes.set(flow, true);
+        }
         let id = match self.free.pop() {
             Some(id) => {
                 self.entries[id as usize] = entry;

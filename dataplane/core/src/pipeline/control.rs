@@ -27,6 +27,7 @@ impl Forwarder {
         if table.applied_index < self.routing.table.applied_index {
             return;
         }
+        self.forget_home_maps();
         self.flows
             .connections
             .configure(table.connections_max, table.connection_timeout);

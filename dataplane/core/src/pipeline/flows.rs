@@ -28,6 +28,8 @@ pub(super) struct FlowTracker {
     /// The committed connections that were evicted, until the next record of their key. The
     /// replicated table still has them, and so bounds their number.
     pub(super) evicted: BTreeMap<Flow, Binding>,
+    /// The time at which an entry last had to make room for another.
+    pub(super) last_displaced: Option<Instant>,
     pub(super) fragments: Fragments<FragmentTarget>,
     /// The buffer in which a held packet is rewritten on its way out.
     pub(super) scratch: Vec<u8>,
@@ -39,6 +41,7 @@ impl FlowTracker {
             connections: Connections::new(limits, seed),
             in_doubt: InDoubt::new(),
             evicted: BTreeMap::new(),
+            last_displaced: None,
             fragments: Fragments::new(Bounds::default()),
             scratch: Vec::new(),
         }
@@ -111,6 +114,7 @@ impl FlowTracker {
             if !self.end(id, now, permit) {
                 return;
             }
+            self.last_displaced = Some(now);
             counters.count_event(Event::ConnectionDisplaced);
         }
     }

@@ -17,12 +17,13 @@ impl Forwarder {
     }
 
     /// Observes a client's segment on a half-open connection, before it changes the state. Returns
-    /// the server to which the connection should move, if any.
+    /// the server to which the connection should move, if any and if it `may_move`.
     #[cold]
     pub(super) fn observe_handshake(
         &mut self,
         id: u32,
         kind: SegmentKind,
+        may_move: bool,
         now: Instant,
     ) -> Option<ServerId> {
         let connections = &self.flows.connections;
@@ -38,7 +39,7 @@ impl Forwarder {
             // The SYN is a duplicate, and the reply to the first may still be in flight.
             SegmentKind::Syn if entry.is_busy(now) => None,
             SegmentKind::Syn => {
-                let should_move = service.note_repeat(flow, server, now);
+                let should_move = service.note_repeat(flow, server, now) && may_move;
                 let sticks = connections.sticky.has_completed_handshake(flow)
                     && !service.outliers.releases_sticky_clients(server, now);
                 // The record for the old server must not be logged after that for the new one.

@@ -147,11 +147,18 @@ impl Forwarder {
         let home = home.filter(|_| service.max_per_client.is_none() && !self.collides(flow, home));
         let home = home.filter(|_| !planted::is(Bug::OverflowRefused));
         let home = home.ok_or(DropReason::TableFull)?;
-        let service = self.routing.table.service_mut_of(flow.service())?;
-        service.homes.note_overflow(now);
+        self.note_overflow(flow, now);
+        self.send_untracked(frame, packet, (flow, home), now, permit)
+    }
+
+    /// Counts a first packet that goes to its home without an entry.
+    pub(super) fn note_overflow(&mut self, flow: Flow, now: Instant) {
+        if let Ok(service) = self.routing.table.service_mut_of(flow.service()) {
+            service.homes.note_overflow(now);
+        }
+        self.published.may_grow = true;
         self.begin_marking(flow.service(), now);
         self.note_untracked(flow, true, now);
-        self.send_untracked(frame, packet, (flow, home), now, permit)
     }
 
     /// Handles a client's TCP segment that has no entry and opens no connection.
@@ -255,7 +262,13 @@ impl Forwarder {
 
     /// Gives an entry to a TCP connection at its home, unless the quota or the room is used up. One
     /// that is half-open after its `syn` costs no record, and so needs no quota.
-    fn adopt(&mut self, flow: Flow, home: ServerId, syn: Option<u32>, now: Instant) -> Option<u32> {
+    pub(super) fn adopt(
+        &mut self,
+        flow: Flow,
+        home: ServerId,
+        syn: Option<u32>,
+        now: Instant,
+    ) -> Option<u32> {
         let has_room = self.flows.connections.has_room_to_spare();
         if !has_room || (syn.is_none() && !self.adoptions.take(now)) {
             return None;
@@ -276,7 +289,7 @@ impl Forwarder {
     }
 
     /// Counts a packet without an entry. If it `shows_life`, its connection may go on.
-    fn note_untracked(&mut self, flow: Flow, shows_life: bool, now: Instant) {
+    pub(super) fn note_untracked(&mut self, flow: Flow, shows_life: bool, now: Instant) {
         self.counters.count_event(Event::PacketUntracked);
         let shows_life = shows_life && !planted::is(Bug::UntrackedForgotten);
         if shows_life && let Ok(service) = self.routing.table.service_mut_of(flow.service()) {

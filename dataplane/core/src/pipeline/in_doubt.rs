@@ -32,6 +32,8 @@ const SLICE: usize = 256;
 pub(super) struct InDoubt {
     services: ConfigSet<VirtualServiceId>,
     keys: BTreeMap<Flow, Doubt>,
+    /// The keys that were added (`true`) or removed, in order, if the vetoes need them.
+    changes: Option<Vec<(Flow, bool)>>,
     last_commit: Instant,
     next_pass: Instant,
     /// The key after which the current pass continues.
@@ -52,6 +54,7 @@ impl InDoubt {
         Self {
             services: ConfigSet::default(),
             keys: BTreeMap::new(),
+            changes: None,
             last_commit: Instant::BOOT,
             next_pass: Instant::BOOT,
             cursor: Bound::Unbounded,
@@ -61,6 +64,16 @@ impl InDoubt {
     /// Sets the services that have homes. The keys of other services are never in doubt.
     pub(super) fn set_services(&mut self, services: impl Iterator<Item = VirtualServiceId>) {
         self.services = services.collect();
+    }
+
+    /// Starts collecting the changes for [`take_changes`](Self::take_changes).
+    pub(super) fn keep_changes(&mut self) {
+        self.changes = Some(Vec::new());
+    }
+
+    /// Returns the keys that were added (`true`) or removed since the last call, in order.
+    pub(super) fn take_changes(&mut self) -> impl Iterator<Item = (Flow, bool)> {
+        self.changes.iter_mut().flat_map(|all| all.drain(..))
     }
 
     pub(super) fn contains(&self, flow: Flow) -> bool {
@@ -95,7 +108,7 @@ impl InDoubt {
             return false;
         };
         if !doubt.is_closing {
-            self.keys.remove(&flow);
+            self.remove(flow);
         }
         doubt.is_closing
     }
@@ -109,7 +122,7 @@ impl InDoubt {
         if doubt.may_open {
             (doubt.is_closing, doubt.since) = (false, now);
         } else {
-            self.keys.remove(&flow);
+            self.remove(flow);
         }
     }
 
@@ -154,7 +167,7 @@ impl InDoubt {
             }
             match connections.find(flow).and_then(|id| connections.get(id)) {
                 Some(entry) if entry.record == SyncState::Committed => {
-                    self.keys.remove(&flow);
+                    self.remove(flow);
                 }
                 // The key is in use, and its connection must not be closed.
                 Some(_) => {}
@@ -168,9 +181,22 @@ impl InDoubt {
         }
     }
 
+    fn remove(&mut self, flow: Flow) {
+        if self.keys.remove(&flow).is_some()
+            && let Some(changes) = &mut self.changes
+        {
+            changes.push((flow, false));
+        }
+    }
+
     fn insert(&mut self, flow: Flow, now: Instant) -> Option<&mut Doubt> {
         if !self.services.contains(&flow.service()) {
             return None;
+        }
+        if !self.contains(flow)
+            && let Some(changes) = &mut self.changes
+        {
+            changes.push((flow, true));
         }
         Some(self.keys.entry(flow).or_insert(Doubt {
             may_open: false,

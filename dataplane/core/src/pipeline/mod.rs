@@ -17,6 +17,7 @@ mod flows;
 mod fragments;
 mod handshakes;
 mod held;
+mod home_maps;
 mod homes;
 mod in_doubt;
 mod invalidation;
@@ -25,6 +26,7 @@ mod offload;
 mod outbound;
 mod relay;
 mod replacement;
+mod reports;
 mod reverse;
 mod schedule;
 mod segment;
@@ -65,11 +67,14 @@ use crate::{
 use emitter::{Emitter, Piece};
 use floating::HostTraffic;
 use flows::FlowTracker;
+use home_maps::Published;
 use relay::Relay;
 use settle::HomeTimers;
 
+pub use home_maps::HomeMaps;
 pub use offload::ClusterAddresses;
 pub use replacement::Replacement;
+pub use reports::Report;
 
 /// The virtual service and the server associated with a frame, if known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -89,6 +94,7 @@ pub struct Forwarder {
     routing: Routing,
     flows: FlowTracker,
     home_timers: HomeTimers,
+    published: Published,
     /// The quota for connections that get an entry without a handshake.
     adoptions: Limiter,
     nat: NatState,
@@ -110,6 +116,7 @@ impl Forwarder {
             routing: Routing::new(interface),
             flows: FlowTracker::new(&limits, seed),
             home_timers: HomeTimers::new(),
+            published: Published::new(),
             adoptions: homes::adoption_quota(),
             nat: NatState::default(),
             announcer: Announcer::default(),

@@ -65,18 +65,14 @@ impl Forwarder {
                 self.hold(id, frame, packet)
             };
         };
+        if self.remove_reused_home(id, segment) {
+            return self.new_flow(frame, packet, segment, flow, now, permit);
+        }
         let service = self.routing.table.service_of(flow.service())?;
         let home = planted::is(Bug::HomeBeforeEntry).then(|| service.homes.current(flow));
         let binding = home.flatten().map_or(binding, Binding::from);
         if service.outbound {
             return self.forward_outbound_reply(id, frame, packet, segment, now, permit);
-        }
-        if segment.kind == SegmentKind::Syn
-            && self.flows.connections.is_reused_home(id, segment.sequence)
-        {
-            self.flows.connections.remove(id);
-            self.counters.count_event(Event::ConnectionClosed);
-            return self.new_flow(frame, packet, segment, flow, now, permit);
         }
         self.flows
             .connections
@@ -101,7 +97,7 @@ impl Forwarder {
         if service.observes(segment.kind)
             && !moves
             && self.flows.connections.is_starting(id)
-            && let Some(other) = self.observe_handshake(id, segment.kind, now)
+            && let Some(other) = self.observe_handshake(id, segment.kind, true, now)
         {
             return self.open(frame, packet, flow, other, Some(id), now, permit);
         }
@@ -110,10 +106,7 @@ impl Forwarder {
         }
         let was_open = self.flows.connections.is_open(id);
         // Refresh the connection even if this packet is later dropped, because the client is alive.
-        let connections = &mut self.flows.connections;
-        if !connections.misses_handshake(id, segment.kind, segment.sequence) {
-            connections.touch(id, segment.kind, now);
-        }
+        self.touch_by_client(id, segment, now);
         if let Some(limit) = max_per_client {
             let connections = &mut self.flows.connections;
             connections.check_half_close(id, segment.acknowledgement, limit, now)?;
@@ -149,6 +142,29 @@ impl Forwarder {
             self.offload_flow((id, Direction::ToServer), frame, packet, path);
         }
         self.transmit(frame, packet, path, Piece::WithHeader, now, permit)
+    }
+
+    /// Removes the entry of a closed connection that was never recorded, if `segment` begins a new
+    /// one with its key. Returns whether it did.
+    #[inline(always)]
+    pub(super) fn remove_reused_home(&mut self, id: u32, segment: &Segment) -> bool {
+        let connections = &mut self.flows.connections;
+        let is_reused =
+            segment.kind == SegmentKind::Syn && connections.is_reused_home(id, segment.sequence);
+        if is_reused {
+            connections.remove(id);
+            self.counters.count_event(Event::ConnectionClosed);
+        }
+        is_reused
+    }
+
+    /// Updates a connection's state and idle time for a segment of its client.
+    #[inline(always)]
+    pub(super) fn touch_by_client(&mut self, id: u32, segment: &Segment, now: Instant) {
+        let connections = &mut self.flows.connections;
+        if !connections.misses_handshake(id, segment.kind, segment.sequence) {
+            connections.touch(id, segment.kind, now);
+        }
     }
 
     /// Assigns an expired sticky client again, for a SYN on an entry that may still be in use. The
@@ -419,6 +435,7 @@ impl Forwarder {
         } else {
             let record = if is_at_home {
                 self.counters.count_event(Event::ConnectionAtHome);
+                self.published.may_grow = true;
                 SyncState::Home
             } else if recorded {
                 SyncState::Requested

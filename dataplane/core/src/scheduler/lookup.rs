@@ -12,12 +12,12 @@ use std::sync::{Arc, LazyLock};
 
 use model::ids::ServerId;
 
-use super::{CLIENT, hash};
+use super::{hash, hash_client};
 use crate::hashing::ConfigMap;
 
 /// The number of slots: the smaller of the two primes in the Maglev paper (§5.3). Shares are
 /// accurate to 1/65537, and even 65,536 servers get one slot each.
-const PLACES: u32 = 65_537;
+pub(crate) const PLACES: u32 = 65_537;
 
 /// The hash streams for a permutation's start, its step, and the seed of both.
 const OFFSET: u64 = 1;
@@ -49,7 +49,12 @@ impl Lookup {
 
     /// Returns the server that the `maglev` scheduler picks for a client's address and port.
     pub(crate) fn server_of(&self, client: IpAddr, port: u16) -> Option<ServerId> {
-        self.pick(hash::client(CLIENT, client, Some(port)))
+        self.pick(hash_client(client, port))
+    }
+
+    /// Returns the server of each slot.
+    pub(crate) fn slots(&self) -> impl Iterator<Item = ServerId> {
+        self.places.iter().copied()
     }
 
     /// Returns the server for a hash, or `None` if no server has a non-zero weight.

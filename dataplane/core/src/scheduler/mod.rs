@@ -18,13 +18,18 @@ use conf::Scheduler;
 use model::ids::ServerId;
 
 use crate::DropReason;
-pub(crate) use lookup::{Lookup, LookupTables};
+pub(crate) use lookup::{Lookup, LookupTables, PLACES};
 pub(crate) use slow_start::{FULL, SlowStart};
 use wlc::Wlc;
 use wrr::Wrr;
 
 /// Selects the hash function for clients, which is independent of those used for servers.
 const CLIENT: u64 = 0;
+
+/// Returns the hash by which `maglev` finds a connection's slot. The BPF program mirrors it.
+pub(crate) fn hash_client(client: IpAddr, port: u16) -> u64 {
+    hash::client(CLIENT, client, Some(port))
+}
 
 /// The scheduler of one virtual service, with its state.
 #[derive(Debug)]

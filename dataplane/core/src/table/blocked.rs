@@ -4,17 +4,16 @@ use std::net::IpAddr;
 
 use model::Prefix;
 
-/// The first and last address of each network. The ranges are sorted and disjoint.
+/// The networks, sorted and disjoint.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Blocklist(Vec<(IpAddr, IpAddr)>);
+pub(crate) struct Blocklist(Vec<Prefix>);
 
 impl Blocklist {
     pub(crate) fn new(mut networks: Vec<Prefix>) -> Self {
         networks.sort_unstable();
         // If two prefixes overlap, one contains the other and sorts first.
         networks.dedup_by(|next, kept| kept.covers(*next));
-        let ranges = networks.into_iter();
-        Self(ranges.map(|all| (all.address(), all.last())).collect())
+        Self(networks)
     }
 
     /// Returns whether a client is blocked. This is almost free while the list is empty.
@@ -23,11 +22,16 @@ impl Blocklist {
         !self.0.is_empty() && self.find(client)
     }
 
+    /// Returns the first address and the prefix length of each network.
+    pub(crate) fn networks(&self) -> impl Iterator<Item = (IpAddr, u8)> {
+        self.0.iter().map(|it| (it.address(), it.length()))
+    }
+
     #[cold]
     fn find(&self, client: IpAddr) -> bool {
-        let beyond = self.0.partition_point(|(first, _)| *first <= client);
+        let beyond = self.0.partition_point(|it| it.address() <= client);
         let nearest = beyond.checked_sub(1).and_then(|at| self.0.get(at));
-        nearest.is_some_and(|(_, last)| client <= *last)
+        nearest.is_some_and(|it| it.contains(client))
     }
 }
 

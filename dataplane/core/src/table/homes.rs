@@ -21,7 +21,7 @@ const QUIET_INTERVAL: Duration = Duration::from_millis(50);
 const QUIET_BURST: u32 = 64;
 /// A duplicate of a SYN arrives within this time, the maximum segment lifetime (RFC 9293 §3.4.2).
 /// Linux has stopped repeating its SYN-ACK by then, too.
-const SYN_LIFETIME: Duration = Duration::from_mins(2);
+pub(crate) const SYN_LIFETIME: Duration = Duration::from_mins(2);
 
 /// The agreed server sets of a service, and what the active ATM has observed about them.
 #[derive(Debug)]
@@ -138,12 +138,35 @@ impl ServiceHomes {
         self.is_hashing = !self.agreed.next.is_empty()
             && match self.scheduler {
                 Scheduler::Auto => self.activity.count_first_packet(now) || is_log_slow,
-                Scheduler::Maglev => true,
+                Scheduler::Maglev => {
+                    self.activity.count_first_packet(now);
+                    true
+                }
                 Scheduler::Wrr | Scheduler::Wlc | Scheduler::Sh => false,
             };
         self.activity.has_hashed |= self.is_hashing;
         // A slow log could not commit the mark either.
         self.may_skip_record = self.is_hashing && (is_log_slow || !self.needs_mark());
+    }
+
+    /// Returns whether the service is busy, and its next first packet would go by hash and need no
+    /// record.
+    pub(crate) fn is_busy_by_hash(&self, now: Instant) -> bool {
+        self.activity.is_still_busy(now)
+            && matches!(self.scheduler, Scheduler::Auto | Scheduler::Maglev)
+            && self.has_hashed()
+            && !self.needs_mark()
+    }
+
+    /// Returns the servers that are homes in both sets.
+    pub(crate) fn lasting_servers(&self) -> impl Iterator<Item = ServerId> {
+        let servers = self.agreed.current.iter().map(|it| it.server);
+        servers.filter(|it| is_home(&self.agreed.current, *it) && is_home(&self.agreed.next, *it))
+    }
+
+    /// Returns the servers of each slot in the `current` and in the `next` set.
+    pub(crate) fn slots(&self) -> impl Iterator<Item = (ServerId, ServerId)> {
+        self.current.slots().zip(self.next.slots())
     }
 
     /// Notes that a first packet went home untracked.
@@ -250,8 +273,12 @@ impl ServiceHomes {
 
 fn home(set: &[HomeServer], lookup: &Lookup, flow: Flow) -> Option<ServerId> {
     let server = lookup.server_of(flow.client(), flow.port())?;
-    let at = set.binary_search_by_key(&server, |it| it.server).ok()?;
-    set[at].is_home.then_some(server)
+    is_home(set, server).then_some(server)
+}
+
+fn is_home(set: &[HomeServer], server: ServerId) -> bool {
+    let at = set.binary_search_by_key(&server, |it| it.server);
+    at.is_ok_and(|at| set[at].is_home)
 }
 
 impl Activity {
@@ -266,9 +293,13 @@ impl Activity {
         }
     }
 
+    fn is_still_busy(&self, now: Instant) -> bool {
+        self.is_busy && !self.first_packets.is_full(now)
+    }
+
     /// Counts a first packet, and returns whether the service is busy.
     fn count_first_packet(&mut self, now: Instant) -> bool {
-        let is_still_busy = self.is_busy && !self.first_packets.is_full(now);
+        let is_still_busy = self.is_still_busy(now);
         self.is_busy = !self.first_packets.take(now) || is_still_busy;
         self.is_busy
     }

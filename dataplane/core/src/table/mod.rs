@@ -127,6 +127,7 @@ pub struct ForwardingTable {
 pub struct NextHop {
     rule: Arc<dyn Fn(IpAddr) -> Option<Hop> + Send + Sync>,
     routers: Arc<[Hop]>,
+    on_link: Option<Arc<[(Prefix, IfaceId)]>>,
 }
 
 impl NextHop {
@@ -138,6 +139,7 @@ impl NextHop {
         Self {
             rule: Arc::new(rule),
             routers: Arc::default(),
+            on_link: None,
         }
     }
 
@@ -149,6 +151,20 @@ impl NextHop {
             routers: routers.into_iter().collect(),
             ..self
         }
+    }
+
+    /// Lists all networks that the function reaches without a router. An ATM with several
+    /// interfaces needs them to forward first packets in the kernel (ADR-0034).
+    #[must_use]
+    pub fn with_on_link(self, networks: impl IntoIterator<Item = (Prefix, IfaceId)>) -> Self {
+        Self {
+            on_link: Some(networks.into_iter().collect()),
+            ..self
+        }
+    }
+
+    pub(crate) fn on_link(&self) -> Option<&[(Prefix, IfaceId)]> {
+        self.on_link.as_deref()
     }
 
     /// Returns whether both have the same routers, and are clones of the same function.

@@ -33,6 +33,13 @@ impl CompiledService {
         self.outliers.has_failures() || (kind == SegmentKind::Syn && self.passive_checks)
     }
 
+    /// Returns whether a server gets every SYN that hashes to it, including a repeated one.
+    pub(crate) fn is_certain_to_take(&self, server: ServerId, now: Instant) -> bool {
+        self.takes(server)
+            && self.slow_start.percent(server, now) == FULL
+            && !self.outliers.may_move_repeat(server)
+    }
+
     /// Records a repeated SYN, and returns whether the connection should move to another server.
     pub(crate) fn note_repeat(&mut self, flow: Flow, server: ServerId, now: Instant) -> bool {
         self.has_weight(server) && self.outliers.note_repeat(flow, server, now)

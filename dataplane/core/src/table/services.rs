@@ -496,6 +496,13 @@ impl ServiceTable {
         all.filter(|address| self.is_behind_nat(*address))
     }
 
+    /// Returns the VIPs and the addresses of the servers. The list may have duplicates.
+    pub(crate) fn special_hosts(&self) -> impl Iterator<Item = IpAddr> {
+        let servers = self.servers.iter().map(|server| server.address);
+        let vips = self.services.iter().map(|service| service.vip);
+        servers.chain(vips).chain(self.vips.iter().copied())
+    }
+
     /// Returns whether a NAT server offers a service on this port.
     pub(crate) fn serves_port(&self, server: IpAddr, protocol: Protocol, port: u16) -> bool {
         let ports = self.nat_ports.get(&ServiceKey::new(server, protocol, 0));

@@ -220,6 +220,7 @@ impl Rig {
             now: at(0),
             has_proxy_arp: true,
         };
+        rig.forwarder.enable_home_maps();
         rig.forwarder.install(table, rig.now);
         rig
     }
@@ -317,7 +318,7 @@ impl Rig {
         if self.has_proxy_arp {
             self.introduce_clients(bytes);
         }
-        let before = self.oracle.run(&mut self.forwarder, iface, bytes, self.now);
+        let mut before = self.oracle.run(&mut self.forwarder, iface, bytes, self.now);
         let sent = self.out.frames.len();
         let bypasses = self.oracle.bypasses(&self.forwarder, bytes, self.now);
         let frame = Frame {
@@ -331,9 +332,17 @@ impl Rig {
             let outcome = (verdict, self.out.frames.len());
             assert_eq!(outcome, (Verdict::Host, sent), "{bytes:02x?} is withheld");
         }
+        // The kernel leaves a stray segment for its home to refuse.
+        if !self.oracle.reports.is_empty() && verdict == drop(DropReason::NoConnection) {
+            before.clear();
+        }
         // A BPF test run supports neither offloads nor stale frames.
         if offload == Offload::default() && verdict != drop(DropReason::Stale) {
-            let after = self.oracle.run(&mut self.forwarder, iface, bytes, self.now);
+            let mut after = self.oracle.run(&mut self.forwarder, iface, bytes, self.now);
+            // The home maps say nothing about a frame that came before them.
+            if !self.oracle.reports.is_empty() {
+                after.clear();
+            }
             for of_kernel in before.into_iter().chain(after) {
                 assert_eq!(
                     verdict,

@@ -12,7 +12,7 @@ use dataplane_bpf::Kernel;
 use dataplane_wire::ipv4;
 use model::Instant;
 
-use crate::{ClusterAddresses, FastPath, FlowKey, Forwarder, IfaceId};
+use crate::{ClusterAddresses, FastPath, FlowKey, Forwarder, HomeMaps, IfaceId, Report};
 
 /// A pool of loaded BPF programs, because loading is slow. `None` if BPF is unavailable.
 static SPARE: LazyLock<Option<Mutex<Vec<Kernel>>>> = LazyLock::new(|| {
@@ -21,7 +21,7 @@ static SPARE: LazyLock<Option<Mutex<Vec<Kernel>>>> = LazyLock::new(|| {
 });
 
 fn load() -> std::io::Result<Kernel> {
-    Kernel::load(1024, FastPath::COUNTERS_MAX)
+    Kernel::load_with_homes(1024, FastPath::COUNTERS_MAX, &HomeMaps::SIZES)
 }
 
 #[derive(Default)]
@@ -31,11 +31,19 @@ pub(super) struct KernelOracle {
     /// The counters whose offset has been set.
     offsets: BTreeSet<u32>,
     addresses: Option<ClusterAddresses>,
+    vetoes: BTreeSet<u32>,
+    /// The reports of the last run: one for each frame that went to its home.
+    pub(super) reports: Vec<Report>,
 }
 
 impl KernelOracle {
     pub(super) fn is_there() -> bool {
         SPARE.is_some()
+    }
+
+    /// Returns the programs as the last run has left them.
+    pub(super) fn kernel(&self) -> &Kernel {
+        self.kernel.as_ref().unwrap()
     }
 
     /// Returns whether the socket filter would keep this frame from the forwarder.
@@ -81,7 +89,13 @@ impl KernelOracle {
                 None => self.rules.remove(&key),
             };
         }
-        if self.rules.is_empty() || !can_rehearse(frame) {
+        for (bit, is_set) in forwarder.take_vetoes() {
+            kernel.set_veto(bit, is_set);
+            self.vetoes.insert(bit);
+        }
+        let has_homes = update_homes(kernel, forwarder, now);
+        self.reports.clear();
+        if (self.rules.is_empty() && !has_homes) || !can_rehearse(frame) {
             return Vec::new();
         }
         kernel.set_generation(forwarder.fast_path().generation());
@@ -92,8 +106,23 @@ impl KernelOracle {
         }
         let sent = kernel.rehearse(frame).unwrap();
         assert_eq!(kernel.lost(), 0);
+        kernel.read_reports(|report| self.reports.push(*report));
         sent.into_iter().flatten().collect()
     }
+}
+
+/// Brings the home maps up to date without waiting for their review. Returns whether there are any.
+fn update_homes(kernel: &Kernel, forwarder: &mut Forwarder, now: Instant) -> bool {
+    let is_stale = forwarder.next_review().is_some() && forwarder.review_home_maps(now);
+    if is_stale || forwarder.published.templates.is_empty() {
+        kernel.withdraw_homes();
+    }
+    if is_stale && let Some(maps) = forwarder.build_home_maps(now) {
+        kernel
+            .publish_homes(&maps.services, &maps.slots, &maps.templates, &maps.sources)
+            .unwrap();
+    }
+    !forwarder.published.templates.is_empty()
 }
 
 /// Fills `place` from the pool on first use. Returns `None` if BPF is unavailable.
@@ -120,6 +149,11 @@ impl Drop for KernelOracle {
             for counter in &self.offsets {
                 kernel.set_offset(*counter, 0).unwrap();
             }
+            for bit in &self.vetoes {
+                kernel.set_veto(*bit, false);
+            }
+            kernel.withdraw_homes();
+            kernel.read_reports(|_| ());
             spare.lock().unwrap().push(kernel);
         }
     }

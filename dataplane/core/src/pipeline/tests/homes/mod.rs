@@ -2,6 +2,7 @@
 
 mod failovers;
 mod first_packets;
+mod in_kernel;
 mod orphans;
 mod settling;
 mod unknown;

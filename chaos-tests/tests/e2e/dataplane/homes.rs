@@ -1,0 +1,74 @@
+//! Short connections that the kernel sends to their homes, between real interfaces (ADR-0034).
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::thread;
+
+use conf::ForwardingMethod::{Direct, Tunnel};
+use conf::Scheduler;
+use dataplane::Count;
+use dataplane_core::{Event, Verdict};
+use model::homes::{HomeServer, Homes};
+use model::ids::ServerId;
+
+use super::fast_path::{MODES, start};
+use super::traffic::decapsulate;
+use super::{LIMIT, PORT, table};
+use crate::bare_lab::{VIP, block_on};
+
+/// The connections of one round, which make a service busy.
+const ROUND: u64 = 100;
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn short_connections_stay_in_the_kernel_and_are_counted() {
+    for (mode, method) in MODES.into_iter().zip([Tunnel, Direct, Direct, Tunnel]) {
+        let Some((lab, router)) = start(mode, method, 1500) else {
+            return;
+        };
+        lab.run("atm1", "ethtool -K eth0 tx off");
+        let _tunnel = decapsulate(&lab);
+        let listener = lab.on("serv1", || TcpListener::bind((VIP, PORT)).unwrap());
+        thread::spawn(move || {
+            for stream in listener.incoming().take(100_000) {
+                stream.unwrap().write_all(b"x").unwrap();
+            }
+        });
+        let set = vec![HomeServer {
+            server: ServerId(1),
+            weight: 1,
+            is_home: true,
+        }];
+        let mut table = table(method);
+        table.services[0].scheduler = Scheduler::Maglev;
+        table.services[0].homes = Homes {
+            current: set.clone(),
+            next: set,
+            ..Homes::default()
+        };
+        block_on(router.handle.install(table)).unwrap();
+
+        let counts = || {
+            let counted = router.snapshot().verdicts;
+            let by_engine = counted.verdict(Verdict::Transmit) - counted.event(Event::Offloaded);
+            let batches = router.count(Count::Batches);
+            [counted.event(Event::ConnectionAtHome), by_engine, batches]
+        };
+        router.wait_for("a round without the engine", || {
+            let before = counts();
+            lab.on("client", || {
+                for _ in 0..ROUND {
+                    let to = (VIP, PORT).into();
+                    let mut stream = TcpStream::connect_timeout(&to, LIMIT).unwrap();
+                    stream.set_read_timeout(Some(LIMIT)).unwrap();
+                    stream.read_exact(&mut [0]).unwrap();
+                }
+            });
+            let after = counts();
+            let [opened, by_engine, batches] = [0, 1, 2].map(|at| after[at] - before[at]);
+            println!("{opened} opened, {by_engine} frames by the engine, {batches} batches");
+            opened == ROUND && by_engine == 0 && batches < ROUND / 2
+        });
+        assert_eq!(router.handle.offload_lost(), Some(0));
+    }
+}

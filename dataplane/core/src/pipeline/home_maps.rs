@@ -1,0 +1,310 @@
+//! Builds the maps with which the kernel sends the segments of busy services to their homes
+//! (ADR-0034). `reports` tracks those segments.
+//!
+//! Invariant: a slot has a template only if the forwarder would send a new connection to that
+//! server at once, and without a record.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use conf::{ForwardingMethod, Protocol};
+use model::ids::{ServerId, VirtualServiceId};
+use model::{Instant, Prefix};
+
+use super::{FlowLabels, Forwarder};
+use crate::conntrack::{Flow, VETOES};
+use crate::fast_path::{self, FlowSpec};
+use crate::scheduler::PLACES;
+use crate::table::services::CompiledService;
+use crate::{FiveTuple, FlowEntry, FlowKey, IfaceId};
+
+/// The time between two reviews of the maps.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
+const SERVICES_MAX: u32 = 8;
+/// Each port of a service takes a map entry, and so a system call.
+const PORTS_MAX: u32 = 64;
+const TEMPLATES_MAX: u32 = 4096;
+const SOURCES_MAX: u32 = 16_384;
+/// The words of one service in [`HomeMaps::slots`].
+const SLOT_WORDS: u32 = PLACES.div_ceil(4);
+/// The value in [`HomeMaps::sources`] that matches no interface.
+const NOWHERE: u32 = 256;
+
+/// The contents of the kernel's home maps, laid out as in atm.bpf.c.
+#[derive(Debug, Default)]
+pub struct HomeMaps {
+    /// The first word in `slots` for each VIP and port.
+    pub services: BTreeMap<FlowKey, u32>,
+    /// Four slots in each word. A slot has the index of its template plus one, or 0.
+    pub slots: Vec<u64>,
+    pub templates: Vec<FlowEntry>,
+    /// The only interface on which a network's hosts are ordinary clients, by prefix length and
+    /// key.
+    pub sources: BTreeMap<(u32, [u8; 20]), u32>,
+}
+
+impl HomeMaps {
+    /// The name of each map in atm.bpf.c, and the number of entries that it needs.
+    pub const SIZES: [(&str, u32); 5] = [
+        ("atm_services", SERVICES_MAX * PORTS_MAX),
+        ("atm_slots", SERVICES_MAX * SLOT_WORDS),
+        ("atm_templates", TEMPLATES_MAX),
+        ("atm_sources", SOURCES_MAX),
+        ("atm_vetoes", VETOES / 64),
+    ];
+}
+
+/// The action for all segments whose home is one server of one service.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Template {
+    pub(super) service: VirtualServiceId,
+    pub(super) server: ServerId,
+    entry: FlowEntry,
+}
+
+/// The forwarder's view of the kernel's home maps.
+#[derive(Debug)]
+pub(super) struct Published {
+    /// The templates to which reports refer, sorted by service.
+    pub(super) templates: Vec<Template>,
+    /// Set if a connection has gone to its home since the last review.
+    pub(super) may_grow: bool,
+    next_review: Instant,
+}
+
+impl Published {
+    pub(super) const fn new() -> Self {
+        Self {
+            templates: Vec::new(),
+            may_grow: false,
+            next_review: Instant::BOOT,
+        }
+    }
+}
+
+impl Forwarder {
+    /// Enables the home maps. Call this before the first connection is added. From then on, call
+    /// [`take_vetoes`](Self::take_vetoes) after each batch.
+    pub fn enable_home_maps(&mut self) {
+        self.flows.connections.vetoes.enable();
+        self.flows.in_doubt.keep_changes();
+    }
+
+    /// Returns the bits of the kernel's veto bitmap that have changed, each with its value.
+    pub fn take_vetoes(&mut self) -> impl Iterator<Item = (u32, bool)> {
+        let vetoes = &mut self.flows.connections.vetoes;
+        for (flow, is_in_doubt) in self.flows.in_doubt.take_changes() {
+            vetoes.set(flow, is_in_doubt);
+        }
+        vetoes.take_changes()
+    }
+
+    /// Returns when [`review_home_maps`](Self::review_home_maps) should next be called, if at all.
+    pub fn next_review(&self) -> Option<Instant> {
+        let published = &self.published;
+        let is_needed = published.may_grow || !published.templates.is_empty();
+        (is_needed && self.flows.connections.vetoes.is_enabled()).then_some(published.next_review)
+    }
+
+    /// Returns whether the kernel's maps are out of date. If so, withdraw them, replay their
+    /// reports, and publish the result of [`build_home_maps`](Self::build_home_maps).
+    pub fn review_home_maps(&mut self, now: Instant) -> bool {
+        self.published.may_grow = false;
+        self.published.next_review = now + REVIEW_INTERVAL;
+        self.templates(now) != self.published.templates
+    }
+
+    /// Notes that the maps were withdrawn, and that all of their reports have been replayed. That
+    /// must be so before a new table, snapshot or epoch, and before the end of an epoch.
+    pub fn forget_home_maps(&mut self) {
+        if !self.published.templates.is_empty() {
+            self.published = Published::new();
+            self.published.may_grow = true;
+        }
+    }
+
+    /// Returns the maps to publish, if any. The previous ones must have been withdrawn, and all of
+    /// their reports replayed.
+    pub fn build_home_maps(&mut self, now: Instant) -> Option<HomeMaps> {
+        self.published.templates = self.templates(now);
+        let templates = &self.published.templates;
+        if templates.is_empty() {
+            return None;
+        }
+        let mut maps = HomeMaps {
+            sources: self.special_sources()?,
+            ..HomeMaps::default()
+        };
+        let by_service = templates.chunk_by(|one, other| one.service == other.service);
+        for (first_word, own) in (0..).step_by(SLOT_WORDS as usize).zip(by_service) {
+            let service = self.routing.table.service_of(own[0].service).ok()?;
+            for port in service.ports.ranges().flatten() {
+                let key = fast_path::key(&from_anywhere(service.vip, port));
+                maps.services.insert(key, first_word);
+            }
+            let highest = own.iter().map(|it| usize::from(it.server.0)).max()?;
+            let mut numbers = vec![0; highest + 1];
+            for template in own {
+                maps.templates.push(template.entry);
+                numbers[usize::from(template.server.0)] = maps.templates.len() as u64;
+            }
+            maps.slots.resize((first_word + SLOT_WORDS) as usize, 0);
+            let words = &mut maps.slots[first_word as usize..];
+            for (slot, (current, next)) in service.homes.slots().enumerate() {
+                if current == next
+                    && let Some(number) = numbers.get(usize::from(current.0))
+                {
+                    words[slot / 4] |= number << (slot % 4 * 16);
+                }
+            }
+        }
+        Some(maps)
+    }
+
+    fn templates(&mut self, now: Instant) -> Vec<Template> {
+        if self.gate.check_lease(now).is_err() || self.announcer.is_beginning() {
+            return Vec::new();
+        }
+        let services = self.routing.table.services().iter();
+        let services = services.filter(|service| self.suits_kernel(service, now));
+        let candidates: Vec<(VirtualServiceId, Vec<ServerId>)> = services
+            .map(|service| {
+                let homes = service.homes.lasting_servers();
+                let homes = homes.filter(|server| service.is_certain_to_take(*server, now));
+                (service.id, homes.collect())
+            })
+            .collect();
+        let (mut templates, mut services) = (Vec::new(), 0);
+        for (service, servers) in candidates {
+            let before = templates.len();
+            let own = servers.into_iter();
+            let own = own.filter_map(|server| self.template(service, server));
+            templates.extend(own.take(TEMPLATES_MAX as usize - before));
+            services += u32::from(templates.len() > before);
+            if services == SERVICES_MAX {
+                break;
+            }
+        }
+        templates
+    }
+
+    /// Returns whether the kernel can forward a service's segments without their entries.
+    fn suits_kernel(&self, service: &CompiledService, now: Instant) -> bool {
+        let table = &self.routing.table;
+        let mut ports = service.ports.ranges().flatten();
+        // A segment for such a port may belong to a connection of the other service.
+        let has_moved = |port| {
+            let mut former = table.former_services(service.vip, Protocol::Tcp, port);
+            former.next().is_some()
+        };
+        service.homes.is_busy_by_hash(now)
+            && service.protocol == Protocol::Tcp
+            && service.max_per_client.is_none()
+            && !service.silent
+            && ports.clone().nth(PORTS_MAX as usize).is_none()
+            && !ports.any(has_moved)
+    }
+
+    fn template(&mut self, service: VirtualServiceId, server: ServerId) -> Option<Template> {
+        let table = &self.routing.table;
+        let (vip, real) = (
+            table.service_of(service).ok()?.vip,
+            table.server(server).ok()?,
+        );
+        if real.method == ForwardingMethod::Nat || real.uses_snat {
+            return None;
+        }
+        let iface = table.iface_of(vip)?;
+        // Without NAT, a path depends only on the family of its client.
+        let flow = Flow::new(vip, 0, service, 0);
+        let egress = self.routing.path(flow, server.into()).ok()?.egress;
+        if self.routing.ifaces.is_own_mac(egress.next_hop?) {
+            return None;
+        }
+        let flow_spec = FlowSpec {
+            epoch: self.gate.lease()?.epoch,
+            labels: FlowLabels {
+                service: Some(service),
+                server: Some(server),
+            },
+            tuple: from_anywhere(vip, 0),
+            iface,
+            ours: self.routing.ifaces.mac(iface),
+            is_on_link: false,
+            no_offload: false,
+            egress,
+            translation: None,
+        };
+        Some(Template {
+            service,
+            server,
+            entry: self.fast_path().template(&flow_spec)?,
+        })
+    }
+
+    /// Returns the networks whose packets the forwarder may treat differently from those of other
+    /// clients, or `None` if they are unknown or too many.
+    fn special_sources(&self) -> Option<BTreeMap<(u32, [u8; 20]), u32>> {
+        let (table, ifaces) = (&self.routing.table, &self.routing.ifaces);
+        let mut hosts: Vec<IpAddr> = table.special_hosts().collect();
+        for (_, nic) in ifaces.iter() {
+            let interface = &nic.interface;
+            hosts.extend(interface.address6.map(IpAddr::V6));
+            if let Some(own) = interface.address {
+                let broadcast = Prefix::new(own.into(), interface.prefix_len).last();
+                hosts.push(own.into());
+                hosts.extend(interface.is_broadcast(broadcast).then_some(broadcast));
+            }
+        }
+        let networks = MARTIANS.iter().copied().chain(table.blocked.networks());
+        let networks = networks.chain(hosts.into_iter().map(|host| (host, u8::MAX)));
+        let networks = networks.take(SOURCES_MAX as usize + 1);
+        let refused: Vec<_> = networks.collect();
+        let mut sources = BTreeMap::new();
+        if ifaces.is_multihomed() {
+            for (network, IfaceId(iface)) in table.next_hop.on_link()? {
+                // The longest match wins, so leave out a network within a refused one.
+                let address = network.address();
+                let is_refused = table.is_martian(address) || table.blocked.contains(address);
+                let only_on = if is_refused { NOWHERE } else { (*iface).into() };
+                sources.insert(source_key((address, network.length())), only_on);
+            }
+        }
+        let is_complete = refused.len() + sources.len() <= SOURCES_MAX as usize;
+        sources.extend(refused.into_iter().map(|it| (source_key(it), NOWHERE)));
+        is_complete.then_some(sources)
+    }
+}
+
+/// The networks of `ServiceTable::is_martian`.
+const MARTIANS: [(IpAddr, u8); 6] = [
+    (IpAddr::V4(Ipv4Addr::UNSPECIFIED), 8),
+    (IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8),
+    (IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 3),
+    (IpAddr::V6(Ipv6Addr::UNSPECIFIED), 127),
+    (IpAddr::V6(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0)), 8),
+    (IpAddr::V6(Ipv4Addr::UNSPECIFIED.to_ipv6_mapped()), 96),
+];
+
+/// Encodes a `struct network`. The length is capped at the width of the address.
+fn source_key((address, length): (IpAddr, u8)) -> (u32, [u8; 20]) {
+    let (key, width) = match address {
+        IpAddr::V4(v4) => (fast_path::join(&[&[0; 4], &v4.octets()]), 32),
+        IpAddr::V6(v6) => (fast_path::join(&[&[1, 0, 0, 0], &v6.octets()]), 128),
+    };
+    (32 + u32::from(length.min(width)), key)
+}
+
+/// Returns the five-tuple of a TCP service, with a source of all zeros.
+fn from_anywhere(vip: IpAddr, port: u16) -> FiveTuple {
+    let any = match vip {
+        IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+    };
+    FiveTuple {
+        protocol: Protocol::Tcp,
+        source: SocketAddr::new(any, 0),
+        destination: SocketAddr::new(vip, port),
+    }
+}
