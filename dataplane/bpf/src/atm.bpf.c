@@ -124,7 +124,7 @@ struct network {
 	__u32 prefix_len, is_ipv6, address[4];
 };
 
-// A segment that was sent to its home. The layout must match dataplane/core/src/pipeline/reports.rs.
+// A segment that was sent to its home. The layout must match `Report` in dataplane/core.
 struct report {
 	__u32 client[4];
 	struct tcphdr tcp;

@@ -313,6 +313,10 @@ impl Connection {
         self.state == FlowState::first(self.protocol)
     }
 
+    pub(crate) fn is_half_open(&self) -> bool {
+        self.state == FlowState::HalfOpen
+    }
+
     pub(crate) fn is_leaving(&self) -> bool {
         self.state == FlowState::Leaving
     }

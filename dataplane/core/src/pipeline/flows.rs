@@ -28,7 +28,7 @@ pub(super) struct FlowTracker {
     /// The committed connections that were evicted, until the next record of their key. The
     /// replicated table still has them, and so bounds their number.
     pub(super) evicted: BTreeMap<Flow, Binding>,
-    /// The time at which an entry last had to make room for another.
+    /// The time at which a half-open connection last had to make room for another.
     pub(super) last_displaced: Option<Instant>,
     pub(super) fragments: Fragments<FragmentTarget>,
     /// The buffer in which a held packet is rewritten on its way out.
@@ -111,10 +111,12 @@ impl FlowTracker {
             let Some(id) = self.connections.next_victim(now) else {
                 return;
             };
+            if self.connections.get(id).is_some_and(|it| it.is_half_open()) {
+                self.last_displaced = Some(now);
+            }
             if !self.end(id, now, permit) {
                 return;
             }
-            self.last_displaced = Some(now);
             counters.count_event(Event::ConnectionDisplaced);
         }
     }

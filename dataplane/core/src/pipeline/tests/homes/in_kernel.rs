@@ -252,6 +252,44 @@ fn special_sources_and_services_stay_in_user_space() {
 }
 
 #[test]
+fn a_source_from_the_network_of_another_interface_stays_in_user_space() {
+    if !KernelOracle::is_there() {
+        return;
+    }
+    let mut rig = ifaces::active();
+    let mut table = ForwardingTable {
+        services: settled(DSR).services,
+        connections_max: 10_000,
+        ..ifaces::two_networks()
+    };
+    rig.forwarder.install(table.clone(), rig.now);
+    rig.burst();
+    let mut is_taken = |table: &ForwardingTable, client: [u8; 4]| {
+        rig.forwarder.install(table.clone(), rig.now);
+        let syn = Packet::tcp((client.into(), 7), (VIP, QUORUM), SYN, b"");
+        let (frame, now) = (syn.frame(ROUTER, ATM), rig.now);
+        let forwarder = &mut rig.forwarder;
+        !rig.oracle
+            .run(forwarder, IfaceId::FIRST, &frame, now)
+            .is_empty()
+    };
+    assert!(
+        !is_taken(&table, [10, 1, 0, 77]),
+        "the networks are unknown"
+    );
+    let networks = [
+        ("10.1.0.0/24", IfaceId::FIRST),
+        ("172.0.0.0/8", ifaces::BACK),
+    ];
+    let networks = networks.map(|(text, iface)| (text.parse().unwrap(), iface));
+    table.next_hop = table.next_hop.with_on_link(networks);
+    assert!(is_taken(&table, [10, 1, 0, 77]));
+    assert!(!is_taken(&table, [172, 16, 0, 77]));
+    table.blocked = vec!["10.0.0.0/8".parse().unwrap()];
+    assert!(!is_taken(&table, [10, 1, 0, 77]));
+}
+
+#[test]
 fn a_stray_leaves_no_trace_but_an_orphan_is_adopted() {
     let Some(mut rig) = busy(settled(DSR)) else {
         return;
@@ -284,6 +322,29 @@ fn a_handshake_that_has_lost_its_entry_to_a_flood_is_not_forgotten() {
     assert!(rig.by_kernel(&segment(1, ACK, 1)).is_some());
     let service = rig.forwarder.routing.table.service_of(STREAMS).unwrap();
     assert!(rig.state(1).is_some() || service.homes.has_untracked(rig.now));
+}
+
+#[test]
+fn a_stray_leaves_no_trace_when_only_closed_connections_make_room() {
+    let table = ForwardingTable {
+        connections_max: 400,
+        ..settled(DSR)
+    };
+    let Some(mut rig) = busy(table) else {
+        return;
+    };
+    for port in 1..600 {
+        rig.wait(Duration::from_millis(20));
+        assert!(rig.by_kernel(&segment(port, SYN, 0)).is_some());
+        assert!(rig.by_kernel(&segment(port, RST, 1)).is_some());
+    }
+    assert!(rig.events(Event::ConnectionDisplaced) > 0);
+    assert!(rig.by_kernel(&segment(700, ACK, 1)).is_some());
+    let service = rig.forwarder.routing.table.service_of(STREAMS).unwrap();
+    assert_eq!(
+        (rig.state(700), service.homes.unknown_until()),
+        (None, None)
+    );
 }
 
 #[test]
