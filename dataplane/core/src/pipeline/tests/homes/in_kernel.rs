@@ -26,7 +26,9 @@ fn settled(servers: &[u16]) -> ForwardingTable {
 
 impl Rig {
     fn burst(&mut self) {
-        for port in BURST..BURST + 70 {
+        // The ports of an earlier epoch may still have their records.
+        let epoch = self.forwarder.gate.lease().unwrap().epoch.0;
+        for port in (BURST + 200 * u16::try_from(epoch).unwrap()..).take(70) {
             self.packet(&segment(port, SYN, 0));
         }
     }
