@@ -4,7 +4,6 @@
 //! The lease only proves that the other ATMs can reach the active one. Its link to the clients and
 //! servers may still be down.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use super::silence::SilenceCheck;
 use crate::cluster::Node;
 use crate::cluster::readiness::Need;
 use crate::cluster::survey::{DISK_HANGS, WRITE_MAX};
-use crate::forwarding::dataplane::{Dataplane, ServerRoute};
+use crate::forwarding::dataplane::Dataplane;
 use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
 
 /// The interval between self-checks, short enough to detect a lost link about as quickly as a dead
@@ -145,31 +144,6 @@ impl SelfCheck {
         let lost = self.dataplane.engine().lost_filters().into_iter();
         let lost = lost.map(|why| format!("{} {why}", self.node.local.name));
         readiness.notice("tc-filters", lost.collect());
-        readiness.notice("beacons", self.beacon_warning().await.into_iter().collect());
-    }
-
-    /// Warns if the cluster relies on beacons, which cross no router, and no other ATM is on a
-    /// network of this one. Only BGP makes such a cluster work otherwise.
-    async fn beacon_warning(&self) -> Option<String> {
-        let node = &self.node;
-        if node.local.bgp().is_none() || node.tie_breaker().is_none() {
-            return None;
-        }
-        let others: Vec<IpAddr> = node.read(|state| {
-            let others = state.members().iter().filter(|(id, _)| **id != node.id);
-            let ifaces = others.flat_map(|(_, member)| &member.ifaces);
-            ifaces.flat_map(|it| it.addresses.iter().copied()).collect()
-        });
-        for address in &others {
-            if self.dataplane.route_to(*address).await == ServerRoute::Via(*address) {
-                return None;
-            }
-        }
-        (!others.is_empty()).then(|| {
-            "the ATMs share no Ethernet, so a tie-breaker cannot prevent split brain: add a \
-             witness, or set `TieBreaker none`"
-                .to_owned()
-        })
     }
 
     /// Returns true if another ATM has taken over.

@@ -3,7 +3,7 @@
 //!
 //! Invariant: the loop that renews the lease waits for no disk, no firewall and no other ATM.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -26,7 +26,7 @@ use tracing::{info, trace, warn};
 use crate::cluster::peer::identity;
 use crate::cluster::{Node, TieBreakerStatus};
 use crate::cluster_file::ClusterFile;
-use crate::forwarding::dataplane::Dataplane;
+use crate::forwarding::dataplane::{Dataplane, ServerRoute};
 use crate::host::{self, Host};
 
 /// The interval at which the tie-breaker's address and the members are looked up.
@@ -56,6 +56,8 @@ struct Survey {
     hop: Option<Hop>,
     has_peer: bool,
     has_link: bool,
+    /// True if a router separates this ATM from another, which then cannot hear its beacons.
+    is_apart: bool,
     is_stalled: bool,
 }
 
@@ -235,7 +237,10 @@ impl TieBreakerDriver {
         let is_current = node.has_caught_up();
         let read = |state: &State| {
             let current = state.current().filter(|_| is_current)?;
-            Some(current.config.atm_pool.tie_breaker)
+            Some((
+                current.config.atm_pool.tie_breaker,
+                current.config.uses_bgp(),
+            ))
         };
         // A fork never learns that the group has turned the tie-breaker off. Such a group sends no
         // beacons, so nothing else would stop this ATM.
@@ -244,7 +249,9 @@ impl TieBreakerDriver {
         } else {
             node.read(read)
         };
-        let configured = configured.unwrap_or(self.file.config.atm_pool.tie_breaker);
+        let file = &self.file.config;
+        let (configured, uses_bgp) =
+            configured.unwrap_or_else(|| (file.atm_pool.tie_breaker, file.uses_bgp()));
         let candidates = match configured {
             TieBreaker::None => return Survey::default(),
             TieBreaker::Address(address) => vec![address],
@@ -263,13 +270,55 @@ impl TieBreakerDriver {
             Some(last) if self.dataplane.is_independent(last.address).await => Some(last),
             Some(_) | None => None,
         };
+        let has_link = self.dataplane.without_link().await.is_empty();
+        // Without BGP, the VIPs already require one Ethernet. Without a link, no route is known.
+        let is_apart = uses_bgp
+            && if has_link {
+                self.is_apart().await
+            } else {
+                before.is_apart
+            };
         Survey {
             is_configured: true,
-            hop: hop.or(last),
+            is_apart,
+            hop: hop.or(last).filter(|_| !is_apart),
             has_peer: !is_current || self.has_peer(),
-            has_link: self.dataplane.without_link().await.is_empty(),
+            has_link,
             is_stalled: false,
         }
+    }
+
+    /// Returns true if another ATM that may serve has no address on a network of this one.
+    async fn is_apart(&self) -> bool {
+        let is_current = self.node.has_caught_up();
+        let others: Vec<Vec<IpAddr>> = self.node.read(|state| {
+            let current = state.current().filter(|_| is_current);
+            let config = current.map_or(&self.file.config, |current| &current.config);
+            let atms = config.atm_pool.atms.iter().filter(|atm| !atm.witness);
+            let atms = atms.map(|atm| (atm, atm.host.to_string()));
+            let others = atms.filter(|(_, name)| *name != self.node.local.name);
+            let addresses = others.map(|(atm, name)| {
+                let configured = match current {
+                    Some(current) => current.address(&atm.host),
+                    None => self.file.address(&atm.host),
+                };
+                let members = state.members().values().filter(|it| it.name == name);
+                let ifaces = members.flat_map(|member| &member.ifaces);
+                let reported = ifaces.flat_map(|iface| iface.addresses.iter().copied());
+                reported.chain(configured).collect()
+            });
+            addresses.collect()
+        });
+        for addresses in others {
+            let mut is_near = false;
+            for address in addresses {
+                is_near |= self.dataplane.route_to(address).await == ServerRoute::Via(address);
+            }
+            if !is_near {
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns true if another member has run with this group, and is no witness.
@@ -399,6 +448,12 @@ impl TieBreakerDriver {
             heard_active: active.map(|(beacon, _)| beacon.node),
         });
         self.node.tie_breaker.send_replace(status);
+        let apart = survey.is_apart.then(|| {
+            "the ATMs share no Ethernet, so none serves without a majority: add a witness, or set \
+             `TieBreaker none`"
+                .to_owned()
+        });
+        self.node.local.note("beacons", apart);
         // An older claim is that of the ATM that this one replaces.
         let is_current = |at: Instant| now < at + self.node.timing.lease;
         let claim = heard.claim;

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::types::VirtualHost;
+use super::types::{Config, VirtualHost};
 
 /// The protocol by which the active ATM attracts the traffic for an address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,6 +25,18 @@ impl Announce {
             Self::Arp => "arp",
             Self::Bgp => "bgp",
         }
+    }
+}
+
+impl Config {
+    /// Returns true if some VIP has `announce=bgp`.
+    #[must_use]
+    pub fn uses_bgp(&self) -> bool {
+        self.virtual_hosts.iter().any(|host| {
+            let mut vips = host.addresses.iter();
+            vips.any(|vip| host.announce_of(*vip) == Announce::Bgp)
+                || (host.addresses.is_empty() && host.announce == Announce::Bgp)
+        })
     }
 }
 

@@ -3,6 +3,7 @@
 
 mod failover;
 mod health;
+mod pair;
 mod session;
 
 use std::time::Duration;

@@ -64,14 +64,15 @@ impl TieBreaker {
         out: &mut S,
         counters: &mut Counters,
     ) {
-        let count = table.vips.len().min(PROBED_MAX);
-        for &vip in table.vips.iter().cycle().skip(self.next_vip).take(count) {
-            if let Some(iface) = table.iface_of(vip) {
-                let interface = &ifaces.get(iface).interface;
-                gate::solicit(iface, interface, vip, None, out, counters);
-            }
+        let vips = table.vips.iter();
+        let vips = vips.filter_map(|vip| Some((*vip, table.iface_of(*vip)?)));
+        let total = vips.clone().count();
+        let count = total.min(PROBED_MAX);
+        for (vip, iface) in vips.cycle().skip(self.next_vip).take(count) {
+            let interface = &ifaces.get(iface).interface;
+            gate::solicit(iface, interface, vip, None, out, counters);
         }
-        self.next_vip = (self.next_vip + count) % table.vips.len().max(1);
+        self.next_vip = (self.next_vip + count) % total.max(1);
     }
 
     /// Broadcasts `beacon` on every interface, and asks the tie-breaker at `hop`.

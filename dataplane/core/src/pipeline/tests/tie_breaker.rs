@@ -118,3 +118,20 @@ fn the_active_atm_answers_a_probe_and_reports_no_conflict() {
     let heard = hear(&mut backup, &active.out.frames[0]).unwrap();
     assert_eq!(heard.claim, Some((VIP.into(), ATM, backup.now)));
 }
+
+#[test]
+fn routed_vips_take_no_place_in_a_probe() {
+    let mut backup = member(Rig::backup(), 1, OTHER_ATM);
+    let mut table = table();
+    table.applied_index = 2;
+    table.routed = (1..=100).map(|last| [10, 0, 0, last].into()).collect();
+    table.vips = [table.routed.clone(), vec![VIP.into()]].concat();
+    backup.forwarder.install(table, backup.now);
+    let frames = ask(&mut backup, GATEWAY.into(), true);
+    let targets: Vec<&[u8]> = frames.iter().map(|frame| &frame[38..42]).collect();
+    assert!(targets.contains(&&VIP.octets()[..]), "{targets:?}");
+    assert!(
+        targets.iter().all(|it| it[..3] != [10, 0, 0]),
+        "{targets:?}"
+    );
+}
