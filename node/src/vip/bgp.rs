@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use dataplane::LeaseCell;
 use model::Instant;
-use model::bgp::{Addresses, Session, SessionError, SessionState};
+use model::bgp::{Addresses, Notification, Session, SessionError, SessionState};
 use model::health::EventKind;
 use proto::peer::v1;
 use tokio::io::AsyncWriteExt;
@@ -43,6 +43,11 @@ const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// for up to five minutes, and that alone would not tell the operator why.
 const ERROR_KEPT_FOR: Duration = Duration::from_mins(5);
 
+/// The time for which an ATM stays unfit after its daemon has refused the routes. It doubles with
+/// each refusal.
+const UNFIT_MIN: Duration = Duration::from_secs(30);
+const UNFIT_MAX: Duration = Duration::from_mins(10);
+
 /// The reason why a connection has ended.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
@@ -68,6 +73,39 @@ pub(crate) struct Speaker {
     /// The reason why the last connection ended. Empty once a session is established.
     failure: String,
     last_error: Option<(SessionError, Instant)>,
+    refusal: Option<Refusal>,
+    /// The time since which the daemon has had routes without interruption.
+    announced_since: Option<Instant>,
+}
+
+/// A session that the daemon ended because of our routes. A backup sends none, so its next session
+/// would look usable, and ATMs with the same mistake would swap the role all the time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Refusal {
+    why: Notification,
+    unfit_for: Duration,
+    until: Instant,
+}
+
+impl Refusal {
+    /// Returns the refusal that `error` is, if any. `last` is the previous one.
+    fn after(error: SessionError, last: Option<Self>, now: Instant) -> Option<Self> {
+        // An UPDATE message error, or too many prefixes (RFC 4486 §4).
+        let SessionError::Notified(why @ (Notification(3, _) | Notification(6, 1))) = error else {
+            return None;
+        };
+        let unfit_for = match last {
+            // An active ATM without a successor is refused at each attempt.
+            Some(last) if now < last.until => last.unfit_for,
+            Some(last) => (last.unfit_for * 2).min(UNFIT_MAX),
+            None => UNFIT_MIN,
+        };
+        Some(Self {
+            why,
+            unfit_for,
+            until: now + unfit_for,
+        })
+    }
 }
 
 /// The channels that report a change of the inputs.
@@ -110,6 +148,8 @@ impl Speaker {
             drained_at: Instant::BOOT,
             failure: String::new(),
             last_error: None,
+            refusal: None,
+            announced_since: None,
         }
     }
 
@@ -259,6 +299,12 @@ impl Speaker {
             node.record_event(EventKind::RouteAnnounced, text);
         }
         self.announced.clone_from(routes);
+        let now = node.clock.now();
+        let since = self.announced_since.unwrap_or(now);
+        self.announced_since = (!routes.is_empty()).then_some(since);
+        if !routes.is_empty() && now >= since + STABLE_AFTER {
+            self.refusal = None;
+        }
     }
 
     fn record_failure(&mut self, failure: &Failure) {
@@ -273,6 +319,7 @@ impl Speaker {
                     warn!(%peer, %error, "BGP session failed");
                 }
                 self.last_error = Some((*error, now));
+                self.refusal = Refusal::after(*error, self.refusal, now).or(self.refusal);
             }
             (Failure::Io(_), Some(earlier)) => self.failure += &format!("; before that, {earlier}"),
             (Failure::Io(_), None) => {}
@@ -299,6 +346,15 @@ impl Speaker {
                          IPv{version} for that session in BIRD or FRR"
                     )
                 });
+                let refusal = self.refusal.filter(|it| self.node.clock.now() < it.until);
+                let refusal = refusal.map(|Refusal { why, unfit_for, .. }| {
+                    format!(
+                        "its BGP peer {peer} refused the routes ({why}): check its prefix limit \
+                         and `next_hop`; then wait up to {} s, or restart atmd",
+                        unfit_for.as_secs()
+                    )
+                });
+                let error = error.or(refusal);
                 self.publish(proto::BGP_ESTABLISHED, error.unwrap_or_default());
             }
         }
@@ -319,7 +375,7 @@ impl Speaker {
 
     /// Forgets the session, because no address needs one.
     fn clear(&mut self) {
-        (self.failure, self.last_error) = (String::new(), None);
+        (self.failure, self.last_error, self.refusal) = (String::new(), None, None);
         self.node.local.readiness.set_fault(Need::Bgp, None);
         self.node.local.set_bgp(None);
     }
@@ -333,4 +389,22 @@ async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> 
 fn prefixes<'a>(addresses: impl Iterator<Item = &'a IpAddr>) -> Vec<String> {
     let length = |address: &IpAddr| if address.is_ipv4() { 32 } else { 128 };
     addresses.map(|it| format!("{it}/{}", length(it))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_new_refusal_of_the_routes_doubles_the_time_without_the_role() {
+        let notified = |code, subcode| SessionError::Notified(Notification(code, subcode));
+        assert_eq!(Refusal::after(notified(6, 2), None, Instant::BOOT), None);
+        let first = Refusal::after(notified(3, 8), None, Instant::BOOT);
+        let retried = Refusal::after(notified(3, 8), first, Instant::BOOT + RETRY_MAX);
+        assert_eq!(retried.unwrap().unfit_for, UNFIT_MIN);
+        let next = |last: &Refusal| Refusal::after(notified(6, 1), Some(*last), last.until);
+        let times = std::iter::successors(first, next).map(|it| it.unfit_for.as_secs());
+        let times: Vec<u64> = times.take(7).collect();
+        assert_eq!(times, [30, 60, 120, 240, 480, 600, 600]);
+    }
 }

@@ -98,6 +98,7 @@ impl fmt::Display for Notification {
             Self::BAD_HOLD_TIME => "unacceptable hold time",
             Self::MISSING_CAPABILITY => "unsupported capability",
             Self::SHUTDOWN => "administrative shutdown",
+            Self(6, 1) => "too many prefixes",
             Self(1, _) => "bad message header",
             Self(2, _) => "bad OPEN message",
             Self(3, _) => "bad UPDATE message",
