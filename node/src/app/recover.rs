@@ -102,7 +102,12 @@ pub(super) async fn recover(
             peers.join(", ")
         ),
     ];
-    Ok(report_lines.into_iter().chain(not_asked).collect())
+    let not_probed = file.config.uses_bgp().then(|| {
+        "Addresses with announce=bgp cannot be probed. Before you start atmd, make sure that your \
+         routers have no route to them from the other ATMs."
+            .to_owned()
+    });
+    Ok((report_lines.into_iter().chain(not_asked).chain(not_probed)).collect())
 }
 
 /// Probes every VIP on every interface, and returns the first VIP that a host answers for, with
