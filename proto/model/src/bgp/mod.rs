@@ -9,9 +9,10 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use conf::Announce;
+use conf::{Announce, Replication};
 
-use crate::state::State;
+use crate::ids::VirtualServiceId;
+use crate::state::{ServiceEntry, State};
 pub use message::Notification;
 pub use session::{Session, SessionConfig, SessionError, SessionState};
 
@@ -67,22 +68,39 @@ impl Addresses {
         vips.chain(&self.sources).copied()
     }
 
-    /// Returns those of the balanced VIPs at which a service has a healthy server. A drained server
-    /// counts, because its connections still need the route.
+    /// Returns those of the balanced VIPs at which a service has a healthy server that is in
+    /// rotation, or that may still have connections.
     #[must_use]
     pub fn with_server(&self, state: &State) -> BTreeSet<IpAddr> {
         let mut served = BTreeSet::new();
         for (id, service) in state.services() {
             if self.balanced.contains(&service.vip)
                 && !served.contains(&service.vip)
-                && !service.is_outbound()
-                && !state.serving(*id).is_empty()
+                && needs_route(state, *id, service)
             {
                 served.insert(service.vip);
             }
         }
         served
     }
+}
+
+fn needs_route(state: &State, id: VirtualServiceId, service: &ServiceEntry) -> bool {
+    let healthy = state.serving(id);
+    // The state cannot tell whether such a service has connections.
+    let is_unreplicated = || {
+        let mut services = state
+            .current()
+            .into_iter()
+            .flat_map(|it| &it.config.services);
+        services.any(|it| it.name == service.name && it.replication == Replication::None)
+    };
+    let mut in_use = state.in_use();
+    !healthy.is_empty()
+        && (service.is_outbound()
+            || !state.share(id).is_empty()
+            || is_unreplicated()
+            || in_use.any(|(used, server)| used == id && healthy.contains(&server)))
 }
 
 /// Returns each VIP of the current version, with its `announce=` and whether it is floating.

@@ -6,6 +6,9 @@ use proptest::prelude::*;
 use super::*;
 use crate::Instant;
 use crate::command::{Command, Control, Response};
+use crate::connections::{ConnectionChange, ConnectionKey};
+use crate::health::{AdminState, OverrideKey};
+use crate::ids::{Epoch, NodeId};
 
 const CONFIG: SessionConfig = SessionConfig {
     asn: 65000,
@@ -241,4 +244,57 @@ fn addresses_are_sorted_by_kind_and_a_source_follows_its_vip() {
     assert_eq!(found.floating, set(&["198.51.100.9"]));
     assert_eq!(found.sources, set(&["10.3.0.1"]));
     assert_eq!(found.with_server(&state), set(&["198.51.100.7"]));
+}
+
+#[test]
+fn a_route_needs_a_server_that_takes_connections_has_some_or_opens_some() {
+    let text = "\
+        Services\n Service web tcp:80 none scheduler=wrr\nEndServices\n\
+        Servers\n Server a 10.2.0.1 tunnel\nEndServers\n\
+        ServerPool A\n AddServer a web/1\nEndServerPool\n\
+        AtmPool\n AddAtm 10.1.0.1\nEndAtmPool\n\
+        VirtualHost 198.51.100.7 announce=bgp\n AddServerPool A\nEndVirtualHost\n";
+    let outbound = format!("{text}NAT\n Gateway 10.2.0.9\n Outbound a from 198.51.100.7\nEndNAT\n");
+    let unreplicated = text.replace("scheduler=wrr", "replication=none");
+    let has_route = |state: &State| !Addresses::from_state(state).with_server(state).is_empty();
+    for (text, has_connection, is_kept) in [
+        (text, false, false),
+        (text, true, true),
+        (&outbound[..], false, true),
+        (&unreplicated[..], false, true),
+    ] {
+        let mut state = State::default();
+        let control = Control::apply_text(text, BTreeMap::new(), None, "10.1.0.1").unwrap();
+        state.apply(Command::Control(control));
+        assert!(has_route(&state));
+        state.apply(Command::Control(Control::SetAdminState {
+            key: OverrideKey {
+                server: "a".to_owned(),
+                service: "web".to_owned(),
+            },
+            action: AdminState::Disable,
+            by: String::new(),
+            at_ms: 1,
+        }));
+        if has_connection {
+            state.apply(Command::Control(Control::BeginEpoch {
+                node: NodeId(1),
+                name: "10.1.0.1".into(),
+                term: 1,
+                lease: Duration::from_secs(1),
+                above: Epoch(0),
+            }));
+            let key = ConnectionKey {
+                client: Ipv4Addr::new(10, 9, 9, 9).into(),
+                port: 4000,
+                service: *state.services().keys().next().unwrap(),
+                vip_port: 80,
+            };
+            let server = *state.servers().keys().next().unwrap();
+            let changes = vec![ConnectionChange::Open(key, server.into())];
+            let epoch = state.ownership().unwrap().epoch;
+            state.apply(Command::Connections { epoch, changes });
+        }
+        assert_eq!(has_route(&state), is_kept, "{text}");
+    }
 }
