@@ -215,7 +215,7 @@ impl Forwarder {
         if real.method == ForwardingMethod::Nat || real.uses_snat {
             return None;
         }
-        let iface = table.iface_of(vip)?;
+        let iface = table.usual_ingress(vip)?;
         // Without NAT, a path depends only on the family of its client.
         let flow = Flow::new(vip, 0, service, 0);
         let egress = self.routing.path(flow, server.into()).ok()?.egress;

@@ -390,8 +390,14 @@ impl ServiceTable {
     /// Returns the interface on which a VIP is announced, or `None` if the address is not a VIP or
     /// is announced by BGP.
     pub(crate) fn iface_of(&self, vip: IpAddr) -> Option<IfaceId> {
-        let iface = self.vip_ifaces.get(&vip.into()).copied();
+        let iface = self.usual_ingress(vip);
         iface.filter(|_| self.routed.binary_search(&vip).is_err())
+    }
+
+    /// Returns the interface on which a VIP's packets are expected. For a VIP that is announced by
+    /// BGP, that is the one that `dev` names, or the first.
+    pub(crate) fn usual_ingress(&self, vip: IpAddr) -> Option<IfaceId> {
+        self.vip_ifaces.get(&vip.into()).copied()
     }
 
     /// Returns whether this VIP drops packets for unknown ports without a reply.

@@ -107,6 +107,14 @@ fn only_slots_on_which_both_sets_agree_and_that_need_no_nat_have_a_template() {
 }
 
 #[test]
+fn a_vip_that_is_announced_by_bgp_has_templates_too() {
+    let mut table = settled(DSR);
+    table.routed = vec![VIP.into()];
+    let Some(mut rig) = busy(table) else { return };
+    assert!(rig.by_kernel(&segment(1, SYN, 0)).is_some());
+}
+
+#[test]
 fn ipv6_clients_have_the_same_homes_in_the_kernel() {
     let vip: Ipv6Addr = "2001:db8::100".parse().unwrap();
     let mut table = settled(DSR);
