@@ -193,6 +193,20 @@ impl Dataplane {
             .collect()
     }
 
+    /// Returns a balanced VIP that is announced by BGP, although it is on the network of an
+    /// interface.
+    pub(crate) async fn routed_on_link(&self) -> Option<IpAddr> {
+        let inputs = self.inputs.lock().await;
+        let view = inputs.view.as_ref().filter(|_| !inputs.routed.is_empty())?;
+        let addresses = model::bgp::Addresses::from_state(&inputs.last.as_ref()?.state);
+        let mut vips = addresses.balanced.into_iter();
+        vips.find(|vip| {
+            view.routes
+                .next_hop(*vip)
+                .is_some_and(|hop| hop.address == *vip)
+        })
+    }
+
     pub(crate) async fn route_to(&self, server: IpAddr) -> ServerRoute {
         let inputs = self.inputs.lock().await;
         let Some(view) = &inputs.view else {
@@ -429,7 +443,8 @@ impl Dataplane {
             inputs.announced.push((*vip, iface.unwrap_or_default()));
         }
         table.vip_ifaces.clone_from(&inputs.announced);
-        // A removed VIP stays in the table while it has connections, and must not turn to ARP.
+        // A removed VIP stays in the table while it has connections. It gets no ARP meanwhile,
+        // unless this process has never seen it configured.
         let configured = model::bgp::configured_vips(&last.state);
         let removed = inputs.routed.iter().filter(|vip| {
             let mut services = table.services.iter();
@@ -548,7 +563,10 @@ struct Sizes {
 /// Finds an IPv4 VIP or server on an interface that has only IPv6. Returns the interface, and the
 /// VIP or server.
 fn find_without_ipv4(table: &ForwardingTable, ifaces: &[Interface]) -> Option<(IfaceId, IpAddr)> {
+    // A VIP that is announced by BGP may arrive on any interface.
+    let has_ipv4 = ifaces.iter().any(|iface| iface.address.is_some());
     let vips = table.vip_ifaces.iter().map(|(vip, iface)| (*iface, *vip));
+    let vips = vips.filter(|(_, vip)| !(has_ipv4 && table.routed.contains(vip)));
     let servers = table.servers.iter();
     let servers = servers.filter_map(|server| Some((server.next_hop?.iface, server.address)));
     vips.chain(servers).find(|(IfaceId(iface), address)| {

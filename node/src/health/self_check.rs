@@ -144,6 +144,13 @@ impl SelfCheck {
         let lost = self.dataplane.engine().lost_filters().into_iter();
         let lost = lost.map(|why| format!("{} {why}", self.node.local.name));
         readiness.notice("tc-filters", lost.collect());
+        let on_link = self.dataplane.routed_on_link().await.map(|vip| {
+            format!(
+                "{vip} has announce=bgp, but is on a network of the ATMs, whose hosts ask for it \
+                 by ARP and get no reply: use announce=arp, or an address outside that network"
+            )
+        });
+        readiness.advise("bgp-on-link", on_link.into_iter().collect());
     }
 
     /// Returns true if another ATM has taken over.
