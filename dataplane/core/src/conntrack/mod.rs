@@ -8,6 +8,7 @@
 mod clients;
 mod entry;
 mod expiry;
+mod handshakes;
 mod held;
 mod homes;
 mod index;
@@ -38,6 +39,7 @@ use clients::Clients;
 pub(crate) use entry::{Connection, Flow, SegmentKind, SyncState};
 use entry::{FlowState, GRACE, HOLD_MAX, LINGER};
 pub(crate) use expiry::{Expiry, idle_max};
+pub(crate) use handshakes::LostHandshakes;
 use held::HeldPackets;
 use homes::Unrecorded;
 use index::Index;

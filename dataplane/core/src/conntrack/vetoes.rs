@@ -52,7 +52,7 @@ impl Vetoes {
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "only the low bits count")]
-fn bit_of(flow: Flow) -> u32 {
+pub(super) fn bit_of(flow: Flow) -> u32 {
     hash_client(flow.client(), flow.port()) as u32 % VETOES
 }
 

@@ -12,7 +12,7 @@ use model::planted::{self, Bug};
 use super::FlowLabels;
 use super::fragments::FragmentTarget;
 use super::in_doubt::InDoubt;
-use crate::conntrack::{Connections, Expiry, Flow, SyncState};
+use crate::conntrack::{Connections, Expiry, Flow, LostHandshakes, SyncState};
 use crate::fragments::{Bounds, Fragments};
 use crate::gate::{Gate, TxPermit};
 use crate::nat;
@@ -28,8 +28,7 @@ pub(super) struct FlowTracker {
     /// The committed connections that were evicted, until the next record of their key. The
     /// replicated table still has them, and so bounds their number.
     pub(super) evicted: BTreeMap<Flow, Binding>,
-    /// The time at which a half-open connection last had to make room for another.
-    pub(super) last_displaced: Option<Instant>,
+    pub(super) lost_handshakes: LostHandshakes,
     pub(super) fragments: Fragments<FragmentTarget>,
     /// The buffer in which a held packet is rewritten on its way out.
     pub(super) scratch: Vec<u8>,
@@ -41,7 +40,7 @@ impl FlowTracker {
             connections: Connections::new(limits, seed),
             in_doubt: InDoubt::new(),
             evicted: BTreeMap::new(),
-            last_displaced: None,
+            lost_handshakes: LostHandshakes::default(),
             fragments: Fragments::new(Bounds::default()),
             scratch: Vec::new(),
         }
@@ -111,9 +110,6 @@ impl FlowTracker {
             let Some(id) = self.connections.next_victim(now) else {
                 return;
             };
-            if self.connections.get(id).is_some_and(|it| it.is_half_open()) {
-                self.last_displaced = Some(now);
-            }
             if !self.end(id, now, permit) {
                 return;
             }
@@ -127,6 +123,9 @@ impl FlowTracker {
         let Some(entry) = self.connections.get(id) else {
             return true;
         };
+        if entry.is_half_open() && self.connections.vetoes.is_enabled() {
+            self.lost_handshakes.insert(entry.flow, now);
+        }
         if entry.record.is_local() {
             self.connections.remove(id);
             return true;

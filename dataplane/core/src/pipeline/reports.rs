@@ -10,7 +10,6 @@ use model::ids::ServerId;
 
 use super::Forwarder;
 use crate::conntrack::{Flow, SyncState};
-use crate::table::homes::SYN_LIFETIME;
 use crate::transport::Segment;
 use crate::{Event, Sink};
 
@@ -95,9 +94,7 @@ impl Forwarder {
         segment: &Segment,
         now: Instant,
     ) -> Option<u32> {
-        // The forwarder would reset a handshake whose entry was displaced. The kernel completes it.
-        let displaced = self.flows.last_displaced;
-        let may_complete = displaced.is_some_and(|at| now < at + SYN_LIFETIME);
+        let may_complete = self.flows.lost_handshakes.contains(flow, now);
         let may_live =
             !segment.resets() && (may_complete || self.home_of_unknown(flow, now).is_some());
         if may_live && let Some(id) = self.adopt(flow, home, None, now) {

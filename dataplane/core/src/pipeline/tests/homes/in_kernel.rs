@@ -29,7 +29,7 @@ impl Rig {
         // The ports of an earlier epoch may still have their records.
         let epoch = self.forwarder.gate.lease().unwrap().epoch.0;
         for port in (BURST + 200 * u16::try_from(epoch).unwrap()..).take(70) {
-            self.packet(&segment(port, SYN, 0));
+            let _sent_or_held = self.packet(&segment(port, SYN, 0));
         }
     }
 
@@ -329,32 +329,29 @@ fn a_handshake_that_has_lost_its_entry_to_a_flood_is_not_forgotten() {
     }
     assert!(rig.forwarder.connections() <= 100);
     assert_eq!(rig.state(1), None);
-    assert!(rig.by_kernel(&segment(1, ACK, 1)).is_some());
-    let service = rig.forwarder.routing.table.service_of(STREAMS).unwrap();
-    assert!(rig.state(1).is_some() || service.homes.has_untracked(rig.now));
-}
-
-#[test]
-fn a_stray_leaves_no_trace_when_only_closed_connections_make_room() {
-    let table = ForwardingTable {
-        connections_max: 400,
-        ..settled(DSR)
-    };
-    let Some(mut rig) = busy(table) else {
-        return;
-    };
-    for port in 1..600 {
-        rig.wait(Duration::from_millis(20));
-        assert!(rig.by_kernel(&segment(port, SYN, 0)).is_some());
-        assert!(rig.by_kernel(&segment(port, RST, 1)).is_some());
-    }
-    assert!(rig.events(Event::ConnectionDisplaced) > 0);
+    // Another client's stray does not count.
     assert!(rig.by_kernel(&segment(700, ACK, 1)).is_some());
     let service = rig.forwarder.routing.table.service_of(STREAMS).unwrap();
     assert_eq!(
         (rig.state(700), service.homes.unknown_until()),
         (None, None)
     );
+    assert!(rig.by_kernel(&segment(1, ACK, 1)).is_some());
+    let service = rig.forwarder.routing.table.service_of(STREAMS).unwrap();
+    assert!(rig.state(1).is_some() || service.homes.has_untracked(rig.now));
+}
+
+#[test]
+fn a_handshake_that_completes_after_its_entry_has_expired_is_adopted() {
+    let Some(mut rig) = busy(settled(DSR)) else {
+        return;
+    };
+    assert!(rig.by_kernel(&segment(7, SYN, 0)).is_some());
+    rig.wait(31 * SECOND);
+    rig.burst();
+    assert_eq!(rig.state(7), None);
+    assert!(rig.by_kernel(&segment(7, ACK, 1)).is_some());
+    assert_eq!(rig.state(7), Some("established"));
 }
 
 #[test]

@@ -1,0 +1,58 @@
+//! Remembers the half-open connections that have lost their entries (ADR-0034). The forwarder would
+//! reset such a handshake, but the kernel may complete it, and it must then be adopted.
+
+use model::Instant;
+
+use super::Flow;
+use super::vetoes::{VETOES, bit_of};
+use crate::table::homes::SYN_LIFETIME;
+
+/// A filter of client addresses and ports. It has each for at least [`SYN_LIFETIME`], and for at
+/// most twice that. A false match is possible.
+#[derive(Debug, Default)]
+pub(crate) struct LostHandshakes {
+    /// The newer and the older bitmap, each with the time of its first key.
+    bitmaps: [Option<(Instant, Vec<u64>)>; 2],
+}
+
+impl LostHandshakes {
+    pub(crate) fn insert(&mut self, flow: Flow, now: Instant) {
+        let [newer, older] = &mut self.bitmaps;
+        if let Some(full) = newer.take_if(|(since, _)| now >= *since + SYN_LIFETIME) {
+            *older = Some(full);
+        }
+        let (_, bits) = newer.get_or_insert_with(|| (now, vec![0; VETOES as usize / 64]));
+        let bit = bit_of(flow);
+        bits[bit as usize / 64] |= 1 << (bit % 64);
+    }
+
+    pub(crate) fn contains(&self, flow: Flow, now: Instant) -> bool {
+        let bit = bit_of(flow);
+        self.bitmaps.iter().flatten().any(|(since, bits)| {
+            now < *since + 2 * SYN_LIFETIME && bits[bit as usize / 64] >> (bit % 64) & 1 == 1
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use model::ids::VirtualServiceId;
+
+    use super::*;
+
+    #[test]
+    fn a_key_stays_for_two_to_four_minutes() {
+        let flow = |port| Flow::new([192, 0, 2, 1].into(), port, VirtualServiceId(1), 80);
+        let at = |second: u16| Instant::BOOT + Duration::from_secs(second.into());
+        let mut lost = LostHandshakes::default();
+        for second in 0..1000 {
+            assert!(!lost.contains(flow(second), at(second)));
+            lost.insert(flow(second), at(second));
+            assert!(lost.contains(flow(second.saturating_sub(120)), at(second)));
+            assert!(second < 240 || !lost.contains(flow(second - 240), at(second)));
+        }
+        assert!(!lost.contains(flow(999), at(1239)));
+    }
+}
