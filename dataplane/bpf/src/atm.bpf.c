@@ -397,6 +397,16 @@ INLINE bool find_template(struct work *work)
 	       !is_same_address(work->in.link, work->in.link + 3);
 }
 
+// Voids the flow entry of a connection that ends. User space removes it only when it reads the
+// report, and until then it would hide the handshake of a new connection on the same ports.
+INLINE void void_flow_entry(struct work *work)
+{
+	void *entries = only(&atm_entries);
+	struct flow_entry *found = entries ? map_lookup_elem(entries, &work->key) : 0;
+	if (found)
+		found->mtu = 0;
+}
+
 // Returns whether the segment can go to its home, and reports it to user space if so (ADR-0034).
 INLINE bool goes_home(struct work *work, volatile struct shared *shared, bool is_xdp)
 {
@@ -424,6 +434,8 @@ INLINE bool goes_home(struct work *work, volatile struct shared *shared, bool is
 		report->len = work->ip_len - 20;
 	}
 	report->template = work->index;
+	if (report->tcp.fin || report->tcp.rst)
+		void_flow_entry(work);
 	__u64 wake_at = shared->wake_at;
 	if (wake_at && ringbuf_query(&atm_reports, BPF_RB_AVAIL_DATA) >= wake_at) {
 		shared->wake_at = 0;

@@ -355,6 +355,21 @@ fn a_handshake_that_completes_after_its_entry_has_expired_is_adopted() {
 }
 
 #[test]
+fn an_old_flow_entry_does_not_hide_the_next_handshake() {
+    let Some(mut rig) = busy(settled(DSR)) else {
+        return;
+    };
+    rig.connect_home(7);
+    assert_eq!(rig.oracle.rules.len(), 1);
+    let kernel = rig.oracle.kernel();
+    for (flags, offset, reports) in [(ACK, 1, 0), (RST, 1, 2), (SYN, 99, 2), (ACK, 100, 2)] {
+        let frame = segment(7, flags, offset).frame(ROUTER, ATM);
+        kernel.rehearse(&frame).unwrap();
+        assert_eq!(kernel.read_reports(|_| ()), reports, "{flags}");
+    }
+}
+
+#[test]
 fn repeated_syns_bring_their_server_back_to_the_passive_checks() {
     let mut table = settled(ALL);
     table.services[0].passive_checks = true;
