@@ -127,6 +127,17 @@ impl Connections {
         })
     }
 
+    /// Returns whether a connection at its home was reset within the time for which a segment has
+    /// `waited`. The report of that RST may have overtaken the segment (ADR-0034).
+    #[inline]
+    pub(crate) fn was_reset_since(&self, id: u32, waited: Duration, now: Instant) -> bool {
+        self.get(id).is_some_and(|entry| {
+            entry.state == FlowState::Reset
+                && entry.record == SyncState::Home
+                && now < entry.seen + waited
+        })
+    }
+
     /// Returns whether a SYN begins a new connection on the entry of a closed one that was never
     /// recorded. A SYN that precedes the FIN is a delayed duplicate, and the server may still send.
     pub(crate) fn is_reused_home(&self, id: u32, syn: u32) -> bool {

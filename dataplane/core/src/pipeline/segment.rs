@@ -106,7 +106,14 @@ impl Forwarder {
         }
         let was_open = self.flows.connections.is_open(id);
         // Refresh the connection even if this packet is later dropped, because the client is alive.
-        self.touch_by_client(id, segment, now);
+        if segment.opens
+            || !self
+                .flows
+                .connections
+                .was_reset_since(id, frame.waited, now)
+        {
+            self.touch_by_client(id, segment, now);
+        }
         if let Some(limit) = max_per_client {
             let connections = &mut self.flows.connections;
             connections.check_half_close(id, segment.acknowledgement, limit, now)?;

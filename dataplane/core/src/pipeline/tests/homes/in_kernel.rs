@@ -370,6 +370,22 @@ fn an_old_flow_entry_does_not_hide_the_next_handshake() {
 }
 
 #[test]
+fn a_segment_that_a_reported_reset_has_overtaken_revives_nothing() {
+    let Some(mut rig) = busy(settled(DSR)) else {
+        return;
+    };
+    for (flags, offset) in [(SYN, 0), (RST, 1)] {
+        assert!(rig.by_kernel(&segment(7, flags, offset)).is_some());
+    }
+    rig.wait(Duration::from_millis(5));
+    let ack = segment(7, ACK, 1).frame(ROUTER, ATM);
+    for (waited, state) in [(6, "reset"), (4, "established")] {
+        let verdict = rig.frame(&ack, Offload::default(), Duration::from_millis(waited));
+        assert_eq!((verdict, rig.state(7)), (Verdict::Transmit, Some(state)));
+    }
+}
+
+#[test]
 fn repeated_syns_bring_their_server_back_to_the_passive_checks() {
     let mut table = settled(ALL);
     table.services[0].passive_checks = true;
