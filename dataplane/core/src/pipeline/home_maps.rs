@@ -71,6 +71,8 @@ pub(super) struct Published {
     /// Set if a connection has gone to its home since the last review.
     pub(super) may_grow: bool,
     next_review: Instant,
+    /// The earliest time for new maps after a withdrawal, because building them takes a while.
+    next_build: Instant,
 }
 
 impl Published {
@@ -79,6 +81,7 @@ impl Published {
             templates: Vec::new(),
             may_grow: false,
             next_review: Instant::BOOT,
+            next_build: Instant::BOOT,
         }
     }
 }
@@ -119,7 +122,8 @@ impl Forwarder {
     /// must be so before a new table, snapshot or epoch, and before the end of an epoch.
     pub fn forget_home_maps(&mut self) {
         if !self.published.templates.is_empty() {
-            self.published = Published::new();
+            self.published.templates.clear();
+            self.published.next_review = self.published.next_build;
             self.published.may_grow = true;
         }
     }
@@ -127,6 +131,7 @@ impl Forwarder {
     /// Returns the maps to publish, if any. The previous ones must have been withdrawn, and all of
     /// their reports replayed.
     pub fn build_home_maps(&mut self, now: Instant) -> Option<HomeMaps> {
+        self.published.next_build = now + REVIEW_INTERVAL;
         self.published.templates = self.templates(now);
         let templates = &self.published.templates;
         if templates.is_empty() {

@@ -402,6 +402,19 @@ fn repeated_syns_bring_their_server_back_to_the_passive_checks() {
 }
 
 #[test]
+fn a_new_table_gets_new_maps_at_once_but_at_most_ten_times_a_second() {
+    let Some(mut rig) = busy(settled(DSR)) else {
+        return;
+    };
+    rig.wait(SECOND);
+    for is_due in [true, false] {
+        assert!(rig.by_kernel(&segment(7, SYN, 0)).is_some());
+        rig.forwarder.install(settled(DSR), rig.now);
+        assert_eq!(rig.forwarder.next_review().unwrap() <= rig.now, is_due);
+    }
+}
+
+#[test]
 fn a_full_ring_leaves_frames_to_user_space() {
     let Some(rig) = busy(settled(DSR)) else {
         return;
