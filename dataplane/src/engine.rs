@@ -38,6 +38,7 @@ use crate::stats::{Count, Stats};
 use crate::trace::{TraceError, TraceSender, Traces};
 use crate::tx_queue::TxQueue;
 use crate::wake;
+pub(crate) use homes::Reports;
 
 /// Limits the requests per batch, so that a busy node cannot delay frames.
 const CONTROL_PER_BATCH_MAX: usize = 64;
@@ -150,8 +151,7 @@ pub(crate) struct Engine {
     pub(crate) lease_due: Option<Instant>,
     /// The epoch of the lease in the last batch.
     pub(crate) epoch: Option<Epoch>,
-    /// The time at which to look for reports again, if any have come lately.
-    pub(crate) reports_due: Option<Instant>,
+    pub(crate) reports: Reports,
 }
 
 /// The receiving side of one interface.
@@ -256,11 +256,17 @@ impl Engine {
             self.withdraw_homes(now);
         }
         self.forwarder.set_lease(lease, now, &mut self.tx_queue);
-        // A frame or a request may follow a segment that the kernel has sent to its home.
-        self.replay_reports(now);
+        if arrived.is_empty() {
+            self.replay_reports(now);
+        }
         self.take_control(now, responses);
         self.traces.drop_ended();
         let mut decide = |iface, frame: Frame<'_>, waited| {
+            // The frame may follow a segment that the kernel has sent to its home.
+            if !self.reports.are_ahead_of(waited, now) {
+                self.reports
+                    .replay(&self.offload, &mut self.forwarder, &mut self.tx_queue, now);
+            }
             // Copy the headers first, because the core may rewrite the frame.
             let sample = self.traces.sample(frame.bytes);
             let verdict = self
@@ -407,7 +413,7 @@ impl Engine {
             opening,
             probe,
             self.lease_due,
-            self.reports_due,
+            self.reports.due,
             self.next_review(),
         ];
         let due = due.into_iter().flatten().min();
@@ -415,7 +421,7 @@ impl Engine {
         let timeout = due.map_or(WAIT_MAX, |due| due.saturating_since(now).min(WAIT_MAX));
         let timeout = timespec(timeout);
         if let Some(kernel) = self.offload.fast_path() {
-            kernel.request_wake_up(self.reports_due.is_none());
+            kernel.request_wake_up(self.reports.due.is_none());
         }
         let mut failed = Vec::new();
         {

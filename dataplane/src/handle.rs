@@ -20,7 +20,8 @@ use tracing::info;
 
 use crate::clock::{Clock, SystemClock};
 use crate::engine::{
-    Engine, EngineExit, EngineRequest, EngineSnapshot, OpenPort, Opener, PendingResponses, RxBatch,
+    Engine, EngineExit, EngineRequest, EngineSnapshot, OpenPort, Opener, PendingResponses, Reports,
+    RxBatch,
 };
 use crate::events::{self, SyncEvents};
 use crate::lease_cell::LeaseCell;
@@ -341,7 +342,7 @@ fn assemble(
         clock,
         lease_due: None,
         epoch: None,
-        reports_due: None,
+        reports: Reports::default(),
     };
     let (exit_sender, ended) = watch::channel(None);
     let shared = HandleState {

@@ -3,25 +3,56 @@
 
 use std::time::Duration;
 
+use dataplane_core::Forwarder;
 use model::Instant;
 
 use super::Engine;
+use crate::offload::KernelOffload;
+use crate::tx_queue::TxQueue;
 
 /// While reports come, the engine reads them at least this often, and they do not wake it.
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
-impl Engine {
+/// The times at which the engine reads the reports.
+#[derive(Debug, Default)]
+pub(crate) struct Reports {
+    /// The time at which to look again, if any have come lately.
+    pub(super) due: Option<Instant>,
+    /// All reports before this time have been replayed.
+    replayed: Option<Instant>,
+}
+
+impl Reports {
+    /// Returns whether all reports that precede a frame have been replayed. Such a frame must not
+    /// wait for later ones: under a flood, every batch would find the ring full.
+    pub(super) fn are_ahead_of(&self, waited: Duration, now: Instant) -> bool {
+        self.replayed.is_some_and(|at| now <= at + waited)
+    }
+
     /// Passes all reports so far to the core.
-    pub(super) fn replay_reports(&mut self, now: Instant) {
-        let Some(kernel) = self.offload.fast_path() else {
+    pub(super) fn replay(
+        &mut self,
+        offload: &KernelOffload,
+        forwarder: &mut Forwarder,
+        out: &mut TxQueue,
+        now: Instant,
+    ) {
+        self.replayed = Some(now);
+        let Some(kernel) = offload.fast_path() else {
             return;
         };
-        let replay = |report: &_| self.forwarder.replay(report, now, &mut self.tx_queue);
-        if kernel.read_reports(replay) > 0 {
-            self.reports_due = Some(now + REPORT_INTERVAL);
+        if kernel.read_reports(|report| forwarder.replay(report, now, out)) > 0 {
+            self.due = Some(now + REPORT_INTERVAL);
         } else {
-            self.reports_due.take_if(|due| *due <= now);
+            self.due.take_if(|due| *due <= now);
         }
+    }
+}
+
+impl Engine {
+    pub(super) fn replay_reports(&mut self, now: Instant) {
+        self.reports
+            .replay(&self.offload, &mut self.forwarder, &mut self.tx_queue, now);
     }
 
     /// Withdraws the maps. The core then knows every segment that the kernel has sent by them.
@@ -54,5 +85,22 @@ impl Engine {
         if is_stale && let Some(maps) = self.forwarder.build_home_maps(now) {
             self.offload.publish_homes(&maps);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_frame_that_arrived_after_the_last_replay_needs_another() {
+        let ms = Duration::from_millis;
+        let now = Instant::BOOT + ms(1000);
+        let mut reports = Reports::default();
+        assert!(!reports.are_ahead_of(ms(50), now));
+        reports.replayed = Some(now);
+        assert!(reports.are_ahead_of(ms(0), now));
+        assert!(reports.are_ahead_of(ms(11), now + ms(10)));
+        assert!(!reports.are_ahead_of(ms(9), now + ms(10)));
     }
 }
