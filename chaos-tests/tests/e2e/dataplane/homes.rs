@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::thread;
 
-use conf::ForwardingMethod::{Direct, Tunnel};
+use conf::ForwardingMethod::{self, Direct, Tunnel};
 use conf::Scheduler;
 use dataplane::Count;
 use dataplane_core::{Event, Verdict};
@@ -20,9 +20,20 @@ use crate::bare_lab::{VIP, block_on};
 const ROUND: u64 = 100;
 
 #[test]
-#[ignore = "slow: make test-full"]
 fn short_connections_stay_in_the_kernel_and_are_counted() {
-    for (mode, method) in MODES.into_iter().zip([Tunnel, Direct, Direct, Tunnel]) {
+    run_rounds(&[Direct], u64::MAX);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn short_connections_seldom_wake_the_engine_with_any_port_and_hook() {
+    run_rounds(&[Tunnel, Direct, Direct, Tunnel], ROUND / 2);
+}
+
+/// Opens connections until the engine forwards no frame of a round, and runs fewer than
+/// `batches_max` batches during it. Each method is tried in another mode.
+fn run_rounds(methods: &[ForwardingMethod], batches_max: u64) {
+    for (mode, &method) in MODES.into_iter().zip(methods) {
         let Some((lab, router)) = start(mode, method, 1500) else {
             return;
         };
@@ -67,7 +78,7 @@ fn short_connections_stay_in_the_kernel_and_are_counted() {
             let after = counts();
             let [opened, by_engine, batches] = [0, 1, 2].map(|at| after[at] - before[at]);
             println!("{opened} opened, {by_engine} frames by the engine, {batches} batches");
-            opened == ROUND && by_engine == 0 && batches < ROUND / 2
+            opened == ROUND && by_engine == 0 && batches < batches_max
         });
         assert_eq!(router.handle.offload_lost(), Some(0));
     }

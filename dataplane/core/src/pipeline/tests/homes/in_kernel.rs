@@ -446,7 +446,11 @@ fn no_report_comes_after_a_withdrawal() {
             sent.flatten().count()
         });
         let (mut read, mut late) = (0, 0);
-        for _ in 0..200 {
+        // On a busy machine, the sender may miss many rounds.
+        for round in 0..200_000 {
+            if round >= 200 && read > 0 {
+                break;
+            }
             kernel
                 .publish_homes(&maps.services, &maps.slots, &maps.templates, &maps.sources)
                 .unwrap();
@@ -459,5 +463,6 @@ fn no_report_comes_after_a_withdrawal() {
         is_done.store(true, Ordering::Relaxed);
         (sender.join().unwrap(), read, late)
     });
+    assert!(read > 0);
     assert_eq!((sent, late), (read, 0));
 }
