@@ -10,7 +10,7 @@ use super::programs::{DNS_ADDRESSES, DNS_NAME, dnsmasq};
 use super::quic::Sessions;
 use super::rig::Rig;
 use super::scenario::{Family, Method, Path};
-use crate::cluster::{LINES_INTERVAL, OPEN_MAX, SETTLE_MAX};
+use crate::cluster::{LINES_INTERVAL, OPEN_MAX, SETTLE_MAX, wait_until};
 use crate::lab::{CLIENT_ROUTER_NAME, LINES_PORT, SERVER_ROUTER_NAME, in_namespace};
 use crate::lines::{Client, Options};
 use crate::nemesis::Fault;
@@ -40,10 +40,6 @@ const SESSION_MAX: Duration = Duration::from_secs(10);
 
 /// Rounds over all servers; with equal weights each server is met in each of them.
 const ROUNDS: usize = 2;
-
-/// The most rounds of UDP flows. After a failover they go by hash, which misses one of two servers
-/// in so many rounds with a probability of 2^-63.
-const UDP_ROUNDS_MAX: usize = 32;
 
 /// Size of a datagram that needs no fragmentation. The large one needs at least three fragments.
 const SMALL_BYTES: usize = 512;
@@ -82,15 +78,13 @@ pub(super) fn without_a_pause(
 /// Every server answers, at every virtual address.
 fn all_servers_serve(rig: &Rig) -> Result<Option<String>, String> {
     for target in rig.targets() {
-        let mut met = BTreeSet::new();
-        for _ in 0..ROUNDS * servers(rig) {
+        meet_all(rig, target, ROUNDS * servers(rig), || {
             let reply = http(rig, target, |stream| get(stream, "/name"))?;
             if reply.body != reply.server.as_bytes() {
                 return Err(format!("{reply:?} is not the name of who answered"));
             }
-            met.insert(reply.server);
-        }
-        all_met(rig, target, &met)?;
+            Ok([reply.server])
+        })?;
     }
     Ok(None)
 }
@@ -115,9 +109,7 @@ fn bulk(
     transfer: impl Fn(&TcpStream) -> io::Result<Response>,
 ) -> Result<Option<String>, String> {
     for target in rig.targets() {
-        let mut met = BTreeSet::new();
-        // One round meets every server, unless a SYN is scheduled again after a pause.
-        for _ in 0..2 * ROUNDS * servers(rig) {
+        meet_all(rig, target, servers(rig), || {
             let reply = http(rig, target, &transfer)?;
             if reply.body != expected {
                 let (came, server) = (reply.body.len(), reply.server);
@@ -125,12 +117,8 @@ fn bulk(
                     "content changed on its way: {came} bytes of {server}"
                 ));
             }
-            met.insert(reply.server);
-            if met.len() == servers(rig) {
-                break;
-            }
-        }
-        all_met(rig, target, &met)?;
+            Ok([reply.server])
+        })?;
     }
     Ok(None)
 }
@@ -139,23 +127,25 @@ fn bulk(
 fn conversation(rig: &Rig) -> Result<Option<String>, String> {
     let client = rig.cluster().lab().host("client").map_err(text)?;
     for target in rig.targets_at(LINES_PORT) {
-        let namespace = client.namespace().to_owned();
-        let connect = move || {
-            let connect = || TcpStream::connect_timeout(&target, OPEN_MAX);
-            in_namespace(&namespace, connect).map_err(io::Error::other)?
-        };
-        let options = Options::new(ROUNDS * servers(rig), LINES_INTERVAL);
-        let lines = Client::open(options, connect).map_err(text)?;
-        // The report shows whether all opened.
-        let _ = lines.wait_open(OPEN_MAX);
-        rig.cluster()
-            .wait_until_all_flow(&lines, SETTLE_MAX)
-            .map_err(text)?;
-        let report = lines.finish(SETTLE_MAX);
-        if !report.is_unbroken() {
-            return Err(format!("at {target}: {report:#?}"));
-        }
-        all_met(rig, target.ip(), &report.servers.into_keys().collect())?;
+        meet_all(rig, target.ip(), 1, || {
+            let namespace = client.namespace().to_owned();
+            let connect = move || {
+                let connect = || TcpStream::connect_timeout(&target, OPEN_MAX);
+                in_namespace(&namespace, connect).map_err(io::Error::other)?
+            };
+            let options = Options::new(ROUNDS * servers(rig), LINES_INTERVAL);
+            let lines = Client::open(options, connect).map_err(text)?;
+            // The report shows whether all opened.
+            let _ = lines.wait_open(OPEN_MAX);
+            rig.cluster()
+                .wait_until_all_flow(&lines, SETTLE_MAX)
+                .map_err(text)?;
+            let report = lines.finish(SETTLE_MAX);
+            if !report.is_unbroken() {
+                return Err(format!("at {target}: {report:#?}"));
+            }
+            Ok(report.servers.into_keys())
+        })?;
     }
     Ok(None)
 }
@@ -173,7 +163,7 @@ fn udp_fragments(rig: &Rig) -> Result<Option<String>, String> {
 fn flows(rig: &Rig, length: usize) -> Result<Option<String>, String> {
     for target in rig.targets_at(Ports::ECHO) {
         let mut flows = Vec::new();
-        meet_all_by_udp(rig, target.ip(), || {
+        meet_all(rig, target.ip(), ROUNDS * servers(rig), || {
             let open = || Flow::open(target);
             let mut flow = inside(rig, open)?.map_err(text)?;
             for _ in 0..2 {
@@ -182,28 +172,37 @@ fn flows(rig: &Rig, length: usize) -> Result<Option<String>, String> {
             let server = flow.exchange(length, SESSION_MAX)?;
             // The next flow must get another port.
             flows.push(flow);
-            Ok(server)
+            Ok([server])
         })?;
     }
     Ok(None)
 }
 
-/// Calls `ask`, which opens a flow and names the server that replied, until all servers have.
-fn meet_all_by_udp(
+/// Calls `ask`, which names the servers that replied, `times` times and then until all servers
+/// have. Any error ends the check.
+///
+/// No fixed number of calls is enough: a slow log or a failover makes a service go by hash
+/// (ADR-0032), and a passive check may eject a server that was paused.
+fn meet_all<Names: IntoIterator<Item = String>>(
     rig: &Rig,
     target: IpAddr,
-    mut ask: impl FnMut() -> Result<String, String>,
+    times: usize,
+    mut ask: impl FnMut() -> Result<Names, String>,
 ) -> Result<(), String> {
     let mut met = BTreeSet::new();
-    for round in 1..=UDP_ROUNDS_MAX {
-        for _ in 0..servers(rig) {
-            met.insert(ask()?);
-        }
-        if round >= ROUNDS && met.len() == servers(rig) {
-            break;
-        }
+    for _ in 0..times {
+        met.extend(ask()?);
     }
-    all_met(rig, target, &met)
+    let waited = wait_until("a reply from every server", SETTLE_MAX, || {
+        if met.len() < servers(rig) {
+            match ask() {
+                Ok(names) => met.extend(names),
+                Err(error) => return Ok(Err(error)),
+            }
+        }
+        all_met(rig, target, &met).map(Ok)
+    });
+    waited.map_err(text)?
 }
 
 /// Looks NAME up COUNT times at SERVER as programs do, and prints how often both addresses came.
@@ -229,9 +228,9 @@ fn dns(rig: &Rig) -> Result<Option<String>, String> {
     }
     for target in rig.targets_at(Ports::DNS) {
         let mut id = 0;
-        meet_all_by_udp(rig, target.ip(), || {
+        meet_all(rig, target.ip(), ROUNDS * servers(rig), || {
             id += 1;
-            inside(rig, || ask_txt(target, DNS_NAME, id, SESSION_MAX))?
+            inside(rig, || ask_txt(target, DNS_NAME, id, SESSION_MAX))?.map(|name| [name])
         })?;
         without_a_pause(rig, || look_up(rig, target.ip()))?;
     }

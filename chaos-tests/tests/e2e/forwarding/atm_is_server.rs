@@ -194,17 +194,17 @@ impl Rig {
     fn meet_all(&self, talk: impl Fn(&TcpStream) -> Response, right: impl Fn(&Response) -> bool) {
         for target in self.targets() {
             let mut met = BTreeSet::new();
-            // With equal weights one round reaches every server, unless a failover restarts the
-            // round.
-            for _ in 0..4 * SERVERS.len() {
-                let reply = self.http(target, &talk);
-                assert!(right(&reply), "{} at {target}", reply.server);
-                met.insert(reply.server);
-                if met.len() == SERVERS.len() {
-                    break;
+            // One round reaches every server, unless a slow log makes the service go by hash.
+            wait_until(&format!("every server at {target}"), SETTLE_MAX, || {
+                for _ in SERVERS {
+                    let reply = self.http(target, &talk);
+                    assert!(right(&reply), "{} at {target}", reply.server);
+                    met.insert(reply.server);
                 }
-            }
-            assert_eq!(met, SERVERS.map(str::to_owned).into(), "at {target}");
+                let is_complete = met == BTreeSet::from(SERVERS.map(str::to_owned));
+                is_complete.then_some(()).ok_or(format!("{met:?}"))
+            })
+            .unwrap();
         }
     }
 
