@@ -8,7 +8,8 @@ use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
 
 use chaos_tests::cluster::{
-    Cluster, ClusterError, InjectedFault, OPEN_MAX, SETTLE_MAX, on_every_address, wait_until,
+    Cluster, ClusterError, InjectedFault, OPEN_MAX, SETTLE_MAX, eventually, on_every_address,
+    wait_until,
 };
 use chaos_tests::lab::{
     LINES_PORT, Lab, format_mac, has_ipv6, ready, require_decapsulation, skipped,
@@ -448,7 +449,8 @@ fn a_backups_kernel_does_not_answer_stale_arp_frames() {
     ));
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     rig.all_servers_serve();
-    assert!(cluster.counter(&backup, "relayed").unwrap() > 100);
+    let relays = || cluster.counter(&backup, "relayed").unwrap() > 100;
+    eventually("100 relayed packets", SETTLE_MAX, relays).unwrap();
     rig.no_resets("while its daemon ran");
 
     // Shut the backup down gracefully while the client keeps sending to it.

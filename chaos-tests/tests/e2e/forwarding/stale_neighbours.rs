@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, eventually, wait_until};
 use chaos_tests::forwarding::{Family, Method, Path, SCENARIOS, Scenario, configuration};
 use chaos_tests::lab::{Lab, format_mac, has_ipv6, read_configuration, ready, skipped};
 use chaos_tests::observer::{Kind, Observer, RawPort, gratuitous_arp};
@@ -34,8 +34,8 @@ fn switchover_and_talk(cluster: &Cluster, before: &str) -> String {
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let new = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&new, SETTLE_MAX).unwrap();
-    let relayed = cluster.counter(before, "relayed").unwrap();
-    assert!(relayed > 100, "{relayed}");
+    let relays = || cluster.counter(before, "relayed").unwrap() > 100;
+    eventually("100 relayed packets", SETTLE_MAX, relays).unwrap();
     assert_eq!(cluster.counter(&after, "relayed").unwrap(), 0);
     for report in [lines.finish(SETTLE_MAX), new.finish(SETTLE_MAX)] {
         assert!(report.is_unbroken(), "{report:#?}");
