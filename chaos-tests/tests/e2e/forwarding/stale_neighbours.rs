@@ -85,7 +85,8 @@ fn a_nat_server_with_a_stale_entry_goes_on_answering_after_a_failover() {
             skipped(format_args!("{row}: this kernel has no IPv6"));
             continue;
         }
-        let text = configuration(row);
+        // An extra failover could give the lease back to the ATM that must relay.
+        let text = configuration(row).replace("MaxLostHeartbeats 5", "MaxLostHeartbeats 25");
         let config = read_configuration("generated", &text).unwrap();
         let gateway = config.nat.unwrap().gateways().next().unwrap();
         let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();

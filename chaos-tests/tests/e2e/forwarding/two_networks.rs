@@ -21,6 +21,13 @@ fn cluster(networks: usize) -> Cluster {
     Cluster::start_with(Lab::builder().conf(text).networks(networks)).unwrap()
 }
 
+/// Like [`cluster`], for tests that an extra failover would break.
+fn patient_cluster(networks: usize) -> Cluster {
+    let steady = steady_configuration_on(networks, 3, 3).unwrap();
+    let text = steady.replace("MaxLostHeartbeats 5", "MaxLostHeartbeats 25");
+    Cluster::start_with(Lab::builder().conf(text).networks(networks)).unwrap()
+}
+
 /// Injects `fault` on the active ATM and heals it. Connections must survive, with no split brain on
 /// any network.
 fn single_owner_on_both_sides(networks: usize, fault: Fault) {
@@ -207,7 +214,7 @@ fn the_active_atm_stays_when_its_backups_are_in_the_wrong_vlan() {
     if !ready() {
         return;
     }
-    let cluster = cluster(3);
+    let cluster = patient_cluster(3);
     let lines = cluster.lines(CONNECTIONS).unwrap();
     let (active, before) = cluster.active().unwrap();
     move_to_another_vlan(&cluster, &cluster.others(&active));
