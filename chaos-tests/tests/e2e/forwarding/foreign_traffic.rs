@@ -1,12 +1,12 @@
 //! Traffic that has nothing to do with the cluster works the same with and without `atmd`.
 
 use std::net::{IpAddr, TcpListener, TcpStream};
-use std::time::Duration;
 
 use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, on_every_address, steady_configuration_on, wait_until,
+    Cluster, OPEN_MAX, SETTLE_MAX, on_every_address, steady_configuration_on, wait_until,
 };
 use chaos_tests::lab::{LINES_PORT, Lab, ready, skipped};
+use rustix::net::{Shutdown, shutdown};
 
 /// One kind of foreign traffic: a connection to the port of a service, but not through the cluster.
 struct Traffic {
@@ -110,13 +110,19 @@ impl Traffic {
     fn works(&self, lab: &Lab) -> bool {
         // A server's port is taken once the cluster runs.
         let listen = || TcpListener::bind(on_every_address(LINES_PORT));
-        let _listener = lab.in_netns(self.to.0, listen).unwrap();
+        let listener = lab.in_netns(self.to.0, listen).unwrap();
         let from = lab.host(self.from).unwrap();
         let flush = ["ip", "neigh", "flush", "all"];
         from.capture_stdout(flush).unwrap();
         let to = (self.to.1.parse::<IpAddr>().unwrap(), LINES_PORT).into();
-        let connect = || TcpStream::connect_timeout(&to, Duration::from_secs(5));
-        from.in_netns(connect).unwrap().is_ok()
+        let connect = || TcpStream::connect_timeout(&to, OPEN_MAX);
+        let works = from.in_netns(connect).unwrap().is_ok();
+        // A process that another test is starting may hold a copy of the socket. Closing it would
+        // then not free the port for the cluster's server.
+        if let Ok(listener) = listener {
+            shutdown(&listener, Shutdown::Read).unwrap();
+        }
+        works
     }
 }
 
