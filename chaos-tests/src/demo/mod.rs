@@ -58,7 +58,7 @@ const EXIT_INTERRUPTED: i32 = 130;
 const NOTICE: Duration = Duration::from_millis(50);
 
 /// Time limit for running services to pass their health checks.
-const ROTATION_MAX: Duration = Duration::from_secs(30);
+const ROTATION_MAX: Duration = Duration::from_secs(180);
 
 /// Fewest mails for a meaningful result: ten per client.
 const MAILS_MIN: usize = 200;

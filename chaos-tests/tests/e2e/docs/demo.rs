@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use chaos_tests::demo::{DemoArgs, Output, Screen, play};
 use chaos_tests::lab::{Identity, Record, Signal, ready, registered, skipped};
 
-/// Time allowed after the signal to kill the processes and remove the namespaces.
-const END_MAX: Duration = Duration::from_secs(60);
+/// Time allowed after the signal to kill the processes and remove the namespaces. A machine's end
+/// syncs the file system, which other tests keep busy.
+const END_MAX: Duration = Duration::from_secs(240);
 
 #[test]
 #[ignore = "slow: make test-full"]

@@ -56,6 +56,12 @@ fn the_tutorials_file_runs_with_its_single_atm() {
         ("atm1", Some("atm.my.org"))
     );
     assert_eq!(status.servers.len(), 3);
+    // A server gets its share only once it has the VIP.
+    for server in ["serv1", "serv2"] {
+        cluster
+            .wait_for_log(server, "configuration applied on this server")
+            .unwrap();
+    }
 
     let address = SocketAddr::from((cluster.vip(), SERVICE_PORT));
     let namespace = cluster.lab().host("client").unwrap().namespace().to_owned();
