@@ -93,7 +93,11 @@ fn mode<'a>(status: &'a Status, server: &str) -> &'a str {
 /// <https://github.com/acassen/keepalived/issues/1966>
 #[test]
 fn a_lone_atm_takes_drains_but_no_configuration_and_its_peer_learns_everything() {
-    let Some(pair) = Pair::start() else { return };
+    // A lone ATM that has lost its lease in a pause refuses changes for another reason.
+    let patient = |text: String| text.replace("MaxLostHeartbeats 5", "MaxLostHeartbeats 25");
+    let Some(pair) = Pair::start_with(patient) else {
+        return;
+    };
     let cluster = &pair.cluster;
     let before = cluster.lines(6).unwrap();
     pair.inject(Fault::KILL, &pair.backup);

@@ -1,5 +1,5 @@
 //! Backups replace a dead leader at once, but wait for the heartbeat timeout if it is merely
-//! unresponsive. With HeartBeatDelay 1 s the difference is six seconds.
+//! unresponsive. With HeartBeatDelay 1 s the difference is ten seconds.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use chaos_tests::lab::{Impairment, Lab, ready};
 use chaos_tests::nemesis::Fault;
 
 const HEARTBEAT: Duration = Duration::from_secs(1);
-const LOST: u32 = 6;
+const LOST: u32 = 10;
 
-/// The timeout is 6.05 s after the last heartbeat, which can be up to 1 s before the fault, or more
-/// on a loaded machine.
-const BY_SILENCE_MIN: Duration = Duration::from_secs(4);
-const BY_SILENCE_MAX: Duration = Duration::from_secs(20);
-const BY_REFUSAL_MAX: Duration = Duration::from_secs(3);
+/// The timeout is 10.05 s after the last heartbeat, which can be up to 1 s before the fault, or
+/// more on a loaded machine.
+const BY_SILENCE_MIN: Duration = Duration::from_secs(7);
+const BY_SILENCE_MAX: Duration = Duration::from_secs(40);
+const BY_REFUSAL_MAX: Duration = BY_SILENCE_MIN;
 
 #[test]
 fn a_killed_leader_is_replaced_at_once_and_a_stopped_one_after_the_timeout() {

@@ -5,14 +5,14 @@ use std::fs;
 use std::net::TcpListener;
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, patient_configuration, wait_until};
 use chaos_tests::lab::{Lab, program, ready, write_program};
 use chaos_tests::nemesis::Fault;
 use serde_json::Value;
 use trust::{Authority, Identity, Role};
 
 fn configuration() -> String {
-    steady_configuration(3, 2).unwrap()
+    patient_configuration(3, 2).unwrap()
 }
 
 fn start() -> Option<Cluster> {
@@ -106,6 +106,8 @@ fn a_notify_program_hears_of_roles_and_events_while_another_one_hangs() {
     is_reported(&active, "MASTER");
     run(&cluster, &active, "atmctl server disable serv1 --force");
     is_reported(&active, "EVENT");
+    // A successor repeats an event that it had not applied as a backup.
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
     let injected = cluster.fail_over(Fault::KILL).unwrap();
     is_reported(&injected.after, "MASTER");
     cluster.heal(&injected).unwrap();

@@ -2,7 +2,7 @@
 
 use std::{fs, thread};
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, patient_configuration};
 use chaos_tests::lab::{ATMD, Lab, program, ready};
 use chaos_tests::nemesis::Fault;
 
@@ -14,7 +14,7 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     let copy = |hosts: &[&str], number| {
         for host in hosts {
             let directory = cluster.lab().host(host).unwrap().dir();
@@ -131,7 +131,7 @@ fn check_fails_where_the_daemon_would() {
 
 /// Returns a configuration that differs for each `number`.
 fn file(number: u32) -> String {
-    let text = steady_configuration(3, 3).unwrap();
+    let text = patient_configuration(3, 3).unwrap();
     let timeout = format!("ConnectionTimeout {number}");
     text.replace("ConnectionTimeout ", &timeout)
 }

@@ -3,7 +3,7 @@
 use std::fs;
 
 use chaos_tests::cluster::{
-    Applied, Cluster, SETTLE_MAX, eventually, steady_configuration, wait_until,
+    Applied, Cluster, SETTLE_MAX, eventually, patient_configuration, wait_until,
 };
 use chaos_tests::lab::{OBSERVER_INTERFACE, Signal, ready};
 use chaos_tests::nemesis::Fault;
@@ -13,16 +13,15 @@ fn nothing_committed_is_lost_when_all_atms_are_killed_at_once() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     let lines = cluster.lines(40).unwrap();
     let (active, status) = cluster.active().unwrap();
-    let second = steady_configuration(3, 3).unwrap();
+    let second = patient_configuration(3, 3).unwrap();
     let second = format!("# the second version\n{second}");
     let response = cluster.apply(&active, &second, &[]).unwrap();
     let applied: Applied = response.json().unwrap();
     assert_eq!(applied.version, Some(status.config_version + 1));
-    let before = cluster.connections(&active).unwrap();
-    assert_eq!(before.len(), 40);
+    let before = cluster.wait_for_records(&active, 40).unwrap();
 
     let atms = cluster.atms();
     for atm in &atms {
@@ -50,7 +49,7 @@ fn nothing_committed_is_lost_when_all_atms_are_killed_at_once() {
     assert!(after.epoch > status.epoch, "{after:?}");
     assert!(after.applied_index > status.applied_index, "{after:?}");
     for atm in &atms {
-        assert_eq!(cluster.connections(atm).unwrap(), before, "{atm}");
+        assert_eq!(cluster.wait_for_records(atm, 40).unwrap(), before, "{atm}");
     }
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let report = lines.finish(SETTLE_MAX);
@@ -67,7 +66,7 @@ fn a_restarted_atm_catches_up_without_preempting() {
     let absent = cluster.others(&active).remove(0);
     cluster.lab().inject(Fault::KILL, &absent).unwrap();
     let lines = cluster.lines(40).unwrap();
-    let known = cluster.connections(&active).unwrap();
+    let known = cluster.wait_for_records(&active, 40).unwrap();
     cluster.lab().inject(Fault::RESTART, &absent).unwrap();
     let after = cluster
         .wait_for("the absent ATM is back", &[&active], SETTLE_MAX, |status| {
@@ -83,9 +82,14 @@ fn a_restarted_atm_catches_up_without_preempting() {
 
     // The restarted ATM can take over connections that were opened while it was down.
     let name = cluster.name_of(&absent).unwrap();
-    let response = cluster
-        .atmctl(&active, &["failover", "--to", &name])
-        .unwrap();
+    // A switchover is refused while the successor is not ready, or is slow to answer.
+    let response = wait_until("the switchover", SETTLE_MAX, || {
+        match cluster.atmctl(&active, &["failover", "--to", &name]) {
+            Ok(response) if response.code == Some(0) => Ok(response),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    let response = response.unwrap();
     let printed: serde_json::Value = response.json().unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let (active, status) = cluster.active().unwrap();
@@ -153,7 +157,7 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     let vip = cluster.vip().to_string();
     // The cluster can be whole before its servers have applied their plans.
     let applied = "configuration applied on this server version=1";
@@ -164,14 +168,15 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
 
     kill_and_restart(&cluster, "serv1");
     wait_for_state(&cluster, "the server role as it was", running);
-    let lines = cluster.lines(30).unwrap();
+    // The ATMs may have taken the server out of rotation while its daemon was gone.
+    let lines = wait_until("a third of the connections on serv1", SETTLE_MAX, || {
+        let lines = cluster.lines(30).unwrap();
+        let servers = lines.snapshot().servers;
+        let has_share = servers.get("serv1") == Some(&10);
+        has_share.then_some(lines).ok_or(format!("{servers:?}"))
+    });
+    let lines = lines.unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    assert_eq!(
-        lines.snapshot().servers.get("serv1"),
-        Some(&10),
-        "{:?}",
-        lines.snapshot().servers
-    );
     drop(lines);
 
     // Kill it again, so that the graceful shutdown has to undo another process's changes.

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{
-    Applied, Cluster, SETTLE_MAX, ServerReport, Status, steady_configuration, wait_until,
+    Applied, Cluster, SETTLE_MAX, ServerReport, Status, patient_configuration, wait_until,
     with_scheduler,
 };
 use chaos_tests::lab::{ATMD, LINES_PORT, Lab, program, read_configuration, ready, skipped};
@@ -31,7 +31,7 @@ const REPEATED_WITHIN: Duration = Duration::from_secs(150);
 
 /// Returns a configuration with three ATMs, three servers and a short ConnectionTimeout.
 fn configuration() -> String {
-    let text = steady_configuration(3, 3).unwrap();
+    let text = patient_configuration(3, 3).unwrap();
     let mut config = read_configuration("fast", &text).unwrap();
     config.atm_pool.connection_timeout = Duration::from_secs(5);
     print(&config)
@@ -108,6 +108,13 @@ fn until_vip(cluster: &Cluster, host: &str, vip: &str, stands: bool) {
     }
 }
 
+/// Waits until the daemon on `host` has started completely. The VIP appears earlier.
+fn until_started(cluster: &Cluster, host: &str) {
+    cluster
+        .wait_for_log(host, "configuration applied on this server")
+        .unwrap();
+}
+
 /// Waits until the active ATM's report from `host` satisfies `holds`.
 fn until_report(
     cluster: &Cluster,
@@ -154,6 +161,9 @@ fn servers_follow_each_version_and_connections_go_on() {
     let cluster = Cluster::start_with(Lab::builder().conf(text.clone())).unwrap();
     let servers = ["serv1", "serv2", "serv3"];
     let first = cluster.vip().to_string();
+    for host in servers {
+        until_started(&cluster, host);
+    }
     let lines = cluster.lines(30).unwrap();
 
     // The servers report version 1, which comes from the initial files.
@@ -270,6 +280,9 @@ fn a_vip_that_leaves_stays_on_its_servers_until_its_last_connection_ends() {
     let servers = ["serv1", "serv2", "serv3"];
     let first = cluster.target().to_string();
     assert_ne!(first, SECOND);
+    for host in servers {
+        until_started(&cluster, host);
+    }
     let lines = cluster.lines(9).unwrap();
     let version = apply(&cluster, &without_first(&text));
     for host in servers {
@@ -294,7 +307,7 @@ fn a_fallback_that_is_in_no_pool_serves_its_first_client() {
     if !ready() {
         return;
     }
-    let (host, text) = ("serv3", steady_configuration(3, 3).unwrap());
+    let (host, text) = ("serv3", patient_configuration(3, 3).unwrap());
     let mut config = read_configuration("generated", &text).unwrap();
     for service in config.services.iter_mut().filter(|s| s.name == "lines") {
         service.fallback = Some(host.to_owned());
@@ -355,6 +368,7 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
     let (lab, host) = (cluster.lab(), "serv1");
     let first = cluster.vip().to_string();
     until_vip(&cluster, host, &first, true);
+    until_started(&cluster, host);
     cluster.end(host).unwrap();
     let clean = snapshot(&cluster, host);
     lab.inject(Fault::RESTART, host).unwrap();
@@ -395,6 +409,8 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
 
     // A restart after a kill also works, and the shutdown that follows leaves nothing behind.
     let started = |log: &str| log.matches("server agent connected to ATM").count();
+    // Count after the kill, because the old process may still be reconnecting to some ATMs.
+    lab.inject(Fault::KILL, host).unwrap();
     let before = started(&cluster.log(host).unwrap());
     lab.inject(Fault::RESTART, host).unwrap();
     wait_until("a server that follows again", FOLLOW_MAX, || {
@@ -414,7 +430,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
         return;
     }
     let host = "serv1";
-    let cluster = Cluster::start_with(Lab::builder().conf(steady_configuration(3, 3).unwrap()));
+    let cluster = Cluster::start_with(Lab::builder().conf(patient_configuration(3, 3).unwrap()));
     let cluster = cluster.unwrap();
     let lab = cluster.lab();
     until_vip(&cluster, host, &cluster.vip().to_string(), true);
@@ -437,7 +453,11 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
         cluster.wait_for(&what, &atms, FOLLOW_MAX + SETTLE_MAX, |status| {
             // The server's health is committed first, then that of its services.
             let offer = served(status).unwrap();
-            status.active.is_some() && offer.healthy == up && (up || offer.down.is_some())
+            // Two ATMs can decide before the third has sent its first report.
+            let is_judged = offer
+                .down
+                .is_some_and(|down| down.reason.contains("of 3 ATMs"));
+            status.active.is_some() && offer.healthy == up && (up || is_judged)
         })
     };
     let lasting = cluster.lines(9).unwrap();
@@ -446,10 +466,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     lab.inject(Fault::KILL, host).unwrap();
     let status = is_up(false).unwrap();
     let reason = served(&status).unwrap().down.unwrap().reason;
-    assert!(
-        reason.contains("its atmd has disconnected") && reason.contains("of 3 ATMs"),
-        "{reason}"
-    );
+    assert!(reason.contains("its atmd has disconnected"), "{reason}");
     let report = cluster.lines(6).unwrap().finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
     let servers = report.per_connection.iter();
@@ -484,12 +501,13 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
 /// Runs the output of `atmctl server setup` on the only server, which has no daemon, then undoes
 /// it.
 fn by_printed_commands(method: &str) {
-    let text = steady_configuration(1, 1)
+    let text = patient_configuration(1, 1)
         .unwrap()
         .replace(" tunnel", &format!(" {method}"));
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
     let host = "serv1";
     until_vip(&cluster, host, &cluster.vip().to_string(), true);
+    until_started(&cluster, host);
     cluster.end(host).unwrap();
     let before = snapshot(&cluster, host);
 
@@ -522,6 +540,18 @@ fn by_printed_commands(method: &str) {
     // Run it twice: the setup is idempotent and keeps the originally saved values.
     run(&[]);
     run(&[]);
+    // A health check may have run while the host had no VIP.
+    let is_up = |status: &Status| {
+        status
+            .server(host)
+            .unwrap()
+            .service("lines")
+            .unwrap()
+            .healthy
+    };
+    cluster
+        .wait_for("the server in rotation", &cluster.atms(), SETTLE_MAX, is_up)
+        .unwrap();
     let lines = cluster.lines(3).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let report = lines.finish(SETTLE_MAX);

@@ -176,6 +176,9 @@ fn the_role_leaves_a_failed_check_and_stays_if_all_fail() {
     rig.expect(Level::Critical, ["down"; 3]);
     eventually("a holder", SETTLE_MAX, || rig.holders().len() == 1).unwrap();
 
+    // The active ATM samples the checks, and logs a recovery only after it has logged the failure.
+    let has_failure = || rig.events().contains("on 10.1.0.2 fails");
+    eventually("the event of atm2's failure", SETTLE_MAX, has_failure).unwrap();
     rig.set("fail-atm2", false);
     rig.expect_holders(&["atm2"]);
     let has_events = || {

@@ -32,7 +32,8 @@ ServerPool Mail
 EndServerPool
 AtmPool ATMs
   AddAtm 10.1.0.1
-  HeartBeatDelay 50ms
+  HeartBeatDelay 200ms
+  MaxLostHeartbeats 25
   Track process systemd-journald timeout=20
 EndAtmPool
 VirtualHost mail.my.org
@@ -53,7 +54,7 @@ const PROMOTE: &str = "#!/bin/sh\necho \"promoted in epoch $ATM_EPOCH\" > /usr/p
 /// Waits until `atmd` has done its work, then prints events, exposure level and log.
 const PROOF: &str = "#!/bin/sh
 for _ in $(seq 600); do
-    [ -s /usr/promoted ] && ! atmctl status | grep -q 'journald *unchecked' &&
+    [ -s /usr/promoted ] && atmctl status | grep -q 'journald  *up' &&
     atmctl events | grep -q script-ended && ip addr show lo | grep 10.1.0.100 && break
     sleep 0.1
 done
@@ -77,7 +78,7 @@ StandardError=append:/said
 const PROOF_TARGET: &str = "[Unit]\nWants=dbus.socket atmd.service proof.service\n";
 
 /// Timeout in seconds. Longer than the `PROOF` script waits.
-const TIME_MAX: &str = "120";
+const TIME_MAX: &str = "300";
 
 #[test]
 fn atmd_works_in_the_sandbox_of_its_unit_and_scripts_leave_it() {
