@@ -60,7 +60,9 @@ impl Scene {
         );
         script(&at("check"), &format!("[ ! -e {here}/down-$1 ] && {sees}"));
         script(&at("up"), &format!("echo up $* >> {here}/ran"));
-        let down = format!("echo down $* >> {here}/ran; [ ! -e {here}/linger ] || sleep 600");
+        // A test removes `linger` as soon as it sees the line, so the script looks for it first.
+        let down =
+            format!("s=0; [ ! -e {here}/linger ] || s=600; echo down $* >> {here}/ran; sleep $s");
         script(&at("down"), &down);
         let text = steady_configuration(3, 3).unwrap();
         let mut config = read_configuration("generated", &text).unwrap();
