@@ -6,7 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use proto::admin::v1::GetConfigResponse;
 
 use super::error::ClusterError;
+use super::fault::SETTLE_MAX;
 use super::running::{Cluster, CommandOutput};
+use super::status::Applied;
+use super::wait::wait_until;
 
 /// Says whether a fault is editing the configuration. Clones share that state.
 ///
@@ -44,5 +47,18 @@ impl Cluster {
             return Ok(output);
         }
         self.apply(host, &text, &["--expect-version", &version])
+    }
+
+    /// Applies `text` through the active ATM, and returns its version. Repeats the call if a
+    /// failover interrupts it, which is safe because the same text makes no further version.
+    pub fn put_in_force(&self, text: &str) -> Result<u64, ClusterError> {
+        let attempt = || -> Result<Applied, ClusterError> {
+            let (active, _) = self.active()?;
+            self.apply(&active, text, &[])?.json()
+        };
+        wait_until("an accepted configuration", SETTLE_MAX, || {
+            let applied = attempt().map_err(|error| error.to_string())?;
+            applied.version.ok_or_else(|| format!("{applied:?}"))
+        })
     }
 }

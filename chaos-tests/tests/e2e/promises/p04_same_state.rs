@@ -87,8 +87,7 @@ fn all_atms_have_the_same_state_after_traffic_a_failover_and_a_new_version() {
     let churn = cluster.churn(50, 2).unwrap();
     let injected = cluster.fail_over(Fault::KILL).unwrap();
     let second = format!("# second\n{}", steady_configuration(3, 3).unwrap());
-    let applied = cluster.apply(&injected.after, &second, &[]).unwrap();
-    assert_eq!(applied.json::<Value>().unwrap()["version"], 2);
+    assert_eq!(cluster.put_in_force(&second).unwrap(), 2);
     cluster.heal(&injected).unwrap();
     drop(churn);
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();

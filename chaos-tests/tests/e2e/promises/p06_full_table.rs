@@ -142,13 +142,11 @@ fn the_table_follows_its_limit_without_a_restart() {
         return;
     }
     let cluster = cluster(4);
-    let (active, _) = cluster.active().unwrap();
     let apply = |places| {
         // With this timeout, no pause of the machine makes a connection evictable.
         let mut config = read_configuration("limit", &configuration(places)).unwrap();
         config.atm_pool.connection_timeout = Duration::from_mins(5);
-        let applied = cluster.apply(&active, &conf::print(&config), &[]).unwrap();
-        assert_eq!(applied.code, Some(0), "{applied:?}");
+        cluster.put_in_force(&conf::print(&config)).unwrap();
     };
     apply(1000);
     let lines = cluster.lines(50).unwrap();

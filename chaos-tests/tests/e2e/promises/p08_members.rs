@@ -39,9 +39,7 @@ fn names(atms: &[&str]) -> BTreeSet<String> {
 
 /// Applies a configuration with these ATMs and waits until the membership matches it.
 pub(super) fn become_these(cluster: &Cluster, atms: &[&str]) -> Status {
-    let (active, _) = cluster.active().unwrap();
-    let response = cluster.apply(&active, &with(atms), &[]).unwrap();
-    assert_eq!(response.code, Some(0), "{response:?}");
+    cluster.put_in_force(&with(atms)).unwrap();
     let wanted = names(atms);
     let hosts: Vec<String> = wanted
         .iter()

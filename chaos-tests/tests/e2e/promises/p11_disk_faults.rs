@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use chaos_tests::cluster::{
-    Applied, Cluster, SETTLE_MAX, patient_configuration, steady_configuration, wait_until,
+    Cluster, SETTLE_MAX, patient_configuration, steady_configuration, wait_until,
 };
 use chaos_tests::injectors::{Class, Count, Disk, DiskKind, Injectors, disk_page};
 use chaos_tests::lab::{ATMD, Condition, Lab, program, ready};
@@ -27,8 +27,7 @@ fn apply(cluster: &Cluster, host: &str, note: &str) -> u64 {
     let dir = cluster.lab().host(host).unwrap().dir();
     let first = fs::read_to_string(dir.join("clusterserver.conf")).unwrap();
     let text = format!("# {note}\n{first}");
-    let response = cluster.apply(host, &text, &[]).unwrap();
-    response.json::<Applied>().unwrap().version.unwrap()
+    cluster.put_in_force(&text).unwrap()
 }
 
 #[test]

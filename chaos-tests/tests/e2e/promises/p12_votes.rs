@@ -98,7 +98,7 @@ fn a_server_that_joins_a_service_gets_clients_only_after_a_good_check() {
 
     // With this `fall=`, the new server is not found down during the test.
     let all = all.replace("\nServerPool pool", "\nServerPool pool fall=100");
-    assert_eq!(cluster.apply("atm1", &all, &[]).unwrap().code, Some(0));
+    cluster.put_in_force(&all).unwrap();
     for _ in 0..6 {
         assert_eq!(ask(&cluster), "atm1");
     }
