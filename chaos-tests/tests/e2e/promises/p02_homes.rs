@@ -64,7 +64,8 @@ fn idle_connections_survive_two_crashes(networks: usize, method: &str) {
     };
     let mut removal = take_out(4, Absence::Removed);
     assert_unbroken(open_idle(&cluster, 40));
-    assert!(total(&cluster, "connection-at-home") > 0);
+    let went_home = || total(&cluster, "connection-at-home") > 0;
+    eventually("a connection at its home", SETTLE_MAX, went_home).unwrap();
 
     let first = open_idle(&cluster, 40);
     let injected = cluster.fail_over(Fault::KILL).unwrap();

@@ -167,8 +167,14 @@ fn two_atms_and_a_witness_survive_the_loss_of_either_and_the_witness_is_never_ac
     cluster.lab().inject(Fault::RESTART, &witness).unwrap();
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
     for _ in 0..2 {
-        let (active, before) = cluster.active().unwrap();
-        assert_eq!(before.atm("10.1.0.3").unwrap().role(), Role::Witness);
+        // A status shows no role for an ATM that has answered too late.
+        let has_witness = |status: &Status| {
+            let third = status.atm("10.1.0.3");
+            status.active.is_some() && third.is_some_and(|atm| atm.role() == Role::Witness)
+        };
+        let before = cluster.wait_for("a witness", &cluster.atms(), SETTLE_MAX, has_witness);
+        let before = before.unwrap();
+        let active = cluster.host_of(before.active.as_deref().unwrap()).unwrap();
         cluster.lab().inject(Fault::KILL, &active).unwrap();
         cluster
             .wait_for(
@@ -199,6 +205,8 @@ fn the_last_atm_of_three_makes_a_new_group_that_the_others_join() {
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let (active, before) = cluster.active().unwrap();
     let last = cluster.others(&active).remove(0);
+    // The other two are a majority, so this ATM may lag.
+    cluster.wait_for_records(&last, 20).unwrap();
     let name = cluster.name_of(&last).unwrap();
     let atmd = program(ATMD).unwrap();
     let recover = || {

@@ -5,7 +5,6 @@ use std::fs;
 use std::net::TcpListener;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::lab::{ATMD, Condition, Lab, PEER_PORT, program, ready};
@@ -15,9 +14,6 @@ use chaos_tests::nemesis::Fault;
 const UNAVAILABLE: i32 = 69;
 const NO_PERMISSION: i32 = 77;
 const CONFIG: i32 = 78;
-
-/// The daemon exits promptly on bad input. Unreachable name servers cause the longest delay.
-const END_MAX: Duration = Duration::from_secs(20);
 
 /// A lab in which the test starts each daemon itself.
 struct Bench {
@@ -71,7 +67,7 @@ impl Bench {
             .lab
             .host(host)
             .unwrap()
-            .exec_within(END_MAX, argv)
+            .exec_within(SETTLE_MAX, argv)
             .unwrap();
         let printed = [output.stdout, output.stderr].concat();
         End {

@@ -3,7 +3,10 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, ServerService, steady_configuration, wait_until};
+use chaos_tests::cluster::{
+    Cluster, SETTLE_MAX, ServerService, only_lines, patient_configuration, steady_configuration,
+    wait_until,
+};
 use chaos_tests::lab::{Lab, Signal, read_configuration, ready};
 use chaos_tests::nemesis::Fault;
 use conf::ForwardingMethod;
@@ -199,7 +202,9 @@ fn host_settings_are_restored_and_files_are_reloaded() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    // A failover, or the verdicts on services that no server runs, would grow the log.
+    let text = only_lines(&patient_configuration(3, 3).unwrap()).unwrap();
+    let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
     a_server_keeps_its_vip_and_its_tunnel(&cluster);
     a_changed_file_is_taken_in_once(&cluster);
     the_log_stands_still_while_an_atm_hears_nothing(&cluster);
@@ -208,6 +213,13 @@ fn host_settings_are_restored_and_files_are_reloaded() {
 fn a_server_keeps_its_vip_and_its_tunnel(cluster: &Cluster) {
     let server = cluster.lab().host("serv1").unwrap();
     let vip = format!("{}/32", cluster.vip());
+    // The cluster can be whole before the server has set up its host.
+    let is_set_up = format!("ip addr show dev lo | grep -F {vip} && ip link show atmtun0");
+    wait_until("the VIP and the tunnel", SETTLE_MAX, || {
+        let found = server.capture_stdout(["sh", "-c", &is_set_up]);
+        found.map_err(|error| error.to_string())
+    })
+    .unwrap();
     let strict = "echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter";
     for (change, query, expected) in [
         (

@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, ServerService, Status, eventually, steady_configuration, wait_until,
+    Cluster, OPEN_MAX, SETTLE_MAX, ServerService, Status, eventually, steady_configuration,
+    wait_until,
 };
 use chaos_tests::lab::{LINES_PORT, Lab, read_configuration, ready, skipped, write_program};
 use chaos_tests::nemesis::Fault;
@@ -394,10 +395,9 @@ fn on_down_reset_sends_clients_to_a_server_that_works() {
     assert_eq!(applied.unwrap().code, Some(0));
 
     let open = || {
-        let limit = Duration::from_secs(5);
         let stream = scene
             .cluster
-            .connect(scene.cluster.target(), LINES_PORT, limit);
+            .connect(scene.cluster.target(), LINES_PORT, OPEN_MAX);
         let stream = stream.unwrap();
         stream
             .set_read_timeout(Some(Duration::from_secs(5)))
@@ -405,7 +405,7 @@ fn on_down_reset_sends_clients_to_a_server_that_works() {
         stream
     };
     let streams: Vec<TcpStream> = (0..4).map(|_| open()).collect();
-    let servers = scene.cluster.connections(&active).unwrap();
+    let servers = scene.cluster.wait_for_records(&active, 4).unwrap();
     let list = |stream: &TcpStream| servers[&stream.local_addr().unwrap().to_string()].clone();
     let servers: BTreeMap<usize, String> = streams.iter().map(list).enumerate().collect();
     assert_eq!(

@@ -87,8 +87,9 @@ fn a_server_that_joins_a_service_gets_clients_only_after_a_good_check() {
     let until = |name: &str, healthy: bool| {
         let what = format!("web on {name} is healthy: {healthy}");
         let waited = cluster.wait_for(&what, &cluster.atms(), SETTLE_MAX, |status| {
-            let web = status.server(name).unwrap().service("web").unwrap();
-            web.healthy == healthy && !web.unchecked
+            // An ATM that cannot ask the leader may answer from an older version.
+            let web = status.server(name).and_then(|it| it.service("web"));
+            web.is_some_and(|web| web.healthy == healthy && !web.unchecked)
         });
         waited.unwrap();
     };

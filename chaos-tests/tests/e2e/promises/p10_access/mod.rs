@@ -324,7 +324,8 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         cluster.lab().host("client").unwrap().address()
     );
     assert!(history.stdout.contains(&who), "{history:?}");
-    let log = cluster.log(backup).unwrap();
+    // This call was audited last, so the lines of the others precede it.
+    let log = cluster.wait_for_log(backup, &who).unwrap();
     let noted = log
         .lines()
         .filter(|line| line.contains("audit") && line.contains(&who));

@@ -92,7 +92,12 @@ fn an_unprivileged_daemon_serves_and_runs_only_listed_programs_as_root() {
                   echo $(ps -o user= $p; grep -E '^(CapPrm|NoNewPrivs)' /proc/$p/status); done";
     // The capabilities are NET_BIND_SERVICE, NET_ADMIN, NET_RAW and BPF.
     let rights = format!("{USER} CapPrm: 0000008000003400 NoNewPrivs: 1\n");
-    assert_eq!(expect(&cluster, daemon, USER), rights);
+    // A child has the daemon's name between its fork and its exec.
+    wait_until("one daemon with these rights", SETTLE_MAX, || {
+        let found = expect(&cluster, daemon, USER);
+        (found == rights).then_some(()).ok_or(found)
+    })
+    .unwrap();
 
     // The lab lists its own directory, but not those of its hosts.
     let dir = cluster.lab().dir().display().to_string();
@@ -176,6 +181,6 @@ fn a_password_goes_only_to_the_server_and_only_from_a_listed_file() {
     let report = format!("{atmctl} report {0}; cat {0}", report.display());
     let report = expect(&cluster, &report, "the answer was 500");
     assert!(!(events + &report + &cluster.log("atm1").unwrap()).contains("tulip"));
-    let commands: Vec<String> = commands.try_iter().collect();
-    assert_eq!(commands[..2], ["USER monitor", "PASS tulip-4711"]);
+    let commands = [(); 2].map(|()| commands.recv_timeout(SETTLE_MAX).unwrap());
+    assert_eq!(commands, ["USER monitor", "PASS tulip-4711"]);
 }
