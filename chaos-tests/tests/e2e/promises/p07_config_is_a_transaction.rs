@@ -2,9 +2,10 @@
 //! connections stay untouched.
 
 use chaos_tests::cluster::{
-    Applied, Cluster, CommandOutput, SETTLE_MAX, patient_configuration, wait_until,
+    Applied, Cluster, CommandOutput, SETTLE_MAX, patient_configuration, wait_until, with_scheduler,
 };
 use chaos_tests::lab::{Lab, ready};
+use conf::Scheduler;
 use proto::admin::v1;
 use proto::admin::v1::admin_service_client::AdminServiceClient;
 use tonic::{Code, Status};
@@ -58,7 +59,8 @@ fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
         return;
     }
     // Four servers exist; the first version knows three of them.
-    let four = patient_configuration(3, 4).unwrap();
+    // The test counts turns, and the default scheduler goes by hash while the log is slow.
+    let four = with_scheduler(&patient_configuration(3, 4).unwrap(), Scheduler::Wrr).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(four.clone())).unwrap();
     let (active, status) = cluster.active().unwrap();
     let three = without(&four, "serv4");
@@ -67,7 +69,6 @@ fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
         (applied.version, applied.unchanged),
         (Some(status.config_version + 1), false)
     );
-    // The default scheduler takes the servers in turn for up to 64 connections at once.
     let lines = cluster.lines(30).unwrap();
     let before = cluster.wait_for_records(&active, 30).unwrap();
     assert!(before.values().any(|server| server == "serv1"));

@@ -15,7 +15,7 @@ use chaos_tests::cluster::{
 };
 use chaos_tests::lab::{LINES_PORT, Lab, read_configuration, ready, skipped, write_program};
 use chaos_tests::nemesis::Fault;
-use conf::{Agent, OnDown, Program, UserCheck, print};
+use conf::{Agent, OnDown, Program, Scheduler, UserCheck, print};
 use proto::admin::v1::Event;
 
 /// Interval between two health checks.
@@ -81,6 +81,8 @@ impl Scene {
             if service.name == LINES {
                 service.agent = Agent::User("mine".to_owned());
                 service.fallback = Some("serv3".to_owned());
+                // The tests count turns, and the default goes by hash while the log is slow.
+                service.scheduler = Scheduler::Wrr;
             } else {
                 service.agent = Agent::None;
             }
