@@ -21,7 +21,8 @@ fn barrier_holds_under(fault: Fault) {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    // The checks compare exactly two active ATMs.
+    let cluster = Cluster::start_patient().unwrap();
     let observer = Observer::start(cluster.lab()).unwrap();
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
     let lines = cluster.lines(CONNECTIONS).unwrap();

@@ -200,7 +200,7 @@ fn the_last_atm_of_three_makes_a_new_group_that_the_others_join() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     let lines = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let (active, before) = cluster.active().unwrap();
@@ -323,7 +323,7 @@ fn a_disabled_atm_switches_over_and_stays_a_backup_until_it_is_enabled() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     let (active, before) = cluster.active().unwrap();
     let name = before.active.clone().unwrap();
     let order = |order: &str, name: &str| {

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{
-    Cluster, OPEN_MAX, SETTLE_MAX, ServerService, Status, eventually, steady_configuration,
-    wait_until,
+    Cluster, OPEN_MAX, SETTLE_MAX, ServerService, Status, eventually, patient_configuration,
+    steady_configuration, wait_until,
 };
 use chaos_tests::lab::{LINES_PORT, Lab, read_configuration, ready, skipped, write_program};
 use chaos_tests::nemesis::Fault;
@@ -36,8 +36,13 @@ struct Scene {
 }
 
 impl Scene {
-    /// Returns `None` if this machine cannot run the test.
+    /// Returns `None` if this machine cannot run the test. An extra failover would repeat scripts
+    /// and restart the turns of the servers.
     fn start() -> Option<Self> {
+        Self::start_from(&patient_configuration(3, 3).unwrap())
+    }
+
+    fn start_from(text: &str) -> Option<Self> {
         if !ready() {
             return None;
         }
@@ -65,8 +70,7 @@ impl Scene {
         let down =
             format!("s=0; [ ! -e {here}/linger ] || s=600; echo down $* >> {here}/ran; sleep $s");
         script(&at("down"), &down);
-        let text = steady_configuration(3, 3).unwrap();
-        let mut config = read_configuration("generated", &text).unwrap();
+        let mut config = read_configuration("generated", text).unwrap();
         let program = |name, user: &str| Program {
             path: at(name).display().to_string(),
             user: user.to_owned(),
@@ -322,7 +326,10 @@ fn admin_states_take_servers_out_of_rotation_and_survive_a_failover() {
 #[test]
 fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
     const TIME: Duration = Duration::from_secs(10);
-    let Some(scene) = Scene::start() else { return };
+    // The failover must end well within that time.
+    let Some(scene) = Scene::start_from(&steady_configuration(3, 3).unwrap()) else {
+        return;
+    };
     let lasting = scene.cluster.lines(2).unwrap();
     let began = Instant::now();
     scene.atmctl(&["client", "block", "10.1.0.200", "--for", "10s"]);

@@ -3,7 +3,7 @@
 
 use std::thread;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, only_lines, steady_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, only_lines, patient_configuration, wait_until};
 use chaos_tests::injectors::Injectors;
 use chaos_tests::lab::{ATMD, Lab, program, read_configuration, ready};
 use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, NetworkFault, Target};
@@ -15,7 +15,7 @@ fn start() -> Option<Cluster> {
     if !ready() {
         return None;
     }
-    let text = only_lines(&steady_configuration(3, 2).unwrap()).unwrap();
+    let text = only_lines(&patient_configuration(3, 2).unwrap()).unwrap();
     let mut config = read_configuration("generated", &text).unwrap();
     config.atm_pool.atms[2].witness = true;
     let builder = Lab::builder().conf(conf::print(&config));

@@ -7,7 +7,9 @@ mod privileges;
 use std::fs;
 use std::path::Path;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, eventually, steady_configuration, wait_until};
+use chaos_tests::cluster::{
+    Cluster, SETTLE_MAX, eventually, patient_configuration, steady_configuration, wait_until,
+};
 use chaos_tests::lab::{Host, Lab, PEER_PORT, program, ready};
 use chaos_tests::nemesis::Fault;
 use futures_util::stream;
@@ -198,7 +200,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         return;
     }
     // Disable health checks, whose results would change the digest.
-    let text = steady_configuration(3, 3)
+    let text = patient_configuration(3, 3)
         .unwrap()
         .replace(" connect", " none");
     let cluster = Cluster::start_with(Lab::builder().conf(&text)).unwrap();
