@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use chaos_tests::cluster::{OPEN_MAX, eventually};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, connect, socket_with};
 
+use super::IS_DEBUG;
 use super::cpu::busy_percent;
 use super::sockets::GREET;
 use crate::rig::{DIRECT, Rig, Route, new_client};
@@ -73,8 +74,10 @@ pub(crate) fn rate(rig: &Rig, route: Route, clients: usize) -> Rate {
 /// Fills the part of the table that closed connections may have: an eighth of the default size.
 /// Each new connection then also pays for the removal of an old one, as it does in a long run.
 pub(crate) fn fill_table(rig: &Rig) {
-    run_during(rig, DIRECT, CLIENTS, Duration::ZERO, |visits| {
-        let is_full = || visits.count() > 33_000;
+    let count = if IS_DEBUG { 1000 } else { 33_000 };
+    // Many clients are faster if each must wait for the log.
+    run_during(rig, DIRECT, 8 * CLIENTS, Duration::ZERO, |visits| {
+        let is_full = || visits.count() > count;
         eventually("a table of closed connections", 4 * OPEN_MAX, is_full).unwrap();
     });
 }

@@ -2,8 +2,9 @@
 
 use std::net::Ipv4Addr;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use super::IS_DEBUG;
 use super::clients::{CLIENTS, WARM_UP, compare, fill_table, run_during};
 use super::cpu::CpuTimes;
 use super::flows::Flows;
@@ -81,7 +82,8 @@ fn measure_cost(rig: &Rig, route: Route, samples: &mut Samples) {
             times = visits.since(first);
         });
         let (after, count) = (count_records(), times.len());
-        assert!(count > 1800, "only {count} connections by {}", route.name);
+        let has_kept_up = count > 1800 || IS_DEBUG;
+        assert!(has_kept_up, "only {count} connections by {}", route.name);
         times.sort_by(f64::total_cmp);
         add(CONNECT, times[count / 2]);
         add(
@@ -104,10 +106,7 @@ pub(super) fn measure_syns(samples: &mut Samples) {
         let mut flows = Flows::none(&rig, route);
         flows.rate = RATE;
         samples.add(SYN_CPU, route.name, flows.cpu_per_syn());
-        let send = flows.syn_sender(150_000);
-        let (before, begun) = (flows.arrived(), Instant::now());
-        send(u32::MAX);
-        let rate = (flows.arrived() - before) / begun.elapsed().as_secs_f64();
+        let rate = flows.syn_rate();
         samples.add(
             "SYNs a second that arrive from one sender",
             route.name,

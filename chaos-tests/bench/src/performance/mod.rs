@@ -36,6 +36,9 @@ use crate::rig::{
 use flows::Flows;
 use page::Page;
 
+/// A debug build only shows that the benchmark works. It cannot keep up with every load.
+const IS_DEBUG: bool = cfg!(debug_assertions);
+
 const UPLOAD: &str = "Upload, Gbit/s";
 
 #[derive(clap::Args)]

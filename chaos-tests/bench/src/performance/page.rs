@@ -13,7 +13,7 @@ use super::connections::{
     RECORDS, SYN_CPU,
 };
 use super::ipvs::SYN_RATE;
-use super::{Part, UPLOAD};
+use super::{IS_DEBUG, Part, UPLOAD};
 use crate::report::{Samples, machine};
 use crate::rig::{BRIDGE, DIRECT, HAPROXY, IPVS, NAT, NFTABLES, TUNNEL};
 
@@ -140,7 +140,7 @@ pub(super) fn describe_run() -> String {
     const RUN: &str = r#"printf '%s at commit %s' "$(date -u '+%F, %H:%M UTC,')" \
         "$(git describe --always --dirty || echo unknown)""#;
     let run = Command::new("sh").args(["-c", RUN]).output().unwrap();
-    let build = match cfg!(debug_assertions) {
+    let build = match IS_DEBUG {
         true => " **This was a debug build.**",
         false => "",
     };
