@@ -2,9 +2,10 @@
 //!
 //! The ATMs run the configurations of `packaging/bgp`, with only the addresses replaced.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 
 use serde::Deserialize;
@@ -14,7 +15,7 @@ use super::error::LabError;
 use super::handle::Lab;
 use super::netns;
 use super::network;
-use super::place::{has_ipv6, twin};
+use super::place::{Network, has_ipv6, twin};
 use super::plan::CLIENT_ROUTER_NAME;
 use super::privileges::tool_path;
 use super::record::{HostRecord, Record};
@@ -22,6 +23,10 @@ use super::record::{HostRecord, Record};
 const BIRD_CONF: &str = include_str!("../../../packaging/bgp/bird.conf");
 const FRR_CONF: &str = include_str!("../../../packaging/bgp/frr.conf");
 const FRR_SCRIPT: &str = include_str!("frr.sh");
+
+/// The networks of the VIPs in both files.
+const EXAMPLE_IPV4: &str = "198.51.100.0/24";
+const EXAMPLE_IPV6: &str = "2001:db8:7::/64";
 
 /// BIRD's control socket. Each host has a `/run/atmd` of its own.
 const BIRD_SOCKET: &str = "/run/atmd/bird.ctl";
@@ -70,12 +75,14 @@ impl RoutingDaemon {
         Ok(())
     }
 
-    /// Returns the packaged configuration with the addresses of `atm`.
-    fn configuration(self, atm: &HostRecord) -> String {
-        let mut text = match self {
+    /// Returns the packaged configuration with the addresses of `atm` and the networks of `vips`.
+    fn configuration(self, atm: &HostRecord, vips: &[IpAddr]) -> String {
+        let packaged = match self {
             Self::Bird => format!("{BIRD_CONF}log stderr all;\n"),
             Self::Frr => FRR_CONF.to_owned(),
         };
+        let lines = packaged.lines().flat_map(|line| for_networks(line, vips));
+        let mut text: String = lines.map(|line| line + "\n").collect();
         if let Some(route) = atm.place.routes.first() {
             text = text
                 .replace("192.0.2.254", &route.via.to_string())
@@ -119,7 +126,31 @@ pub(super) fn start(lab: &Lab, daemon: RoutingDaemon) -> Result<(), LabError> {
         }
     }
     RoutingDaemon::Bird.spawn(lab, &router.name, &text)?;
-    atms().try_for_each(|atm| daemon.spawn(lab, &atm.name, &daemon.configuration(atm)))
+    let vips = &record.virtual_addresses;
+    atms().try_for_each(|atm| daemon.spawn(lab, &atm.name, &daemon.configuration(atm, vips)))
+}
+
+/// Repeats a line that lists an example's network for each such network of `vips`. Returns any other
+/// line as it is.
+fn for_networks(line: &str, vips: &[IpAddr]) -> BTreeSet<String> {
+    if !line.contains(EXAMPLE_IPV4) && !line.contains(EXAMPLE_IPV6) {
+        return BTreeSet::from([line.to_owned()]);
+    }
+    let replace = |vip: &IpAddr| {
+        let (example, network) = match vip {
+            IpAddr::V4(vip) => {
+                let first = Network::containing(*vip).host(0);
+                (EXAMPLE_IPV4, format!("{first}/24"))
+            }
+            IpAddr::V6(vip) => {
+                let first = Ipv6Addr::from_bits(vip.to_bits() >> 64 << 64);
+                (EXAMPLE_IPV6, format!("{first}/64"))
+            }
+        };
+        line.contains(example)
+            .then(|| line.replace(example, &network))
+    };
+    vips.iter().filter_map(replace).collect()
 }
 
 impl Lab {

@@ -3,11 +3,14 @@
 use std::fs;
 use std::net::IpAddr;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, eventually, patient_configuration, wait_until};
 use chaos_tests::lab::{ATMD, RoutingDaemon::Bird, Signal};
 use serde_json::{Value, json};
 
-use super::{Traffic, start, wait_for_check, wait_for_routes_to_active, wait_until_complete};
+use super::{
+    Traffic, birdc, start, start_with, wait_for_check, wait_for_routes_to_active,
+    wait_until_complete,
+};
 
 #[test]
 #[ignore = "slow: make test-full"]
@@ -36,6 +39,45 @@ fn status_shows_the_routes_and_names_an_atm_without_a_session() {
     wait_for_missing_session(&cluster, backup);
     cluster.lab().restart(backup, Bird.name()).unwrap();
     wait_until_complete(&cluster);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn bird_passes_on_only_the_listed_networks_and_takes_a_new_list_without_a_new_session() {
+    let text = patient_configuration(3, 2).unwrap();
+    let Some(cluster) = start_with(Bird, &text) else {
+        return;
+    };
+    let active = wait_until_complete(&cluster);
+    let dir = cluster.lab().host(&active).unwrap().dir();
+    let unlisted: IpAddr = "10.7.0.100".parse().unwrap();
+    let text = fs::read_to_string(dir.join("clusterserver.conf")).unwrap();
+    let text = text.replace("EndVirtualHost", "  Address 10.7.0.100\nEndVirtualHost");
+    assert_eq!(cluster.apply(&active, &text, &[]).unwrap().code, Some(0));
+    let command = "show route import table atmd.ipv4";
+    eventually("the new route in BIRD", SETTLE_MAX, || {
+        birdc(&cluster, &active, command).contains("10.7.0.100/32")
+    })
+    .unwrap();
+    let exported = birdc(&cluster, &active, "show route export uplink4");
+    assert!(exported.contains("10.1.0.100/32"), "{exported}");
+    assert!(!exported.contains("10.7.0.100"), "{exported}");
+
+    let count_sessions = || {
+        let log = cluster.log(&active).unwrap();
+        log.matches("BGP session established").count()
+    };
+    let sessions = count_sessions();
+    let file = dir.join("bird.conf");
+    let text = fs::read_to_string(&file).unwrap();
+    fs::write(&file, text.replace("10.1.0.0/24{", "10.0.0.0/8{")).unwrap();
+    birdc(&cluster, &active, "configure");
+    eventually("the new route in the router", SETTLE_MAX, || {
+        cluster.lab().next_hops(unlisted).unwrap() == [active.as_str()]
+    })
+    .unwrap();
+    cluster.lines_to(unlisted, 1).unwrap();
+    assert_eq!(count_sessions(), sessions);
 }
 
 /// metallb#181: a session that came up again did not get the existing routes.
