@@ -30,6 +30,11 @@ use super::{
 };
 use crate::rules::Rules;
 
+/// The lowest descriptor for the BGP session. Linux closes the files of a killed process from the
+/// highest descriptor down, and each packet socket, BPF link and TUN device takes tens of
+/// milliseconds. The routes would stay until the session's turn came.
+const BGP_DESCRIPTOR_MIN: i32 = 1000;
+
 /// The Linux machine that the daemon runs on.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Linux;
@@ -111,7 +116,10 @@ impl Host for Linux {
             socket.bind((from, 0).into())?;
             let stream = socket.connect(to).await?;
             stream.set_nodelay(true)?;
-            Ok(stream)
+            let stream = stream.into_std()?;
+            // Without a free descriptor up there, the routes only go later.
+            let moved = rustix::io::fcntl_dupfd_cloexec(&stream, BGP_DESCRIPTOR_MIN);
+            TcpStream::from_std(moved.map_or(stream, Into::into))
         })
     }
 
@@ -188,5 +196,26 @@ impl Host for Linux {
             *address = address.filter(|address| super::has_address(interface, *address));
         }
         dataplane::start(config, lease)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd as _;
+
+    use tokio::io::AsyncReadExt as _;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_bgp_session_has_one_descriptor_and_it_is_high() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (from, to) = ([127, 0, 0, 2].into(), listener.local_addr().unwrap());
+        let stream = Linux.connect_bgp(from, to).await.unwrap();
+        assert!(stream.as_raw_fd() >= BGP_DESCRIPTOR_MIN);
+        let (mut accepted, _) = listener.accept().await.unwrap();
+        drop(stream);
+        assert_eq!(accepted.read(&mut [0]).await.unwrap(), 0);
     }
 }
