@@ -265,6 +265,9 @@ fn commands() -> Vec<(&'static str, Command)> {
     ];
     let changes = connections;
     commands.push(("connections", Command::Connections { epoch, changes }));
+    let services = vec![VirtualServiceId(4), VirtualServiceId(5)];
+    let mark = Control::MarkHashed { epoch, services };
+    commands.push(("mark-hashed", Command::Control(mark)));
     commands
 }
 
@@ -307,10 +310,6 @@ fn the_first_level_is_written_and_read_as_ever() {
         Control::Settle {
             epoch: Epoch(1),
             services: vec![(VirtualServiceId(5), 3)],
-        },
-        Control::MarkHashed {
-            epoch: Epoch(1),
-            services: vec![VirtualServiceId(4), VirtualServiceId(5)],
         },
         Control::EndEpoch {
             epoch: Epoch(1),
