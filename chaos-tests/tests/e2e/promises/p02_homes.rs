@@ -1,13 +1,13 @@
 //! P2, P6 and P11 for connections that go to their homes without waiting for a record (ADR-0032).
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, sleep};
 use std::time::Duration;
 
 use chaos_tests::cluster::{
     Cluster, OPEN_MAX, SETTLE_MAX, Status, eventually, only_lines, steady_configuration,
-    steady_configuration_on, with_scheduler,
+    steady_configuration_on, wait_until, with_scheduler,
 };
 use chaos_tests::injectors::Injectors;
 use chaos_tests::lab::{ATMD, LINES_PORT, Lab, program, read_configuration, ready};
@@ -15,6 +15,7 @@ use chaos_tests::lines::{Client, Options};
 use chaos_tests::nemesis::{Absence, DiskFault, Fault, Nemesis, OperationFault, Target};
 use conf::Scheduler;
 use dataplane_core::testing::{ACK, Packet, SYN};
+use proto::admin::v1::GetCountersResponse;
 use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
 };
@@ -105,54 +106,74 @@ fn idle_connections_survive_two_crashes_by_nat() {
     idle_connections_survive_two_crashes(2, " nat");
 }
 
-/// Opens short connections until most of their segments stay in the kernel (ADR-0034).
-fn make_busy(cluster: &Cluster) {
+/// Runs `work` while the client opens and closes up to 200 connections a second to `port`, for at
+/// most five minutes. It repeats no SYN.
+pub(super) fn while_busy(cluster: &Cluster, port: u16, work: impl FnOnce()) {
+    let (to, stop) = ((cluster.vip(), port).into(), AtomicBool::new(false));
+    let connect = || {
+        for _ in (0..60_000).take_while(|_| !stop.load(Ordering::Relaxed)) {
+            let _may_fail = TcpStream::connect_timeout(&to, Duration::from_millis(10));
+            sleep(Duration::from_millis(5));
+        }
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| cluster.lab().in_netns("client", connect).unwrap());
+        let _stop = Stop(&stop);
+        work();
+    });
+}
+
+/// Waits until the engine of the active ATM sees few frames of the new connections (ADR-0034).
+pub(super) fn wait_for_kernel(cluster: &Cluster) {
     let (active, _) = cluster.active().unwrap();
     let counts = || {
-        ["connection-at-home", "transmit", "offloaded"]
-            .map(|it| cluster.counter(&active, it).unwrap())
+        let response = cluster.atmctl(&active, &["counters"]).unwrap();
+        let all = response.json::<GetCountersResponse>().unwrap().counters;
+        [
+            all["connection-at-home"],
+            all["transmit"] - all["offloaded"],
+        ]
     };
-    eventually("short connections in the kernel", SETTLE_MAX, || {
+    wait_until("short connections in the kernel", SETTLE_MAX, || {
         let before = counts();
-        for _ in 0..100 {
-            cluster
-                .connect(cluster.target(), LINES_PORT, OPEN_MAX)
-                .unwrap();
-        }
+        sleep(Duration::from_secs(1));
         let after = counts();
-        let [opened, sent, offloaded] = [0, 1, 2].map(|at| after[at] - before[at]);
-        opened >= 100 && sent - offloaded < 50
+        let [opened, by_engine] = [0, 1].map(|at| after[at] - before[at]);
+        let seen = format!("{opened} connections, {by_engine} frames by the engine");
+        (opened >= 20 && by_engine < opened / 2)
+            .then_some(())
+            .ok_or(seen)
     })
     .unwrap();
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn connections_that_the_kernel_has_opened_are_recorded_and_survive_two_crashes() {
+fn connections_that_the_kernel_has_opened_survive_a_switchover_and_two_crashes() {
     if !ready() || dataplane_bpf::Kernel::load(0, 0).is_err() {
         return;
     }
     let text = only_lines(&steady_configuration(3, 3).unwrap()).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
-    let mut clients = Vec::new();
-    for round in 1..=2 {
-        make_busy(&cluster);
-        clients.push(open_idle(&cluster, 20));
+    while_busy(&cluster, LINES_PORT, || {
+        wait_for_kernel(&cluster);
+        let mut clients = vec![open_idle(&cluster, 20)];
         for atm in cluster.atms() {
-            let has_all = || {
-                cluster
-                    .connections(&atm)
-                    .is_ok_and(|all| all.len() >= 20 * round)
-            };
+            let has_all = || cluster.connections(&atm).is_ok_and(|all| all.len() >= 20);
             eventually("a record of each connection", SETTLE_MAX, has_all).unwrap();
         }
-        make_busy(&cluster);
+        let other = cluster.others(&cluster.active().unwrap().0).remove(0);
         clients.push(open_idle(&cluster, 20));
-        let injected = cluster.fail_over(Fault::KILL).unwrap();
-        cluster.heal(&injected).unwrap();
-    }
-    make_busy(&cluster);
-    clients.into_iter().for_each(assert_unbroken);
+        cluster.switchover(&other).unwrap();
+        for _ in 0..2 {
+            wait_for_kernel(&cluster);
+            clients.push(open_idle(&cluster, 20));
+            let injected = cluster.fail_over(Fault::KILL).unwrap();
+            cluster.heal(&injected).unwrap();
+        }
+        wait_for_kernel(&cluster);
+        clients.into_iter().for_each(assert_unbroken);
+    });
 }
 
 #[test]

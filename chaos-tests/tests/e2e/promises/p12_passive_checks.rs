@@ -6,6 +6,8 @@ use chaos_tests::cluster::{SETTLE_MAX, wait_until};
 use chaos_tests::forwarding::{Family, Method, Path, Rig, Scenario, Vips};
 use chaos_tests::lab::{ready, skipped};
 
+use super::p02_homes::{wait_for_kernel, while_busy};
+
 /// Long enough for one retransmission of the SYN.
 const CONNECT_MAX: Duration = Duration::from_millis(1_800);
 
@@ -28,8 +30,26 @@ fn a_direct_server_without_a_way_back_is_taken_out_and_returns() {
     is_taken_out_and_returns(&[Method::Direct, Method::Tunnel], true);
 }
 
-/// Cuts the first server off from the client. With `repair`, it also waits for its return.
+/// The kernel forwards the SYNs of a busy service, but must leave those to be moved (ADR-0034).
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_server_of_a_busy_service_is_taken_out_and_returns() {
+    let has_bpf = dataplane_bpf::Kernel::load(0, 0).is_ok();
+    if has_bpf && let Some(rig) = start(&[Method::Tunnel, Method::Direct]) {
+        while_busy(rig.cluster(), 80, || {
+            wait_for_kernel(rig.cluster());
+            cut_off_first_server(&rig, true);
+        });
+    }
+}
+
 fn is_taken_out_and_returns(servers: &'static [Method], repair: bool) {
+    if let Some(rig) = start(servers) {
+        cut_off_first_server(&rig, repair);
+    }
+}
+
+fn start(servers: &'static [Method]) -> Option<Rig> {
     let scenario = Scenario {
         servers,
         vips: Vips::V4,
@@ -37,13 +57,17 @@ fn is_taken_out_and_returns(servers: &'static [Method], repair: bool) {
         path: Path::Flat,
     };
     if !ready() {
-        return;
+        return None;
     }
     if let Some(reason) = Rig::lacks(&scenario) {
         skipped(reason);
-        return;
+        return None;
     }
-    let rig = Rig::start(&scenario).unwrap();
+    Some(Rig::start(&scenario).unwrap())
+}
+
+/// Cuts the first server off from the client. With `repair`, it also waits for its return.
+fn cut_off_first_server(rig: &Rig, repair: bool) {
     let (cluster, lab) = (rig.cluster(), rig.cluster().lab());
     let route = |verb: &str| {
         let client = lab.host("client").unwrap().address();
