@@ -2,11 +2,12 @@
 //!
 //! The guest's clock advances by one nanosecond for each instruction, so CPU time counts them.
 
-use std::process::Command;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 
-use super::Part;
 use super::connections::HALF_OPEN_MAX;
 use super::flows::{FLOWS, Flows};
+use super::{IS_DEBUG, Part};
 use crate::report::Samples;
 use crate::rig::{BRIDGE, IPVS, Rig, Setup, TUNNEL, run_script};
 
@@ -26,16 +27,21 @@ pub(super) fn measure(part: Part, rounds: u8, samples: &mut Samples) {
     let script = format!(
         "modprobe ip_vs conn_tab_bits=20; {bench} performance {part} --in-guest --rounds {rounds}"
     );
-    let output = Command::new("chaos-tests/guest/run")
+    let mut guest = Command::new("chaos-tests/guest/run")
         .arg(script)
-        .output()
+        .stdout(Stdio::piped())
+        .spawn()
         .unwrap();
-    assert!(output.status.success(), "{output:?}");
-    for line in String::from_utf8_lossy(&output.stdout).lines() {
+    for line in BufReader::new(guest.stdout.take().unwrap()).split(b'\n') {
+        let line = line.unwrap();
+        let line = String::from_utf8_lossy(&line);
         if let [figure, name, sample] = line.split('\t').collect::<Vec<_>>()[..] {
             samples.add(figure, name, sample.trim().parse().unwrap());
+        } else {
+            eprintln!("  guest: {}", line.trim_end());
         }
     }
+    assert!(guest.wait().unwrap().success(), "the guest has failed");
 }
 
 pub(super) fn measure_packets_in_guest(rounds: u8) {
@@ -56,14 +62,19 @@ pub(super) fn measure_packets_in_guest(rounds: u8) {
 }
 
 pub(super) fn measure_syns_in_guest(rounds: u8) {
-    const RATE: u32 = 20_000;
+    let (rate, half_open) = match IS_DEBUG {
+        true => (1000, 200),
+        false => (20_000, HALF_OPEN_MAX),
+    };
+    println!("starting the cluster");
     let rig = Rig::start(Setup::DEFAULT);
+    println!("filling the table");
     run_script(rig.lab(), "director", DIRECTOR);
-    let warm_ups = [(IPVS, 100), (TUNNEL, HALF_OPEN_MAX), (BRIDGE, 100)];
+    let warm_ups = [(IPVS, 100), (TUNNEL, half_open), (BRIDGE, 100)];
     let routes = warm_ups.map(|(route, count)| {
         let mut flows = Flows::none(&rig, route);
-        flows.rate = RATE;
-        flows.syn_sender(count)(RATE);
+        flows.rate = rate;
+        flows.syn_sender(count)(rate);
         flows
     });
     for _ in 0..rounds {
