@@ -225,7 +225,7 @@ fn a_syn_after_the_close_is_a_new_connection_unless_it_is_a_duplicate() {
 
 #[cfg(feature = "planted")]
 #[test]
-#[should_panic(expected = "the SYN goes home at once")]
+#[should_panic(expected = "left: Drop(TableFull)")]
 fn planted_overflow_refused_is_detected() {
     let _planted = model::planted::on_this_thread(model::planted::Bug::OverflowRefused);
     with_a_full_table_a_client_is_served_at_its_home();

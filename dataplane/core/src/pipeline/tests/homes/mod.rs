@@ -163,8 +163,9 @@ impl Rig {
 
     /// Opens a connection that must not wait, and returns its server.
     fn connect_home(&mut self, port: u16) -> u16 {
-        let server = self.server_of(&segment(port, SYN, 0));
-        let server = server.expect("the SYN goes home at once");
+        self.sent();
+        self.forward(&segment(port, SYN, 0));
+        let server = self.last_server().unwrap();
         let next = self.server_of(&segment(port, ACK, 1));
         assert_eq!(next, Some(server), "the ACK follows the SYN");
         server
