@@ -1,19 +1,15 @@
-//! Checks that `docs/OPERATIONS.md` documents every counter.
+//! Checks that `docs/operations/counters.md` documents every counter.
 
 use std::collections::BTreeSet;
 
 use crate::{Count, ReceiveCounters};
 use dataplane_core::{Event, Verdict};
 
-const REFERENCE: &str = include_str!("../../docs/OPERATIONS.md");
+const REFERENCE: &str = include_str!("../../docs/operations/counters.md");
 
 #[test]
 fn every_counter_is_documented() {
-    let (_, section) = REFERENCE
-        .split_once("\n## Counters\n")
-        .expect("a section of counters");
-    let section = section.split("\n## ").next().unwrap_or_default();
-    let cells = section.lines().filter_map(|line| line.split('|').nth(1));
+    let cells = REFERENCE.lines().filter_map(|line| line.split('|').nth(1));
     let documented: BTreeSet<&str> = cells
         .flat_map(|cell| cell.split('`').skip(1).step_by(2))
         .collect();

@@ -243,7 +243,8 @@ fn containers_serve_behind_published_ports_by_ipv6() {
 }
 
 /// Makes postfix relay one user's mail by SMTP to mail.my.org, as if the mailbox were remote.
-/// Postfix listens on all addresses but does not treat the VIP as its own (docs/OPERATIONS.md).
+/// Postfix listens on all addresses but does not treat the VIP as its own
+/// (docs/operations/host-changes.md).
 const SET_UP_SH: &str = r#"
 set -eu
 user=$1@mail.my.org

@@ -328,7 +328,7 @@ fn a_cluster_gets_a_new_authority_and_outlives_the_key_of_its_server() {
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     }
 
-    // Follow the steps of "A new authority" in OPERATIONS.md.
+    // Follow the steps of "A new authority" in docs/operations/keys.md.
     let path = cluster.lab().dir().join("new.key");
     Authority::create().unwrap().write(&path).unwrap();
     let new = || Authority::read(&path).unwrap();
