@@ -12,9 +12,8 @@ BUF = $(BUF_DIR)/node_modules/.bin/buf
 DENY_VERSION = 0.19.0
 DENY_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/deny-$(DENY_VERSION)
 DENY = $(DENY_DIR)/bin/cargo-deny
-# cargo-deb builds the package.
-DEB_VERSION = 3.7.0
-DEB_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/cargo-deb-$(DEB_VERSION)
+# `make deb` and `make rpm` write here.
+PACKAGES = $(or $(CARGO_TARGET_DIR),target)/packages
 # The tests of the forwarding core write their frames here.
 CAPTURES = $(abspath $(or $(CARGO_TARGET_DIR),target))/captures
 # The packages that chaos-tests/guest/run needs.
@@ -24,7 +23,7 @@ SEEDS ?= 100
 
 .PHONY: acceptance bench bench-engine bench-failover bpf bpf-check buf bugs bugs-e2e build chaos \
   check clang contracts databases deb deb-tools demo deny dns fresh ftp gate instructions \
-  ipvs-fixtures lint mail-packages peers planted proxy release-api routing sim test \
+  ipvs-fixtures lint mail-packages peers planted proxy release-api routing rpm rpm-tools sim test \
   test-capture test-clients test-console test-full test-guest test-import test-monitoring \
   test-notify test-offload-off test-package test-pnet test-slow tools
 
@@ -152,21 +151,20 @@ instructions:
 	$(call install,valgrind:valgrind)
 	cargo bench -p dataplane-core --features testing --bench decide -- --instructions $(if $(RENEW),--renew)
 
-deb test-package: export PATH := $(DEB_DIR)/bin:$(PATH)
-
-# The Debian package, in target/debian.
-deb: deb-tools
+deb rpm: %: %-tools
 	cargo build --release --locked --workspace --bin atmd --bin atmctl --bin atm-agent
-	packaging/build-deb $(or $(CARGO_TARGET_DIR),target)/release
+	packaging/build $@ $(or $(CARGO_TARGET_DIR),target)/release $(PACKAGES)
 
 deb-tools:
 	$(call install,pandoc:pandoc dpkg-shlibdeps:dpkg-dev)
-	@test -x $(DEB_DIR)/bin/cargo-deb || \
-	  cargo install --locked --debug --root $(DEB_DIR) cargo-deb@$(DEB_VERSION)
+
+rpm-tools:
+	$(call install,pandoc:pandoc rpmbuild:rpm)
 
 # Installs a package of the debug programs, or ATM_DEB=FILE, on bare Debian 12 hosts with systemd.
-test-package: tools deb-tools $(if $(ATM_PROGRAMS),,build)
-	$(call install,debootstrap:debootstrap prometheus:prometheus man:man-db podman:podman runc:runc)
+test-package: tools deb-tools rpm-tools $(if $(ATM_PROGRAMS),,build)
+	$(call install,debootstrap:debootstrap prometheus:prometheus man:man-db podman:podman runc:runc \
+	  lintian:lintian)
 	$(call install,chromium:chromium chromedriver:chromium-driver \
 	  $(PYTHON_LIB)/selenium:python3-selenium $(PYTHON_LIB)/aiosmtpd:python3-aiosmtpd)
 	/usr/bin/python3 chaos-tests/acceptance/test_package.py -v

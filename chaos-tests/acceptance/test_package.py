@@ -1,7 +1,6 @@
 """The Debian package on bare Debian 12 hosts that boot a real systemd: `make test-package`.
 
-$ATM_DEB names the package; without it, the debug programs are packaged. The commands are taken
-from the pages in docs. Debian is kept in target/debian-12 until CACHED changes.
+The commands are taken from the pages in docs. machines.py says which package is tested.
 """
 
 import http.server
@@ -10,26 +9,21 @@ import os
 import re
 import shutil
 import signal
+import stat
 import subprocess
-import tempfile
 import threading
 import time
 import unittest
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 from aiosmtpd.controller import Controller
 
 from browser import Browser
-from lab import PROGRAMS, ROOT, TARGET, Lab, read_blocks, read_tagged_blocks, run, wait_for
+from lab import ROOT, Lab, read_blocks, read_tagged_blocks, run, wait_for
+from machines import (FILE, IMAGE, SETTINGS, Machine, at_once, build_newer_package, build_package,
+                      download_debian, fetch, unpack_package)
 from test_import import FARM
 from test_notify import Relay
 
-IMAGE = TARGET / "debian-12"
-CACHED = "iproute2 nftables procps ca-certificates dbus curl jq python3 keepalived"
-ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin", "DEBIAN_FRONTEND": "noninteractive"}
-FILE = "/etc/clusterserver/clusterserver.conf"
-SETTINGS = "/etc/clusterserver/atmd.toml"
 NOTIFY = "/etc/clusterserver/programs/notify"
 VIP = "10.1.0.100"
 # The user and the capabilities NET_BIND_SERVICE, NET_ADMIN, NET_RAW and BPF.
@@ -72,111 +66,17 @@ def documented(heading):
     return commands
 
 
+def upgrade(host):
+    shutil.copy(build_newer_package(), host.path("/root") / PACKAGE.name)
+    host.sh(documented("Upgrade"))
+
+
 def setUpModule():
-    global PACKAGE, NEWER, FILES
+    global PACKAGE, FILES
     if os.geteuid() != 0:
         raise unittest.SkipTest("the acceptance tests need root")
-    scratch = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory()))
-    PACKAGE, NEWER, FILES = scratch / "atm_1.deb", scratch / "atm_2.deb", scratch / "files"
-    if "ATM_DEB" in os.environ:
-        shutil.copy(os.environ["ATM_DEB"], PACKAGE)
-    else:
-        run("env", "ATMD_BYTES_LIMIT=500000000", ROOT / "packaging/build-deb", PROGRAMS,
-            "--fast", "--output", PACKAGE, timeout=600)
-    run("dpkg-deb", "--raw-extract", PACKAGE, FILES)
-    run("sed", "-i", "/^Version:/s/$/+1/", FILES / "DEBIAN/control")
-    run("dpkg-deb", "-Znone", "--build", FILES, NEWER)
-    if not (IMAGE / "cached").exists() or (IMAGE / "cached").read_text() != CACHED:
-        download_debian()
-
-
-def download_debian():
-    """Builds the Debian image. The hosts are offline, so apt's cache is filled in advance."""
-    new = IMAGE.with_suffix(".new")
-    shutil.rmtree(new, ignore_errors=True)
-    mirror = run("apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian").stdout
-    run("unshare", "--mount", "--pid", "--fork", "sh", "-ec", f"""
-        debootstrap --variant=minbase --include=systemd bookworm {new} {mirror.split()[0]}
-        echo 'APT::Get::Assume-Yes "true";' > {new}/etc/apt/apt.conf.d/yes
-        echo force-unsafe-io > {new}/etc/dpkg/dpkg.cfg.d/fast
-        chroot {new} sh -ec 'apt-get clean; apt-get update
-            apt-get install --download-only {CACHED}'
-        """, timeout=1800)
-    (new / "cached").write_text(CACHED)
-    shutil.rmtree(IMAGE, ignore_errors=True)
-    new.rename(IMAGE)
-
-
-class Machine:
-    """A lab host with its own disk and a copy of the package in /root."""
-
-    def __init__(self, lab, name):
-        self.lab, self.name, self.disk = lab, name, lab.scratch / name
-        self.disk.mkdir()
-
-    def __enter__(self):
-        self.boot()
-        shutil.copy(PACKAGE, self.path("/root"))
-        return self
-
-    def __exit__(self, *_):
-        self.cut_power()
-
-    def boot(self):
-        pid = self.disk / "pid"
-        pid.write_text("")
-        script = Path(__file__).resolve().with_name("boot.sh")
-        self.process = self.lab.start(self.name, "unshare", "--mount", "sh", script,
-                                      IMAGE, self.disk, self.name)
-        self.pid = int(wait_for("systemd", pid.read_text))
-        wait_for("the end of the boot", lambda: self.sh("systemctl is-active multi-user.target"))
-
-    def cut_power(self):
-        if self.process.poll() is None:
-            os.kill(self.pid, signal.SIGKILL)
-            self.process.wait()
-
-    def path(self, path):
-        return Path(f"/proc/{self.pid}/root{path}")
-
-    def sh(self, script):
-        return run("nsenter", "--all", "--target", self.pid, "sh", "-ec", f"cd /root\n{script}",
-                   env=ENVIRONMENT, stdin=subprocess.DEVNULL, timeout=600).stdout.strip()
-
-    def append(self, path, text):
-        with self.path(path).open("a") as file:
-            file.write(text)
-
-    def unit(self, name):
-        return self.sh(f"systemctl show --value --property {name} atmd")
-
-    def log(self):
-        return self.sh("journalctl --unit atmd")
-
-    def status(self):
-        return json.loads(self.sh("atmctl --output json status"))
-
-    def rights(self):
-        """Returns the daemon's user and its permitted capabilities."""
-        pid = self.unit("MainPID")
-        return self.sh(f"ps -o user= {pid}; sed -n s/^CapPrm://p /proc/{pid}/status").split()
-
-    def upgrade(self):
-        shutil.copy(NEWER, self.path("/root") / PACKAGE.name)
-        self.sh(documented("Upgrade"))
-
-    def describe_network(self):
-        return self.sh("ip -4 -br address; ip rule; ip -6 rule; nft list ruleset; "
-                       "sysctl -a -r 'arp_|rp_filter'")
-
-
-def fetch(lab, url):
-    return lab.run("client", "curl", "-fsSk", "--noproxy", "*", "-m", "2", url).stdout
-
-
-def at_once(hosts, script):
-    with ThreadPoolExecutor() as pool:
-        return list(pool.map(lambda host: host.sh(script), hosts))
+    PACKAGE, FILES = build_package(), unpack_package()
+    download_debian()
 
 
 def serve(lab, host, folder):
@@ -192,6 +92,28 @@ class Contents(unittest.TestCase):
             shown = run("man", "--warnings", "-M", FILES / "usr/share/man", page)
             self.assertIn(text, shown.stdout)
             self.assertEqual(shown.stderr, "", page)
+
+    def test_lintian_finds_no_error_and_no_warning(self):
+        run("lintian", "--allow-root", "--fail-on", "error,warning", PACKAGE, timeout=600)
+
+    def test_the_installed_documents_have_no_dead_link(self):
+        links = [(page, link) for page in FILES.glob("usr/share/**/*.md")
+                 for link in re.findall(r"\]\(([^)#:]+)[)#]", page.read_text())]
+        self.assertGreater(len(links), 300)
+        dead = [f"{page.relative_to(FILES)}: {link}" for page, link in links
+                if not (page.parent / link).exists()]
+        self.assertEqual(dead, [])
+
+    def test_both_packages_have_the_same_files(self):
+        listed = run("rpm", "--query", "--queryformat", "[%{FILEMODES:perms} %{FILENAMES}\n]",
+                     "--package", build_package("rpm")).stdout.splitlines()
+        rpm = {line for line in listed if not line.startswith("d")}
+        deb = {f"{stat.filemode(file.lstat().st_mode)} /{file.relative_to(FILES)}"
+               for file in FILES.glob("usr/**/*") if not file.is_dir()}
+        self.assertEqual(sorted(line.split(" /usr/share/")[-1] for line in rpm ^ deb), [
+            "doc/atm/changelog.Debian.gz", "doc/atm/copyright", "licenses/atm/LICENSE",
+            "lintian/overrides/atm", "zsh/site-functions/_atmctl", "zsh/vendor-completions/_atmctl",
+        ])
 
     def test_bash_completes_commands(self):
         script = f"""source {FILES}/usr/share/bash-completion/completions/atmctl
@@ -244,7 +166,7 @@ class OneHost(unittest.TestCase):
         host.path(SETTINGS).write_text(settings)
 
         pid = host.unit("MainPID")
-        host.upgrade()
+        upgrade(host)
         host.sh("atmctl wait active")
         self.assertEqual(host.rights(), UNPRIVILEGED)
         self.assertEqual(host.sh("find /var/lib/atmd ! -user atmd"), "")
@@ -268,6 +190,32 @@ class OneHost(unittest.TestCase):
         host.sh(documented("Purge"))
         self.assertEqual(set(host.sh(traces).splitlines()), before)
         self.assertEqual(host.describe_network(), network)
+
+    def test_the_rpm_installs_upgrades_and_is_erased(self):
+        """Debian's rpm runs the scriptlets. It does not know the packages that apt installs."""
+        host = self.host
+        host.sh("apt-get install --no-install-recommends rpm iproute2 nftables procps")
+        shutil.copy(build_package("rpm"), host.path("/root/atm.rpm"))
+        network = host.describe_network()
+        host.sh("rpm --install --nodeps atm.rpm; rpm --verify --nodeps atm")
+        self.assertEqual(host.unit("ActiveState"), "inactive")
+        host.path(FILE).write_text(configuration(1))
+        host.sh("systemctl enable --now atmd; atmctl wait active")
+        self.assertEqual(host.rights(), UNPRIVILEGED)
+
+        # https://github.com/rustfs/rustfs/issues/8011
+        # https://github.com/ntop/ntopng/issues/2267
+        pid = host.unit("MainPID")
+        host.append(SETTINGS, "# mine\n")
+        host.sh("rpm --reinstall --nodeps atm.rpm; atmctl wait active")
+        self.assertNotIn(host.unit("MainPID"), [pid, "0"])
+        self.assertEqual(host.unit("UnitFileState"), "enabled")
+
+        # https://github.com/NLnetLabs/rtrtr/issues/82
+        host.sh("rpm --erase atm; ! pidof atmd")
+        self.assertEqual(host.describe_network(), network)
+        self.assertEqual(host.sh("find /usr /etc/systemd -name 'atm' -o -name 'atmd*'"), "")
+        host.sh(f"grep mine {SETTINGS}; ls {FILE} /var/lib/atmd/identity.toml")
 
     def test_the_unit_in_trouble(self):
         host = self.host
@@ -342,9 +290,9 @@ class Container(unittest.TestCase):
     def test_the_image_serves_with_the_rights_of_its_label(self):
         lab = self.enterContext(Lab(configuration(1), "--no-daemons"))
         files = lab.scratch / "files"
-        for folder in "target/debian", "packaging":
+        for folder in "target/packages", "packaging":
             (files / folder).mkdir(parents=True)
-        shutil.copy(PACKAGE, files / "target/debian")
+        shutil.copy(PACKAGE, files / "target/packages")
         recipe = (ROOT / "packaging/Containerfile").read_text()
         # A container gets the mode of the host's device, and this machine may have no udev.
         run("mknod", "--mode=666", lab.scratch / "tun", "c", 10, 200)
@@ -497,7 +445,7 @@ class WebFarm(unittest.TestCase):
         lab, first, receiver = self.lab, self.atms[0], self.receiver
         self.follow_tutorial()
         for atm in self.atms:
-            atm.upgrade()
+            upgrade(atm)
         first.sh("atmctl wait ok")
         self.start_prometheus()
         self.add_notify_programs()
