@@ -270,7 +270,7 @@ planted:
 # The lab and the daemon need ip and nft, and the script of `atmctl server setup` needs sysctl.
 # Tests use ethtool to turn off the offloads of a veth.
 tools:
-	$(call install,ip:iproute2 nft:nftables sysctl:procps ethtool:ethtool)
+	$(call install,ip:iproute2 nft:nftables sysctl:procps ethtool:ethtool curl:curl jq:jq)
 	@PATH="$$PATH:/usr/sbin:/sbin"; command -v ip >/dev/null && command -v nft >/dev/null || { echo "ip and nft are needed"; exit 69; }
 
 # A real DNS server, for the tests of UDP.

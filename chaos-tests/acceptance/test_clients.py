@@ -1,13 +1,15 @@
 """The clients of docs/examples, built and run as docs/API.md says. Run with `make test-clients`."""
 
 import collections
+import json
+import shutil
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 
 from farm import CONF, Farm
-from lab import ROOT, read_blocks, run, wait_for
+from lab import PROGRAMS, ROOT, read_blocks, run, wait_for
 
 SOCKET = "unix:/run/atmd/admin.sock"
 
@@ -132,6 +134,23 @@ class Python(Client, unittest.TestCase):
 
 class Go(Client, unittest.TestCase):
     pass
+
+
+@unittest.skipUnless(shutil.which("grpcurl"), "Debian 12 has no grpcurl; conda-forge does")
+class Grpcurl(unittest.TestCase):
+    def test_the_examples_work(self):
+        local, remote = read_blocks("API.md", "grpcurl")
+        with Farm() as lab:
+            socket = f"{lab.dir}/atm1/run/admin.sock"
+            status = run("sh", "-ec", local.replace("/run/atmd/admin.sock", socket)).stdout
+            self.assertEqual(len(json.loads(status)["atms"]), 3)
+            for words in ("init", "issue --role operator alice --out alice.key"):
+                run(PROGRAMS / "atmctl", "pki", *words.split(), cwd=lab.scratch)
+            for atm in lab.atms:
+                shutil.copy(lab.scratch / "cluster.key", lab.dir / atm)
+            lab.atmctl("atm1", "server", "drain", "serv1", "--force")
+            wait_for("a call", lambda: lab.run("client", "sh", "-ec", remote, cwd=lab.scratch))
+            self.assertEqual(lab.status()["servers"][0]["services"][0]["mode"], "enabled")
 
 
 class Health(unittest.TestCase):

@@ -194,7 +194,7 @@ class Console(unittest.TestCase):
             const headers = { "Content-Type": "application/json",
                               Authorization: `Bearer ${JSON.parse(sessionStorage.session).token}` };
             const options = { method: "POST", headers, body: JSON.stringify(arguments[1]) };
-            return fetch(`/api/${arguments[0]}`, options).then((answer) => answer.status);
+            return fetch(`/api/v1/${arguments[0]}`, options).then((answer) => answer.status);
         """, method, request)
 
     def test_link_works_once(self):

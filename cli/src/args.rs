@@ -141,7 +141,11 @@ pub(crate) enum CliCommand {
     /// Show a hash of the replicated state; ATMs at the same log index have the same hash
     Digest,
     /// Print a single-use link that opens the web console with your role
-    Console,
+    Console {
+        /// Print a token for the JSON API instead; it is valid at that ATM for 12 hours
+        #[arg(long)]
+        token: bool,
+    },
     /// Watch the cluster and its traffic in the terminal; press q to quit
     Top,
     /// Write an archive for a bug report, with the status, counters and log of every ATM

@@ -53,9 +53,13 @@ pub struct Settings {
     /// The listen address for /metrics, /livez and /readyz.
     #[serde(default)]
     pub metrics_listen: Listen,
-    /// The listen address for the web console.
+    /// The listen address for the web console and the JSON API.
     #[serde(default)]
     pub console_listen: Listen,
+    /// A PEM file with the operator's certificate for that port, followed by its chain.
+    pub console_certificate: Option<PathBuf>,
+    /// A PEM file with the private key, unless that is in `console_certificate`.
+    pub console_key: Option<PathBuf>,
     /// The path of the Unix socket for local administrators.
     #[serde(default = "default_admin_socket")]
     pub admin_socket: PathBuf,
@@ -396,6 +400,9 @@ impl Settings {
         }
         if self.peer_listen.port() == 0 {
             return Err("peer_listen cannot have port 0: other hosts must know the port".into());
+        }
+        if self.console_key.is_some() && self.console_certificate.is_none() {
+            return Err("console_key needs console_certificate: set both, or neither".into());
         }
         for (key, paths) in [("programs", &self.programs), ("logins", &self.logins)] {
             if let Some(path) = paths.iter().find(|path| !path.is_absolute()) {

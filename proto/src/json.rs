@@ -1,4 +1,4 @@
-//! The JSON form of the public API, which the console and `atmctl` share.
+//! The JSON form of the public API, which HTTPS clients and `atmctl` share.
 //!
 //! Fields are named as in `admin.proto` and are always present. Enum values are lower-case names
 //! such as `drain-all`, and bytes are hexadecimal digits. `build.rs` attaches these helpers to the
@@ -6,7 +6,40 @@
 
 use std::marker::PhantomData;
 
+use prost::Message;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// Converts one message between JSON and protobuf. The error is an English phrase.
+type Conversion = fn(&[u8]) -> Result<Vec<u8>, String>;
+
+/// A method of the Admin service, and the conversions of its messages.
+pub struct JsonMethod {
+    /// The name in `admin.proto`, such as `GetStatus`.
+    pub name: &'static str,
+    /// Whether the response is a stream of messages.
+    pub is_stream: bool,
+    /// Whether the method is declared to have no side effects.
+    pub is_read_only: bool,
+    /// Converts the request from JSON to protobuf.
+    pub parse_request: Conversion,
+    /// Converts one response message from protobuf to JSON.
+    pub print_response: Conversion,
+}
+
+pub(crate) fn parse<M: Message + DeserializeOwned>(json: &[u8]) -> Result<Vec<u8>, String> {
+    // serde would also accept an array with the fields in their order.
+    if !json.trim_ascii_start().starts_with(b"{") {
+        return Err("expected a JSON object".to_owned());
+    }
+    let message: M = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+    Ok(message.encode_to_vec())
+}
+
+pub(crate) fn print<M: Message + Default + Serialize>(bytes: &[u8]) -> Result<Vec<u8>, String> {
+    let message = M::decode(bytes).map_err(|error| error.to_string())?;
+    serde_json::to_vec(&message).map_err(|error| error.to_string())
+}
 
 /// Reads and writes an `i32` field as the name of its value in the enum `E`.
 pub(crate) struct ByName<E>(PhantomData<E>);

@@ -14,6 +14,11 @@ pub mod admin {
     /// The descriptor set of `admin.proto`, for gRPC server reflection.
     pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("admin");
 
+    pub use crate::json::JsonMethod;
+
+    /// Every method of the Admin service, in the order of `admin.proto`.
+    pub const JSON_METHODS: &[JsonMethod] = include!(concat!(env!("OUT_DIR"), "/json_methods.rs"));
+
     pub mod v1 {
         tonic::include_proto!("atm.admin.v1");
     }

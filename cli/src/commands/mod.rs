@@ -47,7 +47,7 @@ pub(crate) async fn run(args: &Cli) -> Result<(), CliError> {
         CliCommand::Config(command) => config::run(global, command).await,
         CliCommand::Counters(filter) => counters::run(global, filter).await,
         CliCommand::Trace(arguments) => trace::run(global, arguments).await,
-        CliCommand::Console => console::run(global).await,
+        CliCommand::Console { token } => console::run(global, *token).await,
         CliCommand::Top => top::run(global).await,
         CliCommand::Report { file } => report::run(global, file).await,
         CliCommand::Digest => digest::run(global).await,

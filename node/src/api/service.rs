@@ -7,6 +7,7 @@ use model::planted::{self, Bug};
 use proto::admin::v1;
 use proto::admin::v1::admin_service_server;
 use tonic::{Request, Response, Status};
+use tracing::info;
 
 use super::audit::Audit;
 use super::events::EventPages;
@@ -17,7 +18,7 @@ use super::{
     Api, Reloader, admin_state, atms, clients, commit, config, confirmed_commit, errors, events,
     explain, keys, lists, report, trace,
 };
-use crate::cluster::rpc::access::Sessions;
+use crate::cluster::rpc::access::{self, Sessions};
 use crate::host::ConnectionInfo;
 
 /// The Admin service. It refuses every request until the ATM has joined its Raft group.
@@ -224,8 +225,12 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<v1::OpenConsoleResponse>, Status> {
         let caller = ConnectionInfo::find(request.extensions())?.caller.clone();
         self.api()?;
-        let (link, fingerprint) = self.sessions.link(caller)?;
-        Ok(v1::OpenConsoleResponse { link, fingerprint }.into())
+        let token = request.get_ref().token;
+        let response = self.sessions.invite(caller, token)?;
+        if token {
+            info!(target: "audit", who = access::who(), "created an API token");
+        }
+        Ok(response.into())
     }
 
     async fn forget_atm(

@@ -41,6 +41,12 @@ pub struct ConnectionInfo {
 }
 
 impl ConnectionInfo {
+    /// Describes a connection of `caller` that is not on probation.
+    pub(crate) fn new(caller: Caller) -> Self {
+        let probation = CancellationToken::new();
+        Self { caller, probation }
+    }
+
     /// Returns the connection details stored in a request's extensions.
     pub(crate) fn find(extensions: &Extensions) -> Result<&Self, Status> {
         let info = extensions.get();

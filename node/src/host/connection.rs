@@ -40,10 +40,7 @@ impl<S> RpcConnection<S> {
     pub fn new(stream: S, caller: Caller, slot: impl Any + Send + Sync) -> Self {
         Self {
             stream,
-            info: ConnectionInfo {
-                caller,
-                probation: CancellationToken::new(),
-            },
+            info: ConnectionInfo::new(caller),
             probation: None,
             rate_limit: None,
             end: Some(Box::pin(pending())),

@@ -57,8 +57,8 @@ enum Request {
     ReadLogin(String),
     /// Looks for a process by name. With `hidepid`, /proc shows the daemon only its own.
     FindProcess(String),
-    /// Opens atmd.toml, or the file `key` or `cluster_config` that it names, for reading. The reply
-    /// carries the descriptor.
+    /// Opens atmd.toml, or a configuration, key or certificate that it names, for reading. The
+    /// reply carries the descriptor.
     OpenFile(PathBuf),
     /// Binds the socket `admin_socket` of atmd.toml. The reply carries the descriptor.
     OpenSocket,
@@ -80,7 +80,7 @@ pub(super) fn connection() -> Option<&'static Helper> {
     HELPER.as_ref()
 }
 
-/// Opens atmd.toml, clusterserver.conf or the key file, even if only root may read it.
+/// Opens atmd.toml, clusterserver.conf, a key or a certificate, even if only root may read it.
 pub(super) fn open_file(path: &Path) -> io::Result<File> {
     match (File::open(path), connection()) {
         (Err(error), Some(helper)) if error.kind() == io::ErrorKind::PermissionDenied => helper
@@ -268,7 +268,12 @@ async fn respond(
             return send(&socket, &to_reply(found), None);
         }
         Request::OpenFile(path) => {
-            if [settings_path, &settings.key, &settings.cluster_config].contains(&path.as_path()) {
+            let is_named = [&settings.console_certificate, &settings.console_key]
+                .into_iter()
+                .flatten()
+                .chain([&settings.key, &settings.cluster_config])
+                .any(|named| *named == path);
+            if is_named || path == settings_path {
                 spawn_blocking(move || File::open(path))
                     .await?
                     .map(OwnedFd::from)

@@ -112,6 +112,15 @@ impl Authority {
             .concat())
     }
 
+    /// Signs a certificate. Returns it as PEM, followed by the CA certificates.
+    pub(crate) fn sign(
+        &self,
+        params: &CertificateParams,
+        key: &KeyPair,
+    ) -> Result<String, KeyError> {
+        Ok(params.signed_by(key, &self.issuer)?.pem() + &self.certificates)
+    }
+
     /// Issues a certificate and writes it to a new file. Fails if the file exists.
     pub fn issue_to(
         &self,
@@ -152,7 +161,7 @@ impl Authority {
     }
 }
 
-fn params(name: &str, valid: Duration) -> CertificateParams {
+pub(crate) fn params(name: &str, valid: Duration) -> CertificateParams {
     let now = SystemTime::now();
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();

@@ -218,10 +218,6 @@ impl Issued {
             Some(uri) => Some(Identity::from_uri(uri)?),
             None => return Err(KeyError::Missing("URI name like atm://ROLE/NAME")),
         };
-        let time = |time: x509_parser::time::ASN1Time| {
-            let seconds = u64::try_from(time.timestamp()).unwrap_or(0);
-            SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
-        };
         let serial = parse_serial(&parsed.raw_serial_as_string());
         Ok(Self {
             identity,
@@ -230,4 +226,9 @@ impl Issued {
             not_after: time(parsed.validity().not_after),
         })
     }
+}
+
+pub(crate) fn time(time: x509_parser::time::ASN1Time) -> SystemTime {
+    let seconds = u64::try_from(time.timestamp()).unwrap_or(0);
+    SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
 }

@@ -13,8 +13,7 @@ use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::server::danger::ClientCertVerifier;
-use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig, CommonState, Error, RootCertStore,
@@ -39,14 +38,13 @@ const ALPN: &[u8] = b"h2";
 pub struct Keys {
     /// The details of this process's certificate.
     pub own: Issued,
-    /// Whether this process issued the certificate itself, and so can renew it.
-    renews: bool,
-    /// This process's certificate in DER form.
-    pub certificate: Vec<u8>,
+    /// The CA, if this process issued the certificate itself, and so can renew it.
+    pub(crate) authority: Option<Arc<Authority>>,
+    /// The text that these keys were parsed from. It holds the private key.
+    pub(crate) pem: String,
     /// This process's certificate, followed by those of the CAs that it trusts, as PEM.
     certificates: String,
     acceptor: TlsAcceptor,
-    browsers: TlsAcceptor,
     connector: TlsConnector,
 }
 
@@ -76,7 +74,7 @@ impl Keys {
         let keys =
             Self::from_pem(&authority.issue(&Identity::new(role, name)?, SELF_ISSUED_LIFETIME)?)?;
         Ok(Self {
-            renews: true,
+            authority: Some(Arc::new(authority)),
             ..keys
         })
     }
@@ -104,30 +102,18 @@ impl Keys {
         }
         let key = PrivateKeyDer::from_pem_slice(text.as_bytes())?;
         let provider = Arc::new(ring::default_provider());
-        let verifier = Arc::new(Verifier::new(roots.clone(), &provider)?);
+        let verifier = Arc::new(Verifier::new(roots, &provider)?);
         verifier
             .verify_own(&certificates[0])
             .map_err(KeyError::Unverifiable)?;
-        let acceptor = |verifier: Arc<dyn ClientCertVerifier>, protocol: &[u8]| {
-            let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
-                .with_protocol_versions(&[&TLS13])?
-                .with_client_cert_verifier(verifier)
-                .with_single_cert(certificates.clone(), key.clone_key())?;
-            server.alpn_protocols = vec![protocol.to_vec()];
-            // Disable session resumption, so that every connection is checked for revocation.
-            server.session_storage = Arc::new(NoServerSessionStorage {});
-            server.send_tls13_tickets = 0;
-            Ok::<_, Error>(TlsAcceptor::from(Arc::new(server)))
-        };
-        let optional =
-            WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
-        let optional = optional.allow_unauthenticated().build();
-        let browsers = acceptor(
-            optional.map_err(|error| Error::General(error.to_string()))?,
-            b"http/1.1",
-        )?;
-        let acceptor = acceptor(Arc::<Verifier>::clone(&verifier), ALPN)?;
-        let certificate = certificates[0].to_vec();
+        let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
+            .with_protocol_versions(&[&TLS13])?
+            .with_client_cert_verifier(Arc::<Verifier>::clone(&verifier))
+            .with_single_cert(certificates.clone(), key.clone_key())?;
+        server.alpn_protocols = vec![ALPN.to_vec()];
+        // Disable session resumption, so that every connection is checked for revocation.
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
@@ -137,11 +123,10 @@ impl Keys {
         client.resumption = Resumption::disabled();
         Ok(Self {
             own,
-            renews: false,
-            certificate,
+            authority: None,
+            pem: text.to_owned(),
             certificates: blocks(text, "CERTIFICATE"),
-            acceptor,
-            browsers,
+            acceptor: Arc::new(server).into(),
             connector: Arc::new(client).into(),
         })
     }
@@ -195,33 +180,10 @@ impl Keys {
         Ok((who, issued, stream))
     }
 
-    /// Performs the server handshake with a browser. Returns the client certificate if it presents
-    /// one.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the browser presents a certificate that is not valid for this cluster.
-    pub async fn accept_browser<S>(
-        &self,
-        stream: S,
-    ) -> io::Result<(Option<Issued>, server::TlsStream<S>)>
-    where
-        S: AsyncRead + AsyncWrite + Unpin,
-    {
-        let stream = self.browsers.accept(stream).await?;
-        Ok((certificate(stream.get_ref().1).ok(), stream))
-    }
-
-    /// Generates keys from a temporary CA, for a host that has no keys configured.
-    pub fn throwaway() -> Result<Self, KeyError> {
-        let who = Identity::new(Role::Peer, "atm")?;
-        Self::from_pem(&Authority::create()?.issue(&who, 4 * SELF_ISSUED_LIFETIME)?)
-    }
-
     /// Returns true if this process can renew its certificate and over half of its lifetime has
     /// passed.
     pub fn is_renewal_due(&self, now: SystemTime) -> bool {
-        if !self.renews {
+        if self.authority.is_none() {
             return false;
         }
         let left = self.own.not_after.duration_since(now).unwrap_or_default();
@@ -243,7 +205,7 @@ fn accepts(own: &str, shown: &str) -> Result<(), KeyError> {
 }
 
 /// Returns the details of the peer's certificate.
-fn certificate(connection: &CommonState) -> io::Result<Issued> {
+pub(crate) fn certificate(connection: &CommonState) -> io::Result<Issued> {
     let shown = connection.peer_certificates().unwrap_or_default().first();
     Issued::parse(shown.ok_or(io::ErrorKind::InvalidData)?).map_err(io::Error::other)
 }

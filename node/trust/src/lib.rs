@@ -8,6 +8,7 @@
 mod authority;
 mod browser;
 mod file;
+mod https;
 mod identity;
 mod keys;
 #[cfg(test)]
@@ -17,5 +18,6 @@ mod verifier;
 pub use authority::Authority;
 pub use browser::write_p12;
 pub use file::{Issued, KeyError, parse_serial};
+pub use https::Https;
 pub use identity::{BadIdentity, Identity, Role};
 pub use keys::Keys;

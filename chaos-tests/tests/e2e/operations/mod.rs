@@ -5,6 +5,7 @@ mod failover_time;
 mod failure_detection;
 mod hashing;
 mod homes;
+mod json_api;
 mod large_cluster;
 mod lost_directory;
 mod monitoring;

@@ -196,9 +196,9 @@ fn the_console_gives_the_role_of_a_key_until_it_is_revoked() {
         run(&cluster, "atm1", &curl)
     };
     sees(&log_in, "each works once");
-    assert_eq!(code("api/GetStatus", &token), "200");
-    assert_eq!(code("api/Failover", &token), "403");
-    assert_eq!(code("api/GetStatus", "--cert eve.key"), "401");
+    assert_eq!(code("api/v1/GetStatus", &token), "200");
+    assert_eq!(code("api/v1/Failover", &token), "403");
+    assert_eq!(code("api/v1/GetStatus", "--cert eve.key"), "415");
     assert_eq!(code("session", ""), "401");
     assert_eq!(code("session", "--cert eve.key"), "200");
     assert_eq!(
@@ -208,6 +208,6 @@ fn the_console_gives_the_role_of_a_key_until_it_is_revoked() {
     assert_eq!(code("session", "--cert eve.key -H Host:example.org"), "401");
     run(&cluster, "atm1", "atmctl pki revoke eve.key");
     sees("atmctl events", "key-revoked");
-    assert_eq!(code("api/GetStatus", &token), "401");
+    assert_eq!(code("api/v1/GetStatus", &token), "401");
     assert_eq!(code("session", "--cert eve.key"), "401");
 }

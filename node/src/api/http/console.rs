@@ -1,248 +1,252 @@
-//! Serves the web console: its static files, and the Admin service as JSON (ADR-0024).
+//! Serves the HTTPS port: the console's files, its sessions, and the API (ADR-0024, ADR-0039).
 //!
-//! Invariant: every call needs a token in a header. Browsers never add that header on their own, so
-//! another site cannot forge a request (CSRF), even if the operator has a client certificate.
+//! Invariant: another site cannot make a browser call the API (CSRF), even if that browser has a
+//! client certificate.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use futures_util::StreamExt;
-use http_body_util::{BodyExt, Limited};
-use hyper::body::Bytes;
 use hyper::http::uri::Authority;
 use hyper::{Method, StatusCode, header};
-use proto::admin::v1::admin_service_server::AdminService;
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tonic::{Code, Status};
-use tonic_types::StatusExt;
+use tonic::Status;
 use tracing::info;
-use trust::{Keys, Role};
+use trust::Role;
 
 use super::Web;
-use super::server::{self, HttpResponse, READ_MAX, Request};
-use crate::cluster::rpc::access::Session;
+use super::failure::Failure;
+use super::server::{self, HttpResponse, JSON, READ_MAX, Request};
+use crate::cluster::rpc::access::{Sessions, Tls};
 use crate::host::{Caller, listener};
 
-const FILES: [(&str, &str, &str); 3] = [
-    (
-        "/",
-        "text/html; charset=utf-8",
-        include_str!("page/index.html"),
-    ),
-    (
-        "/console.js",
-        "text/javascript; charset=utf-8",
-        include_str!("page/console.js"),
-    ),
-    (
-        "/console.css",
-        "text/css; charset=utf-8",
-        include_str!("page/console.css"),
-    ),
-];
+/// Lists files of the folder `page`, each with its name and its text.
+macro_rules! page {
+    ($($name:literal),*) => { &[$(($name, include_str!(concat!("page/", $name)))),*] };
+}
 
-/// Size limits for a request body, in bytes. The larger limit fits a 1 MiB configuration.
-const BODY_BYTES_MAX: usize = 4 << 10;
-const CONFIG_BYTES_MAX: usize = 2 << 20;
+const FILES: &[(&str, &str)] = page!["index.html", "console.css", "console.js"];
 
-/// The caller named by the browser's client certificate, and the keys that verified it.
-type Certified<'a> = Option<(&'a Caller, &'a Arc<Keys>)>;
+/// The size limit of a login request, in bytes.
+const LOGIN_BYTES_MAX: usize = 4 << 10;
 
 #[derive(Deserialize)]
 struct LoginRequest {
     ticket: Option<String>,
 }
 
+/// The client at the other end of a connection.
+struct Client {
+    from: IpAddr,
+    /// The owner of its certificate, if it presented one.
+    certified: Option<Caller>,
+    tls: Arc<Tls>,
+}
+
+/// The proof of a caller's identity. It can become invalid during a call.
+pub(super) enum Credential {
+    /// A bearer token, and the address that sent it.
+    Token(String, IpAddr),
+    /// The owner of a client certificate, and the server that verified it.
+    Certificate(Caller, Arc<Tls>),
+}
+
+impl Credential {
+    pub(super) fn is_token(&self) -> bool {
+        matches!(self, Self::Token(..))
+    }
+
+    /// Returns the caller, whose rights remain to be checked.
+    pub(super) fn caller(&self, sessions: &Sessions) -> Result<Caller, Status> {
+        match self {
+            Self::Token(token, from) => match sessions.find(token) {
+                // The audit log must show where the token is used, not where it was created.
+                Some(Caller::Certified(who, _, issued)) => {
+                    Ok(Caller::Certified(who, *from, issued))
+                }
+                Some(Caller::User(name)) => Ok(Caller::User(format!("{name} from {from}"))),
+                Some(caller @ (Caller::Host(_) | Caller::Unprivileged(_))) => Ok(caller),
+                None => Err(Status::unauthenticated(
+                    "the token has expired or is not from this ATM: run `atmctl console --token`",
+                )),
+            },
+            Self::Certificate(caller, tls) if sessions.is_current(tls) => Ok(caller.clone()),
+            Self::Certificate(..) => Err(Status::unauthenticated(
+                "this ATM has new keys: connect again",
+            )),
+        }
+    }
+}
+
 impl Web {
     pub(super) async fn serve_connection(self: Arc<Self>, stream: TcpStream, from: IpAddr) {
-        let Some(keys) = self.sessions.keys() else {
-            return;
+        let handshake = async {
+            let tls = self.sessions.tls().await?;
+            Some((tls.https.accept(stream).await.ok()?, tls))
         };
-        let Ok(Ok((shown, stream))) = timeout(READ_MAX, keys.accept_browser(stream)).await else {
+        let Ok(Some(((shown, stream), tls))) = timeout(READ_MAX, handshake).await else {
             return listener::count_refusal();
         };
-        let certified = shown.and_then(|shown| {
-            Some(Caller::Certified(
-                shown.identity.clone()?,
-                from,
-                shown.into(),
-            ))
-        });
-        server::serve(stream, |request| {
-            self.respond(
-                request,
-                from,
-                certified.as_ref().map(|caller| (caller, &keys)),
-            )
+        let certified =
+            shown.and_then(|it| Some(Caller::Certified(it.identity.clone()?, from, it.into())));
+        let client = Client {
+            from,
+            certified,
+            tls,
+        };
+        let (web, client) = (&*self, &client);
+        server::serve(stream, server::HalfClose::Cancels, |request| async move {
+            let response = web.respond(request, client).await;
+            response.unwrap_or_else(Failure::into_response)
         })
         .await;
     }
 
-    async fn respond(
-        &self,
-        request: Request,
-        from: IpAddr,
-        certified: Certified<'_>,
-    ) -> HttpResponse {
+    async fn respond(&self, request: Request, client: &Client) -> Result<HttpResponse, Failure> {
         let path = request.uri().path().to_owned();
-        if let Some((_, kind, text)) = FILES.iter().find(|(name, ..)| *name == path) {
-            return server::response(StatusCode::OK, kind, *text);
+        if let Some(file) = file(&path) {
+            return Ok(file);
         }
-        let read = |name| {
-            request
-                .headers()
-                .get(name)
-                .map(|value| value.to_str().unwrap_or_default())
-        };
-        let own = format!("https://{}", read(header::HOST).unwrap_or_default());
-        let is_foreign = read(header::ORIGIN).is_some_and(|origin| origin != own);
-        let token = read(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
-        let session = token.and_then(|token| self.sessions.find(token));
-        let respond = match (
-            request.method() == Method::POST,
-            path.strip_prefix("/api/"),
-            session,
-        ) {
-            _ if is_foreign => Err(Status::permission_denied(
-                "another site may not use the console",
-            )),
-            (true, Some(method), Some(session)) => self.call(&session, method, request).await,
-            (true, Some(_), None) => Err(no_session()),
-            (true, None, _) if path == "/session" => self.log_in(request, from, certified).await,
-            _ => Err(Status::not_found("there is no such page")),
-        };
-        let (status, body) =
-            respond.map_or_else(|status| failure(&status), |body| (StatusCode::OK, body));
-        server::response(status, "application/json", body)
+        if is_from_another_site(&request) {
+            return Err(Status::permission_denied("another site may not use this API").into());
+        }
+        if let Some(method) = path.strip_prefix("/api/v1/") {
+            let credential = self.credential(&request, client)?;
+            let is_post = request.method() == Method::POST;
+            if is_post && !credential.is_token() && !has_json(&request) {
+                return Err(Failure::invalid(
+                    StatusCode::UNSUPPORTED_MEDIA_TYPE,
+                    "send the header `Content-Type: application/json`, as `curl --json` does",
+                ));
+            }
+            return self.call(method, credential, request).await;
+        }
+        if path != "/session" {
+            return Err(Status::not_found("there is no such page: try /api/v1/GetStatus").into());
+        }
+        if request.method() == Method::POST {
+            return self.log_in(request, client).await;
+        }
+        if request.method() != Method::DELETE {
+            return Err(Failure::wrong_method("POST, DELETE"));
+        }
+        if !token(&request).is_some_and(|token| self.sessions.end(token)) {
+            return Err(Status::unauthenticated("there is no session with that token").into());
+        }
+        Ok(server::response(StatusCode::OK, JSON, "{}\n"))
     }
 
-    async fn log_in(
-        &self,
-        request: Request,
-        from: IpAddr,
-        certified: Certified<'_>,
-    ) -> Result<String, Status> {
-        let is_for_us = self.is_own_host(&request);
-        let LoginRequest { ticket } = parse(&body(request, BODY_BYTES_MAX).await?)?.into_inner();
-        // The certificate authority may have been replaced since the TLS handshake.
-        let are_current = |keys| {
-            self.sessions
-                .keys()
-                .is_some_and(|now| Arc::ptr_eq(&now, keys))
+    /// Returns the request's token if it has one, and otherwise the connection's certificate.
+    fn credential(&self, request: &Request, client: &Client) -> Result<Credential, Status> {
+        if request.headers().contains_key(header::AUTHORIZATION) {
+            let token = token(request).unwrap_or_default();
+            return Ok(Credential::Token(token.to_owned(), client.from));
+        }
+        let Some(caller) = &client.certified else {
+            return Err(Status::unauthenticated(
+                "present a key (curl --cert FILE), or send `Authorization: Bearer TOKEN` with a \
+                 token from `atmctl console --token`",
+            ));
         };
-        let certified = certified
-            .filter(|(_, keys)| is_for_us && are_current(keys))
-            .map(|(caller, _)| caller.clone());
-        let caller = ticket
-            .map_or(certified, |ticket| self.sessions.redeem(&ticket))
-            .ok_or_else(no_session)?;
-        let begin = async { self.sessions.begin(caller.clone()) };
-        let token = self.access.call_for(&caller, "OpenConsole", begin).await?;
+        if !self.is_own_host(request, &client.tls) {
+            return Err(Status::unauthenticated(
+                "the URL must have this ATM's address, or a name from its certificate",
+            ));
+        }
+        Ok(Credential::Certificate(
+            caller.clone(),
+            Arc::clone(&client.tls),
+        ))
+    }
+
+    /// Exchanges a link's ticket, or else a client certificate, for a token.
+    async fn log_in(&self, request: Request, client: &Client) -> Result<HttpResponse, Failure> {
+        let certificate = self.credential(&request, client).ok();
+        let certificate = certificate.filter(|credential| !credential.is_token());
+        let body = server::read_json(request, LOGIN_BYTES_MAX).await?;
+        let LoginRequest { ticket } = serde_json::from_slice(&body)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let caller = match ticket {
+            Some(ticket) => self.sessions.redeem(&ticket),
+            None => certificate.and_then(|it| it.caller(&self.sessions).ok()),
+        };
+        let caller = caller.ok_or_else(|| {
+            Status::unauthenticated(
+                "run `atmctl console` for a new link; each works once, within five minutes",
+            )
+        })?;
+        self.access
+            .authorize(&caller, "/atm.admin.v1.AdminService/OpenConsole")?;
+        let token = self.sessions.begin(caller.clone())?;
         let (who, role) = match &caller {
             Caller::Certified(who, ..) => (who.name().to_owned(), who.role),
             Caller::User(_) | Caller::Host(_) | Caller::Unprivileged(_) => {
                 (caller.to_string(), Role::Admin)
             }
         };
-        info!(target: "audit", who, %role, %from, "opened the console");
-        Ok(json!({ "token": token, "role": role.to_string(), "who": who }).to_string())
+        info!(target: "audit", who, %role, from = %client.from, "opened the console");
+        let session = json!({ "token": token, "role": role.to_string(), "who": who });
+        Ok(server::response(
+            StatusCode::OK,
+            JSON,
+            format!("{session}\n"),
+        ))
     }
 
     /// Checks the `Host` header, because another site can point its name at us (DNS rebinding).
-    fn is_own_host(&self, request: &Request) -> bool {
-        let host = request.headers().get(header::HOST);
-        let host = host.and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    fn is_own_host(&self, request: &Request, tls: &Tls) -> bool {
+        let host = read_header(request, "host").and_then(|host| Authority::try_from(host).ok());
         let host = host
             .as_ref()
             .map_or("", |host| host.host().trim_matches(['[', ']']));
-        let names = ["localhost", &self.access.name, &self.host.name()];
-        host.parse::<IpAddr>().is_ok() || names.iter().any(|name| name.eq_ignore_ascii_case(host))
-    }
-
-    async fn call(
-        &self,
-        session: &Session,
-        method: &str,
-        request: Request,
-    ) -> Result<String, Status> {
-        let call = async {
-            let most = if method == "ApplyConfig" {
-                CONFIG_BYTES_MAX
-            } else {
-                BODY_BYTES_MAX
-            };
-            let (admin, body) = (&self.admin, &body(request, most).await?);
-            match method {
-                "ApplyConfig" => print(admin.apply_config(parse(body)?).await?),
-                "ConfirmConfig" => print(admin.confirm_config(parse(body)?).await?),
-                "ExplainServer" => print(admin.explain_server(parse(body)?).await?),
-                "Failover" => print(admin.failover(parse(body)?).await?),
-                "GetConfig" => print(admin.get_config(parse(body)?).await?),
-                "GetStatus" => print(admin.get_status(parse(body)?).await?),
-                "GetTraffic" => print(admin.get_traffic(parse(body)?).await?),
-                "SetServerState" => print(admin.set_server_state(parse(body)?).await?),
-                "ListEvents" => {
-                    let mut pages = admin.list_events(parse(body)?).await?.into_inner();
-                    print(tonic::Response::new(pages.next().await.transpose()?))
-                }
-                _ => Err(Status::unimplemented("the console has no such call")),
-            }
-        };
-        server::serialize(
-            &session.turn,
-            self.access.call_for(&session.caller, method, call),
-        )
-        .await
+        host.parse::<IpAddr>().is_ok()
+            || self
+                .names()
+                .iter()
+                .any(|name| name.eq_ignore_ascii_case(host))
+            || tls.https.covers(host)
     }
 }
 
-fn no_session() -> Status {
-    Status::unauthenticated(
-        "run `atmctl console` for a new link; each works once, within five minutes",
-    )
-}
-
-async fn body(request: Request, most: usize) -> Result<Bytes, Status> {
-    match timeout(READ_MAX, Limited::new(request.into_body(), most).collect()).await {
-        Ok(Ok(body)) => Ok(body.to_bytes()),
-        Ok(Err(_)) | Err(_) => Err(Status::invalid_argument(format!(
-            "send at most {most} bytes, within {READ_MAX:?}"
-        ))),
-    }
-}
-
-fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<tonic::Request<T>, Status> {
-    let message = serde_json::from_slice(body).map(tonic::Request::new);
-    message.map_err(|error| Status::invalid_argument(error.to_string()))
-}
-
-fn print(respond: tonic::Response<impl Serialize>) -> Result<String, Status> {
-    serde_json::to_string(respond.get_ref()).map_err(|error| Status::internal(error.to_string()))
-}
-
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "the page treats all others alike"
-)]
-fn failure(status: &Status) -> (StatusCode, String) {
-    let code = match status.code() {
-        Code::InvalidArgument | Code::FailedPrecondition => StatusCode::BAD_REQUEST,
-        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
-        Code::PermissionDenied => StatusCode::FORBIDDEN,
-        Code::NotFound | Code::Unimplemented => StatusCode::NOT_FOUND,
-        Code::Aborted => StatusCode::CONFLICT,
-        _ => StatusCode::SERVICE_UNAVAILABLE,
+fn file(path: &str) -> Option<HttpResponse> {
+    let wanted = if path == "/" {
+        "index.html"
+    } else {
+        path.strip_prefix('/')?
     };
-    let violations = status
-        .get_details_bad_request()
-        .into_iter()
-        .flat_map(|bad| bad.field_violations);
-    let violations =
-        violations.map(|it| json!({ "field": it.field, "description": it.description }));
-    let body = json!({ "message": status.message(), "violations": Vec::from_iter(violations) });
-    (code, body.to_string())
+    let (name, text) = FILES.iter().find(|(name, _)| *name == wanted)?;
+    let kind = match name.rsplit('.').next() {
+        Some("js") => "text/javascript; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some(_) | None => "text/html; charset=utf-8",
+    };
+    Some(server::response(StatusCode::OK, kind, *text))
+}
+
+/// Returns true if a browser says that it acts for another site. Scripts cannot set these headers.
+fn is_from_another_site(request: &Request) -> bool {
+    let own = format!(
+        "https://{}",
+        read_header(request, "host").unwrap_or_default()
+    );
+    let site = read_header(request, "sec-fetch-site");
+    read_header(request, "origin").is_some_and(|origin| origin != own)
+        || site.is_some_and(|site| !["same-origin", "none"].contains(&site))
+}
+
+fn has_json(request: &Request) -> bool {
+    let kind = read_header(request, "content-type").and_then(|kind| kind.split(';').next());
+    kind.is_some_and(|kind| kind.trim().eq_ignore_ascii_case(JSON))
+}
+
+fn token(request: &Request) -> Option<&str> {
+    let (scheme, token) = read_header(request, "authorization")?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("Bearer").then(|| token.trim())
+}
+
+fn read_header<'r>(request: &'r Request, name: &str) -> Option<&'r str> {
+    let value = request.headers().get(name)?;
+    Some(value.to_str().unwrap_or_default())
 }

@@ -1,9 +1,12 @@
-//! The HTTP endpoints: metrics and probes on one port, and the console on another.
+//! The HTTP endpoints: metrics and probes on one port, the console and the API on another.
 //!
 //! Invariant: no failure here stops the process or keeps it from starting. A port that cannot be
 //! opened only raises a notice.
 
+mod certificate;
 mod console;
+mod failure;
+mod gateway;
 mod metrics;
 mod server;
 
@@ -27,7 +30,7 @@ use crate::cluster::rpc::access::{Access, Sessions};
 use crate::host::Host;
 use crate::rules::Rules;
 use crate::settings::Settings;
-use server::{HttpResponse, Request};
+use server::{HalfClose, HttpResponse, Request};
 
 const METRICS_PORT: u16 = 9410;
 /// The default console port, the same as in TurboLinux Cluster Server.
@@ -75,7 +78,7 @@ impl Web {
         };
         server::accept(listener, rules, &self.access.thread, |stream, _| {
             let web = Arc::clone(self);
-            async move { server::serve(stream, |request| web.probe(request)).await }
+            async move { server::serve(stream, HalfClose::Waits, |request| web.probe(request)).await }
         })
         .await
     }
@@ -91,13 +94,9 @@ impl Web {
         }
         self.sessions.address.get_or_init(|| address);
         let serve_connection = |stream, from| Arc::clone(self).serve_connection(stream, from);
-        server::accept(
-            listener,
-            &self.settings.access,
-            &self.access.thread,
-            serve_connection,
-        )
-        .await
+        let (rules, thread) = (&self.settings.access, &self.access.thread);
+        let accept = async { server::accept(listener, rules, thread, serve_connection).await };
+        tokio::join!(self.keep_certificate(address.ip()), accept).1
     }
 
     fn own_address(&self) -> Option<IpAddr> {

@@ -4,11 +4,14 @@
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use http_body_util::Full;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::StatusCode;
-use hyper::body::{Bytes, Incoming};
+use hyper::body::{Body, Bytes, Incoming};
 use hyper::header::{self, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -18,7 +21,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::Status;
 
+use super::failure::Failure;
 use crate::host::{ApiThread, listener};
 use crate::rules::Rules;
 
@@ -34,25 +39,34 @@ const REFUSALS_AT_ONCE: u64 = 128;
 /// The pause before each response on a connection.
 const RESPONSE_PAUSE: Duration = Duration::from_millis(50);
 
-/// Bounds on the pause after a console call or a metrics scrape. The pause is four times as long as
-/// the request took.
+/// Bounds on the pause after a metrics scrape. It is four times as long as the scrape took.
 const REST_MIN: Duration = Duration::from_millis(20);
 const REST_MAX: Duration = Duration::from_millis(200);
 
 /// The timeout for a TLS handshake, a request's headers, or its body.
 pub(super) const READ_MAX: Duration = Duration::from_secs(10);
-/// How long a connection accepts requests. It then gets the same time again to finish its last
-/// response.
+/// How long a connection accepts requests. It is then closed as soon as its last response has
+/// ended, or has made no progress for this long.
 const LIFE: Duration = Duration::from_mins(1);
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
+pub(super) const JSON: &str = "application/json";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 
 const POLICY: &str =
     "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'";
 
 pub(super) type Request = hyper::Request<Incoming>;
-pub(super) type HttpResponse = hyper::Response<Full<Bytes>>;
+pub(super) type HttpResponse = hyper::Response<UnsyncBoxBody<Bytes, Infallible>>;
+
+/// The meaning of a client's FIN before the response has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum HalfClose {
+    /// The client still waits for the response, as simple probes do.
+    Waits,
+    /// The client has gone, so a stream must release its resources.
+    Cancels,
+}
 
 /// Runs `serve_connection` on `thread` for each connection that `rules` and the limits allow.
 pub(super) async fn accept<F>(
@@ -94,24 +108,57 @@ where
 /// Serves the requests of one connection.
 pub(super) async fn serve<F: Future<Output = HttpResponse>>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
+    half_close: HalfClose,
     handler: impl Fn(Request) -> F,
 ) {
+    let has_sent = Arc::new(AtomicBool::new(false));
     let service = service_fn(|request| {
-        let handler = handler(request);
-        async {
+        let (handler, has_sent) = (handler(request), Arc::clone(&has_sent));
+        async move {
             sleep(RESPONSE_PAUSE).await;
-            Ok::<_, Infallible>(handler.await)
+            let response = handler.await;
+            if response.body().size_hint().exact().is_some() {
+                return Ok::<_, Infallible>(response);
+            }
+            let mark = move |frame| {
+                has_sent.store(true, Ordering::Relaxed);
+                frame
+            };
+            Ok(response.map(|body| body.map_frame(mark).boxed_unsync()))
         }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(READ_MAX)
         .max_buf_size(HEAD_BYTES_MAX)
-        .half_close(true);
+        .half_close(half_close == HalfClose::Waits);
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
     if timeout(LIFE, connection.as_mut()).await.is_err() {
         connection.as_mut().graceful_shutdown();
-        let _result = timeout(LIFE, connection).await;
+        while timeout(LIFE, connection.as_mut()).await.is_err()
+            && has_sent.swap(false, Ordering::Relaxed)
+        {}
+    }
+}
+
+/// Reads a JSON body of at most `bytes_max` bytes. An empty body stands for an empty object.
+pub(super) async fn read_json(request: Request, bytes_max: usize) -> Result<Bytes, Failure> {
+    let too_large = || Status::out_of_range(format!("this call accepts at most {bytes_max} bytes"));
+    if request.body().size_hint().lower() > bytes_max as u64 {
+        return Err(too_large().into());
+    }
+    let body = Limited::new(request.into_body(), bytes_max).collect();
+    match timeout(READ_MAX, body).await {
+        Ok(Ok(body)) => {
+            let body = Some(body.to_bytes()).filter(|body| !body.is_empty());
+            Ok(body.unwrap_or(Bytes::from_static(b"{}")))
+        }
+        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large().into()),
+        Ok(Err(error)) => Err(Status::invalid_argument(error.to_string()).into()),
+        Err(_elapsed) => Err(Failure::invalid(
+            StatusCode::REQUEST_TIMEOUT,
+            format!("send the body within {READ_MAX:?}"),
+        )),
     }
 }
 
@@ -134,16 +181,24 @@ pub(super) fn response(
     kind: &'static str,
     body: impl Into<Bytes>,
 ) -> HttpResponse {
-    let mut handler = HttpResponse::new(Full::new(body.into()));
-    *handler.status_mut() = status;
+    with_body(status, kind, Full::new(body.into()).boxed_unsync())
+}
+
+pub(super) fn with_body(
+    status: StatusCode,
+    kind: &'static str,
+    body: UnsyncBoxBody<Bytes, Infallible>,
+) -> HttpResponse {
+    let mut response = HttpResponse::new(body);
+    *response.status_mut() = status;
     let headers = [
         (header::CONTENT_TYPE, kind),
         (header::CACHE_CONTROL, "no-store"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::CONTENT_SECURITY_POLICY, POLICY),
     ];
-    handler
+    response
         .headers_mut()
         .extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
-    handler
+    response
 }

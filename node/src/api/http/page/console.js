@@ -190,7 +190,7 @@ async function post(path, request, headers = {}, timeout = READ_TIMEOUT_MS) {
       body: JSON.stringify(request),
       signal: AbortSignal.timeout(timeout),
     });
-    answer = await response.json();
+    answer = JSON.parse((await response.text()).split("\n")[0] || "null");
   } catch {
     throw response?.ok === false
       ? new CallError(response.status, { message: `HTTP error ${response.status}` })
@@ -204,7 +204,7 @@ async function call(method, request = {}, timeout = READ_TIMEOUT_MS) {
   const { session } = state;
   const headers = { Authorization: `Bearer ${session?.token}` };
   try {
-    return await post(`/api/${method}`, request, headers, timeout);
+    return await post(`/api/v1/${method}`, request, headers, timeout);
   } catch (error) {
     if (error.status === 401 && session && session === state.session) {
       keepSession(null);

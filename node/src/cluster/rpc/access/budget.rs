@@ -27,7 +27,7 @@ const PREFIX_BYTES: usize = 5;
 pub(super) struct CallLimits {
     budget: usize,
     call: u32,
-    message_max: usize,
+    pub(super) message_max: usize,
 }
 
 impl CallLimits {

@@ -39,7 +39,7 @@ pub(crate) use budget::Budgets;
 use budget::{CallLimits, Charge};
 use calls::needed;
 use relayed_key::RELAYED_KEY;
-pub(crate) use sessions::{Session, Sessions};
+pub(crate) use sessions::{Sessions, Tls};
 
 /// The header that marks a call relayed by another ATM. Its value names the original caller.
 pub(crate) const RELAYED: &str = "atm-relayed";
@@ -190,18 +190,12 @@ impl Access {
         Ok(caller)
     }
 
-    /// Runs an Admin service call on behalf of a console user, if that user is authorized.
-    pub(crate) async fn call_for<T>(
-        &self,
-        caller: &Caller,
-        method: &str,
-        call: impl Future<Output = Result<T, Status>>,
-    ) -> Result<T, Status> {
-        let path = format!("/atm.admin.v1.AdminService/{method}");
-        self.check(&path, caller, false)
-            .inspect_err(|status| audit_refusal(&path, caller, status))?;
-        let name = format!("{caller} at the console of {}", self.name);
-        on_behalf_of(&name, Some(caller.clone()), call).await
+    /// Checks whether `caller` may make a call, without making it. Returns the size limit of its
+    /// request, in bytes.
+    pub(crate) fn authorize(&self, caller: &Caller, path: &str) -> Result<usize, Status> {
+        self.check(path, caller, false)
+            .inspect_err(|status| audit_refusal(path, caller, status))?;
+        Ok(CallLimits::for_call(path, needed(path)).message_max)
     }
 
     /// Checks whether `caller` may make this call. `Ok(Some(_))` means that the caller is

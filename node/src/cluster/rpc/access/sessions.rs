@@ -1,4 +1,4 @@
-//! Console sessions: single-use login tickets, and the tokens that browsers get in exchange.
+//! Console sessions: single-use login tickets, and the tokens of browsers and scripts.
 //!
 //! A session stores its caller rather than a role. Every call is authorized again, so a session
 //! stops working when the key that opened it becomes invalid.
@@ -8,10 +8,12 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use proto::admin::v1::OpenConsoleResponse;
 use sha2::{Digest, Sha256};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
-use trust::Keys;
+use trust::{Https, Keys};
 
 use crate::host::{Caller, Keyring};
 
@@ -30,16 +32,26 @@ pub(crate) struct Sessions {
     /// The console's listening address, set once it is bound.
     pub(crate) address: OnceLock<SocketAddr>,
     keyring: Keyring,
-    throwaway: OnceLock<Option<Arc<Keys>>>,
+    tls: watch::Sender<Option<Arc<Tls>>>,
     /// The open sessions, oldest first.
     open: Mutex<Vec<Session>>,
 }
 
-#[derive(Clone)]
-pub(crate) struct Session {
-    pub(crate) caller: Caller,
-    /// Serializes the calls of all sessions that belong to the same caller.
-    pub(crate) turn: Arc<tokio::sync::Mutex<Option<Instant>>>,
+/// The TLS server of the console's port, and the keys whose CAs it accepts for clients.
+pub(crate) struct Tls {
+    pub(crate) https: Https,
+    pub(crate) keys: Option<Arc<Keys>>,
+}
+
+impl Tls {
+    /// Returns true if this server was built for exactly these keys.
+    pub(crate) fn trusts(&self, keys: Option<&Arc<Keys>>) -> bool {
+        self.keys.as_ref().map(Arc::as_ptr) == keys.map(Arc::as_ptr)
+    }
+}
+
+struct Session {
+    caller: Caller,
     /// The SHA-256 of the secret. Comparing digests leaks nothing about the secret through timing.
     digest: [u8; 32],
     /// The ATM's keys when the session began. Replacing them ends the session, because the new
@@ -57,22 +69,44 @@ impl Sessions {
         }
     }
 
-    /// Returns the console's TLS keys: the ATM's own, or a temporary set if it has none.
-    pub(crate) fn keys(&self) -> Option<Arc<Keys>> {
-        let make = || Keys::throwaway().ok().map(Arc::new);
-        self.keyring
-            .now()
-            .or_else(|| self.throwaway.get_or_init(make).clone())
+    pub(crate) fn set_tls(&self, tls: Option<Arc<Tls>>) {
+        self.tls.send_replace(tls);
     }
 
-    /// Returns a single-use login link and the fingerprint of the console's certificate.
-    pub(crate) fn link(&self, caller: Caller) -> Result<(String, String), Status> {
-        let (Some(address), Some(keys)) = (self.address.get(), self.keys()) else {
+    /// Waits until the console has a certificate, and returns its TLS server.
+    pub(crate) async fn tls(&self) -> Option<Arc<Tls>> {
+        let mut changes = self.tls.subscribe();
+        let tls = changes.wait_for(Option::is_some).await.ok()?;
+        tls.clone()
+    }
+
+    /// Returns true unless this ATM's keys have been replaced since `tls` was built.
+    pub(crate) fn is_current(&self, tls: &Tls) -> bool {
+        tls.trusts(self.keyring.now().as_ref())
+    }
+
+    /// Creates a token, or else a single-use login link, with the rights of `caller`.
+    pub(crate) fn invite(
+        &self,
+        caller: Caller,
+        token: bool,
+    ) -> Result<OpenConsoleResponse, Status> {
+        let (Some(address), Some(tls)) = (self.address.get(), self.tls.borrow().clone()) else {
             let why = "this ATM serves no console: see `console_listen` in its atmd.toml";
             return Err(Status::failed_precondition(why));
         };
-        let link = format!("https://{address}/#ticket={}", self.add(caller, true)?);
-        Ok((link, hex(&Sha256::digest(&keys.certificate))))
+        let secret = self.add(caller, !token)?;
+        let (link, token) = if token {
+            (format!("https://{address}/api/v1/"), secret)
+        } else {
+            (format!("https://{address}/#ticket={secret}"), String::new())
+        };
+        Ok(OpenConsoleResponse {
+            link,
+            token,
+            fingerprint: hex(&Sha256::digest(&tls.https.certificate)),
+            certificates: tls.https.chain.clone(),
+        })
     }
 
     /// Consumes a ticket and returns the caller to whom it was issued.
@@ -87,9 +121,17 @@ impl Sessions {
         self.add(caller, false)
     }
 
-    pub(crate) fn find(&self, token: &str) -> Option<Session> {
+    /// Returns the caller to whom a token was issued.
+    pub(crate) fn find(&self, token: &str) -> Option<Caller> {
         let open = self.open();
-        position(&open, token, false).map(|at| open[at].clone())
+        position(&open, token, false).map(|at| open[at].caller.clone())
+    }
+
+    /// Invalidates a token. Returns false if it was not valid.
+    pub(crate) fn end(&self, token: &str) -> bool {
+        let mut open = self.open();
+        let at = position(&open, token, false);
+        at.map(|at| open.remove(at)).is_some()
     }
 
     fn add(&self, caller: Caller, is_ticket: bool) -> Result<String, Status> {
@@ -100,9 +142,7 @@ impl Sessions {
             (Caller::Certified(one, ..), Caller::Certified(other, ..)) => one == other,
             (one, other) => one == other,
         };
-        let oldest = open.iter().position(is_own);
-        let turn = oldest.map_or_else(Arc::default, |at| Arc::clone(&open[at].turn));
-        if let Some(at) = oldest
+        if let Some(at) = open.iter().position(is_own)
             && open.iter().filter(|session| is_own(session)).count() >= EACH_MAX
         {
             open.remove(at);
@@ -115,7 +155,6 @@ impl Sessions {
         let until = Instant::now() + if is_ticket { TICKET_LIFE } else { TOKEN_LIFE };
         open.push(Session {
             caller,
-            turn,
             digest: Sha256::digest(&secret).into(),
             keys: self.keyring.now(),
             is_ticket,

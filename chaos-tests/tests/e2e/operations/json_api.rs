@@ -1,0 +1,228 @@
+//! The API as JSON over HTTPS, with real curl (ADR-0039).
+
+use std::fs;
+use std::time::Duration;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
+use chaos_tests::lab::{Lab, program, ready};
+use chaos_tests::nemesis::Fault;
+use proto::admin::JSON_METHODS;
+use serde_json::Value;
+use trust::{Authority, Identity, Role};
+
+const API: &str = "https://10.1.0.1:910/api/v1";
+
+/// A cluster with keys. The directory of atm1 has those of alice (operator), eve (viewer), ada
+/// (admin) and serv1.
+struct Site(Cluster);
+
+impl Site {
+    fn start() -> Option<Self> {
+        if !ready() {
+            return None;
+        }
+        let authority = Authority::create().unwrap();
+        let lab = Lab::builder().conf(steady_configuration(3, 2).unwrap());
+        let site = Self(Cluster::start_prepared(lab, |lab| lab.give_keys(&authority)).unwrap());
+        let dir = site.0.lab().host("atm1").unwrap().dir();
+        for (role, name) in [
+            (Role::Operator, "alice"),
+            (Role::Viewer, "eve"),
+            (Role::Admin, "ada"),
+            (Role::Server, "serv1"),
+        ] {
+            let (path, who) = (dir.join(format!("{name}.key")), Identity::new(role, name));
+            let valid = Duration::from_hours(1);
+            authority.issue_to(&path, &who.unwrap(), valid).unwrap();
+        }
+        site.expect(&curl("eve", "GetStatus", ""), r#""active":""#);
+        Some(site)
+    }
+
+    /// Runs a script in the directory of atm1, and returns its output and its errors.
+    fn run(&self, script: &str) -> String {
+        let host = self.0.lab().host("atm1").unwrap();
+        let (atmctl, dir) = (program("atmctl").unwrap(), host.dir());
+        let [programs, dir] = [atmctl.parent().unwrap(), &dir].map(|path| path.display());
+        let script = format!("exec 2>&1; cd {dir}; export PATH={programs}:$PATH\n{script}\ntrue");
+        host.capture_stdout(["sh", "-c", &script]).unwrap()
+    }
+
+    /// Repeats a script until it prints `text`, and returns that output.
+    fn expect(&self, script: &str, text: &str) -> String {
+        let poll = || {
+            let output = self.run(script);
+            if output.contains(text) {
+                Ok(output)
+            } else {
+                Err(output)
+            }
+        };
+        wait_until(text, SETTLE_MAX, poll).unwrap()
+    }
+}
+
+/// Returns a command that prints the headers and the body of a response.
+fn curl(who: &str, method: &str, options: &str) -> String {
+    format!("curl -sSi -m 30 --cert {who}.key --cacert {who}.key {API}/{method} {options}")
+}
+
+#[test]
+fn the_curl_examples_of_the_documentation_work() {
+    let Some(site) = Site::start() else { return };
+    let page = include_str!("../../../../docs/API.md");
+    let section = page.split("\n## ").find(|it| it.starts_with("curl\n"));
+    let blocks = section.unwrap().split("```sh\n").skip(1);
+    let blocks: Vec<_> = blocks.map(|it| it.split_once("```").unwrap().0).collect();
+    let [status, drain, follow, token] = blocks[..] else {
+        panic!("{blocks:?}");
+    };
+    let status: Value = serde_json::from_str(&site.expect(status, r#""atms""#)).unwrap();
+    assert_eq!(status["servers"].as_array().unwrap().len(), 2);
+    site.expect(drain, r#""changed":"#);
+    site.expect("atmctl --output json status", "draining");
+    let audit = "grep 'alice (operator) at 10.1.0.1' atmd.log";
+    site.expect(audit, "SetServerStateRequest");
+    site.expect(&format!("timeout 2 {follow}"), "by alice (operator)");
+    site.expect(token, "EndServers");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn every_method_is_served_and_every_mistake_has_its_status() {
+    let Some(site) = Site::start() else { return };
+    for method in JSON_METHODS {
+        let unknown = curl("ada", method.name, r#"--json '{"typo": 1}'"#);
+        site.expect(&unknown, "unknown field `typo`");
+        site.expect(&curl("serv1", method.name, "--json {}"), "HTTP/1.1 403");
+        if !method.is_read_only {
+            site.expect(&curl("ada", method.name, ""), "HTTP/1.1 405");
+        }
+    }
+    site.run("head -c 5000000 /dev/zero >large");
+    let drain = r#"--json '{"server": "serv1", "action": "drain"}'"#;
+    let with = |header: &str| format!("{drain} -H '{header}'");
+    for (who, method, options, status) in [
+        ("eve", "GetDigest", "", "200"),
+        ("eve", "ListConnections", "", "200"),
+        ("eve", "GetStatus?select=x", "", "400"),
+        ("eve", "GetStatus", "--json []", "400"),
+        ("eve", "Nonsense", "", "404"),
+        (
+            "eve",
+            "ListConnections",
+            r#"--json '{"server": "x"}'"#,
+            "404",
+        ),
+        ("eve", "SetServerState", drain, "403"),
+        // etcd-io/etcd#20332: a malformed header got an empty reply.
+        ("ada", "GetStatus", "-H 'Authorization: none'", "401"),
+        ("ada", "ConfirmConfig", r#"--json '{"version": 99}'"#, "409"),
+        ("ada", "ApplyConfig", "--json @large", "413"),
+        (
+            "ada",
+            "GetStatus",
+            "--json @large -H Transfer-Encoding:chunked",
+            "413",
+        ),
+        (
+            "ada",
+            "SetServerState",
+            "-d {} -H Content-Type:text/plain",
+            "415",
+        ),
+        (
+            "ada",
+            "SetServerState",
+            &with("Origin: https://example.org"),
+            "403",
+        ),
+        ("ada", "SetServerState", &with("Origin: null"), "403"),
+        (
+            "ada",
+            "SetServerState",
+            &with("Host: example.org:910"),
+            "401",
+        ),
+        ("ada", "GetStatus", "-H 'Sec-Fetch-Site: same-site'", "403"),
+    ] {
+        site.expect(&curl(who, method, options), &format!("HTTP/1.1 {status}"));
+    }
+    assert!(!site.run("atmctl events").contains("drain"));
+    site.expect(&format!("curl -ski {API}/GetStatus"), "HTTP/1.1 401");
+    let invalid = curl("ada", "ApplyConfig", r#"--json '{"source": "Servces"}'"#);
+    site.expect(&invalid, r#""field":"source:1:1""#);
+    site.expect(
+        &curl("alice", "SetServerState", &with("atm-relayed: root")),
+        "200 OK",
+    );
+    site.expect("atmctl events", "by alice (operator)");
+
+    let bearer = format!("curl -ski -H \"Authorization: Bearer $(cat token)\" {API}");
+    site.run("atmctl console --token >token");
+    site.expect(
+        &format!("{bearer}/OpenConsole -d {{}}"),
+        "cannot create another",
+    );
+    let sign_out = bearer.replace("/api/v1", "/session -X DELETE");
+    site.expect(&sign_out, "200 OK");
+    site.expect(&format!("{bearer}/GetStatus"), "HTTP/1.1 401");
+}
+
+/// In etcd-io/etcd#10008, a stream of a client that was no longer authorised just fell silent.
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_stream_outlasts_the_connection_limit_and_ends_with_its_client_or_its_key() {
+    let Some(site) = Site::start() else { return };
+    let follow = curl(
+        "eve",
+        "ListEvents",
+        r#"-N -m 300 --json '{"follow": true}'"#,
+    );
+    site.run(&format!("{follow} >stream 2>&1 &"));
+    // One key may have two traces, so the third proves that the first has been released.
+    let trace = curl("eve", "Trace", r#"-N -m 1 --json '{"vip": "10.1.0.100"}'"#);
+    for _ in 0..3 {
+        site.expect(&trace, r#"{"event":{"started""#);
+    }
+    // Other connections end after two minutes.
+    std::thread::sleep(Duration::from_secs(125));
+    site.run("atmctl server drain serv2");
+    site.expect("cat stream", "serv2");
+    site.run("atmctl pki revoke eve.key");
+    site.expect("tail -1 stream", r#"{"error":{"code":"UNAUTHENTICATED""#);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_certificate_survives_a_restart_and_may_be_the_operators() {
+    let Some(site) = Site::start() else { return };
+    let fingerprint = || {
+        let output = site.expect("atmctl --output json console", "fingerprint");
+        serde_json::from_str::<Value>(&output).unwrap()["fingerprint"].clone()
+    };
+    let restart = || site.0.lab().inject(Fault::RESTART, "atm1").unwrap();
+    let before = fingerprint();
+    restart();
+    assert_eq!(fingerprint(), before);
+
+    let dir = site.0.lab().host("atm1").unwrap().dir();
+    let settings = fs::read_to_string(dir.join("atmd.toml")).unwrap();
+    let [certificate, key] = ["own.crt", "own.key"].map(|name| dir.join(name));
+    let own = format!("console_certificate = {certificate:?}\nconsole_key = {key:?}\n");
+    fs::write(dir.join("atmd.toml"), own + &settings).unwrap();
+    restart();
+    site.expect("atmctl status --check", "console_certificate");
+    site.expect(&curl("eve", "GetStatus", ""), "200 OK");
+    for _renewal in 0..2 {
+        site.run(
+            "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=lb -keyout own.key -out own.crt \
+             -addext subjectAltName=DNS:lb.example.org",
+        );
+        let by_name = "curl -sSi --cert eve.key --cacert own.crt --connect-to ::10.1.0.1: \
+                       https://lb.example.org:910/api/v1/GetStatus";
+        site.expect(by_name, "200 OK");
+    }
+    let status = curl("eve", "GetStatus", "-k | grep -c console_certificate");
+    site.expect(&status, "0\n");
+}
