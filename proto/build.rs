@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let files = protox::compile(
         [
             "atm/admin/v1/admin.proto",
+            "atm/join/v1/join.proto",
             "atm/peer/v1/peer.proto",
             "atm/server/v1/server.proto",
         ],

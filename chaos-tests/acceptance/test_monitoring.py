@@ -231,6 +231,9 @@ class Faults(Scene):
 
     def test_keys_are_about_to_expire(self):
         self.make_keys()
+        # With the authority on any ATM, the hosts would renew their keys.
+        for atm, name in (("atm1", "10.1.0.1"), ("atm2", "10.1.0.2")):
+            self.issue_key(atm, "peer", name, 365)
         self.issue_key("atm3", "peer", "10.1.0.3", 365, days_ago=340)
         self.issue_key("serv2", "server", "serv2", 365, days_ago=340)
         self.lab.fault("restart", "serv2")

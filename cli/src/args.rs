@@ -14,6 +14,7 @@ use dataplane_replay::OwnAddress;
 use model::{BadPrefix, Prefix};
 use trust::Role;
 
+use crate::commands::setup::{InitArgs, JoinArgs, TokenCommand};
 use crate::endpoint::Endpoint;
 
 /// Manage a cluster of ATMs.
@@ -35,7 +36,7 @@ Exit codes, except of `status --check`:
   74  the result could not be written";
 
 /// Options that apply to every command.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(crate) struct Global {
     /// The ATM to contact, by host or by local socket path; several, separated by commas, are tried
     /// in order
@@ -88,6 +89,13 @@ pub(crate) enum Color {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CliCommand {
+    /// Start a new cluster on this host, and print the commands with which other hosts join
+    Init(InitArgs),
+    /// Add this host to a cluster, as an ATM, a witness or a server
+    Join(JoinArgs),
+    /// Create, list and revoke the tokens with which hosts join
+    #[command(subcommand)]
+    Token(TokenCommand),
     /// Show the active ATM, and the state of all ATMs, virtual hosts and servers
     Status {
         /// Print one line and exit like a monitoring plugin: 0 (OK), 1 (warning), 2 (critical) or 3

@@ -317,7 +317,7 @@ fn timeout_message(timeout: Duration) -> String {
 }
 
 /// Returns the message of the innermost error. The outer ones only say "transport error".
-fn root_cause(error: &(dyn Error + 'static)) -> String {
+pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
     let cause = std::iter::successors(Some(error), |error| (*error).source()).last();
     let io = cause.and_then(|cause| cause.downcast_ref::<io::Error>());
     if io.is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {

@@ -47,6 +47,9 @@ pub(crate) enum CliError {
          status` and `atmctl config show`"
     )]
     Unknown { endpoint: Endpoint, why: String },
+    /// `init` or `join` failed. The text says in which state the host is.
+    #[error("{0}")]
+    Setup(String),
     /// `atmctl wait` timed out.
     #[error("timed out after {}: {why}", humantime::format_duration(*.time))]
     NotYet {
@@ -79,7 +82,7 @@ impl CliError {
 
     fn code(&self) -> u8 {
         match self {
-            Self::Refused(_) | Self::Invalid { .. } | Self::NotYet { .. } => 1,
+            Self::Refused(_) | Self::Setup(_) | Self::Invalid { .. } | Self::NotYet { .. } => 1,
             Self::File { .. } | Self::Capture { .. } | Self::Hosts { .. } | Self::Usage(_) => 2,
             Self::Unreachable { .. } | Self::Unavailable { .. } | Self::Unknown { .. } => {
                 EX_UNAVAILABLE

@@ -31,6 +31,9 @@ struct Args {
     /// permanently lost and all other ATMs are off. NAME is this ATM's name in its AddAtm line
     #[arg(long, value_name = "NAME", conflicts_with = "check")]
     recover: Option<String>,
+    /// Let this ATM found a new cluster by itself at its next start, as `atmctl init` does
+    #[arg(long, conflicts_with_all = ["check", "reload", "recover", "clean_up"])]
+    found: bool,
     /// Remove the server network settings that a killed atmd left on this host
     #[arg(long, conflicts_with = "check")]
     clean_up: bool,
@@ -73,6 +76,10 @@ fn try_main(args: &Args) -> Result<(), Failure> {
         }
         if let Some(name) = &args.recover {
             print(&App::recover(&settings, name, Arc::new(Linux)).await?);
+            return Ok(());
+        }
+        if args.found {
+            print(&App::found(&settings, &Linux).await?);
             return Ok(());
         }
         if args.clean_up {

@@ -40,6 +40,10 @@ pub struct Settings {
     /// The directory for this ATM's Raft log, snapshots and identity.
     #[serde(default = "default_data_dir")]
     pub data_dir: PathBuf,
+    /// Whether this ATM may found a group together with the other ATMs of its file. `atmctl init`
+    /// and `atmctl join` turn this off.
+    #[serde(default = "default_bootstrap")]
+    pub bootstrap: bool,
     /// The backend for receiving and sending packets.
     #[serde(default)]
     pub port: PortSetting,
@@ -301,6 +305,10 @@ where
 
 fn default_cluster_config() -> PathBuf {
     "/etc/clusterserver/clusterserver.conf".into()
+}
+
+const fn default_bootstrap() -> bool {
+    true
 }
 
 fn default_data_dir() -> PathBuf {

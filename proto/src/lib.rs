@@ -24,6 +24,13 @@ pub mod admin {
     }
 }
 
+/// The protocol with which hosts get and renew their keys.
+pub mod join {
+    pub mod v1 {
+        tonic::include_proto!("atm.join.v1");
+    }
+}
+
 /// The protocol between ATMs. The Raft log on disk uses these messages too.
 pub mod peer {
     pub mod v1 {

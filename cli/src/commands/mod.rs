@@ -17,6 +17,7 @@ mod local;
 mod pki;
 mod report;
 mod server;
+pub(crate) mod setup;
 mod status;
 mod top;
 mod trace;
@@ -29,6 +30,9 @@ use crate::error::CliError;
 pub(crate) async fn run(args: &Cli) -> Result<(), CliError> {
     let global = &args.global;
     match &args.command {
+        CliCommand::Init(arguments) => setup::init(global, arguments).await,
+        CliCommand::Join(arguments) => setup::join(global, arguments).await,
+        CliCommand::Token(command) => setup::token(global, command).await,
         CliCommand::Status { check: false } => status::run(global).await,
         CliCommand::Status { check: true } => check::run(global).await,
         CliCommand::Wait { state, time } => check::wait(global, *state, *time).await,

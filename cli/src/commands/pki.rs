@@ -128,9 +128,9 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), CliE
         let mut owned = certificates.into_iter().filter_map(|issued| {
             let until = issued.not_after.duration_since(SystemTime::UNIX_EPOCH);
             let who = issued.identity?;
-            // An ATM's certificate is accepted even after it expires, so its revocation must never
-            // expire.
-            let until = until.ok().filter(|_| who.role != Role::Peer);
+            // An ATM's certificate is accepted even after it expires, and a server may have renewed
+            // its own. So their revocations must never expire.
+            let until = until.ok().filter(|_| who.role >= Role::Viewer);
             let until = until.unwrap_or_default().as_millis();
             Some(v1::RevokeKeyRequest {
                 expected_revision: 0,

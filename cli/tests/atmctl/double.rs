@@ -336,6 +336,34 @@ impl AdminService for Service {
             .await
     }
 
+    async fn create_token(
+        &self,
+        _: Request<v1::CreateTokenRequest>,
+    ) -> Result<Response<v1::CreateTokenResponse>, Status> {
+        Err(Status::unimplemented("a lab tests this"))
+    }
+
+    async fn list_tokens(
+        &self,
+        _: Request<v1::ListTokensRequest>,
+    ) -> Result<Response<v1::ListTokensResponse>, Status> {
+        Err(Status::unimplemented("a lab tests this"))
+    }
+
+    async fn revoke_token(
+        &self,
+        _: Request<v1::RevokeTokenRequest>,
+    ) -> Result<Response<v1::RevokeTokenResponse>, Status> {
+        Err(Status::unimplemented("a lab tests this"))
+    }
+
+    async fn admit_host(
+        &self,
+        _: Request<v1::AdmitHostRequest>,
+    ) -> Result<Response<v1::AdmitHostResponse>, Status> {
+        Err(Status::unimplemented("a lab tests this"))
+    }
+
     async fn set_atm_state(
         &self,
         request: Request<v1::SetAtmStateRequest>,

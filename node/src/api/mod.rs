@@ -15,6 +15,7 @@ mod counters;
 mod errors;
 mod explain;
 pub(crate) mod http;
+mod join;
 mod keys;
 mod limits;
 mod lists;
@@ -24,6 +25,7 @@ mod reload;
 mod report;
 mod service;
 mod status;
+mod tokens;
 mod trace;
 mod traffic;
 
@@ -44,6 +46,7 @@ use crate::host::Host;
 use crate::vip::failover::SwitchoverRequest;
 use events::EventFollowers;
 pub(crate) use events::event;
+pub(crate) use join::JoinService;
 pub(crate) use reload::Reloader;
 pub(crate) use service::AdminService;
 pub(crate) use status::StatusSources;
@@ -59,6 +62,8 @@ pub(crate) struct Api {
     switchovers: mpsc::Sender<SwitchoverRequest>,
     /// Serializes changes of servers' admin states, so that each is checked against the last one.
     admin_state_turn: Mutex<()>,
+    /// Serializes the admissions of hosts, so that they do not abort each other's versions.
+    admission_turn: Mutex<()>,
     pub(crate) replicator: Arc<ReplicatorCounters>,
     pub(crate) notified: Arc<NotifyCounters>,
 }
@@ -81,6 +86,7 @@ impl Api {
             event_followers: EventFollowers::new(),
             switchovers,
             admin_state_turn: Mutex::default(),
+            admission_turn: Mutex::default(),
             replicator: Arc::default(),
             notified: Arc::default(),
         }

@@ -8,6 +8,7 @@ use proto::admin::v1;
 use proto::admin::v1::admin_service_server;
 use tonic::{Request, Response, Status};
 use tracing::info;
+use trust::Keys;
 
 use super::audit::Audit;
 use super::events::EventPages;
@@ -16,7 +17,7 @@ use super::relay::{self, Client, Leadership, READ_TIMEOUT};
 use super::trace::Decisions;
 use super::{
     Api, Reloader, admin_state, atms, clients, commit, config, confirmed_commit, errors, events,
-    explain, keys, lists, report, trace,
+    explain, keys, lists, report, tokens, trace,
 };
 use crate::cluster::rpc::access::{self, Sessions};
 use crate::host::ConnectionInfo;
@@ -253,6 +254,63 @@ impl admin_service_server::AdminService for AdminService {
         let audit = Audit::begin(&request);
         let here = |message| keys::revoke_key(&api.node, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
+    }
+
+    async fn create_token(
+        &self,
+        request: Request<v1::CreateTokenRequest>,
+    ) -> Result<Response<v1::CreateTokenResponse>, Status> {
+        let node = &self.api()?.node;
+        // A relayed call gets no secret. Otherwise a witness could obtain the CA by relaying.
+        let keys = (!relay::is_relayed(&request)).then(|| tokens::issuing_keys(node));
+        let keys = keys.transpose()?;
+        let there = |mut client: Client, request| async move { client.create_token(request).await };
+        let audit = Audit::begin(&request);
+        let here = |message| tokens::create_token(node, message);
+        let mut created = audit.end(relay::at_leader(node, request, there, here).await)?;
+        if let Some(authority) = keys.as_deref().and_then(Keys::authority) {
+            tokens::add_secret(node, authority, created.get_mut());
+        }
+        Ok(created)
+    }
+
+    async fn list_tokens(
+        &self,
+        request: Request<v1::ListTokensRequest>,
+    ) -> Result<Response<v1::ListTokensResponse>, Status> {
+        let node = &self.api()?.node;
+        let there = |mut client: Client, request| async move { client.list_tokens(request).await };
+        relay::at_leader(node, request, there, |_| tokens::list_tokens(node)).await
+    }
+
+    async fn revoke_token(
+        &self,
+        request: Request<v1::RevokeTokenRequest>,
+    ) -> Result<Response<v1::RevokeTokenResponse>, Status> {
+        let node = &self.api()?.node;
+        // This comes before the audit, because the caller may have sent a whole token.
+        tokens::check_id(&request.get_ref().id)?;
+        let there = |mut client: Client, request| async move { client.revoke_token(request).await };
+        let audit = Audit::begin(&request);
+        let here = |message| tokens::revoke_token(node, message);
+        audit.end(relay::at_leader(node, request, there, here).await)
+    }
+
+    async fn admit_host(
+        &self,
+        request: Request<v1::AdmitHostRequest>,
+    ) -> Result<Response<v1::AdmitHostResponse>, Status> {
+        let api = self.api()?;
+        let there = |mut client: Client, request| async move { client.admit_host(request).await };
+        let audit = (!request.get_ref().dry_run).then(|| Audit::begin(&request));
+        let here = |message| tokens::admit_host(api, message);
+        let admitted = relay::at_leader(&api.node, request, there, here).await;
+        if let Some(audit) = audit {
+            // Keep the configuration text out of the audit log.
+            let name = admitted.as_ref().map(|it| it.get_ref().name.clone().into());
+            audit.end::<String>(name.map_err(Status::clone))?;
+        }
+        admitted
     }
 
     async fn set_atm_state(

@@ -1,4 +1,4 @@
-//! The options of `atmd` that do not start the daemon: `--check` and `--reload`.
+//! The options of `atmd` that do not start the daemon: `--check`, `--found` and `--reload`.
 
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -11,7 +11,7 @@ use trust::{KeyError, Role};
 
 use super::failure::ExitReason;
 use super::{App, Failure, HostRoles, atm_role, interfaces};
-use crate::cluster::peer::identity;
+use crate::cluster::peer::identity::{self, DataDir};
 use crate::cluster::peer::service::missing_programs;
 use crate::cluster::rpc::channels::admin_client;
 use crate::cluster_file::ClusterFile;
@@ -54,6 +54,25 @@ impl App {
             report.push(format!("it uses {}", settings.interfaces.join(", ")));
         }
         Ok(report)
+    }
+
+    /// Lets this ATM found a group by itself at its next start. The other ATMs then join it.
+    ///
+    /// # Errors
+    /// Fails if this host is not an ATM that can be active, is running, or is a member already.
+    pub async fn found(settings: &Settings, host: &dyn Host) -> Result<Vec<String>, Failure> {
+        let refuse = |why: &str| Err(ExitReason::NotFounded(why.to_owned()).into());
+        let file = ClusterFile::load(&settings.cluster_config).await?;
+        let atm = HostRoles::find(settings, host, Ok(file.clone()))?.part.atm;
+        let Some(name) = atm.filter(|name| !file.has_witness(name)) else {
+            return refuse("this host is a server or a witness; begin on an ATM");
+        };
+        let mut data = DataDir::open(&settings.data_dir, &name, || host.random())?;
+        if data.member().is_some() {
+            return refuse("this ATM belongs to a group; if the others are lost, see --recover");
+        }
+        data.set_founds_alone()?;
+        Ok(vec![format!("{name} founds a group at its next start")])
     }
 
     /// Asks the running daemon to apply its clusterserver.conf, and waits for the result.

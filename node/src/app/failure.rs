@@ -47,6 +47,8 @@ pub(crate) enum ExitReason {
     NotAllowed(String),
     /// `--reload` did not put the file into force, for this reason.
     NotReloaded(String),
+    /// `--found` is not possible, for this reason.
+    NotFounded(String),
     DataDir(DataDirError),
     Store(StoreError),
     Snapshot(SnapshotError),
@@ -114,6 +116,7 @@ impl ExitReason {
             | Self::MissingPrograms(_)
             | Self::NotAllowed(_)
             | Self::NotReloaded(_)
+            | Self::NotFounded(_)
             | Self::NothingToRecover(_)
             | Self::OtherAtm(_)
             | Self::DataDir(
@@ -214,6 +217,7 @@ impl fmt::Display for ExitReason {
                 paths.join(", ")
             ),
             Self::NotAllowed(why) => write!(f, "this host will not use {why}"),
+            Self::NotFounded(why) => write!(f, "cannot found a group: {why}"),
             Self::NotReloaded(why) => write!(f, "not reloaded: {why}"),
             Self::DataDir(error) => with_causes(f, error),
             Self::Store(error) => with_causes(f, error),

@@ -10,6 +10,7 @@ use model::ids::{Epoch, NodeId};
 use model::members::PeerAddr;
 use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1::admin_service_server::AdminServiceServer;
+use proto::join::v1::join_service_server::JoinServiceServer;
 use proto::peer::v1::peer_service_server::PeerServiceServer;
 use proto::server::v1::plan_service_server::PlanServiceServer;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -20,7 +21,7 @@ use tonic_health::ServingStatus;
 use tracing::{error, info, warn};
 
 use crate::api::http::Web;
-use crate::api::{self, AdminService, Api, Reloader, StatusSources};
+use crate::api::{self, AdminService, Api, JoinService, Reloader, StatusSources};
 use crate::app::atm_role::{Prepared, Resources};
 use crate::app::failure::ExitReason;
 use crate::app::housekeeping::run_housekeeping;
@@ -38,6 +39,7 @@ use crate::cluster::raft::{
 };
 use crate::cluster::rpc::access::{Access, Budgets, Checked, Sessions};
 use crate::cluster::rpc::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MAX};
+use crate::cluster::rpc::renewal::keep_renewed;
 use crate::cluster::{Node, members, survey};
 use crate::cluster_file::{ClusterFile, peer_addrs_of};
 use crate::forwarding::replicator;
@@ -92,6 +94,11 @@ pub(super) async fn run_atm(
         () = stop.cancelled() => return Ok(()),
         placement = atm.rule_out_clone(&mut data) => placement?,
     };
+    let needed = if data.founds_alone() {
+        1
+    } else {
+        atm.atms.len()
+    };
     let (member, founders) = tokio::select! {
         () = stop.cancelled() => return Ok(()),
         found = atm.find_group(&mut data) => found?,
@@ -129,7 +136,7 @@ pub(super) async fn run_atm(
     let outcome = tokio::select! {
         () = stop.cancelled() => Ok(()),
         reason = consensus_end(&node.raft) => Err(ExitReason::ConsensusEnded(reason)),
-        error = stay_member(&node, &member, founders, atm.atms.len(), &unknown) => {
+        error = stay_member(&node, &member, founders, needed, &unknown) => {
             let mut data = data.lock().unwrap_or_else(PoisonError::into_inner);
             Err(give_up(&mut data, error))
         }
@@ -244,7 +251,7 @@ impl Startup {
         };
         self.tasks.spawn(Arc::new(web).run());
         let (keys, stop) = (Arc::clone(&access), self.stop.clone());
-        let peers = self.peers.clone();
+        let (peers, channels) = (self.peers.clone(), self.channels.clone());
         self.tasks.spawn(async move {
             let others = || {
                 let others = peers.now();
@@ -259,6 +266,7 @@ impl Startup {
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = keys.keyring.keep(others, warn) => {}
+                () = keep_renewed(&channels, others) => {}
             }
         });
         for listener in listeners {
@@ -329,6 +337,9 @@ impl Startup {
             let checked = local.check_return(&member, peers, &shared.store).await;
             checked.map(|()| GroupEntry::Member(member))
         } else {
+            if !shared.settings.bootstrap && !data.founds_alone() {
+                data.note_group()?;
+            }
             let host = Founder {
                 host: Arc::clone(&shared.host),
                 interfaces: shared.settings.interfaces.clone(),
@@ -518,8 +529,8 @@ impl Startup {
 }
 
 /// Bootstraps the group if there are `founders`. Returns only when this ATM can no longer be a
-/// member. `atms` is the number of configured ATMs, and `unknown` lists those that only the local
-/// file names.
+/// member. A majority of `atms` must join a new group. `unknown` lists the ATMs that only the
+/// local file names.
 async fn stay_member(
     node: &Node,
     member: &Member,
@@ -558,9 +569,11 @@ fn services(
     let plans = PlanServiceServer::new(plans.clone())
         .max_decoding_message_size(NODE_MESSAGE_MAX)
         .max_encoding_message_size(NODE_MESSAGE_MAX);
+    let join = JoinServiceServer::new(JoinService::new(admin.clone(), Arc::clone(access)));
     channels::server()
         .add_service(Checked::new(peer, access))
         .add_service(Checked::new(plans, access))
+        .add_service(Checked::new(join, access))
         .add_service(Checked::new(AdminServiceServer::new(admin.clone()), access))
         .add_service(Checked::new(api::reflection(), access))
 }

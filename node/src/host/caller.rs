@@ -17,6 +17,8 @@ pub enum Caller {
     /// A remote program that presented no certificate, and called from a port that every user of
     /// its host can bind.
     Unprivileged(IpAddr),
+    /// A remote host that uses TLS without a certificate, in order to join.
+    Joining(IpAddr),
     /// A remote client with a certificate from this cluster's CA. The certificate may be expired or
     /// revoked.
     Certified(Identity, IpAddr, Box<Issued>),
@@ -26,7 +28,9 @@ impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::User(name) => f.write_str(name),
-            Self::Host(address) | Self::Unprivileged(address) => write!(f, "{address}"),
+            Self::Host(address) | Self::Unprivileged(address) | Self::Joining(address) => {
+                write!(f, "{address}")
+            }
             Self::Certified(who, address, _) => write!(f, "{who} at {address}"),
         }
     }

@@ -294,7 +294,10 @@ async fn identify(
             "{address} uses TLS, but this ATM has no cluster.key"
         ));
     };
-    let (who, issued, stream) = keys.accept(stream).await.map_err(failed)?;
+    let (issued, stream) = keys.accept(stream).await.map_err(failed)?;
+    let Some((who, issued)) = issued.and_then(|it| Some((it.identity.clone()?, it))) else {
+        return Ok((Box::new(stream), Caller::Joining(address), None));
+    };
     let (now, revocation) = (SystemTime::now(), keyring.revocation(&issued.serial));
     let has_dates = who.role != Role::Peer;
     let is_invalid = revocation.is_cancelled() || (has_dates && issued.invalid_at(now).is_some());

@@ -6,15 +6,17 @@ use std::time::{Duration, SystemTime};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, SanType,
+    Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber, SubjectPublicKeyInfo,
 };
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
+use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::file::{self, Issued, KeyError};
 use crate::identity::{Identity, Role};
+use crate::token::Token;
 use crate::verifier::Verifier;
 
 /// The validity period of a new CA. A CA cannot be renewed, only replaced, so it should outlive the
@@ -25,11 +27,12 @@ const CA_LIFETIME: Duration = Duration::from_hours(20 * 365 * 24);
 const ATM: &str = "atm";
 
 /// New certificates are backdated by this much to tolerate clock skew.
-const BACKDATE: Duration = Duration::from_hours(24);
+pub(crate) const BACKDATE: Duration = Duration::from_hours(24);
 
 /// The cluster's certificate authority, which can issue a certificate for any role.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
+    own: CertificateDer<'static>,
     /// The CA's own certificate, followed by those of any other trusted CAs, as PEM.
     certificates: String,
     key: String,
@@ -42,11 +45,12 @@ impl Authority {
         let mut params = params("authority of a cluster of ATMs", CA_LIFETIME);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificates = params.self_signed(&key)?.pem();
+        let own = params.self_signed(&key)?;
         let pem = key.serialize_pem();
         Ok(Self {
             issuer: Issuer::new(params, key),
-            certificates,
+            certificates: own.pem(),
+            own: own.der().clone(),
             key: pem,
         })
     }
@@ -72,6 +76,7 @@ impl Authority {
         let key = private_key(text)?;
         Ok(Self {
             issuer: Issuer::from_ca_cert_der(own, KeyPair::from_pem(&key)?)?,
+            own: own.clone(),
             certificates: blocks(text, "CERTIFICATE"),
             key,
         })
@@ -79,7 +84,22 @@ impl Authority {
 
     /// Writes the CA to a new file. Fails if the file exists.
     pub fn write(&self, path: &Path) -> Result<(), KeyError> {
-        file::write(path, &format!("{}{}", self.certificates, self.key))
+        file::write(path, &self.to_pem())
+    }
+
+    /// Returns the content of the CA's file, including its private key.
+    pub fn to_pem(&self) -> String {
+        format!("{}{}", self.certificates, self.key)
+    }
+
+    /// Returns the join token with this role and ID.
+    pub fn token(&self, role: &str, id: &str) -> Token {
+        Token::new(role, id, self.issuer.key().serialized_der(), &self.own)
+    }
+
+    /// Returns true if `token` comes from this CA and is unchanged. It may have expired.
+    pub fn has_made(&self, token: &Token) -> bool {
+        self.token(token.role(), token.id()).is_same(token)
     }
 
     /// Adds `other` to the trusted CAs that are included in every key file issued from now on.
@@ -93,19 +113,7 @@ impl Authority {
     /// key and the CA certificates.
     pub fn issue(&self, identity: &Identity, valid: Duration) -> Result<String, KeyError> {
         let key = KeyPair::generate()?;
-        let mut params = params(identity.name(), valid);
-        params.subject_alt_names = vec![SanType::URI(identity.uri().try_into()?)];
-        if identity.role == Role::Peer {
-            // TLS libraries require a server certificate to have a DNS name.
-            params
-                .subject_alt_names
-                .push(SanType::DnsName(ATM.try_into()?));
-        }
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ClientAuth,
-            ExtendedKeyUsagePurpose::ServerAuth,
-        ];
+        let params = leaf_params(identity, valid)?;
         let certificate = params.signed_by(&key, &self.issuer)?.pem();
         Ok([&certificate, &key.serialize_pem(), &self.certificates]
             .map(String::as_str)
@@ -129,6 +137,28 @@ impl Authority {
         valid: Duration,
     ) -> Result<(), KeyError> {
         file::write(path, &self.issue(identity, valid)?)
+    }
+
+    /// Returns a certificate, as PEM, that differs from `certificate` only in its dates. It is valid
+    /// for as long as the old one was. The serial number stays, so one revocation covers both.
+    ///
+    /// # Errors
+    /// Fails unless this CA issued `certificate`.
+    pub fn extend(&self, certificate: &[u8]) -> Result<String, KeyError> {
+        let certificate = CertificateDer::from(certificate);
+        let mut roots = RootCertStore::empty();
+        roots.add(self.own.clone())?;
+        let verifier = Verifier::new(roots, &Arc::new(ring::default_provider()))?;
+        let verified = verifier.verify_own(&certificate);
+        verified.map_err(|_| KeyError::Kind("another authority issued it"))?;
+        let old = Issued::parse(&certificate)?;
+        let owner = old.identity.as_ref().ok_or(KeyError::Missing("owner"))?;
+        let parsed = X509Certificate::from_der(&certificate);
+        let (_, parsed) = parsed.map_err(|error| KeyError::Certificate(error.to_string()))?;
+        let mut params = leaf_params(owner, old.lifetime())?;
+        params.serial_number = Some(SerialNumber::from_slice(parsed.raw_serial()));
+        let key = SubjectPublicKeyInfo::from_der(parsed.public_key().raw)?;
+        Ok(params.signed_by(&key, &self.issuer)?.pem())
     }
 
     /// Replaces the key in a file with a new one for the same owner. Returns the old certificate,
@@ -159,6 +189,23 @@ impl Authority {
         file::replace(path, &self.issue(owner, valid)?)?;
         Ok(old)
     }
+}
+
+fn leaf_params(identity: &Identity, valid: Duration) -> Result<CertificateParams, KeyError> {
+    let mut params = params(identity.name(), valid);
+    params.subject_alt_names = vec![SanType::URI(identity.uri().try_into()?)];
+    if identity.role == Role::Peer {
+        // TLS libraries require a server certificate to have a DNS name.
+        params
+            .subject_alt_names
+            .push(SanType::DnsName(ATM.try_into()?));
+    }
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ClientAuth,
+        ExtendedKeyUsagePurpose::ServerAuth,
+    ];
+    Ok(params)
 }
 
 pub(crate) fn params(name: &str, valid: Duration) -> CertificateParams {

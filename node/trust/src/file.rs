@@ -13,6 +13,7 @@ use tokio_rustls::rustls::{self, pki_types};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use crate::authority::BACKDATE;
 use crate::identity::{BadIdentity, Identity, SCHEME};
 
 /// The read limit for a key file, far above the size of any real certificate chain.
@@ -197,6 +198,17 @@ impl Issued {
         let until = format_rfc3339_seconds(self.not_after);
         let near = is_near.then(|| format!("expires at {until}: run `atmctl pki renew`"));
         self.invalid_at(now).or(near)
+    }
+
+    /// Returns true if the certificate has less than half of its lifetime left.
+    pub fn is_past_half(&self, now: SystemTime) -> bool {
+        now + self.lifetime() / 2 > self.not_after
+    }
+
+    /// Returns the time from the certificate's creation to its expiry.
+    pub(crate) fn lifetime(&self) -> Duration {
+        let life = self.not_after.duration_since(self.not_before);
+        life.unwrap_or_default().saturating_sub(BACKDATE)
     }
 
     /// Parses a certificate without verifying it.

@@ -13,17 +13,19 @@ use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::server::NoServerSessionStorage;
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use tokio_rustls::rustls::server::{Acceptor, NoServerSessionStorage, WebPkiClientVerifier};
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig, CommonState, Error, RootCertStore,
     ServerConfig,
 };
-use tokio_rustls::{TlsAcceptor, TlsConnector, server};
+use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, TlsConnector, server};
 
 use crate::authority::{Authority, blocks};
 use crate::file::{self, Issued, KeyError};
 use crate::identity::{Identity, Role};
+use crate::token::JOIN_NAME;
 use crate::verifier::Verifier;
 
 /// The lifetime of a certificate that a host issues to itself. The host renews the certificate when
@@ -31,7 +33,7 @@ use crate::verifier::Verifier;
 const SELF_ISSUED_LIFETIME: Duration = Duration::from_hours(90 * 24);
 
 /// The ALPN identifier of HTTP/2 (RFC 7301).
-const ALPN: &[u8] = b"h2";
+pub(crate) const ALPN: &[u8] = b"h2";
 
 /// A process's TLS credentials: its certificate, its private key and the CAs that it trusts.
 #[derive(Clone)]
@@ -45,6 +47,8 @@ pub struct Keys {
     /// This process's certificate, followed by those of the CAs that it trusts, as PEM.
     certificates: String,
     acceptor: TlsAcceptor,
+    /// Accepts hosts that have a token and no certificate yet.
+    joiners: TlsAcceptor,
     connector: TlsConnector,
 }
 
@@ -106,14 +110,19 @@ impl Keys {
         verifier
             .verify_own(&certificates[0])
             .map_err(KeyError::Unverifiable)?;
-        let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
-            .with_protocol_versions(&[&TLS13])?
-            .with_client_cert_verifier(Arc::<Verifier>::clone(&verifier))
-            .with_single_cert(certificates.clone(), key.clone_key())?;
-        server.alpn_protocols = vec![ALPN.to_vec()];
-        // Disable session resumption, so that every connection is checked for revocation.
-        server.session_storage = Arc::new(NoServerSessionStorage {});
-        server.send_tls13_tickets = 0;
+        let acceptor = |verifier: Arc<dyn ClientCertVerifier>| {
+            let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
+                .with_protocol_versions(&[&TLS13])?
+                .with_client_cert_verifier(verifier)
+                .with_single_cert(certificates.clone(), key.clone_key())?;
+            server.alpn_protocols = vec![ALPN.to_vec()];
+            // Disable session resumption, so that every connection is checked for revocation.
+            server.session_storage = Arc::new(NoServerSessionStorage {});
+            server.send_tls13_tickets = 0;
+            Ok::<_, Error>(TlsAcceptor::from(Arc::new(server)))
+        };
+        let joiners = acceptor(WebPkiClientVerifier::no_client_auth())?;
+        let acceptor = acceptor(Arc::<Verifier>::clone(&verifier))?;
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
@@ -126,9 +135,35 @@ impl Keys {
             authority: None,
             pem: text.to_owned(),
             certificates: blocks(text, "CERTIFICATE"),
-            acceptor: Arc::new(server).into(),
+            acceptor,
+            joiners,
             connector: Arc::new(client).into(),
         })
+    }
+
+    /// Returns this process's certificate in DER form.
+    pub fn certificate(&self) -> Vec<u8> {
+        let first = CertificateDer::from_pem_slice(self.certificates.as_bytes());
+        first.map(|it| it.to_vec()).unwrap_or_default()
+    }
+
+    /// Returns the cluster's CA, if these keys were loaded from it.
+    pub fn authority(&self) -> Option<&Authority> {
+        self.authority.as_deref()
+    }
+
+    /// Returns these keys with the first certificate in `renewed`, which comes from
+    /// [`Authority::extend`]. Returns `None` unless it is a later certificate for the same key and
+    /// owner, from a trusted CA.
+    pub fn extended(&self, renewed: &str) -> Option<Self> {
+        const END: &str = "-----END CERTIFICATE-----";
+        let (renewed, _) = renewed.split_once(END)?;
+        let (_, authorities) = self.certificates.split_once(END)?;
+        let key = blocks(&self.pem, "PRIVATE KEY");
+        let keys = Self::from_pem(&format!("{renewed}{END}{authorities}{key}")).ok()?;
+        let (old, new) = (&self.own, &keys.own);
+        let is_same = new.identity == old.identity && new.serial == old.serial;
+        (is_same && new.not_after > old.not_after && self.authority.is_none()).then_some(keys)
     }
 
     /// Returns this process's certificate and those of the CAs that it trusts, as PEM. The text
@@ -164,20 +199,24 @@ impl Keys {
         Ok((certificate(stream.get_ref().1)?, stream))
     }
 
-    /// Performs the server handshake and returns the client's certificate details. The caller must
-    /// check the validity period.
+    /// Performs the server handshake and returns the client's certificate details, or `None` for a
+    /// client that wants to join. The caller must check the validity period.
     ///
     /// # Errors
     ///
-    /// Fails if the client has no certificate from this cluster's CA.
-    pub async fn accept<S>(&self, stream: S) -> io::Result<(Identity, Issued, server::TlsStream<S>)>
+    /// Fails if any other client has no certificate from this cluster's CA.
+    pub async fn accept<S>(&self, stream: S) -> io::Result<(Option<Issued>, server::TlsStream<S>)>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let stream = self.acceptor.accept(stream).await.map_err(explain)?;
-        let issued = certificate(stream.get_ref().1)?;
-        let who = issued.identity.clone().ok_or(io::ErrorKind::InvalidData)?;
-        Ok((who, issued, stream))
+        let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        if start.client_hello().server_name() == Some(JOIN_NAME) {
+            let stream = start.into_stream(Arc::clone(self.joiners.config())).await?;
+            return Ok((None, stream));
+        }
+        let accepted = start.into_stream(Arc::clone(self.acceptor.config()));
+        let stream = accepted.await.map_err(explain)?;
+        Ok((Some(certificate(stream.get_ref().1)?), stream))
     }
 
     /// Returns true if this process can renew its certificate and over half of its lifetime has

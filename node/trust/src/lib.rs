@@ -13,6 +13,7 @@ mod identity;
 mod keys;
 #[cfg(test)]
 mod tests;
+mod token;
 mod verifier;
 
 pub use authority::Authority;
@@ -21,3 +22,4 @@ pub use file::{Issued, KeyError, parse_serial};
 pub use https::Https;
 pub use identity::{BadIdentity, Identity, Role};
 pub use keys::Keys;
+pub use token::{BadToken, Token};

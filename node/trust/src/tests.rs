@@ -24,7 +24,8 @@ async fn call(from: &Keys, to: &Keys) -> io::Result<Identity> {
         stream.read_u8().await
     };
     let answers = async {
-        let (who, _, mut stream) = to.accept(far).await?;
+        let (issued, mut stream) = to.accept(far).await?;
+        let who = issued.unwrap().identity.unwrap();
         assert_eq!(stream.read_u8().await?, b'?');
         stream.write_all(b"!").await?;
         stream.shutdown().await?;
@@ -190,4 +191,23 @@ async fn mistakes_of_another_pki_are_refused() {
         let person = issue("atm://admin/ada", vec![ClientAuth], until).unwrap();
         assert_eq!(call(&person, &atm).await.is_ok(), is_accepted);
     }
+}
+
+#[test]
+fn a_certificate_is_extended_only_by_its_authority_and_for_its_key() {
+    let [own, other] = [(); 2].map(|()| Authority::create().unwrap());
+    let who = Identity::new(Role::Server, "serv1").unwrap();
+    let issue = || Keys::from_pem(&own.issue(&who, Duration::from_hours(2)).unwrap()).unwrap();
+    let (keys, twin) = (issue(), issue());
+    let minutes = |count| keys.own.not_after - Duration::from_mins(count);
+    assert!(!keys.own.is_past_half(minutes(61)) && keys.own.is_past_half(minutes(59)));
+    assert!(other.extend(&keys.certificate()).is_err());
+    // Certificates count in whole seconds.
+    std::thread::sleep(Duration::from_millis(1100));
+    let renewed = own.extend(&keys.certificate()).unwrap();
+    let extended = keys.extended(&renewed).unwrap();
+    assert_eq!(extended.own.serial, keys.own.serial);
+    assert_eq!(extended.own.lifetime(), Duration::from_hours(2));
+    assert!(extended.extended(keys.certificates()).is_none());
+    assert!(twin.extended(&renewed).is_none());
 }

@@ -65,10 +65,16 @@ pub enum EventKind {
     RouteAnnounced,
     /// The active ATM withdrew routes, or lost its BGP session.
     RouteWithdrawn,
+    /// An administrator created a join token.
+    TokenCreated,
+    /// An administrator revoked a join token.
+    TokenRevoked,
+    /// A host was given a key for a join token.
+    TokenUsed,
 }
 
 impl EventKind {
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 32] = [
         Self::ServerDown,
         Self::ServerUp,
         Self::ServiceDown,
@@ -98,6 +104,9 @@ impl EventKind {
         Self::TrackUp,
         Self::RouteAnnounced,
         Self::RouteWithdrawn,
+        Self::TokenCreated,
+        Self::TokenRevoked,
+        Self::TokenUsed,
     ];
 
     /// Returns the event kind's kebab-case name. The name is stable, so scripts may depend on it.
@@ -133,6 +142,9 @@ impl EventKind {
             Self::TrackUp => "track-up",
             Self::RouteAnnounced => "route-announced",
             Self::RouteWithdrawn => "route-withdrawn",
+            Self::TokenCreated => "token-created",
+            Self::TokenRevoked => "token-revoked",
+            Self::TokenUsed => "token-used",
         }
     }
 }

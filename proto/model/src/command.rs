@@ -12,6 +12,7 @@ use crate::blocks::{BLOCKS_MAX, Block};
 use crate::connections::{BadRecord, CHANGE_LEN, ConnectionChange, ConnectionKey};
 use crate::health::{AdminState, CheckTarget, EventKind, OverrideKey, Role, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
+use crate::joining::{JoinToken, TOKENS_MAX};
 use crate::level::{Level, UnknownLevel};
 use crate::merge::Merge;
 use crate::revoked::{REVOKED_MAX, RevokedKey};
@@ -182,6 +183,16 @@ pub enum Control {
         serial: String,
         key: RevokedKey,
     },
+    /// Records a new join token.
+    AddToken { id: String, token: JoinToken },
+    /// Removes a join token.
+    RevokeToken {
+        id: String,
+        /// The requesting user, with an optional comment.
+        by: String,
+        /// Unix time in milliseconds, from the proposer's wall clock.
+        at_ms: u64,
+    },
     /// Takes over what changed while the active ATM served alone, except for connections and sticky
     /// clients. Applying it twice changes nothing.
     Merge(Box<Merge>),
@@ -276,6 +287,8 @@ pub enum Refusal {
     TooManyBlocks,
     #[error("{REVOKED_MAX} certificates are revoked already; create a new certificate authority")]
     TooManyRevoked,
+    #[error("{TOKENS_MAX} tokens are valid already; revoke some with `atmctl token revoke`")]
+    TooManyTokens,
     /// The clients cannot be unblocked while this wider network is blocked.
     #[error("{0} is blocked as a whole; unblock that network instead")]
     BlockedWith(Prefix),

@@ -197,6 +197,8 @@ fn is_local(control: &Control) -> bool {
         | Control::EndConfirmedCommit { .. }
         | Control::Register { .. }
         | Control::SetAtmState { .. }
+        | Control::AddToken { .. }
+        | Control::RevokeToken { .. }
         | Control::Merge(_) => false,
         // A revocation needs no merge: every ATM saves it, and commits it if the group lacks it.
         Control::Revoke { .. }

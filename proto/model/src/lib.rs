@@ -21,6 +21,7 @@ pub mod health;
 pub mod homes;
 pub mod ids;
 pub mod invariants;
+pub mod joining;
 pub mod lease;
 pub mod level;
 pub mod members;

@@ -183,7 +183,9 @@ impl MembershipView {
             ));
         }
         if let Some(peer_addr) = vacant.first() {
-            return MembershipStep::Wait(format!("{peer_addr} has not joined yet: start its atmd"));
+            return MembershipStep::Wait(format!(
+                "{peer_addr} has not joined yet: run `atmctl join` there, or start its atmd"
+            ));
         }
         if let Some(peer_addr) = expected.first() {
             return MembershipStep::Wait(format!(

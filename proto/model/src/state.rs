@@ -17,6 +17,7 @@ use crate::connections::ConnectionTable;
 use crate::health::{CheckTarget, EventKind, Health, HealthVerdict};
 use crate::homes::HomeTable;
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
+use crate::joining::JoinToken;
 use crate::level::Level;
 use crate::numbering::{keeps_number, renumber};
 use crate::offers::Offers;
@@ -55,6 +56,7 @@ pub struct State {
     pub(crate) health: Health,
     pub(crate) blocks: BTreeMap<Prefix, Block>,
     pub(crate) revoked: BTreeMap<String, RevokedKey>,
+    pub(crate) tokens: BTreeMap<String, JoinToken>,
     pub(crate) connections: ConnectionTable,
     /// The five-tuples that full NAT uses. This index is derived from `connections` and is not
     /// stored in snapshots.
@@ -302,6 +304,10 @@ impl State {
             }
             Command::Control(Control::EndBlocks { at_ms }) => Ok(self.end_old_blocks(at_ms)),
             Command::Control(Control::Revoke { serial, key }) => self.revoke(serial, key),
+            Command::Control(Control::AddToken { id, token }) => self.add_token(id, token),
+            Command::Control(Control::RevokeToken { id, by, at_ms }) => {
+                Ok(self.revoke_token(&id, &by, at_ms))
+            }
             Command::Control(Control::Merge(merge)) => self.merge(*merge),
             Command::Control(Control::Note { at_ms, kind, text }) => {
                 self.health.events.add(at_ms, kind, ("", ""), text);
@@ -361,6 +367,7 @@ impl State {
             health: self.health.for_forwarding(),
             blocks: self.blocks.clone(),
             revoked: BTreeMap::new(),
+            tokens: BTreeMap::new(),
             source_ports: Default::default(),
             sticky: StickyTable::default(),
             sticky_rules: self.sticky_rules.clone(),

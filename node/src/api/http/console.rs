@@ -67,7 +67,9 @@ impl Credential {
                     Ok(Caller::Certified(who, *from, issued))
                 }
                 Some(Caller::User(name)) => Ok(Caller::User(format!("{name} from {from}"))),
-                Some(caller @ (Caller::Host(_) | Caller::Unprivileged(_))) => Ok(caller),
+                Some(caller @ (Caller::Host(_) | Caller::Unprivileged(_) | Caller::Joining(_))) => {
+                    Ok(caller)
+                }
                 None => Err(Status::unauthenticated(
                     "the token has expired or is not from this ATM: run `atmctl console --token`",
                 )),
@@ -182,7 +184,7 @@ impl Web {
         let token = self.sessions.begin(caller.clone())?;
         let (who, role) = match &caller {
             Caller::Certified(who, ..) => (who.name().to_owned(), who.role),
-            Caller::User(_) | Caller::Host(_) | Caller::Unprivileged(_) => {
+            Caller::User(_) | Caller::Host(_) | Caller::Unprivileged(_) | Caller::Joining(_) => {
                 (caller.to_string(), Role::Admin)
             }
         };

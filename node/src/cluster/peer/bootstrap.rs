@@ -3,6 +3,7 @@
 //! Invariant: a single ATM founds the group for all ATMs present, once every ATM of `AtmPool` has
 //! said that it has no group, and a majority has the same configuration. The group gets a unique
 //! ID, and members of other groups are refused. A data directory always stays the same member.
+//! Only after `atmd --found` does an ATM found a group without the others (ADR-0038).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -240,7 +241,13 @@ impl LocalNode {
             }
             // An ATM that has not answered may be serving the VIPs in a group that the others are
             // meant to join. A majority is not enough, because new hosts can outnumber that group.
-            if without_group < atms.len() || data.joins_only() || founders.len() < majority {
+            let is_ready = if data.founds_alone() {
+                founders.retain(|name, _| *name == self.name);
+                !has_group
+            } else {
+                without_group == atms.len() && founders.len() >= majority
+            };
+            if !is_ready || data.joins_only() {
                 complete = None;
             } else {
                 let since = complete.get_or_insert_with(tokio::time::Instant::now);
@@ -268,7 +275,7 @@ impl LocalNode {
                 } else if data.joins_only() {
                     info!(
                         missing,
-                        "waiting for the group; if it is gone for good, move the data directory away"
+                        "waiting for the group; if it is gone for good, move the data directory away, and with `bootstrap = false` run `atmd --found` on one ATM"
                     );
                 } else {
                     let have = founders.len();

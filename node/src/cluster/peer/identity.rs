@@ -47,6 +47,9 @@ struct StoredIdentity {
     /// True if this ATM has seen a group. It then only joins, and never founds a second group.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     joins_only: bool,
+    /// True from `atmd --found` until this ATM is a member. It then founds a group by itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    founds_alone: bool,
     /// This ATM's address in its last run, if the host had that address. A host without it may be
     /// a clone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -110,6 +113,7 @@ impl StoredIdentity {
             starts: 0,
             left: false,
             joins_only: false,
+            founds_alone: false,
             address: None,
             damage: None,
             member: None,
@@ -351,6 +355,17 @@ impl DataDir {
         store(&self.path, &self.identity)
     }
 
+    /// Returns true if this ATM is to found a group without waiting for the other ATMs.
+    pub(crate) fn founds_alone(&self) -> bool {
+        self.identity.founds_alone
+    }
+
+    /// Lets this ATM found one group without the other ATMs.
+    pub(crate) fn set_founds_alone(&mut self) -> Result<(), DataDirError> {
+        (self.identity.founds_alone, self.identity.joins_only) = (true, false);
+        store(&self.path, &self.identity)
+    }
+
     /// Returns this ATM's membership, if it has joined a group.
     pub(crate) fn member(&self) -> Option<&Member> {
         self.identity.member.as_ref()
@@ -359,6 +374,7 @@ impl DataDir {
     /// Stores this ATM's membership. Must be called before its first vote.
     pub(crate) fn set_member(&mut self, member: Member) -> Result<(), DataDirError> {
         self.identity.member = Some(member);
+        self.identity.founds_alone = false;
         self.identity.damage = None;
         store(&self.path, &self.identity)
     }

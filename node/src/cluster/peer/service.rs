@@ -476,9 +476,11 @@ fn check_name(from: &Caller, name: &str) -> Result<(), Status> {
         Caller::Certified(who, ..) if !who.is_named(name) => {
             Err(refuse(from, &Implausible::Impostor))
         }
-        Caller::Certified(..) | Caller::Host(_) | Caller::Unprivileged(_) | Caller::User(_) => {
-            Ok(())
-        }
+        Caller::Certified(..)
+        | Caller::Host(_)
+        | Caller::Unprivileged(_)
+        | Caller::Joining(_)
+        | Caller::User(_) => Ok(()),
     }
 }
 

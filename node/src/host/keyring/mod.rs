@@ -144,7 +144,7 @@ impl Keyring {
             state,
             ..KeyringInner::default()
         };
-        let loaded = ring.read();
+        let loaded = ring.read(certificates.as_deref());
         let loaded = loaded.map_err(|error| KeyringError::Invalid(ring.path.clone(), error))?;
         if loaded.keys.is_none() && certificates.is_some() {
             return Err(KeyringError::Missing {
@@ -182,6 +182,19 @@ impl Keyring {
     /// Returns the current keys, or `None` if this process has none.
     pub(crate) fn now(&self) -> Option<Arc<Keys>> {
         lock(&self.0.loaded).keys.clone()
+    }
+
+    /// Starts to use a renewed certificate for the current key. [`keep`](Self::keep) then saves it
+    /// in the key state. Returns false if it does not fit.
+    pub(crate) fn extend(&self, certificate: &str) -> bool {
+        let mut loaded = lock(&self.0.loaded);
+        let Some(keys) = loaded.keys.as_ref().and_then(|it| it.extended(certificate)) else {
+            return false;
+        };
+        loaded.keys = Some(Arc::new(keys));
+        drop(loaded);
+        self.0.renewed.notify_waiters();
+        true
     }
 
     /// Returns why the key file cannot be used or the key state cannot be saved, if that is so.
@@ -327,7 +340,8 @@ impl Keyring {
             return Ok(());
         }
         let (name, path) = (&ring.name, ring.path.display());
-        let loaded = ring.read().map_err(|error| {
+        let last = in_use.map(Keys::certificates);
+        let loaded = ring.read(last).map_err(|error| {
             let why = error.in_file(&ring.path);
             format!("{name} cannot load its new keys: {why}")
         })?;
@@ -375,7 +389,8 @@ impl KeyringInner {
         self.path.metadata().or_else(opened).ok().map(mark)
     }
 
-    fn read(&self) -> Result<LoadedKeys, KeyError> {
+    /// Reads the key file. Takes the certificate from `last` instead, if that is a renewal of it.
+    fn read(&self, last: Option<&str>) -> Result<LoadedKeys, KeyError> {
         let file = self.file();
         let opened = helper::open_file(&self.path);
         match Keys::read_opened(opened, &self.path, self.role, &self.name) {
@@ -400,7 +415,9 @@ impl KeyringInner {
                 ))
             }
             Ok(keys) => Ok(LoadedKeys {
-                keys: Some(Arc::new(keys)),
+                keys: Some(Arc::new(
+                    last.and_then(|last| keys.extended(last)).unwrap_or(keys),
+                )),
                 file,
             }),
             Err(KeyError::File { source, .. })

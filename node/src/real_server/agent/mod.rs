@@ -25,6 +25,8 @@ use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use crate::cluster::rpc::channels::Channels;
+use crate::cluster::rpc::renewal::keep_renewed;
 use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
 use crate::host::Host;
@@ -216,11 +218,14 @@ impl AgentTask {
         let atms = watch::Sender::new(Vec::new());
         let log = |notices: Vec<String>| notices.iter().for_each(|why| warn!("{why}"));
         let mut keys = pin!(keyring.keep(|| atms.borrow().clone(), log));
+        let channels = Channels::new(Arc::clone(&self.host), keyring.clone());
+        let mut renewal = pin!(keep_renewed(&channels, || atms.borrow().clone()));
         loop {
             let followed = self.followed.keys();
             atms.send_replace(followed.map(|&atm| (atm, self.port).into()).collect());
             tokio::select! {
                 () = &mut keys => {}
+                () = &mut renewal => {}
                 () = stop.cancelled() => break,
                 Some(event) = self.incoming.recv() => if self.handle_event(event) {
                     self.apply_plan().await;

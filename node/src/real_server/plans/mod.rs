@@ -534,6 +534,15 @@ impl Servers {
             .collect()
     }
 
+    /// Returns `None` unless the agent of the server at `address` is connected and has applied or
+    /// failed to apply a version. Otherwise returns its error, which is empty on success.
+    pub(crate) fn agent_outcome(&self, address: IpAddr) -> Option<String> {
+        if !self.presence().is_connected(address) {
+            return None;
+        }
+        self.reports().get(&address)?.outcome()
+    }
+
     fn record_report(&self, address: IpAddr, report: &AgentReport) {
         self.presence().reported(address, report.needs_daemon());
         if report.is_leaving() {

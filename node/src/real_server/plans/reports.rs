@@ -54,6 +54,13 @@ impl AgentReport {
         }
     }
 
+    /// Returns the error of applying the latest version, which is empty on success. Returns `None`
+    /// while the agent still uses its own file.
+    pub(super) fn outcome(&self) -> Option<String> {
+        let (version, error) = (self.report.config_version, &self.report.error);
+        (version > 0 || !error.is_empty()).then(|| error.clone())
+    }
+
     /// Returns whether the agent is shutting down gracefully.
     pub(super) fn is_leaving(&self) -> bool {
         self.report.leaving

@@ -78,6 +78,13 @@ impl Presence {
         }
     }
 
+    /// Returns true if the agent of the server at `address` is connected.
+    #[must_use]
+    pub fn is_connected(&self, address: IpAddr) -> bool {
+        let host = self.hosts.get(&address);
+        host.is_some_and(|host| host.connections > 0)
+    }
+
     /// Forgets all servers whose addresses are not in `known`.
     pub fn retain(&mut self, known: &BTreeSet<IpAddr>) {
         self.hosts.retain(|address, _| known.contains(address));

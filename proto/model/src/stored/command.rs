@@ -13,6 +13,7 @@ use crate::blocks::Block;
 use crate::command::Control;
 use crate::health::{AdminState, CheckTarget, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId};
+use crate::joining::JoinToken;
 use crate::revoked::RevokedKey;
 use crate::state::{ConfigVersion, MemberEntry};
 use conf::Config;
@@ -156,6 +157,10 @@ impl Stored for Control {
             }),
             Self::EndBlocks { at_ms } => Change::EndBlocks(store::EndBlocks { at_ms }),
             Self::Revoke { serial, key } => Change::Revoke(stored_revoked((&serial, &key))),
+            Self::AddToken { id, token } => Change::AddToken(stored_token((&id, &token))),
+            Self::RevokeToken { id, by, at_ms } => {
+                Change::RevokeToken(store::RevokeToken { id, by, at_ms })
+            }
             Self::Merge(merge) => Change::Merge(merge.to_form()),
             Self::Note { at_ms, kind, text } => Change::Note(store::Note {
                 at_ms,
@@ -275,6 +280,13 @@ impl Stored for Control {
                 let (serial, key) = revoked_from(revoked)?;
                 Self::Revoke { serial, key }
             }
+            Change::AddToken(token) => {
+                let (id, token) = token_from(token)?;
+                Self::AddToken { id, token }
+            }
+            Change::RevokeToken(store::RevokeToken { id, by, at_ms }) => {
+                Self::RevokeToken { id, by, at_ms }
+            }
             Change::Merge(merge) => Self::Merge(Box::new(Stored::from_form(merge)?)),
             Change::Note(note) => Self::Note {
                 at_ms: note.at_ms,
@@ -343,6 +355,28 @@ pub(super) fn revoked_from(
         at_ms: form.at_ms,
     };
     Ok((form.serial, key))
+}
+
+pub(super) fn stored_token((id, token): (&String, &JoinToken)) -> store::JoinToken {
+    store::JoinToken {
+        id: id.clone(),
+        role: token.role.to_number(),
+        pool: token.pool.clone(),
+        until_ms: token.until_ms,
+        by: token.by.clone(),
+        at_ms: token.at_ms,
+    }
+}
+
+pub(super) fn token_from(form: store::JoinToken) -> Result<(String, JoinToken), MalformedRecord> {
+    let token = JoinToken {
+        role: Named::from_number(form.role)?,
+        pool: form.pool,
+        until_ms: form.until_ms,
+        by: form.by,
+        at_ms: form.at_ms,
+    };
+    Ok((form.id, token))
 }
 
 impl Stored for Prefix {

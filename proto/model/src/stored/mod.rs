@@ -14,6 +14,7 @@ use std::time::Duration;
 use prost::Message;
 
 use crate::health::{EventKind, Role, Standing};
+use crate::joining::HostRole;
 use conf::{
     CheckTls, ForwardingMethod, NotifyState, OnDown, Ports, Protocol, Replication, RouteKind,
     RouteScope, Scheduler,
@@ -161,7 +162,9 @@ named! {
     EventKind = ServerDown ServerUp ServiceDown ServiceUp AdminStateSet AdminStateCleared ScriptStarted ScriptEnded ScriptRestarted
         ScriptRefused Active ClientsBlocked ClientsUnblocked ConfigApplied Switchover AtmForgotten
         AtmJoined AtmLeft AtmStateSet KeyRevoked ClientsForgotten ConfigConfirmed ConfigReverted
-        RoleChanged WriterChanged TrackDown TrackUp RouteAnnounced RouteWithdrawn;
+        RoleChanged WriterChanged TrackDown TrackUp RouteAnnounced RouteWithdrawn
+        TokenCreated TokenRevoked TokenUsed;
+    HostRole = Atm Witness Server;
     Role = Primary Standby;
     Standing = Writer Waiting Replaced Standby;
 }

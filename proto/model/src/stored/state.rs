@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use store::r#override::Mode as ModeForm;
 
-use super::command::{block_from, revoked_from, stored_block, stored_revoked};
+use super::command::{
+    block_from, revoked_from, stored_block, stored_revoked, stored_token, token_from,
+};
 use super::homes::{current_homes, current_homes_from, homes, homes_from};
 use super::{
     MalformedRecord, Named, Stored, address, forms, from_forms, nanos, narrow, port_ranges, ports,
@@ -87,6 +89,7 @@ impl Stored for State {
             roles: roles.iter().map(role).collect(),
             blocks: self.blocks.iter().map(stored_block).collect(),
             revoked: self.revoked.iter().map(stored_revoked).collect(),
+            tokens: self.tokens.iter().map(stored_token).collect(),
         }
     }
 
@@ -145,6 +148,7 @@ impl Stored for State {
             },
             blocks: all(form.blocks, block_from)?,
             revoked: all(form.revoked, revoked_from)?,
+            tokens: all(form.tokens, token_from)?,
             ..Self::default()
         };
         state.offers = Arc::new(Offers::compile(&state));

@@ -11,6 +11,7 @@ use crate::command::{Command, Control, Response};
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::health::{AdminState, CheckTarget, EventKind, HOST, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
+use crate::joining::{HostRole, JoinToken};
 use crate::level::Level;
 use crate::revoked::RevokedKey;
 use crate::state::{IfaceEntry, MemberEntry, State};
@@ -218,6 +219,16 @@ fn commands() -> Vec<(&'static str, Command)> {
                 },
             },
         ),
+        ("add-token", add_token("0000000a")),
+        ("add-token", add_token("0000000b")),
+        (
+            "revoke-token",
+            Control::RevokeToken {
+                id: "0000000a".to_owned(),
+                by: "root at atm1".to_owned(),
+                at_ms: 4_000,
+            },
+        ),
         (
             "script",
             script(9, ScriptStep::End("exit status 0".to_owned())),
@@ -241,7 +252,8 @@ fn commands() -> Vec<(&'static str, Command)> {
         script-ended script-again script-refused active clients-blocked \
         clients-unblocked config-applied handed-over atm-forgotten atm-joined atm-left \
         atm-ordered key-revoked clients-forgotten config-confirmed config-reverted \
-        role-changed writer-changed track-down track-up route-announced route-withdrawn";
+        role-changed writer-changed track-down track-up route-announced route-withdrawn \
+        token-created token-revoked token-used";
     let mut texts = texts.split(' ');
     let mut note = |kind| Control::Note {
         at_ms: 5_000,
@@ -361,8 +373,8 @@ fn what_a_newer_version_wrote_is_refused() {
         "{}",
         refused(&next)
     );
-    // Append an unknown varint field with number 100, which is still valid protobuf.
-    let more = [&bytes[..], &[0xa0, 0x06, 1]].concat();
+    // Append an unknown varint field with number 1000, which is still valid protobuf.
+    let more = [&bytes[..], &[0xc0, 0x3e, 1]].concat();
     assert!(
         refused(&more).contains("does not know"),
         "{}",
@@ -372,4 +384,16 @@ fn what_a_newer_version_wrote_is_refused() {
     snapshot[0] = Level::newest().0 + 1;
     let error = State::decode(&snapshot).unwrap_err().to_string();
     assert!(error.contains("format level 2"), "{error}");
+}
+
+fn add_token(id: &str) -> Control {
+    let token = JoinToken {
+        role: HostRole::Server,
+        pool: "Farm".to_owned(),
+        until_ms: 9_000,
+        by: "root at atm1".to_owned(),
+        at_ms: 4_000,
+    };
+    let id = id.to_owned();
+    Control::AddToken { id, token }
 }

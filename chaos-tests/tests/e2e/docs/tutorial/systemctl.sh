@@ -3,6 +3,10 @@
 set -eu
 action=$1
 shift
+if [ "$action" = is-system-running ]; then
+    echo running
+    exit
+fi
 now=
 unit=
 for word; do
@@ -74,7 +78,7 @@ enable) [ -z "$now" ] || start ;;
 disable) [ -z "$now" ] || stop ;;
 try-restart) [ ! -e "$pid_file" ] || "$0" restart "$unit" ;;
 # Called as journalctl.
--u) cat "/var/log/$unit.stand-in.log" ;;
+-u | -o) cat "/var/log/$unit.stand-in.log" ;;
 start) start ;;
 stop) stop ;;
 restart)

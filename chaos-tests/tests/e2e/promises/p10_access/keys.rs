@@ -463,6 +463,7 @@ fn calls() -> Vec<(String, &'static [Role])> {
                     &PEOPLE[2..]
                 }
                 (_, "ReloadConfig") => &PEOPLE[2..],
+                (_, "AdmitHost" | "CreateToken" | "ListTokens" | "RevokeToken") => &PEOPLE[2..],
                 (_, "OpenConsole") => PEOPLE,
                 _ if rest.contains("= NO_SIDE_EFFECTS") => PEOPLE,
                 _ => &PEOPLE[1..],

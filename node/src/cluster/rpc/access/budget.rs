@@ -40,6 +40,8 @@ impl CallLimits {
             // A server agent needs one call, and a joining ATM needs a few.
             Some(Role::Server) | None => (1 << 20, NODE_MESSAGE_MAX),
             Some(_) if path.ends_with("/ApplyConfig") => (16 << 20, 4 << 20),
+            // A host may list 256 addresses.
+            Some(_) if path.ends_with("/AdmitHost") => (16 << 20, 16 << 10),
             // Keep requests small, because error messages quote the invalid input.
             Some(_) => (16 << 20, 4 << 10),
         };

@@ -2,8 +2,11 @@
 
 use trust::Role;
 
+/// The only method that needs no role. It exists only for TLS connections without a certificate.
+pub(super) const JOIN: &str = "/atm.join.v1.JoinService/Join";
+
 /// The minimum role for every method of every service.
-const CALLS: [(&str, Role, &[&str]); 7] = [
+const CALLS: [(&str, Role, &[&str]); 9] = [
     (
         "atm.admin.v1.AdminService",
         Role::Viewer,
@@ -36,12 +39,16 @@ const CALLS: [(&str, Role, &[&str]); 7] = [
         "atm.admin.v1.AdminService",
         Role::Admin,
         &[
+            "AdmitHost",
             "ApplyConfig",
             "ConfirmConfig",
+            "CreateToken",
             "ForgetAtm",
             "GetReport",
+            "ListTokens",
             "ReloadConfig",
             "RevokeKey",
+            "RevokeToken",
         ],
     ),
     (
@@ -66,6 +73,8 @@ const CALLS: [(&str, Role, &[&str]); 7] = [
     ),
     ("grpc.health.v1.Health", Role::Viewer, &["Check", "Watch"]),
     ("atm.server.v1.PlanService", Role::Server, &["Follow"]),
+    ("atm.join.v1.JoinService", Role::Server, &["RenewServerKey"]),
+    ("atm.join.v1.JoinService", Role::Peer, &["RenewAtmKey"]),
 ];
 
 /// Returns the minimum role for `/SERVICE/METHOD`, or `None` if the method does not exist.
@@ -83,7 +92,8 @@ mod tests {
 
     use super::*;
 
-    const CONTRACTS: [&str; 3] = [
+    const CONTRACTS: [&str; 4] = [
+        include_str!("../../../../../proto/atm/join/v1/join.proto"),
         include_str!("../../../../../proto/atm/admin/v1/admin.proto"),
         include_str!("../../../../../proto/atm/peer/v1/peer.proto"),
         include_str!("../../../../../proto/atm/server/v1/server.proto"),
@@ -111,6 +121,7 @@ mod tests {
         let calls = CALLS.iter().flat_map(|(service, _, methods)| {
             methods.iter().map(move |name| format!("/{service}/{name}"))
         });
+        assert!(paths.remove(JOIN));
         assert_eq!(calls.collect::<BTreeSet<_>>(), paths);
     }
 

@@ -37,7 +37,7 @@ use crate::cluster_file::ClusterFile;
 use crate::host::{ApiThread, Caller, ConnectionInfo, Keyring};
 pub(crate) use budget::Budgets;
 use budget::{CallLimits, Charge};
-use calls::needed;
+use calls::{JOIN, needed};
 use relayed_key::RELAYED_KEY;
 pub(crate) use sessions::{Sessions, Tls};
 
@@ -146,9 +146,10 @@ impl Access {
             checked.inspect_err(|status| audit_refusal(path, &visit.caller, status))?;
         let caller = match &visit.caller {
             Caller::User(name) => format!("{name} at {}", self.name),
-            caller @ (Caller::Host(_) | Caller::Unprivileged(_) | Caller::Certified(..)) => {
-                caller.to_string()
-            }
+            caller @ (Caller::Host(_)
+            | Caller::Unprivileged(_)
+            | Caller::Joining(_)
+            | Caller::Certified(..)) => caller.to_string(),
         };
         let needed = needed(path).filter(|_| unauthorized.is_none());
         let relayed_for = relayed_for.filter(|_| needed >= Some(Role::Viewer));
@@ -167,7 +168,7 @@ impl Access {
             }
             (None, Caller::Host(_) | Caller::User(_)) => caller.clone(),
             // Keep the other users of a host from spending the budget of its daemon.
-            (None, Caller::Unprivileged(_)) => format!("a user at {caller}"),
+            (None, Caller::Unprivileged(_) | Caller::Joining(_)) => format!("a user at {caller}"),
         };
         match unauthorized {
             Some(unauthorized) => drop(request.extensions_mut().insert(unauthorized)),
@@ -206,6 +207,10 @@ impl Access {
         caller: &Caller,
         is_relayed: bool,
     ) -> Result<Option<Unauthorized>, Status> {
+        if path == JOIN && matches!(caller, Caller::Joining(_)) {
+            // The service checks the token. Until then, the connection stays on probation.
+            return Ok(Some(Unauthorized(String::new())));
+        }
         let needed = needed(path).ok_or_else(|| Status::unimplemented("there is no such call"))?;
         let is_for_people = needed >= Role::Viewer;
         let why = match caller {
@@ -253,6 +258,10 @@ impl Access {
                 let why = format!("{who} at {address} may not do that: it takes the role {needed}");
                 return Err(Status::permission_denied(self.refuse(*address, why)));
             }
+            Caller::Joining(address) => {
+                let why = format!("{address} shows no certificate, so it can only join");
+                return Err(Status::permission_denied(self.refuse(*address, why)));
+            }
             Caller::Unprivileged(address) if self.is_trusted(*address) => return Ok(None),
             Caller::Unprivileged(address) => {
                 let why = if self.is_allowed(*address, needed, is_relayed) {
@@ -289,7 +298,7 @@ impl Access {
     }
 
     /// Counts a refusal and shows it to operators. Returns the reason.
-    fn refuse(&self, address: IpAddr, why: String) -> String {
+    pub(crate) fn refuse(&self, address: IpAddr, why: String) -> String {
         count_refusal();
         self.readiness.record_refusal(address, &why);
         why

@@ -1,0 +1,366 @@
+//! The files that `init` and `join` write on this host, and the way back.
+//!
+//! Invariant: the key is written last, and `bootstrap = false` first. So a host at which the command
+//! was killed either counts as new, or lacks only the start of `atmd`.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io::{self, Write as _};
+use std::net::IpAddr;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::InterfaceFlags;
+use serde::Deserialize;
+use tokio::signal::unix::{SignalKind, signal};
+use toml::{Table, Value};
+
+use super::daemon::Daemon;
+use super::{HostArgs, progress};
+use crate::error::CliError;
+
+const DIRECTORY: &str = "/etc/clusterserver";
+const SETTINGS: &str = "/etc/clusterserver/atmd.toml";
+
+/// The file in the data directory that says whether the ATM is a member, or founds a group.
+const IDENTITY: &str = "identity.toml";
+
+/// The paths in atmd.toml, with the defaults of `atmd`.
+#[derive(Deserialize)]
+#[serde(default)]
+pub(super) struct Paths {
+    pub(super) cluster_config: PathBuf,
+    pub(super) key: PathBuf,
+    pub(super) admin_socket: PathBuf,
+    data_dir: PathBuf,
+    key_state_dir: Option<PathBuf>,
+}
+
+impl Default for Paths {
+    fn default() -> Self {
+        Self {
+            cluster_config: Path::new(DIRECTORY).join("clusterserver.conf"),
+            key: Path::new(DIRECTORY).join("cluster.key"),
+            admin_socket: "/run/atmd/admin.sock".into(),
+            data_dir: "/var/lib/atmd".into(),
+            key_state_dir: None,
+        }
+    }
+}
+
+impl Paths {
+    fn key_state_dir(&self) -> PathBuf {
+        self.key_state_dir.clone().unwrap_or_else(|| {
+            let mut beside = self.data_dir.components().as_path().as_os_str().to_owned();
+            beside.push("-keys");
+            beside.into()
+        })
+    }
+}
+
+/// A host that is being set up.
+pub(super) struct Host {
+    pub(super) paths: Paths,
+    settings: String,
+    /// The files that have been written, each with its earlier content.
+    written: Vec<(PathBuf, Option<Vec<u8>>)>,
+    /// The daemon's directories, each with its earlier entries if it existed.
+    directories: [(PathBuf, Option<BTreeSet<PathBuf>>); 2],
+    daemon: Option<Daemon>,
+    _lock: File,
+}
+
+impl Host {
+    /// Locks this host against another `init` or `join`. Fails if it is set up already.
+    pub(super) fn open() -> Result<Self, CliError> {
+        if !rustix::process::geteuid().is_root() {
+            return Err(CliError::Usage("run this command as root".to_owned()));
+        }
+        let lock = fs::create_dir_all(DIRECTORY).and_then(|()| File::open(DIRECTORY));
+        let lock = lock.map_err(unwritable(Path::new(DIRECTORY)))?;
+        if let Err(TryLockError::WouldBlock) = lock.try_lock() {
+            let why = "another `atmctl init` or `atmctl join` is running on this host";
+            return Err(CliError::Setup(why.to_owned()));
+        }
+        let settings = read(Path::new(SETTINGS))?.unwrap_or_default();
+        let settings = String::from_utf8_lossy(&settings).into_owned();
+        let paths: Paths = toml::from_str(&settings).map_err(invalid_settings)?;
+        let (data, keys) = (paths.data_dir.clone(), paths.key_state_dir());
+        let signs = [
+            paths.key.clone(),
+            data.join("log"),
+            data.join("server-plan.json"),
+            keys.join("peer.crt"),
+            keys.join("server.crt"),
+        ];
+        if let Some(sign) = signs.iter().find(|path| path.symlink_metadata().is_ok()) {
+            return Err(CliError::Setup(format!(
+                "this host is already set up, as {} shows, and nothing was changed; if atmd is not \
+                 running, start it with `systemctl enable --now atmd`; to begin anew, stop it and \
+                 delete {}, {} and {}",
+                sign.display(),
+                paths.key.display(),
+                data.display(),
+                keys.display()
+            )));
+        }
+        Ok(Self {
+            directories: [data, keys].map(|path| (path.clone(), entries(&path))),
+            paths,
+            settings,
+            written: Vec::new(),
+            daemon: None,
+            _lock: lock,
+        })
+    }
+
+    /// Adds the options to atmd.toml, and keeps this host from founding a group with others.
+    pub(super) fn write_settings(&mut self, options: &HostArgs) -> Result<(), CliError> {
+        let text = with_options(&self.settings, options)?;
+        self.write(Path::new(SETTINGS), text.as_bytes(), 0o644)?;
+        // An `init` that was killed may have left the permission to found a group.
+        let identity = self.paths.data_dir.join(IDENTITY);
+        remove(&identity).map_err(unwritable(&identity))
+    }
+
+    /// Writes clusterserver.conf. A different one from before this command is kept as a copy.
+    pub(super) fn write_configuration(&mut self, source: &str) -> Result<(), CliError> {
+        let path = self.paths.cluster_config.clone();
+        let is_ours = self.written.iter().any(|(written, _)| *written == path);
+        if let Some(old) = read(&path)?.filter(|old| !is_ours && old != source.as_bytes()) {
+            let copy = path.with_added_extension("old");
+            self.write(&copy, &old, 0o600)?;
+            progress(format_args!(
+                "Kept the earlier configuration as {}",
+                copy.display()
+            ));
+        }
+        self.write(&path, source.as_bytes(), 0o644)
+    }
+
+    pub(super) fn write_key(&mut self, key: &str) -> Result<(), CliError> {
+        self.write(&self.paths.key.clone(), key.as_bytes(), 0o600)
+    }
+
+    pub(super) fn start(&mut self) -> Result<(), CliError> {
+        Daemon::start(&mut self.daemon)
+    }
+
+    /// Fails if the daemon has exited for good.
+    pub(super) fn check_running(&mut self) -> Result<(), CliError> {
+        match self.daemon.as_mut().is_some_and(Daemon::has_failed) {
+            true => Err(CliError::Setup("atmd has exited".to_owned())),
+            false => Ok(()),
+        }
+    }
+
+    /// Like [`undo`](Self::undo), but keeps an ATM that a group has admitted, because the group may
+    /// need its vote.
+    pub(super) fn undo_unless_member(&mut self, cause: &CliError) -> CliError {
+        self.give_up(cause, true)
+    }
+
+    /// Restores this host after a failure. Returns an error that states the cause and the result.
+    pub(super) fn undo(&mut self, cause: &CliError) -> CliError {
+        self.give_up(cause, false)
+    }
+
+    fn give_up(&mut self, cause: &CliError, keeps_member: bool) -> CliError {
+        let result = match self.restore(keeps_member) {
+            Ok(true) => "this host is as it was".to_owned(),
+            Ok(false) => "the group has admitted this ATM, so it stays set up: see `atmctl status`"
+                .to_owned(),
+            Err(why) => format!("this host could not be restored: {why}"),
+        };
+        CliError::Setup(format!("{cause}; {result}"))
+    }
+
+    /// Returns false if the host stays set up because it is a member.
+    fn restore(&mut self, keeps_member: bool) -> Result<bool, String> {
+        if let Some(daemon) = self.daemon.take() {
+            daemon.show_log();
+            if keeps_member && self.is_member() {
+                return Ok(false);
+            }
+            daemon.stop()?;
+            // The group may have admitted it while it was stopping.
+            if keeps_member && self.is_member() {
+                self.start().map_err(|error| error.to_string())?;
+                return Ok(false);
+            }
+        }
+        let failed = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
+        for (directory, before) in self.directories.iter().filter(|_| !self.written.is_empty()) {
+            let is_new = |path: &PathBuf| before.as_ref().is_none_or(|it| !it.contains(path));
+            for path in entries(directory).into_iter().flatten().filter(is_new) {
+                remove(&path).map_err(|error| failed(&path, error))?;
+            }
+            if before.is_none() {
+                remove(directory).map_err(|error| failed(directory, error))?;
+            }
+        }
+        while let Some((path, before)) = self.written.pop() {
+            let restored = match before {
+                Some(bytes) => replace(&path, &bytes, 0o600),
+                None => remove(&path),
+            };
+            restored.map_err(|error| failed(&path, error))?;
+        }
+        Ok(true)
+    }
+
+    fn is_member(&self) -> bool {
+        let identity = fs::read_to_string(self.paths.data_dir.join(IDENTITY)).ok();
+        let identity = identity.and_then(|text| text.parse::<Table>().ok());
+        identity.is_some_and(|identity| identity.contains_key("member"))
+    }
+
+    fn write(&mut self, path: &Path, bytes: &[u8], mode: u32) -> Result<(), CliError> {
+        let before = read(path)?;
+        replace(path, bytes, mode).map_err(unwritable(path))?;
+        self.written.push((path.to_owned(), before));
+        Ok(())
+    }
+}
+
+/// Runs `work`, but fails on SIGINT, SIGTERM or SIGHUP, so that the caller can restore the host.
+pub(super) async fn unless_interrupted<T>(
+    work: impl Future<Output = Result<T, CliError>>,
+) -> Result<T, CliError> {
+    let listen = |kind| signal(kind).map_err(CliError::Runtime);
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut terminate = listen(SignalKind::terminate())?;
+    let mut hangup = listen(SignalKind::hangup())?;
+    tokio::select! {
+        outcome = work => return outcome,
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+        _ = hangup.recv() => {}
+    }
+    Err(CliError::Setup("interrupted".to_owned()))
+}
+
+/// Returns the addresses of `interfaces`, or of all, at which other hosts may reach this one.
+pub(super) fn addresses(interfaces: &[String]) -> Result<Vec<IpAddr>, CliError> {
+    let all = getifaddrs().map_err(|error| CliError::Runtime(error.into()))?;
+    let usable = all.filter_map(|found| {
+        let is_wanted = interfaces.is_empty() || interfaces.contains(&found.interface_name);
+        let address = found.address.filter(|_| is_wanted)?;
+        let v4 = address.as_sockaddr_in().map(|it| it.ip());
+        let v6 = address.as_sockaddr_in6().map(|it| it.ip());
+        let v4 = v4.filter(|v4| !v4.is_link_local()).map(IpAddr::V4);
+        let v6 = v6.filter(|v6| !v6.is_unicast_link_local()).map(IpAddr::V6);
+        let is_up = found.flags.contains(InterfaceFlags::IFF_UP);
+        v4.or(v6).filter(|address| is_up && !address.is_loopback())
+    });
+    Ok(usable.collect())
+}
+
+/// Returns the text of atmd.toml with the missing settings put first, because tables must be last.
+fn with_options(text: &str, options: &HostArgs) -> Result<String, CliError> {
+    let mut table: Table = text.parse().map_err(invalid_settings)?;
+    if let Some(one) = table.remove("interface") {
+        table.insert("interfaces".to_owned(), one);
+    }
+    let interfaces = Some(options.interfaces.clone()).filter(|it| !it.is_empty());
+    let wanted = [
+        ("bootstrap", Some(Value::from(false))),
+        ("name", options.name.clone().map(Value::from)),
+        ("interfaces", interfaces.map(Value::from)),
+    ];
+    let mut added = String::new();
+    for (key, value) in wanted.into_iter().filter_map(|(key, it)| Some((key, it?))) {
+        match table.get(key) {
+            None => added += &format!("{key} = {value}\n"),
+            Some(old) if *old == value || Value::Array(vec![old.clone()]) == value => {}
+            Some(old) => {
+                let why = format!("{SETTINGS} has `{key} = {old}`, not {value}: remove that line");
+                return Err(CliError::Usage(why));
+            }
+        }
+    }
+    if added.is_empty() {
+        return Ok(text.to_owned());
+    }
+    Ok(format!(
+        "# Added by `atmctl init` or `atmctl join`.\n{added}\n{text}"
+    ))
+}
+
+/// Replaces a file atomically and durably. `mode` applies only if the file is new.
+fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let mode = path.metadata().map_or(mode, |old| old.permissions().mode());
+    let beside = path.with_added_extension("new");
+    remove(&beside)?;
+    let write = || {
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(mode)
+            .open(&beside)?;
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        fs::rename(&beside, path)
+    };
+    write().inspect_err(|_| drop(fs::remove_file(&beside)))?;
+    File::open(path.parent().unwrap_or(path))?.sync_all()
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match path.symlink_metadata() {
+        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
+        Ok(_) => fs::remove_file(path),
+        Err(_) => Ok(()),
+    }
+}
+
+/// Returns `None` if the file does not exist.
+fn read(path: &Path) -> Result<Option<Vec<u8>>, CliError> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => read.map(Some).map_err(|source| CliError::File {
+            path: path.to_owned(),
+            source,
+        }),
+    }
+}
+
+fn entries(directory: &Path) -> Option<BTreeSet<PathBuf>> {
+    let entries = fs::read_dir(directory).ok()?.flatten();
+    Some(entries.map(|entry| entry.path()).collect())
+}
+
+fn unwritable(path: &Path) -> impl Fn(io::Error) -> CliError {
+    move |source| CliError::Write {
+        path: path.to_owned(),
+        source,
+    }
+}
+
+fn invalid_settings(error: toml::de::Error) -> CliError {
+    CliError::Usage(format!("{SETTINGS}: {}", error.message()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_are_added_before_the_tables_and_never_override_a_setting() {
+        let options = HostArgs {
+            interfaces: vec!["eth1".to_owned()],
+            name: Some("atm2".to_owned()),
+        };
+        let text = with_options("interface = 'eth1'\n[bgp]\nasn = 1\n", &options).unwrap();
+        let table: Table = text.parse().unwrap();
+        assert_eq!(table["bootstrap"], Value::from(false));
+        assert_eq!(table["name"], Value::from("atm2"));
+        assert!(!table.contains_key("interfaces"));
+        assert_eq!(with_options(&text, &options).unwrap(), text);
+        for conflict in ["bootstrap = true", "name = 'atm3'", "interfaces = ['eth0']"] {
+            assert!(with_options(conflict, &options).is_err(), "{conflict}");
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! `atmctl init`: starts a new cluster on this host.
+
+use std::net::{IpAddr, UdpSocket};
+
+use model::joining::HostRole;
+use proto::admin::v1;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+use trust::Authority;
+
+use super::host::{self, Host};
+use super::token::{self, NewToken};
+use super::{InitArgs, POLL_INTERVAL, WAIT_MAX, daemon, progress};
+use crate::args::{Format, Global};
+use crate::commands::status;
+use crate::endpoint::Endpoint;
+use crate::error::CliError;
+use crate::offline;
+use crate::output::{self, printable};
+
+pub(crate) async fn run(global: &Global, arguments: &InitArgs) -> Result<(), CliError> {
+    let mut host = Host::open()?;
+    let own = host.paths.cluster_config.clone();
+    let file = arguments.config.as_ref().or(own.exists().then_some(&own));
+    let source = match file.map(|path| offline::check(path)).transpose()? {
+        Some(file) => {
+            output::log_verbatim(&file.render(global.color.on_stderr()));
+            if file.has_errors() {
+                return Err(CliError::Invalid { file: file.name });
+            }
+            file.source
+        }
+        None => {
+            let name = arguments.host.name.clone();
+            let name = name.map_or_else(|| own_address(&arguments.host.interfaces), Ok)?;
+            format!("AtmPool ATMs\n  AddAtm {name}\nEndAtmPool\n")
+        }
+    };
+    let mut local = global.clone();
+    let socket = host.paths.admin_socket.display().to_string();
+    (local.endpoints, local.key) = (vec![Endpoint::Socket(socket)], None);
+    let outcome = host::unless_interrupted(found(&local, &mut host, arguments, &source)).await;
+    // Nobody has been shown a token yet, so no other host depends on this one.
+    let (status, tokens) = outcome.map_err(|error| host.undo(&error))?;
+    let name = &status.answered_by;
+    if global.output == Format::Json {
+        return output::print_json(&json!({ "name": name, "tokens": tokens }));
+    }
+    let mut text = format!(
+        "The cluster is running, and {} is active.\n",
+        printable(name)
+    );
+    for new in &tokens {
+        let role = new.details.role.replace("atm", "ATM");
+        let command = printable(&new.command);
+        text += &format!("\nRun this as root on each further {role}:\n\n    {command}\n");
+    }
+    text += "\nThe tokens are valid for 24 hours. `atmctl token create` makes new ones.\n";
+    output::print(&text)
+}
+
+async fn found(
+    local: &Global,
+    host: &mut Host,
+    arguments: &InitArgs,
+    source: &str,
+) -> Result<(v1::GetStatusResponse, Vec<NewToken>), CliError> {
+    host.write_settings(&arguments.host)?;
+    host.write_configuration(source)?;
+    progress(format_args!(
+        "Checked the configuration: {}",
+        daemon::check()?
+    ));
+    daemon::run_once("--found")?;
+    let authority = Authority::create().map_err(|error| CliError::Setup(error.to_string()))?;
+    host.write_key(&authority.to_pem())?;
+    progress(format_args!(
+        "Created the certificate authority in {}",
+        host.paths.key.display()
+    ));
+    host.start()?;
+    let time = local.timeout_or(WAIT_MAX);
+    let deadline = Instant::now() + time;
+    let status = loop {
+        let why = match status::fetch(local).await {
+            Ok(status) if status.active.is_some() => break status,
+            Ok(status) => status.assessment.unwrap_or_default().summary,
+            Err(error) => error.to_string(),
+        };
+        host.check_running()?;
+        if Instant::now() > deadline {
+            return Err(CliError::NotYet { time, why });
+        }
+        sleep(POLL_INTERVAL).await;
+    };
+    let config = conf::check("", source).config;
+    let has_witness = config.is_some_and(|it| it.atm_pool.atms.iter().any(|atm| atm.witness));
+    let mut tokens = Vec::new();
+    for role in [HostRole::Atm, HostRole::Witness, HostRole::Server] {
+        if role != HostRole::Witness || has_witness {
+            let request = v1::CreateTokenRequest {
+                role: role.to_string(),
+                comment: "atmctl init".to_owned(),
+                ..Default::default()
+            };
+            tokens.push(token::create(local, request).await?);
+        }
+    }
+    Ok((status, tokens))
+}
+
+/// Chooses the address under which a new cluster lists this host. IPv4 comes first, and the default
+/// route decides between several addresses.
+fn own_address(interfaces: &[String]) -> Result<String, CliError> {
+    let mut addresses = host::addresses(interfaces)?;
+    if addresses.iter().any(IpAddr::is_ipv4) {
+        addresses.retain(IpAddr::is_ipv4);
+    }
+    // Connecting a UDP socket sends nothing. The targets are for documentation (RFC 5737, 3849).
+    let routed = [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")].map(|(any, to)| {
+        let socket = UdpSocket::bind(any).ok()?;
+        socket.connect(to).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    });
+    let routed = addresses.iter().find(|it| routed.contains(&Some(**it)));
+    let is_clear = addresses.len() == 1 || !interfaces.is_empty();
+    let chosen = routed.or(addresses.first().filter(|_| is_clear));
+    let why = "cannot tell this host's address: give --interface, --name or --config";
+    let chosen = chosen.map(ToString::to_string);
+    chosen.ok_or_else(|| CliError::Usage(why.to_owned()))
+}

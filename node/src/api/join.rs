@@ -1,0 +1,180 @@
+//! The Join service, which hands out and renews the keys of hosts (ADR-0038).
+//!
+//! Invariant: a call reaches the leader, the log or the CA's signature only after its token's
+//! secret or its certificate has been checked.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use model::joining::HostRole;
+use model::server::{Names, Resolved};
+use proto::admin::v1::admin_service_server::AdminService as _;
+use proto::admin::v1::{AdmitHostRequest, AdmitHostResponse};
+use proto::join::v1::{self, join_service_server};
+use tonic::{Request, Response, Status};
+use tracing::info;
+use trust::{Authority, Identity, Issued, KeyError, Role, Token};
+
+use super::{AdminService, errors, tokens};
+use crate::cluster::Node;
+use crate::cluster::rpc::access::{self, Access};
+use crate::host::{Caller, ConnectionInfo};
+
+/// The lifetime of a server's or a witness's certificate. The host renews it halfway through, so it
+/// may be switched off for half a year.
+const KEY_LIFETIME: Duration = Duration::from_hours(365 * 24);
+
+/// The length limit of a name, in bytes (RFC 1035, section 2.3.4).
+const NAME_BYTES_MAX: usize = 253;
+
+const ADDRESSES_MAX: usize = 256;
+
+#[derive(Clone)]
+pub(crate) struct JoinService {
+    admin: AdminService,
+    access: Arc<Access>,
+}
+
+impl JoinService {
+    pub(crate) const fn new(admin: AdminService, access: Arc<Access>) -> Self {
+        Self { admin, access }
+    }
+
+    fn renew(
+        &self,
+        request: &Request<v1::RenewKeyRequest>,
+    ) -> Result<Response<v1::RenewKeyResponse>, Status> {
+        let node = &self.admin.api()?.node;
+        let refuse = |why: &str| Err(Status::failed_precondition(why));
+        let caller = &ConnectionInfo::find(request.extensions())?.caller;
+        let Caller::Certified(who, _, issued) = caller else {
+            return refuse("the caller has no certificate");
+        };
+        let certificate = &request.get_ref().certificate[..];
+        if Issued::parse(&certificate.into()).ok().as_ref() != Some(&**issued) {
+            return refuse("a host can renew only its own certificate");
+        }
+        // An ATM's expired certificate still works. A server's must not come back to life.
+        let now = SystemTime::now();
+        if who.role != Role::Peer && issued.invalid_at(now).is_some() {
+            return refuse("the certificate has expired: join again");
+        }
+        if !issued.is_past_half(now) {
+            return refuse("it is too early: check the clocks");
+        }
+        if !node.has_caught_up() || !is_listed(node, who) {
+            return refuse("this ATM does not know the host from its configuration");
+        }
+        let keys = tokens::issuing_keys(node)?;
+        let renewed = keys.authority().map(|it| it.extend(certificate));
+        let Some(Ok(certificate)) = renewed else {
+            return refuse("another authority issued the certificate");
+        };
+        info!(target: "audit", who = %caller, request = "RenewKey", "done");
+        Ok(v1::RenewKeyResponse { certificate }.into())
+    }
+}
+
+#[tonic::async_trait]
+impl join_service_server::JoinService for JoinService {
+    async fn join(
+        &self,
+        request: Request<v1::JoinRequest>,
+    ) -> Result<Response<v1::JoinResponse>, Status> {
+        let connection = ConnectionInfo::find(request.extensions())?.clone();
+        let Caller::Joining(address) = connection.caller else {
+            return Err(Status::permission_denied("use `atmctl join`"));
+        };
+        let (node, request) = (&self.admin.api()?.node, request.into_inner());
+        let keys = tokens::issuing_keys(node)?;
+        let token = request.token.parse::<Token>().ok();
+        let checked = keys.authority().zip(token);
+        let Some((authority, token)) = checked.filter(|(it, token)| it.has_made(token)) else {
+            let why = format!("{address} tried to join with a wrong token");
+            return Err(Status::unauthenticated(self.access.refuse(address, why)));
+        };
+        let role = token.role().parse::<HostRole>();
+        let role = role.map_err(|why| errors::invalid_field("token", why))?;
+        if request.name.len().max(request.host_name.len()) > NAME_BYTES_MAX
+            || request.addresses.len() > ADDRESSES_MAX
+        {
+            let why = "a name is too long, or there are too many addresses";
+            return Err(Status::invalid_argument(why));
+        }
+        let admission = Request::new(AdmitHostRequest {
+            token_id: token.id().to_owned(),
+            role: role.to_string(),
+            name: request.name,
+            host_name: request.host_name,
+            address: address.to_string(),
+            addresses: request.addresses,
+            dry_run: request.dry_run,
+        });
+        // The connection stays on probation: the secret may be that of a revoked token.
+        let who = format!("{address} with the token {}", token.id());
+        let admitted = access::on_behalf_of(&who, None, self.admin.admit_host(admission));
+        let admitted = admitted.await?.into_inner();
+        let key = (!request.dry_run).then(|| key_file(authority, role, &admitted));
+        let key = key.transpose();
+        let key = key.map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Response::new(v1::JoinResponse {
+            key: key.unwrap_or_default(),
+            name: admitted.name,
+            address: admitted.address,
+            source: admitted.source,
+            added_version: admitted.added_version,
+            has_joined: admitted.has_joined,
+            error: admitted.error,
+            atms: admitted.atms,
+            unix_ms: node.unix_ms(),
+        }))
+    }
+
+    async fn renew_server_key(
+        &self,
+        request: Request<v1::RenewKeyRequest>,
+    ) -> Result<Response<v1::RenewKeyResponse>, Status> {
+        self.renew(&request)
+    }
+
+    async fn renew_atm_key(
+        &self,
+        request: Request<v1::RenewKeyRequest>,
+    ) -> Result<Response<v1::RenewKeyResponse>, Status> {
+        self.renew(&request)
+    }
+}
+
+/// Returns the content of cluster.key for an admitted host.
+fn key_file(
+    authority: &Authority,
+    role: HostRole,
+    host: &AdmitHostResponse,
+) -> Result<String, KeyError> {
+    let issue = |role, name: &str| authority.issue(&Identity::new(role, name)?, KEY_LIFETIME);
+    match role {
+        HostRole::Atm => Ok(authority.to_pem()),
+        HostRole::Server => issue(Role::Server, &host.name),
+        HostRole::Witness if host.server.is_empty() => issue(Role::Peer, &host.name),
+        HostRole::Witness => {
+            Ok(issue(Role::Peer, &host.name)? + &issue(Role::Server, &host.server)?)
+        }
+    }
+}
+
+/// Returns true if the current version lists the owner of a certificate in its role.
+fn is_listed(node: &Node, who: &Identity) -> bool {
+    node.read(|state| {
+        state.current().is_some_and(|current| {
+            let version = Resolved {
+                config: &current.config,
+                hosts: &current.hosts,
+            };
+            if who.role == Role::Peer {
+                return version.atms().iter().any(|(name, _)| who.is_named(name));
+            }
+            let names = Names::from_host(Some(who.name()), "", Vec::new());
+            names.server(&version).is_some()
+        })
+    })
+}

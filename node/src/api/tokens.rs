@@ -1,0 +1,280 @@
+//! Creates, lists and revokes join tokens, and admits hosts on the leader (ADR-0038).
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use model::command::{Control, Response as Outcome};
+use model::health::EventKind;
+use model::joining::{Applicant, HostRole, JoinToken, Place, last_member};
+use model::server::Resolved;
+use openraft::async_runtime::WatchReceiver;
+use proto::admin::v1;
+use tonic::Status;
+use trust::{Authority, Keys};
+
+use super::commit::{author, await_linearizable, commit, refusal_status, require_group};
+use super::{Api, config, errors};
+use crate::cluster::Node;
+use crate::cluster_file::{ClusterFile, peer_address};
+
+const DAY_MS: u64 = 24 * 3600 * 1000;
+
+const LATE: &str = "no quorum committed it in time; it may still take effect: see `atmctl events`";
+
+/// Returns this ATM's keys if they include the CA.
+pub(super) fn issuing_keys(node: &Node) -> Result<Arc<Keys>, Status> {
+    let name = &node.local.name;
+    let why = match node.channels.keyring().now() {
+        Some(keys) if keys.authority().is_some() => return Ok(keys),
+        Some(_) => format!("{name} does not have the certificate authority: ask another ATM"),
+        None => format!("{name} has no keys: create them with `atmctl pki init`"),
+    };
+    Err(Status::failed_precondition(why))
+}
+
+/// Records a token. The response lacks the secret, because the leader may not have the CA.
+pub(super) async fn create_token(
+    node: &Node,
+    request: v1::CreateTokenRequest,
+) -> Result<v1::CreateTokenResponse, Status> {
+    let role = request.role.parse::<HostRole>();
+    let role = role.map_err(|why| errors::invalid_field("role", why))?;
+    let ttl_ms = match request.ttl_ms {
+        0 => DAY_MS,
+        ttl_ms if (1000..=365 * DAY_MS).contains(&ttl_ms) => ttl_ms,
+        _ => return Err(errors::invalid_field("ttl_ms", "from 1 s to 365 days")),
+    };
+    if !request.pool.is_empty() {
+        if role != HostRole::Server {
+            return Err(errors::invalid_field("pool", "only servers have one"));
+        }
+        let current = node.read(|state| state.current().cloned());
+        let found = last_member(&current.ok_or_else(no_version)?.config, &request.pool);
+        found.map_err(|why| errors::invalid_field("pool", &why))?;
+    }
+    let id = getrandom::u32().map_err(|error| Status::internal(error.to_string()))?;
+    let (id, at_ms) = (format!("{id:08x}"), node.unix_ms());
+    let token = JoinToken {
+        role,
+        pool: request.pool,
+        until_ms: at_ms + ttl_ms,
+        by: author(node, &request.comment)?,
+        at_ms,
+    };
+    let details = Some(describe((&id, &token)));
+    let (outcome, _) = commit(node, Control::AddToken { id, token }, LATE).await?;
+    let Outcome::Noted(is_new) = outcome else {
+        return Err(refusal_status(outcome));
+    };
+    if !is_new {
+        return Err(errors::try_again("the random ID is in use"));
+    }
+    Ok(v1::CreateTokenResponse {
+        details,
+        ..Default::default()
+    })
+}
+
+/// Completes a response of [`create_token`] on the ATM that the administrator called.
+pub(super) fn add_secret(node: &Node, authority: &Authority, to: &mut v1::CreateTokenResponse) {
+    if let Some(details) = &to.details {
+        to.token = authority.token(&details.role, &details.id).reveal();
+        to.endpoint = node.channels.find(&node.local.name, "");
+    }
+}
+
+pub(super) async fn list_tokens(node: &Node) -> Result<v1::ListTokensResponse, Status> {
+    await_linearizable(node).await?;
+    let mut tokens: Vec<_> = node.read(|state| state.tokens().iter().map(describe).collect());
+    tokens.retain(|token| token.expires_unix_ms > node.unix_ms());
+    tokens.sort_by_key(|token| token.expires_unix_ms);
+    Ok(v1::ListTokensResponse { tokens })
+}
+
+/// Fails unless `id` has the form of a token's ID. The error does not quote it.
+pub(super) fn check_id(id: &str) -> Result<(), Status> {
+    if id.len() == 8 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Ok(());
+    }
+    let why = "8 hexadecimal digits, as `atmctl token list` prints them";
+    Err(errors::invalid_field("id", why))
+}
+
+pub(super) async fn revoke_token(
+    node: &Node,
+    request: v1::RevokeTokenRequest,
+) -> Result<v1::RevokeTokenResponse, Status> {
+    let revocation = Control::RevokeToken {
+        id: request.id.clone(),
+        by: author(node, &request.comment)?,
+        at_ms: node.unix_ms(),
+    };
+    let (outcome, _) = commit(node, revocation, LATE).await?;
+    let Outcome::Noted(was_known) = outcome else {
+        return Err(refusal_status(outcome));
+    };
+    let why = format!("no token {}: see `atmctl token list`", request.id);
+    let revoked = was_known.then_some(v1::RevokeTokenResponse {});
+    revoked.ok_or_else(|| Status::not_found(why))
+}
+
+/// Decides whether a host may have a key, and adds it to the configuration if it is new. Repeating
+/// the call is harmless, because the host is listed by then.
+pub(super) async fn admit_host(
+    api: &Api,
+    request: v1::AdmitHostRequest,
+) -> Result<v1::AdmitHostResponse, Status> {
+    let node = &api.node;
+    let parse = |text: &String| {
+        let address = text.parse::<IpAddr>();
+        address.map_err(|_| errors::invalid_field("address", "not an IP address"))
+    };
+    let addresses: Result<Vec<IpAddr>, Status> = request.addresses.iter().map(parse).collect();
+    let addresses = addresses?;
+    let applicant = Applicant {
+        name: Some(request.name.as_str()).filter(|name| !name.is_empty()),
+        host_name: &request.host_name,
+        address: parse(&request.address)?,
+        addresses: &addresses,
+    };
+    require_group(node)?;
+    let _turn = api.admission_turn.lock().await;
+    // A deposed leader may not know that the token has been revoked.
+    await_linearizable(node).await?;
+    let token = valid_token(node, &request)?;
+    let (number, file) = node
+        .read(|state| {
+            let current = state.current()?;
+            let version = state.versions().get(&current.number)?;
+            Some((
+                current.number,
+                ClusterFile::in_force(version, &current.config),
+            ))
+        })
+        .ok_or_else(no_version)?;
+    let place = applicant.place(&token, &file.resolved(), &file.source);
+    let place = place.map_err(Status::failed_precondition)?;
+    let outcome = match token.role {
+        HostRole::Server => api.status.servers.agent_outcome(place.address),
+        HostRole::Atm | HostRole::Witness => has_vote(node, &place.name).then(String::new),
+    };
+    if !request.dry_run {
+        check_claim(&applicant, &place, outcome.is_some())?;
+    }
+    let (mut source, mut added_version) = (file.source.clone(), 0);
+    if let Some(added) = &place.added {
+        check_addition(node, added, &place).await?;
+        source.clone_from(added);
+        if !request.dry_run {
+            let version = v1::ApplyConfigRequest {
+                source: source.clone(),
+                expected_version: number.0,
+                comment: format!("a new {} joins", token.role),
+                ..Default::default()
+            };
+            added_version = config::apply_config(node, version).await?.version;
+        }
+    }
+    if !request.dry_run {
+        let (id, name, address) = (&request.token_id, &place.name, place.address);
+        let used = Control::Note {
+            at_ms: node.unix_ms(),
+            kind: EventKind::TokenUsed,
+            text: format!("{id}, by the {} {name} at {address}", token.role),
+        };
+        commit(node, used, LATE).await?;
+    }
+    let atms = file.atms().into_iter();
+    let atms = atms.filter(|(name, _)| !file.has_witness(name));
+    Ok(v1::AdmitHostResponse {
+        server: server_at(&file.resolved(), place.address).unwrap_or_default(),
+        atms: atms
+            .map(|(_, at)| peer_address(at, node.peer_port))
+            .collect(),
+        name: place.name,
+        address: place.address.to_string(),
+        source,
+        added_version,
+        has_joined: outcome.is_some(),
+        error: outcome.unwrap_or_default(),
+    })
+}
+
+fn valid_token(node: &Node, request: &v1::AdmitHostRequest) -> Result<JoinToken, Status> {
+    check_id(&request.token_id)?;
+    let token = node.read(|state| state.tokens().get(&request.token_id).cloned());
+    let why = match token.filter(|token| token.role.as_str() == request.role) {
+        Some(token) if token.until_ms > node.unix_ms() => return Ok(token),
+        Some(_) => "has expired",
+        None => "was revoked, or has expired",
+    };
+    Err(Status::unauthenticated(format!(
+        "the token {} {why}: get a new one with `atmctl token create` on an ATM",
+        request.token_id
+    )))
+}
+
+/// Fails unless the applicant has proven the address of `place`, and no other host holds it.
+fn check_claim(applicant: &Applicant<'_>, place: &Place, is_held: bool) -> Result<(), Status> {
+    let Place { name, address, .. } = place;
+    let why = if applicant.address != *address {
+        format!(
+            "{name} must call from {address}, not from {}: name an ATM by an address that it \
+             reaches from there without NAT, or copy a key from `atmctl pki issue`",
+            applicant.address
+        )
+    } else if is_held {
+        format!("{name} has already joined")
+    } else {
+        return Ok(());
+    };
+    Err(Status::failed_precondition(why))
+}
+
+/// Fails unless the configuration `added` can be applied, and lists the host at its address.
+async fn check_addition(node: &Node, added: &str, place: &Place) -> Result<(), Status> {
+    let Place { name, address, .. } = place;
+    let refuse = |why| Status::failed_precondition(format!("{name} cannot be added: {why}"));
+    if node.read(|state| state.confirmed_commit().is_some()) {
+        let why = "the version in force awaits `atmctl config confirm`";
+        return Err(refuse(why.to_owned()));
+    }
+    let parsed = ClusterFile::parse("the new version", added.to_owned()).await;
+    let (file, _) = parsed.map_err(|error| refuse(error.to_string()))?;
+    let mut atms = file.atms().into_iter();
+    match atms.find(|(atm, at)| atm == name && at != address) {
+        Some((_, other)) => Err(refuse(format!(
+            "that name resolves to {other}, not {address}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns true if the ATM `name` is a voter.
+fn has_vote(node: &Node, name: &str) -> bool {
+    let metrics = node.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let members = &metrics.membership_config;
+    let mut voters = members.voter_ids();
+    voters.any(|id| members.get_node(&id).is_some_and(|atm| atm.name == name))
+}
+
+fn server_at(version: &Resolved<'_>, address: IpAddr) -> Option<String> {
+    let mut servers = version.config.servers.iter();
+    let server = servers.find(|server| version.address(&server.host) == Some(address))?;
+    Some(server.name.clone())
+}
+
+fn describe((id, token): (&String, &JoinToken)) -> v1::JoinToken {
+    v1::JoinToken {
+        id: id.clone(),
+        role: token.role.to_string(),
+        pool: token.pool.clone(),
+        expires_unix_ms: token.until_ms,
+        created_by: token.by.clone(),
+    }
+}
+
+fn no_version() -> Status {
+    errors::try_again("the cluster has no configuration yet")
+}

@@ -1,0 +1,67 @@
+//! Has the ATMs renew the certificate of a host that does not have the CA (ADR-0038).
+
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
+
+use proto::join::v1::RenewKeyRequest;
+use proto::join::v1::join_service_client::JoinServiceClient;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+use tracing::info;
+use trust::{Keys, Role};
+
+use super::channels::Channels;
+
+/// The interval between two checks of the certificate, and so between two attempts.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Renews the certificate whenever half of its lifetime has passed. Never returns. If no ATM renews
+/// it, the keyring warns of the expiry in time.
+pub(crate) async fn keep_renewed(channels: &Channels, atms: impl Fn() -> Vec<SocketAddr>) {
+    let mut logged = Vec::new();
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let is_due =
+            |keys: &Keys| keys.authority().is_none() && keys.own.is_past_half(SystemTime::now());
+        let Some(keys) = channels.keyring().now().filter(|keys| is_due(keys)) else {
+            continue;
+        };
+        let mut refusals = Vec::new();
+        for atm in atms() {
+            let Err(status) = renew(channels, &keys, atm).await else {
+                info!(%atm, "certificate renewed");
+                refusals.clear();
+                break;
+            };
+            refusals.push(format!("{}: {}", atm.ip(), status.message()));
+        }
+        if refusals != logged && !refusals.is_empty() {
+            info!(why = refusals.join("; "), "no ATM renews the certificate");
+        }
+        logged = refusals;
+    }
+}
+
+async fn renew(channels: &Channels, keys: &Keys, atm: SocketAddr) -> Result<(), Status> {
+    let channel = channels.to_atm(&atm.to_string(), None);
+    let channel = channel.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let mut client = JoinServiceClient::new(channel);
+    let request = RenewKeyRequest {
+        certificate: keys.certificate().into(),
+    };
+    let is_atm = keys.own.identity.as_ref().map(|who| who.role) == Some(Role::Peer);
+    let call = async {
+        match is_atm {
+            true => client.renew_atm_key(request).await,
+            false => client.renew_server_key(request).await,
+        }
+    };
+    let renewed = timeout(CALL_TIMEOUT, call).await;
+    let renewed = renewed.map_err(|_| Status::deadline_exceeded("no response"))??;
+    match channels.keyring().extend(&renewed.get_ref().certificate) {
+        true => Ok(()),
+        false => Err(Status::data_loss("its certificate does not fit this key")),
+    }
+}

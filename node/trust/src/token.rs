@@ -1,0 +1,259 @@
+//! Join tokens, and the TLS handshake of a host that has nothing but a token (ADR-0038).
+
+use std::fmt::{self, Write as _};
+use std::io;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use ring::digest::{SHA256, digest};
+use ring::hmac;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
+use tokio_rustls::rustls::crypto::{self, CryptoProvider};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::version::TLS13;
+use tokio_rustls::rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
+
+use crate::keys::ALPN;
+use crate::verifier::Verifier;
+
+/// The server name with which a client announces that it has no certificate yet. The domain is
+/// reserved (RFC 2606, section 2).
+pub(crate) const JOIN_NAME: &str = "join.atm.invalid";
+
+const PREFIX: &str = "ATM1";
+
+/// The length of the secret and of the pin. Both are SHA-256 values cut to 128 bits.
+const PART_BYTES: usize = 16;
+
+const ID_DIGITS: usize = 8;
+
+/// A token of the form `ATM1-ROLE-ID-SECRET-PIN`. The secret is a MAC of the role and the ID under
+/// the CA's key, and the pin is a hash of the CA's certificate.
+#[derive(Clone)]
+pub struct Token {
+    role: String,
+    id: String,
+    secret: String,
+    pin: String,
+}
+
+/// The text is not a token. The error does not quote it, because it may be most of one.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("this is not a whole token: copy it as `atmctl token create` prints it, from {PREFIX}- on")]
+pub struct BadToken;
+
+impl Token {
+    /// Creates the token for a CA's private key and certificate, both in DER form.
+    pub(crate) fn new(role: &str, id: &str, key: &[u8], certificate: &[u8]) -> Self {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, key);
+        let mac = hmac::sign(&key, format!("{PREFIX}-{role}-{id}").as_bytes());
+        Self {
+            role: role.to_owned(),
+            id: id.to_owned(),
+            secret: shorten(mac.as_ref()),
+            pin: pin(certificate),
+        }
+    }
+
+    /// Returns the role that the token claims to grant.
+    pub fn role(&self) -> &str {
+        &self.role
+    }
+
+    /// Returns the public part, by which the token is listed and revoked.
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Returns the whole token, including its secret.
+    pub fn reveal(&self) -> String {
+        let (role, id) = (&self.role, &self.id);
+        format!("{PREFIX}-{role}-{id}-{}-{}", self.secret, self.pin)
+    }
+
+    /// Compares two tokens by their digests, so that the timing says nothing about the secret.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        let [own, other] = [self, other].map(|token| digest(&SHA256, token.reveal().as_bytes()));
+        own.as_ref() == other.as_ref()
+    }
+
+    /// Performs the client handshake without a certificate. Sends nothing of the token.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`io::ErrorKind::InvalidData`] unless the peer is an ATM of the pinned CA.
+    pub async fn connect<S>(&self, stream: S) -> io::Result<TlsStream<S>>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let provider = Arc::new(crypto::ring::default_provider());
+        let verifier = PinnedVerifier {
+            pin: self.pin.clone(),
+            provider: Arc::clone(&provider),
+        };
+        let mut client = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&TLS13])
+            .map_err(io::Error::other)?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier))
+            .with_no_client_auth();
+        client.alpn_protocols = vec![ALPN.to_vec()];
+        let name = ServerName::try_from(JOIN_NAME).map_err(io::Error::other)?;
+        let connector = TlsConnector::from(Arc::new(client));
+        connector.connect(name, stream).await
+    }
+}
+
+impl FromStr for Token {
+    type Err = BadToken;
+
+    fn from_str(text: &str) -> Result<Self, BadToken> {
+        let parts: Vec<&str> = text.trim().splitn(5, '-').collect();
+        let [PREFIX, role, id, secret, pin] = parts[..] else {
+            return Err(BadToken);
+        };
+        let is_hex = |part: &str, digits: usize| {
+            let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+            part.len() == digits && part.bytes().all(is_digit)
+        };
+        let is_valid = (1..=16).contains(&role.len())
+            && role.bytes().all(|byte| byte.is_ascii_lowercase())
+            && is_hex(id, ID_DIGITS)
+            && is_hex(secret, 2 * PART_BYTES)
+            && is_hex(pin, 2 * PART_BYTES);
+        let [role, id, secret, pin] = [role, id, secret, pin].map(str::to_owned);
+        let token = Self {
+            role,
+            id,
+            secret,
+            pin,
+        };
+        is_valid.then_some(token).ok_or(BadToken)
+    }
+}
+
+impl fmt::Debug for Token {
+    /// Omits the secret.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{PREFIX}-{}-{}-...", self.role, self.id)
+    }
+}
+
+fn pin(certificate: &[u8]) -> String {
+    shorten(digest(&SHA256, certificate).as_ref())
+}
+
+fn shorten(hash: &[u8]) -> String {
+    let bytes = hash.iter().take(PART_BYTES);
+    bytes.fold(String::new(), |mut text, byte| {
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
+}
+
+/// Finds the pinned CA in the chain that the peer sends, and verifies the peer with that CA alone.
+#[derive(Debug)]
+struct PinnedVerifier {
+    pin: String,
+    provider: Arc<CryptoProvider>,
+}
+
+impl ServerCertVerifier for PinnedVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let authority = chain.iter().find(|shown| pin(shown) == self.pin);
+        let mut roots = RootCertStore::empty();
+        roots.add(authority.ok_or(CertificateError::UnknownIssuer)?.clone())?;
+        Verifier::new(roots, &self.provider)?.verify_server_cert(certificate, &[], name, ocsp, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        crypto::verify_tls12_signature(message, certificate, signed, algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        crypto::verify_tls13_signature(message, certificate, signed, algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::authority::blocks;
+    use crate::{Authority, Identity, Keys, Role};
+
+    fn key_text(authority: &Authority, role: Role) -> String {
+        let who = Identity::new(role, "host").unwrap();
+        authority.issue(&who, Duration::from_hours(1)).unwrap()
+    }
+
+    async fn is_trusted(token: &Token, key: &str) -> bool {
+        let (keys, (near, far)) = (Keys::from_pem(key).unwrap(), tokio::io::duplex(1 << 16));
+        let (connected, accepted) = tokio::join!(token.connect(near), keys.accept(far));
+        assert!(!accepted.is_ok_and(|(issued, _)| issued.is_some()));
+        connected.is_ok()
+    }
+
+    #[test]
+    fn no_part_of_a_token_can_be_changed() {
+        let authority = Authority::create().unwrap();
+        let text = authority.token("server", "0123abcd").reveal();
+        let is_valid = |text: &str| text.parse().is_ok_and(|it| authority.has_made(&it));
+        assert!(is_valid(&format!(" {text}\n")));
+        assert!(!is_valid(&text.replace("server", "atm")));
+        for at in 0..text.len() {
+            let mut changed = text.clone();
+            changed.replace_range(at..=at, if &text[at..=at] == "a" { "b" } else { "a" });
+            assert!(!is_valid(&changed), "{changed}");
+            assert_eq!(text[..at].parse::<Token>().err(), Some(BadToken));
+        }
+        let token: Token = text.parse().unwrap();
+        assert!(!Authority::create().unwrap().has_made(&token));
+        assert_eq!(format!("{token:?}"), "ATM1-server-0123abcd-...");
+    }
+
+    #[tokio::test]
+    async fn only_an_atm_of_the_pinned_authority_is_trusted() {
+        let [own, other] = [(); 2].map(|()| Authority::create().unwrap());
+        let token = own.token("atm", "0123abcd");
+        let (atm, stranger) = (key_text(&own, Role::Peer), key_text(&other, Role::Peer));
+        assert!(is_trusted(&token, &atm).await);
+        assert!(!is_trusted(&token, &stranger).await);
+        assert!(!is_trusted(&token, &key_text(&own, Role::Server)).await);
+        // The certificates are public, so a man in the middle can send them after its own.
+        let in_the_middle = stranger + &blocks(&atm, "CERTIFICATE");
+        assert!(!is_trusted(&token, &in_the_middle).await);
+    }
+}
