@@ -152,7 +152,7 @@ class OneHost(unittest.TestCase):
         host.sh("atmctl config check /usr/share/doc/atm/examples/three-atms.conf")
         host.path(FILE).write_text(configuration(1))
         host.sh("cd /etc/clusterserver; atmctl pki init")
-        host.sh(documented("Start") + "\natmctl wait active")
+        host.sh(documented("Start from files") + "\natmctl wait active")
         host.sh("runuser -u nobody -g atm atmctl status")
         self.assertIn("run as root", host.sh("! runuser -u atm-script atmctl status 2>&1"))
         self.assertEqual(host.rights(), UNPRIVILEGED)
@@ -228,7 +228,7 @@ class OneHost(unittest.TestCase):
 
         with self.subTest("it is ready while it waits for the other ATMs, and survives a reload"):
             host.path(FILE).write_text(configuration(3))
-            host.sh(documented("Start") + "\nsystemctl reload atmd")
+            host.sh(documented("Start from files") + "\nsystemctl reload atmd")
             wait_for("the reason", lambda: "waiting for all ATMs" in host.log())
             self.assertEqual((host.unit("ActiveState"), host.unit("NRestarts")), ("active", "0"))
 
@@ -348,6 +348,7 @@ class WebFarm(unittest.TestCase):
 
     def setUp(self):
         self.blocks = read_tagged_blocks("tutorial/web-farm.md")
+        self.tokens = {}
         (conf,) = (text for tags, text in self.blocks if tags.get("file") == FILE)
         self.lab = self.enterContext(Lab(conf, "--no-daemons"))
         self.hosts = {name: self.enterContext(Machine(self.lab, name)) for name in self.lab.hosts}
@@ -373,6 +374,7 @@ class WebFarm(unittest.TestCase):
     def play(self, tags, text, next_tags, next_text):
         """Executes a tutorial block and returns the first host's output."""
         hosts = self.find_hosts(tags["host"])
+        text = re.sub(r"ATM1-(\w+)-\.\.\.", lambda match: self.tokens[match[1]], text)
         if "file" in tags:
             text = f"cat > {tags['file']} <<'END'\n{text}END"
         elif "scp" in tags:
@@ -388,6 +390,7 @@ class WebFarm(unittest.TestCase):
         def attempt():
             outputs = at_once(hosts, text)
             for output in outputs:
+                self.tokens |= {it[1]: it[0] for it in re.finditer(r"ATM1-(\w+)-\S+", output)}
                 for pattern in patterns:
                     self.assertRegex(output, f"(?m){pattern}")
             return outputs

@@ -3,6 +3,7 @@
 
 mod document;
 mod floating;
+mod joining;
 mod machines;
 mod pages;
 mod player;

@@ -1,5 +1,6 @@
 //! Plays the blocks of a tutorial on the machines of a lab.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 use std::process::Output;
@@ -33,6 +34,8 @@ pub(crate) struct Player<'a> {
     part: Option<&'a str>,
     /// The host on which `host=active` was last run.
     killed: Option<String>,
+    /// The last join token of each role that a command has printed.
+    tokens: BTreeMap<String, String>,
     ran: usize,
     on: usize,
     summary: String,
@@ -44,6 +47,7 @@ impl<'a> Player<'a> {
             lab,
             part,
             killed: None,
+            tokens: BTreeMap::new(),
             ran: 0,
             on: 0,
             summary: String::new(),
@@ -170,6 +174,9 @@ impl<'a> Player<'a> {
 
     fn run(&mut self, block: &Block, host: &str) {
         let mut text = block.text.clone();
+        for (role, token) in &self.tokens {
+            text = text.replace(&format!("ATM1-{role}-..."), token);
+        }
         if block.has("apt") {
             // Only check that apt could install the packages.
             text = text.replace("apt-get install", "apt-get install --simulate --quiet");
@@ -195,6 +202,7 @@ impl<'a> Player<'a> {
                 Some(format!("{} instead of {exit}", output.status))
             };
             let Some(wrong) = wrong else {
+                self.remember_tokens(&String::from_utf8_lossy(&output.stdout));
                 return;
             };
             assert!(
@@ -205,6 +213,14 @@ impl<'a> Player<'a> {
                 String::from_utf8_lossy(&output.stderr)
             );
             std::thread::sleep(RETRY_PAUSE);
+        }
+    }
+
+    fn remember_tokens(&mut self, output: &str) {
+        for word in output.split_whitespace() {
+            if let Ok(token) = word.parse::<trust::Token>() {
+                self.tokens.insert(token.role().to_owned(), word.to_owned());
+            }
         }
     }
 

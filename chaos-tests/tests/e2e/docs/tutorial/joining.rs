@@ -1,0 +1,329 @@
+//! Checks what docs/operations/join.md and ADR-0038 promise when `init` and `join` go wrong.
+
+use std::os::unix::fs::PermissionsExt;
+use std::thread;
+use std::time::Duration;
+
+use chaos_tests::cluster::{SETTLE_MAX, wait_until};
+use chaos_tests::lab::Lab;
+use trust::{Authority, Identity, Role};
+
+use super::{can_play, machines};
+
+const CONFIGURATION: &str = "\
+Services
+  Service web tcp:80 http
+EndServices
+Servers
+  Server serv1 10.1.0.11 direct
+EndServers
+ServerPool Farm
+  AddServer serv1 web/1
+EndServerPool
+AtmPool ATMs
+  AddAtm 10.1.0.1
+  AddAtm 10.1.0.2
+  AddAtm 10.1.0.3
+EndAtmPool
+VirtualHost 10.1.0.100
+  AddServerPool Farm
+EndVirtualHost
+";
+
+/// Prints all that `init` and `join` may change on a host.
+const TRACES: &str = "find /etc/clusterserver /var/lib/atmd* 2>&1 | sort\n\
+    cat /etc/clusterserver/atmd.toml\npidof atmd || :";
+
+/// Machines with the package. serv2 and atm4 are not in the configuration.
+struct Hosts(Lab);
+
+impl Hosts {
+    /// Starts the machines, and runs `init` on atm1.
+    fn start() -> Option<Self> {
+        if !can_play() {
+            return None;
+        }
+        let builder = Lab::builder().conf(CONFIGURATION).without_daemons();
+        let lab = builder.further_host("serv2").further_host("atm4").start();
+        let hosts = Self(lab.unwrap());
+        for host in machines::hosts(&hosts.0) {
+            machines::start_machine(&hosts.0, &host, Vec::new(), "").unwrap();
+            hosts.run(&host, &machines::install_command());
+        }
+        hosts.run("atm1", &format!("echo '{CONFIGURATION}' > /root/farm.conf"));
+        hosts.run("atm1", "atmctl init --config /root/farm.conf");
+        Some(hosts)
+    }
+
+    /// Returns the output of a script, as an error if it fails.
+    fn attempt(&self, host: &str, script: &str) -> Result<String, String> {
+        let script = format!("exec 2>&1\nPATH=/usr/local/sbin:/usr/sbin:/usr/bin\n{script}");
+        let output = self.0.host(host).unwrap().exec(["sh", "-ec", &script]);
+        let output = output.unwrap();
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        match output.status.success() {
+            true => Ok(text),
+            false => Err(text),
+        }
+    }
+
+    fn run(&self, host: &str, script: &str) -> String {
+        let output = self.attempt(host, script);
+        output.unwrap_or_else(|output| panic!("{script} on {host}:\n{output}"))
+    }
+
+    fn wait(&self, host: &str, script: &str) -> String {
+        wait_until(script, 2 * SETTLE_MAX, || self.attempt(host, script)).unwrap()
+    }
+
+    fn token(&self, atm: &str, options: &str) -> String {
+        let output = self.wait(atm, &format!("atmctl token create --role {options}"));
+        output.split_whitespace().last().unwrap().to_owned()
+    }
+
+    /// Asserts that a script fails with `words`, and leaves the host as it was.
+    fn refuses(&self, host: &str, script: &str, words: &str) {
+        let before = self.run(host, TRACES);
+        let output = self.attempt(host, script).unwrap_err();
+        println!("{host}: {output}");
+        assert!(output.contains(words), "{script}: {output}");
+        assert_eq!(self.run(host, TRACES), before, "{script}");
+    }
+}
+
+fn join(atm: u8, token: &str) -> String {
+    format!("atmctl join 10.1.0.{atm} --token {token}")
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_join_that_must_fail_changes_nothing() {
+    let Some(hosts) = Hosts::start() else { return };
+    let status = hosts.run("atm1", "atmctl status");
+    assert!(status.contains("has not joined yet"), "{status}");
+    let [atm, server, witness, revoked, expired] =
+        ["atm", "server", "witness", "atm", "atm --ttl 1s"].map(|role| hosts.token("atm1", role));
+    hosts.run("atm1", &format!("atmctl token revoke {revoked}"));
+    let expired_id = expired.split('-').nth(2).unwrap();
+    hosts.wait("atm1", &format!("! atmctl token list | grep {expired_id}"));
+    for (token, words) in [
+        (&atm[..40], "not a whole token"),
+        (&server.replace("server", "atm"), "wrong token"),
+        (&revoked, "was revoked"),
+        (&expired, "has expired"),
+        (&server, "the role atm"),
+        (&witness, "the role atm"),
+    ] {
+        hosts.refuses("atm2", &join(1, token), words);
+    }
+    let as_nobody = format!("runuser -u nobody -- {}", join(1, &atm));
+    hosts.refuses("atm2", &as_nobody, "as root");
+    hosts.refuses("atm2", &join(3, &atm), "cannot reach");
+    hosts.refuses("atm2", &(join(1, &atm) + " --interface eth9"), "eth9");
+    hosts.refuses("serv2", &(join(1, &server) + " --name serv1"), "belongs to");
+    hosts.refuses("atm4", &(join(1, &atm) + " --name 10.1.0.1"), "belongs to");
+    hosts.refuses("atm1", "atmctl init", "already set up");
+    hosts.refuses("atm1", &join(1, &atm), "already set up");
+    hosts.refuses("serv1", "atmctl init --config /dev/null", "invalid");
+
+    // A host that only claims the address of a server does not get its key.
+    hosts.run("serv2", "ip address add 10.1.0.11/32 dev lo");
+    let claim = join(1, &server) + " --timeout 2 --interface eth0";
+    hosts.refuses("serv2", &claim, "as it was");
+    hosts.run("serv2", "ip address del 10.1.0.11/32 dev lo");
+
+    // A port that is taken is found before the cluster is changed.
+    hosts.run(
+        "atm4",
+        "python3 -m http.server 7410 > /dev/null 2>&1 &\necho $! > /run/pid",
+    );
+    hosts.wait("atm4", "ss -ltn | grep 7410");
+    hosts.refuses("atm4", &join(1, &atm), "cannot listen");
+    hosts.run("atm4", "kill $(cat /run/pid)");
+
+    // Another cluster is what a man in the middle looks like. This one runs without systemd.
+    hosts.run("atm4", "rm /usr/local/sbin/systemctl");
+    hosts.refuses("atm4", "atmctl init --config - < /dev/null", "invalid");
+    assert!(
+        hosts
+            .wait("atm4", "atmctl init")
+            .contains("without systemd")
+    );
+    hosts.refuses("atm2", &join(32, &atm), "the token was not sent");
+
+    // The group cannot reach this host, which is found only after its start.
+    let block = "nft 'add table ip t; add chain ip t c { type filter hook output priority 0; }; \
+        add rule ip t c meta skuid atmd drop'";
+    hosts.run("atm2", block);
+    hosts.refuses("atm2", &(join(1, &atm) + " --timeout 3"), "as it was");
+    hosts.run("atm2", "nft delete table ip t");
+
+    hosts.run("atm2", &join(1, &atm));
+    hosts.run("serv1", &join(2, &server));
+    hosts.refuses("serv1", &join(1, &server), "already set up");
+    // A reinstalled ATM does not replace a voter until an operator says so.
+    hosts.run("atm3", &join(1, &atm));
+    let reinstall = "systemctl stop atmd; rm -r /etc/clusterserver/cluster.key /var/lib/atmd*";
+    hosts.run("atm3", reinstall);
+    hosts.refuses("atm3", &join(1, &atm), "atm forget");
+    hosts.wait("atm1", "atmctl atm forget 10.1.0.3");
+    hosts.run("atm3", &join(1, &atm));
+
+    let history = hosts.run("atm1", "atmctl config history");
+    assert_eq!(history.lines().count(), 2, "{history}");
+    let visible = "journalctl -u atmd; atmctl events; atmctl config show; atmctl token list\n\
+        find /var/lib/atmd* -type f -exec cat {} +";
+    let visible = hosts.run("atm1", visible) + &hosts.run("atm2", visible);
+    assert!(visible.contains("token-used") && !visible.contains("PRIVATE KEY"));
+    for token in [atm, server, revoked] {
+        assert!(!visible.contains(token.split('-').nth(3).unwrap()));
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn hosts_join_at_once_and_without_the_first_and_never_found_a_group() {
+    let Some(hosts) = Hosts::start() else { return };
+    let (atm, server) = (
+        hosts.token("atm1", "atm"),
+        hosts.token("atm1", "server --pool Farm"),
+    );
+    let hosts = &hosts;
+    let at_once = |joins: &[(&str, String)]| {
+        thread::scope(|scope| {
+            for (host, script) in joins {
+                scope.spawn(move || println!("{host}: {}", hosts.run(host, script)));
+            }
+        });
+    };
+    at_once(&[
+        ("atm2", join(1, &atm)),
+        ("atm3", join(1, &atm)),
+        ("serv1", join(1, &server)),
+    ]);
+
+    // The leader dies while two new hosts are being added.
+    let kill = "until atmctl events | grep -c token-used | grep -qv '^3$'; do sleep 0.05; done\n\
+        kill -9 $(pidof atmd)";
+    hosts.wait("atm1", "atmctl failover --to 10.1.0.1");
+    let witness = hosts.token("atm2", "witness");
+    at_once(&[
+        ("atm1", kill.to_owned()),
+        ("serv2", join(2, &server)),
+        ("atm4", join(3, &witness)),
+    ]);
+    let text = hosts.wait("atm2", "atmctl config show");
+    for line in [
+        "Server serv2 10.1.0.31 direct",
+        "AddServer serv2",
+        "AddAtm 10.1.0.32 witness",
+    ] {
+        assert_eq!(text.matches(&format!(" {line}")).count(), 1, "{text}");
+    }
+    hosts.refuses(
+        "atm4",
+        "atmctl token create --role atm",
+        "certificate authority",
+    );
+
+    // Even if every ATM loses its data, none founds a group until an operator says so.
+    let atms = ["atm1", "atm2", "atm3", "atm4"];
+    for host in atms {
+        let file = "/etc/clusterserver/clusterserver.conf";
+        hosts.run(
+            host,
+            &format!("systemctl stop atmd; rm -r /var/lib/atmd; echo '{text}' > {file}"),
+        );
+    }
+    for host in atms {
+        hosts.run(host, ": > /var/log/atmd.stand-in.log; systemctl start atmd");
+    }
+    hosts
+        .attempt("atm1", "atmctl wait active --for 15s")
+        .unwrap_err();
+    hosts.run(
+        "atm2",
+        "systemctl stop atmd; atmd --found; systemctl start atmd",
+    );
+    hosts.wait("atm1", "atmctl wait whole --for 5s");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_join_that_is_killed_can_be_repeated() {
+    let Some(hosts) = Hosts::start() else { return };
+    let command = join(1, &hosts.token("atm1", "atm"));
+    // Each attempt gets a little further, until one has written the key.
+    let killed = format!(
+        "for time in $(seq 0.01 0.01 9); do\n  timeout --foreground -s KILL $time {command} || :\n  \
+         [ ! -e /etc/clusterserver/cluster.key ] || break\ndone"
+    );
+    hosts.run("atm2", &killed);
+    hosts.run(
+        "atm2",
+        "grep 'bootstrap = false' /etc/clusterserver/atmd.toml",
+    );
+    hosts.0.power_off("atm2").unwrap();
+    machines::start_machine(&hosts.0, "atm2", Vec::new(), "").unwrap();
+    hosts.refuses("atm2", &command, "systemctl enable --now atmd");
+    hosts.run("atm2", "systemctl enable --now atmd");
+    hosts.wait("atm1", "atmctl events | grep 'atm-joined.*10.1.0.2'");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn servers_and_witnesses_renew_their_keys_without_the_first_host() {
+    let Some(hosts) = Hosts::start() else { return };
+    for (host, role) in [
+        ("atm2", "atm"),
+        ("atm3", "atm"),
+        ("atm4", "witness"),
+        ("serv1", "server"),
+    ] {
+        hosts.run(host, &join(1, &hosts.token("atm1", role)));
+    }
+    let authority = hosts.run("atm1", "cat /etc/clusterserver/cluster.key");
+    hosts.run("atm1", "kill -9 $(pidof atmd)");
+    let path = hosts.0.dir().join("authority.key");
+    std::fs::write(&path, authority).unwrap();
+    std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600)).unwrap();
+    let authority = Authority::read(&path).unwrap();
+    let owners = [
+        ("serv1", Role::Server, "serv1"),
+        ("atm4", Role::Peer, "10.1.0.32"),
+    ];
+    for (host, role, name) in owners {
+        let key = authority.issue(&Identity::new(role, name).unwrap(), Duration::from_secs(40));
+        let file = "/etc/clusterserver/cluster.key";
+        hosts.run(host, &format!("echo '{}' > {file}", key.unwrap()));
+    }
+    let show = |file: &str| format!("atmctl pki show {file} | sed -n 2p");
+    for (host, role, _) in owners {
+        hosts.wait(
+            host,
+            &(show("/etc/clusterserver/cluster.key") + " | grep 'not valid'"),
+        );
+        let is_valid = format!(" | grep -v 'not valid' | grep ' {role} '");
+        hosts.run(host, "journalctl -u atmd | grep 'certificate renewed'");
+        hosts.run(
+            host,
+            &(show(&format!("/var/lib/atmd-keys/{role}.crt")) + &is_valid),
+        );
+    }
+    // The renewed certificate outlasts a restart, and the first one's serial number revokes it.
+    hosts.run(
+        "serv1",
+        ": > /var/log/atmd.stand-in.log; systemctl restart atmd",
+    );
+    hosts.wait(
+        "serv1",
+        "journalctl -u atmd | grep 'agent connected to ATM'",
+    );
+    let first = hosts.run("serv1", &show("/etc/clusterserver/cluster.key"));
+    let serial = first.split_whitespace().nth(3).unwrap();
+    hosts.wait("atm2", &format!("atmctl pki revoke {serial}"));
+    hosts.wait(
+        "serv1",
+        "journalctl -u atmd | grep 'no ATM renews.*revoked'",
+    );
+}
