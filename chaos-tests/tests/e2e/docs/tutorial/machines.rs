@@ -121,6 +121,9 @@ pub(crate) fn start_machine(
 ) -> Result<(), LabError> {
     let packaging = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging");
     binds.push((PathBuf::from(packaging), PathBuf::from(PACKAGING)));
+    // The package also has admin.proto.
+    let proto = concat!(env!("CARGO_MANIFEST_DIR"), "/../proto");
+    binds.push((PathBuf::from(proto), PathBuf::from("/mnt/proto")));
     let spec = MachineSpec {
         hostname: format!("{host}.my.org"),
         binds,
