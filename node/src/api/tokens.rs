@@ -138,10 +138,10 @@ pub(super) async fn admit_host(
         addresses: &addresses,
     };
     require_group(node)?;
-    let _turn = api.admission_turn.lock().await;
     // A deposed leader may not know that the token has been revoked.
     await_linearizable(node).await?;
     let token = valid_token(node, &request)?;
+    let _turn = api.admission_turn.lock().await;
     let (number, file) = node
         .read(|state| {
             let current = state.current()?;
