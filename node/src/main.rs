@@ -4,6 +4,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Parser;
 use node::{App, DEFAULT_PATH, Failure, Linux, Settings};
@@ -92,17 +93,35 @@ fn try_main(args: &Args) -> Result<(), Failure> {
         app.reload_at(hangup);
         // These notifications have no effect outside systemd.
         let _ = sd_notify::notify(&[NotifyState::Ready]);
+        let describe = app.role_describer();
         let mut outcome = Ok(());
         app.run(async {
             tokio::select! {
                 () = stop => {}
+                () = show_role(describe) => {}
                 failure = node::helper_failure() => outcome = Err(failure),
             }
-            let _ = sd_notify::notify(&[NotifyState::Stopping]);
+            let _ = sd_notify::notify(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
         })
         .await?;
         outcome
     })
+}
+
+/// Keeps the `Status:` line of `systemctl status atmd` up to date. Never returns.
+async fn show_role(describe: impl Fn() -> String) {
+    if std::env::var_os("NOTIFY_SOCKET").is_none() {
+        return std::future::pending().await;
+    }
+    let mut shown = String::new();
+    loop {
+        // A line break would begin another assignment of sd_notify(3).
+        let role = describe().replace(char::is_control, " ");
+        if role != shown && sd_notify::notify(&[NotifyState::Status(&role)]).is_ok() {
+            shown = role;
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
 }
 
 /// Prints lines to stdout. Ignores write errors, because the exit status carries the result.

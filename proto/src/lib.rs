@@ -9,6 +9,22 @@ mod status;
 /// The `state` of a BGP session that can carry routes.
 pub const BGP_ESTABLISHED: &str = "established";
 
+/// The largest `GetStatusRequest.members_max`. So many members take about 6 MB.
+pub const MEMBERS_MAX: u32 = 200_000;
+
+/// The values of `Connection.state` in the public API.
+pub const CONNECTION_STATES: [&str; 9] = [
+    "pending",
+    "half-open",
+    "exchange",
+    "established",
+    "inherited",
+    "idle",
+    "closing",
+    "reset",
+    "leaving",
+];
+
 /// The public API, for operators and their programs.
 pub mod admin {
     /// The descriptor set of `admin.proto`, for gRPC server reflection.

@@ -130,7 +130,7 @@ impl Atm {
 
     /// Returns the cluster's assessment of itself.
     pub(crate) async fn assessment(&self) -> Result<v1::Assessment, NoAnswer> {
-        let request = self.request(v1::GetStatusRequest {});
+        let request = self.request(v1::GetStatusRequest::default());
         let mut client = self.client.clone();
         let status = self.within(client.get_status(request)).await?;
         Ok(status.assessment.unwrap_or_default())

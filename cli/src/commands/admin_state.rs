@@ -39,6 +39,7 @@ pub(super) async fn run(global: &Global, command: &AdminStateCommand) -> Result<
             action: action.into(),
             weight: weight.map(u32::from),
             comment: comment.text(),
+            followed_by: Vec::new(),
             force,
         };
         Ok(admin.set_server_state(request).await?.into_inner())

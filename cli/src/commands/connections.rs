@@ -19,6 +19,7 @@ pub(super) async fn run(global: &Global, filter: &ListFilter, local: bool) -> Re
             limit: filter.limit.unwrap_or_default(),
             client: clients(filter),
             local,
+            states: Vec::new(),
         };
         let pages = admin.list_connections(request).await?.into_inner();
         collect(pages, filter, |page| &mut page.connections).await

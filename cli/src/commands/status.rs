@@ -16,7 +16,7 @@ use crate::table::{Cell, Column, Table, Tone};
 pub(super) async fn fetch(global: &Global) -> Result<v1::GetStatusResponse, CliError> {
     let reply = client::read(global, async |mut admin| {
         Ok(admin
-            .get_status(v1::GetStatusRequest {})
+            .get_status(v1::GetStatusRequest::default())
             .await?
             .into_inner())
     });

@@ -56,7 +56,7 @@ pub(super) async fn run(global: &Global) -> Result<(), CliError> {
 
 async fn fetch(global: &Global) -> Screen {
     client::read_within(global, RESPONSE_TIMEOUT, async |mut admin| {
-        let status = admin.get_status(v1::GetStatusRequest {}).await?;
+        let status = admin.get_status(v1::GetStatusRequest::default()).await?;
         let traffic = admin.get_traffic(v1::GetTrafficRequest::default()).await?;
         Ok((status.into_inner(), traffic.into_inner()))
     })

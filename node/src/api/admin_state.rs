@@ -10,10 +10,13 @@ use tokio::sync::Mutex;
 use tonic::Status;
 
 use super::commit::{author, await_linearizable, commit, refusal_status};
-use super::convert::{Loads, accepting, server_name, sum};
+use super::convert::{Loads, accepting, server_name, sum, unambiguous_server};
 use super::errors;
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
+
+/// The longest `followed_by`. Each server costs one trial of the change.
+const FOLLOWED_BY_MAX: usize = 1000;
 
 /// Commits the admin state, and returns the number of connections that the server still has.
 pub(super) async fn set_server_state(
@@ -24,26 +27,49 @@ pub(super) async fn set_server_state(
 ) -> Result<v1::SetServerStateResponse, Status> {
     let action = action(&request)?;
     let by = author(node, &request.comment)?;
-    let key = OverrideKey {
-        server: node.read(|state| server_name(state, &request.server)),
-        service: request.service,
-    };
-    let change = Control::SetAdminState {
-        key: key.clone(),
-        action,
-        by,
-        at_ms: node.unix_ms(),
-    };
-    let change = change.at_revision(request.expected_revision);
     // Two drains in parallel must not both count on the other's server.
     let _turn = turn.lock().await;
-    if !request.force {
-        // Only the active ATM is sure to have applied the changes of earlier leaders.
-        if !node.is_active() {
-            await_linearizable(node).await?;
-        }
-        keep_last_server(&node.state_machine.state().0, &key.server, &change)?;
+    // Only the active ATM is sure to have applied the changes of earlier leaders.
+    if !request.force && !node.is_active() {
+        await_linearizable(node).await?;
     }
+    let (mut state, _) = node.state_machine.state();
+    let change_of = |state: &State, server: &str| {
+        unambiguous_server(state, server)?;
+        let key = OverrideKey {
+            server: server_name(state, server),
+            service: request.service.clone(),
+        };
+        let change = Control::SetAdminState {
+            key: key.clone(),
+            action,
+            by: by.clone(),
+            at_ms: node.unix_ms(),
+        };
+        Ok::<_, Status>((key, change))
+    };
+    let (key, change) = change_of(&state, &request.server)?;
+    let change = change.at_revision(request.expected_revision);
+    if !request.force {
+        keep_last_server(&state, &key.server, &change)?;
+    }
+    if !request.followed_by.is_empty() {
+        let before = state.clone();
+        for server in std::iter::once(&request.server).chain(&request.followed_by) {
+            let (_, next) = change_of(&state, server)?;
+            let outcome = state.apply(Command::Control(next));
+            if !matches!(outcome, Outcome::Changed(_)) {
+                return Err(refusal_status(outcome));
+            }
+        }
+        if let Some(service) = lost_service(&before, &state).filter(|_| !request.force) {
+            return Err(Status::failed_precondition(format!(
+                "no server would be left to take new connections of {service}: name fewer \
+                 servers, or use --force"
+            )));
+        }
+    }
+    drop(state);
     let late =
         "no quorum committed the change in time; it may still be committed: see atmctl status";
     let (outcome, index) = commit(node, change, late).await?;
@@ -59,6 +85,7 @@ pub(super) async fn set_server_state(
         idle_connections,
         index,
         orphans: node.read(|state| may_have_orphans(state, &key)),
+        server: key.server,
     })
 }
 
@@ -67,16 +94,20 @@ fn keep_last_server(before: &State, server: &str, change: &Control) -> Result<()
     let mut after = before.clone();
     // A refused change has no effect here, and the commit reports why.
     let _outcome = after.apply(Command::Control(change.clone()));
-    let mut services = before.services().iter();
-    let lost = services
-        .find(|(id, _)| accepting(&after, **id).is_empty() && !accepting(before, **id).is_empty());
-    lost.map_or(Ok(()), |(_, service)| {
+    lost_service(before, &after).map_or(Ok(()), |service| {
         Err(Status::failed_precondition(format!(
-            "{server} is the last server that takes new connections of {} at {}: enable another \
-             one first, or use --force",
-            service.name, service.vip
+            "{server} is the last server that takes new connections of {service}: enable another \
+             one first, or use --force"
         )))
     })
+}
+
+/// Names a virtual service that takes new connections in `before`, but not in `after`.
+fn lost_service(before: &State, after: &State) -> Option<String> {
+    let mut services = before.services().iter();
+    let (_, service) = services
+        .find(|(id, _)| accepting(after, **id).is_empty() && !accepting(before, **id).is_empty())?;
+    Some(format!("{} at {}", service.name, service.vip))
 }
 
 fn action(request: &v1::SetServerStateRequest) -> Result<AdminState, Status> {
@@ -84,6 +115,9 @@ fn action(request: &v1::SetServerStateRequest) -> Result<AdminState, Status> {
     let refused = |field, why| Err(errors::invalid_field(field, why));
     if request.server.is_empty() {
         return refused("server", "a name is needed");
+    }
+    if request.followed_by.len() > FOLLOWED_BY_MAX {
+        return refused("followed_by", "at most 1000 servers");
     }
     if request.weight.is_some() && request.action() != Action::Weight {
         return refused("weight", "only with ACTION_WEIGHT");

@@ -77,12 +77,47 @@ pub(super) fn expand_name<'n>(given: &str, known: impl Iterator<Item = &'n str>)
     }
 }
 
-/// Expands the short name of a server. See [`expand_name`].
+/// Returns the name of the server that `given` means. Returns `given` unchanged if it is ambiguous
+/// or unknown.
 pub(super) fn server_name(state: &State, given: &str) -> String {
-    expand_name(
-        given,
-        state.servers().values().map(|entry| entry.name.as_str()),
-    )
+    match Vec::from_iter(servers_called(state, given))[..] {
+        [one] => one.to_owned(),
+        _ => given.to_owned(),
+    }
+}
+
+/// Returns the names of the servers that `given` may mean. It is a name, a short name (see
+/// [`expand_name`]), the host name of a `Server` line, an address, or an address with the `port=`.
+pub(super) fn servers_called<'s>(state: &'s State, given: &str) -> BTreeSet<&'s str> {
+    let names = || state.servers().values().map(|entry| entry.name.as_str());
+    let name = expand_name(given, names());
+    if let Some(known) = names().find(|known| *known == name) {
+        return BTreeSet::from([known]);
+    }
+    let with_port = given.parse::<SocketAddr>().ok();
+    let address = (with_port.map(|at| at.ip()))
+        .or_else(|| given.parse().ok())
+        .or_else(|| state.current()?.hosts.get(given).copied());
+    let there = state.servers().values().filter(|entry| {
+        Some(entry.address) == address && with_port.is_none_or(|at| entry.port == Some(at.port()))
+    });
+    // A removed server stays while it has connections, and its successor may have its address.
+    let is_reused = there.clone().any(|entry| entry.configured);
+    let there = there.filter(|entry| entry.configured || !is_reused);
+    there.map(|entry| entry.name.as_str()).collect()
+}
+
+/// Fails with `InvalidArgument` if `given` is an address that several servers have.
+pub(super) fn unambiguous_server(state: &State, given: &str) -> Result<(), Status> {
+    let names = Vec::from_iter(servers_called(state, given));
+    if names.len() < 2 {
+        return Ok(());
+    }
+    let why = format!(
+        "{given} has several servers: name one of {}",
+        names.join(", ")
+    );
+    Err(super::errors::invalid_field("server", &why))
 }
 
 /// Fails with `NotFound` for an unknown service. The empty name means all services.
@@ -93,6 +128,7 @@ pub(super) fn known_service(state: &State, name: &str) -> Result<(), Status> {
 
 /// Fails with `NotFound` for an unknown server. The empty name means all servers.
 pub(super) fn known_server(state: &State, name: &str) -> Result<(), Status> {
+    unambiguous_server(state, name)?;
     let known = state.servers().values().any(|entry| entry.name == name);
     known_or_empty(state, "server", name, known)
 }
@@ -240,6 +276,7 @@ fn virtual_service(
         servers_accepting: u32::try_from(accepting.len()).unwrap_or(u32::MAX),
         servers_configured: u32::try_from(state.offered(*id).len()).unwrap_or(u32::MAX),
         homes: homes(state, *id),
+        members: Vec::new(),
         only_server: only_server.map_or_else(String::new, |server| server.name.clone()),
         name: entry.name.clone(),
         protocol: protocol(entry.protocol).into(),
@@ -337,7 +374,7 @@ pub(super) fn servers(
                 idle_connections,
                 down: finding(state, health, *id, &service.name),
                 admin_state: admin_state(state, &entry.name, &service.name),
-                mode: mode_name(mode).into(),
+                mode: mode.as_str().into(),
                 weight_configured: configured.into(),
                 fallback,
                 unchecked: lacks_role
@@ -419,20 +456,11 @@ fn admin_state(state: &State, server: &str, service: &str) -> Option<v1::AdminSt
     };
     let present = state.overrides().get(&key)?;
     Some(v1::AdminState {
-        mode: present.mode.map_or("", mode_name).to_owned(),
+        mode: present.mode.map_or("", Mode::as_str).to_owned(),
         weight: present.weight.map(u32::from),
         by: present.by.clone(),
         at_unix_ms: present.at_ms,
     })
-}
-
-fn mode_name(mode: Mode) -> &'static str {
-    match mode {
-        Mode::Enabled => "enabled",
-        Mode::Draining { sticky: true } => "draining",
-        Mode::Draining { sticky: false } => "draining-all",
-        Mode::Disabled => "disabled",
-    }
 }
 
 pub(super) fn protocol(protocol: Protocol) -> &'static str {

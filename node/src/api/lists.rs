@@ -67,7 +67,7 @@ impl EntryFilter {
 }
 
 /// Lists connections. The active ATM adds the state, age and idle time of each.
-pub(super) fn list_connections(
+pub(super) async fn list_connections(
     node: &Arc<Node>,
     dataplane: &Arc<Dataplane>,
     request: v1::ListConnectionsRequest,
@@ -82,6 +82,9 @@ pub(super) fn list_connections(
             && wanted.offer(&state, key.service, binding.server)
     });
     let mut found: Vec<_> = found.map(|(key, binding)| (key, binding.server)).collect();
+    if !request.states.is_empty() {
+        found = in_states(node, dataplane, &found, &request.states).await?;
+    }
     let total = found.len() as u64;
     let next_page_token = paginate(
         &mut found,
@@ -114,6 +117,35 @@ pub(super) fn list_connections(
         }
     });
     Ok(stream::iter([Ok(first)]).chain(pages).boxed())
+}
+
+/// Returns the connections of `found` that are in one of `states`.
+async fn in_states(
+    node: &Node,
+    dataplane: &Dataplane,
+    found: &[(ConnectionKey, ServerId)],
+    states: &[String],
+) -> Result<Vec<(ConnectionKey, ServerId)>, Status> {
+    let is_known = |state: &String| proto::CONNECTION_STATES.contains(&state.as_str());
+    if !states.iter().all(is_known) {
+        let why = format!("each is one of {}", proto::CONNECTION_STATES.join(", "));
+        return Err(errors::invalid_field("states", &why));
+    }
+    if !node.is_active() {
+        let why = "only the active ATM knows the states of connections, and it could not be asked";
+        return Err(Status::failed_precondition(why));
+    }
+    let mut kept = Vec::new();
+    for page in found.chunks(PAGE) {
+        let keys = page.iter().map(|(key, _)| *key).collect();
+        let known = progress(node, dataplane, keys).await;
+        for (entry, progress) in page.iter().zip(known) {
+            if progress.is_some_and(|it| states.iter().any(|state| state == it.state)) {
+                kept.push(*entry);
+            }
+        }
+    }
+    Ok(kept)
 }
 
 /// Queries the dataplane for the state of the given connections. Returns an empty list on a backup,

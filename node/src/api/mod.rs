@@ -19,6 +19,7 @@ mod join;
 mod keys;
 mod limits;
 mod lists;
+mod members;
 
 mod relay;
 mod reload;

@@ -71,7 +71,7 @@ impl admin_service_server::AdminService for AdminService {
         let obstacle = match relay::leadership(&api.node) {
             Leadership::Other(leader) if !relay::is_relayed(&request) => {
                 let call = leader.relay(
-                    request.into_inner(),
+                    request.get_ref().clone(),
                     READ_TIMEOUT,
                     |mut client, request| async move { client.get_status(request).await },
                 );
@@ -86,7 +86,8 @@ impl admin_service_server::AdminService for AdminService {
             Leadership::Unknown => Some("the ATMs have no leader".into()),
             Leadership::Other(_) | Leadership::Mine => None,
         };
-        Ok(Response::new(api.status.collect(obstacle).await))
+        let status = api.status.respond(obstacle, request.get_ref()).await;
+        status.map(Response::new)
     }
 
     async fn list_connections(
@@ -108,8 +109,8 @@ impl admin_service_server::AdminService for AdminService {
                 return Ok(pages);
             }
         }
-        let pages = lists::list_connections(&api.node, &api.dataplane, request.into_inner())?;
-        Ok(Response::new(pages))
+        let pages = lists::list_connections(&api.node, &api.dataplane, request.into_inner());
+        pages.await.map(Response::new)
     }
 
     async fn list_sticky_clients(

@@ -13,7 +13,7 @@ use proto::admin::v1;
 use super::assessment::assess;
 use super::confirmed_commit::unconfirmed;
 use super::limits::LimitUsage;
-use super::{clients, convert};
+use super::{clients, convert, members};
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::raft::Atm;
@@ -43,6 +43,24 @@ impl StatusSources {
     /// Queries the peers and builds the status. `asked_leader` explains why the request could not
     /// be relayed to the leader, if that was tried.
     pub(super) async fn collect(&self, asked_leader: Option<String>) -> v1::GetStatusResponse {
+        self.collect_with_sources(asked_leader).await.0
+    }
+
+    /// Like [`Self::collect`], but with the selection and the members that `request` asks for.
+    pub(super) async fn respond(
+        &self,
+        asked_leader: Option<String>,
+        request: &v1::GetStatusRequest,
+    ) -> Result<v1::GetStatusResponse, tonic::Status> {
+        let (mut status, state, loads) = self.collect_with_sources(asked_leader).await;
+        members::refine(&mut status, &state, &loads, request)?;
+        Ok(status)
+    }
+
+    async fn collect_with_sources(
+        &self,
+        asked_leader: Option<String>,
+    ) -> (v1::GetStatusResponse, State, convert::Loads) {
         let responses = self
             .node
             .peers
@@ -287,6 +305,7 @@ impl StatusSources {
         };
         let mut status = v1::GetStatusResponse {
             assessment: None,
+            agent: None,
             pending_confirmation: unconfirmed,
             revision: state.events().last(),
             limits: self.limits.borrow().clone(),
@@ -322,7 +341,7 @@ impl StatusSources {
             heard_active: heard_active.unwrap_or_default(),
         };
         status.assessment = Some(assess(&status, &warnings));
-        status
+        (status, state, loads)
     }
 
     fn timeline(&self) -> v1::FailoverTimeline {

@@ -82,21 +82,32 @@ impl App {
     /// file is invalid.
     pub async fn reload(settings: &Settings, host: &dyn Host) -> Result<Vec<String>, Failure> {
         let socket = settings.admin_socket.display();
-        if !is_running(settings) {
+        let failed = |error| ExitReason::NotReloaded(format!("cannot use {socket}: {error}"));
+        let mut client = None;
+        if is_running(settings) {
+            let endpoint = Endpoint::from_shared(format!("unix:{socket}")).map_err(failed)?;
+            let channel = endpoint.timeout(RELOAD_TIMEOUT).connect().await;
+            let mut connected = admin_client(channel.map_err(failed)?);
+            // A host that is only a server listens on the socket, too.
+            let is_server = !identity::is_member(&settings.data_dir)
+                && (connected.get_status(v1::GetStatusRequest::default()).await)
+                    .is_ok_and(|status| status.get_ref().agent.is_some());
+            client = (!is_server).then_some(connected);
+        }
+        let Some(mut client) = client else {
             let file = ClusterFile::load(&settings.cluster_config).await?;
             let roles = HostRoles::find(settings, host, Ok(file))?;
             if roles.part.atm.is_some() || identity::is_member(&settings.data_dir) {
-                let why = format!("no atmd listens on {socket}; start it instead");
+                let why = match is_running(settings) {
+                    true => "atmd runs only as a server; restart it instead".to_owned(),
+                    false => format!("no atmd listens on {socket}; start it instead"),
+                };
                 return Err(ExitReason::NotReloaded(why).into());
             }
             return Ok(vec![
                 "this server follows the ATMs; a change of atmd.toml needs a restart".to_owned(),
             ]);
-        }
-        let failed = |error| ExitReason::NotReloaded(format!("cannot use {socket}: {error}"));
-        let endpoint = Endpoint::from_shared(format!("unix:{socket}")).map_err(failed)?;
-        let channel = endpoint.timeout(RELOAD_TIMEOUT).connect().await;
-        let mut client = admin_client(channel.map_err(failed)?);
+        };
         let done = client.reload_config(v1::ReloadConfigRequest {}).await;
         let done = done.map_err(|status| ExitReason::NotReloaded(status.message().to_owned()))?;
         let done = done.into_inner();
@@ -165,7 +176,7 @@ async fn check_server(
     Ok(role::check(interface, &part.vips).await?)
 }
 
-/// Returns true if an ATM's daemon listens on the admin socket, or may do so unknown to this user.
+/// Returns true if a daemon listens on the admin socket, or may do so unknown to this user.
 fn is_running(settings: &Settings) -> bool {
     match UnixStream::connect(&settings.admin_socket) {
         Ok(_) => true,

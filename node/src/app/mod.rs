@@ -19,13 +19,15 @@ mod view;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use tokio::task::JoinSet;
 use tracing::{error, info, warn};
 
 use crate::cluster::peer::bootstrap::BootstrapError;
 use crate::cluster::peer::identity;
+use crate::cluster::rpc::channels;
 use crate::cluster_file::{ClusterFile, ClusterFileError, Part, own_names};
 use crate::host::Host;
-use crate::real_server::agent::ServerAgent;
+use crate::real_server::agent::{AgentView, ServerAgent};
 use crate::real_server::role;
 use crate::settings::Settings;
 use atm_role::{AtmRole, Prepared};
@@ -41,6 +43,8 @@ pub use view::{AtmView, GroupMember, RaftRole};
 pub struct App {
     server: Option<ServerAgent>,
     atm: Option<AtmRole>,
+    /// Serves the admin socket of a host that is only a server, until it is dropped.
+    _local_status: JoinSet<()>,
 }
 
 impl App {
@@ -103,12 +107,52 @@ impl App {
                 let called = name.map_or_else(|| host.name(), str::to_owned);
                 let keyring = atm_role::keyring(&settings, trust::Role::Server, &called)?;
                 let file = file.as_ref();
-                Some(ServerAgent::start(&settings, file, name, atm_dataplane, host, keyring).await?)
+                Some(
+                    ServerAgent::start(
+                        &settings,
+                        file,
+                        name,
+                        atm_dataplane,
+                        Arc::clone(&host),
+                        keyring,
+                    )
+                    .await?,
+                )
             }
             false => None,
         };
         let atm = prepared.map(AtmRole::start);
-        Ok(Self { server, atm })
+        let mut local_status = JoinSet::new();
+        if let (Some(server), None) = (&server, &atm) {
+            let (path, view) = (settings.admin_socket.clone(), server.view.clone());
+            local_status.spawn(async move {
+                let served = async {
+                    let socket = host.listen_unix(&path).await?;
+                    let router = channels::server().add_service(view);
+                    socket.serve(router).await.map_err(std::io::Error::other)
+                };
+                // The server does its job without the socket.
+                if let Err(error) = served.await {
+                    warn!(path = %path.display(), %error, "this server cannot answer atmctl");
+                }
+            });
+        }
+        Ok(Self {
+            server,
+            atm,
+            _local_status: local_status,
+        })
+    }
+
+    /// Returns a function that describes this host's current roles in one line.
+    pub fn role_describer(&self) -> impl Fn() -> String + use<> {
+        let atm = self.atm();
+        let server = self.server.as_ref().map(|server| server.view.clone());
+        move || {
+            let atm = atm.iter().map(AtmView::summary);
+            let roles: Vec<String> = atm.chain(server.iter().map(AgentView::summary)).collect();
+            roles.join("; ")
+        }
     }
 
     /// Spawns a task that reloads clusterserver.conf on each SIGHUP.

@@ -116,6 +116,7 @@ pub(super) async fn run_atm(
     // If the engine has ended, another task reports that.
     let _gone = atm.shared.dataplane.engine().set_rank(rank).await;
     let (node, pause) = atm.start_raft(&member, &founders).await?;
+    atm.shared.view.set_node(&node);
     let _unheard = commands.started.send(Arc::downgrade(&node));
     let data = Arc::new(Mutex::new(data));
     // Raft is shut down first, then the tasks, and the notifier last.

@@ -1,16 +1,17 @@
 //! Exposes a running ATM's internals to programs that embed the daemon, such as the simulator.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use dataplane::{EventSender, LeaseCell};
 use futures_util::FutureExt;
 use model::lease::Lease;
-use model::state::State;
+use model::state::{Ineligibility, State};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 
+use crate::cluster::Node;
 use crate::cluster::raft::{Atm, Raft, StateMachine};
 
 /// A handle for inspecting a running ATM. Clones refer to the same ATM.
@@ -19,6 +20,7 @@ pub struct AtmView {
     lease: Arc<LeaseCell>,
     events: Option<EventSender>,
     consensus: Arc<OnceLock<(Raft, StateMachine)>>,
+    node: Arc<OnceLock<Weak<Node>>>,
 }
 
 /// An ATM's role in Raft. The leader is not necessarily active, because the lease decides that.
@@ -48,12 +50,39 @@ impl AtmView {
             lease,
             events,
             consensus,
+            node: Arc::default(),
         }
     }
 
     pub(super) fn set_raft(&self, raft: Raft, state_machine: StateMachine) {
         // This is called only once per process.
         let _ = self.consensus.set((raft, state_machine));
+    }
+
+    pub(super) fn set_node(&self, node: &Arc<Node>) {
+        // This is called only once per process.
+        let _ = self.node.set(Arc::downgrade(node));
+    }
+
+    /// Describes this ATM's role in one line, without asking another ATM.
+    pub(super) fn summary(&self) -> String {
+        let Some(node) = self.node.get().and_then(Weak::upgrade) else {
+            return "ATM, waiting for the other ATMs".to_owned();
+        };
+        let name = &node.local.name;
+        let (bar, version) = node.read(|state| (state.ineligibility(name), state.config_number()));
+        let role = match bar {
+            _ if node.is_active() && node.is_alone() => "active, alone",
+            _ if node.is_active() => "active",
+            _ if !node.has_caught_up() => "joining",
+            Some(Ineligibility::Witness) => "witness",
+            Some(Ineligibility::Disabled(_)) => "disabled",
+            None if self.role().is_some_and(|role| role.leads) => "elected, not active",
+            None => "backup",
+        };
+        let fault = node.fault().map(|why| format!("; fault: {why}"));
+        let fault = fault.unwrap_or_default();
+        format!("ATM {name}: {role}, configuration version {version}{fault}")
     }
 
     /// Returns the queue on which the engine submits sync records for replication.

@@ -75,7 +75,7 @@ pub(crate) fn plan_to(plan: &NodePlan, sends_from: &[IpAddr]) -> v1::FollowRespo
         server: plan.part.as_ref().map(part_to),
         atms: plan.atms.iter().map(atm).collect(),
         source_addresses: sends_from.iter().map(IpAddr::to_string).collect(),
-        revoked_serials: Vec::new(),
+        ..Default::default()
     }
 }
 

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 use tracing::info;
 
+use super::status::Verdicts;
 use crate::cluster::rpc::channels::{self, Channels};
 use crate::cluster_file::{own_names, peer_address};
 use crate::host::Host;
@@ -30,8 +31,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An event that an ATM connection sends to the agent.
 #[derive(Debug)]
 pub(super) enum AtmEvent {
-    /// The ATM with this address sent a plan and the source addresses of its packets.
-    Plan(IpAddr, Box<NodePlan>, Vec<IpAddr>),
+    /// The ATM with this address sent a plan, the source addresses of its packets, and its verdicts
+    /// on this server.
+    Plan(IpAddr, Box<NodePlan>, Vec<IpAddr>, Verdicts),
     /// The connection to the ATM with this address was lost.
     Disconnected(IpAddr),
 }
@@ -128,7 +130,7 @@ impl AtmClient {
                 Status::deadline_exceeded(format!("no response within {RESPONSE_TIMEOUT:?}"))
             })??
             .into_inner();
-        while let Some(plan) = plans.message().await? {
+        while let Some(mut plan) = plans.message().await? {
             if self.keyring.now().is_some() {
                 let serials = plan.revoked_serials.iter();
                 for serial in serials.filter_map(|serial| trust::parse_serial(serial)) {
@@ -138,13 +140,17 @@ impl AtmClient {
             let malformed =
                 |error: wire::InvalidMessage| Status::invalid_argument(error.to_string());
             let sends_from = wire::sends_from(&plan).map_err(malformed)?;
+            let verdicts = Verdicts {
+                applied_index: plan.applied_index,
+                services: std::mem::take(&mut plan.services),
+            };
             let plan = wire::plan_from(plan).map_err(malformed)?;
             // An ATM sends an empty ATM list to an unknown host, and soon disconnects.
             let is_known = !plan.atms.is_empty();
             if last_state.replace(is_known).is_none() && is_known {
                 info!(atm = %self.atm, version = plan.version.0, "server agent connected to ATM");
             }
-            let event = AtmEvent::Plan(self.atm, Box::new(plan), sends_from);
+            let event = AtmEvent::Plan(self.atm, Box::new(plan), sends_from, verdicts);
             if self.events.send(event).await.is_err() {
                 return Ok(());
             }

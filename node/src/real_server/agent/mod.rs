@@ -8,6 +8,7 @@
 mod cache;
 mod client;
 mod load;
+mod status;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -36,6 +37,8 @@ use crate::settings::Settings;
 use cache::PlanCache;
 use client::{AtmClient, AtmEvent, jittered};
 use load::ConnectionCounter;
+pub(crate) use status::AgentView;
+use status::{AgentState, Verdicts};
 
 /// Timeout for resolving an ATM's host name.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -56,6 +59,7 @@ const LEAVE_MAX: Duration = Duration::from_millis(500);
 pub(crate) struct ServerAgent {
     stop: CancellationToken,
     task: JoinHandle<Result<(), ServerRoleError>>,
+    pub(crate) view: AgentView,
 }
 
 impl ServerAgent {
@@ -97,7 +101,10 @@ impl ServerAgent {
         }
         let (reports, _) = watch::channel(v1::FollowRequest::default());
         let (events, incoming) = mpsc::channel(EVENTS_MAX);
+        let (shown, view) = AgentView::channel();
         let mut agent = AgentTask {
+            shown,
+            verdicts: BTreeMap::new(),
             host,
             keyring,
             interface: settings.interfaces.first().cloned().unwrap_or_default(),
@@ -132,9 +139,10 @@ impl ServerAgent {
             }
             agent.record_failure(&error);
         }
+        agent.publish();
         let stop = CancellationToken::new();
         let task = tokio::spawn(agent.run(stop.clone()));
-        Ok(Self { stop, task })
+        Ok(Self { stop, task, view })
     }
 
     /// Waits for the agent's task to exit unexpectedly. Do not call `stop` afterwards.
@@ -206,6 +214,9 @@ struct AgentTask {
     /// The source addresses that each ATM has reported for its packets.
     senders: BTreeMap<IpAddr, Vec<IpAddr>>,
     foreign_atms: Vec<IpAddr>,
+    /// The latest verdicts of each connected ATM that knows this server.
+    verdicts: BTreeMap<IpAddr, Verdicts>,
+    shown: watch::Sender<AgentState>,
 }
 
 impl AgentTask {
@@ -221,6 +232,7 @@ impl AgentTask {
         let channels = Channels::new(Arc::clone(&self.host), keyring.clone());
         let mut renewal = pin!(keep_renewed(&channels, || atms.borrow().clone()));
         loop {
+            self.publish();
             let followed = self.followed.keys();
             atms.send_replace(followed.map(|&atm| (atm, self.port).into()).collect());
             tokio::select! {
@@ -254,12 +266,18 @@ impl AgentTask {
         let changed = match event {
             // The plan was queued before this ATM left the configuration.
             AtmEvent::Plan(from, ..) if !self.followed.contains_key(&from) => return false,
-            AtmEvent::Plan(from, plan, sends_from) => {
+            AtmEvent::Plan(from, plan, sends_from, verdicts) => {
+                if !plan.atms.is_empty() {
+                    self.verdicts.insert(from, verdicts);
+                }
                 let is_new = self.is_new_sender(from, &sends_from);
                 self.senders.insert(from, sends_from);
                 self.selector.receive(from, *plan) || is_new
             }
-            AtmEvent::Disconnected(from) => self.selector.disconnect(from),
+            AtmEvent::Disconnected(from) => {
+                self.verdicts.remove(&from);
+                self.selector.disconnect(from)
+            }
         };
         let foreign_atms = self.selector.foreign_atms();
         if foreign_atms != self.foreign_atms && !foreign_atms.is_empty() {
@@ -417,6 +435,7 @@ impl AgentTask {
                 client.abort();
             }
             self.senders.remove(&atm);
+            self.verdicts.remove(&atm);
             changed |= self.selector.disconnect(atm);
         }
         for atm in atms {
@@ -441,6 +460,21 @@ impl AgentTask {
             self.followed.insert(atm, self.clients.spawn(client.run()));
         }
         changed
+    }
+
+    /// Publishes the state that `atmctl status` and systemd show on this host.
+    fn publish(&self) {
+        let own_cluster = self.verdicts.iter();
+        let own_cluster = own_cluster.filter(|(atm, _)| !self.foreign_atms.contains(atm));
+        self.shown.send_replace(AgentState {
+            plan: Some(self.selector.current().clone()),
+            vips: self
+                .role
+                .as_ref()
+                .map_or_else(Vec::new, |role| role.vips().to_vec()),
+            report: self.reports.borrow().clone(),
+            verdicts: own_cluster.map(|(atm, it)| (*atm, it.clone())).collect(),
+        });
     }
 
     async fn report(&mut self) {

@@ -4,6 +4,7 @@
 //! Reports are not replicated, because every agent reports to every ATM.
 
 mod reports;
+mod verdicts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -139,6 +140,7 @@ impl plan_service_server::PlanService for PlanService {
             address: None,
             last: AgentReport::new(first, key, servers.clock.now()),
             sent: None,
+            sent_services: Vec::new(),
             _place: place,
         };
         // Send the current plan first.
@@ -173,6 +175,7 @@ struct AgentSession {
     address: Option<IpAddr>,
     last: AgentReport,
     sent: Option<NodePlan>,
+    sent_services: Vec<v1::ServiceState>,
     _place: OwnedSemaphorePermit,
 }
 
@@ -190,7 +193,11 @@ impl AgentSession {
                     if let Some(plan) = self.plan()
                         && self.sent.as_ref() != Some(&plan)
                     {
+                        let (services, applied_index) = self.services();
+                        self.sent_services.clone_from(&services);
                         let sent = v1::FollowResponse {
+                            services,
+                            applied_index,
                             revoked_serials: self.revoked.borrow_and_update().clone(),
                             ..wire::plan_to(&plan, &self.servers.sends_from)
                         };
@@ -208,6 +215,10 @@ impl AgentSession {
                         let key = self.last.key.take();
                         self.last = AgentReport::new(report, key, self.servers.clock.now());
                         self.record_report();
+                        if self.services().0 != self.sent_services {
+                            self.sent = None;
+                            self.versions.mark_changed();
+                        }
                     }
                     Ok(None) => return None,
                     Err(status) => {
@@ -265,6 +276,12 @@ impl AgentSession {
             self.record_report();
         }
         Some(plan)
+    }
+
+    /// Returns the cluster's verdicts on this server, and the log index that they reflect.
+    fn services(&self) -> (Vec<v1::ServiceState>, u64) {
+        let read = |state: &State, index| (verdicts::services(state, self.address), index);
+        self.servers.machine.read_at(read)
     }
 
     fn record_report(&self) {

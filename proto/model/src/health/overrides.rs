@@ -31,6 +31,19 @@ pub enum Mode {
     Disabled,
 }
 
+impl Mode {
+    /// Returns the name that the API uses.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Enabled => "enabled",
+            Self::Draining { sticky: true } => "draining",
+            Self::Draining { sticky: false } => "draining-all",
+            Self::Disabled => "disabled",
+        }
+    }
+}
+
 /// The stored admin state of a server or service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Override {

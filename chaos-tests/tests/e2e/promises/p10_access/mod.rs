@@ -63,7 +63,7 @@ fn attack(from: &Host<'_>, atm: &Host<'_>, text: &str) -> Vec<(&'static str, Sta
             (
                 "status",
                 admins
-                    .get_status(admin::GetStatusRequest {})
+                    .get_status(admin::GetStatusRequest::default())
                     .await
                     .unwrap_err(),
             ),
