@@ -1,10 +1,12 @@
 //! The command line. Doc comments on commands and options are the text of `--help`.
 
+mod changes;
+
 use std::ffi::OsString;
 use std::net::IpAddr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand, ValueEnum, ValueHint};
@@ -16,6 +18,7 @@ use trust::Role;
 
 use crate::commands::setup::{InitArgs, JoinArgs, TokenCommand};
 use crate::endpoint::Endpoint;
+pub(crate) use changes::{NewServer, VersionOptions};
 
 /// Manage a cluster of ATMs.
 #[derive(Debug, Parser)]
@@ -96,13 +99,8 @@ pub(crate) enum CliCommand {
     /// Create, list and revoke the tokens with which hosts join
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Show the active ATM, and the state of all ATMs, virtual hosts and servers
-    Status {
-        /// Print one line and exit like a monitoring plugin: 0 (OK), 1 (warning), 2 (critical) or 3
-        /// (unknown)
-        #[arg(long)]
-        check: bool,
-    },
+    /// Show whether all is OK, and the VIPs with their services and servers
+    Status(StatusArgs),
     /// Wait until the cluster reaches a state
     Wait {
         /// The state to wait for
@@ -115,6 +113,9 @@ pub(crate) enum CliCommand {
     Connections {
         #[command(flatten)]
         filter: ListFilter,
+        /// Only connections in these states, separated by commas
+        #[arg(long = "state", value_name = "STATE", value_delimiter = ',', value_parser = proto::CONNECTION_STATES, conflicts_with = "local")]
+        states: Vec<String>,
         /// Read this ATM's own replica, which may be stale
         #[arg(long)]
         local: bool,
@@ -133,13 +134,13 @@ pub(crate) enum CliCommand {
     /// List, disable, enable or forget ATMs
     #[command(subcommand)]
     Atm(AtmCommand),
-    /// Drain, enable, inspect or set up servers
+    /// Add, remove, drain, enable, inspect or set up servers
     #[command(subcommand)]
     Server(ServerCommand),
     /// Block and unblock clients, and manage sticky clients
     #[command(subcommand)]
     Client(ClientCommand),
-    /// Check, show and apply configurations
+    /// Check, show, edit, apply and roll back configurations
     #[command(subcommand)]
     Config(ConfigCommand),
     /// Show the packet counters of the contacted ATM
@@ -175,8 +176,32 @@ pub(crate) enum CliCommand {
     #[command(visible_alias = "completion")]
     Completions {
         /// The shell to generate it for
-        shell: Shell,
+        #[arg(required_unless_present = "names")]
+        shell: Option<Shell>,
+        /// Print the names that complete this command line; the scripts use this
+        #[arg(long, value_name = "LINE", conflicts_with = "shell")]
+        names: Option<String>,
     },
+}
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct StatusArgs {
+    /// Show only this VIP, service or server, in full
+    #[arg(value_name = "VIP|SERVICE|SERVER")]
+    pub(crate) select: Option<String>,
+    /// Fold nothing, however large the cluster is
+    #[arg(long, short)]
+    pub(crate) all: bool,
+    /// Also show the epoch, the lease, log indexes, the settings of services, and the server agents
+    #[arg(long, short)]
+    pub(crate) verbose: bool,
+    /// Show the status again every two seconds, until Ctrl-C
+    #[arg(long, short)]
+    pub(crate) watch: bool,
+    /// Print one line and exit like a monitoring plugin: 0 (OK), 1 (warning), 2 (critical) or 3
+    /// (unknown)
+    #[arg(long, conflicts_with_all = ["select", "all", "verbose", "watch"])]
+    pub(crate) check: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -273,14 +298,19 @@ pub(crate) struct EventsArgs {
         allow_negative_numbers = true
     )]
     pub(crate) after: u64,
+    /// Only events of the last TIME, such as 10m, or since a time in UTC, such as
+    /// 2026-03-01T12:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = parse_since, allow_hyphen_values = true)]
+    pub(crate) since: Option<SystemTime>,
 }
 
-/// The server, or one service of a server, whose admin state a command changes.
+/// The servers, or one service of each, whose admin state a command changes.
 #[derive(Debug, Args)]
 pub(crate) struct ServerSelector {
-    /// The server's name in the configuration
-    #[arg(value_name = "SERVER")]
-    pub(crate) name: String,
+    /// The names or addresses of the servers
+    // With negative numbers, `server weight a -1` gets to the error about the weight.
+    #[arg(value_name = "SERVER", required = true, allow_negative_numbers = true)]
+    pub(crate) servers: Vec<String>,
     /// Only this service of the server
     #[arg(long, value_name = "NAME")]
     pub(crate) service: Option<String>,
@@ -297,6 +327,12 @@ pub(crate) enum AdminStateCommand {
         /// Also send sticky clients to other servers
         #[arg(long)]
         all: bool,
+        /// Return only when the servers have no live connections left
+        #[arg(long)]
+        wait: bool,
+        /// How long to wait, such as 90s or 1h
+        #[arg(long = "for", value_name = "TIME", default_value = "10m", requires = "wait", value_parser = humantime::parse_duration, allow_hyphen_values = true)]
+        time: Duration,
         /// Do it even if this is the last server of a service
         #[arg(long)]
         force: bool,
@@ -536,11 +572,29 @@ pub(crate) enum PkiCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServerCommand {
-    /// List the servers, as `status` does
+    /// List the servers and their services
     List,
+    /// Add a server to the configuration, as a new version
+    Add {
+        #[command(flatten)]
+        server: NewServer,
+        #[command(flatten)]
+        options: VersionOptions,
+    },
+    /// Remove servers from the configuration, as a new version; their connections continue
+    Remove {
+        /// The names or addresses of the servers
+        #[arg(value_name = "SERVER", required = true)]
+        servers: Vec<String>,
+        /// Do it even if no server would be left to take new connections of a service
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        options: VersionOptions,
+    },
     /// Show whether a server gets new connections, and why
     Explain {
-        /// The server's name in the configuration
+        /// The server's name or address
         #[arg(value_name = "SERVER")]
         name: String,
         /// Only this service
@@ -617,14 +671,24 @@ pub(crate) enum ConfigCommand {
         /// Refuse unless this version is the current one
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..), allow_negative_numbers = true)]
         expect_version: Option<u64>,
-        /// Revert unless `atmctl config confirm` follows within this time, such as 60s
-        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
-        confirm_within: Option<Duration>,
-        /// Report what would happen without changing anything
-        #[arg(long)]
-        dry_run: bool,
         #[command(flatten)]
-        comment: Comment,
+        options: VersionOptions,
+    },
+    /// Edit the configuration with $VISUAL or $EDITOR, and apply it
+    Edit(VersionOptions),
+    /// Apply an earlier version again
+    Rollback {
+        /// The version [default: the one before the current one]
+        #[arg(value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+        number: Option<u64>,
+        /// Refuse unless this version is the current one
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..), allow_negative_numbers = true)]
+        expect_version: Option<u64>,
+        /// Do it even if that version has other ATMs
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        options: VersionOptions,
     },
     /// Confirm a version that was applied with --confirm-within
     Confirm {
@@ -662,6 +726,18 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
     } else {
         Err(format!("must be more than 0 and at most {SECONDS_MAX}"))
     }
+}
+
+fn parse_since(text: &str) -> Result<SystemTime, String> {
+    if let Ok(age) = humantime::parse_duration(text) {
+        let since = SystemTime::now().checked_sub(age);
+        return Ok(since.unwrap_or(SystemTime::UNIX_EPOCH));
+    }
+    let forms = ["", ":00", " 00:00:00"].map(|rest| format!("{text}{rest}"));
+    let mut times = forms.iter().map(|form| humantime::parse_rfc3339_weak(form));
+    times.find_map(Result::ok).ok_or_else(|| {
+        "must be a duration such as 10m, or a time in UTC such as 2026-03-01T12:00:00Z".to_owned()
+    })
 }
 
 fn parse_weight(text: &str) -> Result<Weight, String> {

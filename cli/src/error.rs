@@ -50,7 +50,10 @@ pub(crate) enum CliError {
     /// `init` or `join` failed. The text says in which state the host is.
     #[error("{0}")]
     Setup(String),
-    /// `atmctl wait` timed out.
+    /// `config edit` ended without a new version.
+    #[error("nothing was applied: {0}")]
+    NotApplied(String),
+    /// `atmctl wait` or `server drain --wait` timed out.
     #[error("timed out after {}: {why}", humantime::format_duration(*.time))]
     NotYet {
         time: std::time::Duration,
@@ -82,7 +85,11 @@ impl CliError {
 
     fn code(&self) -> u8 {
         match self {
-            Self::Refused(_) | Self::Setup(_) | Self::Invalid { .. } | Self::NotYet { .. } => 1,
+            Self::Refused(_)
+            | Self::Setup(_)
+            | Self::Invalid { .. }
+            | Self::NotApplied(_)
+            | Self::NotYet { .. } => 1,
             Self::File { .. } | Self::Capture { .. } | Self::Hosts { .. } | Self::Usage(_) => 2,
             Self::Unreachable { .. } | Self::Unavailable { .. } | Self::Unknown { .. } => {
                 EX_UNAVAILABLE

@@ -61,14 +61,23 @@ fn check_by_itself(path: &Path) -> Result<(ConfigFile, conf::CheckedFile), CliEr
     } else {
         printable(&path.to_string_lossy()).into_owned()
     };
-    let checked = conf::check_bytes(&name, &bytes);
+    Ok(check_bytes(name, &bytes))
+}
+
+/// Validates a configuration that is in no file. `name` stands for it in diagnostics.
+pub(crate) fn check_text(name: &str, source: &str) -> ConfigFile {
+    check_bytes(name.to_owned(), source.as_bytes()).0
+}
+
+fn check_bytes(name: String, bytes: &[u8]) -> (ConfigFile, conf::CheckedFile) {
+    let checked = conf::check_bytes(&name, bytes);
     let file = ConfigFile {
         diagnostics: checked.diagnostics.clone(),
         config: checked.config.clone(),
-        source: String::from_utf8_lossy(&bytes).into_owned(),
+        source: String::from_utf8_lossy(bytes).into_owned(),
         name,
     };
-    Ok((file, checked))
+    (file, checked)
 }
 
 pub(crate) fn is_stdin(path: &Path) -> bool {
@@ -188,6 +197,19 @@ pub(crate) struct ConfigProblem {
 
 impl ConfigProblem {
     /// Converts a warning that the cluster returned for `file`.
+    /// Builds an error that has no place in `file`.
+    pub(crate) fn general(message: &str, file: &str) -> Self {
+        Self {
+            severity: Severity::Error,
+            code: String::new(),
+            file: file.to_owned(),
+            line: None,
+            column: None,
+            message: message.to_owned(),
+            hint: None,
+        }
+    }
+
     pub(crate) fn from_warning(warning: v1::Warning, file: &str) -> Self {
         let from_1 = |number: u32| (number > 0).then(|| u64::from(number));
         Self {

@@ -28,7 +28,8 @@ pub(crate) fn print_json(value: &impl Serialize) -> Result<(), CliError> {
     print(&text)
 }
 
-fn json(value: &impl Serialize) -> Result<String, CliError> {
+/// Returns `value` as JSON, without a line end.
+pub(crate) fn json(value: &impl Serialize) -> Result<String, CliError> {
     serde_json::to_string(value).map_err(|error| CliError::Output(io::Error::other(error)))
 }
 
@@ -70,6 +71,21 @@ pub(crate) fn printable(text: &str) -> Cow<'_, str> {
 /// Returns `text`, or a dash if it is empty, so that every row of a table has all its columns.
 pub(crate) fn or_dash(text: &str) -> &str {
     if text.is_empty() { "-" } else { text }
+}
+
+/// Formats a count with its noun, such as `1 server` or `2 servers`.
+pub(crate) fn count<N: fmt::Display + From<u8> + PartialEq>(number: N, noun: &str) -> String {
+    let ending = if number == N::from(1) { "" } else { "s" };
+    format!("{number} {noun}{ending}")
+}
+
+/// Joins the first `shown_max` names, and counts the others.
+pub(crate) fn some_of(names: &[impl AsRef<str>], shown_max: usize) -> String {
+    let shown: Vec<&str> = names.iter().take(shown_max).map(AsRef::as_ref).collect();
+    match names.len() - shown.len() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
 }
 
 impl Color {

@@ -7,6 +7,8 @@ use crate::output::printable;
 pub(crate) struct Table<const COLUMNS: usize> {
     header: [Column; COLUMNS],
     rows: Vec<[Cell; COLUMNS]>,
+    /// The titles of the columns that are not rendered.
+    hidden: &'static [&'static str],
 }
 
 /// A column's title and alignment.
@@ -17,12 +19,14 @@ pub(crate) enum Column {
 }
 
 /// A table cell: its text and the `Tone` that determines its colour.
+#[derive(Clone)]
 pub(crate) struct Cell {
     text: String,
     tone: Tone,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// The significance of a text, from the least to the most alarming.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tone {
     Plain,
     Good,
@@ -36,6 +40,10 @@ impl Cell {
             text: printable(&text.to_string()).into_owned(),
             tone,
         }
+    }
+
+    pub(crate) fn tone(&self) -> Tone {
+        self.tone
     }
 
     /// Returns the text, with colour codes if `color` is set.
@@ -55,6 +63,7 @@ impl<const COLUMNS: usize> Table<COLUMNS> {
         Self {
             header,
             rows: Vec::new(),
+            hidden: &[],
         }
     }
 
@@ -62,8 +71,20 @@ impl<const COLUMNS: usize> Table<COLUMNS> {
         self.rows.push(row);
     }
 
+    /// Leaves out the columns with these titles. The first column must stay.
+    pub(crate) fn hide(&mut self, titles: &'static [&'static str]) {
+        self.hidden = titles;
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.rows.is_empty()
+    }
+
+    /// Keeps the first `rows_max` rows, and returns how many were dropped.
+    pub(crate) fn truncate(&mut self, rows_max: usize) -> usize {
+        let dropped = self.rows.len().saturating_sub(rows_max);
+        self.rows.truncate(rows_max);
+        dropped
     }
 
     /// Renders the header and all rows, each ending in a newline.
@@ -98,6 +119,9 @@ impl<const COLUMNS: usize> Table<COLUMNS> {
         for (at, ((cell, style), (column, column_width))) in
             cells.zip(self.header.iter().zip(widths)).enumerate()
         {
+            if self.hidden.contains(&column.title()) {
+                continue;
+            }
             let room = column_width - width(cell);
             let (before, after) = match column {
                 Column::Left(_) => (0, room),

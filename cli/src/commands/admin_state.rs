@@ -1,16 +1,26 @@
 //! `atmctl server drain|enable|disable|weight`: sets a server's admin state.
 
+use std::time::{Duration, Instant};
+
 use proto::admin::v1;
 use proto::admin::v1::set_server_state_request::Action;
 
+use super::{config, status};
 use crate::args::{AdminStateCommand, Format, Global, ServerSelector, Weight};
 use crate::client;
 use crate::error::CliError;
-use crate::output::{self, printable};
+use crate::output::{self, count, printable, some_of};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The number of servers that a message about the wait names.
+const NAMES_MAX: usize = 8;
 
 pub(super) async fn run(global: &Global, command: &AdminStateCommand) -> Result<(), CliError> {
     let (target, action, weight, force) = match command {
-        AdminStateCommand::Drain { target, all, force } => {
+        AdminStateCommand::Drain {
+            target, all, force, ..
+        } => {
             let action = if *all {
                 Action::DrainAll
             } else {
@@ -26,29 +36,115 @@ pub(super) async fn run(global: &Global, command: &AdminStateCommand) -> Result<
             force,
         } => (target, Action::Weight, weight.given(), *force),
     };
-    let ServerSelector {
-        name,
-        service,
-        comment,
-    } = target;
-    let reply = client::change(global, async |mut admin| {
+    let mut names = Vec::new();
+    for (at, server) in target.servers.iter().enumerate() {
         let request = v1::SetServerStateRequest {
             expected_revision: 0,
-            server: name.clone(),
-            service: service.clone().unwrap_or_default(),
+            server: server.clone(),
+            service: target.service.clone().unwrap_or_default(),
             action: action.into(),
             weight: weight.map(u32::from),
-            comment: comment.text(),
-            followed_by: Vec::new(),
+            comment: target.comment.text(),
             force,
+            // The first call checks all servers, so a bad list changes nothing.
+            followed_by: match at {
+                0 => target.servers[1..].to_vec(),
+                _ => Vec::new(),
+            },
         };
-        Ok(admin.set_server_state(request).await?.into_inner())
-    });
-    let done = reply.await?;
-    match global.output {
-        Format::Json => output::print_json(&done),
-        Format::Table => output::print(&describe(target, &done, command)),
+        let reply = client::change(global, async |mut admin| {
+            Ok(admin.set_server_state(request.clone()).await?.into_inner())
+        });
+        let done = reply.await?;
+        match global.output {
+            Format::Json => output::print_json(&done)?,
+            Format::Table => output::print(&describe(target, &done, command))?,
+        }
+        names.push(done.server);
     }
+    if let AdminStateCommand::Drain {
+        wait: true, time, ..
+    } = command
+    {
+        wait(global, &names, target.service.as_deref(), *time).await?;
+        if global.output == Format::Table {
+            let names = names.join(", ");
+            output::print(&format!("drained: {}\n", printable(&names)))?;
+        }
+    }
+    Ok(())
+}
+
+/// Waits until the servers have no live connection, or none of `service`.
+async fn wait(
+    global: &Global,
+    servers: &[String],
+    service: Option<&str>,
+    time: Duration,
+) -> Result<(), CliError> {
+    let (start, mut shown) = (Instant::now(), String::new());
+    let source = config::fetch(global, 0, true).await?.source;
+    let idle_after = (conf::check("", &source).config)
+        .map_or(conf::CONNECTION_TIMEOUT_DEFAULT, |it| {
+            it.atm_pool.connection_timeout
+        });
+    loop {
+        // A failover is no reason to give up.
+        let why = match status::fetch(global).await {
+            Ok(status) => match remaining(&status, servers, service, idle_after)? {
+                Some(why) => why,
+                None => return Ok(()),
+            },
+            Err(error) => error.to_string(),
+        };
+        if start.elapsed() >= time {
+            let why = format!("{why}; the drain stays in force");
+            return Err(CliError::NotYet { time, why });
+        }
+        if why != shown {
+            output::log(format_args!("waiting: {}", printable(&why)));
+            shown = why;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns what the wait is still for, or `None` if it is over. A connection counts as live until
+/// it has been silent for `idle_after`. Fails if a server is back in rotation.
+fn remaining(
+    status: &v1::GetStatusResponse,
+    servers: &[String],
+    service: Option<&str>,
+    idle_after: Duration,
+) -> Result<Option<String>, CliError> {
+    // Any other ATM counts all connections as idle.
+    let Some(failover) = status.last_failover.filter(|_| status.active.is_some()) else {
+        return Ok(Some("no ATM is active".to_owned()));
+    };
+    // After a failover, a connection counts as idle until its next packet.
+    let active_for = Duration::from_nanos(failover.now_ns.saturating_sub(failover.claimed_at_ns));
+    let mut busy = Vec::new();
+    for name in servers {
+        let entries = status.servers.iter().filter(|it| it.name == *name);
+        let offers = entries.flat_map(|it| &it.services);
+        let offers = offers.filter(|it| service.is_none_or(|service| it.name == service));
+        // A removed server has no weight, and has lost its admin state.
+        let mut enabled = offers.clone().filter(|it| it.mode == "enabled");
+        if let Some(offer) = enabled.find(|it| it.weight > 0) {
+            let why = format!("{} of {name} is enabled, so it will not drain", offer.name);
+            return Err(CliError::Refused(why));
+        }
+        let live: u64 = offers.clone().map(|it| it.connections).sum();
+        let idle: u64 = offers.map(|it| it.idle_connections).sum();
+        if live > 0 {
+            busy.push(format!("{name} has {}", count(live, "connection")));
+        } else if idle > 0 && active_for < idle_after {
+            busy.push(format!(
+                "{name} may have connections from before the last failover"
+            ));
+        }
+    }
+    Ok((!busy.is_empty()).then(|| some_of(&busy, NAMES_MAX)))
 }
 
 fn describe(
@@ -57,8 +153,8 @@ fn describe(
     command: &AdminStateCommand,
 ) -> String {
     let target = match &target.service {
-        Some(service) => format!("{} of {}", printable(service), printable(&target.name)),
-        None => printable(&target.name).into_owned(),
+        Some(service) => format!("{} of {}", printable(service), printable(&done.server)),
+        None => printable(&done.server).into_owned(),
     };
     let what = match command {
         AdminStateCommand::Drain { all: false, .. } => {
@@ -91,7 +187,7 @@ fn describe(
         false => "",
     };
     format!(
-        "{target} {what}{before}; {} connections left{idle}\n{orphans}",
-        done.connections
+        "{target} {what}{before}; {} left{idle}\n{orphans}",
+        count(done.connections, "connection")
     )
 }

@@ -24,7 +24,7 @@ struct Checked<'a> {
 }
 
 pub(super) async fn run(global: &Global) -> Result<(), CliError> {
-    let assessment = fetch(global).await;
+    let assessment = assess(status::fetch_any(global).await);
     show(global, &assessment)?;
     match assessment.level().code() {
         0 => Ok(()),
@@ -39,7 +39,14 @@ pub(super) async fn wait(
 ) -> Result<(), CliError> {
     let end = Instant::now() + time;
     loop {
-        let assessment = fetch(global).await;
+        let status = status::fetch_any(global).await;
+        // A server's own assessment says nothing about the roles of the ATMs.
+        if let Ok(status) = &status
+            && matches!(condition, WaitCondition::Active | WaitCondition::Whole)
+        {
+            status::require_atm(status)?;
+        }
+        let assessment = assess(status);
         let mut problems = assessment.problems.iter();
         let why = match problems.find(|problem| prevents(problem, condition)) {
             _ if assessment.level() == Level::Unspecified => assessment.summary,
@@ -61,8 +68,8 @@ pub(super) fn assessment(status: &GetStatusResponse) -> Assessment {
     status.assessment.clone().unwrap_or_else(missing)
 }
 
-async fn fetch(global: &Global) -> Assessment {
-    match status::fetch(global).await {
+fn assess(status: Result<GetStatusResponse, CliError>) -> Assessment {
+    match status {
         Ok(status) => assessment(&status),
         Err(failure) => unknown(failure.to_string()),
     }

@@ -1,5 +1,11 @@
-//! `atmctl config`: checks, shows, compares and applies configurations.
+//! `atmctl config`: checks, shows, compares, edits and applies configurations.
 
+mod edit;
+mod merge;
+mod server_lines;
+mod servers;
+
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -7,16 +13,17 @@ use proto::admin::v1;
 use serde::Serialize;
 use serde_json::json;
 use similar::TextDiff;
-use tonic::Status;
+use tonic::{Code, Status};
 use tonic_types::{FieldViolation, StatusExt};
 
 use super::events::format_time;
-use crate::args::{ConfigCommand, Format, Global};
+use crate::args::{ConfigCommand, Format, Global, VersionOptions};
 use crate::client;
 use crate::error::CliError;
-use crate::offline::{self, ConfigProblem};
+use crate::offline::{self, ConfigFile, ConfigProblem};
 use crate::output::{self, printable};
 use crate::table::{Column, Table};
+pub(super) use servers::{add_server, remove_servers};
 
 /// The maximum time that `config apply` waits for a membership change to finish.
 const MEMBERSHIP_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -51,28 +58,113 @@ pub(super) async fn run(global: &Global, command: &ConfigCommand) -> Result<(), 
         ConfigCommand::Apply {
             file,
             expect_version,
-            confirm_within,
-            dry_run,
-            comment,
+            options,
         } => {
-            let request = v1::ApplyConfigRequest {
-                source: String::new(),
-                expected_version: expect_version.unwrap_or_default(),
-                comment: comment.text(),
-                dry_run: *dry_run,
-                // Round `0s` up to 1 ms so that it is rejected as too short. A value of 0 would
-                // mean that no confirmation is required.
-                confirm_within_ms: confirm_within.map_or(0, |time| {
-                    u64::try_from(time.as_millis().max(1)).unwrap_or(u64::MAX)
-                }),
-            };
-            apply(global, file, request).await
+            let request = request(options, expect_version.unwrap_or_default(), "");
+            apply(global, &offline::check(file)?, &request).await
         }
+        ConfigCommand::Edit(options) => edit::run(global, options).await,
+        ConfigCommand::Rollback {
+            number,
+            expect_version,
+            force,
+            options,
+        } => rollback(global, *number, *expect_version, *force, options).await,
         ConfigCommand::Confirm { number } => confirm(global, *number).await,
         ConfigCommand::Export => export(global).await,
         ConfigCommand::History { local } => history(global, *local).await,
         ConfigCommand::Diff { what, local } => diff(global, what, *local).await,
     }
+}
+
+/// Builds a request without its source. `action` is the comment unless the user gave one.
+fn request(
+    options: &VersionOptions,
+    expected_version: u64,
+    action: &str,
+) -> v1::ApplyConfigRequest {
+    let comment = options.comment.text();
+    v1::ApplyConfigRequest {
+        source: String::new(),
+        expected_version,
+        comment: if comment.is_empty() {
+            action.to_owned()
+        } else {
+            comment
+        },
+        dry_run: options.dry_run,
+        // Round `0s` up to 1 ms so that it is rejected as too short. A value of 0 would mean that
+        // no confirmation is required.
+        confirm_within_ms: options.confirm_within.map_or(0, |time| {
+            u64::try_from(time.as_millis().max(1)).unwrap_or(u64::MAX)
+        }),
+    }
+}
+
+/// Fails if a change on top of the current version would keep that from being reverted.
+fn require_confirmed(status: &v1::GetStatusResponse) -> Result<(), CliError> {
+    status.pending_confirmation.map_or(Ok(()), |pending| {
+        Err(CliError::Refused(format!(
+            "version {} awaits confirmation: run `atmctl config confirm` or `atmctl config \
+             rollback` first",
+            pending.version
+        )))
+    })
+}
+
+async fn rollback(
+    global: &Global,
+    number: Option<u64>,
+    expected: Option<u64>,
+    force: bool,
+    options: &VersionOptions,
+) -> Result<(), CliError> {
+    let current = fetch(global, 0, false).await?;
+    let pending = super::status::fetch(global).await?.pending_confirmation;
+    let previous = current.versions.iter().filter(|it| **it < current.version);
+    let number = (number.or(pending.map(|it| it.reverts_to))).or(previous.max().copied());
+    let Some(number) = number else {
+        let why = format!(
+            "version {} is the oldest available version",
+            current.version
+        );
+        return Err(CliError::Refused(why));
+    };
+    let earlier = fetch(global, number, false).await?;
+    let file = offline::check_text(&format!("version {number}"), &earlier.source);
+    let hosts = |source: &str| {
+        let atms = conf::check("", source).config?.atm_pool.atms;
+        Some(BTreeSet::from_iter(
+            atms.iter().map(|atm| atm.host.to_string()),
+        ))
+    };
+    if !force && !file.has_errors() && hosts(&earlier.source) != hosts(&current.source) {
+        return Err(CliError::Refused(format!(
+            "version {number} has other ATMs, so hosts would join or leave the cluster: see \
+             `atmctl config diff {} {number}`, and use --force if you mean that",
+            current.version
+        )));
+    }
+    let action = format!("rollback to version {number}");
+    let request = request(options, expected.unwrap_or(current.version), &action);
+    let outcome = submit(global, &file, &request).await?;
+    if matches!(outcome, Submitted::Accepted(_)) {
+        show_change(&current, &file);
+    }
+    report(global, &file, &request, outcome).await
+}
+
+/// Shows on stderr how `file` differs from the version `before`.
+fn show_change(before: &v1::GetConfigResponse, file: &ConfigFile) {
+    let difference = TextDiff::from_lines(&before.source, &file.source);
+    let old = format!("version {}", before.version);
+    let mut unified = difference.unified_diff();
+    output::log_verbatim(
+        &unified
+            .context_radius(1)
+            .header(&old, &file.name)
+            .to_string(),
+    );
 }
 
 async fn confirm(global: &Global, version: Option<u64>) -> Result<(), CliError> {
@@ -176,7 +268,8 @@ async fn diff(global: &Global, what: &[String], local: bool) -> Result<(), CliEr
     }
 }
 
-async fn fetch(
+/// Returns a version of the configuration. Version 0 is the current one.
+pub(super) async fn fetch(
     global: &Global,
     version: u64,
     local: bool,
@@ -271,43 +364,81 @@ fn list(versions: &[u64]) -> String {
 
 async fn apply(
     global: &Global,
-    file: &Path,
-    request: v1::ApplyConfigRequest,
+    file: &ConfigFile,
+    request: &v1::ApplyConfigRequest,
 ) -> Result<(), CliError> {
-    let checked = offline::check(file)?;
-    let color = global.color.on_stderr();
-    output::log_verbatim(&checked.render(color));
-    if checked.has_errors() {
-        if global.output == Format::Json {
-            output::print_json(&refused(checked.problems()))?;
-        }
-        return Err(CliError::Invalid { file: checked.name });
-    }
+    let outcome = submit(global, file, request).await?;
+    report(global, file, request, outcome).await
+}
 
+/// The outcome of an attempt to apply a file.
+enum Submitted {
+    Accepted(v1::ApplyConfigResponse),
+    /// The file has errors by itself, and was not sent.
+    Invalid,
+    /// The cluster found these errors in the file.
+    Rejected(Vec<ConfigProblem>),
+    /// The expected version is not the current one.
+    Outdated(String),
+}
+
+/// Sends `file` as the source of `request`, and prints nothing about the outcome.
+async fn submit(
+    global: &Global,
+    file: &ConfigFile,
+    request: &v1::ApplyConfigRequest,
+) -> Result<Submitted, CliError> {
+    if file.has_errors() {
+        return Ok(Submitted::Invalid);
+    }
     let request = v1::ApplyConfigRequest {
-        source: checked.source.clone(),
-        ..request
+        source: file.source.clone(),
+        ..request.clone()
     };
     let reply = client::change(global, async |mut admin| {
         match admin.apply_config(request.clone()).await {
-            Ok(reply) => Ok(Ok(reply.into_inner())),
-            Err(status) => errors_in_file(&status).map(Err).ok_or(status),
+            Ok(reply) => Ok(Submitted::Accepted(reply.into_inner())),
+            Err(status) if status.code() == Code::Aborted => {
+                Ok(Submitted::Outdated(status.message().to_owned()))
+            }
+            Err(status) => {
+                let errors = errors_in_file(&status).ok_or(status)?.into_iter();
+                let errors = errors.map(|error| ConfigProblem::from_violation(error, &file.name));
+                Ok(Submitted::Rejected(errors.collect()))
+            }
         }
     });
-    let reply = match reply.await? {
-        Ok(reply) => reply,
-        Err(errors) => {
-            let errors = errors.into_iter();
-            let errors = errors.map(|error| ConfigProblem::from_violation(error, &checked.name));
-            let errors: Vec<_> = errors.collect();
-            output::log_verbatim(&checked.render_further(&errors, color));
-            if global.output == Format::Json {
-                let all = checked.problems().into_iter().chain(errors);
-                output::print_json(&refused(all.collect()))?;
-            }
-            let file = checked.name;
-            return Err(CliError::Refused(format!("the cluster rejected {file}")));
+    reply.await
+}
+
+/// Prints the problems of `checked` and the outcome, and follows a change of the members.
+async fn report(
+    global: &Global,
+    checked: &ConfigFile,
+    request: &v1::ApplyConfigRequest,
+    outcome: Submitted,
+) -> Result<(), CliError> {
+    let color = global.color.on_stderr();
+    output::log_verbatim(&checked.render(color));
+    let refuse = |errors: Vec<ConfigProblem>, error: CliError| {
+        output::log_verbatim(&checked.render_further(&errors, color));
+        if global.output == Format::Json {
+            let all = checked.problems().into_iter().chain(errors);
+            output::print_json(&refused(all.collect()))?;
         }
+        Err::<(), CliError>(error)
+    };
+    let file = checked.name.clone();
+    let reply = match outcome {
+        Submitted::Accepted(reply) => reply,
+        Submitted::Invalid => return refuse(Vec::new(), CliError::Invalid { file }),
+        Submitted::Rejected(errors) => {
+            return refuse(
+                errors,
+                CliError::Refused(format!("the cluster rejected {file}")),
+            );
+        }
+        Submitted::Outdated(why) => return Err(CliError::Refused(why)),
     };
     let warnings = reply.warnings.into_iter();
     let problems: Vec<_> = warnings

@@ -10,7 +10,12 @@ use crate::error::CliError;
 use crate::output::{self, or_dash};
 use crate::table::{Column, Table};
 
-pub(super) async fn run(global: &Global, filter: &ListFilter, local: bool) -> Result<(), CliError> {
+pub(super) async fn run(
+    global: &Global,
+    filter: &ListFilter,
+    states: &[String],
+    local: bool,
+) -> Result<(), CliError> {
     let found = client::read(global, async |mut admin| {
         let request = v1::ListConnectionsRequest {
             page_token: String::new(),
@@ -19,7 +24,7 @@ pub(super) async fn run(global: &Global, filter: &ListFilter, local: bool) -> Re
             limit: filter.limit.unwrap_or_default(),
             client: clients(filter),
             local,
-            states: Vec::new(),
+            states: states.to_vec(),
         };
         let pages = admin.list_connections(request).await?.into_inner();
         collect(pages, filter, |page| &mut page.connections).await

@@ -16,6 +16,12 @@ pub(super) async fn run(global: &Global, arguments: &EventsArgs) -> Result<(), C
     let mut printer = EventPrinter {
         format: global.output,
         header_printed: false,
+        since_ms: arguments.since.map_or(0, |since| {
+            let since = since.duration_since(UNIX_EPOCH).unwrap_or_default();
+            u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+        }),
+        after: arguments.after,
+        widths: [10; 2],
     };
     if !arguments.follow {
         let kept = client::read(global, async |admin| collect(admin, arguments).await);
@@ -69,6 +75,12 @@ async fn collect(
 struct EventPrinter {
     format: Format,
     header_printed: bool,
+    /// Hides the older events of the first page. Later pages have new events, whatever the clock of
+    /// their ATM says.
+    since_ms: u64,
+    after: u64,
+    /// The widths of the server and service columns. They grow with the longest name so far.
+    widths: [usize; 2],
 }
 
 impl EventPrinter {
@@ -96,7 +108,32 @@ impl EventPrinter {
     }
 
     /// Prints a page of events. Returns `false` if stdout has been closed.
-    fn page(&mut self, page: v1::ListEventsResponse) -> Result<bool, CliError> {
+    fn page(&mut self, mut page: v1::ListEventsResponse) -> Result<bool, CliError> {
+        let since_ms = std::mem::take(&mut self.since_ms);
+        let all = page.events.iter();
+        let older = all.take_while(|event| event.at_unix_ms < since_ms).count();
+        if older > 0 {
+            page.events.drain(..older);
+            page.missed = 0;
+        } else if since_ms > 0
+            && page.missed == 0
+            && let Some(oldest) = page
+                .events
+                .first()
+                .filter(|it| it.number.saturating_sub(1) > self.after)
+        {
+            let time = format_time(oldest.at_unix_ms);
+            output::log(format_args!(
+                "note: events before {time} are no longer kept"
+            ));
+        }
+        for event in &page.events {
+            let [server, service] = self.widths;
+            self.widths = [
+                server.max(event.server.len()),
+                service.max(event.service.len()),
+            ];
+        }
         if page.missed > 0 {
             let missed = page.missed;
             let listening = match self.format {
@@ -124,24 +161,29 @@ impl EventPrinter {
         if !self.header_printed {
             self.header_printed = true;
             let titles = ["NUMBER", "TIME", "EVENT", "SERVER", "SERVICE", "TEXT"];
-            if !output::print_line(&row(titles))? {
+            if !output::print_line(&row(self.widths, titles))? {
                 return Ok(false);
             }
         }
-        output::print_line(&row([
-            &event.number.to_string(),
-            &format_time(event.at_unix_ms),
-            &printable(&event.kind),
-            &printable(or_dash(&event.server)),
-            &printable(or_dash(&event.service)),
-            &printable(&event.text),
-        ]))
+        output::print_line(&row(
+            self.widths,
+            [
+                &event.number.to_string(),
+                &format_time(event.at_unix_ms),
+                &printable(&event.kind),
+                &printable(or_dash(&event.server)),
+                &printable(or_dash(&event.service)),
+                &printable(&event.text),
+            ],
+        ))
     }
 }
 
-/// Formats a row with fixed column widths, because rows are printed as they arrive.
-fn row([number, time, kind, server, service, text]: [&str; 6]) -> String {
-    format!("{number:>6}  {time:<24}  {kind:<14}  {server:<10}  {service:<10}  {text}")
+/// Formats a row on its own, because rows are printed as they arrive. The longest kind of event is
+/// `admin-state-cleared`.
+fn row([first, second]: [usize; 2], cells: [&str; 6]) -> String {
+    let [number, time, kind, server, service, text] = cells;
+    format!("{number:>6}  {time:<24}  {kind:<19}  {server:<first$}  {service:<second$}  {text}")
 }
 
 /// Formats a Unix time in milliseconds as RFC 3339 in UTC, like atmd's log. Returns a dash if the

@@ -4,6 +4,7 @@ mod admin_state;
 mod atm;
 mod check;
 mod clients;
+mod completion;
 mod config;
 mod connections;
 mod console;
@@ -33,10 +34,14 @@ pub(crate) async fn run(args: &Cli) -> Result<(), CliError> {
         CliCommand::Init(arguments) => setup::init(global, arguments).await,
         CliCommand::Join(arguments) => setup::join(global, arguments).await,
         CliCommand::Token(command) => setup::token(global, command).await,
-        CliCommand::Status { check: false } => status::run(global).await,
-        CliCommand::Status { check: true } => check::run(global).await,
+        CliCommand::Status(arguments) if arguments.check => check::run(global).await,
+        CliCommand::Status(arguments) => status::run(global, arguments).await,
         CliCommand::Wait { state, time } => check::wait(global, *state, *time).await,
-        CliCommand::Connections { filter, local } => connections::run(global, filter, *local).await,
+        CliCommand::Connections {
+            filter,
+            states,
+            local,
+        } => connections::run(global, filter, states, *local).await,
         CliCommand::Failover { to, epoch, comment } => {
             let request = v1::FailoverRequest {
                 to: to.clone().unwrap_or_default(),
@@ -59,6 +64,9 @@ pub(crate) async fn run(args: &Cli) -> Result<(), CliError> {
         CliCommand::Explain(arguments) => explain::run(global, arguments),
         CliCommand::Pki(command) => pki::run(global, command).await,
         CliCommand::Version => local::version(global),
-        CliCommand::Completions { shell } => local::completions(*shell),
+        CliCommand::Completions { shell, names } => match shell {
+            Some(shell) => completion::script(*shell),
+            None => completion::names(names.as_deref().unwrap_or_default()).await,
+        },
     }
 }

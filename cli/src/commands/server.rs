@@ -8,7 +8,7 @@ use proto::admin::v1;
 use proto::admin::v1::server_fact::Effect;
 use serde_json::json;
 
-use super::{admin_state, status};
+use super::{admin_state, config, status};
 use crate::args::{Format, Global, ServerCommand, ServerSetup};
 use crate::client::{self, CHANGE_TIMEOUT};
 use crate::error::CliError;
@@ -18,6 +18,12 @@ use crate::{hosts, offline, output};
 pub(super) async fn run(global: &Global, command: &ServerCommand) -> Result<(), CliError> {
     match command {
         ServerCommand::List => status::list_servers(global).await,
+        ServerCommand::Add { server, options } => config::add_server(global, server, options).await,
+        ServerCommand::Remove {
+            servers,
+            force,
+            options,
+        } => config::remove_servers(global, servers, *force, options).await,
         ServerCommand::Explain { name, service } => explain(global, name, service.clone()).await,
         ServerCommand::Setup(arguments) => setup(global, arguments),
         ServerCommand::AdminState(command) => admin_state::run(global, command).await,

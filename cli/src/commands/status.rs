@@ -1,26 +1,57 @@
-//! `atmctl status`: prints the state of the cluster as a summary and a series of tables.
+//! `atmctl status`: prints the verdict on the cluster, its problems, the tree of VIPs, services and
+//! servers, and a series of tables.
+
+mod agent;
+mod problems;
+mod tree;
+mod watch;
 
 use proto::admin::v1;
-use proto::admin::v1::assessment::Level;
 use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::conflict::Claimant;
 
+use super::clients;
 use super::events::format_time;
-use super::{check, clients};
-use crate::args::{Format, Global};
+use crate::args::{Format, Global, StatusArgs};
 use crate::client;
 use crate::error::CliError;
 use crate::output;
 use crate::table::{Cell, Column, Table, Tone};
 
+/// The number of members that a folded tree asks for. It shows only a few dozen of them.
+const FOLDED_MEMBERS_MAX: u32 = 10_000;
+
+/// The number of rows after which a table is cut, unless everything was asked for.
+const ROWS_MAX: usize = 10;
+
+/// Returns the status of the cluster. Fails on a host that is only a server.
 pub(super) async fn fetch(global: &Global) -> Result<v1::GetStatusResponse, CliError> {
+    let status = fetch_any(global).await?;
+    require_atm(&status)?;
+    Ok(status)
+}
+
+/// Returns the status of the cluster, or that of the contacted server.
+pub(super) async fn fetch_any(global: &Global) -> Result<v1::GetStatusResponse, CliError> {
+    request(global, &v1::GetStatusRequest::default()).await
+}
+
+pub(super) async fn request(
+    global: &Global,
+    request: &v1::GetStatusRequest,
+) -> Result<v1::GetStatusResponse, CliError> {
     let reply = client::read(global, async |mut admin| {
-        Ok(admin
-            .get_status(v1::GetStatusRequest::default())
-            .await?
-            .into_inner())
+        Ok(admin.get_status(request.clone()).await?.into_inner())
     });
     reply.await
+}
+
+pub(super) fn require_atm(status: &v1::GetStatusResponse) -> Result<(), CliError> {
+    if status.agent.is_none() {
+        return Ok(());
+    }
+    let why = "this host is a server and no ATM: run the command on an ATM, or use --endpoint";
+    Err(CliError::Refused(why.to_owned()))
 }
 
 /// Runs `atmctl atm list`.
@@ -28,7 +59,7 @@ pub(super) async fn list_atms(global: &Global) -> Result<(), CliError> {
     let status = fetch(global).await?;
     match global.output {
         Format::Json => output::print_json(&status.atms),
-        Format::Table => output::print(&atms(&status).render(global.color.on_stdout())),
+        Format::Table => output::print(&atms(&status, true).render(global.color.on_stdout())),
     }
 }
 
@@ -41,48 +72,108 @@ pub(super) async fn list_servers(global: &Global) -> Result<(), CliError> {
     }
 }
 
-pub(super) async fn run(global: &Global) -> Result<(), CliError> {
-    let status = fetch(global).await?;
-    match global.output {
-        Format::Json => output::print_json(&status),
-        Format::Table => output::print(&sections(&status, global.color.on_stdout())),
+pub(super) async fn run(global: &Global, arguments: &StatusArgs) -> Result<(), CliError> {
+    if arguments.watch {
+        return watch::run(global, arguments).await;
     }
+    output::print(&render(global, arguments).await?)
 }
 
-fn sections(status: &v1::GetStatusResponse, color: bool) -> String {
-    let mut text = summary(status, color);
-    let (atms, hosts, servers) = (atms(status), virtual_hosts(status), servers(status));
-    append(&mut text, &atms, color);
-    append(&mut text, &tracked(status), color);
-    append(&mut text, &bgp_sessions(status), color);
-    append(&mut text, &interfaces(status), color);
-    append(&mut text, &floating(status), color);
-    append(&mut text, &hosts, color);
-    append(&mut text, &servers, color);
-    append(&mut text, &moving_homes(status), color);
-    append(&mut text, &down(status), color);
-    append(&mut text, &admin_states(status), color);
-    append(&mut text, &clients::table(&status.blocked), color);
-    append(&mut text, &reports(status), color);
-    append(&mut text, &conflicts(status), color);
-    if !status.notices.is_empty() {
-        text.push_str("\nNotices:\n");
-        for notice in &status.notices {
-            let notice = Cell::new(notice, Tone::Warning).paint(color);
-            text.push_str(&format!("  {notice}\n"));
+/// Fetches the status, and returns its text or its line of JSON.
+async fn render(global: &Global, arguments: &StatusArgs) -> Result<String, CliError> {
+    let is_json = global.output == Format::Json;
+    let wanted = v1::GetStatusRequest {
+        select: arguments.select.clone().unwrap_or_default(),
+        members_max: match is_unfolded(arguments) {
+            true => proto::MEMBERS_MAX,
+            false if is_json => 0,
+            false => FOLDED_MEMBERS_MAX,
+        },
+    };
+    if is_json {
+        return Ok(output::json(&request(global, &wanted).await?)? + "\n");
+    }
+    let reply = client::read(global, async |mut admin| {
+        let status = admin.get_status(wanted.clone()).await?.into_inner();
+        let latest = v1::GetTrafficRequest {
+            after_unix_ms: u64::MAX,
+        };
+        // The status is worth showing without the rates.
+        let traffic = admin.get_traffic(latest).await.ok();
+        Ok((status, traffic.map(|it| it.into_inner().paths)))
+    });
+    let (status, paths) = reply.await?;
+    let color = global.color.on_stdout();
+    Ok(match &status.agent {
+        Some(own) => agent::render(&status, own, color),
+        None => sections(&status, paths.as_deref(), arguments, color),
+    })
+}
+
+fn is_unfolded(arguments: &StatusArgs) -> bool {
+    arguments.all || arguments.select.is_some()
+}
+
+fn sections(
+    status: &v1::GetStatusResponse,
+    paths: Option<&[v1::TrafficPath]>,
+    arguments: &StatusArgs,
+    color: bool,
+) -> String {
+    let (verbose, unfolded) = (arguments.verbose, is_unfolded(arguments));
+    let mut page = Page {
+        text: problems::render(status, arguments.all, color) + "\n",
+        rows_max: if unfolded { usize::MAX } else { ROWS_MAX },
+        color,
+    };
+    page.text.push_str(&summary(status, verbose, color));
+    page.text
+        .push_str(&tree::render(status, paths, unfolded, color));
+    page.append(floating(status));
+    if arguments.select.is_none() {
+        page.append(atms(status, verbose));
+        page.append(tracked(status));
+        page.append(bgp_sessions(status));
+        page.append(interfaces(status, unfolded));
+        page.append(clients::table(&status.blocked));
+    } else if status.virtual_hosts.is_empty() {
+        page.append(servers(status));
+    }
+    page.append(admin_states(status));
+    page.append(conflicts(status));
+    page.append(moving_homes(status));
+    if verbose {
+        page.append(virtual_hosts(status));
+    }
+    if verbose || arguments.select.is_some() {
+        page.append(down(status));
+        page.append(reports(status));
+    }
+    page.text
+}
+
+/// The text of the status, while its tables are added.
+struct Page {
+    text: String,
+    rows_max: usize,
+    color: bool,
+}
+
+impl Page {
+    fn append<const COLUMNS: usize>(&mut self, mut table: Table<COLUMNS>) {
+        if table.is_empty() {
+            return;
+        }
+        let dropped = table.truncate(self.rows_max);
+        self.text.push('\n');
+        self.text.push_str(&table.render(self.color));
+        if dropped > 0 {
+            self.text += &format!("and {dropped} more, which --all shows\n");
         }
     }
-    text
 }
 
-fn append<const COLUMNS: usize>(text: &mut String, table: &Table<COLUMNS>, color: bool) {
-    if !table.is_empty() {
-        text.push('\n');
-        text.push_str(&table.render(color));
-    }
-}
-
-fn summary(status: &v1::GetStatusResponse, color: bool) -> String {
+fn summary(status: &v1::GetStatusResponse, verbose: bool, color: bool) -> String {
     let active = match &status.active {
         Some(name) if status.alone => Cell::new(format!("{name} (alone)"), Tone::Warning),
         Some(name) => Cell::new(name, Tone::Good),
@@ -107,25 +198,23 @@ fn summary(status: &v1::GetStatusResponse, color: bool) -> String {
         },
         if full { Tone::Bad } else { Tone::Plain },
     );
-    let assessment = check::assessment(status);
-    let tone = match assessment.level() {
-        Level::Ok => Tone::Good,
-        Level::Warning | Level::Unspecified => Tone::Warning,
-        Level::Critical => Tone::Bad,
-    };
-    let lines = [
-        ("Status:", Cell::new(assessment.line(), tone)),
+    let version = format!("version {}", status.config_version);
+    let mut lines = vec![
         ("Active:", active),
-        ("Epoch:", status.epoch.into()),
-        ("Lease left:", lease_left),
-        (
-            "Configuration:",
-            format!("version {}", status.config_version).into(),
-        ),
+        ("Configuration:", version.into()),
         ("Connections:", connections),
-        ("Unreplicated:", status.unreplicated_connections.into()),
-        ("Answered by:", (&status.answered_by).into()),
     ];
+    if verbose {
+        lines.extend([
+            ("Epoch:", status.epoch.into()),
+            ("Lease left:", lease_left),
+            ("Unreplicated:", status.unreplicated_connections.into()),
+        ]);
+    }
+    // Without an active ATM, all of this is the view of one ATM.
+    if verbose || status.active.is_none() {
+        lines.push(("Answered by:", (&status.answered_by).into()));
+    }
     let tie_breaker = status.tie_breaker.as_ref().map(|tie_breaker| {
         let text = match tie_breaker.address.as_str() {
             "" => "none is usable".to_owned(),
@@ -133,14 +222,19 @@ fn summary(status: &v1::GetStatusResponse, color: bool) -> String {
         };
         ("Tie-breaker:", Cell::from(text))
     });
+    lines.extend(tie_breaker);
+    fields(&lines, color)
+}
+
+/// Renders titles with their values, one to a line.
+fn fields(lines: &[(&str, Cell)], color: bool) -> String {
     lines
         .iter()
-        .chain(&tie_breaker)
         .map(|(title, value)| format!("{title:<18}{}\n", value.paint(color)))
         .collect()
 }
 
-fn atms(status: &v1::GetStatusResponse) -> Table<6> {
+fn atms(status: &v1::GetStatusResponse, verbose: bool) -> Table<6> {
     let mut table = Table::new([
         Column::Left("ATM"),
         Column::Left("ROLE"),
@@ -149,6 +243,9 @@ fn atms(status: &v1::GetStatusResponse) -> Table<6> {
         Column::Left("REACHABLE"),
         Column::Left("ADDRESS"),
     ]);
+    if !verbose {
+        table.hide(&["APPLIED", "LAG"]);
+    }
     for atm in &status.atms {
         let (role, tone) = match atm.role() {
             Role::Backup if !atm.disabled_by.is_empty() => ("disabled", Tone::Warning),
@@ -231,7 +328,7 @@ fn bgp_sessions(status: &v1::GetStatusResponse) -> Table<4> {
 }
 
 /// Builds the interface table. ATMs with only one interface are omitted.
-fn interfaces(status: &v1::GetStatusResponse) -> Table<4> {
+fn interfaces(status: &v1::GetStatusResponse, unfolded: bool) -> Table<4> {
     let mut table = Table::new([
         Column::Left("ATM"),
         Column::Left("INTERFACE"),
@@ -243,6 +340,9 @@ fn interfaces(status: &v1::GetStatusResponse) -> Table<4> {
     {
         let list = |addresses: &[String]| match addresses {
             [] => ABSENT.to_owned(),
+            [first, _, _, _, more @ ..] if !unfolded && !more.is_empty() => {
+                format!("{first},+{}", addresses.len() - 1)
+            }
             some => some.join(","),
         };
         table.push([
@@ -319,11 +419,7 @@ fn servers(status: &v1::GetStatusResponse) -> Table<8> {
         Column::Right("IDLE"),
     ]);
     for server in &status.servers {
-        let address = match server.port {
-            0 => server.address.clone(),
-            port if server.address.contains(':') => format!("[{}]:{port}", server.address),
-            port => format!("{}:{port}", server.address),
-        };
+        let address = address(server);
         for service in &server.services {
             table.push([
                 (&server.name).into(),
@@ -343,6 +439,15 @@ fn servers(status: &v1::GetStatusResponse) -> Table<8> {
         }
     }
     table
+}
+
+/// Returns a server's address, with its `port=` if it has one.
+fn address(server: &v1::ServerStatus) -> String {
+    match server.port {
+        0 => server.address.clone(),
+        port if server.address.contains(':') => format!("[{}]:{port}", server.address),
+        port => format!("{}:{port}", server.address),
+    }
 }
 
 /// Returns the one-word state of a server's service, such as `up` or `draining`.

@@ -14,6 +14,7 @@ fn double(changed: bool) -> Double {
             index: 77,
             idle_connections: 2,
             orphans: false,
+            server: "serv1".into(),
         },
         ..Script::default()
     })
@@ -86,6 +87,8 @@ fn a_drain_says_when_its_count_may_lack_orphans() {
         server_state: v1::SetServerStateResponse {
             changed: true,
             orphans: true,
+            connections: 1,
+            server: "serv1".into(),
             ..Default::default()
         },
         ..Script::default()
@@ -93,7 +96,7 @@ fn a_drain_says_when_its_count_may_lack_orphans() {
     let outcome = atmctl_against(&double, &["server", "drain", "serv1", "--all"]).done();
     assert_eq!(
         outcome.stdout,
-        "serv1 gets no new connections; 0 connections left\n\
+        "serv1 gets no new connections; 1 connection left\n\
          it may also have silent connections from before a failover, which are not counted\n"
     );
 }
@@ -124,7 +127,7 @@ fn reports_an_unchanged_state() {
     let json = atmctl_against(&double, &["server", "drain", "serv1", "--output", "json"]).done();
     assert_eq!(
         json.json(),
-        json!({"changed": false, "connections": 3, "idle_connections": 2, "index": 77, "orphans": false})
+        json!({"changed": false, "connections": 3, "idle_connections": 2, "index": 77, "orphans": false, "server": "serv1"})
     );
 }
 
@@ -201,4 +204,67 @@ serv1 gets no new connections of web: check: refused
         json.json()["facts"][0],
         json!({"service": "", "topic": "ping", "effect": "none", "text": "10.1.0.11 answers"})
     );
+}
+
+#[test]
+fn the_first_call_names_the_servers_that_follow() {
+    let double = double(true);
+    atmctl_against(&double, &["server", "weight", "a", "b", "c", "5"]).done();
+    let calls = double.calls().into_iter().map(|call| {
+        let Call::AdminState(request) = call else {
+            panic!("{call:?}");
+        };
+        format!(
+            "{} {:?} {:?}",
+            request.server, request.followed_by, request.weight
+        )
+    });
+    let expected = [r#"a ["b", "c"] Some(5)"#, "b [] Some(5)", "c [] Some(5)"];
+    assert_eq!(Vec::from_iter(calls), expected);
+}
+
+/// A wait that ends early lets a script stop a server that still has clients.
+#[test]
+fn a_wait_ends_only_when_the_count_of_zero_can_be_trusted() {
+    for (mode, connections, active_for_s, code, message) in [
+        ("draining", 0, Some(31), 0, ""),
+        ("draining", 1, Some(31), 1, "serv1 has 1 connection;"),
+        ("draining", 0, Some(1), 1, "before the last failover"),
+        ("draining", 0, None, 1, "no ATM is active"),
+        ("enabled", 0, Some(31), 1, "is enabled"),
+    ] {
+        let service = v1::ServerServiceStatus {
+            mode: mode.into(),
+            weight: 1,
+            connections,
+            idle_connections: 2,
+            ..Default::default()
+        };
+        let status = v1::GetStatusResponse {
+            active: active_for_s.map(|_| "atm1".into()),
+            last_failover: active_for_s.map(|seconds: u64| v1::FailoverTimeline {
+                now_ns: seconds * 1_000_000_000,
+                ..Default::default()
+            }),
+            servers: vec![v1::ServerStatus {
+                name: "serv1".into(),
+                services: vec![service],
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let double = Double::start(Script {
+            status,
+            server_state: v1::SetServerStateResponse {
+                server: "serv1".into(),
+                ..Default::default()
+            },
+            ..Script::default()
+        });
+        let arguments = ["server", "drain", "10.0.0.11", "--wait", "--for", "0s"];
+        let outcome = atmctl_against(&double, &arguments);
+        assert_eq!(outcome.code, code, "{outcome:?}");
+        assert!(outcome.stderr.contains(message), "{outcome:?}");
+        assert_eq!(outcome.stdout.ends_with("drained: serv1\n"), code == 0);
+    }
 }

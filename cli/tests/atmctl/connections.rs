@@ -111,6 +111,7 @@ fn filters_are_passed_on_and_the_limit_holds_whatever_comes() {
             limit: 1,
             client: "192.0.2.0/24".into(),
             local: true,
+            states: Vec::new(),
         })]
     );
 }

@@ -33,6 +33,9 @@ pub(crate) struct Script {
     pub(crate) revoked: v1::RevokeKeyResponse,
     pub(crate) atm_state: v1::SetAtmStateResponse,
     pub(crate) shown: v1::GetConfigResponse,
+    /// A version that another writer applies just before the first attempt to change `shown`.
+    pub(crate) newer: Option<v1::GetConfigResponse>,
+    pub(crate) paths: Vec<v1::TrafficPath>,
     pub(crate) applied: v1::ApplyConfigResponse,
     pub(crate) counters: v1::GetCountersResponse,
     pub(crate) digest: v1::GetDigestResponse,
@@ -274,15 +277,25 @@ impl AdminService for Service {
         &self,
         request: Request<v1::GetConfigRequest>,
     ) -> Result<Response<v1::GetConfigResponse>, Status> {
-        self.answer(request, Call::Show, &self.script.shown).await
+        let is_change = |call: &Call| matches!(call, Call::Apply(request) if !request.dry_run);
+        let was_tried = self.log.lock().unwrap().iter().any(|it| is_change(&it.0));
+        let newer = self.script.newer.as_ref().filter(|_| was_tried);
+        self.answer(request, Call::Show, newer.unwrap_or(&self.script.shown))
+            .await
     }
 
     async fn apply_config(
         &self,
         request: Request<v1::ApplyConfigRequest>,
     ) -> Result<Response<v1::ApplyConfigResponse>, Status> {
-        self.answer(request, Call::Apply, &self.script.applied)
-            .await
+        let expected = request.get_ref().expected_version;
+        let reply = self
+            .answer(request, Call::Apply, &self.script.applied)
+            .await;
+        match &self.script.newer {
+            Some(newer) if ![0, newer.version].contains(&expected) => Err(Status::aborted("old")),
+            Some(_) | None => reply,
+        }
     }
 
     async fn forget_atm(
@@ -311,7 +324,10 @@ impl AdminService for Service {
         &self,
         _: Request<v1::GetTrafficRequest>,
     ) -> Result<Response<v1::GetTrafficResponse>, Status> {
-        Err(Status::unimplemented("a lab tests this"))
+        Ok(Response::new(v1::GetTrafficResponse {
+            paths: self.script.paths.clone(),
+            ..Default::default()
+        }))
     }
 
     async fn get_report(

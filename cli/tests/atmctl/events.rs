@@ -43,9 +43,9 @@ fn prints_the_lines() {
         outcome.stdout,
         "\
 -  2 events are no longer kept
-NUMBER  TIME                      EVENT           SERVER      SERVICE     TEXT
-     4  2023-11-14T22:13:20.004Z  service-down    serv1       smtp        421 \u{fffd}[2Jno
-     5  2023-11-14T22:13:20.005Z  active          -           -           atm2, epoch 3
+NUMBER  TIME                      EVENT                SERVER      SERVICE     TEXT
+     4  2023-11-14T22:13:20.004Z  service-down         serv1       smtp        421 \u{fffd}[2Jno
+     5  2023-11-14T22:13:20.005Z  active               -           -           atm2, epoch 3
 "
     );
     let request = v1::ListEventsRequest {
@@ -95,4 +95,17 @@ fn events_that_never_end_meet_the_deadline() {
         outcome.stderr.contains("no answer within 2s"),
         "{outcome:?}"
     );
+}
+
+#[test]
+fn since_hides_older_events() {
+    for (since, is_shown) in [
+        ("2023-11-14", true),
+        ("2023-11-14 22:14", false),
+        ("1h", false),
+    ] {
+        let outcome = atmctl_against(&double(), &["events", "--since", since]).done();
+        assert_eq!(outcome.stdout.contains("service-down"), is_shown, "{since}");
+    }
+    atmctl_against(&double(), &["events", "--since", "lately"]).failed(2);
 }

@@ -20,6 +20,8 @@ mod digest;
 #[cfg(test)]
 mod double;
 #[cfg(test)]
+mod edit;
+#[cfg(test)]
 mod events;
 #[cfg(test)]
 mod explain;
@@ -39,3 +41,5 @@ mod server;
 mod status;
 #[cfg(test)]
 mod trace;
+#[cfg(test)]
+mod tree;

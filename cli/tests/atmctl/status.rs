@@ -76,6 +76,7 @@ fn example() -> v1::GetStatusResponse {
         membership_change: "atm6 learns".into(),
         assessment: Some(assessment(Level::Warning, Kind::AtmUnreachable)),
         revision: 7,
+        agent: None,
         tie_breaker: None,
         alone: false,
         heard_active: String::new(),
@@ -118,6 +119,14 @@ fn example() -> v1::GetStatusResponse {
                     servers_configured: 1,
                     only_server: "serv1".into(),
                     single_writer: false,
+                    members: vec![v1::Member {
+                        server: "serv1".into(),
+                        up: true,
+                        weight: 10,
+                        connections: 12,
+                        idle_connections: 3,
+                        ..Default::default()
+                    }],
                     homes: Some(v1::HomesStatus {
                         moving: false,
                         orphans: true,
@@ -250,58 +259,93 @@ fn prints_the_table() {
     assert_eq!(
         outcome.stdout,
         "\
-Status:           WARNING: the summary
+WARNING: clients are served, but something needs attention
+  the problem
+  note: atm3 has \u{fffd}[2Janother file
+
 Active:           atm1
-Epoch:            7
-Lease left:       143 ms
 Configuration:    version 3
 Connections:      12 of 100000, and 3 idle
+
+VIP/SERVICE/SERVER  ADDRESS     METHOD  STATE     WEIGHT  CONNS  IDLE  PACKETS/S
+mail                10.0.0.100  -       conflict       -     12     3          0
+  smtp              tcp:25,587  wrr     1/1 up         -     12     3          0
+    serv1           10.0.0.11   tunnel  draining      10     12     3          0
+
+ATM   ROLE      REACHABLE  ADDRESS
+atm1  active    yes        10.0.0.1
+atm2  disabled  yes        10.0.0.2
+atm3  witness   no         10.0.0.3
+atm4  claiming  suspected  10.0.0.4
+atm5  unknown   fault      10.0.0.5
+
+ATM   INTERFACE  ADDRESSES             ANNOUNCES
+atm1  eth0       10.0.0.1              10.0.0.100
+atm1  eth1       172.16.0.241,fd00::1  -
+
+BLOCKED         UNTIL                     SINCE                     BY
+203.0.113.0/24  2023-11-14T22:13:20.000Z  2023-11-14T22:13:19.000Z  atm2
+
+OVERRIDE  SERVICE  MODE      WEIGHT  SINCE                     BY
+serv1     -        draining  10      2023-11-14T22:13:20.000Z  atm2
+
+CLAIMED     BY                 WHO           SINCE  LAST  CLAIMS  SEEN-BY
+10.0.0.100  02:00:00:00:09:09  foreign-host  3m20s  4s        17  atm1
+10.0.0.101  02:00:00:00:00:02  atm:10.0.0.2  1s     1s         1  atm2
+"
+    );
+    assert_eq!(outcome.stderr, "");
+    assert_eq!(double.calls(), [Call::Status]);
+}
+
+#[test]
+fn the_details_are_behind_verbose() {
+    let shown = atmctl_against(&double(example()), &["status", "-v"])
+        .done()
+        .stdout;
+    for part in [
+        "\
+Epoch:            7
+Lease left:       143 ms
 Unreplicated:     2
 Answered by:      atm2
-
+",
+        "\
 ATM   ROLE      APPLIED   LAG  REACHABLE  ADDRESS
 atm1  active       1200     0  yes        10.0.0.1
 atm2  disabled     1199     1  yes        10.0.0.2
 atm3  witness         0  1200  no         10.0.0.3
 atm4  claiming     1200     0  suspected  10.0.0.4
 atm5  unknown      1200     0  fault      10.0.0.5
-
-ATM   INTERFACE  ADDRESSES             ANNOUNCES
-atm1  eth0       10.0.0.1              10.0.0.100
-atm1  eth1       172.16.0.241,fd00::1  -
-
+",
+        "\
 VIRTUAL HOST  ADDRESS     SERVICE  PORT        SCHEDULER  REPLICATION  CONNECTIONS  IDLE
 mail          10.0.0.100  smtp     tcp:25,587  wrr        quorum                12     3
 empty         10.0.0.101  -        -           -          -                      -     -
-
+",
+        "\
+DOWN   SERVICE  SINCE                     REASON
+serv1  imap     2023-11-14T22:13:20.123Z  connection refused (2 of 3 ATMs) (since 2023-11-14T22:14:20.000Z)
+",
+        "\
+AGENT  REPORTED   VERSION  LOAD  CONNECTIONS  STATE
+serv1  2s         3        0.42           11  in-force
+idle   no-report  -           -            -  -
+",
+    ] {
+        assert!(shown.contains(part), "{part}\n{shown}");
+    }
+    assert_eq!(
+        atmctl_against(&double(example()), &["server", "list"])
+            .done()
+            .stdout,
+        "\
 SERVER  ADDRESS    METHOD  SERVICE  STATE     WEIGHT  CONNECTIONS  IDLE
 serv1   10.0.0.11  tunnel  smtp     draining      10           12     3
 serv1   10.0.0.11  tunnel  imap     down           1            0     0
 idle    10.0.0.12  direct  -        -              -            -     -
-
-DOWN   SERVICE  SINCE                     REASON
-serv1  imap     2023-11-14T22:13:20.123Z  connection refused (2 of 3 ATMs) (since 2023-11-14T22:14:20.000Z)
-
-OVERRIDE  SERVICE  MODE      WEIGHT  SINCE                     BY
-serv1     -        draining  10      2023-11-14T22:13:20.000Z  atm2
-
-BLOCKED         UNTIL                     SINCE                     BY
-203.0.113.0/24  2023-11-14T22:13:20.000Z  2023-11-14T22:13:19.000Z  atm2
-
-AGENT  REPORTED   VERSION  LOAD  CONNECTIONS  STATE
-serv1  2s         3        0.42           11  in-force
-idle   no-report  -           -            -  -
-
-CLAIMED     BY                 WHO           SINCE  LAST  CLAIMS  SEEN-BY
-10.0.0.100  02:00:00:00:09:09  foreign-host  3m20s  4s        17  atm1
-10.0.0.101  02:00:00:00:00:02  atm:10.0.0.2  1s     1s         1  atm2
-
-Notices:
-  atm3 has \u{fffd}[2Janother file
 "
     );
-    assert_eq!(outcome.stderr, "");
-    assert_eq!(double.calls(), [Call::Status]);
 }
 
 #[test]
@@ -313,8 +357,10 @@ fn the_table_of_a_cluster_without_an_active_atm() {
     });
     let outcome = atmctl_against(&double, &["status"]).done();
     assert!(outcome.stdout.contains("Active:           none\n"));
+    assert!(outcome.stdout.starts_with("UNKNOWN: "));
+    assert_eq!(outcome.stdout.lines().count(), 6);
+    let outcome = atmctl_against(&double, &["status", "-v"]).done();
     assert!(outcome.stdout.contains("Lease left:       none\n"));
-    assert_eq!(outcome.stdout.lines().count(), 8);
 }
 
 #[test]
@@ -463,7 +509,7 @@ fn shows_stale_failed_and_outdated_agents() {
         ],
         ..v1::GetStatusResponse::default()
     });
-    let outcome = atmctl_against(&double, &["status"]).done();
+    let outcome = atmctl_against(&double, &["status", "-v"]).done();
     assert!(
         outcome.stdout.ends_with(
             "\

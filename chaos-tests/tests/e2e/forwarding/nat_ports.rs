@@ -142,8 +142,16 @@ fn connections_survive_a_new_port_and_a_failover(address: fn(Ipv4Addr) -> IpAddr
 
     // Each port of serv1 has a check of its own.
     drop(web.remove(0));
-    wait_for_row(&cluster, &["status"], &["app1", ":8080", "web", "down"]);
-    wait_for_row(&cluster, &["status"], &["app2", ":8082", "web", "up"]);
+    wait_for_row(
+        &cluster,
+        &["status", "web"],
+        &["app1", ":8080", "nat", "down"],
+    );
+    wait_for_row(
+        &cluster,
+        &["server", "list"],
+        &["app2", ":8082", "web", "up"],
+    );
 }
 
 #[test]

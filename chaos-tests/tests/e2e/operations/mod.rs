@@ -1,6 +1,7 @@
 //! Operational tests: restarts, failovers, server agents and monitoring.
 
 mod alone;
+mod commands;
 mod failover_time;
 mod failure_detection;
 mod hashing;

@@ -19,7 +19,7 @@ fn start() -> Option<Cluster> {
     ready().then(|| Cluster::start_with(Lab::builder().conf(configuration())).unwrap())
 }
 
-fn run(cluster: &Cluster, host: &str, script: &str) -> String {
+pub(super) fn run(cluster: &Cluster, host: &str, script: &str) -> String {
     let host = cluster.lab().host(host).unwrap();
     let (atmctl, dir) = (program("atmctl").unwrap(), host.dir());
     let [programs, dir] = [atmctl.parent().unwrap(), &dir].map(|path| path.display());
@@ -28,7 +28,7 @@ fn run(cluster: &Cluster, host: &str, script: &str) -> String {
 }
 
 /// Waits until a script prints `text`.
-fn expect(cluster: &Cluster, host: &str, script: &str, text: &str) {
+pub(super) fn expect(cluster: &Cluster, host: &str, script: &str, text: &str) {
     let poll = || {
         let output = run(cluster, host, script);
         if output.contains(text) {

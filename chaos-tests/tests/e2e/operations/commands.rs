@@ -1,0 +1,86 @@
+//! The everyday commands of `atmctl`, against real daemons.
+
+use std::thread;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX};
+use chaos_tests::lab::ready;
+
+use super::monitoring::{expect, run};
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn concurrent_writers_lose_no_server_and_no_comment() {
+    if !ready() {
+        return;
+    }
+    let cluster = Cluster::start_patient().unwrap();
+    let succeeds = |host: &str, command: &str| {
+        let output = run(&cluster, host, &format!("{command} 2>&1 && echo DONE"));
+        assert!(output.ends_with("DONE\n"), "{output}");
+    };
+    succeeds("atm1", "VISUAL=\"sed -i '1i# mine'\" atmctl config edit");
+    let before = run(&cluster, "atm1", "atmctl config show");
+    assert!(before.starts_with("# mine\n"), "{before}");
+    thread::scope(|scope| {
+        for n in 0..6 {
+            let add = format!("atmctl server add new{n} 10.1.0.20{n} --like serv1");
+            scope.spawn(move || succeeds(&format!("atm{}", 1 + n % 3), &add));
+        }
+    });
+    succeeds(
+        "atm2",
+        "atmctl server remove new0 new1 new2 new3 new4 10.1.0.205",
+    );
+    assert_eq!(run(&cluster, "atm3", "atmctl config show"), before);
+    succeeds("atm3", "atmctl config rollback");
+    let listed = run(
+        &cluster,
+        "atm1",
+        "atmctl config show | grep -c ' Server new'",
+    );
+    assert_eq!(listed, "6\n");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_drain_waits_for_the_clients_and_the_server_sees_it() {
+    if !ready() {
+        return;
+    }
+    let cluster = Cluster::start_patient().unwrap();
+    let sees = |host, script: &str, text| expect(&cluster, host, script, text);
+    sees("serv1", "atmctl status --check", "OK: server serv1");
+    sees(
+        "serv1",
+        "atmctl events 2>&1",
+        "only `atmctl status` works here",
+    );
+    let lines = cluster.lines(9).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    sees(
+        "atm2",
+        "atmctl connections --state established --limit 2 2>&1",
+        "2 shown, 9 in total",
+    );
+    sees(
+        "atm2",
+        "atmctl connections --state half-open 2>&1",
+        "0 shown",
+    );
+
+    for refused in ["serv1 serv2 serv3", "serv1 serv9"] {
+        let output = run(
+            &cluster,
+            "atm2",
+            &format!("atmctl server drain {refused} 2>&1"),
+        );
+        assert!(output.starts_with("error: refused"), "{output}");
+    }
+    assert!(!run(&cluster, "atm2", "atmctl server list").contains("draining"));
+
+    let drain = "atmctl server drain serv1 serv2 --all --wait --for 2s 2>&1";
+    sees("atm2", drain, "the drain stays in force");
+    sees("serv1", "atmctl status", "draining");
+    assert!(lines.finish(SETTLE_MAX).is_unbroken());
+    sees("atm2", drain, "drained: serv1, serv2");
+}

@@ -1,0 +1,372 @@
+//! Adds and removes the lines of servers in the text of a configuration. All other lines stay as
+//! they are, byte for byte. Errors are sentences for the user.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
+
+use conf::{Config, ConfigPath, Offer, Server, ServerPool, SourceMap};
+use proto::admin::v1;
+
+use crate::args::NewServer;
+use crate::output::some_of;
+
+/// The number of names that an error offers.
+const NAMES_MAX: usize = 10;
+
+/// A version of the configuration, with the place of each part in its text.
+pub(super) struct Document {
+    source: String,
+    config: Config,
+    places: SourceMap,
+    hosts: BTreeMap<String, IpAddr>,
+}
+
+impl Document {
+    pub(super) fn parse(version: &v1::GetConfigResponse) -> Result<Self, String> {
+        let checked = conf::check("", &version.source);
+        let number = version.version;
+        let config = (checked.config)
+            .ok_or_else(|| format!("this atmctl cannot read version {number}: upgrade it"))?;
+        let hosts = version.hosts.iter();
+        let hosts = hosts.filter_map(|it| Some((it.name.clone(), it.address.parse().ok()?)));
+        Ok(Self {
+            source: version.source.clone(),
+            config,
+            places: checked.places,
+            hosts: hosts.collect(),
+        })
+    }
+
+    /// Finds a server as the API does: by its name, its short name, its host, or its address.
+    pub(super) fn find(&self, given: &str) -> Result<&Server, String> {
+        let with_port = given.parse::<SocketAddr>().ok();
+        let address = with_port.map(|at| at.ip()).or_else(|| given.parse().ok());
+        let address = address.or_else(|| self.hosts.get(given).copied());
+        let rules: [&dyn Fn(&Server) -> bool; 3] = [
+            &|it| it.name == given,
+            &|it| it.name.split('.').next() == Some(given) && it.name.parse::<IpAddr>().is_err(),
+            &|it| {
+                address.is_some()
+                    && it.host.address(&self.hosts) == address
+                    && with_port.is_none_or(|at| it.port == Some(at.port()))
+            },
+        ];
+        for rule in rules {
+            let found: Vec<&Server> = self.config.servers.iter().filter(|it| rule(it)).collect();
+            match found[..] {
+                [] => {}
+                [one] => return Ok(one),
+                _ => {
+                    let names: Vec<&String> = found.iter().map(|it| &it.name).collect();
+                    let names = some_of(&names, NAMES_MAX);
+                    return Err(format!("{given} has several servers: name one of {names}"));
+                }
+            }
+        }
+        Err(format!(
+            "no server named {given}; `atmctl server list` shows them"
+        ))
+    }
+
+    /// Returns the text with a `Server` line and its `AddServer` lines, each after the last of its
+    /// kind and indented like it.
+    pub(super) fn add(&self, new: &NewServer) -> Result<String, String> {
+        let name = &new.name;
+        if self.config.servers.iter().any(|it| it.name == *name) {
+            return Err(format!("there is already a server named {name}"));
+        }
+        let like = new.like.as_ref().map(|it| self.find(it)).transpose()?;
+        let pools = self.pools_for(new, like)?;
+        let last = pools.iter().find_map(|(_, pool)| pool.servers.last());
+        let model = like.or_else(|| self.find(&last?.server).ok());
+        let mut insertions = vec![self.declaration(&server_line(new, model)?)];
+        for (at, pool) in pools {
+            let line = format!("AddServer {name} {}", offers(new, like, pool)?.join(" "));
+            let anchor = self.pool_lines(at, |_| true).max_by_key(|it| it.start);
+            insertions.push(match anchor {
+                Some(anchor) => self.after(&anchor, "", &line),
+                None => self.after(&self.line(ConfigPath::ServerPool(at)), "  ", &line),
+            });
+        }
+        insertions.sort();
+        let mut text = self.source.clone();
+        for (at, line) in insertions.iter().rev() {
+            text.insert_str(*at, line);
+        }
+        Ok(text)
+    }
+
+    /// Returns the text without the `Server` and `AddServer` lines of these servers.
+    pub(super) fn remove(&self, names: &BTreeSet<&str>) -> Result<String, String> {
+        for service in &self.config.services {
+            if let Some(name) = service.fallback.as_deref().filter(|it| names.contains(it)) {
+                return Err(format!(
+                    "{name} is the fallback server of {}: change that with `atmctl config edit`",
+                    service.name
+                ));
+            }
+        }
+        let servers = self.config.servers.iter().enumerate();
+        let servers = servers.filter(|(_, it)| names.contains(&*it.name));
+        let declared = servers.map(|(at, _)| self.line(ConfigPath::Server(at)));
+        let pools = 0..self.config.server_pools.len();
+        let added = pools.flat_map(|at| self.pool_lines(at, |name| names.contains(name)));
+        let lines: BTreeSet<_> = declared.chain(added).map(|it| (it.start, it.end)).collect();
+        let mut text = self.source.clone();
+        for (start, end) in lines.into_iter().rev() {
+            text.replace_range(start..end, "");
+        }
+        Ok(text)
+    }
+
+    /// Returns the pools that the new server joins, each with its index.
+    fn pools_for(
+        &self,
+        new: &NewServer,
+        like: Option<&Server>,
+    ) -> Result<Vec<(usize, &ServerPool)>, String> {
+        let all = &self.config.server_pools;
+        let known: Vec<&String> = all.iter().map(|pool| &pool.name).collect();
+        let choice = some_of(&known, NAMES_MAX);
+        if all.is_empty() {
+            return Err("there is no ServerPool yet: add one with `atmctl config edit`".to_owned());
+        }
+        if let Some(unknown) = new.pools.iter().find(|name| !known.contains(name)) {
+            return Err(format!("no pool named {unknown}; the pools are {choice}"));
+        }
+        let pools = all.iter().enumerate().filter(|(_, pool)| match like {
+            _ if !new.pools.is_empty() => new.pools.contains(&pool.name),
+            Some(like) => pool.servers.iter().any(|it| it.server == like.name),
+            None => all.len() == 1,
+        });
+        let pools: Vec<_> = pools.collect();
+        if pools.is_empty() {
+            return Err(format!("choose a pool with --pool: {choice}"));
+        }
+        Ok(pools)
+    }
+
+    /// Returns the place and the text that add a `Server` line.
+    fn declaration(&self, line: &str) -> (usize, String) {
+        if let Some(last) = self.config.servers.len().checked_sub(1) {
+            return self.after(&self.line(ConfigPath::Server(last)), "", line);
+        }
+        let mut lines = self.source.split_inclusive('\n').scan(0, |end, text| {
+            *end += text.len();
+            Some((*end - text.len()..*end, text))
+        });
+        let is_start = |text: &str| {
+            let first = text
+                .split(['#', ' ', '\t', '\r', '\n'])
+                .find(|it| !it.is_empty());
+            !text.trim_start().starts_with('#')
+                && first.is_some_and(|word| word.eq_ignore_ascii_case("Servers"))
+        };
+        match lines.find(|(_, text)| is_start(text)) {
+            Some((block, _)) => self.after(&block, "  ", line),
+            None => {
+                let pool = self.line(ConfigPath::ServerPool(0));
+                (pool.start, format!("Servers\n  {line}\nEndServers\n\n"))
+            }
+        }
+    }
+
+    /// Yields the `AddServer` lines of a pool for the wanted servers. A line may come twice.
+    fn pool_lines(
+        &self,
+        pool: usize,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> impl Iterator<Item = Range<usize>> {
+        let servers = self.config.server_pools[pool].servers.iter().enumerate();
+        let servers = servers.filter(move |(_, it)| is_wanted(&it.server));
+        // A server may have several lines, and each line has at least one offer.
+        servers.flat_map(move |(server, it)| {
+            (0..it.offers.len()).map(move |offer| self.line(ConfigPath::Offer(pool, server, offer)))
+        })
+    }
+
+    /// Returns the bytes of the line on which `part` is, with its line end.
+    fn line(&self, part: ConfigPath) -> Range<usize> {
+        let at = self.places.span(part).start;
+        let start = self.source[..at].rfind('\n').map_or(0, |end| end + 1);
+        let rest = self.source[at..].find('\n');
+        start..rest.map_or(self.source.len(), |end| at + end + 1)
+    }
+
+    /// Returns the place and the text that put `line` after `anchor`, with the same indentation
+    /// plus `deeper`, and the same line end. An anchor is in a block, so it has a line end.
+    fn after(&self, anchor: &Range<usize>, deeper: &str, line: &str) -> (usize, String) {
+        let text = &self.source[anchor.clone()];
+        let indentation = &text[..text.len() - text.trim_start_matches([' ', '\t']).len()];
+        let end = if text.ends_with("\r\n") { "\r\n" } else { "\n" };
+        (anchor.end, format!("{indentation}{deeper}{line}{end}"))
+    }
+}
+
+/// Returns the `Server` line. `model` supplies the method and the options that were not given.
+fn server_line(new: &NewServer, model: Option<&Server>) -> Result<String, String> {
+    let method = new.method.as_deref().or(model.map(|it| it.method.as_str()));
+    let method = method.ok_or("there is no server to copy the method from: give --method")?;
+    let host = new.host.as_ref().unwrap_or(&new.name);
+    let mut words = vec![format!("Server {} {host} {method}", new.name)];
+    let same_method = model.filter(|it| it.method.as_str() == method);
+    let port = new.port.or(same_method.and_then(|it| it.port));
+    words.extend(port.map(|port| format!("port={port}")));
+    let source = same_method.and_then(|it| it.source);
+    words.extend(source.map(|source| format!("source={source}")));
+    words.extend(model.filter(|it| it.noping).map(|_| "noping".to_owned()));
+    Ok(words.join(" "))
+}
+
+/// Returns the `SERVICE/WEIGHT` words of the new server in `pool`.
+fn offers(
+    new: &NewServer,
+    like: Option<&Server>,
+    pool: &ServerPool,
+) -> Result<Vec<String>, String> {
+    let mut servers = pool.servers.iter();
+    let chosen = servers.find(|it| like.is_some_and(|like| like.name == it.server));
+    let model = chosen.or(pool.servers.last());
+    let copied = model.map_or(&[][..], |it| &it.offers);
+    let word = |service: &str| {
+        let mut known = copied
+            .iter()
+            .chain(pool.servers.iter().rev().flat_map(|it| &it.offers));
+        let usual = known.find(|it| it.service == service).map(|it| it.weight);
+        match service.contains('/') {
+            true => service.to_owned(),
+            false => format!("{service}/{}", new.weight.or(usual).unwrap_or(1)),
+        }
+    };
+    if !new.services.is_empty() {
+        return Ok(new.services.iter().map(|service| word(service)).collect());
+    }
+    let set = |offers: &[Offer]| BTreeSet::from_iter(offers.iter().map(|it| it.service.clone()));
+    let are_alike = pool.servers.iter().all(|it| set(&it.offers) == set(copied));
+    let name = &pool.name;
+    if copied.is_empty() {
+        return Err(format!(
+            "the pool {name} has no server to copy: give --service"
+        ));
+    }
+    if chosen.is_none() && !are_alike {
+        return Err(format!(
+            "the servers of the pool {name} offer different services: give --service or --like"
+        ));
+    }
+    Ok(copied.iter().map(|it| word(&it.service)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &str = "\
+# the farm
+Services
+  Service web tcp:80 none
+  Service ftp tcp:21 none
+EndServices
+Servers
+\tServer a 10.0.0.11 direct   # rack 1
+\t# rack 2
+\tServer b 10.0.0.12 tunnel noping
+EndServers
+ServerPool p
+    AddServer a web/100
+    AddServer b web/50 ftp/2
+    AddServer a ftp/2 # later
+    CheckPortFrequency 30
+EndServerPool
+AtmPool atms
+  AddAtm 10.0.0.1
+EndAtmPool
+VirtualHost 10.0.0.100
+  AddAtmPool atms
+  AddServerPool p
+EndVirtualHost
+";
+
+    fn document(source: &str) -> Document {
+        let version = v1::GetConfigResponse {
+            source: source.to_owned(),
+            ..Default::default()
+        };
+        Document::parse(&version).unwrap()
+    }
+
+    fn new() -> NewServer {
+        NewServer {
+            name: "c".to_owned(),
+            host: Some("10.0.0.13".to_owned()),
+            ..NewServer::default()
+        }
+    }
+
+    #[test]
+    fn a_server_is_added_like_the_last_one_and_removed_without_a_trace() {
+        let expected = FILE
+            .replace("noping\n", "noping\n\tServer c 10.0.0.13 tunnel noping\n")
+            .replace("later\n", "later\n    AddServer c web/50 ftp/2\n");
+        for end in ["\n", "\r\n"] {
+            let file = FILE.replace('\n', end);
+            let added = document(&file).add(&new()).unwrap();
+            assert_eq!(added, expected.replace('\n', end));
+            assert_eq!(document(&added).remove(&["c"].into()).unwrap(), file);
+        }
+    }
+
+    #[test]
+    fn another_server_may_be_the_model() {
+        let like = NewServer {
+            like: Some("10.0.0.11".to_owned()),
+            ..new()
+        };
+        let added = document(FILE).add(&like).unwrap();
+        assert!(added.contains("\tServer c 10.0.0.13 direct\n"), "{added}");
+        assert!(added.contains(" AddServer c web/100 ftp/2\n"), "{added}");
+    }
+
+    #[test]
+    fn every_line_of_a_server_goes_and_an_emptied_pool_can_be_filled_again() {
+        let emptied = document(FILE).remove(&["a", "b"].into()).unwrap();
+        assert!(emptied.contains("Servers\n\t# rack 2\nEndServers\nServerPool p\n    Check"));
+        assert!(
+            document(&emptied)
+                .add(&new())
+                .unwrap_err()
+                .contains("--method")
+        );
+        let first = NewServer {
+            method: Some("direct".to_owned()),
+            services: vec!["web".to_owned(), "ftp/3".to_owned()],
+            ..new()
+        };
+        let added = document(&emptied).add(&first).unwrap();
+        assert!(
+            added.contains("\nServers\n  Server c 10.0.0.13 direct\n"),
+            "{added}"
+        );
+        assert!(
+            added.contains("ServerPool p\n  AddServer c web/1 ftp/3\n"),
+            "{added}"
+        );
+    }
+
+    #[test]
+    fn nothing_is_guessed() {
+        let mixed = FILE.replace("    AddServer a ftp/2 # later\n", "");
+        assert!(document(&mixed).add(&new()).unwrap_err().contains("--like"));
+        let two = format!("{FILE}ServerPool q\n AddServer a web\nEndServerPool\n");
+        assert!(
+            document(&two)
+                .add(&new())
+                .unwrap_err()
+                .contains("--pool: p, q")
+        );
+        let fallback = FILE.replace("tcp:21 none", "tcp:21 none fallback=b");
+        let refusal = document(&fallback).remove(&["b"].into()).unwrap_err();
+        assert!(refusal.contains("fallback server of ftp"), "{refusal}");
+    }
+}

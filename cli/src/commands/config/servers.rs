@@ -1,0 +1,109 @@
+//! `atmctl server add` and `server remove`: change the text of the current version, and apply it
+//! unless another writer was faster. In that case they start again from that writer's version.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use proto::admin::v1;
+
+use super::server_lines::Document;
+use super::{Submitted, fetch, report, request, require_confirmed, show_change, submit};
+use crate::args::{Global, NewServer, VersionOptions};
+use crate::commands::status;
+use crate::error::CliError;
+use crate::{offline, output};
+
+/// The number of attempts. Each lost one means that another writer has succeeded.
+const ATTEMPTS_MAX: u64 = 50;
+
+pub(in crate::commands) async fn add_server(
+    global: &Global,
+    server: &NewServer,
+    options: &VersionOptions,
+) -> Result<(), CliError> {
+    change(global, options, async |document| {
+        let text = document.add(server).map_err(CliError::Refused)?;
+        Ok((text, format!("add server {}", server.name)))
+    })
+    .await
+}
+
+pub(in crate::commands) async fn remove_servers(
+    global: &Global,
+    servers: &[String],
+    force: bool,
+    options: &VersionOptions,
+) -> Result<(), CliError> {
+    change(global, options, async |document| {
+        let found = servers.iter().map(|given| document.find(given));
+        let found: Result<BTreeSet<&str>, _> = found.map(|it| it.map(|it| &*it.name)).collect();
+        let names = found.map_err(CliError::Refused)?;
+        let text = document.remove(&names).map_err(CliError::Refused)?;
+        if !force {
+            keep_last_server(global, &names).await?;
+        }
+        let names = output::some_of(&Vec::from_iter(names), 2);
+        Ok((text, format!("remove server {names}")))
+    })
+    .await
+}
+
+/// Applies the text that `edit` makes of the current version. It also returns the default comment.
+async fn change(
+    global: &Global,
+    options: &VersionOptions,
+    edit: impl AsyncFn(&Document) -> Result<(String, String), CliError>,
+) -> Result<(), CliError> {
+    let mut attempt = 0;
+    loop {
+        let current = fetch(global, 0, false).await?;
+        require_confirmed(&status::fetch(global).await?)?;
+        let document = Document::parse(&current).map_err(CliError::Refused)?;
+        let (text, action) = edit(&document).await?;
+        let file = offline::check_text("the new version", &text);
+        let request = request(options, current.version, &action);
+        let outcome = submit(global, &file, &request).await?;
+        attempt += 1;
+        if !matches!(outcome, Submitted::Outdated(_)) || attempt == ATTEMPTS_MAX {
+            if matches!(outcome, Submitted::Accepted(_)) {
+                show_change(&current, &file);
+            }
+            return report(global, &file, &request, outcome).await;
+        }
+        output::log(format_args!(
+            "version {} is no longer current; trying again",
+            current.version
+        ));
+        // A random pause keeps the losers from colliding again.
+        let pause_ms = getrandom::u64().unwrap_or_default() % (100 * attempt.min(10));
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+    }
+}
+
+/// Fails if only the servers `names` take new connections of some service.
+async fn keep_last_server(global: &Global, names: &BTreeSet<&str>) -> Result<(), CliError> {
+    let mut leaving = BTreeMap::new();
+    for name in names {
+        let wanted = v1::GetStatusRequest {
+            members_max: proto::MEMBERS_MAX,
+            select: (*name).to_owned(),
+        };
+        let hosts = status::request(global, &wanted).await?.virtual_hosts;
+        for service in hosts.into_iter().flat_map(|host| host.services) {
+            let mut members = service.members.iter();
+            if !members.any(|it| it.server == *name && it.accepting) {
+                continue;
+            }
+            let place = format!("{} at {}", service.name, service.vip);
+            let lost = leaving.entry(place.clone()).or_insert(0);
+            *lost += 1;
+            if *lost >= service.servers_accepting && service.fallback.is_empty() {
+                return Err(CliError::Refused(format!(
+                    "no server would be left to take new connections of {place}: add or enable \
+                     another one first, or use --force"
+                )));
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,378 @@
+//! Renders the tree of VIPs, services and servers, and folds it until it fits on a screen.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::ops::Add;
+
+use proto::admin::v1;
+
+use super::{ABSENT, address, state};
+use crate::output::count;
+use crate::table::{Cell, Column, Table, Tone};
+
+/// The number of rows that a folded tree may have.
+const ROWS_MAX: usize = 40;
+
+const ALL: usize = usize::MAX;
+
+/// The ways to fold, from the most detailed one. The first that fits is used.
+const FOLDS: [Fold; 7] = [
+    Fold::new(2, 2, [ALL, ALL, ALL]),
+    Fold::new(1, 2, [ALL, ALL, 3]),
+    Fold::new(0, 2, [ALL, 4, 3]),
+    Fold::new(1, 1, [ALL, ALL, ALL]),
+    Fold::new(0, 2, [4, 2, 2]),
+    Fold::new(0, 0, [ALL, ALL, ALL]),
+    Fold::new(0, 0, [12, ALL, ALL]),
+];
+
+/// The names of the three levels.
+const NOUNS: [&str; 3] = ["VIP", "service", "server"];
+
+struct Fold {
+    /// The deepest level that is shown below a healthy row. VIPs are level 0.
+    healthy_depth: usize,
+    /// The deepest level that is shown below any other row.
+    troubled_depth: usize,
+    /// For each level, how many siblings get a row of their own. The worst ones come first.
+    siblings_max: [usize; 3],
+}
+
+impl Fold {
+    const fn new(healthy_depth: usize, troubled_depth: usize, siblings_max: [usize; 3]) -> Self {
+        Self {
+            healthy_depth,
+            troubled_depth,
+            siblings_max,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Health {
+    Up,
+    /// A server is out of rotation on purpose, or has no verdict yet.
+    Limited,
+    /// A server is down.
+    Degraded,
+    /// Clients are not served.
+    Down,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Load {
+    connections: u64,
+    idle: u64,
+    packets_per_second: f64,
+}
+
+impl Add for Load {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            connections: self.connections + other.connections,
+            idle: self.idle + other.idle,
+            packets_per_second: self.packets_per_second + other.packets_per_second,
+        }
+    }
+}
+
+/// A VIP, a service or a server.
+struct Node {
+    name: String,
+    address: String,
+    /// The forwarding method of a server, or the scheduler of a service.
+    method: String,
+    state: Cell,
+    weight: Option<u32>,
+    health: Health,
+    load: Load,
+    children: Vec<Node>,
+}
+
+/// The rates by VIP and service, and then by server.
+type Rates<'a> = BTreeMap<(String, &'a str), BTreeMap<&'a str, Load>>;
+
+/// Renders the tree after an empty line, or nothing if there is no service. `paths` is `None` if
+/// the rates are not known.
+pub(super) fn render(
+    status: &v1::GetStatusResponse,
+    paths: Option<&[v1::TrafficPath]>,
+    unfolded: bool,
+    color: bool,
+) -> String {
+    let vips = vips(status, &rates(paths.unwrap_or_default()));
+    let mut rows = Rows::default();
+    for fold in &FOLDS {
+        rows = Rows {
+            rows_max: if unfolded { ALL } else { ROWS_MAX },
+            ..Rows::default()
+        };
+        rows.add(&vips, 0, fold);
+        if rows.rows.len() <= rows.rows_max {
+            break;
+        }
+    }
+    let mut table = Table::new([
+        Column::Left("VIP/SERVICE/SERVER"),
+        Column::Left("ADDRESS"),
+        Column::Left("METHOD"),
+        Column::Left("STATE"),
+        Column::Right("WEIGHT"),
+        Column::Right("CONNS"),
+        Column::Right("IDLE"),
+        Column::Right("PACKETS/S"),
+    ]);
+    if paths.is_none() {
+        table.hide(&["PACKETS/S"]);
+    }
+    for row in rows.rows {
+        table.push(row);
+    }
+    if table.is_empty() {
+        return String::new();
+    }
+    let mut services = status.virtual_hosts.iter().flat_map(|host| &host.services);
+    let is_cut = services.any(|it| it.members.is_empty() && it.servers_configured > 0);
+    let note = match (unfolded, rows.is_folded || is_cut) {
+        (_, false) => "",
+        (false, true) => {
+            "folded: see `atmctl status VIP|SERVICE|SERVER`, or `atmctl status --all`\n"
+        }
+        (true, true) => "too many servers to list at once: see `atmctl status VIP`\n",
+    };
+    format!("\n{}{note}", table.render(color))
+}
+
+fn rates(paths: &[v1::TrafficPath]) -> Rates<'_> {
+    let mut rates = Rates::new();
+    for path in paths {
+        let Ok(vip) = path.vip.parse::<SocketAddr>() else {
+            continue;
+        };
+        let service = rates.entry((vip.ip().to_string(), &path.service));
+        let load = Load {
+            packets_per_second: path.frames_per_second,
+            ..Load::default()
+        };
+        service.or_default().insert(&path.server, load);
+    }
+    rates
+}
+
+fn vips(status: &v1::GetStatusResponse, rates: &Rates<'_>) -> Vec<Node> {
+    let servers = status.servers.iter();
+    let servers: BTreeMap<&str, _> = servers.map(|it| (it.name.as_str(), it)).collect();
+    let is_served = status.active.is_some() || !status.heard_active.is_empty();
+    let mut vips = Vec::new();
+    for host in &status.virtual_hosts {
+        for vip in &host.addresses {
+            let services = host.services.iter().filter(|it| it.vip == *vip);
+            let children: Vec<Node> = services.map(|it| service(it, &servers, rates)).collect();
+            // The table of floating addresses shows the others.
+            let Some(worst) = children.iter().map(|child| child.health).max() else {
+                continue;
+            };
+            let is_claimed = status.conflicts.iter().any(|it| it.vip == *vip);
+            let (health, state) = match worst {
+                _ if !is_served => (Health::Down, Cell::new("not-served", Tone::Bad)),
+                _ if is_claimed => (Health::Down, Cell::new("conflict", Tone::Bad)),
+                Health::Down => (worst, Cell::new("no-server", Tone::Bad)),
+                Health::Degraded => (worst, Cell::new("degraded", Tone::Warning)),
+                Health::Limited | Health::Up => (worst, Cell::new("up", Tone::Good)),
+            };
+            vips.push(Node {
+                name: host.name.clone(),
+                address: vip.clone(),
+                method: ABSENT.to_owned(),
+                state,
+                weight: None,
+                health,
+                load: total(&children),
+                children,
+            });
+        }
+    }
+    vips
+}
+
+fn service(
+    service: &v1::VirtualServiceStatus,
+    servers: &BTreeMap<&str, &v1::ServerStatus>,
+    rates: &Rates<'_>,
+) -> Node {
+    let rates = rates.get(&(service.vip.clone(), service.name.as_str()));
+    let members = service.members.iter().filter_map(|member| {
+        let rate = rates.and_then(|rates| rates.get(member.server.as_str()));
+        let known = servers.get(member.server.as_str())?;
+        Some(server(member, known, &service.name, rate.copied()))
+    });
+    let children: Vec<Node> = members.collect();
+    let configured = service.servers_configured;
+    // `servers_up` also counts a fallback server that is in no pool.
+    let is_spare = |it: &&v1::ServerServiceStatus| it.fallback && it.healthy;
+    let fallback = servers.get(service.fallback.as_str());
+    let spare = fallback
+        .and_then(|it| it.service(&service.name))
+        .filter(is_spare);
+    let up = service
+        .servers_up
+        .saturating_sub(spare.is_some().into())
+        .min(configured);
+    let text = format!("{up}/{configured} up");
+    let (health, state) = match service.servers_accepting {
+        0 => (Health::Down, Cell::new("no-server", Tone::Bad)),
+        _ if up < configured => (Health::Degraded, Cell::new(text, Tone::Warning)),
+        _ => (Health::Up, text.into()),
+    };
+    let rate = rates.into_iter().flat_map(BTreeMap::values);
+    let counts = Load {
+        connections: service.connections,
+        idle: service.idle_connections,
+        ..Load::default()
+    };
+    Node {
+        name: service.name.clone(),
+        address: format!("{}:{}", service.protocol, service.ports),
+        method: service.scheduler.clone(),
+        state,
+        weight: None,
+        health: children.iter().map(|it| it.health).fold(health, Ord::max),
+        load: rate.copied().fold(counts, Add::add),
+        children,
+    }
+}
+
+fn server(
+    member: &v1::Member,
+    server: &v1::ServerStatus,
+    service: &str,
+    rate: Option<Load>,
+) -> Node {
+    let state = match server.service(service) {
+        _ if member.removed => Cell::new("removed", Tone::Warning),
+        // The check may fail at another VIP only.
+        Some(offer) if member.up => state(&v1::ServerServiceStatus {
+            healthy: true,
+            down: None,
+            ..offer.clone()
+        }),
+        Some(_) | None => Cell::new("down", Tone::Bad),
+    };
+    Node {
+        name: member.server.clone(),
+        address: address(server),
+        method: server.method.clone(),
+        health: match state.tone() {
+            Tone::Bad => Health::Degraded,
+            Tone::Warning => Health::Limited,
+            Tone::Plain | Tone::Good => Health::Up,
+        },
+        state,
+        weight: Some(member.weight),
+        load: Load {
+            connections: member.connections,
+            idle: member.idle_connections,
+            ..rate.unwrap_or_default()
+        },
+        children: Vec::new(),
+    }
+}
+
+fn total<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Load {
+    let loads = nodes.into_iter().map(|node| node.load);
+    loads.fold(Load::default(), Add::add)
+}
+
+/// The rows of one way to fold.
+#[derive(Default)]
+struct Rows {
+    rows: Vec<[Cell; 8]>,
+    /// Adding stops soon after this many rows.
+    rows_max: usize,
+    is_folded: bool,
+}
+
+impl Rows {
+    fn add(&mut self, siblings: &[Node], level: usize, fold: &Fold) {
+        let mut shown: Vec<&Node> = siblings.iter().collect();
+        let mut rest = Vec::new();
+        // A row that stands for one sibling would save nothing.
+        if siblings.len().saturating_sub(1) > fold.siblings_max[level] {
+            shown.sort_by_key(|node| Reverse(node.health));
+            rest = shown.split_off(fold.siblings_max[level]);
+        }
+        for node in shown {
+            if self.rows.len() > self.rows_max {
+                return;
+            }
+            self.push(node, level);
+            let depth = match node.health == Health::Up {
+                true => fold.healthy_depth,
+                false => fold.troubled_depth,
+            };
+            if level < depth {
+                self.add(&node.children, level + 1, fold);
+            } else {
+                self.is_folded |= !node.children.is_empty();
+            }
+        }
+        for same in rest.chunk_by(|one, other| one.health == other.health) {
+            self.is_folded = true;
+            let health = same.first().map_or(Health::Up, |node| node.health);
+            let state = match (health, level) {
+                (Health::Up, _) | (Health::Limited, 0 | 1) => Cell::from("up"),
+                (Health::Limited, _) => Cell::new("other", Tone::Warning),
+                (Health::Degraded, 0 | 1) => Cell::new("degraded", Tone::Warning),
+                (Health::Degraded | Health::Down, _) => Cell::new("down", Tone::Bad),
+            };
+            let others = Node {
+                name: count(same.len(), &format!("more {}", NOUNS[level])),
+                address: ABSENT.to_owned(),
+                method: ABSENT.to_owned(),
+                state,
+                weight: None,
+                health,
+                load: total(same.iter().copied()),
+                children: Vec::new(),
+            };
+            self.push(&others, level);
+        }
+    }
+
+    fn push(&mut self, node: &Node, level: usize) {
+        self.rows.push([
+            format!("{}{}", "  ".repeat(level), node.name).into(),
+            (&node.address).into(),
+            (&node.method).into(),
+            node.state.clone(),
+            node.weight.map_or_else(|| ABSENT.into(), Cell::from),
+            node.load.connections.into(),
+            node.load.idle.into(),
+            format_rate(node.load.packets_per_second).into(),
+        ]);
+    }
+}
+
+/// Formats a rate in at most five characters, such as `950`, `12.3k` or `480M`.
+fn format_rate(rate: f64) -> String {
+    let units = [(1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")];
+    match units.into_iter().find(|(unit, _)| rate >= unit * 0.9995) {
+        Some((unit, letter)) if rate < unit * 99.95 => format!("{:.1}{letter}", rate / unit),
+        Some((unit, letter)) => format!("{:.0}{letter}", rate / unit),
+        None => format!("{:.0}", rate.ceil()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_are_short_and_no_traffic_is_rounded_away() {
+        let rates = [0.0, 0.4, 950.0, 999.9, 12_345.0, 480e6].map(format_rate);
+        assert_eq!(rates, ["0", "1", "950", "1.0k", "12.3k", "480M"]);
+    }
+}

@@ -1,0 +1,172 @@
+//! `status` at the largest size that the limits allow.
+
+use proto::admin::v1;
+use proto::admin::v1::assessment::Level;
+use proto::admin::v1::problem::Kind;
+
+use crate::double::{Double, Script};
+use crate::run::atmctl_against;
+
+/// Spreads `servers` over `vips`, each with the service `web`. `failure` tells why one is down.
+fn cluster(vips: usize, servers: usize, failure: fn(usize) -> Option<String>) -> Double {
+    let mut status = v1::GetStatusResponse {
+        active: Some("atm1".into()),
+        ..Default::default()
+    };
+    let (mut problems, mut paths) = (Vec::new(), Vec::new());
+    let mut add = |level: Level, kind: Kind, host: &str, subject: &str, text| {
+        problems.push(v1::Problem {
+            level: level.into(),
+            kind: kind.into(),
+            host: host.into(),
+            subject: subject.into(),
+            text,
+        });
+    };
+    for index in 0..vips {
+        let vip = format!("10.2.0.{index}");
+        let mut service = v1::VirtualServiceStatus {
+            name: "web".into(),
+            vip: vip.clone(),
+            ..Default::default()
+        };
+        for number in (index..servers).step_by(vips) {
+            let name = format!("app{number}");
+            let down = failure(number).map(|reason| v1::CheckFailure {
+                reason,
+                ..Default::default()
+            });
+            let up = down.is_none();
+            if !up {
+                let text = format!("web on {name} is down");
+                add(Level::Warning, Kind::ServerDown, &name, "web", text);
+            }
+            service.servers_configured += 1;
+            service.servers_up += u32::from(up);
+            service.servers_accepting += u32::from(up);
+            service.members.push(v1::Member {
+                server: name.clone(),
+                up,
+                ..Default::default()
+            });
+            paths.push(v1::TrafficPath {
+                vip: format!("{vip}:80"),
+                service: "web".into(),
+                server: name.clone(),
+                frames_per_second: 10.0,
+            });
+            status.servers.push(v1::ServerStatus {
+                name,
+                services: vec![v1::ServerServiceStatus {
+                    name: "web".into(),
+                    healthy: up,
+                    down,
+                    ..Default::default()
+                }],
+                ..Default::default()
+            });
+        }
+        if service.servers_up == 0 {
+            let text = format!("no server of web is up at {vip}");
+            add(
+                Level::Critical,
+                Kind::NoServer,
+                "",
+                &format!("web@{vip}"),
+                text,
+            );
+        }
+        status.virtual_hosts.push(v1::VirtualHostStatus {
+            name: format!("vip{index}"),
+            addresses: vec![vip],
+            services: vec![service],
+            ..Default::default()
+        });
+    }
+    let worst = problems.iter().map(v1::Problem::level).max();
+    status.assessment = Some(v1::Assessment {
+        level: worst.unwrap_or(Level::Ok).into(),
+        problems,
+        ..Default::default()
+    });
+    Double::start(Script {
+        status,
+        paths,
+        ..Script::default()
+    })
+}
+
+/// Returns the output of `status` with single spaces, and asserts that it fits on a screen.
+fn folded(double: &Double) -> String {
+    let shown = atmctl_against(double, &["status"]).done().stdout;
+    assert!(shown.lines().count() <= 60, "{shown}");
+    let words = shown
+        .lines()
+        .map(|line| Vec::from_iter(line.split_whitespace()).join(" "));
+    words.map(|line| line + "\n").collect()
+}
+
+#[test]
+fn a_healthy_cluster_folds_and_keeps_its_totals() {
+    let shown = folded(&cluster(1, 1000, |_| None));
+    assert!(shown.starts_with("OK: "), "{shown}");
+    assert!(shown.contains("1000/1000 up - 0 0 10.0k"), "{shown}");
+    let double = cluster(256, 1000, |_| None);
+    let shown = folded(&double);
+    assert!(shown.contains("252 more VIPs - - up - 0 0 9.8k"), "{shown}");
+    let all = atmctl_against(&double, &["status", "--all"]).done().stdout;
+    assert_eq!(all.matches("    app").count(), 1000);
+    assert!(!all.contains("more") && !all.contains("folded"), "{all}");
+}
+
+#[test]
+fn one_failed_server_in_a_thousand_has_a_row() {
+    for vips in [1, 20, 256] {
+        let failure = |number| (number == 777).then(|| "refused".to_owned());
+        let shown = folded(&cluster(vips, 1000, failure));
+        assert!(
+            shown.contains("\nweb on app777 is down: refused\n"),
+            "{shown}"
+        );
+        assert!(shown.contains("\napp777 down "), "{shown}");
+    }
+}
+
+#[test]
+fn hundreds_of_failures_with_one_cause_do_not_hide_another() {
+    let shown = folded(&cluster(256, 1000, |number| match number {
+        999 => Some("status is Bad Gateway".to_owned()),
+        _ if number < 500 || number % 256 == 200 => Some(format!("no reply from 10.1.0.{number}")),
+        _ => None,
+    }));
+    assert!(
+        shown.starts_with(
+            "CRITICAL: some clients are not served\nno server of web is up at 10.2.0.200\n"
+        ),
+        "{shown}"
+    );
+    for part in [
+        "and 501 more like that: app1, app2,",
+        "web on app999 is down: status is Bad Gateway",
+        "vip200 10.2.0.200 - no-server",
+    ] {
+        assert!(shown.contains(part), "{part}\n{shown}");
+    }
+}
+
+#[test]
+fn a_thousand_different_reasons_still_fit() {
+    let spell = |number: usize| {
+        let digits = number.to_string().into_bytes().into_iter();
+        Some(
+            digits
+                .map(|digit| char::from(digit + b'a' - b'0'))
+                .collect(),
+        )
+    };
+    let shown = folded(&cluster(256, 1000, spell));
+    assert!(
+        shown.contains("and 996 others, which --all shows"),
+        "{shown}"
+    );
+}
