@@ -177,6 +177,7 @@ test-console: tools $(if $(ATM_PROGRAMS),,build)
 	$(call install,chromium:chromium chromedriver:chromium-driver pk12util:libnss3-tools \
 	  $(PYTHON_LIB)/selenium:python3-selenium)
 	/usr/bin/python3 chaos-tests/acceptance/test_console.py -v
+	/usr/bin/python3 chaos-tests/acceptance/test_console_size.py -v
 
 # Causes the fault of each alert and checks the rules with promtool. QUIET=3600 adds a quiet hour.
 test-monitoring: tools $(if $(ATM_PROGRAMS),,build)

@@ -55,15 +55,17 @@ class Browser(webdriver.Chrome):
         service = Service(shutil.which("chromedriver"), env={**os.environ, "HOME": str(home)})
         super().__init__(service=service, options=options)
 
-    def replace_tab(self):
-        """Replaces the current tab with a new one, which has no session."""
+    def replace_tab(self, keep_session=False):
+        """Replaces the current tab with a new one, which has no session unless it is kept."""
+        if not keep_session and self.current_url.startswith("https:"):
+            self.execute_script("localStorage.clear()")
         old = self.current_window_handle
         self.switch_to.new_window("tab")
         self.execute_cdp_cmd("Target.closeTarget", {"targetId": old})
         self.emulate()
 
-    def emulate(self, width=1280, scheme="light"):
-        screen = {"width": width, "height": 1000, "deviceScaleFactor": 1, "mobile": width < 600}
+    def emulate(self, width=1280, scheme="light", height=1000):
+        screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
         self.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
         feature = {"name": "prefers-color-scheme", "value": scheme}
         self.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [feature]})

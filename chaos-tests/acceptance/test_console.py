@@ -13,6 +13,7 @@ import socketserver
 import threading
 import unittest
 
+from selenium.common.exceptions import WebDriverException
 from selenium.webdriver import Keys
 
 from browser import SCREENSHOTS, Browser
@@ -54,8 +55,9 @@ VirtualHost mail.example.org
 EndVirtualHost
 """
 SERVERS = ("serv1", "serv2", "serv3")
-VIEWS = ("Overview", "Servers", "Events", "Configuration")
+VIEWS = ("Overview", "Services", "Servers", "Connections", "Events", "Configuration")
 MARKUP = "<img src=x onerror=alert>"
+ACTIONS = ".bar :not(#connection-pages) > button:not(.toggle), #summary button"
 FLOWING = r"^[1-9][\d.K]*/s"
 
 
@@ -192,7 +194,7 @@ class Console(unittest.TestCase):
         """Calls the API directly with the page's token. Returns the HTTP status."""
         return self.page.execute_script("""
             const headers = { "Content-Type": "application/json",
-                              Authorization: `Bearer ${JSON.parse(sessionStorage.session).token}` };
+                              Authorization: `Bearer ${JSON.parse(localStorage.session).token}` };
             const options = { method: "POST", headers, body: JSON.stringify(arguments[1]) };
             return fetch(`/api/v1/${arguments[0]}`, options).then((answer) => answer.status);
         """, method, request)
@@ -210,6 +212,40 @@ class Console(unittest.TestCase):
         page.get(link)
         page.expect("#refusal", "used")
         self.assertEqual(page.texts("nav, #summary"), [])
+
+    def test_login_is_kept_in_new_tabs_until_one_signs_out(self):
+        page = self.sign_in("operator", "Servers")
+        address, token = page.current_url, page.execute_script("return localStorage.session")
+        page.replace_tab(keep_session=True)
+        page.get(address)
+        page.expect("#server-serv1", "Drain")
+        first = page.current_window_handle
+        page.switch_to.new_window("tab")
+        page.get(address)
+        page.click("#who", "Sign out")
+        page.expect("#refusal", "signed out")
+        page.execute_script("localStorage.session = arguments[0]", token)
+        wait_for("the token to end", lambda: self.post("GetStatus", {}) == 401)
+        page.close()
+        page.switch_to.window(first)
+        page.expect("#sign-in", "atmctl console")
+        self.assertEqual(page.texts("nav, #server-serv1"), [])
+
+    def test_tree_leads_to_a_server_and_its_connections(self):
+        page = self.sign_in("viewer")
+        self.break_server("serv3")
+        self.go_to("Services")
+        page.expect("#tree", r"(?s)10.1.0.100.*smtp.*serv3.*queue is full.*serv1.*serv2")
+        page.find("#services-search").send_keys("10.1.0.11")
+        wait_for("one server", lambda: len(page.texts("#tree .member")) == 1)
+        page.refresh()
+        page.expect("#tree", r"(?s)smtp(?!.*serv2).*serv1")
+        wait_for("a link", lambda: page.find("#tree .member [href^='#connections']").click() or 1,
+                 ignoring=[WebDriverException])
+        page.expect("#connection-list", r"10.1.0.100:25\s+smtp \(tcp\)\s+serv1\s+established")
+        self.assertNotIn("serv2", page.texts("#connection-list")[0])
+        page.find("[name=client]").send_keys("nonsense", Keys.ENTER)
+        page.expect("#connection-list .bad", "client")
 
     def test_certificate_signs_in_and_outlives_a_restart(self):
         address = f"https://{self.lab.address(self.backup)}:910/"
@@ -242,7 +278,7 @@ class Console(unittest.TestCase):
                 wait_for("the configuration", self.draft)
                 for view in VIEWS:
                     self.go_to(view)
-                    seen.update(page.texts(".bar button, #summary button"))
+                    seen.update(page.texts(ACTIONS))
                 self.assertEqual(seen, buttons)
                 self.assertEqual(page.find("#source").get_property("readOnly"), role != "admin")
                 order = self.post("SetServerState", {"server": "serv1", "action": "enable"})
@@ -437,7 +473,7 @@ class Console(unittest.TestCase):
         self.addCleanup(self.apply, CONF)
         self.apply(CONF.replace("serv3", name))
         page.emulate(360)
-        for view in ("Overview", "Servers"):
+        for view in ("Overview", "Services", "Servers"):
             self.go_to(view)
             page.expect("main", re.escape(name))
             self.assertEqual(page.find("html").get_property("scrollWidth"), 360)

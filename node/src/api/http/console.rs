@@ -27,7 +27,20 @@ macro_rules! page {
     ($($name:literal),*) => { &[$(($name, include_str!(concat!("page/", $name)))),*] };
 }
 
-const FILES: &[(&str, &str)] = page!["index.html", "console.css", "console.js"];
+const FILES: &[(&str, &str)] = page![
+    "cluster.js",
+    "configuration.js",
+    "connections.js",
+    "console.css",
+    "console.js",
+    "dialogs.js",
+    "elements.js",
+    "events.js",
+    "index.html",
+    "overview.js",
+    "services.js",
+    "session.js"
+];
 
 /// The size limit of a login request, in bytes.
 const LOGIN_BYTES_MAX: usize = 4 << 10;

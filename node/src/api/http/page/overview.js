@@ -1,0 +1,280 @@
+// The overview: the assessment, the map of the traffic, the plots and the last failover.
+
+import {
+  LEVEL_TONES, cluster, condition, hasRates, isProblem, judgeAtm, leaseHolder, perSecond,
+} from "./cluster.js";
+import { askSwitchover, successors } from "./dialogs.js";
+import {
+  $, HOUR_MS, actionButton, badge, card, el, endpoint, formatClock, formatCount, formatDuration,
+  formatRate, formatTime, limit, listSome, note, plural, show, spanSince, strip, sum, viewLink,
+} from "./elements.js";
+import { eventList } from "./events.js";
+import { call, clusterNow, feeds, isStale, state } from "./session.js";
+
+const SAMPLE_GAP_MS = 5000; // Samples come every 2 s. A plot does not bridge a longer gap.
+
+// A column of the map with more entries than this has one box for each condition.
+const VIP_BOXES_MAX = 4;
+const SERVER_BOXES_MAX = 5;
+
+feeds.traffic = async () => {
+  const after_unix_ms = state.samples.at(-1)?.at_unix_ms ?? 0;
+  const { samples, paths } = await call("GetTraffic", { after_unix_ms });
+  const all = [...state.samples, ...samples];
+  state.samples = all.filter((sample) => sample.at_unix_ms > all.at(-1).at_unix_ms - HOUR_MS);
+  state.paths = paths;
+};
+
+export function renderOverview() {
+  show("#summary", summary());
+  renderNotices();
+  renderMap();
+  show("#panels",
+    plot("connections", "Connections", [
+      { name: "live", tone: "accent", read: (sample) => sample.connections },
+      { name: "new per second", tone: "teal", read: (sample) => sample.opened_per_second },
+    ]),
+    plot("verdicts", "Verdicts per second", verdictSeries()),
+    failoverCard(),
+    card("latest", "Latest events", el("a", { href: "#events" }, "All events"),
+      eventList(state.events.slice(-4))));
+}
+
+function renderNotices() {
+  const { assessment, notices } = state.status;
+  const all = [...new Set([...assessment.problems.map(({ text }) => text), ...notices])];
+  const markCommands = (text) => text.split("`").map((part, i) => i % 2 ? el("code", part) : part);
+  $("#notices").hidden = all.length === 0;
+  show("#notices summary", plural(all.length, "notice"));
+  // In a large cluster, many notices are alike, and would push the plots off the first screen.
+  const first = cluster().servers.length > SERVER_BOXES_MAX ? 2 : 8;
+  const [shown, more] = limit("notices", all, first, "notice");
+  const draw = (text) => el("li", el("p", markCommands(text)));
+  show("#notice-list", el("ul.list", shown.map(draw)), more);
+}
+
+export function headline() {
+  if (isStale()) return condition("State unknown", "plain", "The page has no recent status.");
+  const { assessment, active, answered_by, epoch, lease_left_ms } = state.status;
+  const [level, tone] = [assessment.level.toUpperCase(), LEVEL_TONES[assessment.level]];
+  const { alone, heard_active, tie_breaker } = state.status;
+  if (heard_active) {
+    return condition(`${level}: ${heard_active} is active`, tone,
+      `${answered_by} only hears its beacon.`);
+  }
+  if (!active) {
+    return condition(`${level}: No ATM is known to be active`, tone, `As seen by ${answered_by}.`);
+  }
+  const lease = `Lease valid for ${formatDuration(lease_left_ms)} · epoch ${epoch}`;
+  const promise = tie_breaker?.address
+    ? ` · tie-breaker ${tie_breaker.address}; ${tie_breaker.promise}` : "";
+  const role = alone ? "serves alone" : "is active";
+  return condition(`${level}: ${active} ${role}`, tone, lease + promise);
+}
+
+function summary() {
+  const { atms, connections, unreplicated_connections } = state.status;
+  const { word, tone, reason } = headline();
+  const figure = (name, value) => el("div", el("dt.note", name), el("dd", value));
+  const share = (all) => {
+    const well = all.filter((c) => c.tone !== "bad").length;
+    return el(well < all.length ? "span.bad" : "span",
+      `${formatCount(well)} of ${formatCount(all.length)}`);
+  };
+  return [
+    el("div", el("h1", { "aria-live": "polite" }, el(`span.dot.${tone}`), word), note(reason)),
+    el("dl",
+      figure("ATMs up", share(atms.map(judgeAtm))),
+      figure("Servers up", share(cluster().servers)),
+      figure("Connections", formatCount(connections)),
+      figure("Not yet replicated", formatCount(unreplicated_connections))),
+    actionButton("operator", "Switch over", askSwitchover, { enabled: successors().length > 0 }),
+  ];
+}
+
+function renderMap() {
+  const { atms, active, connections } = state.status;
+  const { vips, servers } = cluster();
+  const clients = {
+    id: "clients", name: "Clients", tone: "plain", details: [plural(connections, "connection")],
+  };
+  const vipNodes = group(vips, VIP_BOXES_MAX, "services", "VIP", (vip) => {
+    const uses = vip.services.map(({ name }) => name);
+    if (vip.floating?.holder) uses.push(`floating, on ${vip.floating.holder}`);
+    const details = [vip.host !== vip.name && vip.host, listSome(uses)];
+    return { ...vip, id: `vip-${vip.host}-${vip.name}`, details };
+  });
+  const atmNodes = atms.map((atm) => ({
+    id: `atm-${atm.name}`, name: atm.name, ...judgeAtm(atm),
+    details: [
+      atm.interfaces.map((iface) => `${iface.interface} ${iface.addresses[0] ?? ""}`).join(", "),
+      ...atm.tracked.map((check) => `${check.name}: ${check.state}`),
+    ],
+  }));
+  const serverNodes = group(servers, SERVER_BOXES_MAX, "servers", "server", (server) => ({
+    ...server, id: `to-${server.name}`,
+    details: [`${endpoint(server)} · ${plural(server.connections, "connection")}`],
+  }));
+  show("#nodes", mapColumn("From", [clients]), mapColumn("Virtual addresses", vipNodes),
+    mapColumn("ATMs", atmNodes), mapColumn("Servers", serverNodes));
+
+  const hub = atmNodes.find((atm) => atm.name === active);
+  const total = sum(vipNodes.map((vip) => vip.rate));
+  const idleFirst = [...serverNodes].sort((a, b) => a.rate - b.rate); // Busy lines lie on top.
+  show("#lines",
+    vipNodes.map((vip) => mapLine(clients, vip, total)),
+    hub && vipNodes.map((vip) => mapLine(vip, { ...hub, rate: total }, total)),
+    hub && idleFirst.map((server) => mapLine(hub, server, total)));
+}
+
+/**
+ * Returns the boxes of a column: one for each entry or, if there are more than `most`, one for all
+ * entries of a colour. Each box links to its entries in `view`, where problems come first.
+ */
+function group(entries, most, view, noun, describe) {
+  const single = (entry) =>
+    ({ ...describe(entry), title: viewLink(view, { q: entry.name }, entry.name) });
+  if (entries.length <= most) return entries.map(single);
+  const classes = [["bad"], ["warn"], ["good", "plain"]];
+  return classes.flatMap((tones) => {
+    const same = entries.filter(({ tone }) => tones.includes(tone));
+    if (same.length <= 1) return same.map(single);
+    const [first] = same;
+    const words = new Set(same.map(({ word }) => word));
+    const mixed = { bad: "failing", warn: "limited" }[tones[0]] ?? "up";
+    const name = plural(same.length, noun);
+    return {
+      id: `${view}-${tones[0]}`, name, title: viewLink(view, {}, name),
+      word: words.size === 1 ? first.word : mixed, tone: tones[0],
+      rate: sum(same.map(({ rate }) => rate)),
+      details: [isProblem(first)
+        ? listSome(same.map(({ name }) => name))
+        : plural(sum(same.map(({ connections }) => connections)), "connection")],
+    };
+  });
+}
+
+function mapColumn(title, nodes) {
+  const draw = (node) => el(`li.node.${node.tone}`, { id: node.id },
+    el("div.bar", el("strong", node.title ?? node.name), node.word && badge(node)),
+    node.details.map((detail) => note(detail)),
+    el("p", node.reason));
+  return el("section", el("h3", title), el("ul", nodes.map(draw)));
+}
+
+/** Draws a line between two laid-out nodes, labelled with the frame rate into `to`. */
+function mapLine(from, to, total) {
+  const origin = $("#map").getBoundingClientRect();
+  const [a, b] = [from, to].map(({ id }) => {
+    const { left, right, top, height } = document.getElementById(id).getBoundingClientRect();
+    return { left: left - origin.x, right: right - origin.x, y: top + height / 2 - origin.y };
+  });
+  const bend = a.right + (b.left - a.right) / 3;
+  const d = b.left > a.right
+    ? `M${a.right} ${a.y} C${bend} ${a.y} ${a.right + 8} ${b.y} ${bend + 20} ${b.y} H${b.left}`
+    : `M${a.left} ${a.y + 12} H12 q-8 0 -8 8 V${b.y - 8} q0 8 8 8 H${b.left}`;
+  const isBroken = to.tone === "bad" || !leaseHolder();
+  const flowTone = hasRates() && to.rate > 0 ? "accent" : "plain";
+  return el(`g.${isBroken ? "bad" : flowTone}`, { "data-to": to.name },
+    el("path", { d, "stroke-width": 1.25 + 2 * Math.min(1, to.rate / (total || 1)) }),
+    el("text", { x: b.left - 7, y: b.y - 7 }, perSecond(to.rate)));
+}
+
+// The verdicts of frames that were served. All others are reasons for dropping one.
+const FORWARDED = ["transmit", "deliver", "relayed", "held-released"];
+const REPLIED = ["replied", "reset", "fragmentation-needed", "time-exceeded"];
+// These frames are also counted under another verdict, or belong to the host.
+const NOT_PLOTTED = ["offloaded", "bypassed", "held", "host"];
+
+/** Returns a series for served frames, and one for each of the commonest reasons for a drop. */
+function verdictSeries() {
+  const totals = new Map();
+  for (const [name, rate] of state.samples.flatMap((sample) => Object.entries(sample.verdicts))) {
+    if (rate > 0) totals.set(name, (totals.get(name) ?? 0) + rate);
+  }
+  [...FORWARDED, ...REPLIED, ...NOT_PLOTTED].forEach((name) => totals.delete(name));
+  const [first, second, ...rest] = [...totals.keys()].sort((a, b) => totals.get(b) - totals.get(a));
+  const series = (name, tone, verdicts) =>
+    ({ name, tone, read: (sample) => sum(verdicts.map((v) => sample.verdicts[v] ?? 0)) });
+  return [
+    series("forwarded", "accent", FORWARDED),
+    series("replied", "teal", REPLIED),
+    first && series(`dropped: ${first}`, "bad", [first]),
+    second && series(`dropped: ${second}`, "warn", [second]),
+    rest.length > 0 && series("dropped: other", "violet", rest),
+  ].filter(Boolean);
+}
+
+function plot(id, title, series) {
+  const { samples } = state;
+  if (samples.length === 0) return card(id, title, null, note("No samples yet."));
+  const latest = samples.at(-1);
+  const end = Math.max(clusterNow(), latest.at_unix_ms);
+  const span = spanSince(samples[0].at_unix_ms, HOUR_MS);
+  const shown = samples.filter((sample) => sample.at_unix_ms >= end - span);
+  const peak = Math.max(2, ...series.flatMap(({ read }) => shown.map(read)));
+  const magnitude = 10 ** Math.floor(Math.log10(peak));
+  const top = magnitude * [1, 2, 3, 4, 6, 8, 10].find((step) => step * magnitude >= peak);
+
+  const x = (sample) => (100 - (100 * (end - sample.at_unix_ms)) / span).toFixed(2);
+  const y = (value) => (100 - (100 * value) / top).toFixed(1);
+  const draw = ({ tone, read }) => splitAtGaps(shown).map((run) => {
+    const d = `M${run.map((sample) => `${x(sample)} ${y(read(sample))}`).join("L")}`;
+    return el(`g.${tone}`, el("path.area", { d: `${d}V100H${x(run[0])}` }), el("path.line", { d }));
+  });
+  const isCurrent = !isStale() && end - latest.at_unix_ms < 2 * SAMPLE_GAP_MS;
+  const legend = ({ name, tone, read }) => el("li", el(`span.dot.${tone}`), `${name} `,
+    el("strong", isCurrent ? formatRate(read(latest)) : "?"));
+  const frame = {
+    viewBox: "0 0 100 100", preserveAspectRatio: "none",
+    role: "img", "aria-label": `${title}: at most ${formatRate(peak)}`,
+  };
+  return card(id, title, note(`last ${formatDuration(span)}`),
+    el("div.plot",
+      el("div.axis.y", [top, top / 2, 0].map((value) => el("span", formatRate(value)))),
+      el("svg", frame, el("path.grid", { d: "M0 0H100M0 50H100M0 100H100" }), series.map(draw)),
+      el("div.axis.x", [span, span / 2, 0].map((ago) => el("time", formatClock(end - ago))))),
+    el("ul.row.note", series.map(legend)));
+}
+
+function splitAtGaps(samples) {
+  const runs = [];
+  samples.forEach((sample, i) => {
+    if (i === 0 || sample.at_unix_ms - samples[i - 1].at_unix_ms > SAMPLE_GAP_MS) runs.push([]);
+    runs.at(-1).push(sample);
+  });
+  return runs;
+}
+
+// Each phase, and the field of FailoverTimeline that holds its end.
+const PHASES = [
+  ["Detection and election", "elected_at_ns"],
+  ["Commit the new epoch", "committed_at_ns"],
+  ["Load the table", "table_at_ns"],
+  ["Wait for older leases", "wait_until_ns"],
+  ["Take the lease", "claimed_at_ns"],
+  ["Announce the VIPs", "first_arp_at_ns"],
+];
+
+function failoverCard() {
+  const timeline = state.status.last_failover;
+  if (!timeline?.elected_at_ns) return card("failover", "Last failover", null, note("Not known."));
+  const start = Math.min(timeline.last_contact_at_ns || Infinity, timeline.elected_at_ns);
+  const end = Math.max(...PHASES.map(([, field]) => timeline[field]));
+  const between = (from, to) => formatDuration(Math.max(0, to - from) / 1e6);
+  let reached = start;
+  const phases = PHASES.map(([name, field]) => {
+    const from = reached;
+    reached = Math.max(reached, timeline[field]);
+    return el("li", el("span", name),
+      strip(start, end, timeline[field] ? [{ from, to: reached, tone: "accent" }] : []),
+      el("span.note", timeline[field] ? between(from, reached) : "–"));
+  });
+  const began = formatTime((timeline.now_unix_ns - (timeline.now_ns - start)) / 1e6);
+  const took = timeline.first_arp_at_ns ? `took ${between(start, end)}` : "under way";
+  return card("failover", "Last failover", note(`epoch ${timeline.epoch} · ${began} · ${took}`),
+    el("ol.phases", phases),
+    note(timeline.first_forward_at_ns
+      ? `The first packet was forwarded after ${between(start, timeline.first_forward_at_ns)}.`
+      : "No packet has been forwarded yet."));
+}

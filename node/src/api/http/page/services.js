@@ -1,0 +1,253 @@
+// The tree of VIPs, services and servers, and the list of servers. Both put problems first.
+
+import { cluster, condition, isProblem, judgeOffer, perSecond, problemsFirst } from "./cluster.js";
+import { askDrain, askEnable, askWeight, explainServer } from "./dialogs.js";
+import {
+  $, HOUR_MS, actionButton, badge, card, el, endpoint, formatCount, formatDuration, formatTime,
+  isOpen, limit, listSome, missingWords, note, plural, searchWords, show, spanSince, strip, sum,
+  table, toggle, viewLink,
+} from "./elements.js";
+import { call, clusterNow, feeds, state } from "./session.js";
+
+// The numbers of entries that are shown before "Show more".
+const VIPS_FIRST = 25;
+const SERVICES_FIRST = 10;
+const MEMBERS_FIRST = 10;
+const SERVERS_FIRST = 25;
+
+// Up to this many VIPs or servers are open from the start. Of more, only the first problems are.
+const OPEN_VIPS_MAX = 3;
+const OPEN_SERVERS_MAX = 5;
+
+/** The number of servers of all services that one status lists. 256 VIPs may share 1,000. */
+export const MEMBERS_MAX = 5000;
+
+// ---- Services
+
+const TREE_HEADS = ["VIP, service, server", "State", "Weight", "Connections", "Frames"];
+
+/** The VIPs that are open although the status does not list their servers. */
+let unlisted = [];
+/** The servers of the services that the status does not list, by SERVICE@VIP. */
+let fetched = new Map();
+
+const lacksMembers = (service) => service.members.length === 0 && service.servers_configured > 0;
+const membersOf = (service) =>
+  (lacksMembers(service) && fetched.get(service.id)) || service.members;
+
+feeds.servers = async () => {
+  const isNeeded = state.view === "services" && state.status
+    && cluster().vips.some((vip) => vip.services.some(lacksMembers));
+  if (!isNeeded) return;
+  const found = new Map();
+  // The search may name a server, whose services only the ATM can find then.
+  for (const select of [$("#services-search").value.trim(), ...unlisted].filter(Boolean)) {
+    const request = { select, members_max: 4 * MEMBERS_MAX };
+    const status = await call("GetStatus", request).catch((error) => {
+      if (error.status !== 404) throw error;
+    });
+    for (const { name, vip, members } of status?.virtual_hosts.flatMap((it) => it.services) ?? []) {
+      if (members.length > 0) found.set(`${name}@${vip}`, members);
+    }
+  }
+  fetched = found;
+};
+
+export function renderServices() {
+  const { vips } = cluster();
+  const words = searchWords("#services-search");
+  const found = exactFirst(problemsFirst(vips.flatMap((vip) => searchVip(vip, words))), words);
+  const [shown, more] = limit("vips", found, VIPS_FIRST, "VIP");
+  unlisted = [];
+  const groups = shown.map((vip, i) => {
+    const isWanted = isProblem(vip) || words.includes(vip.name);
+    const usual = found.length <= OPEN_VIPS_MAX || (isWanted && i < OPEN_VIPS_MAX);
+    return vipRows(vip, isOpen(vip.name, usual));
+  });
+  const services = sum(vips.map((vip) => vip.services.length));
+  show("#services-count", `${plural(vips.length, "VIP")} · ${plural(services, "service")}`);
+  show("#tree", found.length === 0 ? note("No VIP, service or server matches.")
+    : el("table.tree", el("thead", el("tr", TREE_HEADS.map((head) => el("th", head)))), groups),
+  more);
+}
+
+/** Puts the entries first whose name is a search word, so that serv1 comes before serv10. */
+function exactFirst(entries, words) {
+  const isExact = ({ name }) => words.includes(name.toLowerCase());
+  return entries.sort((a, b) => isExact(b) - isExact(a));
+}
+
+/** Returns the VIP with the services and servers that match all `words`, or nothing. */
+function searchVip(vip, words) {
+  const { serverNamed } = cluster();
+  const left = missingWords(words, vip.name, vip.host, vip.word);
+  const services = vip.services.flatMap((service) => {
+    const rest = missingWords(left, service.name, service.protocol, service.ports, service.word);
+    const matches = ({ server }) => {
+      const { address, word } = serverNamed.get(server) ?? {};
+      return missingWords(rest, server, address, word).length === 0;
+    };
+    const shown = rest.length === 0 ? membersOf(service) : membersOf(service).filter(matches);
+    return rest.length === 0 || shown.length > 0 ? { ...service, shown } : [];
+  });
+  if (left.length > 0 && services.length === 0) return [];
+  const down = sum(vip.services.map((it) => it.servers_configured - it.servers_up));
+  const judged = isProblem(vip) || down <= 0 ? {} : condition(`${formatCount(down)} down`, "warn");
+  return { ...vip, ...judged, services };
+}
+
+function treeRow(kind, name, { word, tone, reason }, weight, connections, rate) {
+  const cells = { Weight: weight, Connections: connections, Frames: perSecond(rate) };
+  return el(`tr.${kind}`, el("td", name), el("td", badge({ word, tone }), note(reason)),
+    Object.entries(cells).map(([label, value]) => el("td", { "data-label": label }, value)));
+}
+
+function vipRows(vip, open) {
+  const { name, host, floating, services, connections, rate } = vip;
+  if (open && services.some(lacksMembers)) unlisted.push(name);
+  const about = [
+    host !== name && host,
+    floating?.holder && `floating, on ${floating.holder}`,
+    !open && listSome(services.map((service) => service.name)),
+  ];
+  const title = [toggle(name, open, name), el("span.note", about.filter(Boolean).join(" · "))];
+  // An open VIP shows the reason at its service.
+  const isRepeated = open && services.some((service) => service.reason === vip.reason);
+  const judged = isRepeated ? { ...vip, reason: "" } : vip;
+  const [shown, more] = limit(name, open ? problemsFirst(services) : [], SERVICES_FIRST, "service");
+  return el("tbody", { "data-vip": name },
+    treeRow("vip", title, judged, "", formatCount(connections), rate),
+    shown.map(serviceRows),
+    more && el("tr.service", el("td", { colspan: TREE_HEADS.length }, more)));
+}
+
+function serviceRows(service) {
+  const { id, name, protocol, ports, scheduler, connections, rate } = service;
+  const title = [el("strong", name), el("span.note", `${protocol} ${ports} · ${scheduler}`)];
+  const members = problemsFirst(service.shown.map((member) => judgeMember(service, member)));
+  const [shown, more] = limit(id, members, MEMBERS_FIRST, "server");
+  const memberRow = (member) => treeRow("member",
+    [viewLink("servers", { q: member.server }, member.server), el("span.note", member.endpoint)],
+    member, member.weight,
+    connectionsLink(member.connections, { service: name, server: member.server }),
+    cluster().memberRate(service, member.server));
+  return [
+    treeRow("service", title, service, "", connectionsLink(connections, { service: name }), rate),
+    shown.map(memberRow),
+    more && el("tr.member", el("td", { colspan: TREE_HEADS.length }, more)),
+  ];
+}
+
+/** Adds the condition of a server at one virtual service. */
+function judgeMember(service, member) {
+  const server = cluster().serverNamed.get(member.server);
+  const offer = server?.services.find(({ name }) => name === service.name);
+  let judged = condition("removed", "plain");
+  if (offer && !member.removed) {
+    // The check may fail at another VIP only, and the weight differs between pools.
+    const healthy = member.up || (offer.fallback && offer.healthy);
+    const down = healthy ? null : offer.down;
+    judged = judgeOffer(server, { ...offer, healthy, down, weight: member.weight });
+  }
+  return { ...member, ...judged, endpoint: server && endpoint(server) };
+}
+
+function connectionsLink(count, fields) {
+  return count > 0 ? viewLink("connections", fields, formatCount(count)) : "0";
+}
+
+// ---- Servers
+
+export function renderServers() {
+  const { servers } = cluster();
+  const words = searchWords("#servers-search");
+  const matches = ({ name, address, method, word, services }) =>
+    missingWords(words, name, address, method, word, ...services.map((it) => it.name)).length === 0;
+  const found = exactFirst(problemsFirst(servers.filter(matches)), words);
+  const [shown, more] = limit("servers", found, SERVERS_FIRST, "server");
+  const counts = new Map();
+  for (const { word } of problemsFirst(servers)) counts.set(word, (counts.get(word) ?? 0) + 1);
+  show("#servers-count", [...counts].map(([word, n]) => `${formatCount(n)} ${word}`).join(" · "));
+  const draw = (server, i) => {
+    const isWanted = isProblem(server) || words.includes(server.name.toLowerCase());
+    const usual = found.length <= OPEN_SERVERS_MAX || (isWanted && i < OPEN_SERVERS_MAX);
+    return serverCard(server, isOpen(` ${server.name}`, usual));
+  };
+  show("#server-list", found.length === 0 && note("No server matches."), shown.map(draw), more);
+}
+
+function serverCard(server, open) {
+  const isOut = server.services.some((offer) => offer.mode !== "enabled");
+  const load = !open && plural(server.connections, "connection");
+  const about = [endpoint(server), server.method, load];
+  const title = el("span.row", toggle(` ${server.name}`, open, server.name), badge(server),
+    el("span.note", about.filter(Boolean).join(" · ")));
+  const actions = el("div.row", { role: "group", "aria-label": server.name },
+    actionButton("viewer", "Explain", () => explainServer(server)),
+    actionButton("operator", "Weight", () => askWeight(server)),
+    actionButton("operator", "Drain", () => askDrain(server)),
+    actionButton("operator", "Enable", () => askEnable(server), { enabled: isOut }));
+  const { stale, error } = server.report ?? {};
+  const node = card(`server-${server.name}`, title, actions,
+    el("p.warn", stale ? "Its server agent has stopped reporting." : error),
+    open ? offerTable(server) : note(server.reason));
+  node.classList.toggle("closed", !open);
+  return node;
+}
+
+function offerTable(server) {
+  const knownSince = state.events.find((event) => event.at_unix_ms)?.at_unix_ms ?? clusterNow();
+  const span = spanSince(knownSince, 24 * HOUR_MS);
+  const heads = ["Service", "State", "Weight", "Connections", `Last ${formatDuration(span)}`];
+  const offers = server.services.map((offer) => ({ ...offer, ...judgeOffer(server, offer) }));
+  const [shown, more] = limit(` ${server.name}`, problemsFirst(offers), SERVICES_FIRST, "service");
+  const rows = shown.map((offer) => {
+    const { name, weight, weight_configured, connections } = offer;
+    return [
+      name,
+      [badge(offer), note(offer.reason)],
+      [weight, weight !== weight_configured && note(`${weight_configured} configured`)],
+      connectionsLink(connections, { service: name, server: server.name }),
+      healthHistory(server, offer, knownSince, span),
+    ];
+  });
+  return [table("offers", heads, rows), more];
+}
+
+/** Returns the times in which a service of a server was down, as the events record them. */
+function findOutages(server, offer, knownSince) {
+  const outages = [];
+  const failing = new Set(); // The ping, and the check at each VIP, fail independently.
+  for (const { kind, server: name, service, text, at_unix_ms } of state.events) {
+    const direction = kind.match(/^(?:server|service)-(up|down)$/)?.[1];
+    if (!direction || name !== server.name || (service && service !== offer.name)) continue;
+    const check = service + (text.match(/^at \S+:/)?.[0] ?? "");
+    if (direction === "down") {
+      if (failing.size === 0) outages.push({ from: at_unix_ms, to: at_unix_ms, reason: text });
+      failing.add(check);
+    } else {
+      if (outages.length === 0) outages.push({ from: knownSince, reason: "down" });
+      outages.at(-1).to = at_unix_ms;
+      failing.delete(check);
+    }
+  }
+  const down = server.down ?? offer.down;
+  if (down) {
+    if (failing.size === 0) outages.push({ from: down.since_unix_ms, reason: down.reason });
+    outages.at(-1).to = clusterNow();
+  }
+  return outages;
+}
+
+function healthHistory(server, offer, knownSince, span) {
+  const now = state.statusAt + state.clockOffset;
+  const outages = findOutages(server, offer, knownSince).filter(({ to }) => to > now - span);
+  const parts = outages.map(({ from, to, reason }) =>
+    ({ from, to, tone: "bad", title: `${formatTime(from)}: ${reason}` }));
+  return [
+    strip(now - span, now, [{ from: knownSince, to: now, tone: "good" }, ...parts]),
+    note(outages.length > 0
+      ? `${plural(outages.length, "outage")}, last from ${formatTime(outages.at(-1).from)}`
+      : "no outage recorded"),
+  ];
+}
