@@ -141,8 +141,8 @@ fn sections(
     }
     page.append(admin_states(status));
     page.append(conflicts(status));
-    page.append(moving_homes(status));
     if verbose {
+        page.append(moving_homes(status, unfolded));
         page.append(virtual_hosts(status));
     }
     if verbose || arguments.select.is_some() {
@@ -338,21 +338,25 @@ fn interfaces(status: &v1::GetStatusResponse, unfolded: bool) -> Table<4> {
     let several = status.atms.iter().filter(|atm| atm.interfaces.len() > 1);
     for (atm, iface) in several.flat_map(|atm| atm.interfaces.iter().map(move |iface| (atm, iface)))
     {
-        let list = |addresses: &[String]| match addresses {
-            [] => ABSENT.to_owned(),
-            [first, _, _, _, more @ ..] if !unfolded && !more.is_empty() => {
-                format!("{first},+{}", addresses.len() - 1)
-            }
-            some => some.join(","),
-        };
         table.push([
             (&atm.name).into(),
             (&iface.interface).into(),
-            list(&iface.addresses).into(),
-            list(&iface.virtual_addresses).into(),
+            list(&iface.addresses, unfolded),
+            list(&iface.virtual_addresses, unfolded),
         ]);
     }
     table
+}
+
+/// Joins names without a space. A long list becomes its first name and the number of the others.
+fn list(names: &[String], unfolded: bool) -> Cell {
+    match names {
+        [] => ABSENT.into(),
+        [first, more @ ..] if !unfolded && more.len() > 3 => {
+            format!("{first},+{}", more.len()).into()
+        }
+        _ => names.join(",").into(),
+    }
 }
 
 fn floating(status: &v1::GetStatusResponse) -> Table<3> {
@@ -466,7 +470,7 @@ fn state(service: &v1::ServerServiceStatus) -> Cell {
 }
 
 /// Lists the virtual services whose homes have not followed a change of their servers yet.
-fn moving_homes(status: &v1::GetStatusResponse) -> Table<4> {
+fn moving_homes(status: &v1::GetStatusResponse, unfolded: bool) -> Table<4> {
     let mut table = Table::new([
         Column::Left("MOVING HOMES"),
         Column::Left("ADDRESS"),
@@ -477,12 +481,11 @@ fn moving_homes(status: &v1::GetStatusResponse) -> Table<4> {
         let Some(homes) = service.homes.as_ref().filter(|homes| homes.moving) else {
             continue;
         };
-        let leaving = homes.leaving.join(",");
         let cause = if homes.orphans { "orphans" } else { "records" };
         table.push([
             (&service.name).into(),
             (&service.vip).into(),
-            output::or_dash(&leaving).into(),
+            list(&homes.leaving, unfolded),
             cause.into(),
         ]);
     }

@@ -371,7 +371,7 @@ fn homes_are_listed_while_they_wait_to_move() {
         orphans: true,
         leaving: vec!["serv1".into(), "serv2".into()],
     });
-    let output = atmctl_against(&double(status), &["status"]).done();
+    let output = atmctl_against(&double(status), &["status", "-v"]).done();
     let table = "
 MOVING HOMES  ADDRESS     LEAVING      WAITING FOR
 smtp          10.0.0.100  serv1,serv2  orphans

@@ -135,7 +135,9 @@ fn one_failed_server_in_a_thousand_has_a_row() {
 #[test]
 fn hundreds_of_failures_with_one_cause_do_not_hide_another() {
     let shown = folded(&cluster(256, 1000, |number| match number {
-        999 => Some("status is Bad Gateway".to_owned()),
+        999 => Some("status 502".to_owned()),
+        900..910 => Some("status 404".to_owned()),
+        499 => None,
         _ if number < 500 || number % 256 == 200 => Some(format!("no reply from 10.1.0.{number}")),
         _ => None,
     }));
@@ -146,8 +148,8 @@ fn hundreds_of_failures_with_one_cause_do_not_hide_another() {
         "{shown}"
     );
     for part in [
-        "and 501 more like that: app1, app2,",
-        "web on app999 is down: status is Bad Gateway",
+        "and 500 more like that: web on app1, web on app2,",
+        "web on app999 is down: status 502",
         "vip200 10.2.0.200 - no-server",
     ] {
         assert!(shown.contains(part), "{part}\n{shown}");

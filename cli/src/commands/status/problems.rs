@@ -20,7 +20,7 @@ const GROUPS_MAX: usize = 4;
 const SPELLED_OUT_MAX: usize = 3;
 
 /// The number of names that a folded group shows.
-const NAMES_MAX: usize = 6;
+const NAMES_MAX: usize = 4;
 
 /// One problem or notice.
 struct Entry {
@@ -112,8 +112,15 @@ fn entry(problem: &v1::Problem, server: Option<&v1::ServerStatus>) -> Entry {
     if let Some(down) = server.down.as_ref().or_else(of_service) {
         if server.down.is_some() {
             entry.text = format!("{host} is down");
+        } else {
+            entry.name = format!("{subject} on {host}");
         }
-        entry.shape = shape(&format!("{}: {}", entry.text, down.reason), &[host]);
+        let reason = down.reason.replace(&server.address, "");
+        // Status codes, such as 404 and 503, tell causes apart.
+        let words = reason.split([' ', ',', ':', ';', '"']);
+        let codes = words.filter(|word| word.len() == 3 && word.parse::<u16>().is_ok());
+        entry.shape = shape(&format!("{}: {reason}", entry.text), &[host, service]);
+        entry.shape.extend(codes);
         entry.text += &format!(": {}", down.reason);
         // The date and the time of day, without milliseconds.
         if let Some((time, _)) = format_time(down.since_unix_ms).split_once('.') {
