@@ -53,5 +53,5 @@ pub use outliers::Outlier;
 pub use pipeline::{ClusterAddresses, FlowLabels, Forwarder, HomeMaps, Replacement, Report};
 pub use scheduler::home_table::HomeTable;
 pub use sink::Sink;
-pub use table::{ForwardingTable, Interface, Limits, NextHop, RealServer, VirtualService};
+pub use table::{ForwardingTable, Interface, Limits, NextHop, RealServer, Roles, VirtualService};
 pub use verdict::{DropReason, Verdict};

@@ -134,7 +134,7 @@ impl Replay {
         let names = &setup.interfaces;
         let sides = setup::sides(names, &setup.own, setup.mtu, &state, &network)?;
         let next_hop = setup::next_hop(names, &sides, &state);
-        let mut table = ForwardingTable::compile(&state, 1, next_hop, |address| {
+        let mut table = ForwardingTable::compile(&state, 1, None, next_hop, |address| {
             let mut interfaces = sides.iter().map(|side| &side.interface);
             interfaces.any(|it| it.addresses().any(|own| own == address))
         });
@@ -331,7 +331,7 @@ impl Replay {
         sink: &mut ReplaySink<'_, '_>,
     ) {
         let epoch = self.epoch;
-        let response = self.state.apply(Command::Connections { epoch, changes });
+        let response = self.state.apply(Command::connections(epoch, changes));
         if let Response::Connections {
             accepted, refused, ..
         } = response

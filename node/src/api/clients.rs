@@ -70,10 +70,7 @@ pub(super) async fn forget_clients(
     );
     for some in known.chunks(BATCH_CHANGES_MAX) {
         let changes = some.iter().copied().map(ConnectionChange::Unstick);
-        let command = Command::Connections {
-            epoch,
-            changes: changes.collect(),
-        };
+        let command = Command::connections(epoch, changes.collect());
         let (outcome, _) = commit_command(node, &command, LATE).await?;
         if !matches!(outcome, Outcome::Connections { .. }) {
             return Err(refusal_status(outcome));

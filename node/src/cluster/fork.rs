@@ -162,7 +162,7 @@ impl Node {
         let mut lost = 0;
         for batch in records.chunks(BATCH_CHANGES_MAX) {
             let changes = batch.to_vec();
-            let command = Command::Connections { epoch, changes };
+            let command = Command::connections(epoch, changes);
             if let Response::Connections { refused, .. } = self.commit_merge(&command).await? {
                 lost += refused.len();
             }

@@ -428,8 +428,8 @@ impl Dataplane {
         // An ARP request for one of this host's own addresses would be an announcement.
         let routers = view.into_iter().flat_map(|view| view.routes.routers());
         let next_hop = next_hop.with_routers(routers.filter(|hop| !own.contains(&hop.address)));
-        let next = next_hop.clone();
-        let mut table = ForwardingTable::compile(&last.state, last.index, next, |address| {
+        let (next, lease) = (next_hop.clone(), self.own_lease(&last.state));
+        let mut table = ForwardingTable::compile(&last.state, last.index, lease, next, |address| {
             self.is_ours(&own, address)
         });
         let named = self.named_ifaces(&last.state, &mut inputs.unknown_interfaces);

@@ -121,7 +121,7 @@ mod tests {
         let services = recorded.clone();
         state.apply(Command::Control(Control::MarkHashed { epoch, services }));
         let next_hop = NextHop::new(|address| Some(address.into()));
-        let compiled = ForwardingTable::compile(&state, 1, next_hop, |_| false);
+        let compiled = ForwardingTable::compile(&state, 1, None, next_hop, |_| false);
         let mut installed = InstalledTable::default();
         assert!(installed.replace(compiled).services[0].homes.is_hashed);
 
@@ -138,7 +138,7 @@ mod tests {
         state.apply(Command::Control(config));
         begin_epoch(&mut state, 1);
         let next_hop = NextHop::new(|address| Some(address.into()));
-        let compiled = ForwardingTable::compile(&state, 1, next_hop, |_| false);
+        let compiled = ForwardingTable::compile(&state, 1, None, next_hop, |_| false);
         let mut installed = InstalledTable::default();
         assert!(!has_orphans(&installed.replace(compiled.clone())));
         assert!(installed.add_orphans(orphaned(&state)).is_none());

@@ -148,10 +148,7 @@ impl Replicator {
         let Some(lease) = self.node.lease.current() else {
             return self.refuse(&changes).await;
         };
-        let command = Command::Connections {
-            epoch: lease.epoch,
-            changes: changes.clone(),
-        };
+        let command = Command::connections(lease.epoch, changes.clone());
         self.counters.entries.fetch_add(1, Ordering::Relaxed);
         let outcome = self.node.propose(&command, COMMIT_TIMEOUT).await;
         match outcome.map(|(response, _)| response) {

@@ -11,10 +11,11 @@ impl State {
     /// Applies a batch of changes in order. Refuses the whole batch unless `epoch` is current.
     pub(crate) fn change_connections(
         &mut self,
-        epoch: Epoch,
+        (epoch, batch): (Epoch, u64),
+        _seen: u32,
         changes: Vec<ConnectionChange>,
     ) -> Result<Response, Refusal> {
-        self.current_ownership(epoch)?;
+        self.take_batch(epoch, batch)?;
         let mut accepted = Vec::with_capacity(changes.len());
         let mut refused = Vec::new();
         let mut not_stuck = 0_u32;

@@ -27,10 +27,15 @@ pub const BATCH_CHANGES_MAX: usize = 2048;
 /// of its epoch or expected version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// A batch of changes to the connection table, proposed by the active ATM.
+    /// A batch of changes to the connection table, proposed by an ATM that forwards.
     Connections {
-        /// The proposer's epoch. The batch is refused unless this epoch is current.
+        /// The proposer's ownership or node lease. The batch is refused unless it is current.
         epoch: Epoch,
+        /// Rises with each batch of a node lease, so that a late or repeated one is refused.
+        batch: u64,
+        /// The last version of the homes that the proposer knew when it decided the changes. Only
+        /// shared addresses need it (ADR-0037).
+        seen: u32,
         /// The changes, in order. A batch holds at most [`BATCH_CHANGES_MAX`].
         changes: Vec<ConnectionChange>,
     },
@@ -330,13 +335,31 @@ pub enum BadCommand {
 }
 
 impl Command {
+    /// Returns a batch under an ownership, which needs no number and no version of the homes.
+    #[must_use]
+    pub const fn connections(epoch: Epoch, changes: Vec<ConnectionChange>) -> Self {
+        Self::Connections {
+            epoch,
+            batch: 0,
+            seen: 0,
+            changes,
+        }
+    }
+
     /// Encodes the command for the log of a cluster at format level `level`.
     pub fn encode(&self, level: Level) -> Vec<u8> {
         match self {
-            Self::Connections { epoch, changes } => {
-                let mut bytes = Vec::with_capacity(10 + changes.len() * CHANGE_LEN);
+            Self::Connections {
+                epoch,
+                batch,
+                seen,
+                changes,
+            } => {
+                let mut bytes = Vec::with_capacity(22 + changes.len() * CHANGE_LEN);
                 bytes.extend([level.0, KIND_CONNECTIONS]);
                 bytes.extend_from_slice(&epoch.0.to_be_bytes());
+                bytes.extend_from_slice(&batch.to_be_bytes());
+                bytes.extend_from_slice(&seen.to_be_bytes());
                 for change in changes {
                     bytes.extend_from_slice(&change.encode());
                 }
@@ -359,9 +382,10 @@ impl Command {
         match *kind {
             KIND_CONTROL => Ok(Self::Control(Stored::from_bytes(rest)?)),
             KIND_CONNECTIONS => {
-                let (epoch, records) = rest
-                    .split_first_chunk()
-                    .ok_or(BadCommand::Length(rest.len()))?;
+                let short = || BadCommand::Length(rest.len());
+                let (epoch, records) = rest.split_first_chunk().ok_or_else(short)?;
+                let (batch, records) = records.split_first_chunk().ok_or_else(short)?;
+                let (seen, records) = records.split_first_chunk().ok_or_else(short)?;
                 let (records, odd) = records.as_chunks();
                 if !odd.is_empty() || records.len() > BATCH_CHANGES_MAX {
                     return Err(BadCommand::Length(rest.len()));
@@ -369,6 +393,8 @@ impl Command {
                 let changes = records.iter().map(ConnectionChange::decode);
                 Ok(Self::Connections {
                     epoch: Epoch(u64::from_be_bytes(*epoch)),
+                    batch: u64::from_be_bytes(*batch),
+                    seen: u32::from_be_bytes(*seen),
                     changes: changes.collect::<Result<_, _>>()?,
                 })
             }

@@ -86,6 +86,11 @@ impl State {
         self.homes.services.get(&service)
     }
 
+    /// Returns the version that was last given to the homes of any service.
+    pub const fn homes_version(&self) -> u32 {
+        self.homes.last_version
+    }
+
     /// Returns each service and server that may have a live connection between them: those with a
     /// record, and those of the `current` sets. A pair may come twice.
     pub fn in_use(&self) -> impl Iterator<Item = (VirtualServiceId, ServerId)> {

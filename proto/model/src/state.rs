@@ -221,7 +221,12 @@ impl State {
     /// refused command leaves the state unchanged.
     pub fn apply(&mut self, command: Command) -> Response {
         let response = match command {
-            Command::Connections { epoch, changes } => self.change_connections(epoch, changes),
+            Command::Connections {
+                epoch,
+                batch,
+                seen,
+                changes,
+            } => self.change_connections((epoch, batch), seen, changes),
             Command::Control(Control::ApplyConfig {
                 version,
                 config,

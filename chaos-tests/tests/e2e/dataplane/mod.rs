@@ -196,5 +196,6 @@ fn table(method: ForwardingMethod) -> ForwardingTable {
         connections_max: 10_000,
         connection_timeout: Duration::from_secs(30),
         send_arp_delay: Duration::from_secs(20),
+        roles: None,
     }
 }

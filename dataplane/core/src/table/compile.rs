@@ -4,17 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use conf::{ForwardingMethod, Ports, Protocol};
-use model::ids::ServerId;
+use model::ids::{Epoch, ServerId};
 use model::state::{ServiceEntry, State};
 
-use crate::{ForwardingTable, IfaceId, NextHop, RealServer, VirtualService};
+use crate::{ForwardingTable, IfaceId, NextHop, RealServer, Roles, VirtualService};
 
 impl ForwardingTable {
-    /// Builds this ATM's table from the replicated state at Raft index `index`. `next_hop` is the
-    /// host's routing table, and `ours` tells whether an address belongs to this host.
+    /// Builds this ATM's table from the replicated state at Raft index `index`. `lease` is the
+    /// epoch of this process's node lease, `next_hop` is the host's routing table, and `ours` tells
+    /// whether an address belongs to this host.
     pub fn compile(
         state: &State,
         index: u64,
+        lease: Option<Epoch>,
         next_hop: NextHop,
         ours: impl Fn(IpAddr) -> bool,
     ) -> Self {
@@ -138,7 +140,19 @@ impl ForwardingTable {
         let atms: BTreeSet<IpAddr> = configured
             .chain(ifaces.flat_map(|iface| iface.addresses.iter().copied()))
             .collect();
+        let roles = state.has_node_leases().then(|| {
+            let role = |vip: &IpAddr| (*vip, state.address_role(*vip, lease));
+            let spreading = services
+                .iter()
+                .filter(|it| !state.is_known(it.homes.version));
+            Roles {
+                addresses: vips.iter().map(role).collect(),
+                homes_version: state.homes_version(),
+                spreading: spreading.map(|service| service.id).collect(),
+            }
+        });
         Self {
+            roles,
             applied_index: index,
             atms: atms.into_iter().collect(),
             snat_servers: snat_servers.into_iter().collect(),
@@ -210,7 +224,8 @@ mod tests {
                 + &CONFIG
                     .replace("Server near 10.0.0.11 tunnel", servers)
                     .replace("  Address 10.0.0.100", vip);
-            let table = ForwardingTable::compile(&state(&config), 7, NextHop::default(), |_| false);
+            let table =
+                ForwardingTable::compile(&state(&config), 7, None, NextHop::default(), |_| false);
             let expected: Vec<IpAddr> = gateways.iter().map(|g| g.parse().unwrap()).collect();
             assert_eq!(table.gateways, expected, "{servers}");
             for gateway in ["10.0.0.99", "2001:db8::99"].map(|g| g.parse::<IpAddr>().unwrap()) {
@@ -234,7 +249,7 @@ mod tests {
         ] {
             let plain = line.split(" reject").next().unwrap();
             let state = state(&CONFIG.replace(plain, line));
-            let table = ForwardingTable::compile(&state, 7, NextHop::default(), |_| false);
+            let table = ForwardingTable::compile(&state, 7, None, NextHop::default(), |_| false);
             assert_eq!(table.services[0].silent, silent, "{line}");
             assert_eq!(table.silent_vips == table.vips, vip_is_silent, "{line}");
         }
@@ -249,7 +264,7 @@ mod tests {
             .replace("AddAtm 10.0.0.1", "AddAtm 10.0.0.1\n  AddAtm 10.0.0.2");
         let own = IpAddr::from([10, 0, 0, 1]);
         let table =
-            ForwardingTable::compile(&state(&config), 7, NextHop::default(), |to| to == own);
+            ForwardingTable::compile(&state(&config), 7, None, NextHop::default(), |to| to == own);
         let egresses: Vec<_> = table
             .servers
             .iter()
@@ -276,6 +291,7 @@ mod tests {
         let table = ForwardingTable::compile(
             &state,
             7,
+            None,
             NextHop::new(move |to| match to {
                 IpAddr::V4(v4) => match v4.octets() {
                     [10, 0, ..] => Some(to.into()),
@@ -312,7 +328,7 @@ mod tests {
             let iface = IfaceId(u8::from(address != gateway));
             Some(Hop { iface, address })
         });
-        let table = ForwardingTable::compile(&state(&config), 7, next_hop, |_| false);
+        let table = ForwardingTable::compile(&state(&config), 7, None, next_hop, |_| false);
         let ifaces: BTreeMap<_, _> = table.vip_ifaces.into_iter().collect();
         assert_eq!(ifaces[&gateway], IfaceId(1));
     }
@@ -356,12 +372,12 @@ mod tests {
         let epoch = state.ownership().unwrap().epoch;
         let mut change = |change| {
             let changes = vec![change];
-            let applied = state.apply(Command::Connections { epoch, changes });
+            let applied = state.apply(Command::connections(epoch, changes));
             let without = with.replace("  Outbound near from 10.0.0.100\n", "");
             let config = Control::apply_text(&without, BTreeMap::new(), None, "10.0.0.1");
             state.apply(Command::Control(config.unwrap()));
             let kept = state.for_forwarding();
-            let table = ForwardingTable::compile(&kept, 7, NextHop::default(), |_| false);
+            let table = ForwardingTable::compile(&kept, 7, None, NextHop::default(), |_| false);
             (applied, table.snat_servers, table.gateways)
         };
         let (applied, snat_servers, gateways) = change(ConnectionChange::Open(key, binding));

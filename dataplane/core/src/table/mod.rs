@@ -7,6 +7,7 @@ pub(crate) mod homes;
 mod rotation;
 pub(crate) mod services;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, LazyLock};
@@ -14,6 +15,7 @@ use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use model::Prefix;
+use model::holdings::AddressRole;
 use model::homes::Homes;
 use model::ids::{ServerId, VirtualServiceId};
 use model::sticky::StickyRules;
@@ -120,6 +122,33 @@ pub struct ForwardingTable {
     /// The interval of gratuitous ARP and neighbour advertisements after the initial burst
     /// (`SendArpDelay`).
     pub send_arp_delay: Duration,
+    /// This ATM's part in a cluster with node leases. `None` if the active ATM has all addresses.
+    pub roles: Option<Roles>,
+}
+
+impl ForwardingTable {
+    /// Returns what this ATM may do for an address while its lease is valid.
+    pub fn role(&self, address: IpAddr) -> AddressRole {
+        role(self.roles.as_ref(), address)
+    }
+}
+
+/// The addresses that one node lease serves (ADR-0036), and the progress of the homes (ADR-0037).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Roles {
+    /// An address that is not listed has [`AddressRole::None`].
+    pub addresses: BTreeMap<IpAddr, AddressRole>,
+    /// The version that was last given to the homes of any service.
+    pub homes_version: u32,
+    /// The services whose version of the homes some ATM may not have installed yet.
+    pub spreading: Vec<VirtualServiceId>,
+}
+
+fn role(roles: Option<&Roles>, address: IpAddr) -> AddressRole {
+    roles.map_or(AddressRole::Holder { since: None }, |roles| {
+        let role = roles.addresses.get(&address);
+        role.copied().unwrap_or(AddressRole::None)
+    })
 }
 
 /// A routing table, as a function from a destination to its next hop.

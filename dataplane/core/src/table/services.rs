@@ -7,6 +7,7 @@ use std::time::Duration;
 use conf::{ForwardingMethod, Ports, Protocol, Replication};
 use dataplane_wire::icmp;
 use model::Instant;
+use model::holdings::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 
 use crate::conntrack::Flow;
@@ -16,7 +17,7 @@ use crate::outliers::Outliers;
 use crate::scheduler::{LookupTables, Picker, SlowStart};
 use crate::table::blocked::Blocklist;
 use crate::table::homes::{ReplySources, ServiceHomes};
-use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer};
+use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer, Roles};
 
 /// Port ranges up to this length are stored as single ports, which are found faster.
 const FEW_PORTS: usize = 4;
@@ -30,6 +31,7 @@ pub(crate) struct ServiceTable {
     pub(crate) next_hop: NextHop,
     pub(crate) blocked: Blocklist,
     pub(crate) reply_sources: ReplySources,
+    pub(crate) roles: Option<Roles>,
     vip_ifaces: ConfigMap<AddressKey, IfaceId>,
     /// The VIPs that are announced by BGP alone, sorted.
     routed: Vec<IpAddr>,
@@ -264,6 +266,7 @@ impl ServiceTable {
             vip_ifaces: vips.chain(elsewhere).collect(),
             routed: sorted(table.routed.into_iter()),
             gateways: table.gateways,
+            roles: table.roles,
             silent_vips: table.silent_vips,
             vips: table.vips,
             services,
@@ -309,6 +312,11 @@ impl ServiceTable {
                 })
                 .collect(),
         }
+    }
+
+    /// See [`ForwardingTable::role`].
+    pub(crate) fn role(&self, address: IpAddr) -> AddressRole {
+        super::role(self.roles.as_ref(), address)
     }
 
     pub(crate) fn is_vip(&self, address: IpAddr) -> bool {

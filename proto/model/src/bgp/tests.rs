@@ -293,7 +293,7 @@ fn a_route_needs_a_server_that_takes_connections_has_some_or_opens_some() {
             let server = *state.servers().keys().next().unwrap();
             let changes = vec![ConnectionChange::Open(key, server.into())];
             let epoch = state.ownership().unwrap().epoch;
-            state.apply(Command::Connections { epoch, changes });
+            state.apply(Command::connections(epoch, changes));
         }
         assert_eq!(has_route(&state), is_kept, "{text}");
     }

@@ -459,10 +459,10 @@ EndVirtualHost
             port: 4_000,
             vip_port: 80,
         };
-        state.apply(Command::Connections {
-            epoch: Epoch(1),
-            changes: vec![ConnectionChange::Open(key, sorry.into())],
-        });
+        state.apply(Command::connections(
+            Epoch(1),
+            vec![ConnectionChange::Open(key, sorry.into())],
+        ));
         assert_eq!(state.connections().len(), 1);
         assert_eq!(draining(&state), BTreeMap::new());
         let applied = state.apply(version(
@@ -516,10 +516,10 @@ EndVirtualHost
             };
             let mut servers = state.servers().iter();
             let web1 = *servers.find(|(_, it)| it.name == "web1").unwrap().0;
-            state.apply(Command::Connections {
-                epoch: Epoch(1),
-                changes: vec![ConnectionChange::Open(key, web1.into())],
-            });
+            state.apply(Command::connections(
+                Epoch(1),
+                vec![ConnectionChange::Open(key, web1.into())],
+            ));
             apply(&mut state, with_ports(next));
             let now = part(&config(&with_ports(next)), "web1");
             let kept = ServerPart::with_draining(now, &Names::default(), &draining(&state));

@@ -232,7 +232,7 @@ fn a_removed_home_keeps_its_id_and_its_vip_until_it_is_settled() {
     };
     let changes = vec![ConnectionChange::Open(key, ServerId(2).into())];
     let epoch = epoch(&state);
-    state.apply(Command::Connections { epoch, changes });
+    state.apply(Command::connections(epoch, changes));
     // Without the homes, the second version would give the ID of `a` to `e`.
     apply(&mut state, web(&["c", "d"], &[100]));
     apply(&mut state, web(&["c", "d", "e"], &[100]));

@@ -264,7 +264,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         }),
     ];
     let changes = connections;
-    commands.push(("connections", Command::Connections { epoch, changes }));
+    commands.push(("connections", Command::connections(epoch, changes)));
     let services = vec![VirtualServiceId(4), VirtualServiceId(5)];
     let mark = Control::MarkHashed { epoch, services };
     commands.push(("mark-hashed", Command::Control(mark)));

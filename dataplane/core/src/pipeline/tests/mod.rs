@@ -172,6 +172,7 @@ fn table() -> ForwardingTable {
         connections_max: 100,
         connection_timeout: TIMEOUT,
         send_arp_delay: Duration::from_secs(20),
+        roles: None,
     }
 }
 

@@ -44,7 +44,7 @@ impl Site {
         let mut state = State::default();
         let control = Control::apply_text(&config, BTreeMap::new(), None, "atm").unwrap();
         let _applied = state.apply(Command::Control(control));
-        let table = ForwardingTable::compile(&state, 2, NextHop::default(), |_| false);
+        let table = ForwardingTable::compile(&state, 2, None, NextHop::default(), |_| false);
         let ids = table.servers.iter().map(|server| server.id).collect();
         let mut rig = Rig::active();
         rig.forwarder.install(table.clone(), rig.now);

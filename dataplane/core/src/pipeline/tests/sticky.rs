@@ -40,7 +40,7 @@ fn compiled(config: &str, index: u64) -> (State, ForwardingTable) {
         Control::apply_text(config, BTreeMap::new(), None, "atm").unwrap(),
     ));
     assert!(matches!(applied, Response::Applied(_)), "{applied:?}");
-    let table = ForwardingTable::compile(&state, index, NextHop::default(), |_| false);
+    let table = ForwardingTable::compile(&state, index, None, NextHop::default(), |_| false);
     (state, table)
 }
 
@@ -299,7 +299,7 @@ fn the_replicated_state_agrees() {
             .collect();
         let epoch = Epoch(1);
         let Response::Connections { accepted, .. } =
-            state.apply(Command::Connections { epoch, changes })
+            state.apply(Command::connections(epoch, changes))
         else {
             panic!("refused");
         };

@@ -306,10 +306,10 @@ mod tests {
             service: VirtualServiceId(1),
             vip_port: 80,
         };
-        Command::Connections {
-            epoch: Epoch(1),
-            changes: vec![ConnectionChange::Open(key, ServerId(1).into())],
-        }
+        Command::connections(
+            Epoch(1),
+            vec![ConnectionChange::Open(key, ServerId(1).into())],
+        )
     }
 
     #[tokio::test]

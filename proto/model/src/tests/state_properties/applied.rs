@@ -94,12 +94,12 @@ proptest! {
         for step in &steps {
             state.apply(step.command(&state));
         }
-        if let Command::Connections { epoch, changes } = last.command(&state) {
+        if let Command::Connections { epoch, changes, .. } = last.command(&state) {
             let mut one_by_one = state.clone();
             for change in &changes {
-                one_by_one.apply(Command::Connections { epoch, changes: vec![*change] });
+                one_by_one.apply(Command::connections(epoch, vec![*change]));
             }
-            state.apply(Command::Connections { epoch, changes });
+            state.apply(Command::connections(epoch, changes));
             prop_assert_eq!(state.encode(), one_by_one.encode());
         }
     }
@@ -536,10 +536,7 @@ fn the_table_is_full_at_num_connections() {
         };
         ConnectionChange::Open(key, ServerId(1).into())
     };
-    let response = state.apply(Command::Connections {
-        epoch: Epoch(1),
-        changes: (1..=6).map(open).collect(),
-    });
+    let response = state.apply(Command::connections(Epoch(1), (1..=6).map(open).collect()));
     let Response::Connections {
         accepted, refused, ..
     } = response
@@ -550,10 +547,7 @@ fn the_table_is_full_at_num_connections() {
     let full = |port| (*open(port).key().unwrap(), Refusal::TableFull);
     assert_eq!(refused, [full(5), full(6)]);
     // Reopening an existing connection succeeds even when the table is full.
-    let again = state.apply(Command::Connections {
-        epoch: Epoch(1),
-        changes: vec![open(2)],
-    });
+    let again = state.apply(Command::connections(Epoch(1), vec![open(2)]));
     assert_eq!(
         again,
         Response::Connections {

@@ -62,10 +62,7 @@ impl Action {
                 (!keys.is_empty()).then(|| ConnectionChange::Close(*pick.get(&keys)))
             }
         };
-        Command::Connections {
-            epoch: epoch(state),
-            changes: change.into_iter().collect(),
-        }
+        Command::connections(epoch(state), change.into_iter().collect())
     }
 }
 
@@ -295,10 +292,7 @@ fn open(state: &State, numbers: std::ops::Range<u32>) -> Command {
         let server = ServerId(u16::try_from(1 + number % 2).unwrap());
         ConnectionChange::Open(key, server.into())
     });
-    Command::Connections {
-        epoch: epoch(state),
-        changes: changes.collect(),
-    }
+    Command::connections(epoch(state), changes.collect())
 }
 
 fn epoch(state: &State) -> Epoch {
@@ -365,7 +359,7 @@ fn merge(fork: &mut Fork, group: &mut State, meanwhile: &[Action]) -> usize {
 fn commit(group: &mut State, records: &[ConnectionChange]) -> usize {
     let batches = records.chunks(BATCH_CHANGES_MAX).map(|batch| {
         let (epoch, changes) = (epoch(group), batch.to_vec());
-        let stored = Command::Connections { epoch, changes }.encode(group.level());
+        let stored = Command::connections(epoch, changes).encode(group.level());
         let response = group.apply(Command::decode(&stored).unwrap());
         let Response::Connections { refused, .. } = response else {
             panic!("{response:?}");

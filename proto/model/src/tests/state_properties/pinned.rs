@@ -85,10 +85,7 @@ fn apply(
     state: &mut State,
     changes: &[ConnectionChange],
 ) -> (Vec<ConnectionChange>, Vec<Refusal>, u32) {
-    let response = state.apply(Command::Connections {
-        epoch: Epoch(1),
-        changes: changes.to_vec(),
-    });
+    let response = state.apply(Command::connections(Epoch(1), changes.to_vec()));
     let Response::Connections {
         accepted,
         refused,

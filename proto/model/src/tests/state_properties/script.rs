@@ -183,10 +183,7 @@ impl Step {
         };
         Command::Control(match self {
             Self::Connections { behind, changes } => {
-                return Command::Connections {
-                    epoch: epoch(*behind),
-                    changes: changes.clone(),
-                };
+                return Command::connections(epoch(*behind), changes.clone());
             }
             Self::Config { shape, expected } => {
                 let expected = expected

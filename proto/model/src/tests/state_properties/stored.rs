@@ -97,13 +97,7 @@ fn a_batch_that_is_too_long_is_refused() {
         service: crate::ids::VirtualServiceId(1),
         vip_port: 80,
     });
-    let batch = |len| {
-        Command::Connections {
-            epoch: Epoch(1),
-            changes: vec![record; len],
-        }
-        .encode(Level::FIRST)
-    };
+    let batch = |len| Command::connections(Epoch(1), vec![record; len]).encode(Level::FIRST);
     assert_eq!(batch(1).len(), 10 + CHANGE_LEN);
     assert!(Command::decode(&batch(BATCH_CHANGES_MAX)).is_ok());
     assert!(Command::decode(&batch(BATCH_CHANGES_MAX + 1)).is_err());
