@@ -94,7 +94,7 @@ impl Programs {
         let mut calls: Vec<(&Program, &[String])> = Vec::new();
         calls.extend(checks.chain(scripts).map(|program| (program, &[][..])));
         calls.extend(config.notify.iter().map(|it| (&it.program, &it.args[..])));
-        for track in &config.atm_pool.tracks {
+        for track in config.all_tracks() {
             if let TrackedCheck::Program { program, args } = &track.check {
                 calls.push((program, args));
             }

@@ -114,8 +114,10 @@ pub const ATM_POOL_NAME_DEFAULT: &str = "ATMs";
 /// Maximum delay of `Preempt`: one day.
 pub const PREEMPT_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Maximum number of `Track` lines. Each may start a process on every ATM, ten times per second.
+/// Maximum number of `Track` lines in a block. Each may start ten processes a second on every ATM.
 pub const TRACKS_MAX: usize = 16;
+/// Maximum number of different `Track` lines in all blocks. Every ATM runs all of them.
+pub const TRACKS_TOTAL_MAX: usize = 64;
 /// Default value for `interval=` on a `Track` line, as in keepalived.
 pub const TRACK_INTERVAL_DEFAULT: Duration = Duration::from_secs(1);
 

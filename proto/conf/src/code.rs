@@ -96,6 +96,8 @@ codes! {
     UnknownServer = "unknown-server",
     /// A virtual host adds a pool that does not exist.
     UnknownPool = "unknown-pool",
+    /// `prefer=` names an ATM that does not exist, or a witness.
+    UnknownAtm = "unknown-atm",
     /// A `UserCheck` block has the name of a built-in agent.
     BuiltInAgent = "built-in-agent",
     /// The file has more services than `NumServices` allows.
@@ -132,6 +134,10 @@ codes! {
     PerPacketNotPossible = "per-packet-not-possible",
     /// A service with `standby=` has a fallback, or a check that cannot tell the roles apart.
     StandbyNotPossible = "standby-not-possible",
+    /// A virtual host with `active=all` uses something that needs a single ATM.
+    ActiveAllNotPossible = "active-all-not-possible",
+    /// Addresses that must be on one ATM ask for different ones.
+    PlacementConflict = "placement-conflict",
     /// A server with method `direct` is also an ATM.
     DirectToAtm = "direct-to-atm",
     /// A server with method `nat` is also an ATM, and not a witness.

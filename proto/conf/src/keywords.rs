@@ -220,6 +220,11 @@ impl Directive {
         }
     }
 
+    /// Returns true if the directive may appear in `block`, or at the top level for `None`.
+    pub(super) fn fits(self, block: Option<BlockKind>) -> bool {
+        self.home() == block || (self == Self::Track && block == Some(BlockKind::VirtualHost))
+    }
+
     /// Returns true if the directive may be repeated in its block. `Subnet` and `Gateway` may
     /// appear once per address family.
     pub(super) const fn repeats(self) -> bool {
@@ -318,7 +323,8 @@ pub(super) const TRACK_KINDS: &[(&str, &[&str])] = &[
     ("port", &["address="]),
     ("url", &["expect="]),
 ];
-pub(super) const VIRTUAL_HOST_OPTIONS: &[&str] = &["floating", "reject=", "announce="];
+pub(super) const VIRTUAL_HOST_OPTIONS: &[&str] =
+    &["floating", "reject=", "announce=", "active=", "prefer="];
 pub(super) const ADDRESS_OPTIONS: &[&str] = &["announce="];
 
 #[cfg(test)]

@@ -39,8 +39,8 @@ impl ParsedBlock<'_> {
     }
 }
 
-/// The syntax tree of a file. Invariant: every statement is in the block given by
-/// [`Directive::home`].
+/// The syntax tree of a file. Invariant: every statement is in a block that it
+/// [fits](Directive::fits).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tree<'a> {
     pub(super) statements: Vec<ParsedStatement<'a>>,
@@ -142,7 +142,7 @@ impl<'a> TreeBuilder<'a, '_> {
     fn statement(&mut self, statement: ParsedStatement<'a>) {
         let home = statement.directive.home();
         let here = self.open.as_ref().map(|block| block.kind);
-        if home != here {
+        if !statement.directive.fits(here) {
             self.misplaced(&statement, home);
             return;
         }
@@ -189,7 +189,7 @@ impl<'a> TreeBuilder<'a, '_> {
         // is a closer match.
         let here = self.open.as_ref().map(|block| block.kind);
         let fitting = keywords::keywords().filter(|name| match keywords::find(name) {
-            Some(Keyword::Directive(directive)) => directive.home() == here,
+            Some(Keyword::Directive(directive)) => directive.fits(here),
             Some(Keyword::Begin(_)) => here.is_none(),
             Some(Keyword::End(kind)) => here == Some(kind),
             None => false,

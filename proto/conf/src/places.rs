@@ -51,6 +51,10 @@ pub enum ConfigPath {
     TieBreaker,
     /// A virtual host's name or address, by its index in `virtual_hosts`.
     VirtualHost(usize),
+    /// A virtual host's `active=` option, by its index in `virtual_hosts`.
+    Active(usize),
+    /// A virtual host's `prefer=` option, by its index in `virtual_hosts`.
+    Prefer(usize),
     /// The VIP on an `Address` line. Holds the virtual host index and the address index.
     Address(usize, usize),
     /// A `Route` line. Holds the virtual host index and the index into its `routes`.
@@ -114,6 +118,8 @@ pub(super) struct AddServerSpans {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct VirtualHostSpans {
     pub(super) host: Span,
+    pub(super) active: Span,
+    pub(super) prefer: Span,
     pub(super) addresses: Vec<Span>,
     pub(super) routes: Vec<Span>,
     pub(super) rules: Vec<Span>,
@@ -152,6 +158,8 @@ impl SourceMap {
             ConfigPath::AtmPool => Some(&self.atm_pool),
             ConfigPath::Atm(i) => self.atms.get(i),
             ConfigPath::VirtualHost(i) => Some(&self.virtual_hosts.get(i)?.host),
+            ConfigPath::Active(i) => Some(&self.virtual_hosts.get(i)?.active),
+            ConfigPath::Prefer(i) => Some(&self.virtual_hosts.get(i)?.prefer),
             ConfigPath::Address(host, i) => self.virtual_hosts.get(host)?.addresses.get(i),
             ConfigPath::TieBreaker => Some(&self.tie_breaker),
             ConfigPath::Route(host, i) => self.virtual_hosts.get(host)?.routes.get(i),

@@ -7,6 +7,7 @@ use super::announce::Announce;
 use super::bounds::RISE_FALL_DEFAULT;
 use super::lex::LINE_BYTES_MAX;
 use super::nat::Outbound;
+use super::placement::Active;
 use super::text::quote_arguments;
 use super::track::{TieBreaker, Track, TrackedCheck};
 use super::types::{
@@ -396,6 +397,12 @@ fn write_virtual_host(text: &mut String, host: &VirtualHost) -> fmt::Result {
     if host.announce != Announce::default() {
         write!(text, " announce={}", host.announce.as_str())?;
     }
+    if host.active != Active::default() {
+        write!(text, " active={}", host.active.as_str())?;
+    }
+    if !host.prefer.is_empty() {
+        write!(text, " prefer={}", host.prefer.join(","))?;
+    }
     writeln!(text)?;
     for address in &host.addresses {
         write!(text, "  Address {}", prefixed(address))?;
@@ -413,6 +420,9 @@ fn write_virtual_host(text: &mut String, host: &VirtualHost) -> fmt::Result {
     host.rules
         .iter()
         .try_for_each(|rule| writeln!(text, "  Rule {rule}"))?;
+    host.tracks
+        .iter()
+        .try_for_each(|track| write_track(text, track))?;
     writeln!(text, "  AddAtmPool {}", host.atm_pool)?;
     host.server_pools
         .iter()

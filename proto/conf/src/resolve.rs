@@ -4,6 +4,7 @@
 mod floating;
 mod nat;
 mod on_atms;
+mod placement;
 mod sources;
 mod view;
 
@@ -81,6 +82,7 @@ pub(super) fn check_addresses(config: &Config, hosts: &Hosts, report: &mut Probl
             families(&view, h, report);
         }
         offers(&view, report);
+        placement::check(&view, hosts, report);
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::announce::Announce;
 use super::bounds;
 use super::nat::Nat;
+use super::placement::Active;
 use super::ports::Ports;
 use super::routes::{Route, Rule};
 use super::track::{TieBreaker, Track, TrackedCheck};
@@ -288,7 +289,7 @@ impl Config {
         });
         let all = all.chain(self.notify.iter().map(|line| line.program.path.as_str()));
         let mut programs: Vec<&str> = all.filter(|path| !is_built_in_program(path)).collect();
-        for track in &self.atm_pool.tracks {
+        for track in self.all_tracks() {
             if let TrackedCheck::Program { program, .. } = &track.check {
                 programs.push(&program.path);
             }
@@ -763,6 +764,12 @@ pub struct VirtualHost {
     pub announce: Announce,
     /// `announce=` on the `Address` lines that have it.
     pub announce_overrides: BTreeMap<IpAddr, Announce>,
+    /// `active=`: whether one ATM forwards the VIPs, or all do.
+    pub active: Active,
+    /// `prefer=`: the names of the ATMs that should hold the VIPs, the most preferred first.
+    pub prefer: Vec<String>,
+    /// The `Track` lines, in file order. An ATM must pass them to hold the VIPs.
+    pub tracks: Vec<Track>,
     /// The VIPs from the `Address` lines.
     pub addresses: Vec<IpAddr>,
     /// The interface on which to announce a VIP, for `Address` lines that have `dev <interface>`.
@@ -789,6 +796,9 @@ impl VirtualHost {
             is_floating: true,
             announce: Announce::Arp,
             announce_overrides: BTreeMap::new(),
+            active: Active::One,
+            prefer: Vec::new(),
+            tracks: Vec::new(),
             addresses: Vec::new(),
             devices: BTreeMap::new(),
             prefix_lengths: BTreeMap::new(),

@@ -7,6 +7,7 @@
 // to stderr, and it never blocks.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
+pub mod address_groups;
 pub mod bgp;
 pub mod blocks;
 mod changes;

@@ -1,4 +1,4 @@
-//! Validates the `TieBreaker`, `Preempt` and `Track` lines of the `AtmPool` block.
+//! Validates the `TieBreaker`, `Preempt` and `Track` lines.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;

@@ -3,14 +3,16 @@
 use std::net::IpAddr;
 
 use super::super::announce::Announce;
+use super::super::bounds::ATMS_MAX;
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::keywords::{ADDRESS_OPTIONS, Directive, VIRTUAL_HOST_OPTIONS};
 use super::super::lex::Token;
 use super::super::parse::{ParsedBlock, ParsedStatement};
+use super::super::placement::Active;
 use super::super::places::VirtualHostSpans;
 use super::super::types::{HostAddr, VirtualHost};
-use super::super::values;
+use super::super::values::{self, ValueError};
 use super::{Checker, no_host};
 
 impl<'a> Checker<'a> {
@@ -25,10 +27,18 @@ impl<'a> Checker<'a> {
         let mut host = VirtualHost {
             silent: self.silent(&options),
             announce: self.choice("announce=", &options, &Announce::NAMES),
+            active: self.choice("active=", &options, &Active::NAMES),
+            prefer: self
+                .value(&options, "prefer=", atm_names)
+                .unwrap_or_default(),
+            tracks: self.tracks(block),
             is_floating: !has_pool || options.contains_key("floating"),
             ..VirtualHost::floating(no_host(), pool.map_or("", |word| word.text))
         };
+        let span_of = |option: &str| options.get(option).map_or(block.span(), |it| it.span());
         let mut places = VirtualHostSpans {
+            active: span_of("active="),
+            prefer: span_of("prefer="),
             host: host_word.map_or(block.span(), Token::span),
             atm_pool: pool.map_or(block.span(), Token::span),
             ..VirtualHostSpans::default()
@@ -56,7 +66,8 @@ impl<'a> Checker<'a> {
                 host.server_pools.push(word.text.to_owned());
                 places.server_pools.push(word.span());
             }
-        } else if line.directive != Directive::AddAtmPool && !host.is_floating {
+        } else if matches!(line.directive, Directive::Route | Directive::Rule) && !host.is_floating
+        {
             let message = format!("`{}` needs a floating address", line.directive.name());
             self.findings.push(
                 Finding::error(Code::NotFloating, line.span(), message)
@@ -165,4 +176,19 @@ impl<'a> Checker<'a> {
         }
         Some(address)
     }
+}
+
+/// Parses the value of `prefer=`, and spells each ATM as its `AddAtm` line is printed.
+fn atm_names(word: &str) -> Result<Vec<String>, ValueError> {
+    let mut names: Vec<String> = Vec::new();
+    for name in word.split(',') {
+        let name = values::host(name)?.to_string();
+        if names.contains(&name) || names.len() == ATMS_MAX {
+            let message = format!("`prefer=` may name {ATMS_MAX} ATMs, each once");
+            let help = format!("remove `{name}`");
+            return Err(ValueError::new(Code::BadOptionValue, message, help));
+        }
+        names.push(name);
+    }
+    Ok(names)
 }

@@ -8,9 +8,9 @@ use super::{
     port_ranges, ports, required, to_bytes,
 };
 use conf::{
-    AddAtm, AddServer, Agent, AgentOptions, Announce, AtmPool, Config, HostAddr, Nat, Network6,
-    Notify, Offer, Outbound, PrefixLength, Program, Server, ServerPool, Service, TieBreaker,
-    UserCheck, VirtualHost,
+    Active, AddAtm, AddServer, Agent, AgentOptions, Announce, AtmPool, Config, HostAddr, Nat,
+    Network6, Notify, Offer, Outbound, PrefixLength, Program, Server, ServerPool, Service,
+    TieBreaker, UserCheck, VirtualHost,
 };
 
 impl Stored for Config {
@@ -538,6 +538,9 @@ impl Stored for VirtualHost {
             is_floating,
             announce,
             announce_overrides,
+            active,
+            prefer,
+            tracks,
             addresses,
             devices,
             prefix_lengths,
@@ -564,6 +567,9 @@ impl Stored for VirtualHost {
         store::VirtualHost {
             announces_by_bgp: *announce == Announce::Bgp,
             announce_overrides: overrides.collect(),
+            is_active_on_all: *active == Active::All,
+            prefer: prefer.clone(),
+            tracks: forms(tracks),
             is_floating: *is_floating,
             prefix_lengths: prefix_lengths.collect(),
             routes: forms(routes),
@@ -587,6 +593,13 @@ impl Stored for VirtualHost {
                 .map(|it| Ok((address(&it.address)?, announce(it.by_bgp))))
                 .collect::<Result<_, MalformedRecord>>()?,
             silent: form.silent,
+            active: if form.is_active_on_all {
+                Active::All
+            } else {
+                Active::One
+            },
+            prefer: form.prefer,
+            tracks: from_forms(form.tracks)?,
             is_floating: form.is_floating,
             prefix_lengths: form
                 .prefix_lengths
