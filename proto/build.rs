@@ -23,6 +23,21 @@ const ENUM_FIELDS: [(&str, &str, &str, &str); 7] = [
     ),
 ];
 
+/// The fields that only a cluster with node leases sets. Other clusters omit them from JSON.
+const NODE_LEASE_FIELDS: [&str; 11] = [
+    "AtmStatus.node_lease",
+    "Connection.atms",
+    "GetCountersResponse.shares",
+    "GetStatusResponse.addresses",
+    "GetStatusResponse.shares",
+    "GetTrafficResponse.shares",
+    "HomesStatus.unconfirmed_ms",
+    "ListConnectionsResponse.silent_atms",
+    "SetAtmStateResponse.forwards",
+    "SetServerStateResponse.silent_atms",
+    "TracedFrame.atm",
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=atm");
     let files = protox::compile(
@@ -61,6 +76,12 @@ fn main() -> Result<(), Box<dyn Error>> {
                 format!("{ADMIN}.{message}.{name}.{unspecified}"),
                 r#"#[serde(rename = "unknown")]"#,
             );
+    }
+    for field in NODE_LEASE_FIELDS {
+        builder = builder.field_attribute(
+            format!("{ADMIN}.{field}"),
+            r#"#[serde(skip_serializing_if = "crate::json::is_default")]"#,
+        );
     }
     builder.compile_fds(files)?;
     describe_public_api()

@@ -16,6 +16,13 @@ impl GetStatusResponse {
         self.servers.iter().find(|server| server.name == name)
     }
 
+    /// Returns the names of the forwarding ATMs whose connections the counts lack. A drain is not
+    /// complete while there are any.
+    pub fn silent_atms(&self) -> Vec<&str> {
+        let silent = self.shares.iter().filter(|share| !share.error.is_empty());
+        silent.map(|share| share.atm.as_str()).collect()
+    }
+
     /// Returns whether every ATM is reachable and has applied the whole log.
     pub fn all_caught_up(&self) -> bool {
         self.atms.iter().all(|atm| atm.reachable && atm.lag == 0)
@@ -87,6 +94,22 @@ impl crate::admin::v1::BgpSessionStatus {
     /// Returns true if the ATM could announce all addresses now.
     pub fn is_usable(&self) -> bool {
         self.state == crate::BGP_ESTABLISHED && self.error.is_empty()
+    }
+}
+
+impl crate::admin::v1::Traffic {
+    /// Adds the counts of `other`.
+    pub const fn include(&mut self, other: &Self) {
+        self.packets_in = self.packets_in.saturating_add(other.packets_in);
+        self.bytes_in = self.bytes_in.saturating_add(other.bytes_in);
+        self.packets_out = self.packets_out.saturating_add(other.packets_out);
+        self.bytes_out = self.bytes_out.saturating_add(other.bytes_out);
+        self.replies_bypass |= other.replies_bypass;
+    }
+
+    /// Returns the number of packets in both directions.
+    pub const fn packets(&self) -> u64 {
+        self.packets_in.saturating_add(self.packets_out)
     }
 }
 
