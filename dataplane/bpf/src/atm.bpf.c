@@ -145,6 +145,8 @@ struct work {
 	__u32 address[4], iface;
 	// The length of the largest IP packet that the frame stands for.
 	__u32 packet_len;
+	// The number of IP packets that the frame stands for, and their total length.
+	__u32 packets, bytes;
 	// Set for a SYN, FIN or RST, which no flow entry covers.
 	__u32 changes_state;
 	// The keys of the home maps.
@@ -156,6 +158,11 @@ struct work {
 
 // The bits of a value in `atm_roles`. They must match those in bypass.rs.
 enum role { BALANCED = 1, FLOATING = 2, BEHIND_NAT = 4 };
+
+// A value of `atm_counters`. The order must match `Kernel::forwarded`.
+struct forwarded {
+	__u64 frames, packets, bytes;
+};
 
 // The numbers of frames that have bypassed user space on one interface.
 struct bypassed {
@@ -178,7 +185,7 @@ SEC("maps") struct map atm_work = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct 
 // The fence builds its key here. Without CAP_PERFMON, the verifier of Linux 6.1 rejects a partial
 // write to a stack slot that holds a constant.
 SEC("maps") struct map atm_source = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct source), 1, 0 };
-SEC("maps") struct map atm_counters = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, 8, 1, 0 };
+SEC("maps") struct map atm_counters = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct forwarded), 1, 0 };
 // For each counter, the distance of its flow entries' generation from the common one.
 SEC("maps") struct map atm_offsets = { BPF_MAP_TYPE_ARRAY, 4, 4, 1, 0 };
 // The addresses whose packets user space acts on. Valid only while `has_roles` is set.
@@ -463,6 +470,10 @@ INLINE bool decide(struct work *work, void *frame, bool is_xdp, __u32 len, __u32
 	if (segment && (work->key.protocol != IPPROTO_TCP || segment < SEGMENT_MIN))
 		return false;
 	work->packet_len = segment ? headers + segment : work->ip_len;
+	// Each further segment of a GSO frame repeats the headers. `Volume::of_frame` does the same.
+	__u32 further = segment && work->ip_len > headers ? (work->ip_len - headers - 1) / segment : 0;
+	work->packets = 1 + further;
+	work->bytes = work->ip_len + further * headers;
 	volatile struct shared *shared = only(&atm_shared);
 	return shared && (has_flow_entry(work, shared, is_xdp) || goes_home(work, shared, is_xdp));
 }
@@ -537,9 +548,12 @@ INLINE void lose(void)
 
 INLINE void count(struct work *work)
 {
-	__u64 *frames = map_lookup_elem(&atm_counters, &work->entry.counter);
-	if (frames)
-		++*frames;
+	struct forwarded *forwarded = map_lookup_elem(&atm_counters, &work->entry.counter);
+	if (forwarded) {
+		forwarded->frames++;
+		forwarded->packets += work->packets;
+		forwarded->bytes += work->bytes;
+	}
 }
 
 // The rewrite functions return true on failure. `size` is the length of the new IP header.

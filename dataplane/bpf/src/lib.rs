@@ -69,7 +69,7 @@ pub struct Kernel {
     /// The array in which the programs find the current map of flow entries.
     current: Mutex<ArrayOfMaps<MapData, EntryMap>>,
     entries: Mutex<Entries>,
-    counters: PerCpuArray<MapData, u64>,
+    counters: PerCpuArray<MapData, [u64; 3]>,
     offsets: Mutex<Array<MapData, u32>>,
     fenced: Mutex<fence::FenceMap>,
     roles: Mutex<bypass::Roles>,
@@ -289,10 +289,13 @@ impl Kernel {
         (machine != 0).then(|| machine.saturating_add_signed(self.ahead))
     }
 
-    /// Returns the number of frames forwarded by the flow entries that share `counter`.
-    pub fn forwarded(&self, counter: u32) -> u64 {
+    /// Returns the numbers of frames, IP packets and bytes, in this order, that the flow entries
+    /// and templates with this `counter` have forwarded.
+    pub fn forwarded(&self, counter: u32) -> [u64; 3] {
         let by_cpu = self.counters.get(&counter, 0);
-        by_cpu.map_or(0, |frames| frames.iter().sum())
+        by_cpu.map_or([0; 3], |by_cpu| {
+            [0, 1, 2].map(|at| by_cpu.iter().map(|counts| counts[at]).sum())
+        })
     }
 
     /// Returns how many frames the gate and the fence have dropped.

@@ -21,7 +21,7 @@ use crate::conntrack::packed::Interner;
 use crate::hashing::ConfigMap;
 use crate::nat::translate::Translation;
 use crate::rewrite::{Egress, Tunnel};
-use crate::{Counters, FiveTuple, FlowLabels, IfaceId, MacAddr};
+use crate::{Counters, FiveTuple, FlowLabels, IfaceId, MacAddr, Volume};
 
 /// The five-tuple that a flow entry matches, laid out as the key of the BPF map.
 pub type FlowKey = [u8; 40];
@@ -43,8 +43,8 @@ pub struct FastPath {
     on_link: BTreeSet<(IpAddr, u32)>,
     /// The updates that the kernel has not received yet, in order.
     changes: Vec<(FlowKey, Option<FlowEntry>)>,
-    /// The key of each kernel counter, and the counter's value when it was last read.
-    counters: Vec<(CounterKey, u64)>,
+    /// The key of each kernel counter, and its frames, packets and bytes when it was last read.
+    counters: Vec<(CounterKey, [u64; 3])>,
     counter_of: ConfigMap<CounterKey, u32>,
     /// For each kernel counter, the distance of its entries' generation from `generation`.
     offsets: Vec<u32>,
@@ -119,10 +119,10 @@ impl EntryShape {
 /// not be offloaded during that generation.
 const NO_OFFLOAD: u32 = 1;
 
-/// Identifies a kernel counter by flow labels, ingress interface and egress interface.
-type CounterKey = (FlowLabels, IfaceId, IfaceId);
+/// Identifies a kernel counter by flow labels, ingress interface, egress interface and direction.
+type CounterKey = (FlowLabels, IfaceId, IfaceId, Direction);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Direction {
     ToServer,
     ToClient,
@@ -178,7 +178,7 @@ impl FastPath {
     /// of the last time that it was read.
     pub fn between_ifaces(&self) -> impl Iterator<Item = (IfaceId, IfaceId, u64)> {
         let counters = self.counters.iter();
-        counters.map(|((_, from, to), frames)| (*from, *to, *frames))
+        counters.map(|((_, from, to, _), [frames, ..])| (*from, *to, *frames))
     }
 
     pub(crate) const fn is_enabled(&self) -> bool {
@@ -219,7 +219,7 @@ impl FastPath {
         direction: Direction,
         flow_spec: &FlowSpec,
     ) -> Option<()> {
-        let counter = self.counter(flow_spec)?;
+        let counter = self.counter(flow_spec, direction)?;
         let generation = self.generation_of(counter);
         let mark = if flow_spec.no_offload { NO_OFFLOAD } else { 0 };
         let new = EntryShape::new(&flow_spec.tuple, owner, counter, generation | mark);
@@ -248,7 +248,7 @@ impl FastPath {
 
     /// Returns a flow entry of the current generation that belongs to no connection (ADR-0034).
     pub(crate) fn template(&mut self, flow_spec: &FlowSpec) -> Option<FlowEntry> {
-        let counter = self.counter(flow_spec)?;
+        let counter = self.counter(flow_spec, Direction::ToServer)?;
         Some(flow_spec.entry(self.generation_of(counter), counter))
     }
 
@@ -297,12 +297,15 @@ impl FastPath {
     }
 
     /// Adds the frames that the kernel has forwarded since the last call to `counters`.
-    pub(crate) fn count(&mut self, read: impl Fn(u32) -> u64, counters: &mut Counters) {
-        for (counter, ((labels, ..), frames)) in (0..).zip(&mut self.counters) {
-            let more = read(counter).saturating_sub(*frames);
-            if more > 0 {
-                *frames += more;
-                counters.count_offloaded(*labels, more);
+    pub(crate) fn count(&mut self, read: impl Fn(u32) -> [u64; 3], counters: &mut Counters) {
+        for (counter, ((labels, _, _, direction), known)) in (0..).zip(&mut self.counters) {
+            let now = read(counter);
+            let [frames, packets, bytes] = [0, 1, 2].map(|at| now[at].saturating_sub(known[at]));
+            // The three numbers are not read at one instant, so any of them may rise alone.
+            if frames | packets | bytes != 0 {
+                *known = [known[0] + frames, known[1] + packets, known[2] + bytes];
+                let volume = Volume { packets, bytes };
+                counters.count_offloaded(*labels, frames, (*direction, volume));
             }
         }
     }
@@ -317,15 +320,15 @@ impl FastPath {
 
     /// Returns the index of the kernel counter for a flow, allocating one if needed. The last 256
     /// counters are reserved for counts without labels.
-    fn counter(&mut self, flow_spec: &FlowSpec) -> Option<u32> {
+    fn counter(&mut self, flow_spec: &FlowSpec, direction: Direction) -> Option<u32> {
         let next = u32::try_from(self.counters.len()).ok()?;
         for (labels, spared) in [(flow_spec.labels, 256), (FlowLabels::default(), 0)] {
-            let counted = (labels, flow_spec.iface, flow_spec.egress.iface);
+            let counted = (labels, flow_spec.iface, flow_spec.egress.iface, direction);
             if let Some(counter) = self.counter_of.get(&counted) {
                 return Some(*counter);
             }
             if next + spared < Self::COUNTERS_MAX {
-                self.counters.push((counted, 0));
+                self.counters.push((counted, [0; 3]));
                 self.offsets.push(0);
                 self.counter_of.insert(counted, next);
                 return Some(next);

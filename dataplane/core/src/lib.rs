@@ -38,6 +38,7 @@ pub use announce::rivals::Rival;
 pub use announce::tie_breaker::Heard;
 pub use conntrack::{Load, Progress};
 pub use counters::services::ServiceCount;
+pub use counters::traffic::{Traffic, Volume};
 pub use counters::{Counters, Event};
 pub use dataplane_wire::beacon::Rank;
 pub use dataplane_wire::{MacAddr, Malformed};

@@ -1,8 +1,15 @@
 //! The forwarder's counters. Only the forwarder updates them, and the engine takes copies.
 
 pub(crate) mod services;
+pub(crate) mod traffic;
+
+use std::collections::BTreeMap;
+
+use model::ids::{ServerId, VirtualServiceId};
 
 use crate::counters::services::{ServiceCount, ServiceCounters};
+use crate::counters::traffic::{Traffic, Volume};
+use crate::fast_path::Direction;
 use crate::{DropReason, FlowLabels, ForwardingTable, Verdict};
 
 /// Totals since the forwarder was created. They are never reset, and at 64 bits they do not
@@ -179,21 +186,37 @@ impl Counters {
         self.by_service.rows()
     }
 
+    /// Returns the packets that were forwarded, or held for forwarding, by service and server.
+    pub fn traffic(&self) -> BTreeMap<(VirtualServiceId, ServerId), Traffic> {
+        self.by_service.traffic()
+    }
+
     /// Returns how often `event` has occurred.
     pub const fn event(&self, event: Event) -> u64 {
         self.events[event as usize]
     }
 
-    pub(crate) fn count(&mut self, verdict: Verdict, labels: FlowLabels) {
+    #[inline]
+    pub(crate) fn count(
+        &mut self,
+        verdict: Verdict,
+        labels: FlowLabels,
+        packets: (Direction, Volume),
+    ) {
         self.verdicts[verdict.index()] += 1;
-        self.by_service.count(labels, verdict);
+        self.by_service.add_received(labels, verdict, 1, packets);
     }
 
-    pub(crate) fn count_offloaded(&mut self, labels: FlowLabels, frames: u64) {
+    pub(crate) fn count_offloaded(
+        &mut self,
+        labels: FlowLabels,
+        frames: u64,
+        packets: (Direction, Volume),
+    ) {
         self.verdicts[Verdict::Transmit.index()] += frames;
         self.events[Event::Offloaded as usize] += frames;
         self.by_service
-            .add(labels, Verdict::Transmit, false, frames);
+            .add_received(labels, Verdict::Transmit, frames, packets);
     }
 
     pub(crate) fn count_bypassed(&mut self, frames: u64) {

@@ -4,14 +4,16 @@
 //! server, and frames for services and servers that have been removed from the table.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::ids::{ServerId, VirtualServiceId};
 
+use super::traffic::{Traffic, Volume};
+use crate::fast_path::Direction;
 use crate::hashing::ConfigMap;
 use crate::{Event, FlowLabels, ForwardingTable, Verdict};
 
-/// The maximum number of 16-byte rows: enough for 1,000 servers with 8 services and 8 verdicts
+/// The maximum number of 48-byte rows: enough for 1,000 servers with 8 services and 8 verdicts
 /// each. Once the limit is reached, frames without a row are counted only in the totals.
 const ROWS_MAX: usize = 65_536;
 
@@ -21,7 +23,14 @@ const ROWS_MAX: usize = 65_536;
 /// server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ServiceCounters {
-    rows: ConfigMap<Row, u64>,
+    rows: ConfigMap<Row, Counts>,
+}
+
+/// The traffic is kept beside the frames, so that one lookup serves both.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Counts {
+    frames: u64,
+    traffic: Traffic,
 }
 
 /// The number of frames with one verdict, for one virtual service and server.
@@ -88,27 +97,59 @@ impl Row {
 }
 
 impl ServiceCounters {
-    pub(crate) fn count(&mut self, labels: FlowLabels, verdict: Verdict) {
-        self.add(labels, verdict, false, 1);
+    /// Counts frames that arrived with these `packets` and got this verdict.
+    #[inline]
+    pub(crate) fn add_received(
+        &mut self,
+        labels: FlowLabels,
+        verdict: Verdict,
+        frames: u64,
+        (direction, volume): (Direction, Volume),
+    ) {
+        self.update(labels, verdict, false, |counts| {
+            counts.frames += frames;
+            counts.traffic.count(direction, volume);
+        });
     }
 
     /// Counts the outcome of a held frame.
     pub(crate) fn count_held(&mut self, labels: FlowLabels, end: Verdict) {
-        self.add(labels, end, true, 1);
+        self.update(labels, end, true, |counts| counts.frames += 1);
     }
 
-    /// Adds `more` frames to a row.
     #[inline]
-    pub(crate) fn add(&mut self, labels: FlowLabels, verdict: Verdict, held: bool, more: u64) {
+    fn update(
+        &mut self,
+        labels: FlowLabels,
+        verdict: Verdict,
+        held: bool,
+        change: impl FnOnce(&mut Counts),
+    ) {
         if labels == FlowLabels::default() {
             return;
         }
         let row = Row::new(labels, verdict, held);
-        if let Some(frames) = self.rows.get_mut(&row) {
-            *frames += more;
+        if let Some(counts) = self.rows.get_mut(&row) {
+            change(counts);
         } else if self.rows.len() < ROWS_MAX {
-            self.rows.insert(row, more);
+            change(self.rows.entry(row).or_default());
         }
+    }
+
+    /// Sums the traffic of the frames that went on, or were held, by service and server.
+    pub(crate) fn traffic(&self) -> BTreeMap<(VirtualServiceId, ServerId), Traffic> {
+        let mut sums = BTreeMap::<_, Traffic>::new();
+        #[expect(clippy::disallowed_methods, reason = "a sum has no order")]
+        let rows = self.rows.iter();
+        for (row, counts) in rows {
+            let FlowLabels { service, server } = row.labels();
+            if let Some(path) = service.zip(server)
+                && let Some((Verdict::Transmit | Verdict::Deliver | Verdict::Held, _)) = row.end()
+            {
+                sums.entry(path).or_default().include(counts.traffic);
+            }
+        }
+        sums
     }
 
     /// Removes the rows of services and servers that are not in `table`.
@@ -131,7 +172,7 @@ impl ServiceCounters {
         let mut rows: Vec<(Row, u64)> = self
             .rows
             .iter()
-            .map(|(row, frames)| (*row, *frames))
+            .map(|(row, counts)| (*row, counts.frames))
             .collect();
         rows.sort_unstable();
         let by_service = |(row, frames): (Row, u64)| {
@@ -151,6 +192,31 @@ impl ServiceCounters {
 mod tests {
     use super::*;
     use crate::DropReason;
+
+    impl ServiceCounters {
+        /// Counts one packet of 100 bytes from a client.
+        fn count(&mut self, labels: FlowLabels, verdict: Verdict) {
+            let (packets, bytes) = (1, 100);
+            let packet = (Direction::ToServer, Volume { packets, bytes });
+            self.add_received(labels, verdict, 1, packet);
+        }
+    }
+
+    #[test]
+    fn traffic_includes_a_held_packet_once_and_no_dropped_one() {
+        let (mut counters, path) = (ServiceCounters::default(), labels(Some(2), Some(1)));
+        counters.count(path, Verdict::Held);
+        counters.count_held(path, Verdict::Transmit);
+        counters.count(path, Verdict::Transmit);
+        counters.count(path, Verdict::Drop(DropReason::TableFull));
+        let traffic = Vec::from_iter(counters.traffic().into_values());
+        let (packets, bytes) = (2, 200);
+        let expected = Traffic {
+            to_server: Volume { packets, bytes },
+            from_server: Volume::default(),
+        };
+        assert_eq!(traffic, [expected]);
+    }
 
     fn labels(service: Option<u16>, server: Option<u16>) -> FlowLabels {
         FlowLabels {
@@ -212,6 +278,7 @@ mod tests {
         }
         counters.count(first, Verdict::Transmit);
         assert_eq!(counters.rows.len(), ROWS_MAX);
-        assert_eq!(counters.rows[&Row::new(first, Verdict::Transmit, false)], 2);
+        let row = Row::new(first, Verdict::Transmit, false);
+        assert_eq!(counters.rows[&row].frames, 2);
     }
 }

@@ -50,6 +50,7 @@ use model::ids::{ServerId, VirtualServiceId};
 
 use crate::announce::{Announcer, Context};
 use crate::conntrack::{Flow, Load, Progress};
+use crate::fast_path::Direction;
 use crate::fragments::part::FragmentInfo;
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::{Gate, Resolving, TxPermit};
@@ -62,7 +63,7 @@ use crate::routing::{Path, Routing};
 use crate::transport::{Segment, protocol};
 use crate::{
     Counters, DropReason, Event, FlowKey, Frame, HashSeed, IfaceId, Interface, Limits, MacAddr,
-    Sink, Verdict,
+    Sink, Verdict, Volume,
 };
 use emitter::{Emitter, Piece};
 use floating::HostTraffic;
@@ -104,6 +105,8 @@ pub struct Forwarder {
     host_traffic: HostTraffic,
     emitter: Emitter,
     labels: FlowLabels,
+    /// The direction of the current frame, for the counters.
+    direction: Direction,
     counters: Counters,
 }
 
@@ -125,6 +128,7 @@ impl Forwarder {
             host_traffic: HostTraffic::default(),
             emitter: Emitter::default(),
             labels: FlowLabels::default(),
+            direction: Direction::ToServer,
             counters: Counters::default(),
         }
     }
@@ -147,12 +151,15 @@ impl Forwarder {
         out: &mut impl Sink,
     ) -> Verdict {
         self.labels = FlowLabels::default();
+        self.direction = Direction::ToServer;
+        let volume = Volume::of_frame(&frame);
         let mut out = Resolving::new(out);
         let verdict = self.classify(iface, frame, waited, now, &mut out);
         if !out.unresolved.is_empty() {
             self.queue_unresolved(out.unresolved);
         }
-        self.counters.count(verdict, self.labels);
+        self.counters
+            .count(verdict, self.labels, (self.direction, volume));
         verdict
     }
 
@@ -257,6 +264,7 @@ impl Forwarder {
             && let Ok(mut packet) = Ip::parse_mut(packet)
             && let Some(result) = self.handle_reverse(frame, &mut packet, now, out)
         {
+            self.direction = Direction::ToClient;
             return result.unwrap_or_else(Verdict::Drop);
         }
         if !for_vip || !(to_us || link.destination.is_group()) {

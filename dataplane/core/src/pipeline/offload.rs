@@ -48,9 +48,9 @@ impl Forwarder {
         &mut self.flows.connections.fast_path
     }
 
-    /// Adds the frames that the kernel has forwarded to the counters. `read` returns the value of
-    /// the kernel counter with the given index.
-    pub fn count_offloaded(&mut self, read: impl Fn(u32) -> u64) {
+    /// Adds the frames that the kernel has forwarded to the counters. `read` returns the frames,
+    /// packets and bytes of the kernel counter with the given index.
+    pub fn count_offloaded(&mut self, read: impl Fn(u32) -> [u64; 3]) {
         self.flows
             .connections
             .fast_path

@@ -163,9 +163,21 @@ fn a_connection_lives_and_counts_while_only_the_kernel_sees_it() {
     }
     assert!(rig.is_offloaded(&frame));
 
+    let sent = |rig: &Rig| {
+        rig.counters()
+            .traffic()
+            .into_values()
+            .next()
+            .unwrap()
+            .to_server
+    };
+    let before = sent(&rig);
     for total in [5, 7, 7] {
-        rig.forwarder.count_offloaded(|_| total);
+        rig.forwarder
+            .count_offloaded(|_| [total, 2 * total, 1000 * total]);
     }
+    assert_eq!((before.packets, sent(&rig).packets), (2, 2 + 14));
+    assert_eq!(sent(&rig).bytes, before.bytes + 7000);
     assert_eq!(rig.counters().event(Event::Offloaded), 7);
     assert_eq!(rig.counters().verdict(Verdict::Transmit), 2 + 7);
     assert_eq!(rig.counters().by_service()[0].frames, 2 + 7);
