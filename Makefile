@@ -248,8 +248,9 @@ test-guest: tools mail-packages build
 	  chaos-tests/guest/run "modprobe -a nfsd nfsv4; $$e2e --include-ignored --skip child_ --test-threads 1 $(GUEST_TESTS)"
 
 # Injects random faults for ten minutes, then checks the history. TIME=8h SEED=4711 runs others.
-chaos: tools build
-	$(CHAOS) run --time $(or $(TIME),10m) $(if $(SEED),--seed $(SEED))
+# ROUTED=1 lets all ATMs forward behind a router with ECMP.
+chaos: tools $(if $(ROUTED),routing) build
+	$(CHAOS) run --time $(or $(TIME),10m) $(if $(SEED),--seed $(SEED)) $(if $(ROUTED),--routed)
 
 # Mutation tests: each planted bug must make a unit test or the simulator fail. Needs no lab.
 # BUGS='--bug no-lease-wait' simulates only that one.

@@ -54,6 +54,11 @@ pub fn with_routing(text: &str) -> Result<String, PlanError> {
     Ok(print(&config).lines().map(announce).collect())
 }
 
+/// Lets all ATMs forward the VIPs of a configuration from [`with_routing`].
+pub fn with_all_active(text: &str) -> String {
+    text.replace(" announce=bgp\n", " announce=bgp active=all\n")
+}
+
 /// Returns `text` with a floating address for each of `addresses`.
 pub fn with_floating(text: &str, addresses: &[IpAddr]) -> String {
     let block = |address: &IpAddr| {

@@ -38,7 +38,8 @@ mod testing;
 
 pub use builder::Builder;
 pub use configuration::{
-    note, read_configuration, with_floating, with_note, with_routing, with_tie_breaker,
+    note, read_configuration, with_all_active, with_floating, with_note, with_routing,
+    with_tie_breaker,
 };
 pub use decapsulation::{NoDecapsulation, kernel_has_ipip, require_decapsulation};
 pub use default_conf::{ATMS_MAX, LINES_PORT, NETWORKS_MAX, SERVERS_MAX, default_configuration};

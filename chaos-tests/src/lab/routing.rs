@@ -41,12 +41,14 @@ protocol kernel { merge paths; ipv6 { export where source = RTS_BGP; }; }
 template bgp atm { local as 65001; passive; bfd on; error wait time 1, 2; }
 ";
 
-/// ECMP by addresses, protocol and ports (ip-sysctl.rst). Policy 1 would use the hash that the
-/// sender's socket left on a packet, which a veth preserves and each retransmission changes.
-const ECMP: [(&str, &str); 2] = [
-    ("fib_multipath_hash_fields", "0x37"),
-    ("fib_multipath_hash_policy", "3"),
-];
+/// ECMP by chosen fields (ip-sysctl.rst). Policy 1 would use the hash that the sender's socket left
+/// on a packet, which a veth preserves and each retransmission changes.
+const HASH_POLICY: &str = "3";
+
+/// The fields for that hash, of which the first are the addresses, the protocol and the ports. All
+/// have the client's address and port, so each spreads the connections, but in a different way.
+/// Unlike `fib_multipath_hash_seed`, this works before Linux 6.11.
+const HASH_FIELDS: [u32; 8] = [0x37, 0x17, 0x33, 0x13, 0x35, 0x15, 0x31, 0x11];
 
 /// The daemon that passes an ATM's routes on to the router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -111,7 +113,7 @@ impl RoutingDaemon {
 pub(super) fn start(lab: &Lab, daemon: RoutingDaemon) -> Result<(), LabError> {
     let record = lab.record();
     let router = require_router(&record)?;
-    netns::in_namespace(&router.namespace, enable_ecmp)??;
+    netns::in_namespace(&router.namespace, || enable_ecmp(HASH_FIELDS[0]))??;
     let atms = || record.hosts.iter().filter(|host| host.atm);
     let mut text = format!("router id {};\n{ROUTER_CONF}", router.address);
     for atm in atms() {
@@ -154,6 +156,12 @@ fn for_networks(line: &str, vips: &[IpAddr]) -> BTreeSet<String> {
 }
 
 impl Lab {
+    /// Makes the router of a routed lab spread the connections over its next hops anew. With N next
+    /// hops, all but 1/N of them move.
+    pub fn rehash(&self) -> Result<(), LabError> {
+        netns::in_namespace(&require_router(&self.record())?.namespace, use_next_hash)?
+    }
+
     /// Returns the hosts to which the router of a routed lab has a host route for `address`.
     pub fn next_hops(&self, address: IpAddr) -> Result<Vec<String>, LabError> {
         let record = self.record();
@@ -185,14 +193,23 @@ fn require_router(record: &Record) -> Result<&HostRecord, LabError> {
     record.central_router().ok_or_else(missing)
 }
 
-fn enable_ecmp() -> Result<(), LabError> {
+fn enable_ecmp(fields: u32) -> Result<(), LabError> {
+    let fields = fields.to_string();
     for family in ["ipv4"].into_iter().chain(has_ipv6().then_some("ipv6")) {
-        for (name, value) in ECMP {
-            let path = format!("/proc/sys/net/{family}/{name}");
+        for (name, value) in [("fields", fields.as_str()), ("policy", HASH_POLICY)] {
+            let path = format!("/proc/sys/net/{family}/fib_multipath_hash_{name}");
             fs::write(&path, value).map_err(LabError::io(format!("write {value} to {path}")))?;
         }
     }
     Ok(())
+}
+
+fn use_next_hash() -> Result<(), LabError> {
+    let path = "/proc/sys/net/ipv4/fib_multipath_hash_fields";
+    let text = fs::read_to_string(path).map_err(LabError::io(format!("read {path}")))?;
+    let is_in_use = |fields: &u32| text.trim().parse() == Ok(*fields);
+    let at = HASH_FIELDS.iter().position(is_in_use).unwrap_or(0);
+    enable_ecmp(HASH_FIELDS[(at + 1) % HASH_FIELDS.len()])
 }
 
 #[cfg(test)]

@@ -89,6 +89,7 @@ impl Fault {
     pub const BLOCK_PEER_PORT: Self = Self::Host(HostFault::PeerPortBlocked);
     pub const CRASH: Self = Self::Host(HostFault::Crash);
     pub const LINK_DOWN: Self = Self::Host(HostFault::LinkDown);
+    pub const REHASH: Self = Self::Network(NetworkFault::Rehash);
     pub const SWITCHOVER: Self = Self::Operation(OperationFault::Failover { to: None });
 
     fn by_family(&self) -> (Family, &dyn Inject) {

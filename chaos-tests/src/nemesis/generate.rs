@@ -7,6 +7,10 @@
 //!
 //! Some storms are preceded by a succession: two active ATMs in a row are killed while servers are
 //! out of rotation. It endangers the connections that have no record (ADR-0032).
+//!
+//! In a routed lab, rehashes and changes of servers accompany the other faults (ADR-0037).
+
+use std::ops::Range;
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -121,7 +125,52 @@ pub fn generate(seed: u64, families: &[Family], bounds: &Bounds, length_ms: u64)
             (storms, audits) = (0, audits + 1);
         }
     }
+    if bounds.routed {
+        add_rehashes_and_server_changes(&mut schedule, &mut rng, bounds);
+    }
     schedule
+}
+
+/// Adds two rehashes to each short fault, and takes a server out at about the same time unless one
+/// is out already. The audits, whose faults last longer, must stay undisturbed.
+fn add_rehashes_and_server_changes(schedule: &mut Schedule, rng: &mut Pcg64, bounds: &Bounds) {
+    let (mut starts, mut absences) = (Vec::new(), Vec::new());
+    for (_, fault, from, until) in schedule.faults() {
+        if matches!(
+            fault.kind,
+            Fault::Operation(OperationFault::ServerOut { .. })
+        ) {
+            absences.push(from..until);
+        } else if until - from < AUDIT_HALF_MS {
+            starts.push(from);
+        }
+    }
+    let servers = u16::try_from(bounds.servers).unwrap_or(u16::MAX);
+    for from in starts {
+        if schedule.steps.len() + 6 > STEPS_MAX {
+            return;
+        }
+        for _ in 0..2 {
+            let at = from + rng.random_range(0..CALM_MS.0 / 2);
+            schedule.add(at, at, TargetedFault::new(Target::AllAtms, Fault::REHASH));
+        }
+        let out_from = (from + rng.random_range(0..200)).saturating_sub(150);
+        let out = out_from..out_from + rng.random_range(CALM_MS.0 / 2..CALM_MS.0 - 200);
+        let is_apart = |other: &Range<u64>| {
+            other.end + RETURN_MS < out.start || out.end + RETURN_MS < other.start
+        };
+        if servers >= 2 && absences.iter().all(is_apart) {
+            let server = rng.random_range(1..=servers);
+            let absence = Absence::ALL[rng.random_range(0..Absence::ALL.len())];
+            let fault = Fault::Operation(OperationFault::ServerOut { server, absence });
+            schedule.add(
+                out.start,
+                out.end,
+                TargetedFault::new(Target::AllAtms, fault),
+            );
+            absences.push(out);
+        }
+    }
 }
 
 /// Draws the faults of a succession, each with its start and end. One server leaves around the
@@ -250,6 +299,7 @@ mod tests {
             switch: seed.is_multiple_of(2),
             rogue: seed.is_multiple_of(3),
             keys: seed % 4 < 2,
+            routed: false,
         }
     }
 
@@ -357,6 +407,32 @@ mod tests {
                 );
             }
             assert!(busy_until <= LENGTH_MS - CALM_MS.0, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn in_a_routed_lab_an_atm_a_server_and_the_hash_change_together() {
+        for seed in 0..20 {
+            let bounds = Bounds {
+                atms: 3,
+                routed: true,
+                ..bounds(seed)
+            };
+            let schedule = generate(seed, &Family::ALL, &bounds, LENGTH_MS);
+            schedule.check().unwrap();
+            let faults = schedule.faults();
+            let starts_near = |name: &str, at: u64| {
+                let mut faults = faults.iter();
+                faults.any(|it| it.1.name().ends_with(name) && it.2.abs_diff(at) < 1_500)
+            };
+            let losses = faults
+                .iter()
+                .filter(|it| ["kill", "crash"].contains(&it.1.name()));
+            let mut starts = losses.map(|it| it.2);
+            assert!(
+                starts.any(|at| starts_near("rehash", at) && starts_near("-server", at)),
+                "seed {seed}"
+            );
         }
     }
 

@@ -239,6 +239,7 @@ impl Draw for HostFault {
                 let bytes = rng.random_range(576..=1_480);
                 (either, Self::SmallMtu { bytes })
             }
+            6.. if bounds.routed => (atm, Self::Crash),
             6 if bounds.rogue => {
                 let fault = Self::Rogue {
                     announce_every_ms: rng.random_range(50..=1_000),

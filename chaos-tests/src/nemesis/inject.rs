@@ -50,6 +50,8 @@ pub struct Bounds {
     pub rogue: bool,
     /// Whether the hosts have keys.
     pub keys: bool,
+    /// Whether each host has a network of its own, behind a router with ECMP.
+    pub routed: bool,
 }
 
 impl Bounds {
@@ -63,6 +65,7 @@ impl Bounds {
             switch: lab.record().switched,
             rogue: hosts.iter().any(|host| host.name() == ROGUE_NAME),
             keys: lab.has_keys(),
+            routed: lab.record().central_router().is_some(),
         }
     }
 

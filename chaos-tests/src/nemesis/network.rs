@@ -34,6 +34,8 @@ pub enum NetworkFault {
     },
     /// Drops the ATMs' gratuitous ARP on its way to the target. ARP replies pass.
     LostAnnouncements,
+    /// Makes the router of a routed lab send most connections to another ATM.
+    Rehash,
 }
 
 impl NetworkFault {
@@ -41,7 +43,11 @@ impl NetworkFault {
     pub fn needs_switch(&self) -> bool {
         match self {
             Self::Disturb { how, .. } => how.needs_switch(),
-            Self::Cut { .. } | Self::Bridge | Self::Shatter | Self::LostAnnouncements => false,
+            Self::Cut { .. }
+            | Self::Bridge
+            | Self::Shatter
+            | Self::LostAnnouncements
+            | Self::Rehash => false,
         }
     }
 }
@@ -55,6 +61,7 @@ impl Inject for NetworkFault {
             Self::Shatter => "shatter",
             Self::Disturb { how, .. } => how.name(),
             Self::LostAnnouncements => "lost-announcements",
+            Self::Rehash => "rehash",
         };
         (name, Impact::Tolerated)
     }
@@ -63,7 +70,7 @@ impl Inject for NetworkFault {
         match self {
             Self::Cut { to, .. } | Self::Disturb { to, .. } => Some(to.clone()),
             Self::Bridge => Some(Target::OtherAtms),
-            Self::Shatter => None,
+            Self::Shatter | Self::Rehash => None,
             Self::LostAnnouncements => Some(Target::AllAtms),
         }
     }
@@ -101,6 +108,7 @@ impl Inject for NetworkFault {
                 frames: Frames::Announcements,
                 ..Impairment::cut(second, first)
             }],
+            Self::Rehash => return Ok(injection.nemesis.lab().rehash()?),
         };
         impair(injection, impairments, undo)
     }
@@ -196,6 +204,7 @@ impl Draw for NetworkFault {
                 let how = Effect::draw(rng, bounds);
                 (target, Self::Disturb { to, how })
             }
+            13.. if bounds.routed => return (AllAtms, Self::Rehash, 0),
             13.. => (NonAtms, Self::LostAnnouncements),
         };
         (target, fault, rng.random_range(bounds.lease_ms..=8_000))

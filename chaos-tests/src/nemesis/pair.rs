@@ -81,6 +81,7 @@ mod tests {
             switch: false,
             rogue: false,
             keys: false,
+            routed: false,
         };
         let schedule = generate_for_pair(1, &Family::ALL, &bounds, 1_800_000);
         schedule.check().unwrap();

@@ -26,7 +26,10 @@ pub use options::{Faults, Options, UnknownFault};
 use crate::cluster::{Cluster, fast_configuration, only_lines};
 use crate::history::{Op, Recorder};
 use crate::injectors::Injectors;
-use crate::lab::{ATMD, Lab, LabError, program, with_floating, with_tie_breaker};
+use crate::lab::{
+    ATMD, Lab, LabError, RoutingDaemon, program, with_all_active, with_floating, with_routing,
+    with_tie_breaker,
+};
 use crate::nemesis::{Family, Schedule};
 use crate::observer::Sender;
 use crate::workload::{self, LOG_FILTER, Workloads};
@@ -115,6 +118,12 @@ const TCP: [(&str, &str); 2] = [
 fn start(options: &Options, schedule: &Schedule, families: &[Family]) -> Result<Cluster, RunError> {
     let mut conf = only_lines(&fast_configuration(options.atms, SERVERS)?)?;
     let mut builder = Lab::builder();
+    if options.routed {
+        conf = with_all_active(&with_routing(&conf).map_err(LabError::from)?);
+        builder = builder.routed(Some(RoutingDaemon::Bird));
+    } else {
+        builder = builder.rogue();
+    }
     if options.atms == 2 {
         conf = with_tie_breaker(&conf).map_err(LabError::from)?;
         conf = with_floating(&conf, &[FLOATING.0]);
@@ -123,7 +132,6 @@ fn start(options: &Options, schedule: &Schedule, families: &[Family]) -> Result<
     let settings = format!("log = {LOG_FILTER:?}\nlog_format = \"json\"\n");
     builder = builder
         .conf(conf)
-        .rogue()
         .dir(options.report.join("lab"))
         .settings(settings);
     if schedule.needs_switch() {

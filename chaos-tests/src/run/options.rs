@@ -16,6 +16,8 @@ const LEASE_MS: u64 = 135;
 pub struct Options {
     /// The number of ATMs. Two get a tie-breaker and a floating address.
     pub atms: usize,
+    /// Whether all ATMs forward, behind a router with ECMP.
+    pub routed: bool,
     /// The report directory.
     pub report: PathBuf,
     /// Another atmd binary, with extra environment variables.
@@ -67,16 +69,17 @@ impl Faults {
         &self,
         seed: u64,
         atms: usize,
-        servers: usize,
+        routed: bool,
         time: Duration,
     ) -> Result<Schedule, UnknownFault> {
         let bounds = Bounds {
             atms,
-            servers,
+            servers: super::SERVERS,
             lease_ms: LEASE_MS,
             // Use both the bridge, which is faster, and the switch, which has more faults.
-            switch: seed.is_multiple_of(3),
-            rogue: true,
+            switch: seed.is_multiple_of(3) && !routed,
+            rogue: !routed,
+            routed,
             // Half of the seeds, both odd and even ones, may lose key files and so run with keys.
             keys: seed % 4 < 2,
         };

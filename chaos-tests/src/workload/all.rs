@@ -82,7 +82,8 @@ pub struct Workloads {
     open: BTreeSet<SocketAddr>,
     probes: Option<Probes>,
     outages: Arc<Mutex<Outages>>,
-    wire: WireMonitor,
+    /// `None` in a routed lab. All ATMs forward there, and most connections never get a record.
+    wire: Option<WireMonitor>,
     leases: Leases,
 }
 
@@ -108,7 +109,8 @@ impl Workloads {
                 (name, namespace, host.admin_socket())
             })
             .collect();
-        let wire = WireMonitor::start(lab)?;
+        let is_routed = lab.record().central_router().is_some();
+        let wire = (!is_routed).then(|| WireMonitor::start(lab)).transpose()?;
 
         let client = lab.host("client")?.namespace().to_owned();
         let vip = lab.vips().first().copied();
@@ -150,7 +152,9 @@ impl Workloads {
 
     /// Processes new frames and log lines. Call this about once a second.
     pub fn follow(&mut self) -> io::Result<()> {
-        self.wire.follow();
+        if let Some(wire) = &mut self.wire {
+            wire.follow();
+        }
         self.leases.follow()
     }
 
@@ -185,7 +189,7 @@ impl Workloads {
         // A connection at its home gets its record later (ADR-0032). The checker reports one that
         // never does.
         let by = Instant::now() + limit / 2;
-        while !self.are_all_recorded() && Instant::now() < by {
+        while self.expects_records() && !self.are_all_recorded() && Instant::now() < by {
             std::thread::sleep(POLL_INTERVAL);
         }
         let by = Instant::now() + limit;
@@ -209,8 +213,14 @@ impl Workloads {
         self.settle();
         let recorder = self.shared.recorder.clone();
         drop(self.connections);
-        self.wire.finish(&recorder);
+        if let Some(wire) = self.wire {
+            wire.finish(&recorder);
+        }
         self.leases.finish()
+    }
+
+    const fn expects_records(&self) -> bool {
+        self.wire.is_some()
     }
 
     fn are_all_recorded(&self) -> bool {
@@ -264,6 +274,7 @@ impl Workloads {
     }
 
     fn read_all(&self, applied: u64) -> Result<(), String> {
+        let lists = self.expects_records();
         let results = self.each(|host, atm| {
             let shared = self.shared.clone();
             Box::pin(async move {
@@ -271,7 +282,7 @@ impl Workloads {
                 if versions::read(&shared, &atm, process, true).await.is_none() {
                     return Err(format!("{host} does not report its version"));
                 }
-                if !members::listing(&shared, &host, &atm, applied).await {
+                if lists && !members::listing(&shared, &host, &atm, applied).await {
                     return Err(format!("{host} does not list its connections"));
                 }
                 Ok(())

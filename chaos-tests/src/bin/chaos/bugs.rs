@@ -71,10 +71,11 @@ fn first_violation(
     let (atms, faults) = setting_for(bug);
     let faults: Faults = faults.parse()?;
     for seed in 1..=args.seeds {
-        let schedule = faults.schedule(seed, atms, run::SERVERS, FAULT_TIME)?;
+        let schedule = faults.schedule(seed, atms, false, FAULT_TIME)?;
         let environment = vec![("ATM_PLANTED".to_owned(), bug.name().to_owned())];
         let options = Options {
             atms,
+            routed: false,
             report: args.reports.join(format!("{bug}-{seed}")),
             daemon: Some((daemon.clone(), environment)),
         };

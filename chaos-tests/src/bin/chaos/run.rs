@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use chaos_tests::clock::realtime_ns;
 use chaos_tests::nemesis::Schedule;
-use chaos_tests::run::{Faults, Interrupt, Options, SERVERS, run};
+use chaos_tests::run::{Faults, Interrupt, Options, run};
 
 use super::output::{self, Output};
 use super::privileges;
@@ -34,6 +34,9 @@ pub(crate) struct Setting {
     /// Number of ATMs; two get a tie-breaker, and one fault at a time
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]
     atms: u8,
+    /// Let all ATMs forward, behind a router with ECMP and BFD; needs BIRD and three ATMs or more
+    #[arg(long)]
+    routed: bool,
     /// Directory of the report [default: target/chaos/run-SEED, or replay-SEED]
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
@@ -49,7 +52,10 @@ pub(crate) fn main(args: &Args) -> ExitCode {
     let seed = args.seed.unwrap_or_else(realtime_ns);
     eprintln!("seed {seed}");
     let atms = usize::from(args.setting.atms);
-    match args.faults.schedule(seed, atms, SERVERS, args.time) {
+    match args
+        .faults
+        .schedule(seed, atms, args.setting.routed, args.time)
+    {
         Ok(schedule) => args.setting.run(&schedule, "run"),
         Err(error) => {
             eprintln!("error: {error}");
@@ -61,6 +67,10 @@ pub(crate) fn main(args: &Args) -> ExitCode {
 impl Setting {
     /// Runs `schedule` and checks the history. `what` is the prefix of the report's name.
     pub(crate) fn run(&self, schedule: &Schedule, what: &str) -> ExitCode {
+        if self.routed && self.atms < 3 {
+            eprintln!("error: --routed needs at least three ATMs: a tie-breaker needs an Ethernet");
+            return ExitCode::from(2);
+        }
         let interrupt = match Interrupt::listen() {
             Ok(interrupt) => interrupt,
             Err(error) => {
@@ -71,6 +81,7 @@ impl Setting {
         let usual = || PathBuf::from(format!("target/chaos/{what}-{}", schedule.seed));
         let options = Options {
             atms: usize::from(self.atms),
+            routed: self.routed,
             report: self.report.clone().unwrap_or_else(usual),
             daemon: None,
         };

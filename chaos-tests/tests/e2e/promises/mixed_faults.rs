@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use chaos_tests::checkers::{Checker, Outcome};
-use chaos_tests::lab::{heavy_load_lock, ready};
-use chaos_tests::run::{Faults, Interrupt, Options, SERVERS, run};
+use chaos_tests::lab::{RoutingDaemon, heavy_load_lock, ready, skipped};
+use chaos_tests::run::{Faults, Interrupt, Options, run};
 
 /// Duration of the fault phase.
 const TIME: Duration = Duration::from_secs(10);
@@ -16,10 +16,11 @@ fn survives(seed: u64, faults: &str) {
     }
     let _lock = heavy_load_lock();
     let faults: Faults = faults.parse().unwrap();
-    let schedule = faults.schedule(seed, 3, SERVERS, TIME).unwrap();
+    let schedule = faults.schedule(seed, 3, false, TIME).unwrap();
     let report = tempfile::tempdir().unwrap();
     let options = Options {
         atms: 3,
+        routed: false,
         report: report.path().to_owned(),
         daemon: None,
     };
@@ -49,4 +50,32 @@ fn ten_seconds_of_mixed_faults() {
 #[ignore = "slow: make test-full"]
 fn ten_seconds_of_kills_and_stops() {
     survives(2, "process");
+}
+
+/// Forty seconds have a succession and a storm.
+#[test]
+#[ignore = "slow: make test-full"]
+fn faults_of_atms_rehashes_and_server_changes_behind_ecmp() {
+    if !ready() {
+        return;
+    }
+    if let Err(missing) = RoutingDaemon::Bird.require() {
+        return skipped(missing);
+    }
+    let _lock = heavy_load_lock();
+    let faults: Faults = "process,host,operation".parse().unwrap();
+    let schedule = faults.schedule(1, 3, true, 4 * TIME).unwrap();
+    let report = tempfile::tempdir().unwrap();
+    let options = Options {
+        atms: 3,
+        routed: true,
+        report: report.path().to_owned(),
+        daemon: None,
+    };
+    let judgement = run(&options, &schedule, &Interrupt::default()).unwrap();
+    let connections = judgement.verdicts.by_checker(Checker::Connections).unwrap();
+    if !judgement.passed() || connections.outcome != Outcome::Holds {
+        let kept = report.keep();
+        panic!("{schedule}\n{judgement}\nreport: {}", kept.display());
+    }
 }
