@@ -27,9 +27,9 @@ pub use app::{
 };
 pub use host::realtime::runtime;
 pub use host::{
-    Caller, Change, ConnectionInfo, EthernetLink, Host, HostFirewall, HostFloating, IfaceView,
-    Keyring, Linux, Listener, LogContents, LogDisk, LogLimits, Pings, Routes, RpcConnection,
-    StaticNetwork, View,
+    BgpStream, Caller, Change, ConnectionInfo, EthernetLink, Host, HostFirewall, HostFloating,
+    IfaceView, Keyring, Linux, Listener, LogContents, LogDisk, LogLimits, Pings, Routes,
+    RpcConnection, StaticNetwork, View,
 };
 pub use rules::{BadRule, Rule, Rules};
 pub use settings::{DEFAULT_PATH, Settings, SettingsError};

@@ -107,7 +107,7 @@ impl Host for Linux {
         &self,
         from: IpAddr,
         to: SocketAddr,
-    ) -> BoxFuture<'static, io::Result<TcpStream>> {
+    ) -> BoxFuture<'static, io::Result<Box<dyn super::BgpStream>>> {
         Box::pin(async move {
             let socket = match from {
                 IpAddr::V4(_) => TcpSocket::new_v4()?,
@@ -119,7 +119,9 @@ impl Host for Linux {
             let stream = stream.into_std()?;
             // Without a free descriptor up there, the routes only go later.
             let moved = rustix::io::fcntl_dupfd_cloexec(&stream, BGP_DESCRIPTOR_MIN);
-            TcpStream::from_std(moved.map_or(stream, Into::into))
+            let stream = TcpStream::from_std(moved.map_or(stream, Into::into))?;
+            let stream: Box<dyn super::BgpStream> = Box::new(stream);
+            Ok(stream)
         })
     }
 

@@ -43,6 +43,7 @@ use futures_util::future::BoxFuture;
 use model::Prefix;
 use model::state::IfaceEntry;
 use rustix::process::{Resource, Rlimit};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 use tonic::transport::server::Router;
 use tonic::transport::{Channel, Endpoint};
@@ -67,6 +68,11 @@ const DESCRIPTORS_MAX: usize = 65_536;
 
 /// Returns whether the host with an address replies to a ping.
 pub type Pings = Arc<dyn Fn(IpAddr) -> bool + Send + Sync>;
+
+/// A connection to the routing daemon.
+pub trait BgpStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> BgpStream for T {}
 
 /// The operating system services that an ATM uses.
 pub trait Host: Send + Sync {
@@ -120,7 +126,7 @@ pub trait Host: Send + Sync {
         &self,
         _from: IpAddr,
         _to: SocketAddr,
-    ) -> BoxFuture<'static, io::Result<tokio::net::TcpStream>> {
+    ) -> BoxFuture<'static, io::Result<Box<dyn BgpStream>>> {
         Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
     }
 

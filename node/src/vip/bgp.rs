@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::LeaseCell;
+use futures_util::FutureExt;
 use model::Instant;
 use model::bgp::{Addresses, Notification, Session, SessionError, SessionState};
 use model::health::EventKind;
 use proto::peer::v1;
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -23,7 +23,7 @@ use tracing::{info, warn};
 use crate::cluster::Node;
 use crate::cluster::raft::StateWatch;
 use crate::cluster::readiness::Need;
-use crate::host::Host;
+use crate::host::{BgpStream, Host};
 use crate::settings::BgpSettings;
 
 /// The interval at which the inputs that wake no task are read.
@@ -188,7 +188,7 @@ impl Speaker {
     async fn connect_and_serve(&mut self) -> Result<(), Failure> {
         self.publish("connecting", self.failure.clone());
         let (from, to) = (self.settings.local_address, self.settings.peer);
-        let mut stream = in_time(self.host.connect_bgp(from, to)).await?;
+        let mut stream = BufReader::new(in_time(self.host.connect_bgp(from, to)).await?);
         let mut session = Session::new(self.settings.session(), self.node.clock.now());
         let outcome = self.serve(&mut stream, &mut session).await;
         if outcome.is_ok() {
@@ -202,18 +202,20 @@ impl Speaker {
 
     async fn serve(
         &mut self,
-        stream: &mut TcpStream,
+        stream: &mut BufReader<Box<dyn BgpStream>>,
         session: &mut Session,
     ) -> Result<(), Failure> {
-        let mut buffer = vec![0; 4096];
         in_time(stream.write_all(&session.take_output())).await?;
         loop {
             // Input comes first, so that a pause of this process does not expire the hold timer.
-            match stream.try_read(&mut buffer) {
-                Ok(0) => return Err(io::Error::other("the connection was closed").into()),
-                Ok(length) => session.receive(&buffer[..length], self.node.clock.now())?,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) => return Err(error.into()),
+            match stream.fill_buf().now_or_never().transpose()? {
+                Some([]) => return Err(io::Error::other("the connection was closed").into()),
+                Some(input) => {
+                    let length = input.len();
+                    session.receive(input, self.node.clock.now())?;
+                    stream.consume(length);
+                }
+                None => {}
             }
             let lease_left = self.node.lease.left();
             let (wanted, why_not) = self.wanted(!lease_left.is_zero());
@@ -240,7 +242,7 @@ impl Speaker {
                 Ok(()) = wakers.floating.changed() => false,
                 Ok(()) = wakers.stopping.changed() => false,
                 () = sleep(wait) => true,
-                _ = stream.readable() => false,
+                input = stream.fill_buf() => input.map(|_| false)?,
             };
             if may_have_changed {
                 self.read_state();
