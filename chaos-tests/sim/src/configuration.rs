@@ -30,8 +30,7 @@ const SPARE_SERVER: u8 = 3;
 /// The largest supported number of ATMs.
 pub(crate) const ATMS_MAX: usize = 9;
 
-/// The kind of cluster. All but the first have a floating address, hear each other's ARP frames,
-/// and suffer faults of whole hosts.
+/// The kind of cluster. All but the first hear each other's ARP frames.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Cluster {
     /// Three or five ATMs, under faults of Raft's network and disks
@@ -43,6 +42,10 @@ pub(crate) enum Cluster {
     Pair,
     /// Three or five ATMs with a tie-breaker
     TieBreaker,
+    /// Three or five ATMs that all forward, behind a router with ECMP
+    Ecmp,
+    /// Three or five ATMs, of which the VIP and a floating address prefer different ones
+    Holders,
 }
 
 impl Cluster {
@@ -60,13 +63,26 @@ impl Cluster {
             Bug::ForkWithoutTail,
             Bug::MergeSkipped,
         ];
-        if bug == Bug::AddressKept {
+        let of_holders = [
+            Bug::NodeLeaseNoWait,
+            Bug::GrantAfterRevoke,
+            Bug::MoveWithoutBarrier,
+        ];
+        if of_holders.contains(&bug) {
+            Self::Holders
+        } else if concerns_shared_vips(bug) {
+            Self::Ecmp
+        } else if bug == Bug::AddressKept {
             Self::Floating
         } else if of_pairs.contains(&bug) {
             Self::Pair
         } else {
             Self::Quorum
         }
+    }
+
+    pub(crate) const fn has_node_leases(self) -> bool {
+        matches!(self, Self::Ecmp | Self::Holders)
     }
 
     pub(crate) const fn has_tie_breaker(self) -> bool {
@@ -90,7 +106,8 @@ pub(crate) enum Scheduler {
 impl Scheduler {
     /// Returns the scheduler for a seed, or one with which `target` can show.
     pub(crate) fn choose(seed: u64, target: Option<Bug>) -> Self {
-        match (target.map(concerns_homes), seed % 3) {
+        let needs_homes = |bug| concerns_homes(bug) || concerns_shared_vips(bug);
+        match (target.map(needs_homes), seed % 3) {
             (Some(false), _) | (None, 0) => Self::Wrr,
             (Some(true) | None, 2) => Self::Auto,
             (Some(true) | None, _) => Self::Maglev,
@@ -117,6 +134,20 @@ fn concerns_homes(bug: Bug) -> bool {
         Bug::LastingNotRecorded,
     ];
     of_homes.contains(&bug)
+}
+
+/// Returns whether `bug` breaks a rule of ADR-0037.
+fn concerns_shared_vips(bug: Bug) -> bool {
+    let of_shared_vips = [
+        Bug::KnownAtOnce,
+        Bug::WatchedGoesHome,
+        Bug::LastRecordWins,
+        Bug::AnyUserCloses,
+        Bug::WishUnfenced,
+        Bug::SharedSettleEarly,
+        Bug::ForwardWithoutJoin,
+    ];
+    of_shared_vips.contains(&bug)
 }
 
 /// Returns an ATM's address on the client network.
@@ -203,21 +234,26 @@ pub(crate) fn text(pool: &Pool, value: u64) -> String {
         "# value {value}\nServices\n  Service lines tcp:{PORT} none{scheduler}\nEndServices\n\
          Servers\n"
     );
+    let has_nat = pool.cluster != Cluster::Ecmp;
     let omitted = pool.toggled.get() ^ (1 << SPARE_SERVER);
     let servers = || (0..SERVERS).filter(move |index| omitted & (1 << index) == 0);
     for index in servers() {
-        let method = if index == NAT_SERVER { "nat" } else { "direct" };
+        let method = if index == NAT_SERVER && has_nat {
+            "nat"
+        } else {
+            "direct"
+        };
         let _ = writeln!(
             text,
             "  Server serv{index} {} {method}{ping}",
             server(index)
         );
     }
-    let _ = write!(
-        text,
-        "EndServers\nNAT\n  Gateway {GATEWAY}\nEndNAT\nServerPool Pool\n  \
-         CheckServerFrequency 200ms\n  CheckServerTimeout 100ms\n"
-    );
+    text.push_str("EndServers\n");
+    if has_nat {
+        let _ = writeln!(text, "NAT\n  Gateway {GATEWAY}\nEndNAT");
+    }
+    text.push_str("ServerPool Pool\n  CheckServerFrequency 200ms\n  CheckServerTimeout 100ms\n");
     for index in servers() {
         let _ = writeln!(text, "  AddServer serv{index} lines/1");
     }
@@ -236,14 +272,29 @@ pub(crate) fn text(pool: &Pool, value: u64) -> String {
         // Two ATMs would get the default gateway.
         text.push_str("  TieBreaker none\n");
     }
+    // Each new version changes the preferences, so the addresses keep moving.
+    let prefer = |shift: u64| {
+        let is_meant = |atm: &usize| ![pool.out.get(), pool.witness()].contains(&Some(*atm));
+        let atms: Vec<usize> = (0..pool.atms).filter(is_meant).collect();
+        let turn = usize::try_from(value / 4 + shift).unwrap_or(0);
+        format!(" prefer={}", atm(atms[turn % atms.len()]))
+    };
+    let (options, floating) = match pool.cluster {
+        Cluster::Quorum => (String::new(), None),
+        Cluster::Floating | Cluster::Pair | Cluster::TieBreaker => {
+            (String::new(), Some(String::new()))
+        }
+        Cluster::Ecmp => (" announce=bgp active=all".to_owned(), None),
+        Cluster::Holders => (prefer(0), Some(prefer(1))),
+    };
     let _ = write!(
         text,
         "  HeartBeatDelay {HEARTBEAT_MS}ms\n  MaxLostHeartbeats 3\n  NumConnections 20000\n  \
          ConnectionTimeout 3600\nEndAtmPool\n\
-         VirtualHost sim\n  Address {VIP}\n  AddAtmPool ATMs\n  AddServerPool Pool\nEndVirtualHost\n"
+         VirtualHost sim{options}\n  Address {VIP}\n  AddAtmPool ATMs\n  AddServerPool Pool\nEndVirtualHost\n"
     );
-    if pool.cluster != Cluster::Quorum {
-        let _ = writeln!(text, "VirtualHost {FLOATING}/24\nEndVirtualHost");
+    if let Some(options) = floating {
+        let _ = writeln!(text, "VirtualHost {FLOATING}/24{options}\nEndVirtualHost");
     }
     text
 }

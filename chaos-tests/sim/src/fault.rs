@@ -1,5 +1,6 @@
 //! The fault schedule, which is generated from the seed before a run starts.
 
+mod ecmp;
 mod homes;
 mod hosts;
 
@@ -87,6 +88,13 @@ pub(crate) enum Fault {
     DeadServer { server: u8, for_ms: u64 },
     /// An operator removes a server from the configuration, or adds the spare one.
     Reconfigure { server: u8, for_ms: u64 },
+    /// The network drops all messages between the active ATM and one of its backups, which are
+    /// numbered from 0 and counted round.
+    CutFromActive { backup: usize, for_ms: u64 },
+    /// The router spreads the connections over the ATMs anew.
+    Rehash,
+    /// The router sends each packet to a random ATM, whether or not that has a route.
+    Spray { for_ms: u64 },
 }
 
 /// A fault and its start time.

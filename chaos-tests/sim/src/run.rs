@@ -2,6 +2,7 @@
 
 mod ethernet;
 mod nemesis;
+mod node_leases;
 mod observe;
 mod promises;
 mod tables;
@@ -31,6 +32,7 @@ use crate::fault::{Fault, Schedule};
 use crate::frames::{self, Segment};
 use crate::machine::{Clock, Machine, OPERATORS_PORT};
 use crate::operators::{self, History, ServerChanges};
+use node_leases::NodeLeases;
 use promises::Promises;
 use tables::Tables;
 
@@ -69,7 +71,9 @@ impl Plan {
         let (seed, atms) = (self.seed, self.atms(&mut Pcg64::seed_from_u64(self.seed)));
         let until_ms = FORMING_MS + self.faults_ms;
         let drawn = || match self.cluster {
-            Cluster::Quorum => Schedule::draw(seed, atms, FORMING_MS, until_ms, self.target),
+            Cluster::Quorum | Cluster::Ecmp | Cluster::Holders => {
+                Schedule::draw(seed, atms, FORMING_MS, until_ms, self.target)
+            }
             Cluster::Floating | Cluster::Pair | Cluster::TieBreaker => {
                 Schedule::draw_for_hosts(seed, atms, FORMING_MS..until_ms, self.target)
             }
@@ -84,8 +88,23 @@ impl Plan {
             }
             schedule
         };
+        let with_node_leases = || {
+            let kind = if self.target.is_some() {
+                1
+            } else {
+                seed / 3 % 3
+            };
+            let times_ms = FORMING_MS..until_ms;
+            let mut schedule = Schedule::draw_for_node_leases(seed, atms, &times_ms, kind == 0);
+            if kind == 2 {
+                schedule.0.extend(drawn().0);
+                schedule.0.sort_by_key(|step| step.at_ms);
+            }
+            schedule
+        };
         match &self.schedule {
             Some(schedule) => schedule.clone(),
+            None if self.cluster.has_node_leases() => with_node_leases(),
             None if self.scheduler.has_homes() => with_homes(),
             None => drawn(),
         }
@@ -126,6 +145,10 @@ pub(crate) struct Summary {
     pub(crate) orphans: u64,
     /// The number of times that the agreed server set of the homes has changed.
     pub(crate) settles: u64,
+    /// The number of times that an ATM kept its node lease through the crash of another.
+    pub(crate) survived_crashes: u64,
+    /// The number of holdings under which an ATM with a node lease served the VIP alone.
+    pub(crate) holders: u64,
     /// The number of operator calls that succeeded or may have had an effect.
     pub(crate) operations: usize,
     /// The highest applied log index.
@@ -164,7 +187,9 @@ struct Atm {
     stops_for: Option<u64>,
     /// The time of the pending restart, in milliseconds.
     starts_at: Option<u64>,
+    /// The lease of the active ATM, and the one by which the engine forwards.
     lease: Option<Lease>,
+    forwarding: Option<Lease>,
     /// The log index of the last state digest.
     digested: u64,
 }
@@ -199,6 +224,7 @@ struct World<'a> {
     pool: Pool,
     checker: Checker,
     promises: Promises,
+    node_leases: NodeLeases,
     connections: Connections,
     tables: Tables,
     /// The tie-breaker's replies that are on their way: the time of arrival, the ATM and the frame.
@@ -286,6 +312,7 @@ impl<'a> World<'a> {
                 stops_for: None,
                 starts_at: None,
                 lease: None,
+                forwarding: None,
                 digested: 0,
             });
         }
@@ -309,7 +336,7 @@ impl<'a> World<'a> {
             async move { switchovers(count, asked).await }
         });
         let server_changes = ServerChanges::default();
-        if plan.scheduler.has_homes() {
+        if plan.scheduler.has_homes() || plan.cluster.has_node_leases() {
             let (pool, requested) = (pool.clone(), Rc::clone(&server_changes));
             sim.host(configuration::operator(8), move || {
                 let (pool, requested) = (pool.clone(), Rc::clone(&requested));
@@ -326,6 +353,7 @@ impl<'a> World<'a> {
             pool,
             checker: Checker::default(),
             promises: Promises::new(count),
+            node_leases: NodeLeases::new(plan.seed, count),
             connections: Connections::default(),
             tables: Tables::default(),
             late_replies: Vec::new(),
@@ -412,9 +440,17 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Sends a client's packet. Every ATM receives it, as on a hub.
+    /// Sends a client's packet. Without a router, every ATM receives it, as on a hub.
     fn send(&self, segment: Segment) {
-        for atm in 0..self.atms.len() {
+        let receivers = match self.plan.cluster {
+            Cluster::Ecmp => self.next_hop(segment).map_or(0..0, |atm| atm..atm + 1),
+            Cluster::Quorum
+            | Cluster::Floating
+            | Cluster::Pair
+            | Cluster::TieBreaker
+            | Cluster::Holders => 0..self.atms.len(),
+        };
+        for atm in receivers {
             self.deliver(atm, 0, frames::to_vip(configuration::atm_mac(atm), segment));
         }
     }
@@ -442,6 +478,8 @@ impl<'a> World<'a> {
             at_home: self.tables.at_home,
             orphans: self.tables.orphans,
             settles: self.tables.settles,
+            survived_crashes: self.node_leases.survived_crashes,
+            holders: self.node_leases.holders,
             operations: history.len(),
             applied: applied.map(|role| role.applied).max().unwrap_or(0),
             fingerprint: self.fingerprint,

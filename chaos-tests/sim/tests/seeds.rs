@@ -71,6 +71,30 @@ fn promises_hold_for_floating_addresses_without_a_tie_breaker() {
     check_hosts("floating", 16);
 }
 
+/// These seeds have no faults of ATMs but crashes, and each scheduler once.
+#[test]
+fn connections_and_leases_survive_crashes_behind_ecmp() {
+    let summaries = [9, 10, 11].map(|seed| run_seed("ecmp", seed, 8_000));
+    for what in ["at_home", "survived_crashes"] {
+        let counts = summaries.iter().filter_map(|it| it[what].as_u64());
+        assert!(counts.sum::<u64>() > 0, "{what}: {summaries:?}");
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn promises_hold_for_many_seeds_behind_ecmp() {
+    (1..=100).for_each(|seed| drop(run_seed("ecmp", seed, 12_000)));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn promises_hold_while_addresses_move_between_holders() {
+    let summaries = (1..=50).map(|seed| run_seed("holders", seed, 12_000));
+    let holders: u64 = summaries.filter_map(|it| it["holders"].as_u64()).sum();
+    assert!(holders > 100, "only {holders} holdings");
+}
+
 /// The schedule replaces a member and then crashes the leader. The leader restarts with the new
 /// member in its log but not in its applied state, and the two need each other for a majority.
 #[test]

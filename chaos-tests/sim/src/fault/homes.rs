@@ -80,7 +80,7 @@ fn round(rng: &mut Pcg64, atms: usize, scheduler: Scheduler, crashes: bool) -> V
     faults
 }
 
-fn change_of_server(rng: &mut Pcg64) -> Fault {
+pub(super) fn change_of_server(rng: &mut Pcg64) -> Fault {
     let (server, for_ms) = (rng.random_range(1..SERVERS), rng.random_range(20..3000));
     match rng.random_range(0..5_u8) {
         0 | 1 => Fault::Drain { server, for_ms },

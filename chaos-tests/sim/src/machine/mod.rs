@@ -1,5 +1,6 @@
 //! A simulated machine that implements [`node::Host`].
 
+mod bgp;
 mod clock;
 mod disk;
 mod kernel;
@@ -10,6 +11,7 @@ use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -18,8 +20,8 @@ use dataplane::{EngineConfig, Handle, LeaseCell, Port, StartError, SyncEvents};
 use dataplane_core::Interface;
 use futures_util::future::BoxFuture;
 use node::{
-    App, AtmView, Host, HostFirewall, HostFloating, IfaceView, Keyring, Listener, LogContents,
-    LogDisk, LogLimits, Pings, Routes, Rules, Settings, StaticNetwork, View,
+    App, AtmView, BgpStream, Host, HostFirewall, HostFloating, IfaceView, Keyring, Listener,
+    LogContents, LogDisk, LogLimits, Pings, Routes, Rules, Settings, StaticNetwork, View,
 };
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -54,6 +56,8 @@ pub(crate) struct Machine {
     atm: Mutex<Option<AtmView>>,
     /// The servers that reply to no ping.
     dead_servers: Arc<Mutex<Vec<IpAddr>>>,
+    /// Whether the routing daemon has a route from the ATM.
+    has_route: Arc<AtomicBool>,
     /// Wakes the task that forces an election.
     pub(crate) election: Notify,
     /// Starts an orderly shutdown.
@@ -92,6 +96,7 @@ impl Machine {
             rng: Mutex::new(Pcg64::seed_from_u64(seed)),
             atm: Mutex::default(),
             dead_servers: Arc::default(),
+            has_route: Arc::default(),
             election: Notify::new(),
             terminate: Notify::new(),
         })
@@ -136,9 +141,14 @@ impl Machine {
     /// Discards what the end of the process loses.
     pub(crate) fn killed(&self) {
         *lock(&self.atm) = None;
+        self.has_route.store(false, Ordering::Relaxed);
         for (_, port) in &self.ifaces {
             port.clear();
         }
+    }
+
+    pub(crate) fn has_route(&self) -> bool {
+        self.has_route.load(Ordering::Relaxed)
     }
 
     pub(crate) fn set_dead_servers(&self, servers: Vec<IpAddr>) {
@@ -206,6 +216,15 @@ impl Host for Machine {
         _: [&'a [IpAddr]; 2],
     ) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(net::listen(address))
+    }
+
+    fn connect_bgp(
+        &self,
+        _: IpAddr,
+        _: SocketAddr,
+    ) -> BoxFuture<'static, io::Result<Box<dyn BgpStream>>> {
+        let stream: Box<dyn BgpStream> = Box::new(bgp::connect(Arc::clone(&self.has_route)));
+        Box::pin(std::future::ready(Ok(stream)))
     }
 
     /// Listens on a TCP port, because simulated operators run on other hosts.

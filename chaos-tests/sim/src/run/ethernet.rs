@@ -63,7 +63,12 @@ impl World<'_> {
                     | FrameKind::Reset { .. }
                     | FrameKind::Other => {}
                 }
-                let held = [before, self.atms[index].lease];
+                if self.plan.cluster == Cluster::Holders
+                    && matches!(kind, FrameKind::Forwarded { .. })
+                {
+                    self.check_sender(index);
+                }
+                let held = [before, self.atms[index].forwarding];
                 if !held.iter().flatten().any(|lease| at < lease.until) {
                     let message = format!("atm{} transmitted without a lease: {kind:?}", index + 1);
                     self.checker.report(FENCING, self.now(), message);

@@ -16,7 +16,17 @@ impl World<'_> {
             eprintln!("{} ms: {fault:?}", self.now_ms);
         }
         self.promises.note_fault(self.now_ms, fault);
+        self.node_leases.note_fault(self.now_ms, fault);
         let after = match fault {
+            Fault::Rehash => {
+                self.node_leases.rehashes += 1;
+                return;
+            }
+            Fault::CutFromActive { backup, for_ms } => {
+                let (a, count) = (self.active().unwrap_or(0), self.atms.len());
+                let b = (a + 1 + backup % (count - 1)) % count;
+                return self.inject(Fault::Cut { a, b, for_ms });
+            }
             Fault::Crash { atm, down_ms } => {
                 self.end(atm, down_ms, Machine::crashed);
                 return;
@@ -67,6 +77,7 @@ impl World<'_> {
             Fault::TieBreakerDown { for_ms, .. }
             | Fault::SlowTieBreaker { for_ms, .. }
             | Fault::DeadServer { for_ms, .. }
+            | Fault::Spray { for_ms }
             | Fault::ForeignOwner { for_ms } => for_ms,
             Fault::CrashActive { down_ms } => {
                 self.pending_crashes.push(down_ms);
@@ -295,6 +306,9 @@ impl World<'_> {
                 Fault::Reconfigure { server, .. } => self.toggle(server),
                 Fault::Crash { .. }
                 | Fault::CrashActive { .. }
+                | Fault::CutFromActive { .. }
+                | Fault::Rehash
+                | Fault::Spray { .. }
                 | Fault::Burst { .. }
                 | Fault::Reconnect { .. }
                 | Fault::DeadServer { .. }

@@ -18,13 +18,14 @@ impl World<'_> {
         let mut begun = false;
         for index in 0..self.atms.len() {
             let atm = &mut self.atms[index];
-            let before = atm.lease;
+            let (before, forwarded_by) = (atm.lease, atm.forwarding);
             let view = atm.machine.atm();
             if view.is_none() {
                 atm.digested = 0;
                 self.checker.forget_epoch(index);
             }
             atm.lease = view.as_ref().and_then(AtmView::lease);
+            atm.forwarding = view.as_ref().and_then(AtmView::forwarding_lease);
             if let Some(lease) = atm.lease {
                 let until = atm.machine.clock.true_time(lease.until);
                 if until > now {
@@ -84,11 +85,18 @@ impl World<'_> {
                 );
                 self.checker.check_digest(now, index, (applied, digest));
             }
-            self.deliver_sent(index, before);
+            if self.plan.cluster == Cluster::Holders {
+                self.follow_holding(index);
+            }
+            self.deliver_sent(index, forwarded_by);
         }
         self.deliver_late_replies();
         match self.plan.cluster {
             Cluster::Quorum => self.checker.check_leases(now, &held, false),
+            Cluster::Ecmp | Cluster::Holders => {
+                self.checker.check_leases(now, &held, false);
+                self.check_node_leases();
+            }
             Cluster::Floating | Cluster::Pair | Cluster::TieBreaker => self.check_hosts(&mut held),
         }
         self.check_packets(&held);
@@ -146,6 +154,9 @@ impl World<'_> {
     /// succeeded.
     pub(super) fn recovered(&self, answered_before: usize) -> Result<(), String> {
         self.serves_all(self.active().ok_or("no ATM is active")?)?;
+        if self.plan.cluster.has_node_leases() {
+            self.all_forward()?;
+        }
         let roles: Vec<_> = self.atms.iter().map(Atm::role).collect();
         let applied = || roles.iter().map(|role| role.map_or(0, |role| role.applied));
         if applied().min().unwrap_or(0) + 50 < applied().max().unwrap_or(0) {

@@ -15,7 +15,7 @@ use model::state::State;
 
 use super::{FORMING_MS, World};
 use crate::checker::{CONNECTIONS, Held, ROTATION};
-use crate::configuration::{self, SERVERS};
+use crate::configuration::{self, Cluster, SERVERS};
 use crate::connections::Acknowledged;
 use crate::fault::Fault;
 use crate::frames::Endpoint;
@@ -103,7 +103,9 @@ impl World<'_> {
         };
         let lost = view.state_in_use(|state| {
             self.tables.at_home += unrecorded(state, new.iter().copied());
-            self.tables.find_lost(state, new.iter().copied())
+            // With node leases, another ATM may have applied a record before the active one has.
+            let checked = new.iter().filter(|_| !self.plan.cluster.has_node_leases());
+            self.tables.find_lost(state, checked.copied())
         });
         if let Some(message) = lost.flatten() {
             let message = format!("atm{} is active, and {message}", active.atm + 1);
@@ -115,7 +117,7 @@ impl World<'_> {
     fn check_rotation(&mut self, new: &[Acknowledged]) {
         let stalls = |fault| matches!(fault, Fault::StalledEngine { .. } | Fault::Pause { .. });
         let mut taking: Vec<IpAddr> = Vec::new();
-        let claimants = self.atms.iter().filter(|atm| atm.lease.is_some());
+        let claimants = self.atms.iter().filter(|atm| atm.forwarding.is_some());
         for view in claimants.filter_map(|atm| atm.machine.atm()) {
             view.state_in_use(|state| {
                 let share = state.services().keys().flat_map(|id| state.share(*id));
@@ -151,13 +153,14 @@ impl World<'_> {
             return;
         };
         let (tables, connections) = (&mut self.tables, &self.connections);
+        let is_checked = !self.plan.cluster.has_node_leases();
         let lost = view.state_in_use(|state| {
             if begins {
                 tables.orphans += unrecorded(state, connections.acknowledged());
             }
             let before = std::mem::replace(&mut tables.current, current_set(state).to_vec());
             tables.settles += u64::from(!before.is_empty() && before != tables.current);
-            tables.find_lost(state, connections.acknowledged())
+            tables.find_lost(state, connections.acknowledged().filter(|_| is_checked))
         });
         if let Some(message) = lost.flatten() {
             let message = format!("atm{} is active, and {message}", active + 1);
@@ -166,7 +169,7 @@ impl World<'_> {
     }
 
     /// Checks that each connection from before the faults were healed has reached its server since,
-    /// and has a record by now.
+    /// and has a record by now, unless its VIP is shared.
     pub(super) fn serves_all(&self, active: usize) -> Result<(), String> {
         let healed_ms = FORMING_MS + self.plan.faults_ms;
         let view = self.atms[active].machine.atm().ok_or("no ATM is active")?;
@@ -176,10 +179,11 @@ impl World<'_> {
             if connection.forwarded_ms < healed_ms {
                 return Err(format!("no packet of {client:?} reaches its server"));
             }
-            if view
-                .state_in_use(|state| record(state, client))
-                .flatten()
-                .is_none()
+            if self.plan.cluster != Cluster::Ecmp
+                && view
+                    .state_in_use(|state| record(state, client))
+                    .flatten()
+                    .is_none()
             {
                 return Err(format!("the connection of {client:?} gets no record"));
             }

@@ -1,0 +1,96 @@
+//! Schedules for clusters in which several ATMs forward (ADR-0036 and ADR-0037).
+
+use std::ops::Range;
+
+use rand::prelude::*;
+use rand_pcg::Pcg64;
+
+use super::homes::change_of_server;
+use super::{Fault, Schedule, Step};
+
+impl Schedule {
+    /// Generates rounds that start in `times_ms`. In each, an ATM fails or falls behind while
+    /// servers come and go, the router rehashes, and clients open idle connections and reuse their
+    /// ports. With `only_crashes`, no lease of another ATM may be interrupted.
+    pub(crate) fn draw_for_node_leases(
+        seed: u64,
+        atms: usize,
+        times_ms: &Range<u64>,
+        only_crashes: bool,
+    ) -> Self {
+        let mut rng = Pcg64::seed_from_u64(seed ^ 0xec39);
+        let mut steps = Vec::new();
+        let mut at_ms = times_ms.start + rng.random_range(50..500);
+        while at_ms < times_ms.end {
+            let faults = round(&mut rng, atms, only_crashes).into_iter();
+            steps.extend(faults.map(|(after_ms, fault)| Step {
+                at_ms: at_ms + after_ms,
+                fault,
+            }));
+            at_ms += rng.random_range(1500..4000);
+        }
+        steps.retain(|step| times_ms.contains(&step.at_ms));
+        steps.sort_by_key(|step| step.at_ms);
+        Self(steps)
+    }
+}
+
+/// Returns the faults of one round, each with its delay. The fault of the ATM comes after 500 ms.
+fn round(rng: &mut Pcg64, atms: usize, only_crashes: bool) -> Vec<(u64, Fault)> {
+    let mut faults = vec![(500, failure(rng, atms, only_crashes))];
+    for _ in 0..rng.random_range(1..=2) {
+        let at_ms = rng.random_range(400..700);
+        faults.push((at_ms, change_of_server(rng)));
+        // A second change may overtake the records that were proposed after the first.
+        if rng.random() {
+            faults.push((at_ms + rng.random_range(0..400), change_of_server(rng)));
+        }
+    }
+    for _ in 0..3 {
+        let burst = Fault::Burst {
+            count: rng.random_range(1..=8),
+            idle_ms: rng.random_range(0..=1) * rng.random_range(500..10_000),
+        };
+        faults.push((rng.random_range(0..1200), burst));
+        faults.push((rng.random_range(0..1500), Fault::Rehash));
+    }
+    if rng.random() {
+        let for_ms = rng.random_range(200..3000);
+        faults.push((rng.random_range(0..600), Fault::Spray { for_ms }));
+    }
+    if rng.random() {
+        let one_in = rng.random_range(2..=6);
+        faults.push((rng.random_range(0..1000), Fault::Reconnect { one_in }));
+    }
+    faults
+}
+
+fn failure(rng: &mut Pcg64, atms: usize, only_crashes: bool) -> Fault {
+    let atm = rng.random_range(0..atms);
+    let other = (atm + rng.random_range(1..atms)) % atms;
+    let for_ms = rng.random_range(100..2500);
+    let down_ms = for_ms / 2;
+    match rng.random_range(0..if only_crashes { 3_u8 } else { 11 }) {
+        0 => Fault::CrashActive { down_ms },
+        1 => Fault::Crash { atm, down_ms },
+        2 => Fault::Kill { atm, down_ms },
+        3 => Fault::Stop { atm, down_ms },
+        4 => Fault::Isolate { atm, for_ms },
+        5 => Fault::Switchover { to: atm },
+        6 => Fault::StalledEngine { atm, for_ms },
+        // In the other cases, an ATM may keep a majority while it gets no entries.
+        7 => Fault::HungDisks {
+            atms: 1 << atm,
+            for_ms,
+        },
+        8 => Fault::Hold {
+            a: atm,
+            b: other,
+            for_ms,
+        },
+        9.. => Fault::CutFromActive {
+            backup: atm,
+            for_ms,
+        },
+    }
+}
