@@ -22,7 +22,7 @@ QEMU = qemu-system-x86_64:qemu-system-x86 busybox:busybox-static depmod:kmod
 SEED ?= 1
 SEEDS ?= 100
 
-.PHONY: acceptance bench bench-engine bench-failover bpf bpf-check buf bugs bugs-e2e build chaos \
+.PHONY: acceptance bench bench-ecmp bench-engine bench-failover bpf bpf-check buf bugs bugs-e2e build chaos \
   check clang contracts databases deb deb-tools demo deny dns fresh ftp gate instructions \
   ipvs-fixtures lint mail-packages peers planted proxy release-api routing sim test \
   test-capture test-clients test-console test-full test-guest test-import test-monitoring \
@@ -217,7 +217,7 @@ fresh:
 
 # Measures a cluster beside routing, nftables, HAProxy and IPVS. BENCH='bulk --rounds 3' measures
 # one part and only prints it. With `--write docs/PERFORMANCE.md`, it replaces that part's section.
-bench: tools clang
+bench: tools clang routing
 	$(call install,haproxy:haproxy curl:curl ipvsadm:ipvsadm $(QEMU))
 	cargo build --release --workspace --bin atmd --bin atmctl --bin bench --example atmd-loaded
 	$(or $(CARGO_TARGET_DIR),target)/release/bench performance $(or $(BENCH),--write docs/PERFORMANCE.md)
@@ -230,6 +230,10 @@ bench-engine:
 # stopped. BENCH='--trials 5' measures less.
 bench-failover: tools peers build
 	$(or $(CARGO_TARGET_DIR),target)/debug/bench failover --write docs $(BENCH)
+
+# Measures lost connections behind ECMP beside nftables, and how long a route outlives its ATM.
+bench-ecmp: tools routing build
+	$(or $(CARGO_TARGET_DIR),target)/debug/bench ecmp --write docs/FAILOVER.md $(BENCH)
 
 # Records again what Debian's IPVS does with the frames of tests/e2e/forwarding/ipvs.rs.
 IPVS_FIXTURES = chaos-tests/tests/e2e/forwarding/ipvs

@@ -4,6 +4,7 @@
     reason = "a benchmark that cannot measure has to end"
 )]
 
+mod ecmp;
 mod failover;
 mod performance;
 mod prober;
@@ -27,6 +28,8 @@ enum Command {
     Performance(performance::Args),
     /// Measure failover beside keepalived, conntrackd and ucarp (90 minutes)
     Failover(failover::Args),
+    /// Measure lost connections behind ECMP beside nftables, and the life of routes (8 minutes)
+    Ecmp(ecmp::Args),
 }
 
 fn main() -> ExitCode {
@@ -38,6 +41,7 @@ fn main() -> ExitCode {
     let result = match command {
         Command::Performance(args) => performance::run(&args),
         Command::Failover(args) => failover::run(&args),
+        Command::Ecmp(args) => ecmp::run(&args),
     };
     if let Err(error) = result {
         eprintln!("error: {error}");

@@ -5,8 +5,12 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, OPEN_MAX, wait_until, with_heartbeats};
-use chaos_tests::lab::{ATMD, Lab, PortKind, bridge_port, program};
+use chaos_tests::cluster::{
+    Cluster, OPEN_MAX, SETTLE_MAX, eventually, wait_until, with_heartbeats,
+};
+use chaos_tests::lab::{
+    ATMD, CLIENT_ROUTER_NAME, Lab, PortKind, RoutingDaemon, bridge_port, program,
+};
 use trust::Authority;
 
 use crate::Result;
@@ -54,6 +58,38 @@ pub(crate) const NFTABLES: Route = route("nftables", 111, Some("peer"), "serv2")
 pub(crate) const HAPROXY: Route = route("HAProxy", 112, Some("proxy"), "serv2");
 pub(crate) const ROUTING: Route = route("routing", 113, Some("router2"), "serv2");
 pub(crate) const IPVS: Route = route("IPVS", 114, Some("director"), "serv1");
+
+pub(crate) const ECMP: Route = route("ECMP", 100, Some(CLIENT_ROUTER_NAME), "serv1");
+pub(crate) const ECMP_SERVERS: [&str; 4] = ["serv1", "serv2", "serv3", "serv4"];
+
+/// For a routed lab, in which the ATMs are 10.1.N.1.
+const ECMP_CONF: &str = "
+Services
+  Service streams tcp:5001-5004 none {options}
+  Service discard udp:9 none {options}
+EndServices
+Servers
+  Server serv1 10.1.11.1 tunnel
+  Server serv2 10.1.12.1 tunnel
+  Server serv3 10.1.13.1 tunnel
+  Server serv4 10.1.14.1 tunnel
+EndServers
+AtmPool ATMs
+{atms}
+EndAtmPool
+ServerPool pool
+  AddServer serv1 streams/1 discard/1
+  AddServer serv2 streams/1 discard/1
+  AddServer serv3 streams/1 discard/1
+  AddServer serv4 streams/1 discard/1
+  CheckServerFrequency 30
+EndServerPool
+VirtualHost vip announce=bgp active=all
+  Address 10.1.0.100
+  AddAtmPool ATMs
+  AddServerPool pool
+EndVirtualHost
+";
 
 const CONF: &str = "
 NAT
@@ -256,6 +292,33 @@ impl Rig {
         Ok(rig)
     }
 
+    /// Starts `atms` ATMs with the default settings and keys, which all forward [`ECMP`]. Each
+    /// service gets `options`.
+    pub(crate) fn behind_ecmp(atms: u8, options: &str) -> Result<Self> {
+        let lines: Vec<_> = (1..=atms)
+            .map(|it| format!("  AddAtm 10.1.{it}.1"))
+            .collect();
+        let conf = ECMP_CONF
+            .replace("{options}", options)
+            .replace("{atms}", &lines.join("\n"));
+        let lab = Lab::builder().routed(Some(RoutingDaemon::Bird)).conf(conf);
+        let cluster = Cluster::start_prepared(lab, |lab| {
+            prepare_routed(lab);
+            lab.give_keys(&Authority::create().unwrap())
+        })?;
+        let rig = Self {
+            _services: Some(Services::start(cluster.lab())),
+            first_epoch: cluster.active()?.1.epoch,
+            cluster,
+        };
+        let hops = || rig.lab().next_hops(ECMP.address.into()).unwrap().len();
+        eventually("a route to each ATM", SETTLE_MAX, || {
+            hops() == usize::from(atms)
+        })?;
+        rig.wait_for(ECMP)?;
+        Ok(rig)
+    }
+
     /// Waits until a client can connect by `route`.
     pub(crate) fn wait_for(&self, route: Route) -> Result<()> {
         let visit = || self.lab().in_netns("client", || clients::visit(route));
@@ -272,6 +335,13 @@ impl Rig {
     /// Returns a counter of the active ATM.
     pub(crate) fn counter(&self, name: &str) -> f64 {
         self.cluster.counter(&self.active(), name).unwrap() as f64
+    }
+
+    /// Returns the sum of a counter over all ATMs.
+    pub(crate) fn counter_of_all(&self, name: &str) -> f64 {
+        let atms = self.cluster.atms().into_iter();
+        atms.map(|atm| self.cluster.counter(&atm, name).unwrap() as f64)
+            .sum()
     }
 
     pub(crate) fn active(&self) -> String {
@@ -315,6 +385,42 @@ pub(crate) fn run_script(lab: &Lab, host: &str, script: &str) {
         .unwrap();
 }
 
+fn prepare_routed(lab: &Lab) {
+    let switch = format!("ip netns exec {}", lab.record().switch());
+    let observer = "nft 'table netdev mirror; delete table netdev mirror'";
+    let unfiltered = "sysctl -qe net.bridge.bridge-nf-call-iptables=0";
+    run_script(
+        lab,
+        "client",
+        &format!("{switch} {observer}; {switch} {unfiltered}"),
+    );
+    run_script(
+        lab,
+        "client",
+        &format!("{NO_TIME_WAIT}\nip route add local {CLIENTS} dev lo"),
+    );
+    let client = lab.host("client").unwrap().address();
+    run_script(
+        lab,
+        CLIENT_ROUTER_NAME,
+        &format!("ip route add {CLIENTS} via {client}"),
+    );
+    for server in ECMP_SERVERS {
+        decapsulate_in_kernel(lab, server);
+        run_script(lab, server, &format!("{NO_TIME_WAIT}\n{DISCARD}"));
+    }
+}
+
+fn decapsulate_in_kernel(lab: &Lab, server: &str) {
+    let source = include_str!("decapsulate.bpf.c");
+    fs::write(lab.dir().join("decapsulate.bpf.c"), source).unwrap();
+    run_script(
+        lab,
+        server,
+        &format!("cd '{}'; {DECAPSULATE}", lab.dir().display()),
+    );
+}
+
 fn build_routes(lab: &Lab, has_xdp: bool) {
     let run = |host, script: &str| run_script(lab, host, script);
     let switch = format!("ip netns exec {}", lab.record().switch());
@@ -342,12 +448,7 @@ fn build_routes(lab: &Lab, has_xdp: bool) {
         "router2",
         &format!("{FORWARD}; ip route add {routed} via 10.1.0.12"),
     );
-    let source = include_str!("decapsulate.bpf.c");
-    fs::write(lab.dir().join("decapsulate.bpf.c"), source).unwrap();
-    run(
-        "serv1",
-        &format!("cd '{}'; {DECAPSULATE}", lab.dir().display()),
-    );
+    decapsulate_in_kernel(lab, "serv1");
     for server in ["serv1", "serv2", "serv3"] {
         run(server, DISCARD);
     }

@@ -109,6 +109,19 @@ impl Cluster {
         Self::start_prepared_with_injectors(builder, daemon, &[], &Injectors::default(), prepare)
     }
 
+    /// Builds the lab and serves `lines`, but starts no `atmd`, so that another balancer can take
+    /// its place.
+    pub fn start_without_daemons(builder: Builder) -> Result<Self, ClusterError> {
+        let atmctl = program("atmctl")?;
+        let lab = builder.client().without_daemons().start()?;
+        Ok(Self {
+            _servers: serve_lines(&lab, |host| host.is_server())?,
+            lab,
+            atmctl,
+            edits: Edits::default(),
+        })
+    }
+
     fn begin(
         builder: Builder,
         daemon: &Path,

@@ -21,7 +21,7 @@ use rand::prelude::*;
 use rand_pcg::Pcg64;
 
 use crate::prober::MS;
-use crate::{Result, report};
+use crate::{Result, ecmp, report};
 use contender::{CONTENDERS, Contender, Routers};
 use trial::Trial;
 
@@ -120,7 +120,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     if let Some(dir) = &args.write {
         let packages = ["keepalived", "conntrackd", "ucarp", "haproxy"];
         let page = report::page(include_str!("page.md"), &packages, &tables);
-        fs::write(dir.join("FAILOVER.md"), page)?;
+        let path = dir.join("FAILOVER.md");
+        let before = fs::read_to_string(&path).unwrap_or_default();
+        fs::write(path, page.replace("{ecmp}", ecmp::section_of(&before)))?;
         fs::write(dir.join("failover.svg"), chart::draw(&trials))?;
     }
     match failed {

@@ -24,7 +24,7 @@ const RATE: u32 = 100_000;
 const NEW_RATE: u32 = 20_000;
 
 /// A flow is established by a packet that comes this long after its first one.
-const EXCHANGE: Duration = Duration::from_millis(2100);
+pub(crate) const EXCHANGE: Duration = Duration::from_millis(2100);
 /// The number of flows that are opened together. At most a quarter of the table may be
 /// unestablished.
 const GROUP: u32 = 150_000;

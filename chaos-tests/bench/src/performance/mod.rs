@@ -11,6 +11,7 @@ mod ipvs;
 mod load;
 mod page;
 mod ports;
+mod scaling;
 pub(crate) mod sockets;
 
 use std::collections::BTreeMap;
@@ -80,6 +81,8 @@ enum Part {
     Ports,
     /// CPU time per small packet
     Packets,
+    /// The cost of a connection and a packet with 1, 3, 5 and 7 ATMs behind ECMP
+    Scaling,
     /// Instructions per small packet beside IPVS, in the qemu guest
     Ipvs,
     /// The outage when the active ATM is killed, idle and under load
@@ -120,6 +123,7 @@ impl Part {
             Self::Host => connections::measure_host(samples),
             Self::Ports => ports::measure(samples),
             Self::Packets => measure_packets(samples),
+            Self::Scaling => scaling::measure(samples),
             Self::Outage => {
                 measure_outage_under_load("auto", samples);
                 measure_outage_under_load("off", samples);

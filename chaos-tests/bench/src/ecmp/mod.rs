@@ -1,0 +1,215 @@
+//! Measures ATM behind ECMP beside nftables with a consistent hash: the connections that each loses
+//! in the same faults, and how long a route outlives its ATM.
+
+mod balancers;
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use chaos_tests::cluster::{OPEN_MAX, SETTLE_MAX};
+use chaos_tests::lab::{LINES_PORT, Lab, RoutingDaemon, connector};
+use chaos_tests::lines::{Client, Options};
+use chaos_tests::nemesis::{Fault, Nemesis, Target};
+
+use crate::Result;
+use crate::report::{self, Samples};
+use Change::{AddServer, Crash, DrainServer, Rehash, Return};
+use balancers::{Balancers, Kind};
+
+/// The heading of the results in FAILOVER.md.
+const HEADING: &str = "## Behind ECMP\n";
+
+/// The number of busy connections, and that of idle ones.
+const CONNECTIONS: usize = 100;
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The time after a step in which the busy connections use the new paths.
+const STEP_PAUSE: Duration = Duration::from_secs(2);
+
+/// The pause between two looks at the router while a route is timed.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+#[derive(Clone, Copy)]
+enum Change {
+    /// The first balancer loses power.
+    Crash,
+    /// It starts again.
+    Return,
+    Rehash,
+    DrainServer,
+    AddServer,
+}
+
+/// Each scenario is a series of steps, and the changes of a step happen at the same time.
+const SCENARIOS: [(&str, &[&[Change]]); 5] = [
+    (
+        "a balancer crashes and returns, and the router rehashes",
+        &[&[Crash], &[Return], &[Rehash]],
+    ),
+    ("a server is drained", &[&[DrainServer]]),
+    (
+        "a server is drained as a balancer crashes",
+        &[&[DrainServer, Crash]],
+    ),
+    (
+        "a server is added, and the router rehashes",
+        &[&[AddServer], &[Rehash]],
+    ),
+    (
+        "all of these",
+        &[
+            &[DrainServer, Crash, Rehash],
+            &[AddServer, Return],
+            &[Rehash],
+        ],
+    ),
+];
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// How often to measure each figure
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
+    rounds: u8,
+    /// Replace the section "Behind ECMP" of this page
+    #[arg(long, value_name = "FILE")]
+    write: Option<PathBuf>,
+    /// Print every sample as JSON instead of the tables
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) fn run(args: &Args) -> Result<()> {
+    RoutingDaemon::Bird.require()?;
+    let (mut lost, mut routes) = (Samples::default(), Samples::default());
+    for _ in 0..args.rounds {
+        for kind in Kind::ALL {
+            let balancers = Balancers::start(kind, RoutingDaemon::Bird)?;
+            for (name, steps) in SCENARIOS {
+                let figure = format!("Lost of {} connections: {name}", 2 * CONNECTIONS);
+                lost.add(&figure, kind.name(), count_lost(&balancers, steps)? as f64);
+            }
+        }
+        for daemon in [RoutingDaemon::Bird, RoutingDaemon::Frr] {
+            daemon.require()?;
+            measure_routes(daemon, &mut routes)?;
+        }
+    }
+    let tables = lost.tables() + &routes.tables();
+    match args.json {
+        true => println!("{}", serde_json::to_string(&[lost, routes])?),
+        false => print!("{tables}"),
+    }
+    if let Some(path) = &args.write {
+        let section = report::page(include_str!("section.md"), &["bird2", "frr"], &tables);
+        let page = fs::read_to_string(path)?;
+        let new = match section_of(&page) {
+            "" => format!("{page}\n{section}"),
+            old => page.replace(old, &section),
+        };
+        fs::write(path, new)?;
+    }
+    Ok(())
+}
+
+/// Returns the section of `page` that this module writes, which is empty if there is none.
+pub(crate) fn section_of(page: &str) -> &str {
+    let section = page.find(HEADING).map_or("", |at| &page[at..]);
+    section.find("\n## ").map_or(section, |end| &section[..end])
+}
+
+/// Opens busy and idle connections, plays `steps`, and returns how many connections broke.
+fn count_lost(balancers: &Balancers, steps: &[&[Change]]) -> Result<usize> {
+    balancers.restore()?;
+    let clients = [BUSY_INTERVAL, IDLE_INTERVAL].map(|interval| open(balancers.lab(), interval));
+    let clients = clients.into_iter().collect::<Result<Vec<_>>>()?;
+    for changes in steps {
+        thread::scope(|scope| {
+            let apply = |change| scope.spawn(move || balancers.apply(change).unwrap());
+            changes.iter().copied().map(apply).for_each(drop);
+        });
+        balancers.wait_for_routes()?;
+        thread::sleep(STEP_PAUSE);
+    }
+    // An idle connection speaks again when it ends.
+    let reports = clients.into_iter().map(|client| client.finish(OPEN_MAX));
+    Ok(reports.map(|it| it.connections - it.alive).sum())
+}
+
+fn open(lab: &Lab, interval: Duration) -> Result<Client> {
+    let service = SocketAddr::from((lab.vips()[0], LINES_PORT));
+    let connect = connector(lab.host("client")?.namespace(), service, OPEN_MAX);
+    let client = Client::open(Options::new(CONNECTIONS, interval), connect)?;
+    match client.wait_open(OPEN_MAX) {
+        true => Ok(client),
+        false => Err(format!("cannot connect: {:?}", client.snapshot().open_failures).into()),
+    }
+}
+
+/// Measures the time from the start of each fault until the router has no route to that ATM.
+fn measure_routes(daemon: RoutingDaemon, samples: &mut Samples) -> Result<()> {
+    let balancers = Balancers::start(Kind::Atm, daemon)?;
+    let (lab, victim) = (balancers.lab(), balancers::VICTIM);
+    let nemesis = Nemesis::for_lab(lab);
+    for (name, fault) in [
+        ("kill -9", Fault::KILL),
+        ("a silent crash, with BFD at 3 x 100 ms", Fault::CUT),
+        ("SIGSTOP", Fault::STOP),
+    ] {
+        balancers.restore()?;
+        let time_route = || {
+            let begun = Instant::now();
+            while lab
+                .next_hops(lab.vips()[0].into())
+                .unwrap()
+                .iter()
+                .any(|hop| hop == victim)
+            {
+                assert!(begun.elapsed() < SETTLE_MAX, "the route stays after {name}");
+                thread::sleep(POLL_INTERVAL);
+            }
+            begun.elapsed()
+        };
+        let (injected, time) = thread::scope(|scope| {
+            let time = scope.spawn(time_route);
+            (
+                nemesis.inject(Target::Host(victim.to_owned()), fault),
+                time.join().unwrap(),
+            )
+        });
+        let figure = format!("Time for which a route outlives {name}, ms");
+        samples.add(&figure, daemon.name(), time.as_secs_f64() * 1e3);
+        injected?.1.run(&nemesis)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use chaos_tests::lab::{ready, skipped};
+
+    use super::*;
+
+    #[test]
+    fn the_section_ends_at_the_next_heading() {
+        let page = format!("# Failover\n\n{HEADING}\n### Lost\n\n## Method\n");
+        assert_eq!(section_of(&page), format!("{HEADING}\n### Lost\n"));
+        assert_eq!(section_of("# Failover\n"), "");
+    }
+
+    #[test]
+    #[ignore = "slow: make test-full"]
+    fn only_a_hash_without_a_shared_table_loses_connections() {
+        if let Err(missing) = RoutingDaemon::Bird.require() {
+            return skipped(missing);
+        }
+        for kind in Kind::ALL.into_iter().filter(|_| ready()) {
+            let balancers = Balancers::start(kind, RoutingDaemon::Bird).unwrap();
+            let lost = count_lost(&balancers, SCENARIOS[4].1).unwrap();
+            assert_eq!(lost > 0, kind == Kind::Nftables, "{}: {lost}", kind.name());
+        }
+    }
+}
