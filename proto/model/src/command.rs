@@ -4,6 +4,7 @@
 //! `KIND_CONTROL` is followed by an `atm/store/v1` protobuf message. `KIND_CONNECTIONS` is followed
 //! by the epoch (8 bytes, big endian) and fixed-width sync records.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use crate::health::{AdminState, CheckTarget, EventKind, OverrideKey, Role, Scrip
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::{Level, UnknownLevel};
 use crate::merge::Merge;
+use crate::node_leases::LeaseChange;
 use crate::revoked::{REVOKED_MAX, RevokedKey};
 use crate::state::{ConfigVersion, MemberEntry};
 use crate::stored::{MalformedRecord, Stored};
@@ -113,6 +115,28 @@ pub enum Control {
         epoch: Epoch,
         /// The services. One without homes is skipped.
         services: Vec<VirtualServiceId>,
+    },
+    /// Changes the node leases (ADR-0036).
+    Lease {
+        /// The proposer's ownership.
+        epoch: Epoch,
+        change: LeaseChange,
+    },
+    /// Begins to move addresses to another holder, or changes whether they are shared. The roles
+    /// that this excludes end at once. The new ones begin when their ATMs have reported that.
+    Move {
+        /// The proposer's ownership.
+        epoch: Epoch,
+        addresses: Vec<IpAddr>,
+        /// The next holder's node lease, which must not be revoked.
+        to: Epoch,
+        is_shared: bool,
+    },
+    /// Records that every open node lease has reported this version of the homes.
+    Known {
+        /// The proposer's ownership.
+        epoch: Epoch,
+        version: u32,
     },
     /// Records that a member has started.
     Register { node: NodeId, member: MemberEntry },
@@ -245,6 +269,16 @@ pub enum Refusal {
     /// The epoch has ended or has been superseded.
     #[error("epoch {given} has ended; the current epoch is {current}")]
     StaleEpoch { given: Epoch, current: Epoch },
+    #[error("node lease {0} is revoked or closed")]
+    NoLease(Epoch),
+    /// The run is not the member's latest, the member has a lease, or no slot is free.
+    #[error("no lease can be opened for node {0} now")]
+    LeaseNotOpened(NodeId),
+    /// The batch is a duplicate, or a later one has overtaken it.
+    #[error("batch {0} is out of order")]
+    StaleBatch(u64),
+    #[error("another ATM holds {0}")]
+    NotHolder(IpAddr),
     /// A leader of a later term has already begun an epoch.
     #[error("term {given} is stale; a leader of term {current} has already become active")]
     StaleTerm { given: u64, current: u64 },

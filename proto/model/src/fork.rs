@@ -11,6 +11,7 @@ use crate::command::{Command, Control, Response};
 use crate::health::{ClusterEvent, EventKind, Override, OverrideKey};
 use crate::ids::Epoch;
 use crate::merge::Merge;
+use crate::node_leases::LeaseChange;
 use crate::state::State;
 
 /// A state that is no longer replicated, and a record of what operators have changed in it.
@@ -197,7 +198,11 @@ fn is_local(control: &Control) -> bool {
         | Control::EndConfirmedCommit { .. }
         | Control::Register { .. }
         | Control::SetAtmState { .. }
+        | Control::Move { .. }
+        | Control::Known { .. }
         | Control::Merge(_) => false,
+        // An ATM that serves alone makes its fork a plain cluster (ADR-0036).
+        Control::Lease { change, .. } => matches!(change, LeaseChange::End { .. }),
         // A revocation needs no merge: every ATM saves it, and commits it if the group lacks it.
         Control::Revoke { .. }
         | Control::BeginEpoch { .. }
@@ -224,6 +229,7 @@ const fn epoch_of(command: &Command) -> Option<Epoch> {
         | Control::Script { epoch, .. }
         | Control::Settle { epoch, .. }
         | Control::MarkHashed { epoch, .. }
+        | Control::Lease { epoch, .. }
         | Control::EndEpoch { epoch, .. },
     ) = command
     {

@@ -1,9 +1,11 @@
 //! Invariants of the replicated state. Debug builds check them after each `apply`, as do tests and
 //! simulations.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
-use crate::ids::{ServerId, VirtualServiceId};
+use crate::ids::{Epoch, ServerId, VirtualServiceId};
+use crate::node_leases::SLOTS;
 use crate::planted::{self, Bug};
 use crate::state::{ServiceEntry, State};
 
@@ -26,6 +28,10 @@ pub enum Violation {
     Sticky(VirtualServiceId, ServerId),
     /// A server set of this service is malformed or has an unknown ID, or its current set is empty.
     Homes(VirtualServiceId),
+    /// This node lease shares its member or its slot, or has an epoch that was not given out.
+    NodeLease(Epoch),
+    /// The holding of this address names a lease that is not open, or its move is malformed.
+    Holding(IpAddr),
     /// The current configuration version is not the newest one in the history.
     CurrentNotNewest,
 }
@@ -81,7 +87,32 @@ impl State {
         {
             found.push(Violation::CurrentNotNewest);
         }
+        self.check_leases(&mut found);
         found
+    }
+
+    fn check_leases(&self, found: &mut Vec<Violation>) {
+        let (mut nodes, mut slots) = (BTreeSet::new(), BTreeSet::new());
+        for lease in self.node_leases() {
+            let is_unique = nodes.insert(lease.node) && slots.insert(lease.slot);
+            if !is_unique || lease.slot >= SLOTS || lease.epoch > self.last_epoch() {
+                found.push(Violation::NodeLease(lease.epoch));
+            }
+        }
+        let is_open = |lease: &Epoch| self.node_lease(*lease).is_some();
+        for (address, holding) in self.holdings() {
+            let is_valid = self.has_node_leases()
+                && holding.holder.iter().all(is_open)
+                && holding.epoch <= self.last_epoch()
+                && holding.moving.as_ref().is_none_or(|moving| {
+                    !moving.waits_for.is_empty()
+                        && moving.waits_for.iter().chain(&moving.to).all(is_open)
+                        && (holding.is_shared || holding.holder.is_none())
+                });
+            if !is_valid {
+                found.push(Violation::Holding(address));
+            }
+        }
     }
 
     fn is_outbound(&self, service: VirtualServiceId) -> bool {

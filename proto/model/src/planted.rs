@@ -72,6 +72,14 @@ pub enum Bug {
     ForkWithoutTail,
     /// An ATM that served alone returns to its group without committing what it did meanwhile.
     MergeSkipped,
+    /// A revoked node lease is closed without waiting for it to expire.
+    NodeLeaseNoWait,
+    /// A voter goes on renewing a node lease that it knows as revoked.
+    GrantAfterRevoke,
+    /// An address gets its next holder before the last one has given it up.
+    MoveWithoutBarrier,
+    /// A version of the homes counts as known before every ATM has reported it.
+    KnownAtOnce,
     /// A first packet goes home without a record although the next server set has another home.
     HomeIgnoresNext,
     /// A first packet goes home although the log may have a record for another server.
@@ -101,7 +109,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Self; 41] = [
+    pub const ALL: [Self; 45] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -130,6 +138,10 @@ impl Bug {
         Self::AddressKept,
         Self::ForkWithoutTail,
         Self::MergeSkipped,
+        Self::NodeLeaseNoWait,
+        Self::GrantAfterRevoke,
+        Self::MoveWithoutBarrier,
+        Self::KnownAtOnce,
         Self::HomeIgnoresNext,
         Self::HomeDespiteRecord,
         Self::UnknownPacketRefused,
@@ -177,6 +189,10 @@ impl Bug {
             Self::AddressKept => "address-kept",
             Self::ForkWithoutTail => "fork-without-tail",
             Self::MergeSkipped => "merge-skipped",
+            Self::NodeLeaseNoWait => "node-lease-no-wait",
+            Self::GrantAfterRevoke => "grant-after-revoke",
+            Self::MoveWithoutBarrier => "move-without-barrier",
+            Self::KnownAtOnce => "known-at-once",
             Self::HomeIgnoresNext => "home-ignores-next",
             Self::HomeDespiteRecord => "home-despite-record",
             Self::UnknownPacketRefused => "unknown-packet-refused",

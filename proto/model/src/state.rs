@@ -18,6 +18,7 @@ use crate::health::{CheckTarget, EventKind, Health, HealthVerdict};
 use crate::homes::HomeTable;
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
+use crate::node_leases::LeaseTable;
 use crate::numbering::{keeps_number, renumber};
 use crate::offers::Offers;
 use crate::revoked::RevokedKey;
@@ -40,6 +41,7 @@ pub struct State {
     pub(crate) current: Option<Current>,
     pub(crate) confirmed_commit: Option<ConfirmedCommit>,
     pub(crate) ownership: Option<Ownership>,
+    pub(crate) leases: LeaseTable,
     /// The highest node ID ever assigned.
     pub(crate) last_node: NodeId,
     /// The latest registration of each member.
@@ -260,6 +262,14 @@ impl State {
             Command::Control(Control::MarkHashed { epoch, services }) => {
                 self.mark_hashed(epoch, &services)
             }
+            Command::Control(Control::Lease { epoch, change }) => self.change_leases(epoch, change),
+            Command::Control(Control::Move {
+                epoch,
+                addresses,
+                to,
+                is_shared,
+            }) => self.begin_move(epoch, addresses, to, is_shared),
+            Command::Control(Control::Known { epoch, version }) => self.set_known(epoch, version),
             Command::Control(Control::Register { node, member }) => self.register(node, member),
             Command::Control(Control::SetAtmState {
                 name,
@@ -355,6 +365,7 @@ impl State {
             connections: self.connections.counts_only(),
             current: self.current.clone(),
             ownership: self.ownership.clone(),
+            leases: self.leases.clone(),
             last_node: self.last_node,
             members: self.members.clone(),
             disabled_atms: self.disabled_atms.clone(),
@@ -576,24 +587,27 @@ impl State {
         lease: Duration,
         above: Epoch,
     ) -> Result<Response, Refusal> {
-        let (latest, longest_older_lease) = match &self.ownership {
-            None => (Epoch(0), Duration::ZERO),
+        let longest_older_lease = match &self.ownership {
+            None => Duration::ZERO,
             Some(last) if term < last.term => {
                 return Err(Refusal::StaleTerm {
                     given: term,
                     current: last.term,
                 });
             }
-            Some(last) if last.ended => (last.epoch, Duration::ZERO),
-            Some(last) => (last.epoch, last.lease.max(last.longest_older_lease)),
+            Some(last) if last.ended => Duration::ZERO,
+            Some(last) => last.lease.max(last.longest_older_lease),
         };
-        if self.ownership.as_ref().is_some_and(|last| !last.ended) {
-            self.homes.add_orphans(|_, _| true);
+        // With node leases, the addresses stay with their holders.
+        if !self.has_node_leases() {
+            if self.ownership.as_ref().is_some_and(|last| !last.ended) {
+                self.homes.add_orphans(|_, _| true);
+            }
+            for homes in self.homes.services.values_mut() {
+                homes.is_hashed &= homes.has_orphans;
+            }
         }
-        for homes in self.homes.services.values_mut() {
-            homes.is_hashed &= homes.has_orphans;
-        }
-        let epoch = Epoch(latest.max(above).0.saturating_add(1));
+        let epoch = Epoch(self.last_epoch().max(above).0.saturating_add(1));
         self.ownership = Some(Ownership {
             epoch,
             node,
@@ -617,8 +631,10 @@ impl State {
         let ownership = self.current_ownership(epoch)?;
         ownership.ended = true;
         recorded.sort_unstable();
-        self.homes
-            .add_orphans(|id, _| recorded.binary_search(&id).is_err());
+        if !self.has_node_leases() {
+            self.homes
+                .add_orphans(|id, _| recorded.binary_search(&id).is_err());
+        }
         Ok(Response::EpochEnded)
     }
 

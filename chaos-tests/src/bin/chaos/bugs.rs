@@ -122,6 +122,10 @@ const fn setting_for(bug: Bug) -> (usize, &'static str) {
         | Bug::WitnessClaims
         | Bug::HalfDoneChange
         | Bug::PromotedBeforeDemotion
+        | Bug::NodeLeaseNoWait
+        | Bug::GrantAfterRevoke
+        | Bug::MoveWithoutBarrier
+        | Bug::KnownAtOnce
         | Bug::GatewayAlone => (3, "process"),
         Bug::HomeIgnoresNext
         | Bug::HomeDespiteRecord

@@ -7,6 +7,7 @@ use store::command::Change;
 use store::set_admin_state::Action as AdminStateForm;
 
 use super::homes::{service_id, settled, settled_from};
+use super::node_leases::{addresses, addresses_from, lease_change, lease_change_from};
 use super::{MalformedRecord, Named, Stored, nanos, narrow, required};
 use crate::Prefix;
 use crate::blocks::Block;
@@ -75,6 +76,22 @@ impl Stored for Control {
             Self::MarkHashed { epoch, services } => Change::MarkHashed(store::MarkHashed {
                 epoch: epoch.0,
                 services: services.iter().map(|service| service.0.into()).collect(),
+            }),
+            Self::Lease { epoch, change } => Change::Lease(lease_change(epoch, change)),
+            Self::Move {
+                epoch,
+                addresses: moved,
+                to,
+                is_shared,
+            } => Change::MoveAddresses(store::MoveAddresses {
+                epoch: epoch.0,
+                addresses: addresses(moved),
+                to: to.0,
+                is_shared,
+            }),
+            Self::Known { epoch, version } => Change::Known(store::Known {
+                epoch: epoch.0,
+                version,
             }),
             Self::Register { node, member } => Change::Register(store::Register {
                 node: node.0,
@@ -212,6 +229,20 @@ impl Stored for Control {
                     services: services.collect::<Result<_, _>>()?,
                 }
             }
+            Change::Lease(form) => Self::Lease {
+                epoch: Epoch(form.epoch),
+                change: lease_change_from(form)?,
+            },
+            Change::MoveAddresses(form) => Self::Move {
+                epoch: Epoch(form.epoch),
+                addresses: addresses_from(&form.addresses)?,
+                to: Epoch(form.to),
+                is_shared: form.is_shared,
+            },
+            Change::Known(known) => Self::Known {
+                epoch: Epoch(known.epoch),
+                version: known.version,
+            },
             Change::Register(register) => Self::Register {
                 node: NodeId(register.node),
                 member: required::<MemberEntry>(register.member, "member")?,

@@ -5,6 +5,7 @@ mod command;
 mod config;
 mod floating;
 mod homes;
+mod node_leases;
 mod state;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -22,6 +22,7 @@ use crate::homes::HomeTable;
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
 use crate::merge::Merge;
+use crate::node_leases::LeaseTable;
 use crate::offers::Offers;
 use crate::state::{
     ConfigVersion, Current, IfaceEntry, MemberEntry, Ownership, ServerEntry, ServiceEntry, State,
@@ -62,6 +63,7 @@ impl Stored for State {
                     member: Some(member.to_form()),
                 })
                 .collect(),
+            node_leases: (self.leases != LeaseTable::default()).then(|| self.leases.to_form()),
             last_node: self.last_node.0,
             confirmed_commit: self.confirmed_commit.as_ref().map(Stored::to_form),
             disabled_atms: self
@@ -114,6 +116,7 @@ impl Stored for State {
             current,
             versions,
             ownership: form.ownership.map(Ownership::from_form).transpose()?,
+            leases: LeaseTable::from_form(form.node_leases.unwrap_or_default())?,
             last_node: NodeId(form.last_node),
             confirmed_commit: form
                 .confirmed_commit
