@@ -93,7 +93,7 @@ impl Programs {
         let scripts = scripts.flat_map(|block| block.up.iter().chain(&block.down));
         let mut calls: Vec<(&Program, &[String])> = Vec::new();
         calls.extend(checks.chain(scripts).map(|program| (program, &[][..])));
-        calls.extend(config.notify.iter().map(|it| (&it.program, &it.args[..])));
+        calls.extend(config.all_notify().map(|it| (&it.program, &it.args[..])));
         for track in config.all_tracks() {
             if let TrackedCheck::Program { program, args } = &track.check {
                 calls.push((program, args));

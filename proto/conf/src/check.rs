@@ -21,7 +21,7 @@ use std::time::Duration;
 use super::code::Code;
 use super::diagnostic::{Diagnostic, Finding, LineIndex};
 use super::findings::Findings;
-use super::keywords::{BlockKind, Directive};
+use super::keywords::{BlockKind, Directive, NOTIFY_OPTIONS};
 use super::lex::{FILE_BYTES_MAX, Token, span_of};
 use super::parse::{self, ParsedBlock, ParsedStatement, Tree};
 use super::places::{ConfigPath, SourceMap};
@@ -209,14 +209,7 @@ impl<'a> Checker<'a> {
         if let Some(word) = self.single_argument(&singles, Directive::NetworkMask) {
             self.draft.network_mask = self.accept(word, values::mask(word.text));
         }
-        for line in tree
-            .statements
-            .iter()
-            .filter(|line| line.directive == Directive::Notify)
-        {
-            let notify = self.notify(line);
-            self.draft.notify.extend(notify);
-        }
+        self.draft.notify = self.notify_lines(&tree.statements, NOTIFY_OPTIONS);
         let mut nat = None;
         for block in &tree.blocks {
             match block.kind {

@@ -222,7 +222,8 @@ impl Directive {
 
     /// Returns true if the directive may appear in `block`, or at the top level for `None`.
     pub(super) fn fits(self, block: Option<BlockKind>) -> bool {
-        self.home() == block || (self == Self::Track && block == Some(BlockKind::VirtualHost))
+        self.home() == block
+            || (matches!(self, Self::Track | Self::Notify) && block == Some(BlockKind::VirtualHost))
     }
 
     /// Returns true if the directive may be repeated in its block. `Subnet` and `Gateway` may
@@ -288,6 +289,8 @@ pub fn options() -> impl Iterator<Item = &'static str> {
 
 pub(super) const PROGRAM_OPTIONS: &[&str] = &["user="];
 pub(super) const NOTIFY_OPTIONS: &[&str] = &["on=", "args=", "user=", "events="];
+/// Events concern the whole cluster, so a virtual host's `Notify` line gets none.
+pub(super) const HOST_NOTIFY_OPTIONS: &[&str] = &["on=", "args=", "user="];
 pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "sticky",
     "scheduler=",

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use super::nat::Nat;
 use super::track::Track;
-use super::types::{Config, ForwardingMethod, VirtualHost};
+use super::types::{Config, ForwardingMethod, Notify, VirtualHost};
 
 /// The number of ATMs that forward the addresses of a virtual host at the same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,6 +56,12 @@ impl Config {
         let all = self.atm_pool.tracks.iter().chain(own);
         let mut seen = BTreeSet::new();
         all.filter(|it| seen.insert(it.to_string())).collect()
+    }
+
+    /// Returns the `Notify` lines outside of the blocks, and then those of the virtual hosts.
+    pub fn all_notify(&self) -> impl Iterator<Item = &Notify> {
+        let own = self.virtual_hosts.iter().flat_map(|host| &host.notify);
+        self.notify.iter().chain(own)
     }
 
     /// Returns the addresses to which a server with this `method` and `source=` sends its replies.

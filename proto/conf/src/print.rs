@@ -11,8 +11,8 @@ use super::placement::Active;
 use super::text::quote_arguments;
 use super::track::{TieBreaker, Track, TrackedCheck};
 use super::types::{
-    AgentOptions, Config, HostAddr, OnDown, Program, Replication, Scheduler, Server, ServerPool,
-    Service, UserCheck, VirtualHost,
+    AgentOptions, Config, HostAddr, Notify, OnDown, Program, Replication, Scheduler, Server,
+    ServerPool, Service, UserCheck, VirtualHost,
 };
 use super::values::print_duration;
 
@@ -30,20 +30,7 @@ fn write_config(text: &mut String, config: &Config) -> fmt::Result {
         writeln!(text, "NetworkMask {mask}\n")?;
     }
     for line in &config.notify {
-        write!(text, "Notify {}", line.program.path)?;
-        if !line.states.is_empty() {
-            let states: Vec<&str> = line.states.iter().map(|state| state.as_str()).collect();
-            write!(text, " on={}", states.join(","))?;
-        }
-        if !line.args.is_empty() {
-            write!(text, " args={}", quote_arguments(&line.args))?;
-        }
-        if !line.events.is_empty() {
-            write!(text, " events={}", line.events.join(","))?;
-        }
-        if line.program.user != Program::SCRIPT_USER {
-            write!(text, " user={}", line.program.user)?;
-        }
+        write_notify(text, line)?;
         writeln!(text, "\n")?;
     }
     if let Some(nat) = &config.nat {
@@ -90,6 +77,24 @@ fn write_config(text: &mut String, config: &Config) -> fmt::Result {
         .virtual_hosts
         .iter()
         .try_for_each(|host| write_virtual_host(text, host))
+}
+
+fn write_notify(text: &mut String, line: &Notify) -> fmt::Result {
+    write!(text, "Notify {}", line.program.path)?;
+    if !line.states.is_empty() {
+        let states: Vec<&str> = line.states.iter().map(|state| state.as_str()).collect();
+        write!(text, " on={}", states.join(","))?;
+    }
+    if !line.args.is_empty() {
+        write!(text, " args={}", quote_arguments(&line.args))?;
+    }
+    if !line.events.is_empty() {
+        write!(text, " events={}", line.events.join(","))?;
+    }
+    if line.program.user != Program::SCRIPT_USER {
+        write!(text, " user={}", line.program.user)?;
+    }
+    Ok(())
 }
 
 fn write_user_check(text: &mut String, user_check: &UserCheck) -> fmt::Result {
@@ -423,6 +428,11 @@ fn write_virtual_host(text: &mut String, host: &VirtualHost) -> fmt::Result {
     host.tracks
         .iter()
         .try_for_each(|track| write_track(text, track))?;
+    for line in &host.notify {
+        text.push_str("  ");
+        write_notify(text, line)?;
+        writeln!(text)?;
+    }
     writeln!(text, "  AddAtmPool {}", host.atm_pool)?;
     host.server_pools
         .iter()

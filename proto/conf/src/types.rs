@@ -287,7 +287,7 @@ impl Config {
             let programs = scripts.chain([&check.check]);
             programs.map(|program| program.path.as_str())
         });
-        let all = all.chain(self.notify.iter().map(|line| line.program.path.as_str()));
+        let all = all.chain(self.all_notify().map(|line| line.program.path.as_str()));
         let mut programs: Vec<&str> = all.filter(|path| !is_built_in_program(path)).collect();
         for track in self.all_tracks() {
             if let TrackedCheck::Program { program, .. } = &track.check {
@@ -748,7 +748,7 @@ impl AtmPool {
     }
 }
 
-/// A `VirtualHost` block, which connects VIPs to server pools, to the active ATM's host, or to both.
+/// A `VirtualHost` block, which connects VIPs to server pools, to their holder's host, or to both.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VirtualHost {
     /// The name or address on the `VirtualHost` line. It provides the VIP unless the block has
@@ -770,6 +770,8 @@ pub struct VirtualHost {
     pub prefer: Vec<String>,
     /// The `Track` lines, in file order. An ATM must pass them to hold the VIPs.
     pub tracks: Vec<Track>,
+    /// The `Notify` lines, which follow the holder of the VIPs.
+    pub notify: Vec<Notify>,
     /// The VIPs from the `Address` lines.
     pub addresses: Vec<IpAddr>,
     /// The interface on which to announce a VIP, for `Address` lines that have `dev <interface>`.
@@ -799,6 +801,7 @@ impl VirtualHost {
             active: Active::One,
             prefer: Vec::new(),
             tracks: Vec::new(),
+            notify: Vec::new(),
             addresses: Vec::new(),
             devices: BTreeMap::new(),
             prefix_lengths: BTreeMap::new(),

@@ -5,9 +5,7 @@ use std::ops::Range;
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::findings::suggest;
-use super::super::keywords::{
-    Directive, NOTIFY_OPTIONS, PROGRAM_OPTIONS, SERVER_OPTIONS, SERVICE_OPTIONS,
-};
+use super::super::keywords::{Directive, PROGRAM_OPTIONS, SERVER_OPTIONS, SERVICE_OPTIONS};
 use super::super::lex::Token;
 use super::super::parse::{ParsedBlock, ParsedStatement};
 use super::super::places::{ServerSpans, ServiceSpans};
@@ -21,7 +19,7 @@ use super::super::values::{self, ValueError};
 use super::options::listed;
 use super::{Checker, NameKind, Singles};
 
-/// Maximum number of `Notify` lines. Each one starts a process on every failover.
+/// Maximum number of `Notify` lines in one place. Each one starts a process on every failover.
 const NOTIFY_MAX: usize = 16;
 
 impl<'a> Checker<'a> {
@@ -101,10 +99,32 @@ impl<'a> Checker<'a> {
         Some(Program { path, user: user? })
     }
 
-    pub(super) fn notify(&mut self, statement: &ParsedStatement<'a>) -> Option<Notify> {
+    /// Parses the `Notify` lines among `statements`, which may have the `known` options.
+    pub(super) fn notify_lines(
+        &mut self,
+        statements: &[ParsedStatement<'a>],
+        known: &[&'static str],
+    ) -> Vec<Notify> {
+        let mut lines = Vec::new();
+        for line in statements
+            .iter()
+            .filter(|it| it.directive == Directive::Notify)
+        {
+            let notify = self.notify(line, known, &lines);
+            lines.extend(notify);
+        }
+        lines
+    }
+
+    fn notify(
+        &mut self,
+        statement: &ParsedStatement<'a>,
+        known: &[&'static str],
+        lines: &[Notify],
+    ) -> Option<Notify> {
         self.count(statement, 1, usize::MAX);
         let (path, options) = statement.arguments.split_first()?;
-        let options = self.options("Notify", NOTIFY_OPTIONS, options);
+        let options = self.options("Notify", known, options);
         let errors = self.findings.errors();
         let user = self.value(&options, "user=", values::name);
         let states = self.value(&options, "on=", values::notify_states);
@@ -127,7 +147,6 @@ impl<'a> Checker<'a> {
             (&line.program.path, &line.args) == (&notify.program.path, &notify.args)
                 && states.any(|(_, state)| line.runs_on(*state) && notify.runs_on(*state))
         };
-        let lines = &self.draft.notify;
         if lines.len() >= NOTIFY_MAX || lines.iter().any(repeats) {
             let message = format!("`Notify` may name {NOTIFY_MAX} commands, each once for a state");
             let finding = Finding::error(Code::DuplicateDirective, statement.span(), message);

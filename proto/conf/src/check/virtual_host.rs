@@ -6,7 +6,9 @@ use super::super::announce::Announce;
 use super::super::bounds::ATMS_MAX;
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
-use super::super::keywords::{ADDRESS_OPTIONS, Directive, VIRTUAL_HOST_OPTIONS};
+use super::super::keywords::{
+    ADDRESS_OPTIONS, Directive, HOST_NOTIFY_OPTIONS, VIRTUAL_HOST_OPTIONS,
+};
 use super::super::lex::Token;
 use super::super::parse::{ParsedBlock, ParsedStatement};
 use super::super::placement::Active;
@@ -32,6 +34,7 @@ impl<'a> Checker<'a> {
                 .value(&options, "prefer=", atm_names)
                 .unwrap_or_default(),
             tracks: self.tracks(block),
+            notify: self.notify_lines(&block.statements, HOST_NOTIFY_OPTIONS),
             is_floating: !has_pool || options.contains_key("floating"),
             ..VirtualHost::floating(no_host(), pool.map_or("", |word| word.text))
         };

@@ -16,6 +16,7 @@ use super::{Hosts, ProblemSink};
 
 pub(super) fn check(view: &ResolvedView<'_>, hosts: &Hosts, report: &mut ProblemSink<'_>) {
     let config = view.config;
+    names(view, report);
     let mut all = config.virtual_hosts.iter();
     let Some(first) = all.position(VirtualHost::has_own_placement) else {
         return;
@@ -40,6 +41,24 @@ pub(super) fn check(view: &ResolvedView<'_>, hosts: &Hosts, report: &mut Problem
     }
     tracks(config, report);
     agreement(view, hosts, report);
+}
+
+/// Checks that a virtual host that events and `Notify` programs name is the only one of that name.
+fn names(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
+    let is_named = |host: &VirtualHost| host.has_own_placement() || !host.notify.is_empty();
+    let mut seen = BTreeMap::new();
+    for (h, host) in view.config.virtual_hosts.iter().enumerate() {
+        let (first, other) = *seen.entry(&host.host).or_insert((h, host));
+        let is_valid = host.host.name() != Some("");
+        if first != h && is_valid && (is_named(host) || is_named(other)) {
+            let message = format!("there are two virtual hosts named `{}`", host.host);
+            report(
+                Finding::error(Code::DuplicateName, ConfigPath::VirtualHost(h), message)
+                    .related(ConfigPath::VirtualHost(first), "first declared here")
+                    .help("merge them, or give one another name and an `Address` line"),
+            );
+        }
+    }
 }
 
 fn preferred_atms(config: &Config, h: usize, host: &VirtualHost, report: &mut ProblemSink<'_>) {
@@ -87,6 +106,10 @@ fn obstacle(
     if host.is_floating {
         let help = "a floating address is in one kernel; add a server pool, and remove `floating`";
         return Some(("a floating address", ConfigPath::VirtualHost(h), help));
+    }
+    if !host.notify.is_empty() {
+        let help = "no ATM is the only one to serve; move the line out of the block";
+        return Some(("`Notify`", ConfigPath::VirtualHost(h), help));
     }
     for (vip, place) in view.vips.get(h)? {
         let announce = vip

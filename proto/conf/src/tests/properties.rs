@@ -262,6 +262,7 @@ prop_compose! {
                 silent: named,
                 active: crate::Active::One,
                 prefer: Vec::new(),
+                notify: Vec::new(),
                 tracks: Vec::new(),
                 announce: if floats { crate::Announce::Bgp } else { crate::Announce::Arp },
                 announce_overrides: device.map(|address| (*address, crate::Announce::Bgp)).into_iter().collect(),

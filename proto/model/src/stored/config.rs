@@ -540,6 +540,7 @@ impl Stored for VirtualHost {
             announce_overrides,
             active,
             prefer,
+            notify,
             tracks,
             addresses,
             devices,
@@ -569,6 +570,7 @@ impl Stored for VirtualHost {
             announce_overrides: overrides.collect(),
             is_active_on_all: *active == Active::All,
             prefer: prefer.clone(),
+            notify: forms(notify),
             tracks: forms(tracks),
             is_floating: *is_floating,
             prefix_lengths: prefix_lengths.collect(),
@@ -599,6 +601,7 @@ impl Stored for VirtualHost {
                 Active::One
             },
             prefer: form.prefer,
+            notify: from_forms(form.notify)?,
             tracks: from_forms(form.tracks)?,
             is_floating: form.is_floating,
             prefix_lengths: form
