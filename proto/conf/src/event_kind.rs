@@ -65,10 +65,12 @@ pub enum EventKind {
     RouteAnnounced,
     /// The active ATM withdrew routes, or lost its BGP session.
     RouteWithdrawn,
+    /// The addresses of virtual hosts with `prefer=` or `Track` are moving to another ATM.
+    AddressesMoved,
 }
 
 impl EventKind {
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 30] = [
         Self::ServerDown,
         Self::ServerUp,
         Self::ServiceDown,
@@ -98,6 +100,7 @@ impl EventKind {
         Self::TrackUp,
         Self::RouteAnnounced,
         Self::RouteWithdrawn,
+        Self::AddressesMoved,
     ];
 
     /// Returns the event kind's kebab-case name. The name is stable, so scripts may depend on it.
@@ -133,6 +136,7 @@ impl EventKind {
             Self::TrackUp => "track-up",
             Self::RouteAnnounced => "route-announced",
             Self::RouteWithdrawn => "route-withdrawn",
+            Self::AddressesMoved => "addresses-moved",
         }
     }
 }

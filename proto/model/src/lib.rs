@@ -30,6 +30,7 @@ pub mod merge;
 pub mod node_leases;
 mod numbering;
 mod offers;
+pub mod placement;
 pub mod planted;
 pub mod preemption;
 pub mod revoked;

@@ -162,7 +162,8 @@ named! {
     EventKind = ServerDown ServerUp ServiceDown ServiceUp AdminStateSet AdminStateCleared ScriptStarted ScriptEnded ScriptRestarted
         ScriptRefused Active ClientsBlocked ClientsUnblocked ConfigApplied Switchover AtmForgotten
         AtmJoined AtmLeft AtmStateSet KeyRevoked ClientsForgotten ConfigConfirmed ConfigReverted
-        RoleChanged WriterChanged TrackDown TrackUp RouteAnnounced RouteWithdrawn;
+        RoleChanged WriterChanged TrackDown TrackUp RouteAnnounced RouteWithdrawn
+        AddressesMoved;
     Role = Primary Standby;
     Standing = Writer Waiting Replaced Standby;
 }

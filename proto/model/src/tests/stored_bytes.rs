@@ -241,7 +241,8 @@ fn commands() -> Vec<(&'static str, Command)> {
         script-ended script-again script-refused active clients-blocked \
         clients-unblocked config-applied handed-over atm-forgotten atm-joined atm-left \
         atm-ordered key-revoked clients-forgotten config-confirmed config-reverted \
-        role-changed writer-changed track-down track-up route-announced route-withdrawn";
+        role-changed writer-changed track-down track-up route-announced route-withdrawn \
+        addresses-moved";
     let mut texts = texts.split(' ');
     let mut note = |kind| Control::Note {
         at_ms: 5_000,
