@@ -7,9 +7,9 @@
 
 mod homes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +66,7 @@ pub(crate) enum EngineRequest {
     Link(IfaceId, LinkState),
     OtherAtms(IfaceId, Box<OtherAtms>),
     Rank(Rank),
-    Withheld(bool),
+    Withheld(bool, BTreeSet<IpAddr>),
     AskTieBreaker(Hop, Request),
     Commit(Vec<ConnectionChange>),
     Replace(Replacement),
@@ -499,8 +499,8 @@ impl Engine {
                     self.forwarder.set_other_atms(iface, *others, now)
                 }
                 EngineRequest::Rank(rank) => self.forwarder.set_rank(rank),
-                EngineRequest::Withheld(is_withheld) => {
-                    self.forwarder.set_withheld(is_withheld, now)
+                EngineRequest::Withheld(all, addresses) => {
+                    self.forwarder.set_withheld(all, addresses, now)
                 }
                 EngineRequest::AskTieBreaker(hop, request) => {
                     self.forwarder

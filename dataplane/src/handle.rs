@@ -1,8 +1,9 @@
 //! Starts a packet engine, and gives the node a handle to control it.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -423,8 +424,8 @@ impl Handle {
     }
 
     /// Stops or resumes claiming the VIPs; see [`Forwarder::set_withheld`].
-    pub async fn set_withheld(&self, is_withheld: bool) -> Result<(), Gone> {
-        self.send(EngineRequest::Withheld(is_withheld)).await
+    pub async fn set_withheld(&self, all: bool, addresses: BTreeSet<IpAddr>) -> Result<(), Gone> {
+        self.send(EngineRequest::Withheld(all, addresses)).await
     }
 
     /// Sets the rank of this ATM's group; see [`Forwarder::set_rank`].

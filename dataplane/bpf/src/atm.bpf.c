@@ -71,6 +71,8 @@ struct shared {
 	// The number of bytes in `atm_reports` at which user space wants to be woken, or 0.
 	__u64 wake_at;
 	__u64 interfaces[256];
+	// Whether some value in `atm_fenced` has the bit FENCE_ALWAYS.
+	__u64 fence_always;
 };
 
 // An IPv4 address occupies the first 32-bit word of its array. The other three words are zero.
@@ -192,7 +194,8 @@ SEC("maps") struct map atm_offsets = { BPF_MAP_TYPE_ARRAY, 4, 4, 1, 0 };
 SEC("maps") struct map atm_roles = { BPF_MAP_TYPE_HASH, 16, 4, 1 << 16, BPF_F_NO_PREALLOC };
 SEC("maps") struct map atm_bypassed = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct bypassed), BYPASS_INTERFACES, 0 };
 // Maps each floating address to the index of its link. Longer prefixes with the value 0 are
-// exceptions.
+// exceptions. The bit FENCE_ALWAYS marks the addresses of other ATMs.
+#define FENCE_ALWAYS 0x80000000u
 SEC("maps") struct map atm_fenced = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct source), 4, 1 << 18, BPF_F_NO_PREALLOC };
 // The home maps, which the loader sizes. `atm_services` maps a key without a source to the first
 // word of a table in `atm_slots`. A word has four slots, each an index in `atm_templates` plus one.
@@ -789,16 +792,19 @@ INLINE bool load_network(struct __sk_buff *skb, __u32 offset, void *to, __u32 le
 	return !skb_load_bytes_relative(skb, offset, to, len, BPF_HDR_START_NET);
 }
 
-INLINE bool is_fenced(struct __sk_buff *skb, const struct source *source)
+INLINE bool is_fenced(struct __sk_buff *skb, const struct source *source, bool has_lease)
 {
-	const __u32 *link = map_lookup_elem(&atm_fenced, source);
-	// A packet that this host routes from the address's link to another comes from the active ATM.
-	return link && *link && (skb->ingress_ifindex != *link || skb->ifindex == *link);
+	const __u32 *value = map_lookup_elem(&atm_fenced, source);
+	if (!value || (has_lease && !(*value & FENCE_ALWAYS)))
+		return false;
+	const __u32 link = *value & ~FENCE_ALWAYS;
+	// A packet that this host routes from the address's link to another comes from its holder.
+	return link && (skb->ingress_ifindex != link || skb->ifindex == link);
 }
 
-// Returns whether the packet is from a floating address, or advertises one. A field that cannot be
+// Returns whether the packet is from a fenced address, or advertises one. A field that cannot be
 // loaded is zero, which matches no address and no exception.
-INLINE bool names_floating(struct __sk_buff *skb)
+INLINE bool names_floating(struct __sk_buff *skb, bool has_lease)
 {
 	struct source *source = only(&atm_source);
 	if (!source)
@@ -807,7 +813,7 @@ INLINE bool names_floating(struct __sk_buff *skb)
 	if (skb->protocol == swap16(ETH_P_ARP)) {
 		// The sender's protocol address (RFC 826).
 		load_network(skb, 14, &source->address[3], 4);
-		return is_fenced(skb, source);
+		return is_fenced(skb, source, has_lease);
 	}
 	if (skb->protocol == swap16(ETH_P_IP)) {
 		struct iphdr ip = {};
@@ -815,7 +821,7 @@ INLINE bool names_floating(struct __sk_buff *skb)
 		source->address[3] = ip.saddr;
 		source->protocol = ip.frag_off & swap16(FRAGMENT_OFFSET) ? IPPROTO_FRAGMENT : ip.protocol;
 		load_network(skb, ip.ihl * 4, source->port, 2);
-		return is_fenced(skb, source);
+		return is_fenced(skb, source, has_lease);
 	}
 	if (skb->protocol != swap16(ETH_P_IPV6))
 		return false;
@@ -833,19 +839,23 @@ INLINE bool names_floating(struct __sk_buff *skb)
 		transport += 8;
 	}
 	load_network(skb, transport, source->port, 2);
-	if (is_fenced(skb, source))
+	if (is_fenced(skb, source, has_lease))
 		return true;
 	// An advertisement may come from another address than its target (RFC 4861, section 4.4).
 	return source->protocol == IPPROTO_ICMPV6 && source->port[0] == NEIGHBOUR_ADVERTISEMENT &&
-	       load_network(skb, transport + 8, source->address, 16) && is_fenced(skb, source);
+	       load_network(skb, transport + 8, source->address, 16) &&
+	       is_fenced(skb, source, has_lease);
 }
 
 // Runs at the tc egress hook, also after atmd has ended. Once the lease has expired, it drops the
-// packets of floating addresses.
+// packets of floating addresses. Before that, it drops those of the other ATMs' addresses.
 SEC("classifier") int atm_fence(struct __sk_buff *skb)
 {
 	struct shared *shared = only(&atm_shared);
-	if (!shared || ktime_get_boot_ns() < shared->deadline || !names_floating(skb))
+	if (!shared)
+		return TC_ACT_UNSPEC;
+	const bool has_lease = ktime_get_boot_ns() < shared->deadline;
+	if ((has_lease && !shared->fence_always) || !names_floating(skb, has_lease))
 		return TC_ACT_UNSPEC;
 	__sync_fetch_and_add(&shared->dropped, 1);
 	return TC_ACT_SHOT;

@@ -5,6 +5,7 @@
 use std::io;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::sync::atomic::Ordering;
 
 use aya::maps::MapData;
 use aya::maps::lpm_trie::{Key, LpmTrie};
@@ -12,10 +13,15 @@ use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions};
 use aya::programs::{Link, SchedClassifier, TcAttachType};
 
 use crate::bypass::address_key;
+use crate::shared::SharedField;
 use crate::{Kernel, flatten_error, lock};
 
 /// The handle of the fence's tc filter, at the egress hook.
 pub const FENCE_HANDLE: u32 = 0x4154_0002;
+
+/// The bit of a link's index that fences an address before the deadline, too. It must match
+/// `FENCE_ALWAYS` in atm.bpf.c.
+pub const FENCE_ALWAYS: u32 = 1 << 31;
 
 /// The priority of the fence's tc filter, just ahead of the gate's.
 const PRIORITY: u16 = 6;
@@ -77,6 +83,13 @@ impl Kernel {
             None => map.remove(&key),
         }
         .map_err(flatten_error)
+    }
+
+    /// Says whether some address has [`FENCE_ALWAYS`]. If none has, the fence reads no packet before
+    /// the deadline.
+    pub fn set_fence_always(&self, is_used: bool) {
+        let field = self.shared.field(SharedField::FenceAlways);
+        field.store(is_used.into(), Ordering::SeqCst);
     }
 
     /// Attaches the fence to an interface in the calling thread's network namespace. It replaces

@@ -30,7 +30,7 @@ use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
 
 pub use bypass::Bypassed;
-pub use fence::{FENCE_HANDLE, FenceKey, detach_fence};
+pub use fence::{FENCE_ALWAYS, FENCE_HANDLE, FenceKey, detach_fence};
 pub use homes::ReportBytes;
 use shared::{SharedField, SharedPage};
 

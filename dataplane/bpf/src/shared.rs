@@ -20,6 +20,7 @@ pub(crate) enum SharedField {
     HomesVersion,
     WakeAt,
     Interface(u8),
+    FenceAlways,
 }
 
 /// This process's mapping of `struct shared`.
@@ -43,6 +44,7 @@ impl SharedPage {
             SharedField::HomesVersion => 7,
             SharedField::WakeAt => 8,
             SharedField::Interface(iface) => 9 + usize::from(iface),
+            SharedField::FenceAlways => 9 + 256,
         })
     }
 }

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::IpAddr;
 use std::sync::Arc;
 
-use dataplane_bpf::{FENCE_HANDLE, FenceKey, Kernel, detach_fence};
+use dataplane_bpf::{FENCE_ALWAYS, FENCE_HANDLE, FenceKey, Kernel, detach_fence};
 use model::server::ServicePorts;
 
+use super::FloatingAddress;
 use crate::network::{Link, Network, has_tc_filter};
 
 /// The IP protocol numbers of TCP and UDP.
@@ -20,8 +20,10 @@ pub(super) struct Sources(BTreeMap<FenceKey, u32>);
 
 impl Sources {
     /// Fences an address that belongs on `link`, except for the source ports in `open`.
-    pub(super) fn add(&mut self, address: IpAddr, link: u32, open: &ServicePorts) {
-        self.0.insert(FenceKey::address(address), link);
+    pub(super) fn add(&mut self, wanted: &FloatingAddress, link: Option<u32>, open: &ServicePorts) {
+        let (address, link) = (wanted.address, link.unwrap_or(!FENCE_ALWAYS));
+        let always = if wanted.is_elsewhere { FENCE_ALWAYS } else { 0 };
+        self.0.insert(FenceKey::address(address), link | always);
         for (protocol, ports) in [(TCP, &open.tcp), (UDP, &open.udp)] {
             let ranges = ports.ranges();
             let keys = ranges.flat_map(|range| FenceKey::ports(address, protocol, range));
@@ -71,6 +73,7 @@ impl Fence {
                 Err(error) => outcome = Err(format!("it cannot fill the BPF map: {error}")),
             }
         }
+        self.set_always();
         for Link { index, name, .. } in links {
             // A request that fails says nothing about the filter.
             if self.attached.contains(index)
@@ -86,6 +89,13 @@ impl Fence {
         outcome
     }
 
+    fn set_always(&self) {
+        if let Some(kernel) = &self.kernel {
+            let mut values = self.sources.0.values();
+            kernel.set_fence_always(values.any(|value| value & FENCE_ALWAYS != 0));
+        }
+    }
+
     /// Stops fencing all but `sources` on `links`. This also removes what remains of an earlier
     /// process's fence, whose deadline has passed for good.
     pub(super) fn retain(
@@ -99,6 +109,7 @@ impl Fence {
             let known = &mut self.sources.0;
             known.retain(|key, _| !is_stale(key) || kernel.set_fenced(key, None).is_err());
         }
+        self.set_always();
         for link in &network.links {
             let is_attached = self.attached.contains(&link.index);
             let is_wanted = !sources.0.is_empty() && links.contains(&link);

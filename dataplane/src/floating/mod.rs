@@ -120,7 +120,7 @@ impl FloatingKeeper {
             } else {
                 &no_ports
             };
-            sources.add(address, *link.as_ref().unwrap_or(&u32::MAX), open);
+            sources.add(wanted, link.as_ref().ok().copied(), open);
             self.remember_link(&network, address, link.as_ref().ok().copied());
             match link {
                 Ok(link) if wanted.is_held => held.push(Placed {

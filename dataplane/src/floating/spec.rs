@@ -10,9 +10,9 @@ use model::server::ServicePorts;
 pub struct FloatingSpec {
     /// All floating addresses of the cluster. Each is fenced, whether or not this host holds it.
     pub addresses: Vec<FloatingAddress>,
-    /// Empty unless this ATM is active.
+    /// Those of the virtual hosts that this ATM holds.
     pub routes: Vec<Route>,
-    /// Empty unless this ATM is active.
+    /// Those of the virtual hosts that this ATM holds.
     pub rules: Vec<Rule>,
 }
 
@@ -25,6 +25,8 @@ pub struct FloatingAddress {
     pub device: Option<String>,
     /// Whether the kernel should have the address.
     pub is_held: bool,
+    /// Whether the address is fenced even under the lease, because it is not this ATM's.
+    pub is_elsewhere: bool,
     /// The ports from which a server on this host replies without a lease.
     pub server_ports: ServicePorts,
 }

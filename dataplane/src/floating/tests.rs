@@ -71,6 +71,7 @@ fn held(lines: &str) -> FloatingSpec {
         prefix_len: floating.prefix_len,
         device: None,
         is_held: true,
+        is_elsewhere: false,
         server_ports: server_ports.clone(),
     });
     let host = &state.current().unwrap().config.virtual_hosts[0];

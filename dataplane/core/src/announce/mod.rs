@@ -1,7 +1,7 @@
 //! Directs traffic for the VIPs to this ATM, using ARP and neighbour discovery.
 //!
-//! Every ATM learns neighbours and watches for address conflicts. Only the lease holder replies
-//! for a VIP, announces it and defends it, unless it has yielded the VIP to another group. For a
+//! Every ATM learns neighbours and watches for address conflicts. Only a VIP's holder replies
+//! for it, announces it and defends it, unless it has yielded the VIP to another group. For a
 //! floating address, the replies are left to the kernel.
 
 pub(crate) mod conflicts;
@@ -9,6 +9,7 @@ pub(crate) mod rivals;
 mod speaker;
 pub(crate) mod tie_breaker;
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 
 use conflicts::ConflictTable;
@@ -47,6 +48,13 @@ pub(crate) struct Context<'a> {
     pub(crate) counters: &'a mut Counters,
 }
 
+impl Context<'_> {
+    /// Returns true if this ATM serves `vip` under a valid lease.
+    fn holds(&self, vip: IpAddr, now: Instant) -> bool {
+        self.gate.check_lease(now).is_ok() && self.table.serves(vip)
+    }
+}
+
 impl Announcer {
     /// Handles an ARP packet, or an IPv6 packet that [`nd::is_message`] accepts.
     pub(crate) fn receive<S: Sink>(
@@ -75,8 +83,8 @@ impl Announcer {
         self.tie_breaker.set_rank(rank);
     }
 
-    pub(crate) fn set_withheld(&mut self, is_withheld: bool, now: Instant) {
-        self.rivals.is_withheld = is_withheld;
+    pub(crate) fn set_withheld(&mut self, all: bool, addresses: BTreeSet<IpAddr>, now: Instant) {
+        (self.rivals.is_withheld, self.rivals.withheld) = (all, addresses);
         self.speaker.vips_changed(now);
     }
 
@@ -211,7 +219,7 @@ impl Announcer {
         if is_stale(waited) {
             return Err(DropReason::Stale);
         }
-        if self.rivals.is_yielded(target.into()) {
+        if !cx.table.serves(target.into()) || self.rivals.is_yielded(target.into()) {
             return Err(DropReason::NotActive);
         }
         speaker::reply_to_arp(cx.ifaces.ours(iface), &arp, &mut permit);
@@ -321,7 +329,8 @@ impl Announcer {
         if is_stale(waited) {
             return Err(DropReason::Stale);
         }
-        if self.rivals.is_yielded(neighbour.target.into()) {
+        let vip = neighbour.target.into();
+        if !cx.table.serves(vip) || self.rivals.is_yielded(vip) {
             return Err(DropReason::NotActive);
         }
         let requester = if neighbour.source.is_unspecified() {
@@ -350,7 +359,7 @@ impl Announcer {
         }
     }
 
-    /// Handles another host's claim of `vip`, and defends the address if the lease is held.
+    /// Handles another host's claim of `vip`, and defends the address if this ATM holds it.
     fn foreign_claim(
         &mut self,
         cx: &mut Context<'_>,
@@ -361,8 +370,8 @@ impl Announcer {
         self.watch_claim(cx, vip, by, now);
         self.rivals.record_claim(vip, by.mac, now);
         self.tie_breaker.record_claim(vip, by.mac, now);
-        // On a backup, this may be the active ATM's announcement, which the kernel should learn.
-        if cx.gate.check_lease(now).is_err() {
+        // This may be the holder's announcement, which the kernel should learn.
+        if !cx.holds(vip, now) {
             return Ok(Verdict::Host);
         }
         if !self.rivals.is_yielded(vip) {
@@ -374,7 +383,7 @@ impl Announcer {
     /// Records another host's claim of `vip`, or its probe for `vip`, if that is an address
     /// conflict.
     ///
-    /// The active ATM treats every claim as a conflict. A backup ignores claims by other ATMs,
+    /// The holder treats every claim as a conflict. The others ignore claims by ATMs,
     /// because an announcement can arrive before Raft reports the failover.
     fn watch_claim(
         &mut self,
@@ -383,7 +392,7 @@ impl Announcer {
         L2Peer { mac, iface }: L2Peer,
         now: Instant,
     ) {
-        let active = cx.gate.check_lease(now).is_ok();
+        let active = cx.holds(vip, now);
         let atms = &cx.ifaces.get(iface).atms;
         let claimant = atms.owner(mac);
         let conflict = match claimant {

@@ -4,7 +4,7 @@
 //! Invariant: a VIP is yielded only while a host that sends the beacons of a lower rank also claims
 //! that VIP. A forger therefore has to do what would take the VIP from any other host.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -66,6 +66,8 @@ pub(crate) struct Rivals {
     beacon_due: Instant,
     /// True while this ATM claims no VIP at all, because of `on-fail=drop`.
     pub(super) is_withheld: bool,
+    /// The VIPs that it does not claim for that reason.
+    pub(super) withheld: BTreeSet<IpAddr>,
     /// Only our own VIPs get an entry, which bounds the map.
     by_vip: BTreeMap<IpAddr, Entry>,
     /// No entry expires before this time.
@@ -109,7 +111,7 @@ impl Rivals {
             let Some(own) = nic.interface.addresses().next() else {
                 continue;
             };
-            let vips = table.vips.iter().copied();
+            let vips = table.vips.iter().copied().filter(|vip| table.serves(*vip));
             let vips: Vec<IpAddr> = vips.filter(|vip| table.is_vip_on(iface, *vip)).collect();
             for vips in vips.chunks(beacon::VIPS_MAX) {
                 let frame = beacon::frame(nic.interface.mac, own, rank, vips);
@@ -136,7 +138,7 @@ impl Rivals {
         self.next_expiry.get_or_insert(now + HOLD);
         let is_due = entry.defended.is_none_or(|at| now >= at + DEFEND_INTERVAL);
         let defends = rank < sender.rank && entry.claimed.is_none() && is_due;
-        let defends = defends && !self.is_withheld;
+        let defends = defends && !self.is_withheld && !self.withheld.contains(&vip);
         if defends {
             entry.defended = Some(now);
         }
@@ -155,7 +157,9 @@ impl Rivals {
 
     pub(crate) fn is_yielded(&self, vip: IpAddr) -> bool {
         let entry = self.by_vip.get(&vip);
-        self.is_withheld || entry.is_some_and(|entry| entry.claimed.is_some())
+        self.is_withheld
+            || self.withheld.contains(&vip)
+            || entry.is_some_and(|entry| entry.claimed.is_some())
     }
 
     pub(crate) fn all(&self) -> Vec<Rival> {

@@ -122,7 +122,7 @@ impl Speaker {
     }
 }
 
-/// Announces one VIP on its interface.
+/// Announces one VIP on its interface, unless it is another ATM's.
 ///
 /// IPv4 gets a gratuitous ARP request (RFC 5227 §2.3) and a reply, because some stacks accept
 /// only replies. IPv6 gets an unsolicited advertisement with the override flag (RFC 4861
@@ -134,7 +134,7 @@ pub(crate) fn announce_vip<S: Sink>(
     permit: &mut TxPermit<'_, S>,
     counters: &mut Counters,
 ) {
-    let Some(iface) = table.iface_of(vip) else {
+    let Some(iface) = table.iface_of(vip).filter(|_| table.serves(vip)) else {
         return;
     };
     if planted::is(Bug::GatewayAlone) && !table.is_gateway(vip) {

@@ -20,8 +20,8 @@ use crate::{Counters, Hop, MacAddr, Sink, gate};
 /// The most ATMs whose beacons are kept. A group has at most seven, so only forged beacons fill it.
 const ATMS_MAX: usize = 16;
 
-/// The most VIPs in one probe. All VIPs move together, so a few stand for the rest. Each probe
-/// takes the next ones.
+/// The most VIPs in one probe. The other ATM has all that are probed for or none, so a few stand
+/// for the rest. Each probe takes the next ones.
 const PROBED_MAX: usize = 16;
 
 /// The roles, indexed by their number in a beacon.
@@ -66,6 +66,9 @@ impl TieBreaker {
     ) {
         let vips = table.vips.iter();
         let vips = vips.filter_map(|vip| Some((*vip, table.iface_of(*vip)?)));
+        // The other ATM may be alive and serve its own addresses, but not answer for ours.
+        let has_theirs = vips.clone().any(|(vip, _)| !table.serves(vip));
+        let vips = vips.filter(|(vip, _)| !(has_theirs && table.serves(*vip)));
         let total = vips.clone().count();
         let count = total.min(PROBED_MAX);
         for (vip, iface) in vips.cycle().skip(self.next_vip).take(count) {

@@ -4,6 +4,7 @@
 //! are known. An ATM's MAC address is kept when it stops replying, because its frames may still be
 //! in flight.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use model::Instant;
@@ -22,6 +23,16 @@ pub struct OtherAtms {
     pub elsewhere: bool,
     /// The address of the active ATM, if it is listed in `here`.
     pub active: Option<IpAddr>,
+    /// `None` in a cluster without node leases, where the active ATM holds every address.
+    pub holders: Option<Holders>,
+}
+
+/// The ATMs that hold the cluster's addresses. Each is `None` unless it is in [`OtherAtms::here`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Holders {
+    pub by_address: BTreeMap<IpAddr, Option<IpAddr>>,
+    /// The holder of the gateways, which gets the servers' packets to any other address.
+    pub of_gateway: Option<IpAddr>,
 }
 
 /// The owner of a MAC address that claims a VIP.
@@ -61,6 +72,7 @@ impl OtherAtms {
             return others;
         };
         let active = ownership.filter(|ownership| !ownership.ended);
+        let mut by_name = BTreeMap::new();
         for atm in &current.config.atm_pool.atms {
             let name = atm.host.to_string();
             let configured = current.address(&atm.host);
@@ -77,6 +89,7 @@ impl OtherAtms {
             let is_active = active.is_some_and(|ownership| ownership.name == name);
             if let Some(address) = addresses.find(|address| is_here(*address)) {
                 others.here.push(address);
+                by_name.insert(name, address);
                 if is_active {
                     others.active = Some(address);
                 }
@@ -84,6 +97,18 @@ impl OtherAtms {
                 others.elsewhere |= !atm.witness || is_active;
             }
         }
+        others.holders = state.has_node_leases().then(|| {
+            let holder = |address| by_name.get(&state.holder_of(address)?.name).copied();
+            let addresses = state
+                .address_groups()
+                .into_iter()
+                .flat_map(|it| it.addresses);
+            let mut gateways = current.config.nat.iter().flat_map(conf::Nat::gateways);
+            Holders {
+                by_address: addresses.map(|it| (it, holder(it))).collect(),
+                of_gateway: gateways.find_map(holder),
+            }
+        });
         others
     }
 }
@@ -159,11 +184,15 @@ impl AtmNeighbours {
         self.config.as_ref().is_none_or(|config| config.elsewhere)
     }
 
-    /// Returns the MAC address of the active ATM, for relaying a frame from `from`. Returns `None`
-    /// if that ATM is unresolved, or if `from` may itself be an ATM.
-    pub(crate) fn relay_to(&self, from: MacAddr) -> Option<MacAddr> {
-        let active = self.config.as_ref()?.active?;
-        let mac = self.neighbours.mac(self.neighbours.position(active)?)?;
+    /// Returns the MAC address of the ATM that should get a packet for `to`, whose frame came from
+    /// `from`. Returns `None` if that ATM is unresolved, or if `from` may itself be an ATM.
+    pub(crate) fn relay_to(&self, from: MacAddr, to: IpAddr) -> Option<MacAddr> {
+        let config = self.config.as_ref()?;
+        let holder = match &config.holders {
+            Some(holders) => *holders.by_address.get(&to).unwrap_or(&holders.of_gateway),
+            None => config.active,
+        };
+        let mac = self.neighbours.mac(self.neighbours.position(holder?)?)?;
         (self.owner(from) == Claimant::Foreign).then_some(mac)
     }
 
@@ -201,8 +230,6 @@ impl AtmNeighbours {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use model::command::{Command, Control};
     use model::ids::NodeId;
 
@@ -220,6 +247,7 @@ mod tests {
         let mut atms = AtmNeighbours::default();
         let here = vec![A, B];
         let others = OtherAtms {
+            holders: None,
             here,
             elsewhere,
             active,
@@ -276,18 +304,18 @@ mod tests {
         atms.learn(A, mac(1), Instant::BOOT);
         atms.learn(B, mac(2), Instant::BOOT);
         assert_eq!(atms.owner(mac(9)), Claimant::Unknown);
-        assert_eq!(atms.relay_to(mac(9)), None);
+        assert_eq!(atms.relay_to(mac(9), FAR), None);
     }
 
     #[test]
     fn a_frame_that_may_come_from_an_atm_is_never_relayed() {
         let mut atms = atms(Some(A), false);
         atms.learn(A, mac(1), Instant::BOOT);
-        assert_eq!(atms.relay_to(mac(9)), None, "it may be B's");
+        assert_eq!(atms.relay_to(mac(9), FAR), None, "it may be B's");
         atms.learn(B, mac(2), Instant::BOOT);
-        assert_eq!(atms.relay_to(mac(9)), Some(mac(1)));
-        assert_eq!(atms.relay_to(mac(1)), None);
-        assert_eq!(atms.relay_to(mac(2)), None);
+        assert_eq!(atms.relay_to(mac(9), FAR), Some(mac(1)));
+        assert_eq!(atms.relay_to(mac(1), FAR), None);
+        assert_eq!(atms.relay_to(mac(2), FAR), None);
     }
 
     #[test]
@@ -296,12 +324,17 @@ mod tests {
         atms.learn(A, mac(1), Instant::BOOT);
         atms.learn(B, mac(2), Instant::BOOT);
         let others = OtherAtms {
+            holders: None,
             here: vec![B],
             elsewhere: false,
             active: Some(B),
         };
         atms.set(others, Instant::BOOT);
-        assert_eq!(atms.relay_to(mac(1)), Some(mac(2)), "A is none any more");
+        assert_eq!(
+            atms.relay_to(mac(1), FAR),
+            Some(mac(2)),
+            "A is none any more"
+        );
         assert_eq!(atms.owner(mac(2)), Claimant::Atm(B));
     }
 
@@ -320,6 +353,7 @@ mod tests {
         let others =
             |state: &State| OtherAtms::from_state(state, state.ownership(), ours, |_| true);
         let mut expected = OtherAtms {
+            holders: None,
             here: vec![A, B],
             elsewhere: false,
             active: None,

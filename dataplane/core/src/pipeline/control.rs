@@ -1,5 +1,6 @@
 //! The control interface of the forwarder: tables, sync records, the lease and timers.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use model::Instant;
@@ -381,10 +382,10 @@ impl Forwarder {
         self.announcer.set_rank(rank);
     }
 
-    /// Stops or resumes all ARP and NDP replies and announcements for the VIPs. Packets that still
-    /// arrive for a balanced service are forwarded.
-    pub fn set_withheld(&mut self, is_withheld: bool, now: Instant) {
-        self.announcer.set_withheld(is_withheld, now);
+    /// Stops ARP and NDP replies and announcements for `all` VIPs or for these `addresses`, and
+    /// resumes them for the others. Packets that still arrive for a balanced service are forwarded.
+    pub fn set_withheld(&mut self, all: bool, addresses: BTreeSet<IpAddr>, now: Instant) {
+        self.announcer.set_withheld(all, addresses, now);
     }
 
     /// Returns the VIPs that another group has, too.

@@ -16,7 +16,7 @@ use crate::{FastPath, FiveTuple, Gso};
 /// host and learns nothing from them, so they may bypass it (ADR-0033).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterAddresses {
-    /// Packets to these VIPs are always needed.
+    /// Packets to these VIPs are always needed. Those of other ATMs may have to be relayed.
     pub balanced: Vec<IpAddr>,
     /// Packets to these floating addresses without services are needed unless the lease is valid.
     pub floating: Vec<IpAddr>,
@@ -29,8 +29,9 @@ impl Forwarder {
     pub fn cluster_addresses(&self) -> ClusterAddresses {
         let table = &self.routing.table;
         let vips = table.vips.iter().copied();
-        let (floating, balanced) =
-            vips.partition(|vip| table.is_floating(*vip) && !table.is_mixed(*vip));
+        let (floating, balanced) = vips.partition(|vip| {
+            table.is_floating(*vip) && !table.is_mixed(*vip) && table.serves(*vip)
+        });
         ClusterAddresses {
             balanced,
             floating,

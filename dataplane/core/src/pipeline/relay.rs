@@ -1,5 +1,5 @@
-//! Relays frames that reach a backup because of a stale ARP entry. They are sent to the active ATM
-//! on the interface where they arrived.
+//! Relays frames that reach a backup because of a stale ARP entry. They are sent to the address's
+//! holder on the interface where they arrived.
 //!
 //! A host that missed a failover keeps sending to the old ATM's MAC address. This affects packets
 //! for a VIP and replies from servers behind NAT.
@@ -7,9 +7,11 @@
 //! Invariant: frames that came from an ATM are never relayed, so each is relayed at most once
 //! (ADR-0010).
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use dataplane_wire::ip::Ip;
+use dataplane_wire::{ethernet, ipv4, ipv6};
 use model::Instant;
 
 use super::emitter::{Emitter, Piece};
@@ -39,7 +41,7 @@ impl Relay {
         }
     }
 
-    /// Relays a frame for a VIP to the active ATM. If it cannot be relayed, `fenced` is returned as
+    /// Relays a frame for a VIP to its holder. If it cannot be relayed, `fenced` is returned as
     /// the drop reason.
     pub(super) fn relay_vip_frame<S: Sink>(
         &mut self,
@@ -52,8 +54,12 @@ impl Relay {
     ) -> Result<Verdict, DropReason> {
         let ifaces = &routing.ifaces;
         let nic = ifaces.get(frame.iface);
+        let to = match frame.link.ethertype {
+            ethernet::IPV4 => ipv4::destination(packet).map(IpAddr::V4),
+            _ => ipv6::destination(packet).map(IpAddr::V6),
+        };
         if frame.link.destination != nic.interface.mac
-            || nic.atms.relay_to(frame.link.source).is_none()
+            || to.is_none_or(|to| nic.atms.relay_to(frame.link.source, to).is_none())
         {
             return Err(fenced);
         }
@@ -90,7 +96,7 @@ impl Relay {
         }
     }
 
-    /// Sends a packet to the active ATM, or fails with `fenced` if there is none to relay it to.
+    /// Sends a packet to its holder, or fails with `fenced` if there is none to relay it to.
     pub(super) fn relay_packet<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
@@ -101,7 +107,7 @@ impl Relay {
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
         let nic = ifaces.get(frame.iface);
-        let Some(mac) = nic.atms.relay_to(frame.link.source) else {
+        let Some(mac) = nic.atms.relay_to(frame.link.source, packet.destination()) else {
             return Err(fenced);
         };
         let (iface, mtu) = (frame.iface, nic.interface.mtu);

@@ -222,7 +222,7 @@ impl Forwarder {
             .ifaces
             .get(frame.iface)
             .atms
-            .relay_to(frame.link.source)?;
+            .relay_to(frame.link.source, packet.destination())?;
         is_reply.then(|| {
             if let (Some(key), Some((flow, home))) = (datagram, at_home) {
                 let server = Some(home);

@@ -319,6 +319,11 @@ impl ServiceTable {
         super::role(self.roles.as_ref(), address)
     }
 
+    /// Returns whether this ATM has a role for `address`.
+    pub(crate) fn serves(&self, address: IpAddr) -> bool {
+        self.role(address) != AddressRole::None
+    }
+
     pub(crate) fn is_vip(&self, address: IpAddr) -> bool {
         self.vip_ifaces.contains_key(&address.into())
     }

@@ -95,6 +95,7 @@ fn a_backup_relays_the_hosts_traffic_too() {
     assert_eq!(rig.packet(&packet), drop(DropReason::NotActive));
     let active = Ipv4Addr::new(10, 1, 0, 11);
     let others = OtherAtms {
+        holders: None,
         here: vec![active.into()],
         elsewhere: false,
         active: Some(active.into()),

@@ -205,6 +205,7 @@ fn stale_arp_frames_are_relayed_on_their_own_interface() {
         (BACK, OTHER_ATM_ADDRESS_BEHIND),
     ] {
         let others = OtherAtms {
+            holders: None,
             here: vec![other.into()],
             elsewhere: false,
             active: Some(other.into()),

@@ -57,6 +57,7 @@ fn what_others_were_not_told_of_ends_when_another_one_is_active() {
     }
     rig.forwarder.set_lease(None, rig.now, &mut rig.out);
     let others = |active| OtherAtms {
+        holders: None,
         here: vec![SERVERS[2].into()],
         elsewhere: false,
         active,
@@ -292,6 +293,7 @@ fn what_others_were_not_told_of_is_gone_however_soon_this_atm_is_active_again() 
     }
     rig.forwarder.set_lease(None, rig.now, &mut rig.out);
     let others = OtherAtms {
+        holders: None,
         here: vec![SERVERS[2].into()],
         elsewhere: false,
         active: Some(SERVERS[2].into()),

@@ -97,6 +97,7 @@ fn a_relayed_packet_is_rejected_via_the_routing_table() {
     let other = Ipv4Addr::new(10, 1, 0, 11);
     let mut rig = Rig::active();
     let others = OtherAtms {
+        holders: None,
         here: vec![other.into()],
         elsewhere: false,
         active: None,

@@ -132,6 +132,7 @@ fn the_entry_stays_for_as_long_as_the_old_record_does() {
         }
         rig.forwarder.set_lease(None, rig.now, &mut rig.out);
         let others = OtherAtms {
+            holders: None,
             here: vec![SERVERS[2].into()],
             elsewhere: false,
             active: Some(SERVERS[2].into()),

@@ -240,7 +240,8 @@ fn a_withheld_vip_is_neither_answered_for_nor_announced() {
     let vips = [VIP.into(), VIP6.into()];
     let mut rig = group(1, MacAddr([2, 0, 0, 0, 0, 0x77]), &vips);
     for is_withheld in [true, false] {
-        rig.forwarder.set_withheld(is_withheld, rig.now);
+        rig.forwarder
+            .set_withheld(is_withheld, Default::default(), rig.now);
         rig.sleep(SECOND);
         assert_eq!(has_claimed(&rig), !is_withheld);
         assert_eq!(vips.map(|vip| answers(&mut rig, vip)), [!is_withheld; 2]);
