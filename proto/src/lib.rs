@@ -32,6 +32,16 @@ pub mod peer {
         }
 
         impl TrackedCheck {
+            /// Returns true if the check is up, and its latest run has passed.
+            pub fn passes(&self) -> bool {
+                self.up == Some(true) && self.failure.is_empty()
+            }
+
+            /// Returns true if the check is in `AtmPool`, and so concerns every address.
+            pub fn is_of_pool(&self) -> bool {
+                self.virtual_hosts.is_empty()
+            }
+
             /// Returns true if the check has failed `fall` times, and has not recovered since.
             pub fn is_down(&self) -> bool {
                 self.up == Some(false)

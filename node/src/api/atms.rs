@@ -17,6 +17,7 @@ use super::{convert, errors};
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::HelloPurpose;
 use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
+use crate::vip::placement;
 
 pub(super) async fn failover(
     node: &Node,
@@ -69,6 +70,9 @@ pub(super) async fn failover(
     let outcome = outcome
         .map_err(|_| Status::deadline_exceeded("the switchover is still under way"))?
         .map_err(|_| Status::unavailable("this ATM is shutting down"))?;
+    if let Ok(done) = &outcome {
+        placement::await_default_group(node, &done.to).await;
+    }
     match outcome {
         Ok(done) => Ok(v1::FailoverResponse {
             from: done.from,
@@ -98,8 +102,8 @@ pub(super) async fn failover(
 /// go to any successor.
 async fn lasting_successor(node: &Node, to: Option<String>) -> Result<Option<String>, Status> {
     let (preemption, own) = (node.preemption(), &node.local.name);
-    let has_checks =
-        !node.local.readiness.tracked().checks.is_empty() || node.local.bgp().is_some();
+    let checks = node.local.readiness.tracked().checks;
+    let has_checks = checks.iter().any(|it| it.is_of_pool()) || node.local.bgp().is_some();
     if !node.is_active() || (preemption.is_none() && !has_checks) {
         return Ok(to);
     }
@@ -220,6 +224,11 @@ pub(super) async fn set_atm_state(
         // The operator will probably restart this ATM next, so switch over before responding. The
         // self-check may already have started a switchover.
         let _done = failover(node, switchovers, v1::FailoverRequest::default()).await;
+    }
+    if !request.enabled && !placement::await_vacated(node, &name).await {
+        return Err(Status::deadline_exceeded(format!(
+            "{name} is disabled, but its addresses have not moved yet; see `atmctl status`"
+        )));
     }
     Ok(v1::SetAtmStateResponse {
         name,

@@ -29,9 +29,9 @@ use crate::host::Keyring;
 use crate::host::witness::WitnessHost;
 use crate::host::{ApiThread, Host, Listener};
 use crate::settings::{PortSetting, Settings};
-use crate::vip::bgp;
 use crate::vip::conflicts::Conflicts;
 use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
+use crate::vip::{bgp, placement};
 
 /// The maximum number of connections that may wait for their sync record to commit. Each buffers
 /// one frame. The limit covers 250 ms at 40,000 new connections per second.
@@ -369,6 +369,7 @@ impl AtmRole {
             }
         }
         if let Some(node) = node {
+            placement::leave(&node).await;
             planned_stop::give_up_vote(&node).await;
             bgp::drain(&node).await;
         }

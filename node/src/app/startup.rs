@@ -49,7 +49,7 @@ use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::{Timing, unix_ms};
 use crate::vip::failover::{self, SwitchoverRequest};
 use crate::vip::tie_breaker::TieBreakerDriver;
-use crate::vip::{bgp, floating, rivals};
+use crate::vip::{bgp, floating, placement, rivals};
 
 /// Before bootstrapping a group, wait this long for another host to answer for a VIP.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -140,6 +140,7 @@ pub(super) async fn run_atm(
     // After a failure, `stop` is not cancelled yet, so the tasks have to be aborted.
     atm.tasks.shutdown().await;
     let _retried_later = atm.shared.dataplane.floating().withdraw().await;
+    node.floating_served.send_replace(Default::default());
     node.floating_epoch.send_replace(None);
     // The notifier is not aborted, because it still has to report `STOP`.
     stop_notifier.cancel();
@@ -402,6 +403,8 @@ impl Startup {
             lease,
             floating_epoch: Default::default(),
             floating_absent: Default::default(),
+            floating_served: Default::default(),
+            shared_announced: Default::default(),
             bgp_stopping: Default::default(),
             tie_breaker: Default::default(),
             why_elected: WhyElected::default(),
@@ -432,7 +435,7 @@ impl Startup {
         let (health, timeline) = (HealthView::default(), Arc::default());
 
         // This comes first, so that no election can prefer this ATM before it has been checked.
-        let tracker = Tracker::start(node(), &shared.file.config.atm_pool.tracks);
+        let tracker = Tracker::start(node(), &shared.file.config);
         tasks.spawn(tracker.run(shared.dataplane.engine().clone()));
         self.peer_service.start(Consensus {
             me: this.id.0,
@@ -501,6 +504,7 @@ impl Startup {
         };
         tasks.spawn(tie_breaker.run());
         tasks.spawn(members::run(node()));
+        tasks.spawn(placement::run(node()));
         tasks.spawn(rivals::run(node(), shared.conflicts.clone()));
         let engine = shared.dataplane.engine().clone();
         tasks.spawn(health::passive::run(node(), engine));

@@ -1,5 +1,6 @@
 //! The handles that every subsystem of a running ATM shares.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,6 +47,10 @@ pub(crate) struct Node {
     pub(crate) floating_epoch: watch::Sender<Option<Epoch>>,
     /// The floating addresses that this ATM does not have although it is active.
     pub(crate) floating_absent: watch::Sender<Vec<IpAddr>>,
+    /// With node leases, the addresses that this ATM served at the last pass over the kernel.
+    pub(crate) floating_served: watch::Sender<BTreeSet<IpAddr>>,
+    /// The addresses with `active=all` for which this ATM should attract traffic.
+    pub(crate) shared_announced: watch::Sender<BTreeSet<IpAddr>>,
     /// Set at shutdown to withdraw the BGP routes. Its receiver is dropped once they have drained.
     pub(crate) bgp_stopping: watch::Sender<bool>,
     /// The state of this ATM's tie-breaker, or `None` if the cluster has none.
@@ -126,12 +131,27 @@ impl Node {
         fault.or_else(|| self.local.vote_fault())
     }
 
-    /// Returns true while a tracked check with `on-fail=drop` is down. This ATM then does not
-    /// answer for any address, even if it is active.
+    /// Returns true while a tracked check of `AtmPool` with `on-fail=drop` is down. This ATM then
+    /// does not answer for any address, even if it is active.
     pub(crate) fn withholds_addresses(&self) -> bool {
         let tracked = self.local.readiness.watch_tracked();
         let checks = &tracked.borrow().checks;
-        checks.iter().any(|it| it.drops_addresses && it.is_down())
+        let mut of_pool = checks.iter().filter(|it| it.is_of_pool());
+        of_pool.any(|it| it.drops_addresses && it.is_down())
+    }
+
+    /// Returns the addresses for which this ATM does not answer, because a check of their virtual
+    /// host with `on-fail=drop` is down.
+    pub(crate) fn withheld_addresses(&self, state: &State) -> BTreeSet<IpAddr> {
+        let checks = self.local.readiness.tracked().checks.into_iter();
+        let down = checks.filter(|it| !it.is_of_pool() && it.drops_addresses && it.is_down());
+        let down: BTreeSet<String> = down.map(|it| it.name).collect();
+        if down.is_empty() {
+            return BTreeSet::new();
+        }
+        let groups = state.address_groups().into_iter();
+        let failed = groups.filter(|group| !group.tracks.is_disjoint(&down));
+        failed.flat_map(|group| group.addresses).collect()
     }
 
     /// Returns the ATMs' names in the order of `AddAtm`, and the delay, if `Preempt` is set.

@@ -33,13 +33,13 @@ pub(crate) enum Need {
     Floating,
     /// The disk completes its writes in time.
     Disk,
-    /// No tracked check is down.
+    /// No tracked check of `AtmPool` is down.
     Tracked,
     /// At least one server responds.
     Servers,
     /// The daemon is not shutting down.
     Running,
-    /// Every tracked check has a verdict.
+    /// Every tracked check of `AtmPool` has a verdict.
     Checked,
     /// The routing daemon accepts the routes. This comes last, so that an ATM reports it only if it
     /// has no other fault.
@@ -107,9 +107,10 @@ impl Readiness {
     /// Publishes the state of the tracked checks. The faults change first, so whoever has seen the
     /// new state also sees them.
     pub(crate) fn set_tracked(&self, results: TrackedResults) {
-        let down = results.checks.iter().find(|check| check.is_down());
+        let of_pool = || results.checks.iter().filter(|check| check.is_of_pool());
+        let down = of_pool().find(|check| check.is_down());
         let down = down.map(|it| format!("the tracked check `{}` fails: {}", it.name, it.failure));
-        let new = results.checks.iter().find(|check| check.up.is_none());
+        let new = of_pool().find(|check| check.up.is_none());
         let new = new.map(|it| format!("the tracked check `{}` has not passed yet", it.name));
         // A check that goes from no verdict to down must not look fit in between.
         if new.is_some() {

@@ -16,6 +16,7 @@ use dataplane_core::{
 };
 use futures_util::future::BoxFuture;
 use model::connections::ConnectionChange;
+use model::holdings::AddressRole;
 use model::state::{IfaceEntry, Ownership, State};
 use proto::admin::v1;
 use tokio::sync::{Mutex, MutexGuard};
@@ -460,7 +461,10 @@ impl Dataplane {
             servers: table.servers.len(),
         };
         let floating = model::floating::addresses(&last.state).into_iter();
+        let mut elsewhere = table.vips.clone();
+        elsewhere.retain(|vip| table.role(*vip) == AddressRole::None);
         let spec = FirewallSpec {
+            elsewhere,
             vips: table.vips.clone(),
             floating: floating.map(|it| (it.address, it.ports)).collect(),
             nat_servers: last.nat_servers.clone(),

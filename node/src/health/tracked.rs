@@ -2,16 +2,16 @@
 //! (ADR-0030).
 //!
 //! Invariant: this module only reports to [`Readiness`](crate::cluster::readiness::Readiness). The
-//! self-check decides on a switchover.
+//! self-check decides on a switchover, and placement on a move.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use agents::program::{Call, Privileges, ProgramLimits};
 use agents::{BuiltInAgent, Options, Tls};
-use conf::{Protocol, Track, TrackedCheck};
+use conf::{Config, Protocol, Track, TrackedCheck};
 use dataplane::Handle;
 use model::command::{Command, Control};
 use model::health::judge::Streak;
@@ -56,6 +56,8 @@ pub(crate) struct Tracker {
 
 struct CheckState {
     track: Track,
+    /// The virtual hosts that have the line, or none if it is in `AtmPool`.
+    virtual_hosts: Vec<String>,
     streak: Streak,
     /// The reason for the latest failure. It is cleared when the check passes and is up.
     failure: String,
@@ -64,14 +66,14 @@ struct CheckState {
 impl Tracker {
     /// Starts the checks of the startup configuration. From now on, this ATM is not preferred until
     /// they have passed.
-    pub(crate) fn start(node: Arc<Node>, tracks: &[Track]) -> Self {
+    pub(crate) fn start(node: Arc<Node>, config: &Config) -> Self {
         let mut tracker = Self {
             node,
             version: 0,
             checks: Vec::new(),
             running: JoinSet::new(),
         };
-        tracker.replace_checks(tracks);
+        tracker.replace_checks(&tracks(config));
         tracker.publish();
         tracker
     }
@@ -88,14 +90,16 @@ impl Tracker {
 
     async fn check(&mut self, engine: Handle) {
         let mut state_watches = self.node.state_machine.watch();
-        let mut was_withheld = false;
+        let mut was_withheld = (false, BTreeSet::new());
         loop {
             self.follow_config();
             self.publish();
-            let is_withheld = self.node.withholds_addresses();
-            if std::mem::replace(&mut was_withheld, is_withheld) != is_withheld {
+            let addresses = self.node.read(|state| self.node.withheld_addresses(state));
+            let withheld = (self.node.withholds_addresses(), addresses);
+            if was_withheld != withheld {
+                was_withheld.clone_from(&withheld);
                 // If the engine has ended, another task reports that.
-                let _gone = engine.set_withheld(is_withheld).await;
+                let _gone = engine.set_withheld(withheld.0, withheld.1).await;
             }
             tokio::select! {
                 changed = state_watches.changed() => if changed.is_err() { return },
@@ -115,7 +119,7 @@ impl Tracker {
             let bar = state.ineligibility(&self.node.local.name);
             let tracks = match bar == Some(Ineligibility::Witness) {
                 true => Vec::new(),
-                false => current.config.atm_pool.tracks.clone(),
+                false => tracks(&current.config),
             };
             Some((current.number.0, tracks))
         });
@@ -126,14 +130,16 @@ impl Tracker {
     }
 
     /// Follows new `Track` lines. A check keeps its verdict if only its options have changed.
-    fn replace_checks(&mut self, tracks: &[Track]) {
-        if self.node.is_portless || self.checks.iter().map(|it| &it.track).eq(tracks) {
+    fn replace_checks(&mut self, tracks: &[(Track, Vec<String>)]) {
+        let known = self.checks.iter().map(|it| (&it.track, &it.virtual_hosts));
+        if self.node.is_portless || known.eq(tracks.iter().map(|(track, hosts)| (track, hosts))) {
             return;
         }
-        let state = |track: &Track| {
+        let state = |(track, virtual_hosts): &(Track, Vec<String>)| {
             let known = self.checks.iter().find(|it| it.track.check == track.check);
             CheckState {
                 track: track.clone(),
+                virtual_hosts: virtual_hosts.clone(),
                 streak: known.map(|it| it.streak).unwrap_or_default(),
                 failure: known.map(|it| it.failure.clone()).unwrap_or_default(),
             }
@@ -158,6 +164,7 @@ impl Tracker {
             track,
             streak,
             failure,
+            ..
         } = &mut self.checks[index];
         let before = streak.up();
         streak.note(result.is_ok(), track.rise, track.fall);
@@ -181,12 +188,23 @@ impl Tracker {
             up: check.streak.up(),
             failure: check.failure.clone(),
             drops_addresses: check.track.drops_address,
+            virtual_hosts: check.virtual_hosts.clone(),
         });
         self.node.local.readiness.set_tracked(TrackedResults {
             version: self.version,
             checks: checks.collect(),
         });
     }
+}
+
+/// Returns each check of `config`, with the virtual hosts that have it.
+fn tracks(config: &Config) -> Vec<(Track, Vec<String>)> {
+    let with_hosts = |track: &Track| {
+        let hosts = config.virtual_hosts.iter();
+        let hosts = hosts.filter(|host| host.tracks.contains(track));
+        (track.clone(), hosts.map(|it| it.host.to_string()).collect())
+    };
+    config.all_tracks().into_iter().map(with_hosts).collect()
 }
 
 /// Runs a check once. A check that cannot be run fails, because another ATM may be able to run it.
@@ -333,7 +351,7 @@ mod tests {
             name: name.to_owned(),
             up,
             failure: "é".repeat(FAILURE_CHARS_MAX),
-            drops_addresses: false,
+            ..v1::TrackedCheck::default()
         };
         let missing = missing_events(state.events(), atm, &[check]);
         for (kind, text) in missing.clone() {

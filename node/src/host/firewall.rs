@@ -100,10 +100,11 @@ impl HostFirewall for KernelFirewall {
                 server.checked_from = source_towards(server.address).ok();
             }
             let mut mixed = spec.floating.clone();
-            mixed.retain(|_, ports| *ports != ServicePorts::default());
-            self.hairpin_routes
-                .put_with(spec.balanced_vips(), mixed)
-                .await;
+            let is_here = |vip: &IpAddr| !spec.elsewhere.contains(vip);
+            mixed.retain(|vip, ports| is_here(vip) && *ports != ServicePorts::default());
+            let mut vips = spec.balanced_vips();
+            vips.retain(is_here);
+            self.hairpin_routes.put_with(vips, mixed).await;
             join_all(self.ifaces.iter().map(|iface| iface.put(&spec))).await;
         })
     }

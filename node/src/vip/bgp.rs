@@ -1,5 +1,5 @@
 //! Holds the BGP session with this host's routing daemon, and announces the addresses with
-//! `announce=bgp` while this ATM is active (ADR-0035).
+//! `announce=bgp` that this ATM serves (ADR-0035).
 //!
 //! P1 does not depend on this task. A route that outlives the lease leads to a fenced ATM.
 
@@ -14,6 +14,7 @@ use futures_util::FutureExt;
 use model::Instant;
 use model::bgp::{Addresses, Notification, Session, SessionError, SessionState};
 use model::health::EventKind;
+use model::holdings::AddressRole;
 use proto::peer::v1;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::watch;
@@ -116,6 +117,7 @@ struct Wakers {
     lease_extensions: watch::Receiver<()>,
     /// Changes after each pass over the floating addresses, which also follows `on-fail=drop`.
     floating: watch::Receiver<Vec<IpAddr>>,
+    shared: watch::Receiver<BTreeSet<IpAddr>>,
 }
 
 /// Withdraws all routes for good, and waits until the traffic has had the time to move.
@@ -138,6 +140,7 @@ impl Speaker {
                 lease_changes: cell.changes(),
                 lease_extensions: cell.extensions(),
                 floating: node.floating_absent.subscribe(),
+                shared: node.shared_announced.subscribe(),
             },
             node,
             host,
@@ -217,7 +220,7 @@ impl Speaker {
                 }
                 None => {}
             }
-            let lease_left = self.node.lease.left();
+            let lease_left = self.node.forwarding_left();
             let (wanted, why_not) = self.wanted(!lease_left.is_zero());
             session.advance(&wanted, self.node.clock.now())?;
             in_time(stream.write_all(&session.take_output())).await?;
@@ -231,7 +234,7 @@ impl Speaker {
             let timer = (session.poll_timeout()).saturating_since(self.node.clock.now());
             let mut wait = timer.min(POLL_INTERVAL);
             if !lease_left.is_zero() {
-                wait = wait.min(self.node.lease.left());
+                wait = wait.min(self.node.forwarding_left());
             }
             let wakers = &mut self.wakers;
             let may_have_changed = tokio::select! {
@@ -240,6 +243,7 @@ impl Speaker {
                 Ok(()) = wakers.lease_changes.changed() => true,
                 Ok(()) = wakers.lease_extensions.changed(), if lease_left.is_zero() => true,
                 Ok(()) = wakers.floating.changed() => false,
+                Ok(()) = wakers.shared.changed() => false,
                 Ok(()) = wakers.stopping.changed() => false,
                 () = sleep(wait) => true,
                 input = stream.fill_buf() => input.map(|_| false)?,
@@ -278,6 +282,22 @@ impl Speaker {
             let floating = self.addresses.floating.iter();
             wanted.extend(floating.filter(|address| !absent.contains(address)));
         }
+        let shared = node.shared_announced.borrow().clone();
+        node.read(|state| {
+            let withheld = node.withheld_addresses(state);
+            wanted.retain(|address| match node.address_role(state, *address) {
+                _ if withheld.contains(address) => false,
+                AddressRole::None => false,
+                AddressRole::Holder { .. } => true,
+                AddressRole::Shared { is_holder, .. } => {
+                    // During a move, no other ATM forwards.
+                    let is_moving = state
+                        .holding(*address)
+                        .is_some_and(|it| it.moving.is_some());
+                    shared.contains(address) || (is_holder && is_moving)
+                }
+            });
+        });
         (wanted, "no healthy server, or no longer served")
     }
 
@@ -297,8 +317,11 @@ impl Speaker {
         }
         if !new.is_empty() {
             info!(routes = new, "BGP routes announced");
-            let text = format!("{}: {new}", node.local.name);
-            node.record_event(EventKind::RouteAnnounced, text);
+            // Only the active ATM can add to the log.
+            if node.is_active() {
+                let text = format!("{}: {new}", node.local.name);
+                node.record_event(EventKind::RouteAnnounced, text);
+            }
         }
         self.announced.clone_from(routes);
         let now = node.clock.now();

@@ -1,16 +1,21 @@
-//! Gives the kernel the floating addresses, routes and rules while this ATM is active (ADR-0030).
+//! Gives the kernel the floating addresses, routes and rules that this ATM holds (ADR-0030).
 //!
-//! P1 does not depend on this task. The kernel fences the addresses when the lease ends.
+//! P1 does not depend on this task's speed. The kernel fences the addresses when the lease ends, and
+//! a move waits until this task has reported that the address is gone (ADR-0040).
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use conf::VirtualHost;
 use dataplane::{FloatingAddress, FloatingReport, FloatingSpec, LeaseCell};
 use model::Instant;
+use model::holdings::AddressRole;
 use model::ids::Epoch;
 use model::planted::{self, Bug};
 use model::state::State;
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::cluster::Node;
@@ -41,11 +46,37 @@ struct Inputs {
     is_routing_reverted: bool,
     /// The addresses that are left to another group of ATMs.
     yielded: Vec<IpAddr>,
+    /// `None` in a cluster without node leases.
+    placed: Option<Placed>,
+    /// The latest epoch of the state that `placed` comes from.
+    last_epoch: Epoch,
 }
 
-/// Remembers the last failure of the active ATM.
+/// The division of the addresses between this ATM and the others.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Placed {
+    /// The addresses that this ATM holds under a valid lease.
+    held: BTreeSet<IpAddr>,
+    /// Those of them that no failed check keeps away.
+    served: BTreeSet<IpAddr>,
+}
+
+impl Placed {
+    fn read(node: &Node, state: &State) -> Self {
+        let groups = state.address_groups().into_iter();
+        let mut held: BTreeSet<IpAddr> = groups.flat_map(|group| group.addresses).collect();
+        held.retain(|it| matches!(node.address_role(state, *it), AddressRole::Holder { .. }));
+        let served = match node.withholds_addresses() {
+            true => BTreeSet::new(),
+            false => &held - &node.withheld_addresses(state),
+        };
+        Self { held, served }
+    }
+}
+
+/// Remembers the last failure of an ATM that served: its reason, its inputs, and its end.
 #[derive(Debug, Default)]
-struct Unfit(Option<(String, u64, Instant)>);
+struct Unfit(Option<(String, Inputs, Instant)>);
 
 /// Follows the lease and the configuration until the task is aborted.
 pub(crate) async fn run(
@@ -64,7 +95,13 @@ pub(crate) async fn run(
         let rivals = conflicts.rivals().into_iter();
         let deadline = node.read(|state| state.confirmed_commit().map(|it| it.until_ms));
         let is_overdue = deadline.is_some_and(|until_ms| until_ms <= node.unix_ms());
+        let (placed, last_epoch) = node.read(|state| {
+            let placed = state.has_node_leases().then(|| Placed::read(&node, state));
+            (placed, state.last_epoch())
+        });
         Inputs {
+            placed,
+            last_epoch,
             epoch: lease.map(|lease| lease.epoch).or(kept),
             version: node.read(|state| state.config_number().0),
             is_current: lease.is_some()
@@ -80,18 +117,25 @@ pub(crate) async fn run(
     loop {
         let report = if inputs.is_current {
             let spec = node.read(|state| spec(state, &inputs));
-            dataplane.floating().put(spec).await
+            let elsewhere = spec.addresses.iter().filter(|it| it.is_elsewhere);
+            let elsewhere: Vec<IpAddr> = elsewhere.map(|it| it.address).collect();
+            let report = dataplane.floating().put(spec).await;
+            if elsewhere.iter().all(|it| report.absent.contains(it)) {
+                publish_changed(&node.floating_reached, inputs.last_epoch);
+            }
+            report
         } else {
             // The fence of the last process stays until the addresses are known.
             dataplane.floating().withdraw().await
         };
         let epoch = inputs.epoch.filter(|_| !inputs.is_withheld);
-        node.floating_epoch
-            .send_if_modified(|known| std::mem::replace(known, epoch) != epoch);
+        let served = inputs.placed.as_ref().map(|it| it.served.clone());
+        publish_changed(&node.floating_served, served.unwrap_or_default());
+        publish_changed(&node.floating_epoch, epoch);
         publish(&node, &dataplane, report, &inputs, &mut unfit);
         loop {
             let ends_in = if inputs.epoch.is_some() && !planted::is(Bug::AddressKept) {
-                node.lease.left()
+                node.forwarding_left()
             } else {
                 POLL_INTERVAL
             };
@@ -113,12 +157,19 @@ pub(crate) async fn run(
     }
 }
 
+fn publish_changed<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
+    if *channel.borrow() != value {
+        channel.send_replace(value);
+    }
+}
+
 fn spec(state: &State, inputs: &Inputs) -> FloatingSpec {
     let Some(current) = state.current() else {
         return FloatingSpec::default();
     };
     let config = &current.config;
     let is_active = inputs.epoch.is_some() && !inputs.is_withheld;
+    let placed = inputs.placed.as_ref();
     let addresses = model::floating::addresses(state).into_iter();
     let addresses = addresses.map(|floating| {
         // A server on this host also replies to the checks of the other ATMs.
@@ -134,18 +185,28 @@ fn spec(state: &State, inputs: &Inputs) -> FloatingSpec {
             address: floating.address,
             prefix_len: floating.prefix_len,
             device: floating.device,
-            is_held: is_active && !inputs.yielded.contains(&floating.address),
+            is_held: is_active
+                && !inputs.yielded.contains(&floating.address)
+                && placed.is_none_or(|it| it.served.contains(&floating.address)),
+            is_elsewhere: placed.is_some_and(|it| !it.held.contains(&floating.address)),
             server_ports,
         }
     });
     let addresses: Vec<FloatingAddress> = addresses.collect();
     // A route through an address that this ATM does not hold would be refused.
-    let is_whole = is_active && addresses.iter().all(|address| address.is_held);
+    let missing = addresses.iter().filter(|address| !address.is_held);
+    let missing: BTreeSet<IpAddr> = missing.map(|it| it.address).collect();
+    let groups = placed.map(|_| state.address_groups()).unwrap_or_default();
+    let is_whole = |host: &&VirtualHost| {
+        let vip = host.virtual_addresses().find_map(|it| current.address(&it));
+        let group = vip.and_then(|vip| groups.iter().find(|it| it.addresses.contains(&vip)));
+        is_active && group.map_or(missing.is_empty(), |it| it.addresses.is_disjoint(&missing))
+    };
     let reverted = state
         .confirmed_commit()
         .filter(|_| inputs.is_routing_reverted);
     let routing = reverted.map_or(config, |it| it.config_before());
-    let hosts = routing.virtual_hosts.iter().filter(|_| is_whole);
+    let hosts = routing.virtual_hosts.iter().filter(is_whole);
     FloatingSpec {
         addresses,
         routes: hosts.clone().flat_map(|it| it.routes.clone()).collect(),
@@ -188,11 +249,16 @@ fn publish(
 impl Unfit {
     /// Takes the first failure of a pass, and returns the ATM's fault.
     fn update(&mut self, failure: Option<String>, inputs: &Inputs, now: Instant) -> Option<String> {
-        if inputs.epoch.is_some() {
-            self.0 = (failure.clone()).map(|why| (why, inputs.version, now + UNFIT_FOR));
+        // A pass without the addresses of the failed one proves nothing.
+        let is_retry = self.0.as_ref().is_none_or(|(_, then, _)| {
+            let placed = then.placed.as_ref().zip(inputs.placed.as_ref());
+            placed.is_none_or(|(then, now)| then.held.is_subset(&now.held))
+        });
+        if inputs.epoch.is_some() && is_retry {
+            self.0 = (failure.clone()).map(|why| (why, inputs.clone(), now + UNFIT_FOR));
         }
         self.0
-            .take_if(|(_, version, until)| *version != inputs.version || now >= *until);
+            .take_if(|(_, then, until)| then.version != inputs.version || now >= *until);
         failure.or_else(|| self.0.as_ref().map(|(why, ..)| why.clone()))
     }
 }
@@ -210,6 +276,8 @@ mod tests {
             is_withheld: false,
             is_routing_reverted: false,
             yielded: Vec::new(),
+            placed: None,
+            last_epoch: Epoch(1),
         };
         let at = |seconds| Instant::BOOT + Duration::from_secs(seconds);
         let why = || Some("no route".to_owned());

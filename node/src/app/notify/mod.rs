@@ -3,10 +3,13 @@
 //! Invariants: the daemon never blocks on a program, and the last role that a program receives is
 //! the current one. From the moment that MASTER is reported until the calls for the next role have
 //! ended, this ATM tells the others that it is promoted, and they do not promote (ADR-0030).
+//! All of this holds separately for each virtual host that has lines of its own (ADR-0040).
 
 mod order;
 mod queues;
+mod scope;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -19,7 +22,7 @@ use model::ids::Epoch;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -28,11 +31,10 @@ use crate::cluster::Node;
 use crate::cluster::readiness::Need;
 use crate::host::Run;
 use queues::{QueueKey, Queues};
+use scope::{Scope, ScopeName};
 
 /// The lease and the faults are polled at this interval, because they wake no task.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest wait for the floating addresses to appear before MASTER, or to disappear after it.
-const ADDRESSES_MAX: Duration = Duration::from_secs(2);
 /// The time allowed at shutdown for running role changes, for the `STOP` calls, and for events.
 const STOP_MAX: Duration = Duration::from_secs(2);
 /// Replaces [`STOP_MAX`] for the role changes of a promoted ATM, which may have to stop a database.
@@ -57,19 +59,12 @@ struct Notifier {
     notified: Arc<NotifyCounters>,
     /// The startup configuration, replaced by the replicated one once the state has caught up.
     config: Arc<Config>,
-    queues: Queues,
-    /// The running programs, each with its queue and its path.
-    running: JoinSet<(QueueKey, String, ProgramExit)>,
-    /// The latest reported role, and its description for people.
-    role: Option<(NotifyState, String)>,
-    /// The time since which a change of role has been waiting for the floating addresses.
-    addresses_awaited: Option<Instant>,
-    /// The epoch for which this ATM waits, or has waited, for the other ATMs' demotions.
-    awaited_epoch: Option<Epoch>,
-    /// Holds that wait until it is over.
+    /// The lines outside of the blocks, and those of each virtual host that has any.
+    scopes: BTreeMap<ScopeName, Scope>,
+    /// The running programs, each with its scope, its queue and its path.
+    running: JoinSet<(ScopeName, QueueKey, String, ProgramExit)>,
+    /// The waits for the other ATMs' demotions.
     demotions: JoinSet<()>,
-    /// True from a promotion until the end of the demotion.
-    is_promoted: bool,
     is_stopping: bool,
     /// The sequence number of the last processed event.
     last_event: u64,
@@ -80,9 +75,6 @@ struct Notifier {
     is_reporter: bool,
     /// The latest epoch of the group.
     epoch: Epoch,
-    /// The latest epoch in which this process has served. This is the programs' fencing token,
-    /// because a demotion must not be able to pass for the successor.
-    own_epoch: Epoch,
 }
 
 /// Reports roles and events until a planned stop or `stop`, then calls each program with `STOP`.
@@ -95,24 +87,20 @@ pub(super) async fn notify(
 ) {
     let mut state_watches = node.state_machine.watch();
     let mut addresses = node.floating_epoch.subscribe();
+    let mut served = node.floating_served.subscribe();
     let mut tracked = node.local.readiness.watch_tracked();
     let mut notifier = Notifier {
         started_ms: node.unix_ms(),
         node,
         notified,
         config: Arc::new(config),
-        queues: Queues::default(),
+        scopes: BTreeMap::new(),
         running: JoinSet::new(),
-        role: None,
-        addresses_awaited: None,
-        awaited_epoch: None,
         demotions: JoinSet::new(),
-        is_promoted: false,
         is_stopping: false,
         last_event: 0,
         is_reporter: false,
         epoch: Epoch(0),
-        own_epoch: Epoch(0),
     };
     loop {
         let now = *phase.borrow_and_update();
@@ -120,18 +108,19 @@ pub(super) async fn notify(
             notifier.begin_stop();
         }
         notifier.dispatch();
-        if now == StopPhase::Notifying && notifier.addresses_awaited.is_none() {
+        let is_waiting = notifier.scopes.values().any(Scope::awaits_addresses);
+        if now == StopPhase::Notifying && !is_waiting {
             break;
         }
-        let is_polled = !notifier.config.notify.is_empty()
-            || notifier.last_event == 0
-            || notifier.addresses_awaited.is_some();
+        let has_lines = notifier.config.all_notify().next().is_some();
+        let is_polled = has_lines || notifier.last_event == 0 || is_waiting;
         tokio::select! {
             () = stop.cancelled() => break,
             Ok(()) = phase.changed() => {}
             Ok(()) = state_watches.changed() => {}
             // This also follows the expiry of the lease.
             Ok(()) = addresses.changed() => {}
+            Ok(()) = served.changed() => {}
             Ok(()) = tracked.changed() => {}
             () = sleep(POLL_INTERVAL), if is_polled => {}
             Some(_) = notifier.demotions.join_next() => {}
@@ -145,98 +134,54 @@ impl Notifier {
     /// Queues calls for a changed role and for new events, and starts idle programs.
     fn dispatch(&mut self) {
         let events = self.new_events();
-        self.queues.set_lines(&self.config.notify);
-        if let Some(role) = self.next_role() {
-            self.role = Some(role);
+        self.follow_config();
+        for scope in self.scopes.values_mut() {
+            scope.follow_role(&self.node, self.is_stopping, &mut self.demotions);
         }
-        self.push_role();
-        for event in &events {
-            let label = format!("{} {} {}", event.kind, event.server, event.service);
-            let text = format!("{}: {}", label.trim_end(), event.text);
-            let call = self.call("EVENT", &text, Some(event));
-            let dropped = self.queues.push_event(event.kind, || call.clone());
-            self.notified.dropped.fetch_add(dropped, Ordering::Relaxed);
+        self.push_roles();
+        let caller = Caller::new(&self.node, &self.config, self.epoch);
+        if let Some(scope) = self.scopes.get_mut(&None) {
+            for event in &events {
+                let label = format!("{} {} {}", event.kind, event.server, event.service);
+                let text = format!("{}: {}", label.trim_end(), event.text);
+                let call = caller.call(scope, "EVENT", &text, Some(event));
+                let dropped = scope.queues.push_event(event.kind, || call.clone());
+                self.notified.dropped.fetch_add(dropped, Ordering::Relaxed);
+            }
         }
         self.start();
     }
 
-    /// Returns this ATM's role and its description, or `None` while a change has to wait.
-    fn next_role(&mut self) -> Option<(NotifyState, String)> {
-        let serves = self.node.is_active() && !self.node.withholds_addresses();
-        let lease = self.node.lease.current().filter(|_| serves);
-        let epoch = lease.map(|lease| lease.epoch);
-        if let Some(epoch) = epoch {
-            (self.epoch, self.own_epoch) = (epoch, epoch);
+    /// Gives each scope its lines. One that has lost them stays until its programs have ended.
+    fn follow_config(&mut self) {
+        let hosts = self.config.virtual_hosts.iter();
+        let hosts = hosts.filter(|host| !host.notify.is_empty());
+        let hosts = hosts.map(|host| (Some(host.host.to_string()), &host.notify[..]));
+        let lines: BTreeMap<_, _> = hosts.chain([(None, &self.config.notify[..])]).collect();
+        for name in lines.keys() {
+            let scope = self.scopes.entry(name.clone());
+            scope.or_insert_with(|| Scope::new(name.clone()));
         }
-        let is_change = epoch.is_some() != self.is_master();
-        if is_change || epoch.is_none() {
-            self.await_demotions(epoch);
-        }
-        if is_change && *self.node.floating_epoch.borrow() != epoch {
-            let since = self.addresses_awaited.get_or_insert_with(Instant::now);
-            if since.elapsed() < ADDRESSES_MAX {
-                return None;
-            }
-        }
-        if epoch.is_some() && is_change && (self.is_stopping || !self.demotions.is_empty()) {
-            // A stopping ATM does not wait for the addresses of a role that it will not report.
-            self.addresses_awaited.take_if(|_| self.is_stopping);
-            return None;
-        }
-        self.addresses_awaited = None;
-        Some(match self.node.fault() {
-            _ if epoch.is_some() => (NotifyState::Master, "is active".to_owned()),
-            Some(why) => (NotifyState::Fault, format!("cannot serve clients: {why}")),
-            None => (NotifyState::Backup, "is a backup".to_owned()),
-        })
+        self.scopes.retain(|name, scope| {
+            scope
+                .queues
+                .set_lines(lines.get(name).copied().unwrap_or_default());
+            lines.contains_key(name) || scope.queues.is_changing_role()
+        });
     }
 
-    fn is_master(&self) -> bool {
-        matches!(self.role, Some((NotifyState::Master, _)))
-    }
-
-    /// Starts to wait for the other ATMs before a promotion in `epoch`. `None` ends the wait.
-    fn await_demotions(&mut self, epoch: Option<Epoch>) {
-        if std::mem::replace(&mut self.awaited_epoch, epoch) == epoch {
-            return;
-        }
-        self.demotions = JoinSet::new();
-        let Some(epoch) = epoch.filter(|_| !self.config.notify.is_empty()) else {
-            return;
-        };
-        let before = self.node.state_machine.predecessor();
-        let before = before.filter(|before| before.ended && before.epoch.0 + 1 == epoch.0);
-        let (node, predecessor) = (Arc::clone(&self.node), before.map(|before| before.name));
-        self.demotions
-            .spawn(async move { order::await_demotions(&node, predecessor).await });
-    }
-
-    /// Offers the latest role to all lines. Only those that have not had it yet run.
-    fn push_role(&mut self) {
-        let Some((state, text)) = self
-            .role
-            .as_ref()
-            .filter(|_| !self.config.notify.is_empty())
-        else {
-            return;
-        };
-        let text = format!("{} {text}", self.node.local.name);
-        let call = self.call(&state.as_str().to_uppercase(), &text, None);
-        self.is_promoted |= *state == NotifyState::Master;
-        let dropped = self.queues.push_role(*state, || call.clone());
-        self.notified.dropped.fetch_add(dropped, Ordering::Relaxed);
-    }
-
-    /// Builds keepalived's arguments, and the JSON for standard input.
-    fn call(&self, state: &str, text: &str, event: Option<&ClusterEvent>) -> Call {
-        let (atm, epoch, event) = (&self.node.local.name, self.epoch.0, event.map(api::event));
-        let input =
-            json!({ "atm": atm, "state": state, "epoch": epoch, "text": text, "event": event });
-        let arguments = ["INSTANCE", &self.config.atm_pool.name, state, "100"];
-        Call {
-            arguments: arguments.map(str::to_owned).into(),
-            input: format!("{input}\n"),
-            epoch: Some(self.own_epoch.0),
+    /// Offers each scope's latest role to its lines. Only those that have not had it yet run.
+    fn push_roles(&mut self) {
+        let caller = Caller::new(&self.node, &self.config, self.epoch);
+        for scope in self.scopes.values_mut().filter(|it| it.queues.has_lines()) {
+            let Some((state, text)) = scope.role.clone() else {
+                continue;
+            };
+            let text = format!("{} {text}", caller.atm);
+            let call = caller.call(scope, &state.as_str().to_uppercase(), &text, None);
+            scope.is_promoted |= state == NotifyState::Master;
+            let dropped = scope.queues.push_role(state, || call.clone());
+            self.notified.dropped.fetch_add(dropped, Ordering::Relaxed);
         }
     }
 
@@ -276,18 +221,27 @@ impl Notifier {
 
     /// Publishes whether this ATM is promoted and which programs fail, and starts idle programs.
     fn start(&mut self) {
-        // At a planned stop, the `STOP` calls are part of the demotion.
-        self.is_promoted &= self.is_master() || self.is_stopping || self.queues.is_changing_role();
+        for scope in self.scopes.values_mut() {
+            // At a planned stop, the `STOP` calls are part of the demotion.
+            scope.is_promoted &=
+                scope.is_master() || self.is_stopping || scope.queues.is_changing_role();
+        }
         let (local, name) = (&self.node.local, &self.node.local.name);
-        local.set_promoted(self.is_promoted);
+        let promoted = self.scopes.values().filter(|scope| scope.is_promoted);
+        local.set_promoted(promoted.map(|scope| scope.name.clone()).collect());
         let notice = |path| format!("the Notify program {path} fails on {name}: see the log there");
-        let notices = self.queues.failed().map(notice).collect();
+        let failed = self.scopes.values().flat_map(|it| it.queues.failed());
+        let notices = failed.map(notice).collect();
         local.readiness.notice("notify", notices);
         let time = match self.is_stopping {
             true => self.stop_limit(),
             false => RUN_MAX,
         };
-        for (key, job) in self.queues.start() {
+        let jobs = self.scopes.values_mut().flat_map(|scope| {
+            let jobs = scope.queues.start().into_iter();
+            jobs.map(|(key, job)| (scope.name.clone(), key, job))
+        });
+        for (scope, key, job) in jobs {
             let (programs, path) = (self.node.programs.clone(), job.program.path);
             let run = Run {
                 path: path.clone(),
@@ -296,18 +250,20 @@ impl Notifier {
                 limits: ProgramLimits::within(time),
             };
             self.running
-                .spawn(async move { (key, path, programs.run(run).await) });
+                .spawn(async move { (scope, key, path, programs.run(run).await) });
         }
     }
 
-    fn finish(&mut self, (key, program, ended): (QueueKey, String, ProgramExit)) {
+    fn finish(&mut self, (scope, key, program, ended): (ScopeName, QueueKey, String, ProgramExit)) {
         if ended.is_healthy() {
             self.notified.ok.fetch_add(1, Ordering::Relaxed);
         } else {
             warn!(program, %ended, "a Notify program failed");
             self.notified.failed.fetch_add(1, Ordering::Relaxed);
         }
-        self.queues.finish(key, program, !ended.is_healthy());
+        if let Some(scope) = self.scopes.get_mut(&scope) {
+            scope.queues.finish(key, program, !ended.is_healthy());
+        }
     }
 
     /// Keeps the other ATMs from passing the role to this one while it stops.
@@ -317,8 +273,8 @@ impl Notifier {
         self.node.local.readiness.set_fault(Need::Running, why);
     }
 
-    const fn stop_limit(&self) -> Duration {
-        match self.is_promoted {
+    fn stop_limit(&self) -> Duration {
+        match self.scopes.values().any(|scope| scope.is_promoted) {
             true => DEMOTION_AT_STOP_MAX,
             false => STOP_MAX,
         }
@@ -329,12 +285,16 @@ impl Notifier {
         self.begin_stop();
         self.drain(self.stop_limit(), Queues::is_changing_role)
             .await;
-        self.role = Some((NotifyState::Stop, "is ending".to_owned()));
-        self.push_role();
+        for scope in self.scopes.values_mut() {
+            scope.role = Some((NotifyState::Stop, "is ending".to_owned()));
+        }
+        self.push_roles();
         self.start();
         self.drain(self.stop_limit(), Queues::is_changing_role)
             .await;
-        self.is_promoted = false;
+        for scope in self.scopes.values_mut() {
+            scope.is_promoted = false;
+        }
         self.start();
         self.drain(STOP_MAX, |_| true).await;
     }
@@ -342,7 +302,7 @@ impl Notifier {
     /// Runs queued calls while `is_busy` holds. After `limit`, it kills all programs.
     async fn drain(&mut self, limit: Duration, is_busy: fn(&Queues) -> bool) {
         let all = async {
-            while is_busy(&self.queues)
+            while self.scopes.values().any(|scope| is_busy(&scope.queues))
                 && let Some(Ok(ended)) = self.running.join_next().await
             {
                 self.finish(ended);
@@ -352,7 +312,40 @@ impl Notifier {
         if timeout(limit, all).await.is_err() {
             warn!(?limit, "Notify programs did not end in time at shutdown");
             self.running.shutdown().await;
-            self.queues.clear();
+            for scope in self.scopes.values_mut() {
+                scope.queues.clear();
+            }
+        }
+    }
+}
+
+/// The facts that every call has in common.
+struct Caller<'a> {
+    atm: &'a str,
+    pool: &'a str,
+    /// The latest epoch of the group.
+    epoch: Epoch,
+}
+
+impl<'a> Caller<'a> {
+    fn new(node: &'a Node, config: &'a Config, epoch: Epoch) -> Self {
+        let (atm, pool) = (node.local.name.as_str(), config.atm_pool.name.as_str());
+        Self { atm, pool, epoch }
+    }
+
+    /// Builds keepalived's arguments, and the JSON for standard input.
+    fn call(&self, scope: &Scope, state: &str, text: &str, event: Option<&ClusterEvent>) -> Call {
+        let (atm, event) = (self.atm, event.map(api::event));
+        let epoch = self.epoch.max(scope.own_epoch).0;
+        let input =
+            json!({ "atm": atm, "state": state, "epoch": epoch, "text": text, "event": event });
+        let instance = scope.name.as_deref().unwrap_or(self.pool);
+        Call {
+            arguments: ["INSTANCE", instance, state, "100"]
+                .map(str::to_owned)
+                .into(),
+            input: format!("{input}\n"),
+            epoch: Some(scope.own_epoch.0),
         }
     }
 }

@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use model::demotion::{Decision, DemotionWait, Reply};
+use proto::peer::v1;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tracing::{info, warn};
 
+use super::scope::ScopeName;
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::peer::peers::PeerClient;
@@ -15,25 +17,34 @@ use crate::cluster::peer::peers::PeerClient;
 /// The pause between two questions. On average, half of it is added to the promotion.
 const ASK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Returns when this ATM may promote. `predecessor` is the ATM that has just switched over to it.
-/// All ATMs are asked, because the predecessor may still have been waiting for its own.
-pub(super) async fn await_demotions(node: &Node, predecessor: Option<String>) {
+/// Returns when this ATM may promote in `scope`. `running` names the ATMs that are known to run, and
+/// may have passed the role on. All are asked, because those may have been waiting for their own.
+pub(super) async fn await_demotions(node: &Node, scope: &ScopeName, running: &[String]) {
     let peers = node.peers.now();
-    let has_switched_over = |peer: &PeerClient| predecessor.as_ref() == Some(&peer.name);
+    let has_switched_over = |peer: &PeerClient| running.contains(&peer.name);
     let mut waits = Vec::new();
     for peer in peers.iter() {
-        waits.push(await_demotion(node, peer, has_switched_over(peer)));
+        waits.push(await_demotion(node, scope, peer, has_switched_over(peer)));
     }
     join_all(waits).await;
 }
 
-async fn await_demotion(node: &Node, peer: &PeerClient, has_switched_over: bool) {
+async fn await_demotion(
+    node: &Node,
+    scope: &ScopeName,
+    peer: &PeerClient,
+    has_switched_over: bool,
+) {
     let mut wait = DemotionWait::new(has_switched_over, node.clock.now());
     let mut is_logged = false;
+    let is_promoted = |reply: &v1::HelloResponse| match scope {
+        Some(host) => reply.promoted_hosts.contains(host),
+        None => reply.promoted,
+    };
     loop {
         let hello = peer.hello(&node.local, HelloPurpose::Query);
         let reply = match timeout(wait.reply_timeout(), hello).await {
-            Ok(Ok(reply)) if reply.promoted && reply.group == node.group => Reply::Promoted,
+            Ok(Ok(reply)) if is_promoted(&reply) && reply.group == node.group => Reply::Promoted,
             Ok(Ok(_)) => Reply::Demoted,
             Ok(Err(status)) if status.code() == Code::Unavailable => Reply::Exited,
             Ok(Err(_)) | Err(_) => Reply::Silent,

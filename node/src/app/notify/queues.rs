@@ -72,6 +72,10 @@ impl Queues {
         });
     }
 
+    pub(super) const fn has_lines(&self) -> bool {
+        !self.lines.is_empty()
+    }
+
     /// Queues a call for each line that runs on `state` and has not been offered it yet. Returns
     /// the number of old calls that had to be dropped.
     pub(super) fn push_role(&mut self, state: NotifyState, call: impl Fn() -> Call) -> u64 {

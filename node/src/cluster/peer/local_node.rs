@@ -77,8 +77,9 @@ pub(crate) struct LocalNode {
     is_reached: AtomicBool,
     /// True while this group yields a VIP to another group.
     is_yielding: AtomicBool,
-    /// True from the promotion by this ATM's `Notify` programs until the end of their demotion.
-    is_promoted: AtomicBool,
+    /// The virtual hosts whose `Notify` programs have promoted this ATM, until the end of their
+    /// demotion. `None` stands for the lines outside of the blocks.
+    promoted: Mutex<BTreeSet<Option<String>>>,
     /// The BGP session, or `None` if no address needs one.
     bgp: Mutex<Option<v1::BgpSession>>,
     participation: OnceLock<Participation>,
@@ -164,7 +165,7 @@ impl LocalNode {
             unapplied_file: Mutex::default(),
             is_reached: AtomicBool::new(false),
             is_yielding: AtomicBool::new(false),
-            is_promoted: AtomicBool::new(false),
+            promoted: Mutex::default(),
             bgp: Mutex::default(),
             participation: OnceLock::new(),
         }
@@ -214,9 +215,13 @@ impl LocalNode {
         self.is_yielding.store(is_yielding, Ordering::Relaxed);
     }
 
-    /// Tells the other ATMs whether their promotion has to wait for this one.
-    pub(crate) fn set_promoted(&self, is_promoted: bool) {
-        self.is_promoted.store(is_promoted, Ordering::Relaxed);
+    /// Tells the other ATMs which of their promotions have to wait for this one.
+    pub(crate) fn set_promoted(&self, scopes: BTreeSet<Option<String>>) {
+        *self.promoted() = scopes;
+    }
+
+    fn promoted(&self) -> MutexGuard<'_, BTreeSet<Option<String>>> {
+        self.promoted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the state of the BGP session, or `None` if no address needs one.
@@ -398,8 +403,8 @@ impl LocalNode {
         // An ATM that lacks the latest version has not run its checks, and one whose last result
         // is a failure may be about to fail like this one.
         let is_current = own.checks.is_empty() || reply.tracked_version >= own.version;
-        let mut checks = reply.tracked.iter();
-        let passes = checks.all(|check| check.up == Some(true) && check.failure.is_empty());
+        let mut checks = reply.tracked.iter().filter(|check| check.is_of_pool());
+        let passes = checks.all(v1::TrackedCheck::passes);
         // Servers that answer nobody must not keep a floating address on a host that has failed.
         let is_shared = matches!(self.readiness.failure(), Some((Need::Tracked, _)))
             && self.readiness.fault_of(Need::Servers).as_ref() == Some(&reply.fault);
@@ -554,10 +559,17 @@ impl HelloHandler for LocalNode {
             if notices.is_none() {
                 tracked.checks.clear();
             }
+            let promoted = self.promoted().clone();
             let mut reply = v1::HelloResponse {
+                has_failed: self.readiness.failure().is_some(),
                 tracked: tracked.checks,
                 tracked_version: tracked.version,
-                promoted: self.is_promoted.load(Ordering::Relaxed),
+                promoted: promoted.contains(&None),
+                promoted_hosts: promoted
+                    .into_iter()
+                    .flatten()
+                    .filter(|_| is_authorized)
+                    .collect(),
                 bgp: self.bgp().filter(|_| is_authorized),
                 name: self.name.clone(),
                 digest: Bytes::copy_from_slice(&self.digest),

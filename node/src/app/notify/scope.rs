@@ -1,0 +1,212 @@
+//! Follows this ATM's role for one set of `Notify` lines: those outside of the blocks, which follow
+//! the active ATM, or those of a virtual host, which follow its holder.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use conf::{NotifyState, VirtualHost};
+use model::address_groups::AddressGroup;
+use model::holdings::AddressRole;
+use model::ids::Epoch;
+use model::state::State;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
+
+use super::order;
+use super::queues::Queues;
+use crate::cluster::Node;
+
+/// The longest wait for the floating addresses to appear before MASTER, or to disappear after it.
+const ADDRESSES_MAX: Duration = Duration::from_secs(2);
+
+/// The name of a virtual host, or `None` for the lines outside of the blocks.
+pub(super) type ScopeName = Option<String>;
+
+pub(super) struct Scope {
+    pub(super) name: ScopeName,
+    pub(super) queues: Queues,
+    /// The latest reported role, and its description for people.
+    pub(super) role: Option<(NotifyState, String)>,
+    /// True from a promotion until the end of the demotion.
+    pub(super) is_promoted: bool,
+    /// The latest epoch in which this process has served. This is the programs' fencing token,
+    /// because a demotion must not be able to pass for the successor.
+    pub(super) own_epoch: Epoch,
+    /// The time since which a change of role has been waiting for the floating addresses.
+    addresses_awaited: Option<Instant>,
+    /// The epoch for which this ATM waits, or has waited, for the other ATMs' demotions.
+    awaited_epoch: Option<Epoch>,
+    demotions: Option<AbortHandle>,
+}
+
+/// This ATM's part in a scope at one moment.
+#[derive(Default)]
+struct Standing {
+    /// The fencing token, while this ATM serves.
+    epoch: Option<Epoch>,
+    /// True if the kernel has the floating addresses while this ATM serves, and else has not.
+    is_in_kernel: bool,
+    /// The failure of one of the scope's own checks.
+    fault: Option<String>,
+}
+
+impl Scope {
+    pub(super) fn new(name: ScopeName) -> Self {
+        Self {
+            name,
+            queues: Queues::default(),
+            role: None,
+            is_promoted: false,
+            own_epoch: Epoch(0),
+            addresses_awaited: None,
+            awaited_epoch: None,
+            demotions: None,
+        }
+    }
+
+    pub(super) const fn is_master(&self) -> bool {
+        matches!(self.role, Some((NotifyState::Master, _)))
+    }
+
+    pub(super) const fn awaits_addresses(&self) -> bool {
+        self.addresses_awaited.is_some()
+    }
+
+    /// Updates `role`, unless the change has to wait. Adds a wait for demotions to `waits`.
+    pub(super) fn follow_role(
+        &mut self,
+        node: &Arc<Node>,
+        is_stopping: bool,
+        waits: &mut JoinSet<()>,
+    ) {
+        let Standing {
+            epoch,
+            is_in_kernel,
+            fault,
+        } = self.standing(node);
+        self.own_epoch = epoch.unwrap_or(self.own_epoch);
+        let is_change = epoch.is_some() != self.is_master();
+        if is_change || epoch.is_none() {
+            self.await_demotions(node, epoch, waits);
+        }
+        if is_change && !is_in_kernel {
+            let since = self.addresses_awaited.get_or_insert_with(Instant::now);
+            if since.elapsed() < ADDRESSES_MAX {
+                return;
+            }
+        }
+        let is_early = self.demotions.as_ref().is_some_and(|it| !it.is_finished());
+        if epoch.is_some() && is_change && (is_stopping || is_early) {
+            // A stopping ATM does not wait for the addresses of a role that it will not report.
+            self.addresses_awaited.take_if(|_| is_stopping);
+            return;
+        }
+        self.addresses_awaited = None;
+        self.role = Some(match (epoch, &self.name, node.fault().or(fault)) {
+            (Some(_), None, _) => (NotifyState::Master, "is active".to_owned()),
+            (Some(_), Some(host), _) => (NotifyState::Master, format!("holds {host}")),
+            (None, _, Some(why)) => (NotifyState::Fault, format!("cannot serve clients: {why}")),
+            (None, _, None) => (NotifyState::Backup, "is a backup".to_owned()),
+        });
+    }
+
+    fn standing(&self, node: &Node) -> Standing {
+        let lease = node.lease.current().filter(|_| node.is_active());
+        let active = lease.map(|lease| lease.epoch);
+        let active = active.filter(|_| !node.withholds_addresses());
+        node.read(|state| {
+            if !state.has_node_leases() {
+                // A virtual host that is about to get its own holder must not promote here first.
+                let is_placed = self.host(state).is_some_and(VirtualHost::has_own_placement);
+                let epoch = active.filter(|_| self.is_master() || !is_placed);
+                return Standing {
+                    epoch,
+                    is_in_kernel: *node.floating_epoch.borrow() == epoch,
+                    fault: None,
+                };
+            }
+            let group = self.group(state);
+            let since = |address: &IpAddr| match node.address_role(state, *address) {
+                AddressRole::Holder { since } => since,
+                AddressRole::None | AddressRole::Shared { .. } => None,
+            };
+            let mut epochs: Vec<Option<Epoch>> = group.addresses.iter().map(since).collect();
+            // A new address, which has yet to arrive, demotes nobody.
+            let keeps_role = self.name.is_none() || epochs.iter().any(Option::is_some);
+            epochs.retain(|it| it.is_some() || !(keeps_role && self.is_master()));
+            let epochs: Option<BTreeSet<Epoch>> = epochs.into_iter().collect();
+            let is_withheld = node.withholds_addresses()
+                || !node.withheld_addresses(state).is_disjoint(&group.addresses);
+            let epoch = match (epochs.filter(|_| !is_withheld), &self.name) {
+                (None, _) => None,
+                (Some(_), None) => active,
+                (Some(epochs), Some(_)) => epochs.last().copied(),
+            };
+            let served = node.floating_served.borrow();
+            let checks = node.local.readiness.tracked().checks.into_iter();
+            let mut own = checks.filter(|check| group.tracks.contains(&check.name));
+            let down = own.find(|check| check.is_down());
+            Standing {
+                epoch,
+                is_in_kernel: match epoch {
+                    Some(_) => served.is_superset(&group.addresses),
+                    None => served.is_disjoint(&group.addresses),
+                },
+                fault: down
+                    .map(|it| format!("the tracked check `{}` fails: {}", it.name, it.failure)),
+            }
+        })
+    }
+
+    fn host<'s>(&self, state: &'s State) -> Option<&'s VirtualHost> {
+        let (name, config) = (self.name.as_ref()?, &state.current()?.config);
+        let mut hosts = config.virtual_hosts.iter();
+        hosts.find(|host| host.host.to_string() == *name)
+    }
+
+    /// Returns the scope's group, with only those addresses that the scope stands for.
+    fn group(&self, state: &State) -> AddressGroup {
+        let mut groups = state.address_groups().into_iter();
+        let group = match &self.name {
+            Some(name) => groups.find(|group| group.virtual_hosts.contains(name)),
+            None => groups.find(AddressGroup::is_default),
+        };
+        let mut group = group.unwrap_or_default();
+        let vips = self
+            .host(state)
+            .into_iter()
+            .flat_map(VirtualHost::virtual_addresses);
+        let vips: BTreeSet<IpAddr> = vips
+            .filter_map(|it| state.current()?.address(&it))
+            .collect();
+        group
+            .addresses
+            .retain(|it| self.name.is_none() || vips.contains(it));
+        group
+    }
+
+    /// Starts to wait for the other ATMs before a promotion in `epoch`. `None` ends the wait.
+    fn await_demotions(&mut self, node: &Arc<Node>, epoch: Option<Epoch>, waits: &mut JoinSet<()>) {
+        if std::mem::replace(&mut self.awaited_epoch, epoch) == epoch {
+            return;
+        }
+        if let Some(earlier) = self.demotions.take() {
+            earlier.abort();
+        }
+        let Some(epoch) = epoch.filter(|_| self.queues.has_lines()) else {
+            return;
+        };
+        let before = node.state_machine.predecessor();
+        let before = before.filter(|before| before.ended && before.epoch.0 + 1 == epoch.0);
+        let mut running: Vec<String> = node.read(|state| {
+            let leases = state.node_leases().filter(|lease| !lease.is_revoked);
+            leases.map(|lease| lease.name.clone()).collect()
+        });
+        running.extend(before.map(|before| before.name));
+        let (node, name) = (Arc::clone(node), self.name.clone());
+        let wait = async move { order::await_demotions(&node, &name, &running).await };
+        self.demotions = Some(waits.spawn(wait));
+    }
+}
