@@ -7,6 +7,7 @@ use crate::comments::{todo_comment, wrap};
 use crate::routers::{self, Line, Router};
 use crate::service::{Farm, VirtualHostKey, to_bits};
 use crate::statement::{Statement, number, parse_name, parse_switch};
+use crate::units::Unit;
 use crate::{Error, Origin};
 
 /// The addresses of all VRRP instances.
@@ -26,6 +27,7 @@ struct VrrpAddress<'a> {
     /// The statement that makes the router drop packets to its own programs at this address.
     no_accept: Option<&'a Statement>,
     line: &'a Statement,
+    instance: &'a Statement,
 }
 
 impl<'a> Addresses<'a> {
@@ -81,6 +83,7 @@ impl<'a> Addresses<'a> {
                 devices: Vec::new(),
                 no_accept,
                 line,
+                instance,
             };
             let known = self.all.entry(address).or_insert(new);
             known
@@ -153,23 +156,43 @@ impl<'a> Addresses<'a> {
         lines
     }
 
-    /// Writes a virtual host for each address with services, and one for all other addresses.
-    pub(crate) fn write_hosts(&self, origin: Origin, farm: &Farm) -> String {
-        let (mut text, mut routes) = (String::new(), self.routes.as_str());
-        let has_service =
-            |address: &IpAddr| farm.hosts.contains_key(&VirtualHostKey::Address(*address));
-        let floating: Vec<IpAddr> = self
+    /// Returns the addresses of `unit`: first those without a service, and then the others.
+    fn divide(&self, unit: &Unit<'_>, farm: &Farm) -> (Vec<IpAddr>, Vec<IpAddr>) {
+        let own = self
             .all
-            .keys()
-            .copied()
-            .filter(|one| !has_service(one))
-            .collect();
+            .iter()
+            .filter(|(_, one)| unit.contains(one.instance));
+        let own = own.map(|(address, _)| *address);
+        own.partition(|address| !farm.hosts.contains_key(&VirtualHostKey::Address(*address)))
+    }
+
+    /// Returns the name of the first virtual host of `unit`.
+    pub(crate) fn name_of(&self, unit: &Unit<'_>, farm: &Farm) -> String {
+        let (floating, balanced) = self.divide(unit, farm);
+        let first = floating.first().or(balanced.first()).map(IpAddr::to_string);
+        unit.name.clone().or(first).unwrap_or_default()
+    }
+
+    /// Writes the virtual hosts of all `units`. The first gets the services that no instance has.
+    pub(crate) fn write_hosts(&self, origin: Origin, farm: &Farm, units: &[Unit<'_>]) -> String {
+        let units = units.iter().enumerate();
+        let hosts = units.map(|(at, unit)| self.write_unit(origin, farm, unit, at == 0));
+        hosts.collect()
+    }
+
+    /// Writes a virtual host for each address with services, and one for all other addresses.
+    fn write_unit(&self, origin: Origin, farm: &Farm, unit: &Unit<'_>, is_first: bool) -> String {
+        let routes = unit.instances.iter().map(|instances| {
+            let lines = instances.iter().flat_map(|one| translate_routes(one));
+            lines.collect()
+        });
+        let once = routers::merge(&routes.collect::<Vec<_>>()) + &unit.notify;
+        let (mut text, mut once, mut name) = (String::new(), once.as_str(), unit.name.as_deref());
+        let ((floating, balanced), tracks) = (self.divide(unit, farm), &unit.tracks);
         if !floating.is_empty() {
-            text += &format!(
-                "\n{}{routes}EndVirtualHost\n",
-                self.write_head(&floating, "")
-            );
-            routes = "";
+            let head = self.write_head(name.take(), &floating, &unit.options);
+            text += &format!("\n{head}{tracks}{once}EndVirtualHost\n");
+            once = "";
         }
         for line in floating
             .iter()
@@ -181,6 +204,13 @@ impl<'a> Addresses<'a> {
             );
         }
         for (host, pools) in &farm.hosts {
+            let is_own = match host {
+                VirtualHostKey::Address(it) if self.contains(*it) => balanced.contains(it),
+                VirtualHostKey::Address(_) | VirtualHostKey::Mark(_) => is_first,
+            };
+            if !is_own {
+                continue;
+            }
             text += "\n";
             match *host {
                 VirtualHostKey::Mark(mark) => {
@@ -207,30 +237,34 @@ impl<'a> Addresses<'a> {
                         .all
                         .get(&address)
                         .is_none_or(|one| one.no_accept.is_none());
-                    text += &self.write_head(&[address], if accepts { " floating" } else { "" });
-                    text += std::mem::take(&mut routes);
+                    let floats = if accepts { " floating" } else { "" };
+                    let options = format!("{floats}{}", unit.options);
+                    text += &self.write_head(name.take(), &[address], &options);
+                    text += tracks;
+                    text += std::mem::take(&mut once);
                 }
             }
             text.extend(pools.iter().map(|pool| format!("  AddServerPool {pool}\n")));
             text += "EndVirtualHost\n";
         }
-        text + routes
+        text + once
     }
 
     /// Writes the `VirtualHost` line, and `Address` lines if that is not enough.
-    fn write_head(&self, addresses: &[IpAddr], options: &str) -> String {
+    fn write_head(&self, name: Option<&str>, addresses: &[IpAddr], options: &str) -> String {
         let lines: Vec<String> = addresses
             .iter()
             .map(|address| self.write_address(*address))
             .collect();
         // Beside `Address` lines, an address without a prefix length is only a name.
-        let (name, rest) = match lines.split_first() {
-            Some((first, rest))
+        let (name, rest) = match (name, lines.split_first()) {
+            (Some(name), _) => (name.to_owned(), lines.as_slice()),
+            (None, Some((first, rest)))
                 if !first.contains(' ') && (rest.is_empty() || first.contains('/')) =>
             {
                 (first.clone(), rest)
             }
-            Some(_) | None => (addresses[0].to_string(), lines.as_slice()),
+            (None, _) => (addresses[0].to_string(), lines.as_slice()),
         };
         let rest: String = rest
             .iter()

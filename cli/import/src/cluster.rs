@@ -11,6 +11,7 @@ use crate::routers::{self, Line, Router};
 use crate::service::{Farm, VirtualHostKey};
 use crate::statement::{Statement, parse_name};
 use crate::tracks::{self, ASSUMPTION, Tracks};
+use crate::units::Unit;
 use crate::{Error, Imported, Origin, Source, mail};
 
 const HEADER: &str =
@@ -33,7 +34,6 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
     }
     let mut routers = Router::read_all(sources);
     find_own_addresses(&mut routers);
-    routers::check_instances(&routers);
     let mut addresses = Addresses::read(&routers)?;
     let (farm, mut checks) = translate_services(&routers, &addresses)?;
     if farm.hosts.is_empty() && addresses.is_empty() {
@@ -45,28 +45,54 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
     let leading = routers.iter().find_map(Router::leading);
     let pool = leading.and_then(|instance| parse_name(instance.word(1)));
     let pool = pool.as_deref().unwrap_or("ATMs");
-    let (mut programs, mut tracks, mut notify) =
-        (Programs::default(), Tracks::new(&routers), Vec::new());
+    let has_nat = farm.servers.keys().any(|server| server.method == "nat");
+    let mut units = Unit::find_all(&routers, has_nat);
+    // A single unit follows the active ATM, so its lines stand outside of the virtual hosts.
+    let is_split = units.len() > 1;
+    let timing = routers::write_timing(&routers);
+    let (mut programs, mut tracks) = (Programs::default(), Tracks::new(&routers));
+    let mut notify: Vec<Vec<Line<'_>>> = routers.iter().map(|_| Vec::new()).collect();
+    for (position, unit) in units.iter_mut().enumerate() {
+        let mut name = pool.to_owned();
+        if is_split {
+            unit.choose_name();
+            unit.choose_order(&routers, timing.contains("Preempt"));
+            name = addresses.name_of(unit, &farm);
+        }
+        tracks.leading = unit.leading();
+        let (mut own_checks, mut own_notify) = (Vec::new(), Vec::new());
+        for (index, router) in routers.iter().enumerate() {
+            let owners = unit.owners(index, router, position == 0);
+            let lines = tracks.translate(router, &owners, &mut programs);
+            let interfaces = tracks.find_interfaces(router, &owners);
+            add_interfaces(&mut addresses.interfaces[index], interfaces);
+            let hooks = programs.add_notify(router, &owners, &name, tracks.has_weights);
+            if is_split {
+                own_checks.push(lines);
+                own_notify.push(hooks);
+            } else {
+                checks[index].extend(lines);
+                notify[index].extend(hooks);
+            }
+        }
+        unit.tracks = routers::merge(&own_checks);
+        let hooks = routers::merge(&own_notify);
+        unit.notify = hooks.lines().flat_map(|line| ["  ", line, "\n"]).collect();
+    }
     let mut mail_settings = Vec::new();
-    for (index, router) in routers.iter().enumerate() {
-        checks[index].extend(tracks.translate(router, &mut programs));
-        add_interfaces(
-            &mut addresses.interfaces[index],
-            tracks.find_interfaces(router),
-        );
-        let mut lines = programs.add_notify(router, pool, tracks.has_weights);
+    for (router, lines) in routers.iter().zip(&mut notify) {
+        tracks::note_unused(router);
         if let Some(mail) = mail::translate(router, farm.has_checks) {
             programs.listed.insert(mail::PROGRAM.to_owned());
             lines.push(mail.notify);
             mail_settings.push(vec![mail.settings]);
         }
-        notify.push(lines);
     }
     let (atms, notify) = (
         write_atms(&routers, &tracks, &addresses),
         routers::merge(&notify),
     );
-    let (timing, checks) = (routers::write_timing(&routers), routers::merge(&checks));
+    let checks = routers::merge(&checks);
     let source = [
         HEADER,
         &write_settings(&routers, &addresses.interfaces, &programs),
@@ -82,7 +108,7 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
         &write_block("Services", &farm.services),
         &write_servers(&farm),
         &farm.pools,
-        &addresses.write_hosts(origin, &farm),
+        &addresses.write_hosts(origin, &farm, &units),
     ]
     .concat();
     let (mut source, gaps) = mark_errors(&source);

@@ -19,6 +19,7 @@ mod routers;
 mod service;
 mod statement;
 mod tracks;
+mod units;
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -73,27 +73,28 @@ impl Programs {
         Some(format!("{command} user={user}"))
     }
 
-    /// Translates the notify lines of a router. `pool` is the name that `Notify` passes.
+    /// Translates the notify lines of `owners` on a router. `name` is the name that `Notify` passes.
     ///
     /// A failed check makes an ATM FAULT. If it `has_weights`, it made keepalived BACKUP.
     pub(crate) fn add_notify<'a>(
         &mut self,
         router: &Router<'a>,
-        pool: &str,
+        owners: &[&'a Statement],
+        name: &str,
         has_weights: bool,
     ) -> Vec<Line<'a>> {
         let mut lines = Vec::new();
-        for owner in router.owners() {
+        for &owner in owners {
             for (keyword, mut on) in HOOKS {
                 let Some(line) = owner.find(keyword) else {
                     continue;
                 };
                 let user = take_user(line, 2);
                 if keyword == "notify"
-                    && (owner.word(0) != "vrrp_instance" || owner.word(1) != pool)
+                    && (owner.word(0) != "vrrp_instance" || owner.word(1) != name)
                 {
                     line.todo(format!(
-                        "Changed: the script's arguments now begin with INSTANCE {pool}."
+                        "Changed: the script's arguments now begin with INSTANCE {name}."
                     ));
                 }
                 self.has_hooks |= keyword != "notify";

@@ -9,7 +9,7 @@ use crate::comments::todo_comment;
 use crate::statement::{Statement, format_millis, millis, number, parse_name};
 
 /// keepalived's priority of an instance that sets none.
-const PRIORITY_DEFAULT: u32 = 100;
+pub(crate) const PRIORITY_DEFAULT: u32 = 100;
 
 /// One router, as its file describes it.
 pub(crate) struct Router<'a> {
@@ -104,11 +104,10 @@ impl<'a> Router<'a> {
         self.instances.first().copied()
     }
 
-    /// Returns the sync groups and the instances, which may both track checks and notify.
-    pub(crate) fn owners(&self) -> Vec<&'a Statement> {
-        let mut owners = self.instances.clone();
-        owners.extend(self.root().enter("vrrp_sync_group", 2));
-        owners
+    /// Returns the name of this router's `AddAtm` line, if the files reveal it.
+    pub(crate) fn name(&self) -> Option<String> {
+        let host = self.source.host.as_deref().and_then(parse_name);
+        self.address.map(|address| address.to_string()).or(host)
     }
 
     /// Returns the sync group of an instance.
@@ -139,7 +138,7 @@ pub(crate) fn preempts(instance: &Statement) -> bool {
     starts_as(instance, "MASTER") || instance.list("nopreempt").is_empty()
 }
 
-fn starts_as(instance: &Statement, state: &str) -> bool {
+pub(crate) fn starts_as(instance: &Statement, state: &str) -> bool {
     instance.peek("state") == Some(state)
 }
 
@@ -166,13 +165,9 @@ pub(crate) fn merge(routers: &[Vec<Line<'_>>]) -> String {
     result
 }
 
-/// Writes the `AddAtm` lines. `assumption` is appended to the request for missing addresses.
-pub(crate) fn write_atms(routers: &[Router<'_>], assumption: &str) -> (String, usize) {
-    let name = |router: &Router<'_>| {
-        let host = router.source.host.as_deref().and_then(parse_name);
-        router.address.map(|address| address.to_string()).or(host)
-    };
-    let mut atms: Vec<Option<String>> = routers.iter().map(name).collect();
+/// Returns the names of the routers, and then of those whose files are missing.
+pub(crate) fn atm_names(routers: &[Router<'_>]) -> Vec<Option<String>> {
+    let mut atms: Vec<Option<String>> = routers.iter().map(Router::name).collect();
     // With several files, a peer may be the router of a file that does not name itself.
     if routers.len() == 1 || routers.iter().all(|router| router.address.is_some()) {
         for peer in routers.iter().flat_map(|router| &router.peers) {
@@ -185,6 +180,12 @@ pub(crate) fn write_atms(routers: &[Router<'_>], assumption: &str) -> (String, u
     if atms.len() < 2 {
         atms.push(None);
     }
+    atms
+}
+
+/// Writes the `AddAtm` lines. `assumption` is appended to the request for missing addresses.
+pub(crate) fn write_atms(routers: &[Router<'_>], assumption: &str) -> (String, usize) {
+    let mut atms = atm_names(routers);
     let mut order: Vec<String> = routers.iter().map(Router::label).collect();
     order.resize(atms.len(), "another router".to_owned());
     let is_backup = |instance: &&Statement| {
@@ -262,61 +263,4 @@ pub(crate) fn write_timing(routers: &[Router<'_>]) -> String {
         }
     }
     text
-}
-
-/// Adds a TODO to each instance that could be MASTER on another router than the leading instance.
-pub(crate) fn check_instances(routers: &[Router<'_>]) {
-    for router in routers {
-        for group in router.root().enter("vrrp_sync_group", 2) {
-            group
-                .list("group")
-                .into_iter()
-                .for_each(Statement::take_all);
-        }
-        let [leading, others @ ..] = router.instances.as_slice() else {
-            continue;
-        };
-        let group = |instance: &Statement| router.group_of(instance).map(|group| group.word(1));
-        for other in others {
-            let is_synced = group(other).is_some() && group(other) == group(leading);
-            if !is_synced && election(routers, other) != election(routers, leading) {
-                other.todo(
-                    "Changed: this instance could be MASTER on another router than the others. \
-                     Now one ATM has all addresses, and has to pass the checks of all instances. \
-                     To keep them apart, run a cluster for each, on hosts of its own.",
-                );
-            }
-        }
-    }
-}
-
-/// Returns all that decides where an instance is MASTER: the things that it tracks, and the ranking
-/// of the routers. With only one file, its priority stands for the ranking.
-fn election<'a>(
-    routers: &[Router<'_>],
-    instance: &'a Statement,
-) -> (BTreeSet<&'a str>, Vec<u32>, bool) {
-    let lists = instance.list("track_script|track_process|track_interface|track_file");
-    let tracked = lists
-        .into_iter()
-        .flat_map(|list| &list.block)
-        .map(|line| line.word(0));
-    let id = instance.peek("virtual_router_id");
-    let priorities: Vec<u32> = routers
-        .iter()
-        .map(|router| {
-            router
-                .instances
-                .iter()
-                .find(|one| one.peek("virtual_router_id") == id)
-        })
-        .map(|found| found.map_or(0, |one| priority(one)))
-        .collect();
-    let rank = |own: &u32| priorities.iter().map(|other| u32::from(other > own)).sum();
-    let ranking = match routers {
-        [_] => vec![priority(instance)],
-        _ => priorities.iter().map(rank).collect(),
-    };
-    let tracked = tracked.chain(instance.peek("interface")).collect();
-    (tracked, ranking, preempts(instance))
 }

@@ -11,6 +11,8 @@ use crate::statement::{Statement, format_millis, inherit, millis, number, parse_
 /// Translates the tracked checks of all routers.
 pub(crate) struct Tracks<'r, 'a> {
     routers: &'r [Router<'a>],
+    /// The first instance of the current unit on each router, by falling priority.
+    pub(crate) leading: Vec<&'a Statement>,
     /// True if a weight could not be compared with the priorities, because files are missing.
     pub(crate) assumes_failover: bool,
     /// True if a failed check made a router BACKUP, and not FAULT.
@@ -29,15 +31,17 @@ impl<'r, 'a> Tracks<'r, 'a> {
     pub(crate) fn new(routers: &'r [Router<'a>]) -> Self {
         Self {
             routers,
+            leading: Vec::new(),
             assumes_failover: false,
             has_weights: false,
         }
     }
 
-    /// Returns the `Track` lines of one router.
+    /// Returns the `Track` lines of `owners`, which are instances and sync groups of one router.
     pub(crate) fn translate(
         &mut self,
         router: &Router<'a>,
+        owners: &[&'a Statement],
         programs: &mut Programs,
     ) -> Vec<Line<'a>> {
         let mut lines = Vec::new();
@@ -46,7 +50,7 @@ impl<'r, 'a> Tracks<'r, 'a> {
             ("track_process", "vrrp_track_process"),
         ] {
             let definitions = router.root().list(keyword);
-            for owner in router.owners() {
+            for &owner in owners {
                 for entry in owner.entries(list) {
                     let name = entry.take(0);
                     let Some(definition) =
@@ -71,17 +75,18 @@ impl<'r, 'a> Tracks<'r, 'a> {
                     });
                 }
             }
-            for unused in definitions.iter().filter(|one| one.used.get() == 0) {
-                unused.note("Left out: no instance tracks this, so keepalived never ran it.");
-            }
         }
         lines
     }
 
-    /// Returns the tracked interfaces of one router. An ATM watches the links that atmd.toml names.
-    pub(crate) fn find_interfaces(&mut self, router: &Router<'a>) -> Vec<String> {
+    /// Returns the interfaces that `owners` track. An ATM watches the links that atmd.toml names.
+    pub(crate) fn find_interfaces(
+        &mut self,
+        router: &Router<'a>,
+        owners: &[&'a Statement],
+    ) -> Vec<String> {
         let mut names = Vec::new();
-        for owner in router.owners() {
+        for &owner in owners {
             for entry in owner.entries("track_interface") {
                 if let Some(name) = parse_name(entry.word(0)) {
                     entry.take(0);
@@ -124,7 +129,7 @@ impl<'r, 'a> Tracks<'r, 'a> {
         }
         let weight = weight.unsigned_abs();
         self.has_weights = true;
-        let leading: Vec<&Statement> = self.routers.iter().filter_map(Router::leading).collect();
+        let leading = self.leading.clone();
         let priorities = || leading.iter().map(|instance| priority(instance));
         let (highest, lowest) = (priorities().max()?, priorities().min()?);
         let ignores_weights = router.group_of(owner).is_some_and(|group| {
@@ -207,6 +212,14 @@ impl<'r, 'a> Tracks<'r, 'a> {
                 Line::new(request_script("  ", line) + &gap.text, line)
             }
         })
+    }
+}
+
+/// Adds a note to each check that no instance tracks.
+pub(crate) fn note_unused(router: &Router<'_>) {
+    let definitions = router.root().list("vrrp_script|vrrp_track_process");
+    for unused in definitions.iter().filter(|one| one.used.get() == 0) {
+        unused.note("Left out: no instance tracks this, so keepalived never ran it.");
     }
 }
 

@@ -145,7 +145,7 @@ fn the_addresses_and_routes_of_a_gateway_move_together() {
 }
 
 #[test]
-fn instances_that_could_have_two_masters_get_a_todo() {
+fn instances_that_could_have_two_masters_get_holders_of_their_own() {
     let file = |first: u32, second: u32, tracked: &str| {
         let other = format!(
             "vrrp_instance b {{ interface lan0\nvirtual_router_id 2\npriority {second}\n\
@@ -157,22 +157,83 @@ fn instances_that_could_have_two_masters_get_a_todo() {
             instance("a", &[VIP, &own])
         )
     };
-    let apart = ["TODO: Changed: this instance could be MASTER on another router"];
-    let tracked = "track_script { s }";
+    let result = keepalived("two", &[&file(150, 120, ""), &file(50, 20, "")]);
+    assert!(!expect(&result, 0, &[]).needs_node_leases());
+    let result = keepalived("two", &[&file(150, 50, ""), &file(50, 150, "")]);
+    let lines = [
+        "VirtualHost a prefer=10.2.0.150,10.2.0.50\n  Address 10.2.0.80/24\n",
+        "VirtualHost b prefer=10.2.0.50,10.2.0.150\n  Address 10.2.0.81\n",
+    ];
+    expect(&result, 0, &lines);
+    let hooks = "track_script { s }\nnotify_master /opt/promote";
+    let result = keepalived("two", &[&file(150, 150, hooks), &file(50, 50, hooks)]);
+    let config = expect(&result, 0, &[]);
+    let lines = |host: &conf::VirtualHost| (host.tracks.len(), host.notify.len());
+    let lines: Vec<_> = config.virtual_hosts.iter().map(lines).collect();
+    assert_eq!(lines, [(0, 0), (1, 1)]);
+    assert!(config.atm_pool.tracks.is_empty() && config.notify.is_empty());
+}
+
+#[test]
+fn each_address_follows_its_own_check() {
+    let file = include_str!("../files/two-holders.conf");
+    let result = keepalived("holders", &[file]);
+    assert_eq!(
+        code(&result),
+        "AtmPool api|AddAtm <address>|AddAtm <address>|Preempt|HeartBeatDelay 1s|EndAtmPool|\
+         VirtualHost api|Address 10.20.0.5|\
+         Track program /usr/local/sbin/ready args=\"api\" user=root interval=2s fall=1 \
+         on-fail=drop|EndVirtualHost|\
+         VirtualHost ingress|Address 10.20.0.6|\
+         Track program /usr/local/sbin/ready args=\"ingress\" user=root interval=2s fall=1 \
+         on-fail=drop|EndVirtualHost"
+    );
+    expect(&result, 3, &["add `prefer=ADDRESS`"]);
+    let peers = "unicast_src_ip 10.20.0.1\nunicast_peer { 10.20.0.2 }\npriority";
+    let lines = [
+        "VirtualHost api prefer=10.20.0.1,10.20.0.2\n",
+        "VirtualHost ingress prefer=10.20.0.2,10.20.0.1\n",
+    ];
     expect(
-        &keepalived("two", &[&file(150, 120, ""), &file(50, 20, "")]),
+        &keepalived("holders", &[&file.replace("priority", peers)]),
+        2,
+        &lines,
+    );
+}
+
+#[test]
+fn a_sync_group_stays_together_beside_another_instance() {
+    let file = |own: u32, other: u32| {
+        let vrrp = |name: &str, id: u8, priority: u32| {
+            format!(
+                "vrrp_instance {name} {{ interface lan0\nvirtual_router_id {id}\n\
+                 priority {priority}\nunicast_src_ip 10.2.0.{own}\n\
+                 virtual_ipaddress {{ 10.2.0.8{id} }} }}\n"
+            )
+        };
+        let group = "vrrp_track_process db\n\
+                     vrrp_sync_group g { group { a\nb }\ntrack_process { db } }\n";
+        let web = service("10.2.0.82 80", "lb_kind DR", &["10.2.0.11 80"]);
+        [
+            group,
+            &vrrp("a", 1, own),
+            &vrrp("b", 2, own),
+            &vrrp("c", 3, other),
+            &web,
+        ]
+        .concat()
+    };
+    let config = expect(
+        &keepalived("synced", &[&file(150, 50), &file(50, 150)]),
         0,
         &[],
     );
-    expect(
-        &keepalived("two", &[&file(150, 50, ""), &file(50, 150, "")]),
-        1,
-        &apart,
-    );
-    expect(
-        &keepalived("two", &[&file(150, 150, tracked), &file(50, 50, tracked)]),
-        1,
-        &apart,
+    let placement = |host: &conf::VirtualHost| (host.prefer[0].clone(), host.tracks.len());
+    let found: Vec<_> = config.virtual_hosts.iter().map(placement).collect();
+    let expected = [("10.2.0.150", 1), ("10.2.0.150", 1), ("10.2.0.50", 0)];
+    assert_eq!(
+        found,
+        expected.map(|(atm, checks)| (atm.to_owned(), checks))
     );
 }
 
