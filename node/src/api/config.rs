@@ -19,10 +19,13 @@ use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::peer::service::missing_programs as missing_here;
 use crate::cluster_file::{ClusterFile, ClusterFileError, peer_addrs_of};
+use crate::forwarding::dataplane::Dataplane;
+use crate::forwarding::off_link::is_on_link;
 use crate::timing::Timing;
 
 pub(super) async fn apply_config(
     node: &Node,
+    dataplane: &Dataplane,
     request: v1::ApplyConfigRequest,
 ) -> Result<v1::ApplyConfigResponse, Status> {
     let by = author(node, &request.comment)?;
@@ -67,6 +70,7 @@ pub(super) async fn apply_config(
             format!("{name} is no longer a witness: restart its atmd if it was started as one");
         convert::general_warning("witness-after-restart", what)
     }));
+    warnings.extend(off_link_vips(node, dataplane, &file).await);
     warnings.extend(missing_programs(node, &file.config).await);
     warnings.extend(node.programs.refusals(&file.config).into_iter().map(|why| {
         let what = format!("{} will not use {why}", node.local.name);
@@ -143,6 +147,36 @@ pub(super) async fn apply_config(
         unchanged: false,
         members,
     })
+}
+
+/// Warns of VIPs that `file` newly announces by ARP, although they are on no network of this ATM.
+async fn off_link_vips(node: &Node, dataplane: &Dataplane, file: &ClusterFile) -> Vec<v1::Warning> {
+    let before = node.read(model::bgp::configured_vips);
+    let is_arp = |announce| announce == conf::Announce::Arp;
+    let (mut vips, mut warnings) = (Vec::new(), Vec::new());
+    // `dev` and the prefix of a floating address say that the operator knows the link.
+    let hosts = file.config.virtual_hosts.iter();
+    for host in hosts.filter(|host| !host.is_floating) {
+        let addresses = host.virtual_addresses().filter_map(|it| file.address(&it));
+        let addresses = addresses.filter(|vip| !host.devices.contains_key(vip));
+        vips.extend(addresses.filter(|vip| is_arp(host.announce_of(*vip))));
+    }
+    vips.retain(|vip| {
+        !before
+            .get(vip)
+            .is_some_and(|(announce, _)| is_arp(*announce))
+    });
+    for vip in vips {
+        if !is_on_link(dataplane, vip).await {
+            let what = format!(
+                "{vip} is on no network of {}, so it is reachable only if a router asks for it by \
+                 ARP there; on a routed network, add announce=bgp",
+                node.local.name
+            );
+            warnings.push(convert::general_warning("vip-off-link", what));
+        }
+    }
+    warnings
 }
 
 /// Returns warnings about the risks of a membership change.

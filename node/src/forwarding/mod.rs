@@ -2,5 +2,6 @@
 
 pub(crate) mod dataplane;
 mod installed;
+pub(crate) mod off_link;
 pub(crate) mod replicator;
 pub(crate) mod unroutable;

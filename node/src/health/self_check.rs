@@ -151,6 +151,8 @@ impl SelfCheck {
             )
         });
         readiness.advise("bgp-on-link", on_link.into_iter().collect());
+        let off_link = crate::forwarding::off_link::notice(&self.node, &self.dataplane).await;
+        readiness.notice("arp-off-link", off_link.into_iter().collect());
     }
 
     /// Returns true if another ATM has taken over.

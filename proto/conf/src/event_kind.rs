@@ -65,12 +65,16 @@ pub enum EventKind {
     RouteAnnounced,
     /// The active ATM withdrew routes, or lost its BGP session.
     RouteWithdrawn,
+    /// An ATM's BGP session with its routing daemon failed.
+    BgpDown,
+    /// An ATM's BGP session works again.
+    BgpUp,
     /// The addresses of virtual hosts with `prefer=` or `Track` are moving to another ATM.
     AddressesMoved,
 }
 
 impl EventKind {
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 32] = [
         Self::ServerDown,
         Self::ServerUp,
         Self::ServiceDown,
@@ -100,6 +104,8 @@ impl EventKind {
         Self::TrackUp,
         Self::RouteAnnounced,
         Self::RouteWithdrawn,
+        Self::BgpDown,
+        Self::BgpUp,
         Self::AddressesMoved,
     ];
 
@@ -136,6 +142,8 @@ impl EventKind {
             Self::TrackUp => "track-up",
             Self::RouteAnnounced => "route-announced",
             Self::RouteWithdrawn => "route-withdrawn",
+            Self::BgpDown => "bgp-down",
+            Self::BgpUp => "bgp-up",
             Self::AddressesMoved => "addresses-moved",
         }
     }

@@ -86,6 +86,18 @@ impl Notification {
     pub(super) const UNEXPECTED_MESSAGE: Self = Self(5, 0);
     /// RFC 4486 §4.
     pub(super) const SHUTDOWN: Self = Self(6, 2);
+
+    /// Returns the remedy for an operator whose routing daemon has sent this (RFC 4486 §4).
+    pub(super) const fn advice(self) -> &'static str {
+        match self {
+            Self::SHUTDOWN => "start BIRD or FRR, or enable this session there",
+            Self(6, 1) => "raise its prefix limit for this session",
+            Self(6, 3) => "start BIRD or FRR, or configure this session there again",
+            Self(6, 4 | 6) => "it was reset or reconfigured, and atmd connects again",
+            Self::HOLD_TIMER_EXPIRED => "atmd was paused, and connects again",
+            Self(..) => "see its log, and compare [bgp] in atmd.toml",
+        }
+    }
 }
 
 impl fmt::Display for Notification {

@@ -49,7 +49,7 @@ pub enum SessionError {
     Silent(Duration),
     #[error("the peer does not speak BGP properly ({0}): check `peer` in atmd.toml")]
     Malformed(Notification),
-    #[error("the daemon ended the session ({0}): see its log, and compare [bgp] in atmd.toml")]
+    #[error("the daemon ended the session ({0}): {advice}", advice = .0.advice())]
     Notified(Notification),
 }
 

@@ -163,7 +163,7 @@ named! {
         ScriptRefused Active ClientsBlocked ClientsUnblocked ConfigApplied Switchover AtmForgotten
         AtmJoined AtmLeft AtmStateSet KeyRevoked ClientsForgotten ConfigConfirmed ConfigReverted
         RoleChanged WriterChanged TrackDown TrackUp RouteAnnounced RouteWithdrawn
-        AddressesMoved;
+        BgpDown BgpUp AddressesMoved;
     Role = Primary Standby;
     Standing = Writer Waiting Replaced Standby;
 }

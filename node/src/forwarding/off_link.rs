@@ -1,0 +1,69 @@
+//! Finds VIPs that are announced by ARP, although no router would ask an ATM for them.
+//!
+//! A router can be told that any address is on the ATMs' link, so such a VIP may well work. It
+//! cannot if the ATMs share no link.
+
+use std::net::IpAddr;
+
+use super::dataplane::{Dataplane, ServerRoute};
+use crate::cluster::Node;
+
+/// Returns true if `address` is on a network of this ATM's interfaces, or is its own.
+pub(crate) async fn is_on_link(dataplane: &Dataplane, address: IpAddr) -> bool {
+    match dataplane.route_to(address).await {
+        ServerRoute::Local => true,
+        ServerRoute::Via(next_hop) => next_hop == address,
+        ServerRoute::Unreachable => false,
+    }
+}
+
+/// Returns a warning if another ATM is on none of this ATM's networks, and neither is a VIP that
+/// is announced by ARP.
+pub(crate) async fn notice(node: &Node, dataplane: &Dataplane) -> Option<String> {
+    let atms: Vec<(String, IpAddr)> = node.read(|state| {
+        let Some(current) = state.current() else {
+            return Vec::new();
+        };
+        let atms = current.config.atm_pool.atms.iter();
+        let atms = atms.filter_map(|it| Some((it.host.to_string(), current.address(&it.host)?)));
+        let atms = atms.filter(|(name, _)| state.ineligibility(name).is_none());
+        atms.collect()
+    });
+    let own = &node.local.name;
+    // Without a link or its addresses, the self-check reports the real cause.
+    if !atms.iter().any(|(name, _)| name == own) || node.fault().is_some() {
+        return None;
+    }
+    let members = node.state_machine.members();
+    for (other, configured) in atms.into_iter().filter(|(name, _)| name != own) {
+        let id = members.iter().find(|(_, atm)| atm.name == other);
+        let Some(id) = id.map(|(id, _)| model::ids::NodeId(*id)) else {
+            continue;
+        };
+        let addresses: Vec<IpAddr> = node.read(|state| {
+            let ifaces = state
+                .members()
+                .get(&id)
+                .into_iter()
+                .flat_map(|it| &it.ifaces);
+            ifaces.flat_map(|it| it.addresses.iter().copied()).collect()
+        });
+        let mut shares_link = addresses.is_empty();
+        for address in addresses.into_iter().chain([configured]) {
+            let is_link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
+            shares_link |= !is_link_local && is_on_link(dataplane, address).await;
+        }
+        if shares_link {
+            continue;
+        }
+        for (vip, _) in dataplane.announced().await {
+            if !is_on_link(dataplane, vip).await {
+                return Some(format!(
+                    "{vip} is announced by ARP, but is on no network of {own}, and neither is the \
+                     ATM {other}: add announce=bgp to its VirtualHost"
+                ));
+            }
+        }
+    }
+    None
+}
