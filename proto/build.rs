@@ -24,11 +24,12 @@ const ENUM_FIELDS: [(&str, &str, &str, &str); 7] = [
 ];
 
 /// The fields that only a cluster with node leases sets. Other clusters omit them from JSON.
-const NODE_LEASE_FIELDS: [&str; 11] = [
+const NODE_LEASE_FIELDS: [&str; 12] = [
     "AtmStatus.node_lease",
     "Connection.atms",
     "GetCountersResponse.shares",
     "GetStatusResponse.addresses",
+    "GetStatusResponse.forwarders_unchanged_ms",
     "GetStatusResponse.shares",
     "GetTrafficResponse.shares",
     "HomesStatus.unconfirmed_ms",

@@ -80,6 +80,7 @@ impl Kind {
                 | Self::AtmBehind
                 | Self::AtmCutOff
                 | Self::BeaconOnly
+                | Self::NoNodeLease
         )
     }
 }

@@ -36,6 +36,7 @@ mod wire_tests;
 pub use announce::conflicts::Conflict;
 pub use announce::rivals::Rival;
 pub use announce::tie_breaker::Heard;
+pub use conntrack::listing::Listing;
 pub use conntrack::{Load, Progress};
 pub use counters::services::ServiceCount;
 pub use counters::traffic::{Traffic, Volume};

@@ -12,13 +12,13 @@ use tonic::Status;
 use super::commit::{author, await_linearizable, commit, refusal_status};
 use super::convert::{Loads, accepting, server_name, sum};
 use super::errors;
+use super::usage::Forwarders;
 use crate::cluster::Node;
-use crate::forwarding::dataplane::Dataplane;
 
 /// Commits the admin state, and returns the number of connections that the server still has.
 pub(super) async fn set_server_state(
     node: &Node,
-    dataplane: &Dataplane,
+    forwarders: &Forwarders,
     turn: &Mutex<()>,
     request: v1::SetServerStateRequest,
 ) -> Result<v1::SetServerStateResponse, Status> {
@@ -50,11 +50,12 @@ pub(super) async fn set_server_state(
     let Outcome::Changed(changed) = outcome else {
         return Err(refusal_status(outcome));
     };
-    let snapshot = dataplane.engine().snapshot().await;
-    let loads = snapshot.map(|snapshot| snapshot.loads).unwrap_or_default();
+    let usage = forwarders.usage().await;
+    let loads = usage.sum().loads;
     let (connections, idle_connections) = node.read(|state| connections(state, &loads, &key));
     Ok(v1::SetServerStateResponse {
         changed,
+        silent_atms: usage.silent_atms(),
         connections,
         idle_connections,
         index,
@@ -115,7 +116,9 @@ fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
             .current()
             .into_iter()
             .flat_map(|it| &it.config.services);
+        let is_shared = state.holding(entry.vip).is_some_and(|it| it.is_shared);
         let takes_turns = entry.protocol == Protocol::Tcp
+            && !is_shared
             && settings.any(|it| it.name == entry.name && it.scheduler == Scheduler::Auto);
         let homes = state.homes(*service);
         let homes = homes.filter(|it| it.has_orphans && (it.is_hashed || !takes_turns));

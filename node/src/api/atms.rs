@@ -231,6 +231,7 @@ pub(super) async fn set_atm_state(
         )));
     }
     Ok(v1::SetAtmStateResponse {
+        forwards: node.read(|state| state.node_leases().any(|lease| lease.name == name)),
         name,
         unchanged: !is_new,
     })

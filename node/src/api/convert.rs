@@ -132,6 +132,12 @@ impl NameTable {
         name(labels.service, known)
     }
 
+    /// Returns the address and port of a frame's service, or an empty string if it has none.
+    pub(super) fn vip(&self, labels: FlowLabels) -> String {
+        let service = labels.service.and_then(|id| self.services.get(&id));
+        service.map_or_else(String::new, |(_, vip)| vip.to_string())
+    }
+
     /// Returns the name of a frame's server, or an empty string if it has none.
     pub(super) fn server(&self, labels: FlowLabels) -> String {
         name(labels.server, |id| self.servers.get(&id))
@@ -148,10 +154,9 @@ fn name<'a, I: Copy + Display>(id: Option<I>, known: impl Fn(I) -> Option<&'a St
 
 /// Converts the frame count for one combination of virtual service, server and verdict.
 pub(super) fn service_counter(names: &NameTable, row: &ServiceCount) -> v1::ServiceCounter {
-    let service = row.labels.service.and_then(|id| names.services.get(&id));
     v1::ServiceCounter {
         service: names.service(row.labels),
-        vip: service.map_or_else(String::new, |(_, vip)| vip.to_string()),
+        vip: names.vip(row.labels),
         server: names.server(row.labels),
         verdict: row.name().into(),
         value: row.frames,
@@ -250,6 +255,7 @@ fn virtual_service(
         connections,
         idle_connections,
         vip: entry.vip.to_string(),
+        traffic: None,
         servers_up: u32::try_from(state.healthy_servers(*id).len()).unwrap_or(u32::MAX),
         scheduler: settings
             .map_or("", |service| scheduler(service.scheduler))
@@ -278,6 +284,7 @@ fn homes(state: &State, service: VirtualServiceId) -> Option<v1::HomesStatus> {
     Some(v1::HomesStatus {
         moving: homes.current != homes.next,
         orphans: homes.has_orphans,
+        unconfirmed_ms: 0,
         leaving: leaving.map(|server| server.name.clone()).collect(),
     })
 }
@@ -330,6 +337,7 @@ pub(super) fn servers(
                 && state.is_healthy(*id, &service.name);
             services.push(v1::ServerServiceStatus {
                 role: role.into(),
+                traffic: None,
                 name: service.name.clone(),
                 healthy: state.is_healthy(*id, &service.name),
                 weight: set_weight.unwrap_or(configured).into(),

@@ -1,14 +1,26 @@
-//! Collects this ATM's named counters from the forwarding core, the engine and the replicator.
+//! Collects this ATM's named counters from the forwarding core, the engine and the replicator,
+//! and adds up those of several ATMs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use dataplane::ReceiveCounters;
 use dataplane_core::{Event, Verdict};
+use model::state::State;
 use proto::admin::v1;
 use tonic::Status;
 
+use super::fan_out::Answer;
+use super::usage::{Forwarders, Part, Usage};
 use super::{convert, errors};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::replicator::ReplicatorCounters;
+
+/// The longest wait for `min_revision`. A follower learns of a commit with the next heartbeat.
+const REVISION_WAIT: Duration = Duration::from_millis(600);
+const REVISION_POLL: Duration = Duration::from_millis(10);
 
 /// Returns all counters. The request's filter applies only to the per-service and per-server
 /// counters.
@@ -18,6 +30,7 @@ pub(crate) async fn counters(
     replicator: &ReplicatorCounters,
     request: &v1::GetCountersRequest,
 ) -> Result<v1::GetCountersResponse, Status> {
+    await_revision(node, request.min_revision).await?;
     let (state, _) = node.state_machine.state();
     convert::known_service(&state, &request.service)?;
     let server = convert::server_name(&state, &request.server);
@@ -111,16 +124,126 @@ pub(crate) async fn counters(
     ));
     counters.push(counter("engine-pending".into(), snapshot.pending as u64));
     let names = convert::NameTable::new(&state);
-    let rows = verdicts.by_service();
-    let by_service = rows.iter().map(|row| convert::service_counter(&names, row));
-    let wanted = |row: &v1::ServiceCounter| {
-        (request.service.is_empty() || row.service == request.service)
-            && (request.server.is_empty() || row.server == request.server)
+    let is_wanted = |of_service: &str, of_server: &str| {
+        (request.service.is_empty() || of_service == request.service)
+            && (server.is_empty() || of_server == server)
     };
+    let rows = match request.omit_by_service {
+        true => Vec::new(),
+        false => verdicts.by_service(),
+    };
+    let by_service = rows.iter().map(|row| convert::service_counter(&names, row));
+    let by_service = by_service.filter(|row| is_wanted(&row.service, &row.server));
+    let mut by_path = Part::own(node, &state, &snapshot).rows(&state, &names);
+    by_path.retain(|row| is_wanted(&row.service, &row.server));
     Ok(v1::GetCountersResponse {
         atm: node.local.name.clone(),
         counters: counters.into_iter().collect(),
-        by_service: by_service.filter(wanted).collect(),
+        by_service: by_service.collect(),
         by_interface: dataplane.by_interface(&snapshot.ifaces),
+        by_path,
+        shares: Vec::new(),
     })
+}
+
+async fn await_revision(node: &Node, revision: u64) -> Result<(), Status> {
+    let deadline = tokio::time::Instant::now() + REVISION_WAIT;
+    while node.read(|state| state.events().last()) < revision {
+        if tokio::time::Instant::now() >= deadline {
+            return Err(errors::try_again("it has not applied the latest change"));
+        }
+        tokio::time::sleep(REVISION_POLL).await;
+    }
+    Ok(())
+}
+
+/// Adds the counters of the other forwarding ATMs to `own`. It stays as it is in a plain cluster.
+pub(super) async fn of_all_atms(
+    node: &Node,
+    forwarders: &Forwarders,
+    own: v1::GetCountersResponse,
+    request: v1::GetCountersRequest,
+) -> v1::GetCountersResponse {
+    let (state, _) = node.state_machine.state();
+    if !state.has_node_leases() {
+        return own;
+    }
+    let atms = forwarders.fan_out.other_forwarders(&state);
+    let mut answers = forwarders.ask_counters(atms, request).await;
+    if !node.is_portless {
+        answers.push((node.local.name.clone(), Ok(own)));
+    }
+    answers.sort_by(|one, other| one.0.cmp(&other.0));
+    add_up(&state, answers)
+}
+
+fn add_up(state: &State, answers: Vec<Answer<v1::GetCountersResponse>>) -> v1::GetCountersResponse {
+    let mut sum = v1::GetCountersResponse::default();
+    let mut by_service = BTreeMap::<[String; 4], u64>::new();
+    let mut parts = Vec::new();
+    for (atm, answer) in answers {
+        let part = answer.as_ref().map(|it| Arc::new(Part::reported(it)));
+        parts.push((atm.clone(), part.map_err(String::clone)));
+        let Ok(answer) = answer else { continue };
+        for (name, value) in answer.counters {
+            let is_maximum = name.contains("-max");
+            let total = sum.counters.entry(name).or_default();
+            *total = match is_maximum {
+                true => value.max(*total),
+                false => value.saturating_add(*total),
+            };
+        }
+        for row in answer.by_service {
+            let total = by_service.entry([row.service, row.vip, row.server, row.verdict]);
+            let total = total.or_default();
+            *total = row.value.saturating_add(*total);
+        }
+        for mut row in answer.by_interface {
+            row.interface = format!("{atm}:{}", row.interface);
+            sum.by_interface.push(row);
+        }
+    }
+    for ([service, vip, server, verdict], value) in by_service {
+        sum.by_service.push(v1::ServiceCounter {
+            service,
+            vip,
+            server,
+            verdict,
+            value,
+        });
+    }
+    let usage = Usage {
+        parts,
+        has_node_leases: true,
+    };
+    sum.by_path = usage.sum().rows(state, &convert::NameTable::new(state));
+    sum.shares = usage.shares();
+    sum
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counters_add_up_but_maxima_do_not() {
+        let answer = |atm: &str, value: u64| {
+            let names = ["transmit", "leader-silence-max-us"];
+            let response = v1::GetCountersResponse {
+                counters: names.map(|name| (name.to_owned(), value)).into(),
+                by_service: vec![v1::ServiceCounter {
+                    value,
+                    ..Default::default()
+                }],
+                ..Default::default()
+            };
+            (atm.to_owned(), Ok(response))
+        };
+        let silent = ("c".to_owned(), Err("why".to_owned()));
+        let answers = vec![answer("a", 2), answer("b", 5), silent];
+        let sum = add_up(&State::default(), answers);
+        assert_eq!(Vec::from_iter(sum.counters.into_values()), [5, 7]);
+        assert_eq!((sum.by_service.len(), sum.by_service[0].value), (1, 7));
+        assert_eq!((sum.shares.len(), &*sum.shares[2].error), (3, "why"));
+    }
 }

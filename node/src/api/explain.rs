@@ -1,7 +1,9 @@
 //! Explains why a server does or does not get new connections.
 //!
-//! The route and the neighbour entry come from the active ATM. Health verdicts come from all ATMs.
+//! The route and the neighbour entry come from each ATM that forwards to the server. Health
+//! verdicts come from all ATMs.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -9,6 +11,7 @@ use conf::Agent;
 use dataplane_core::{MacAddr, Outlier, ServiceCount, Verdict};
 use model::health::judge::DownReason;
 use model::health::{CheckTarget, HOST};
+use model::holdings::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 use model::server::AGENT_GONE_REASON;
 use model::state::State;
@@ -16,23 +19,27 @@ use proto::admin::v1;
 use proto::admin::v1::server_fact::Effect;
 use tonic::Status;
 
-use super::{convert, errors};
-use crate::cluster::Node;
-use crate::forwarding::dataplane::{Dataplane, ServerRoute};
-use crate::health::HealthView;
-use crate::real_server::plans::Servers;
+use super::fan_out::{Answer, Link};
+use super::relay::Client;
+use super::{Api, convert, errors};
+use crate::forwarding::dataplane::ServerRoute;
 
 /// The interval between the two counter samples from which the frame rate is computed.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The time allowed for another ATM's facts.
+const FACTS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The topics in which the forwarding ATMs may differ.
+const LOCAL_TOPICS: [&str; 4] = ["route", "neighbour", "handshakes", "packets"];
+
 /// Lists every fact that decides whether a server gets new connections.
 pub(super) async fn explain_server(
-    node: &Node,
-    dataplane: &Dataplane,
-    health: &HealthView,
-    servers: &Servers,
+    api: &Api,
     request: v1::ExplainServerRequest,
 ) -> Result<v1::ExplainServerResponse, Status> {
+    let (node, dataplane) = (&api.node, &api.dataplane);
+    let (health, servers) = (&api.status.health, &api.status.servers);
     let (state, _) = node.state_machine.state();
     let name = convert::server_name(&state, &request.server);
     if name.is_empty() {
@@ -40,13 +47,33 @@ pub(super) async fn explain_server(
     }
     convert::known_server(&state, &name)?;
     convert::known_service(&state, &request.service)?;
-    if !node.is_active() {
+    if !request.local && !node.is_active() {
         return Err(errors::try_again("no ATM is active"));
     }
     let engine = dataplane.engine();
     let gone = |gone: dataplane::Gone| errors::try_again(gone.to_string());
     let before = engine.snapshot().await.map_err(gone)?;
-    tokio::time::sleep(SAMPLE_INTERVAL).await;
+    let is_spread = state.has_node_leases() && !request.local;
+    let mut atms = Vec::from_iter(forwarders_to(&state, &name).filter(|_| is_spread));
+    let is_forwarder = atms.contains(&node.local.name);
+    atms.retain(|atm| *atm != node.local.name);
+    let question = v1::ExplainServerRequest {
+        local: true,
+        ..request.clone()
+    };
+    let call = |mut client: Client, request| async move { client.explain_server(request).await };
+    let fan_out = &api.status.forwarders.fan_out;
+    let others = fan_out.ask(atms, question, (Link::Kept, FACTS_TIMEOUT), call);
+    let (others, ()) = tokio::join!(others, tokio::time::sleep(SAMPLE_INTERVAL));
+    let of_all_atms = |own: Vec<v1::ServerFact>, service: &str| match is_spread {
+        true => with_others(
+            own,
+            is_forwarder.then_some(&*node.local.name),
+            service,
+            &others,
+        ),
+        false => own,
+    };
     let now = engine.snapshot().await.map_err(gone)?;
 
     let health = health.details();
@@ -76,6 +103,7 @@ pub(super) async fn explain_server(
         (entry.address, route),
         mac,
     );
+    let whole = of_all_atms(whole, "");
     let services = server.services.iter();
     let mut names: Vec<&str> = services.map(|service| service.name.as_str()).collect();
     if !request.service.is_empty() {
@@ -105,6 +133,7 @@ pub(super) async fn explain_server(
             )],
         };
         facts.extend(handshake_facts(&state, (*id, service), &now.outliers));
+        let facts = of_all_atms(facts, service);
         let is_chosen = state.services().iter().any(|(at, entry)| {
             let share = || state.share(*at).into_iter();
             entry.name == service && share().any(|(server, weight)| server == *id && weight > 0)
@@ -121,6 +150,56 @@ pub(super) async fn explain_server(
             .push(format!("{name} gets no new connections: {why}"));
     }
     Ok(response)
+}
+
+/// Returns the names of the ATMs with a node lease that serve a VIP of this server.
+fn forwarders_to(state: &State, server: &str) -> impl Iterator<Item = String> {
+    let is_named = |id: ServerId| state.servers().get(&id).is_some_and(|it| it.name == server);
+    let services = state.services().iter().filter(|(id, _)| {
+        let offered = state.offered(**id).into_iter().map(|(server, _)| server);
+        offered.chain(state.fallback(**id)).any(is_named)
+    });
+    let vips: Vec<IpAddr> = services.map(|(_, entry)| entry.vip).collect();
+    let leases = state.node_leases().filter(|lease| {
+        let mut vips = vips.iter();
+        vips.any(|vip| state.address_role(*vip, Some(lease.epoch)) != AddressRole::None)
+    });
+    BTreeSet::from_iter(leases.map(|lease| lease.name.clone())).into_iter()
+}
+
+/// Replaces the facts that differ between ATMs with those of each forwarding ATM, under its name.
+/// `own_name` is set if this ATM is one of them. `service` is empty for the whole server.
+fn with_others(
+    own: Vec<v1::ServerFact>,
+    own_name: Option<&str>,
+    service: &str,
+    others: &[Answer<v1::ExplainServerResponse>],
+) -> Vec<v1::ServerFact> {
+    let is_local = |fact: &v1::ServerFact| LOCAL_TOPICS.contains(&fact.topic.as_str());
+    let (own, mut facts): (Vec<_>, Vec<_>) = own.into_iter().partition(is_local);
+    let mut by_atm = Vec::from_iter(own_name.map(|atm| (atm, &own)));
+    for (atm, answer) in others {
+        match answer {
+            Ok(response) => by_atm.push((atm.as_str(), &response.facts)),
+            Err(why) if service.is_empty() => {
+                let text = format!("{atm} could not be asked: {why}");
+                facts.push(fact("", "route", Effect::Limits, text));
+            }
+            Err(_) => {}
+        }
+    }
+    by_atm.sort_by_key(|(atm, _)| *atm);
+    for topic in LOCAL_TOPICS {
+        for (atm, known) in &by_atm {
+            let known = known.iter();
+            let meant = known.filter(|it| it.topic == topic && it.service == service);
+            facts.extend(meant.map(|it| v1::ServerFact {
+                text: format!("on {atm}, {}", it.text),
+                ..it.clone()
+            }));
+        }
+    }
+    facts
 }
 
 fn fact(service: &str, what: &str, effect: Effect, text: impl Into<String>) -> v1::ServerFact {
@@ -406,6 +485,23 @@ mod tests {
         };
         change(&mut offer);
         service_facts(&offer, true, &FrameCounts::default())
+    }
+
+    #[test]
+    fn an_obstacle_on_one_forwarding_atm_is_named_with_that_atm() {
+        let (well, there) = (Default::default(), ServerRoute::Via([10, 1, 0, 11].into()));
+        let broken = v1::ExplainServerResponse {
+            facts: whole(&well, ServerRoute::Unreachable, None),
+            ..Default::default()
+        };
+        let others = [("atm2".to_owned(), Ok(broken))];
+        // This ATM does not forward to the server, so it needs no neighbour entry.
+        let facts = with_others(whole(&well, there, None), None, "", &others);
+        assert_eq!(
+            conclusion("serv1", "web", true, facts.iter()),
+            "serv1 is chosen for new connections of web, and they fail: route: on atm2, the \
+             kernel of this ATM has no route to 10.1.0.11"
+        );
     }
 
     #[test]

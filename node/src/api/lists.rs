@@ -20,20 +20,20 @@ use crate::forwarding::dataplane::Dataplane;
 
 /// The number of entries per response message. Looking up this many connections blocks the
 /// dataplane for about 50 microseconds.
-const PAGE: usize = 1000;
+pub(super) const PAGE: usize = 1000;
 
 /// The response stream of a list request.
 pub(super) type Pages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-struct EntryFilter {
+pub(super) struct EntryFilter {
     service: String,
     server: String,
-    clients: Option<Prefix>,
-    limit: usize,
+    pub(super) clients: Option<Prefix>,
+    pub(super) limit: usize,
 }
 
 impl EntryFilter {
-    fn new(
+    pub(super) fn new(
         state: &State,
         (service, server): (String, &str),
         client: &str,
@@ -58,7 +58,7 @@ impl EntryFilter {
         })
     }
 
-    fn offer(&self, state: &State, service: VirtualServiceId, server: ServerId) -> bool {
+    pub(super) fn offer(&self, state: &State, service: VirtualServiceId, server: ServerId) -> bool {
         let is_service = || state.services().get(&service).map(|entry| &entry.name);
         let is_server = || state.servers().get(&server).map(|entry| &entry.name);
         (self.service.is_empty() || is_service() == Some(&self.service))
@@ -93,6 +93,7 @@ pub(super) fn list_connections(
         connections: Vec::new(),
         next_page_token: next_page_token.clone(),
         total,
+        silent_atms: Vec::new(),
     };
     let pages: Vec<Vec<_>> = found.chunks(PAGE).map(<[_]>::to_vec).collect();
     let shared = Arc::new((Arc::clone(node), Arc::clone(dataplane), state));
@@ -110,6 +111,7 @@ pub(super) fn list_connections(
                 connections: connections.collect(),
                 next_page_token,
                 total,
+                silent_atms: Vec::new(),
             })
         }
     });
@@ -184,7 +186,7 @@ pub(super) fn list_sticky_clients(
 
 /// Keeps the first `limit` entries after `token`, and returns the token of the next page. A token
 /// names a key, not a position, so insertions and removals do not shift the pages.
-fn paginate<T, R: Ord>(
+pub(super) fn paginate<T, R: Ord>(
     found: &mut Vec<(ConnectionKey, T)>,
     token: &str,
     limit: usize,
@@ -207,13 +209,16 @@ fn paginate<T, R: Ord>(
     Ok(found
         .last()
         .filter(|_| has_more)
-        .map_or_else(String::new, |(key, _)| {
-            serde_json::json!([key.client, key.port, key.service.0, key.vip_port]).to_string()
-        }))
+        .map_or_else(String::new, |(key, _)| page_token(key)))
+}
+
+/// Returns the token of the page that follows `key`.
+pub(super) fn page_token(key: &ConnectionKey) -> String {
+    serde_json::json!([key.client, key.port, key.service.0, key.vip_port]).to_string()
 }
 
 /// Converts a connection for the API. Returns `None` if its service or server was just removed.
-fn connection(
+pub(super) fn connection(
     state: &State,
     key: &ConnectionKey,
     server: ServerId,
@@ -231,6 +236,7 @@ fn connection(
         server_port: server.port.map_or(0, u32::from),
         state: progress.map_or("", |progress| progress.state).into(),
         idle_ms: progress.map_or(0, |progress| millis(progress.idle)),
+        atms: Vec::new(),
         age_ms: progress.map_or(0, |progress| millis(progress.age)),
     })
 }

@@ -1,9 +1,11 @@
 //! The Admin service, which lets operators and programs manage the cluster through any ATM.
 
+mod addresses;
 mod admin_state;
 mod assessment;
 mod atms;
 mod audit;
+mod bgp_events;
 mod clients;
 mod commit;
 mod config;
@@ -14,6 +16,7 @@ mod convert;
 mod counters;
 mod errors;
 mod explain;
+mod fan_out;
 pub(crate) mod http;
 mod keys;
 mod limits;
@@ -23,9 +26,11 @@ mod relay;
 mod reload;
 mod report;
 mod service;
+mod shared_lists;
 mod status;
 mod trace;
 mod traffic;
+mod usage;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -48,6 +53,7 @@ pub(crate) use reload::Reloader;
 pub(crate) use service::AdminService;
 pub(crate) use status::StatusSources;
 use traffic::TrafficHistory;
+pub(crate) use usage::Forwarders;
 
 /// The state behind the Admin service. Each handler is given only the parts that it needs.
 pub(crate) struct Api {
@@ -86,8 +92,8 @@ impl Api {
         }
     }
 
-    /// Starts the tasks that watch the limits, record traffic, revert unconfirmed commits and keep
-    /// the revocations.
+    /// Starts the tasks that watch the limits and the moves, record traffic and BGP events, revert
+    /// unconfirmed commits and keep the revocations.
     pub(crate) fn spawn(&self, tasks: &mut JoinSet<()>, host: Arc<dyn Host>, data_dir: PathBuf) {
         let (node, dataplane) = (|| Arc::clone(&self.node), || Arc::clone(&self.dataplane));
         let usage = self.status.limits.clone();
@@ -98,7 +104,9 @@ impl Api {
             host,
             data_dir,
         ));
-        tasks.spawn(Arc::clone(&self.traffic).record(dataplane()));
+        tasks.spawn(Arc::clone(&self.traffic).record(Arc::clone(&self.status.forwarders)));
+        tasks.spawn(Arc::clone(&self.status.waits).watch(node()));
+        tasks.spawn(bgp_events::record(node()));
         tasks.spawn(confirmed_commit::revert_unconfirmed(node()));
         tasks.spawn(keys::keep_revocations(node()));
     }

@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use proto::admin::v1;
-use tokio::time::timeout;
 use tonic::Status;
 
 use super::Api;
-use super::{errors, relay};
+use super::errors;
+use super::fan_out::{FanOut, Link};
+use super::relay::Client;
 use crate::cluster::Node;
-use crate::cluster::raft::Atm;
-use crate::cluster::rpc::channels;
 use crate::telemetry;
 
 /// The timeout for another ATM's response. It is long because that ATM first waits for any peers
@@ -33,43 +31,24 @@ pub(super) async fn own_report(api: &Api) -> v1::AtmReport {
     }
 }
 
-pub(super) async fn reports_of_others(node: &Node) -> Vec<v1::AtmReport> {
-    let peers = node
-        .state_machine
-        .members()
-        .into_values()
-        .filter(|atm| atm.name != node.local.name);
-    join_all(peers.map(|atm| async move {
-        let report = report_of(node, &atm)
-            .await
-            .unwrap_or_else(|error| v1::AtmReport {
-                error,
-                ..Default::default()
-            });
-        v1::AtmReport {
-            name: atm.name,
-            ..report
-        }
-    }))
-    .await
-}
-
-async fn report_of(node: &Node, atm: &Atm) -> Result<v1::AtmReport, String> {
-    let channel = node
-        .channels
-        .to_peer(&node.channels.reach(&atm.name, &atm.address));
-    let mut client = channels::admin_client(channel.map_err(|error| error.to_string())?);
-    let call = client.get_report(relay::relayed_request(
-        v1::GetReportRequest {},
-        RESPONSE_TIMEOUT,
-    ));
-    let response = timeout(RESPONSE_TIMEOUT, call)
-        .await
-        .map_err(|_| "no answer in time")?;
-    let mut response = response
-        .map_err(|status| status.message().to_owned())?
-        .into_inner();
-    Ok(response.atms.pop().ok_or("an empty answer")?)
+pub(super) async fn reports_of_others(node: &Node, fan_out: &FanOut) -> Vec<v1::AtmReport> {
+    let members = node.state_machine.members().into_values();
+    let mut atms: Vec<String> = members.map(|atm| atm.name).collect();
+    atms.retain(|name| *name != node.local.name);
+    let call = |mut client: Client, request| async move { client.get_report(request).await };
+    let limits = (Link::Own, RESPONSE_TIMEOUT);
+    let answers = fan_out
+        .ask(atms, v1::GetReportRequest {}, limits, call)
+        .await;
+    let reports = answers.into_iter().map(|(name, answer)| {
+        let report = answer.and_then(|mut it| it.atms.pop().ok_or("an empty answer".to_owned()));
+        let report = report.unwrap_or_else(|error| v1::AtmReport {
+            error,
+            ..Default::default()
+        });
+        v1::AtmReport { name, ..report }
+    });
+    reports.collect()
 }
 
 /// Hashes the state at one applied index. This is as slow as a snapshot, so it uses its own thread.

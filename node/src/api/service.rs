@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use futures_util::StreamExt;
 use model::planted::{self, Bug};
+use model::state::State;
 use proto::admin::v1;
 use proto::admin::v1::admin_service_server;
 use tonic::{Request, Response, Status};
@@ -14,8 +15,8 @@ use super::lists::Pages;
 use super::relay::{self, Client, Leadership, READ_TIMEOUT};
 use super::trace::Decisions;
 use super::{
-    Api, Reloader, admin_state, atms, clients, commit, config, confirmed_commit, errors, events,
-    explain, keys, lists, report, trace,
+    Api, Reloader, admin_state, atms, clients, commit, config, confirmed_commit, counters, errors,
+    events, explain, keys, lists, report, shared_lists, trace,
 };
 use crate::cluster::rpc::access::Sessions;
 use crate::host::ConnectionInfo;
@@ -92,6 +93,13 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::ListConnectionsRequest>,
     ) -> Result<Response<Self::ListConnectionsStream>, Status> {
         let api = self.api()?;
+        if !request.get_ref().local && api.node.read(State::has_node_leases) {
+            let pages = match relay::is_relayed(&request) {
+                true => shared_lists::own(api, request.into_inner()).await,
+                false => shared_lists::merged(api, request.into_inner()).await,
+            };
+            return pages.map(Response::new);
+        }
         // Only the active ATM knows the state of each connection.
         if let Leadership::Other(leader) = relay::leadership(&api.node)
             && !relay::is_relayed(&request)
@@ -123,13 +131,14 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::ExplainServerRequest>,
     ) -> Result<Response<v1::ExplainServerResponse>, Status> {
         let api = self.api()?;
+        if request.get_ref().local {
+            let own = explain::explain_server(api, request.into_inner()).await;
+            return own.map(Response::new);
+        }
         let there =
             |mut client: Client, request| async move { client.explain_server(request).await };
-        relay::at_leader(&api.node, request, there, |message| {
-            let (health, servers) = (&api.status.health, &api.status.servers);
-            explain::explain_server(&api.node, &api.dataplane, health, servers, message)
-        })
-        .await
+        let here = |message| explain::explain_server(api, message);
+        relay::at_leader(&api.node, request, there, here).await
     }
 
     async fn failover(
@@ -171,7 +180,7 @@ impl admin_service_server::AdminService for AdminService {
             ..request.get_ref().clone()
         };
         let audit = Audit::begin_as(&request, &shown);
-        let here = |message| config::apply_config(&api.node, message);
+        let here = |message| config::apply_config(&api.node, &api.dataplane, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
 
@@ -213,7 +222,7 @@ impl admin_service_server::AdminService for AdminService {
         let api = self.api()?;
         let mut atms = vec![report::own_report(api).await];
         if !relay::is_relayed(&request) {
-            atms.extend(report::reports_of_others(&api.node).await);
+            atms.extend(report::reports_of_others(&api.node, &api.status.forwarders.fan_out).await);
         }
         Ok(v1::GetReportResponse { atms }.into())
     }
@@ -271,7 +280,8 @@ impl admin_service_server::AdminService for AdminService {
             |mut client: Client, request| async move { client.set_server_state(request).await };
         let audit = Audit::begin(&request);
         let here = |message| {
-            admin_state::set_server_state(&api.node, &api.dataplane, &api.admin_state_turn, message)
+            let (forwarders, turn) = (&api.status.forwarders, &api.admin_state_turn);
+            admin_state::set_server_state(&api.node, forwarders, turn, message)
         };
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
@@ -313,7 +323,13 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::GetCountersRequest>,
     ) -> Result<Response<v1::GetCountersResponse>, Status> {
         let api = self.api()?;
-        api.counters(request.get_ref()).await.map(Response::new)
+        let own = api.counters(request.get_ref()).await?;
+        if !request.get_ref().all_atms || relay::is_relayed(&request) {
+            return Ok(Response::new(own));
+        }
+        let (forwarders, request) = (&api.status.forwarders, request.into_inner());
+        let all = counters::of_all_atms(&api.node, forwarders, own, request);
+        Ok(Response::new(all.await))
     }
 
     async fn get_digest(
@@ -331,6 +347,10 @@ impl admin_service_server::AdminService for AdminService {
         let api = self.api()?;
         if request.get_ref().local {
             let decisions = trace::trace(&api.node, &api.dataplane, &request.into_inner()).await?;
+            return Ok(Response::new(decisions));
+        }
+        if !relay::is_relayed(&request) && api.node.read(State::has_node_leases) {
+            let decisions = trace::trace_all(api, request.into_inner()).await?;
             return Ok(Response::new(decisions));
         }
         // The relay's deadline covers only opening the stream, not its lifetime.

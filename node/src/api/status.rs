@@ -10,6 +10,7 @@ use model::state::{Ineligibility, State};
 use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1;
 
+use super::addresses::{self, Waits};
 use super::assessment::assess;
 use super::confirmed_commit::unconfirmed;
 use super::limits::LimitUsage;
@@ -37,17 +38,25 @@ pub(crate) struct StatusSources {
     pub(crate) servers: Arc<Servers>,
     pub(crate) timeline: Arc<Mutex<Timeline>>,
     pub(crate) limits: LimitUsage,
+    pub(crate) forwarders: Arc<super::Forwarders>,
+    pub(crate) waits: Arc<Waits>,
 }
 
 impl StatusSources {
     /// Queries the peers and builds the status. `asked_leader` explains why the request could not
     /// be relayed to the leader, if that was tried.
     pub(super) async fn collect(&self, asked_leader: Option<String>) -> v1::GetStatusResponse {
-        let responses = self
-            .node
-            .peers
-            .hello(&self.node.local, HelloPurpose::Query)
-            .await;
+        let responses = self.node.peers.hello(&self.node.local, HelloPurpose::Query);
+        // A follower that is not standing in for the leader reports only what it has itself.
+        let is_leader = self.node.raft.metrics().borrow_watched().state.is_leader();
+        let asks_others = is_leader || self.node.is_active() || asked_leader.is_some();
+        let others = async {
+            match asks_others {
+                true => self.forwarders.ask_others().await,
+                false => Vec::new(),
+            }
+        };
+        let (responses, others) = tokio::join!(responses, others);
         let peers = responses.into_iter();
         let peers: Vec<_> = peers
             .map(|(other, response)| (other.name, other.address, response.ok()))
@@ -179,6 +188,7 @@ impl StatusSources {
                 None => None,
             };
             v1::AtmStatus {
+                node_lease: addresses::lease_state(&state, &atm.name).to_owned(),
                 bgp: bgp.map(|session| v1::BgpSessionStatus {
                     state: session.state,
                     peer: session.peer,
@@ -260,7 +270,8 @@ impl StatusSources {
             true => 0,
             false => state.connections().len() as u64,
         };
-        let loads = snapshot.map(|snapshot| snapshot.loads).unwrap_or_default();
+        let usage = self.forwarders.combine(&state, snapshot.as_ref(), &others);
+        let super::usage::Part { loads, traffic, .. } = usage.sum();
         let (connections, idle_connections) = convert::sum(&loads);
         let mut servers = convert::servers(&state, &loads, &self.health.details());
         let mut warnings = self.servers.add_reports(&mut servers);
@@ -282,6 +293,9 @@ impl StatusSources {
             format!("version {version} reverts to {reverts_to} in {left} s, unless you run `atmctl config confirm`")
         }));
         let holder = |address| {
+            if state.has_node_leases() {
+                return state.holder_of(address).map(|lease| lease.name.clone());
+            }
             let has_it = is_active && !self.node.floating_absent.borrow().contains(&address);
             has_it.then(|| self.node.local.name.clone())
         };
@@ -307,7 +321,10 @@ impl StatusSources {
             } else {
                 0
             },
-            unrecorded_connections: if is_active { unrecorded } else { 0 },
+            unrecorded_connections: match is_active || self.node.is_forwarding() {
+                true => unrecorded,
+                false => 0,
+            },
             notices,
             last_failover: is_active.then(|| self.timeline()),
             conflicts: conflicts.into_iter().map(convert::conflict).collect(),
@@ -320,7 +337,12 @@ impl StatusSources {
             }),
             alone: is_alone,
             heard_active: heard_active.unwrap_or_default(),
+            shares: self.forwarders.shares_with_rates(&usage),
+            addresses: Vec::new(),
+            forwarders_unchanged_ms: 0,
         };
+        super::usage::add_traffic(&mut status, &state, &traffic);
+        addresses::describe(&mut status, &state, &self.waits);
         status.assessment = Some(assess(&status, &warnings));
         status
     }

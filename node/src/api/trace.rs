@@ -13,7 +13,9 @@ use proto::admin::v1::trace_response::Event;
 use tonic::Status;
 
 use super::convert::{self, NameTable};
-use super::errors;
+use super::fan_out::{self, Link};
+use super::relay::{Client, READ_TIMEOUT};
+use super::{Api, errors};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 
@@ -47,6 +49,69 @@ pub(super) async fn trace(
     let events = stream::iter([begun]).chain(events);
     let replies = events.map(|event| Ok(v1::TraceResponse { event: Some(event) }));
     Ok(replies.boxed())
+}
+
+/// Traces all forwarding ATMs. The frames of different ATMs are in the order of their arrival here.
+pub(super) async fn trace_all(api: &Api, request: v1::TraceRequest) -> Result<Decisions, Status> {
+    let (node, fan_out) = (&api.node, &api.status.forwarders.fan_out);
+    let atms =
+        node.read(|state| filter(state, &request).map(|_| fan_out.other_forwarders(state)))?;
+    let mut answers = Vec::new();
+    if !node.is_portless {
+        let own = trace(node, &api.dataplane, &request).await?;
+        answers.push((node.local.name.clone(), Ok(own)));
+    }
+    let request = v1::TraceRequest {
+        local: true,
+        ..request
+    };
+    let call = |mut client: Client, request| async move {
+        let decisions = client.trace(request).await?;
+        Ok(decisions.map(StreamExt::boxed))
+    };
+    let limits = (Link::Own, READ_TIMEOUT);
+    answers.extend(fan_out.ask(atms, request, limits, call).await);
+    let (mut traced, mut silent, mut streams) = (Vec::new(), Vec::new(), Vec::new());
+    for (atm, answer) in answers {
+        match answer {
+            Ok(decisions) => {
+                traced.push(atm.clone());
+                streams.push(events_of(atm, decisions));
+            }
+            Err(why) => silent.push(Event::SilentAtm(fan_out::silent(&atm, &why))),
+        }
+    }
+    traced.sort_unstable();
+    let first = std::iter::once(Event::Started(traced.join(", "))).chain(silent);
+    let events = stream::iter(first).chain(stream::select_all(streams));
+    let replies = events.map(|event| Ok(v1::TraceResponse { event: Some(event) }));
+    Ok(replies.boxed())
+}
+
+/// Marks the frames of one ATM's trace with its name, and reports the end of that trace.
+fn events_of(atm: String, decisions: Decisions) -> stream::BoxStream<'static, Event> {
+    let events = stream::unfold(Some((atm, decisions)), |open| async move {
+        let (atm, mut decisions) = open?;
+        let why = loop {
+            match decisions.next().await {
+                Some(Ok(reply)) => {
+                    let event = match reply.event {
+                        Some(Event::Frame(mut frame)) => {
+                            frame.atm.clone_from(&atm);
+                            Event::Frame(frame)
+                        }
+                        Some(event @ Event::Missed(_)) => event,
+                        Some(Event::Started(_) | Event::SilentAtm(_)) | None => continue,
+                    };
+                    return Some((event, Some((atm, decisions))));
+                }
+                Some(Err(status)) => break fan_out::reason(&status),
+                None => break "its dataplane has stopped".to_owned(),
+            }
+        };
+        Some((Event::SilentAtm(fan_out::silent(&atm, &why)), None))
+    });
+    events.boxed()
 }
 
 /// Reads a trace and resolves its service and server IDs to names.
@@ -136,6 +201,7 @@ fn frame(names: &NameTable, decision: &Decision, clock: &dyn Clock) -> v1::Trace
         service: names.service(decision.labels),
         server: names.server(decision.labels),
         reason: decision.verdict.why().into(),
+        atm: String::new(),
     }
 }
 

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::EngineSnapshot;
-use dataplane_core::{Counters, Event, Verdict};
+use dataplane_core::FlowLabels;
+use model::state::State;
 use proto::admin::v1;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::convert;
 use super::relay::{self, Client, Leader, Leadership, READ_TIMEOUT};
+use super::usage::{Forwarders, Path, Usage};
 use crate::cluster::Node;
 use crate::cluster_file::peer_addrs;
-use crate::forwarding::dataplane::Dataplane;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 const SAMPLES_MAX: usize = 1800;
@@ -41,21 +41,30 @@ impl TrafficHistory {
         v1::GetTrafficResponse {
             samples: later.cloned().collect(),
             paths: all.paths.clone(),
+            shares: all.shares.clone(),
         }
     }
 
-    /// Records samples while active and copies them from the leader otherwise, until the engine
-    /// stops.
-    pub(super) async fn record(self: Arc<Self>, dataplane: Arc<Dataplane>) {
-        let (mut before, mut leader) = (None, None);
-        while let Ok(now) = dataplane.engine().snapshot().await {
-            let taken = Instant::now();
-            let news = match &before {
-                Some((before, then)) if self.node.is_active() => {
-                    self.measure(before, &now, taken - *then)
-                }
-                Some(_) | None => self.copy(&mut leader).await.unwrap_or_default(),
+    /// Records samples while active and copies them from the leader otherwise. Never returns.
+    pub(super) async fn record(self: Arc<Self>, forwarders: Arc<Forwarders>) {
+        let (mut before, mut leader) = (None::<(Usage, Instant)>, None);
+        loop {
+            let now = match self.node.is_active() {
+                true => Some((forwarders.usage().await, Instant::now())),
+                false => None,
             };
+            let news = match (&before, &now) {
+                (Some((before, then)), Some((now, taken))) => {
+                    let state = self.node.read(State::for_forwarding);
+                    let mut news = measure(&state, before, now, *taken - *then);
+                    for sample in &mut news.samples {
+                        sample.at_unix_ms = self.node.unix_ms();
+                    }
+                    news
+                }
+                _ => self.copy(&mut leader).await.unwrap_or_default(),
+            };
+            forwarders.sampled.send_replace(news.shares.clone());
             self.traffic.send_modify(|all| {
                 // Drop overlapping samples, in case a clock was set back.
                 let first = news
@@ -66,9 +75,9 @@ impl TrafficHistory {
                 all.samples.extend(news.samples);
                 all.samples
                     .drain(..all.samples.len().saturating_sub(SAMPLES_MAX));
-                all.paths = news.paths;
+                (all.paths, all.shares) = (news.paths, news.shares);
             });
-            before = self.node.is_active().then_some((now.verdicts, taken));
+            before = now;
             tokio::time::sleep(INTERVAL).await;
         }
     }
@@ -112,52 +121,94 @@ impl TrafficHistory {
         *known = Some(leader);
         Some(news.into_inner())
     }
+}
 
-    fn measure(
-        &self,
-        before: &Counters,
-        now: &EngineSnapshot,
-        time: Duration,
-    ) -> v1::GetTrafficResponse {
-        let rate = |before: u64, now: u64| now.saturating_sub(before) as f64 / time.as_secs_f64();
-        let verdicts = Verdict::ALL.into_iter().map(|verdict| {
-            (
-                verdict.name().to_owned(),
-                rate(before.verdict(verdict), now.verdicts.verdict(verdict)),
-            )
-        });
-        let opened = |counters: &Counters| counters.event(Event::ConnectionOpened);
-        let sample = v1::TrafficSample {
-            at_unix_ms: self.node.unix_ms(),
-            connections: convert::sum(&now.loads).0,
-            opened_per_second: rate(opened(before), opened(&now.verdicts)),
-            verdicts: verdicts.filter(|(_, rate)| *rate > 0.0).collect(),
+/// Computes one sample, without its time. Each ATM is compared with itself, so one that starts,
+/// restarts or stops answering causes no spike.
+fn measure(state: &State, before: &Usage, now: &Usage, time: Duration) -> v1::GetTrafficResponse {
+    let rate = |before: u64, now: u64| now.saturating_sub(before) as f64 / time.as_secs_f64();
+    let mut sample = v1::TrafficSample::default();
+    let mut paths = BTreeMap::<Path, v1::TrafficPath>::new();
+    let mut shares = now.shares();
+    for (at, (atm, part)) in now.parts.iter().enumerate() {
+        let Ok(part) = part else { continue };
+        sample.connections += convert::sum(&part.loads).0;
+        let Some((_, Ok(earlier))) = before.parts.iter().find(|(name, _)| name == atm) else {
+            continue;
         };
-        let state = self.node.read(model::state::State::for_forwarding);
-        let names = convert::NameTable::new(&state);
-        let mut sent = BTreeMap::new();
-        for (at, counters) in [before, &now.verdicts].into_iter().enumerate() {
-            for row in counters
-                .by_service()
-                .iter()
-                .map(|row| convert::service_counter(&names, row))
-            {
-                if ["transmit", "deliver", "held-released"].contains(&row.verdict.as_str()) {
-                    sent.entry((row.vip, row.service, row.server))
-                        .or_insert([0; 2])[at] += row.value;
-                }
+        sample.opened_per_second += rate(earlier.opened, part.opened);
+        for (verdict, frames) in &part.verdicts {
+            let frames = rate(earlier.verdicts.get(verdict).copied().unwrap_or(0), *frames);
+            if frames > 0.0 {
+                *sample.verdicts.entry((*verdict).to_owned()).or_default() += frames;
             }
         }
-        let used = sent.into_iter().filter(|(_, [before, now])| before < now);
-        let paths = used.map(|((vip, service, server), [before, now])| v1::TrafficPath {
-            vip,
-            service,
-            server,
-            frames_per_second: rate(before, now),
-        });
-        v1::GetTrafficResponse {
-            samples: vec![sample],
-            paths: paths.collect(),
+        for (path, new) in &part.traffic {
+            let old = earlier.traffic.get(path).copied().unwrap_or_default();
+            if new.packets() <= old.packets() {
+                continue;
+            }
+            let packets = rate(old.packets(), new.packets());
+            let bytes_in = rate(old.bytes_in, new.bytes_in);
+            let bytes_out = rate(old.bytes_out, new.bytes_out);
+            let total = paths.entry(*path).or_default();
+            total.frames_per_second += packets;
+            total.bytes_in_per_second += bytes_in;
+            total.bytes_out_per_second += bytes_out;
+            total.replies_bypass = new.replies_bypass;
+            sample.bytes_in_per_second += bytes_in;
+            sample.bytes_out_per_second += bytes_out;
+            if let Some(share) = shares.get_mut(at) {
+                share.packets_per_second += packets;
+                share.bytes_per_second += bytes_in + bytes_out;
+            }
         }
+    }
+    let names = convert::NameTable::new(state);
+    let paths = paths.into_iter().map(|((service, server), rates)| {
+        let labels = FlowLabels {
+            service: Some(service),
+            server: Some(server),
+        };
+        v1::TrafficPath {
+            vip: names.vip(labels),
+            service: names.service(labels),
+            server: names.server(labels),
+            ..rates
+        }
+    });
+    v1::GetTrafficResponse {
+        samples: vec![sample],
+        paths: paths.collect(),
+        shares,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::usage::tests::answer;
+    use super::*;
+
+    #[test]
+    fn an_atm_that_returns_or_restarts_causes_no_spike() {
+        let usage = |parts| Usage {
+            parts,
+            has_node_leases: true,
+        };
+        let silent = ("back".to_owned(), Err("why".to_owned()));
+        let before = usage(vec![silent, answer("new", 900), answer("steady", 10)]);
+        let now = usage(vec![
+            answer("back", 5000),
+            answer("new", 1),
+            answer("steady", 30),
+        ]);
+        let news = measure(&State::default(), &before, &now, INTERVAL);
+        let sample = &news.samples[0];
+        assert_eq!(sample.connections, 5031);
+        assert_eq!(sample.opened_per_second, 10.0);
+        assert_eq!(sample.bytes_in_per_second, 1000.0);
+        assert_eq!(news.paths[0].frames_per_second, 10.0);
+        let rates = news.shares.iter().map(|it| it.packets_per_second);
+        assert_eq!(Vec::from_iter(rates), [0.0, 0.0, 10.0]);
     }
 }

@@ -465,6 +465,8 @@ impl Startup {
             servers: Arc::clone(&servers),
             timeline: Arc::clone(&timeline),
             limits: Default::default(),
+            forwarders: Arc::new(crate::api::Forwarders::new(node(), dataplane())),
+            waits: Arc::default(),
         };
         let api = Api::new(status, switchovers.clone());
         api.spawn(tasks, host(), shared.settings.data_dir.clone());

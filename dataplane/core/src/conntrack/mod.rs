@@ -12,6 +12,7 @@ mod handshakes;
 mod held;
 mod homes;
 mod index;
+pub(crate) mod listing;
 mod loads;
 pub(crate) mod packed;
 mod paged;

@@ -202,6 +202,12 @@ impl Forwarder {
             .progress(Flow::from_key(key), now, last_use)
     }
 
+    /// Lists the connections among `count` entries of the table, except those of a shared address
+    /// that only other ATMs forward. Start at 0. One that opens between two calls may be missed.
+    pub fn list_connections(&self, from: usize, count: usize) -> crate::Listing {
+        self.flows.connections.list(from, count)
+    }
+
     /// Returns the MAC address of a next hop towards servers, if it is resolved.
     pub fn next_hop(&self, address: IpAddr) -> Option<MacAddr> {
         let known = |(_, nic): (IfaceId, &Nic)| {

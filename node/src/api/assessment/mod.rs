@@ -4,6 +4,7 @@
 //! Invariant: this module does no IO and reads no clock. It looks at each ATM, server and service a
 //! fixed number of times.
 
+mod addresses;
 #[cfg(test)]
 mod tests;
 
@@ -32,6 +33,8 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
     problems.check_tie_breaker(status);
     if status.active.is_some() {
         problems.check_redundancy(status);
+        problems.check_node_leases(status);
+        problems.check_addresses(status);
         problems.check_services(status);
         problems.check_servers(status);
     } else if !status.heard_active.is_empty() {
@@ -54,7 +57,8 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
             problems.add(Kind::Notice, host, topic, text.clone());
         }
     }
-    let problems: Vec<Problem> = problems.0.into_values().collect();
+    let mut problems: Vec<Problem> = problems.0.into_values().collect();
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.level()));
     let worst = problems.iter().map(Problem::level).max();
     Assessment {
         level: worst.unwrap_or(Level::Ok).into(),
@@ -63,7 +67,7 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
     }
 }
 
-/// The problems by kind, host and subject. `Kind` lists the most urgent ones first.
+/// The problems by kind, host and subject. Within a level, `Kind` has the most urgent first.
 #[derive(Default)]
 struct Problems(BTreeMap<(Kind, String, String), Problem>);
 
@@ -92,7 +96,8 @@ impl Problems {
             }
             let mut checks = atm.tracked.iter();
             let drops = checks.any(|check| check.drops_addresses && check.is_down());
-            if drops && status.active.as_ref() == Some(name) {
+            // With node leases, `check_addresses` knows whether another ATM can take over.
+            if drops && status.active.as_ref() == Some(name) && status.addresses.is_empty() {
                 let text = format!("{name} has dropped the addresses until its checks pass");
                 add(Kind::NoFitAtm, "", text);
             }
@@ -260,7 +265,11 @@ impl Problems {
 /// Returns `Critical` for the problems that clients notice now.
 const fn level(kind: Kind) -> Level {
     match kind {
-        Kind::NoActiveAtm | Kind::NoFitAtm | Kind::NoServer | Kind::VipConflict => Level::Critical,
+        Kind::NoActiveAtm
+        | Kind::NoFitAtm
+        | Kind::NoServer
+        | Kind::VipConflict
+        | Kind::NoHolder => Level::Critical,
         Kind::Unspecified
         | Kind::AtmUnreachable
         | Kind::AtmFault
@@ -278,6 +287,10 @@ const fn level(kind: Kind) -> Level {
         | Kind::BeaconOnly
         | Kind::TieBreakerSilent
         | Kind::OneVoter
+        | Kind::NoNodeLease
+        | Kind::NotAnnounced
+        | Kind::LastHolder
+        | Kind::Stuck
         | Kind::Notice => Level::Warning,
     }
 }

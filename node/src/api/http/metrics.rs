@@ -50,11 +50,16 @@ impl Web {
         let mut own = None;
         if let Ok(api) = self.admin.api() {
             let counters = api.counters(&v1::GetCountersRequest::default()).await;
-            scrape.counters(&counters.map_err(|status| status.message().to_owned())?);
+            let counters = counters.map_err(|status| status.message().to_owned())?;
+            scrape.counters(&counters);
             let status = api.status.collect(None).await;
             scrape.process(api);
             scrape.cluster(&status);
             scrape.servers(api, &status);
+            scrape.addresses(api, &status);
+            if status.active.is_some() || api.node.is_forwarding() {
+                scrape.connections(&status, &counters.by_path);
+            }
             status
                 .last_failover
                 .iter()
@@ -144,14 +149,6 @@ impl Scrape {
         ] {
             self.add(name, &[], value);
         }
-        if status.active.is_some() {
-            self.add("atm_connections", &[("state", "live")], status.connections);
-            self.add(
-                "atm_connections",
-                &[("state", "idle")],
-                status.idle_connections,
-            );
-        }
         // An ATM that is waiting to join has no node ID yet.
         for atm in status.atms.iter().filter(|atm| atm.node != 0) {
             self.add("atm_member_reachable", &[("atm", &atm.name)], atm.reachable);
@@ -207,10 +204,59 @@ impl Scrape {
                 self.add("atm_server_up", labels, service.healthy);
                 self.add("atm_server_enabled", labels, service.mode == "enabled");
                 self.add("atm_server_weight", labels, service.weight);
-                if status.active.is_some() {
-                    self.add("atm_server_connections", labels, service.connections);
-                }
             }
+        }
+    }
+
+    /// Exports only this ATM's own connections, so that a sum over all ATMs is right.
+    fn connections(&mut self, status: &v1::GetStatusResponse, own: &[v1::PathCounters]) {
+        let live: u64 = own.iter().map(|row| row.connections).sum();
+        let idle: u64 = own.iter().map(|row| row.idle_connections).sum();
+        self.add("atm_connections", &[("state", "live")], live);
+        self.add("atm_connections", &[("state", "idle")], idle);
+        let mut by_server = BTreeMap::<(&String, &String), u64>::new();
+        for server in &status.servers {
+            let services = server.services.iter();
+            by_server.extend(services.map(|it| ((&server.name, &it.name), 0)));
+        }
+        for row in own {
+            *by_server.entry((&row.server, &row.service)).or_default() += row.connections;
+        }
+        for ((server, service), connections) in by_server {
+            let labels: Labels<'_> = &[("server", server), ("service", service)];
+            self.add("atm_server_connections", labels, connections);
+        }
+    }
+
+    fn addresses(&mut self, api: &Api, status: &v1::GetStatusResponse) {
+        if status.addresses.is_empty() {
+            return;
+        }
+        let left = api.node.forwarding_left();
+        self.add_time("atm_node_lease_remaining_seconds", &[], left);
+        for it in &status.addresses {
+            let serves = it.address.parse().is_ok_and(|at| api.node.serves(at));
+            self.add("atm_address_served", &[("address", &it.address)], serves);
+        }
+    }
+
+    fn traffic(&mut self, row: &v1::PathCounters) {
+        let (traffic, vip) = (row.traffic.unwrap_or_default(), without_port(&row.vip));
+        let directions = [
+            ("in", traffic.packets_in, traffic.bytes_in),
+            ("out", traffic.packets_out, traffic.bytes_out),
+        ];
+        // A zero would say that the server does not reply.
+        let seen = if traffic.replies_bypass { 1 } else { 2 };
+        for (direction, packets, bytes) in directions.into_iter().take(seen) {
+            let labels: Labels<'_> = &[
+                ("service", &row.service),
+                ("vip", &vip),
+                ("server", &row.server),
+                ("direction", direction),
+            ];
+            self.add("atm_service_packets_total", labels, packets);
+            self.add("atm_service_bytes_total", labels, bytes);
         }
     }
 
@@ -247,11 +293,11 @@ impl Scrape {
                 self.add("atm_events_total", &[("event", name)], *value);
             }
         }
+        for row in &all.by_path {
+            self.traffic(row);
+        }
         for row in &all.by_service {
-            let vip = row.vip.parse().map_or_else(
-                |_| String::new(),
-                |vip: std::net::SocketAddr| vip.ip().to_string(),
-            );
+            let vip = without_port(&row.vip);
             let labels: Labels<'_> = &[
                 ("service", &row.service),
                 ("vip", &vip),
@@ -318,4 +364,9 @@ impl Scrape {
         }
         TextEncoder::new().encode_to_string(&registry.gather())
     }
+}
+
+fn without_port(vip: &str) -> String {
+    let vip = vip.parse::<std::net::SocketAddr>();
+    vip.map_or_else(|_| String::new(), |vip| vip.ip().to_string())
 }

@@ -1,0 +1,156 @@
+//! Describes which ATM serves which address, in a cluster with node leases.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use model::ids::{Epoch, VirtualServiceId};
+use model::state::{Ineligibility, State};
+use proto::admin::v1;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::Node;
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A condition whose age the status reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Wait {
+    /// The node leases and holders stay as they are: the last epoch, and the number of leases.
+    Unchanged(Epoch, usize),
+    /// The move of an address, with the epoch at which it began.
+    Move(IpAddr, Epoch),
+    /// A version of the homes of a service at a shared VIP.
+    Homes(VirtualServiceId, u32),
+}
+
+/// The time at which this ATM first saw each condition that still holds. The state has no clock.
+#[derive(Default)]
+pub(crate) struct Waits(Mutex<BTreeMap<Wait, Instant>>);
+
+impl Waits {
+    /// Follows the state. Never returns.
+    pub(super) async fn watch(self: Arc<Self>, node: Arc<Node>) {
+        loop {
+            self.update(&node.read(waits));
+            sleep(WATCH_INTERVAL).await;
+        }
+    }
+
+    fn update(&self, waits: &BTreeSet<Wait>) {
+        let mut since = self.since();
+        since.retain(|wait, _| waits.contains(wait));
+        for wait in waits {
+            since.entry(*wait).or_insert_with(Instant::now);
+        }
+    }
+
+    /// Returns the age of a condition in milliseconds, or 0 if it is new or over.
+    fn age_ms(&self, wait: Wait) -> u64 {
+        let age = self.since().get(&wait).map(Instant::elapsed);
+        u64::try_from(age.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn since(&self) -> MutexGuard<'_, BTreeMap<Wait, Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn waits(state: &State) -> BTreeSet<Wait> {
+    let holdings = state.holdings();
+    let moves = holdings.filter_map(|(at, it)| Some(Wait::Move(at, it.moving.as_ref()?.since)));
+    let services = state.services().keys();
+    let homes = services.filter_map(|service| unconfirmed_homes(state, *service));
+    moves.chain(homes).chain([unchanged(state)]).collect()
+}
+
+fn unchanged(state: &State) -> Wait {
+    Wait::Unchanged(state.last_epoch(), state.node_leases().count())
+}
+
+fn unconfirmed_homes(state: &State, service: VirtualServiceId) -> Option<Wait> {
+    let holding = state.holding(state.services().get(&service)?.vip)?;
+    let version = state.homes(service)?.version;
+    (holding.is_shared && !state.is_known(version)).then_some(Wait::Homes(service, version))
+}
+
+/// Returns the `node_lease` of an ATM's status.
+pub(super) fn lease_state(state: &State, atm: &str) -> &'static str {
+    let is_wanted = state
+        .current()
+        .is_some_and(|it| it.config.needs_node_leases())
+        && state.ineligibility(atm) != Some(Ineligibility::Witness);
+    let own = state.node_leases().filter(|lease| lease.name == atm);
+    match own.map(|lease| lease.is_revoked).min() {
+        Some(false) => "open",
+        Some(true) => "revoked",
+        None if is_wanted => "none",
+        None => "",
+    }
+}
+
+/// Adds the addresses to a status that has its ATMs and virtual hosts.
+pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits: &Waits) {
+    if !state.has_node_leases() {
+        return;
+    }
+    status.forwarders_unchanged_ms = waits.age_ms(unchanged(state));
+    let name_of = |epoch: Epoch| Some(state.node_lease(epoch)?.name.clone());
+    let mut announcers = BTreeMap::<IpAddr, Vec<String>>::new();
+    for atm in &status.atms {
+        let routes = atm.bgp.iter().flat_map(|session| &session.routes);
+        let routes = routes.filter_map(|route| route.split_once('/')?.0.parse::<IpAddr>().ok());
+        for address in routes {
+            announcers
+                .entry(address)
+                .or_default()
+                .push(atm.name.clone());
+        }
+    }
+    for group in state.address_groups() {
+        let failing = status.atms.iter().filter(|atm| {
+            let mut checks = atm.tracked.iter();
+            checks.any(|check| check.is_down() && group.tracks.contains(&check.name))
+        });
+        let failing_on: Vec<String> = failing.map(|atm| atm.name.clone()).collect();
+        let hosts = status.virtual_hosts.iter();
+        let hosts: Vec<_> = hosts
+            .filter(|it| group.virtual_hosts.contains(&it.name))
+            .collect();
+        for address in &group.addresses {
+            let holding = state.holding(*address);
+            let moving = holding.and_then(|it| it.moving.as_ref());
+            let awaited = moving.into_iter().flat_map(|it| &it.waits_for);
+            let holder = state.holder_of(*address);
+            let text = address.to_string();
+            let own = hosts.iter().filter(|host| host.addresses.contains(&text));
+            status.addresses.push(v1::AddressStatus {
+                virtual_hosts: own.map(|host| host.name.clone()).collect(),
+                address: text,
+                holder: holder.map(|it| it.name.clone()).unwrap_or_default(),
+                shared: holding.is_some_and(|it| it.is_shared),
+                announced_by: announcers.remove(address).unwrap_or_default(),
+                moving_to: moving.and_then(|it| name_of(it.to?)).unwrap_or_default(),
+                moving_ms: moving.map_or(0, |it| waits.age_ms(Wait::Move(*address, it.since))),
+                waits_for: awaited.filter_map(|epoch| name_of(*epoch)).collect(),
+                prefer: group.prefer.clone(),
+                failing_on: failing_on.clone(),
+            });
+        }
+    }
+    let mut unconfirmed = BTreeMap::new();
+    for (id, entry) in state.services() {
+        if let Some(wait) = unconfirmed_homes(state, *id) {
+            let key = (entry.vip.to_string(), entry.name.clone());
+            unconfirmed.insert(key, waits.age_ms(wait));
+        }
+    }
+    let hosts = status.virtual_hosts.iter_mut();
+    for service in hosts.flat_map(|host| &mut host.services) {
+        let key = (service.vip.clone(), service.name.clone());
+        if let Some(age_ms) = unconfirmed.get(&key) {
+            service.homes.get_or_insert_default().unconfirmed_ms = *age_ms;
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Sends one Admin request to several ATMs at once, and says which of them did not answer.
+//!
+//! Invariant: a request has a deadline, is not repeated, and is not passed on again. It never uses
+//! a connection of Raft or of the leases, so a large or stalled response cannot delay those (P13).
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use model::state::State;
+use tonic::{Code, Request, Response, Status};
+
+use super::relay::{self, Client};
+use crate::cluster::Node;
+use crate::cluster::rpc::channels;
+
+/// The name of an ATM with its response, or with the reason why there is none.
+pub(super) type Answer<R> = (String, Result<R, String>);
+
+/// The kind of connection that a request uses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Link {
+    /// One that stays open, for frequent requests.
+    Kept,
+    /// One of its own. A stream whose reader stalls would block the other calls of its connection.
+    Own,
+}
+
+/// Clients of the other ATMs' Admin services.
+pub(super) struct FanOut {
+    node: Arc<Node>,
+    /// The address and the client of each ATM, by name.
+    kept: Mutex<BTreeMap<String, (String, Client)>>,
+}
+
+impl FanOut {
+    pub(super) fn new(node: Arc<Node>) -> Self {
+        let kept = Mutex::default();
+        Self { node, kept }
+    }
+
+    /// Returns the other ATMs that may be forwarding. A revoked lease counts until it is closed.
+    pub(super) fn other_forwarders(&self, state: &State) -> Vec<String> {
+        let mut names: Vec<String> = state.node_leases().map(|it| it.name.clone()).collect();
+        names.retain(|name| *name != self.node.local.name);
+        names.sort_unstable();
+        names.dedup();
+        names
+    }
+
+    /// Sends `message` to each of `atms`, and returns their answers in that order. For a stream,
+    /// `deadline` covers only its opening.
+    pub(super) async fn ask<M, R, F>(
+        &self,
+        atms: Vec<String>,
+        message: M,
+        (link, deadline): (Link, Duration),
+        call: impl Fn(Client, Request<M>) -> F,
+    ) -> Vec<Answer<R>>
+    where
+        M: Clone,
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let mut calls = Vec::new();
+        for atm in atms {
+            let request = relay::relayed_request(message.clone(), deadline);
+            let sent = self.client(&atm, link).map(|client| call(client, request));
+            calls.push(answer(atm, sent, deadline));
+        }
+        join_all(calls).await
+    }
+
+    fn client(&self, name: &str, link: Link) -> Result<Client, String> {
+        let members = self.node.state_machine.members();
+        let member = members.values().find(|atm| atm.name == name);
+        let member = member.ok_or("it is no longer a member")?;
+        let address = self.node.channels.reach(name, &member.address);
+        let connect = || match self.node.channels.to_peer(&address) {
+            Ok(channel) => Ok(channels::admin_client(channel)),
+            Err(error) => Err(error.to_string()),
+        };
+        if link == Link::Own {
+            return connect();
+        }
+        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        kept.retain(|known, _| members.values().any(|atm| atm.name == *known));
+        if let Some((_, client)) = kept.get(name).filter(|(known, _)| *known == address) {
+            return Ok(client.clone());
+        }
+        let client = connect()?;
+        kept.insert(name.to_owned(), (address, client.clone()));
+        Ok(client)
+    }
+}
+
+async fn answer<R>(
+    atm: String,
+    sent: Result<impl Future<Output = Result<Response<R>, Status>>, String>,
+    deadline: Duration,
+) -> Answer<R> {
+    let call = match sent {
+        Ok(call) => call,
+        Err(why) => return (atm, Err(why)),
+    };
+    let response = match tokio::time::timeout(deadline, call).await {
+        Ok(response) => response.map_err(|status| reason(&status)),
+        Err(_) => Err(LATE.to_owned()),
+    };
+    (atm, response.map(Response::into_inner))
+}
+
+/// The reason for an ATM that has missed a deadline.
+pub(super) const LATE: &str = "no answer in time";
+
+/// Describes why a call has failed.
+pub(super) fn reason(status: &Status) -> String {
+    match matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) {
+        true => LATE.to_owned(),
+        false => status.message().to_owned(),
+    }
+}
+
+/// Names an ATM that did not answer, as the `silent_atms` of the API do.
+pub(super) fn silent(atm: &str, why: &str) -> String {
+    format!("{atm} ({why})")
+}

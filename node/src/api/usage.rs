@@ -1,0 +1,394 @@
+//! Adds up the connections and the traffic of all forwarding ATMs.
+//!
+//! Invariant: each ATM with a node lease is either in the sums or named as silent.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use conf::ForwardingMethod;
+use dataplane::EngineSnapshot;
+use dataplane_core::{Event, FlowLabels, Load, Verdict};
+use model::holdings::AddressRole;
+use model::ids::{ServerId, VirtualServiceId};
+use model::state::State;
+use proto::admin::v1;
+use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
+
+use super::convert::{self, Loads, NameTable};
+use super::fan_out::{self, Answer, FanOut, Link};
+use super::relay::Client;
+use crate::cluster::Node;
+use crate::forwarding::dataplane::Dataplane;
+
+/// The time allowed for an ATM's counters. A status may wait for two rounds, and must still reach
+/// the ATM that relayed the request within its `READ_TIMEOUT`.
+pub(super) const COUNTERS_TIMEOUT: Duration = Duration::from_millis(750);
+
+/// A virtual service on one server.
+pub(super) type Path = (VirtualServiceId, ServerId);
+
+/// The counts of one ATM.
+#[derive(Debug, Default)]
+pub(super) struct Part {
+    pub(super) loads: Loads,
+    pub(super) traffic: BTreeMap<Path, v1::Traffic>,
+    /// Frames by the name of their verdict.
+    pub(super) verdicts: BTreeMap<&'static str, u64>,
+    pub(super) opened: u64,
+}
+
+impl Part {
+    /// Takes this ATM's counts from its engine. Its copies of the records of other ATMs' addresses
+    /// do not count, but the active ATM stands in for an address that has no holder.
+    pub(super) fn own(node: &Node, state: &State, snapshot: &EngineSnapshot) -> Self {
+        let (lease, is_active) = (node.own_lease(state), node.is_active());
+        let mut loads = snapshot.loads.clone();
+        if state.has_node_leases() {
+            loads.retain(|(service, _), _| {
+                state.services().get(service).is_some_and(|it| {
+                    state.address_role(it.vip, lease) != AddressRole::None
+                        || (is_active && state.holder_of(it.vip).is_none())
+                })
+            });
+        }
+        let counters = &snapshot.verdicts;
+        let traffic = counters.traffic().into_iter().map(|(path, counted)| {
+            let traffic = v1::Traffic {
+                packets_in: counted.to_server.packets,
+                bytes_in: counted.to_server.bytes,
+                packets_out: counted.from_server.packets,
+                bytes_out: counted.from_server.bytes,
+                replies_bypass: replies_bypass(state, path.1),
+            };
+            (path, traffic)
+        });
+        let verdicts = Verdict::ALL.map(|verdict| (verdict.name(), counters.verdict(verdict)));
+        Self {
+            loads,
+            traffic: traffic.collect(),
+            verdicts: verdicts.into(),
+            opened: counters.event(Event::ConnectionOpened),
+        }
+    }
+
+    /// Reads another ATM's counts from its response.
+    pub(super) fn reported(response: &v1::GetCountersResponse) -> Self {
+        let counter = |name: &str| response.counters.get(name).copied().unwrap_or(0);
+        let verdicts = Verdict::ALL.map(|verdict| (verdict.name(), counter(verdict.name())));
+        let mut part = Self {
+            verdicts: verdicts.into(),
+            opened: counter(Event::ConnectionOpened.name()),
+            ..Self::default()
+        };
+        for row in &response.by_path {
+            let (Ok(service), Ok(server)) = (row.service_id.try_into(), row.server_id.try_into())
+            else {
+                continue;
+            };
+            let path = (VirtualServiceId(service), ServerId(server));
+            let load = Load {
+                live: row.connections.try_into().unwrap_or(u32::MAX),
+                idle: row.idle_connections.try_into().unwrap_or(u32::MAX),
+            };
+            part.loads.insert(path, load);
+            part.traffic.extend(row.traffic.map(|it| (path, it)));
+        }
+        part
+    }
+
+    /// Returns a row for each path that has traffic or connections.
+    pub(super) fn rows(&self, state: &State, names: &NameTable) -> Vec<v1::PathCounters> {
+        let mut paths: Vec<Path> = self.traffic.keys().copied().collect();
+        paths.extend(self.loads.keys().copied());
+        paths.sort_unstable();
+        paths.dedup();
+        let row = |path: Path| {
+            let labels = FlowLabels {
+                service: Some(path.0),
+                server: Some(path.1),
+            };
+            let load = self.loads.get(&path).copied().unwrap_or_default();
+            let traffic = self.traffic.get(&path).copied();
+            v1::PathCounters {
+                service: names.service(labels),
+                vip: names.vip(labels),
+                server: names.server(labels),
+                traffic: Some(traffic.unwrap_or_else(|| no_traffic(state, path.1))),
+                connections: load.live.into(),
+                idle_connections: load.idle.into(),
+                service_id: path.0.0.into(),
+                server_id: path.1.0.into(),
+            }
+        };
+        paths.into_iter().map(row).collect()
+    }
+}
+
+/// Returns true if the replies of this server do not pass through an ATM.
+fn replies_bypass(state: &State, server: ServerId) -> bool {
+    let entry = state.servers().get(&server);
+    entry.is_some_and(|entry| entry.method != ForwardingMethod::Nat)
+}
+
+fn no_traffic(state: &State, server: ServerId) -> v1::Traffic {
+    v1::Traffic {
+        replies_bypass: replies_bypass(state, server),
+        ..Default::default()
+    }
+}
+
+/// The counts of every forwarding ATM, sorted by its name. A plain cluster has only this ATM's.
+pub(super) struct Usage {
+    pub(super) parts: Vec<Answer<Arc<Part>>>,
+    pub(super) has_node_leases: bool,
+}
+
+impl Usage {
+    /// Adds up the connections and the traffic of the ATMs that have answered.
+    pub(super) fn sum(&self) -> Part {
+        let mut sum = Part::default();
+        for part in self.parts.iter().filter_map(|(_, it)| it.as_ref().ok()) {
+            for (path, load) in &part.loads {
+                let total = sum.loads.entry(*path).or_default();
+                total.live = total.live.saturating_add(load.live);
+                total.idle = total.idle.saturating_add(load.idle);
+            }
+            for (path, traffic) in &part.traffic {
+                sum.traffic.entry(*path).or_default().include(traffic);
+            }
+        }
+        sum
+    }
+
+    /// Names the ATMs that the sum lacks, each with the reason.
+    pub(super) fn silent_atms(&self) -> Vec<String> {
+        let parts = self.parts.iter();
+        let silent = parts.filter_map(|(atm, it)| Some(fan_out::silent(atm, it.as_ref().err()?)));
+        silent.collect()
+    }
+
+    /// Returns each ATM's share without its rates, or nothing in a plain cluster.
+    pub(super) fn shares(&self) -> Vec<v1::AtmShare> {
+        let parts = self.parts.iter().filter(|_| self.has_node_leases);
+        let shares = parts.map(|(atm, part)| {
+            let mut share = v1::AtmShare {
+                atm: atm.clone(),
+                ..Default::default()
+            };
+            match part {
+                Ok(part) => {
+                    (share.connections, share.idle_connections) = convert::sum(&part.loads);
+                    let total = share.traffic.insert(v1::Traffic::default());
+                    part.traffic.values().for_each(|it| total.include(it));
+                }
+                // An empty reason would pass for an answer.
+                Err(why) if why.is_empty() => "no answer".clone_into(&mut share.error),
+                Err(why) => share.error.clone_from(why),
+            }
+            share
+        });
+        shares.collect()
+    }
+}
+
+/// Adds the traffic to the virtual services and the servers' services of a status.
+pub(super) fn add_traffic(
+    status: &mut v1::GetStatusResponse,
+    state: &State,
+    traffic: &BTreeMap<Path, v1::Traffic>,
+) {
+    let mut by_service = BTreeMap::<(String, &str), v1::Traffic>::new();
+    let mut by_server = BTreeMap::<(ServerId, &str), v1::Traffic>::new();
+    for (id, service) in state.services() {
+        let name = service.name.as_str();
+        let total = by_service.entry((service.vip.to_string(), name));
+        let total = total.or_default();
+        let mut offered = state.offered(*id).into_iter();
+        total.replies_bypass |= offered.any(|(server, _)| replies_bypass(state, server));
+        let paths = traffic.range((*id, ServerId(0))..=(*id, ServerId(u16::MAX)));
+        for ((_, server), more) in paths {
+            total.include(more);
+            by_server.entry((*server, name)).or_default().include(more);
+        }
+    }
+    let hosts = status.virtual_hosts.iter_mut();
+    for service in hosts.flat_map(|host| &mut host.services) {
+        let key = (service.vip.clone(), service.name.as_str());
+        service.traffic = by_service.get(&key).copied();
+    }
+    for (server, id) in status.servers.iter_mut().zip(state.servers().keys()) {
+        for service in &mut server.services {
+            let counted = by_server.get(&(*id, service.name.as_str())).copied();
+            service.traffic = Some(counted.unwrap_or_else(|| no_traffic(state, *id)));
+        }
+    }
+}
+
+/// The answers of the other ATMs in one round, and the time at which it began.
+type Round = (Instant, Vec<Answer<Arc<Part>>>);
+
+/// Collects the [`Usage`] of the cluster.
+pub(crate) struct Forwarders {
+    node: Arc<Node>,
+    dataplane: Arc<Dataplane>,
+    pub(super) fan_out: FanOut,
+    /// Locked during a round, so that all callers together keep one request in flight to each ATM.
+    latest: Mutex<Option<Round>>,
+    /// The shares of the latest traffic sample, which have rates.
+    pub(super) sampled: watch::Sender<Vec<v1::AtmShare>>,
+}
+
+impl Forwarders {
+    pub(crate) fn new(node: Arc<Node>, dataplane: Arc<Dataplane>) -> Self {
+        Self {
+            fan_out: FanOut::new(Arc::clone(&node)),
+            node,
+            dataplane,
+            latest: Mutex::default(),
+            sampled: watch::Sender::default(),
+        }
+    }
+
+    /// Returns the usage of all forwarding ATMs, none of it older than this call.
+    pub(super) async fn usage(&self) -> Usage {
+        let others = self.ask_others().await;
+        let snapshot = self.dataplane.engine().snapshot().await.ok();
+        let (state, _) = self.node.state_machine.state();
+        self.combine(&state, snapshot.as_ref(), &others)
+    }
+
+    /// Returns the usage with this ATM's `snapshot`. A forwarding ATM that is not among `others`
+    /// counts as silent.
+    pub(super) fn combine(
+        &self,
+        state: &State,
+        snapshot: Option<&EngineSnapshot>,
+        others: &[Answer<Arc<Part>>],
+    ) -> Usage {
+        let atms = self.fan_out.other_forwarders(state).into_iter();
+        let parts = atms.map(|atm| {
+            let answer = others.iter().find(|(name, _)| *name == atm).cloned();
+            answer.unwrap_or_else(|| (atm, Err("it was not asked".to_owned())))
+        });
+        let mut parts: Vec<_> = parts.collect();
+        let own = snapshot.map(|it| Arc::new(Part::own(&self.node, state, it)));
+        let own = own.ok_or_else(|| "its dataplane has stopped".to_owned());
+        if !self.node.is_portless {
+            parts.push((self.node.local.name.clone(), own));
+        }
+        parts.sort_by(|one, other| one.0.cmp(&other.0));
+        Usage {
+            parts,
+            has_node_leases: state.has_node_leases(),
+        }
+    }
+
+    /// Asks the other forwarding ATMs for their counts. An ATM answers only once it has this ATM's
+    /// latest event, so it no longer sends new connections to a server that was drained before.
+    pub(super) async fn ask_others(&self) -> Vec<Answer<Arc<Part>>> {
+        if !self.node.read(State::has_node_leases) {
+            return Vec::new();
+        }
+        let called = Instant::now();
+        let mut latest = self.latest.lock().await;
+        if let Some((_, answers)) = latest.as_ref().filter(|(began, _)| *began > called) {
+            return answers.clone();
+        }
+        let began = Instant::now();
+        let (atms, min_revision) = self.node.read(|state| {
+            let atms = self.fan_out.other_forwarders(state);
+            (atms, state.events().last())
+        });
+        let request = v1::GetCountersRequest {
+            omit_by_service: true,
+            min_revision,
+            ..Default::default()
+        };
+        let answers = self.ask_counters(atms, request).await.into_iter();
+        let answers = answers.map(|(atm, it)| (atm, it.map(|it| Arc::new(Part::reported(&it)))));
+        let answers: Vec<_> = answers.collect();
+        *latest = Some((began, answers.clone()));
+        answers
+    }
+
+    pub(super) async fn ask_counters(
+        &self,
+        atms: Vec<String>,
+        request: v1::GetCountersRequest,
+    ) -> Vec<Answer<v1::GetCountersResponse>> {
+        let call = |mut client: Client, request| async move { client.get_counters(request).await };
+        let limits = (Link::Kept, COUNTERS_TIMEOUT);
+        self.fan_out.ask(atms, request, limits, call).await
+    }
+
+    /// Returns the shares of `usage` with the rates of the latest traffic sample.
+    pub(super) fn shares_with_rates(&self, usage: &Usage) -> Vec<v1::AtmShare> {
+        let (mut shares, sampled) = (usage.shares(), self.sampled.borrow());
+        for share in shares.iter_mut().filter(|share| share.error.is_empty()) {
+            if let Some(sample) = sampled.iter().find(|sample| sample.atm == share.atm) {
+                share.packets_per_second = sample.packets_per_second;
+                share.bytes_per_second = sample.bytes_per_second;
+            }
+        }
+        shares
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub(in crate::api) const PATH: Path = (VirtualServiceId(1), ServerId(2));
+
+    /// Returns the answer of an ATM that has `count` connections and packets of 100 bytes.
+    pub(in crate::api) fn answer(atm: &str, count: u32) -> Answer<Arc<Part>> {
+        let traffic = v1::Traffic {
+            packets_in: count.into(),
+            bytes_in: u64::from(count) * 100,
+            ..Default::default()
+        };
+        let part = Part {
+            loads: [(
+                PATH,
+                Load {
+                    live: count,
+                    idle: 1,
+                },
+            )]
+            .into(),
+            traffic: [(PATH, traffic)].into(),
+            verdicts: [("transmit", count.into())].into(),
+            opened: count.into(),
+        };
+        (atm.to_owned(), Ok(Arc::new(part)))
+    }
+
+    #[test]
+    fn an_atm_is_either_in_the_sum_or_named_as_silent() {
+        let silent = ("atm3".to_owned(), Err(fan_out::LATE.to_owned()));
+        let usage = Usage {
+            parts: vec![answer("atm1", 3), answer("atm2", 4), silent],
+            has_node_leases: true,
+        };
+        let sum = usage.sum();
+        assert_eq!(sum.loads[&PATH], Load { live: 7, idle: 2 });
+        assert_eq!(sum.traffic[&PATH].bytes_in, 700);
+        assert_eq!(usage.silent_atms(), ["atm3 (no answer in time)"]);
+        let shares = usage.shares().into_iter();
+        let shares: Vec<_> = shares.map(|it| (it.connections, it.error.len())).collect();
+        assert_eq!(shares, [(3, 0), (4, 0), (0, fan_out::LATE.len())]);
+    }
+
+    #[test]
+    fn a_part_survives_the_trip_to_another_atm() {
+        let (state, sent) = (State::default(), answer("atm1", 3).1.unwrap());
+        let received = Part::reported(&v1::GetCountersResponse {
+            by_path: sent.rows(&state, &NameTable::new(&state)),
+            ..Default::default()
+        });
+        assert_eq!(received.loads, sent.loads);
+        assert_eq!(received.traffic, sent.traffic);
+    }
+}
