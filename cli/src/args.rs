@@ -227,6 +227,9 @@ pub(crate) struct CountersArgs {
     /// Show the rates of changing counters every two seconds, until Ctrl-C
     #[arg(long)]
     pub(crate) watch: bool,
+    /// Only the ATM that is called, even if several ATMs forward
+    #[arg(long)]
+    pub(crate) local: bool,
 }
 
 #[derive(Debug, Args)]
@@ -443,6 +446,12 @@ pub(crate) enum AtmCommand {
     Disable {
         /// The ATM's name in its AddAtm line
         name: String,
+        /// If several ATMs forward, wait at most this long for its traffic to move
+        #[arg(long, value_name = "TIME", default_value = "1m", value_parser = humantime::parse_duration)]
+        wait: Duration,
+        /// Do not wait for its traffic to move
+        #[arg(long, conflicts_with = "wait")]
+        no_wait: bool,
         #[command(flatten)]
         comment: Comment,
     },

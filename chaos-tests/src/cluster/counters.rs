@@ -19,7 +19,8 @@ impl Cluster {
     pub fn dropped_after_pauses(&self) -> Result<u64, ClusterError> {
         let mut dropped = 0;
         for atm in self.atms() {
-            let response: GetCountersResponse = self.atmctl(&atm, &["counters"])?.json()?;
+            let response: GetCountersResponse =
+                self.atmctl(&atm, &["counters", "--local"])?.json()?;
             let counters = response.counters.iter();
             let late =
                 counters.filter(|(name, _)| AFTER_A_PAUSE.iter().any(|it| name.ends_with(it)));
@@ -30,7 +31,7 @@ impl Cluster {
 
     /// Value of the counter `name` of the ATM on `host`.
     pub fn counter(&self, host: &str, name: &str) -> Result<u64, ClusterError> {
-        let response = self.atmctl(host, &["counters"])?;
+        let response = self.atmctl(host, &["counters", "--local"])?;
         let counters: GetCountersResponse = response.json()?;
         counters
             .counters

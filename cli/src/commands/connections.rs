@@ -24,6 +24,7 @@ pub(super) async fn run(global: &Global, filter: &ListFilter, local: bool) -> Re
         collect(pages, filter, |page| &mut page.connections).await
     });
     let found = found.await?;
+    super::shares::warn_of_silent(&found.silent_atms);
     match global.output {
         Format::Json => output::print_json(&found),
         Format::Table => show(global, &table(&found), found.connections.len(), found.total),
@@ -90,7 +91,8 @@ async fn collect<P: Default, T>(
     Ok(last)
 }
 
-fn table(found: &v1::ListConnectionsResponse) -> Table<8> {
+fn table(found: &v1::ListConnectionsResponse) -> Table<9> {
+    let has_atms = found.connections.iter().any(|it| !it.atms.is_empty());
     let mut table = Table::new([
         Column::Left("PROTOCOL"),
         Column::Left("CLIENT"),
@@ -100,6 +102,7 @@ fn table(found: &v1::ListConnectionsResponse) -> Table<8> {
         Column::Left("STATE"),
         Column::Right("IDLE"),
         Column::Right("AGE"),
+        Column::Left(if has_atms { "ATM" } else { "" }),
     ]);
     for connection in &found.connections {
         // An empty state means that the active ATM was not queried, so the idle time and age are
@@ -121,6 +124,7 @@ fn table(found: &v1::ListConnectionsResponse) -> Table<8> {
             or_dash(&connection.state).into(),
             time(connection.idle_ms).into(),
             time(connection.age_ms).into(),
+            connection.atms.join(",").into(),
         ]);
     }
     table

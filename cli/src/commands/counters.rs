@@ -1,15 +1,16 @@
-//! `atmctl counters`: shows one ATM's counters, in total and by interface, service and server.
+//! `atmctl counters`: shows the counters, in total and by ATM, interface, service and server.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use proto::admin::v1;
 
+use super::shares;
 use crate::args::{CountersArgs, Format, Global};
 use crate::client;
 use crate::error::CliError;
 use crate::output::{self, or_dash};
-use crate::table::{Column, Table};
+use crate::table::{Cell, Column, Table};
 
 /// The sampling interval of `--watch`.
 const WATCH_EVERY: Duration = Duration::from_secs(2);
@@ -41,10 +42,14 @@ pub(super) async fn run(global: &Global, filter: &CountersArgs) -> Result<(), Cl
                 }
                 text.push_str(&by_service.render(color));
             }
-            output::log(format_args!(
-                "counters of {}",
-                output::printable(&counters.atm)
-            ));
+            let by_path = by_path(&counters);
+            if !by_path.is_empty() {
+                text = format!("{text}\n{}", by_path.render(color));
+            }
+            if !counters.shares.is_empty() {
+                text = format!("{text}\n{}", by_atm(&counters).render(color));
+            }
+            log_source(&counters);
             output::print(&text)
         }
     }
@@ -53,10 +58,16 @@ pub(super) async fn run(global: &Global, filter: &CountersArgs) -> Result<(), Cl
 /// Repeatedly prints the counters that have increased, with their rates per second.
 async fn watch(global: &Global, filter: &CountersArgs) -> Result<(), CliError> {
     let mut last = fetch(global, filter).await?;
-    output::log(format_args!("counters of {}", output::printable(&last.atm)));
+    log_source(&last);
     loop {
         tokio::time::sleep(WATCH_EVERY).await;
         let now = fetch(global, filter).await?;
+        if sources(&now) != sources(&last) {
+            // The sums are over different ATMs, so their difference is no rate.
+            log_source(&now);
+            last = now;
+            continue;
+        }
         let mut table = Table::new([
             Column::Left("COUNTER"),
             Column::Right("VALUE"),
@@ -83,6 +94,23 @@ async fn watch(global: &Global, filter: &CountersArgs) -> Result<(), CliError> {
     }
 }
 
+/// Returns the names of the ATMs that the counters come from.
+fn sources(counters: &v1::GetCountersResponse) -> String {
+    if counters.shares.is_empty() {
+        return counters.atm.clone();
+    }
+    let counted = counters.shares.iter().filter(|it| it.error.is_empty());
+    Vec::from_iter(counted.map(|it| it.atm.as_str())).join(", ")
+}
+
+fn log_source(counters: &v1::GetCountersResponse) {
+    let atms = sources(counters);
+    output::log(format_args!("counters of {}", output::printable(&atms)));
+    let silent = counters.shares.iter().filter(|it| !it.error.is_empty());
+    let silent = silent.map(|it| format!("{} ({})", it.atm, it.error));
+    shares::warn_of_silent(&Vec::from_iter(silent));
+}
+
 /// Returns the counters that `--watch` displays. With a service or server filter, these are the
 /// matching rows. Otherwise they are all totals, except those that record a maximum.
 fn series(counters: &v1::GetCountersResponse, filter: &CountersArgs) -> BTreeMap<String, u64> {
@@ -99,7 +127,13 @@ fn series(counters: &v1::GetCountersResponse, filter: &CountersArgs) -> BTreeMap
             .collect();
         (name.join(" "), row.value)
     });
-    rows.collect()
+    let bytes = counters.by_path.iter().flat_map(|row| {
+        let traffic = row.traffic.unwrap_or_default();
+        let name = |what| format!("{} {} {} {what}", row.service, row.vip, row.server);
+        let out = (!traffic.replies_bypass).then(|| (name("bytes-out"), traffic.bytes_out));
+        std::iter::once((name("bytes-in"), traffic.bytes_in)).chain(out)
+    });
+    rows.chain(bytes).collect()
 }
 
 async fn fetch(
@@ -110,6 +144,8 @@ async fn fetch(
         let request = v1::GetCountersRequest {
             service: filter.service.clone().unwrap_or_default(),
             server: filter.server.clone().unwrap_or_default(),
+            all_atms: !filter.local,
+            ..Default::default()
         };
         Ok(admin.get_counters(request).await?.into_inner())
     });
@@ -159,6 +195,53 @@ fn by_service(counters: &v1::GetCountersResponse) -> Table<5> {
             (&row.verdict).into(),
             row.value.into(),
         ]);
+    }
+    table
+}
+
+const TRAFFIC: [Column; 4] = [
+    Column::Right("PACKETS IN"),
+    Column::Right("BYTES IN"),
+    Column::Right("PACKETS OUT"),
+    Column::Right("BYTES OUT"),
+];
+
+/// Returns the cells under [`TRAFFIC`]. Replies that no ATM sees are not shown as zero.
+fn traffic(traffic: v1::Traffic) -> [Cell; 4] {
+    let out = |count: u64| match traffic.replies_bypass && count == 0 {
+        true => Cell::from("bypass"),
+        false => count.into(),
+    };
+    [
+        traffic.packets_in.into(),
+        traffic.bytes_in.into(),
+        out(traffic.packets_out),
+        out(traffic.bytes_out),
+    ]
+}
+
+fn by_path(counters: &v1::GetCountersResponse) -> Table<7> {
+    let [a, b, c, d] = TRAFFIC;
+    let [service, vip, server] = ["SERVICE", "VIP", "SERVER"].map(Column::Left);
+    let mut table = Table::new([service, vip, server, a, b, c, d]);
+    for row in &counters.by_path {
+        if let Some(counted) = row.traffic.filter(|it| it.packets() > 0) {
+            let [a, b, c, d] = traffic(counted);
+            let [service, vip, server] = [&row.service, &row.vip, &row.server].map(Cell::from);
+            table.push([service, vip, server, a, b, c, d]);
+        }
+    }
+    table
+}
+
+fn by_atm(counters: &v1::GetCountersResponse) -> Table<5> {
+    let [a, b, c, d] = TRAFFIC;
+    let mut table = Table::new([Column::Left("ATM"), a, b, c, d]);
+    for share in &counters.shares {
+        let [a, b, c, d] = share
+            .traffic
+            .map_or_else(|| ["?"; 4].map(Cell::from), traffic);
+        table.push([(&share.atm).into(), a, b, c, d]);
     }
     table
 }

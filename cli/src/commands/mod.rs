@@ -17,6 +17,7 @@ mod local;
 mod pki;
 mod report;
 mod server;
+mod shares;
 mod status;
 mod top;
 mod trace;

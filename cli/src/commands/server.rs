@@ -30,6 +30,7 @@ async fn explain(global: &Global, name: &str, service: Option<String>) -> Result
         let request = v1::ExplainServerRequest {
             server: name.to_owned(),
             service: service.clone().unwrap_or_default(),
+            local: false,
         };
         Ok(admin.explain_server(request).await?.into_inner())
     });

@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::check;
+use super::shares::{self, format_si};
 use crate::args::Global;
 use crate::client;
 use crate::error::CliError;
@@ -108,13 +109,13 @@ fn draw(frame: &mut Frame<'_>, view: &Screen, scroll: &mut u16) {
                 .iter()
                 .rev()
                 .map(|sample| sample.connections);
-            let opened = traffic
-                .samples
-                .last()
-                .map_or(0.0, |sample| sample.opened_per_second);
+            let last = traffic.samples.last().cloned().unwrap_or_default();
+            let bits = 8.0 * (last.bytes_in_per_second + last.bytes_out_per_second);
             let title = format!(
-                " {} connections, {opened:.0} new per second ",
-                status.connections
+                " {} connections, {:.0} new per second, {}bit/s ",
+                status.connections,
+                last.opened_per_second,
+                format_si(bits)
             );
             let plot = Sparkline::default()
                 .data(connections.take(below.width.into()))
@@ -178,8 +179,10 @@ fn atms(status: &v1::GetStatusResponse) -> Vec<Line<'static>> {
         } else {
             "unreachable"
         };
+        let share = status.shares.iter().find(|share| share.atm == atm.name);
+        let share = share.map_or_else(String::new, |share| describe_share(status, share));
         line(
-            &format!("  {:<20} {role:<9}", atm.name),
+            &format!("  {:<20} {role:<9}{share}", atm.name),
             Some(problem).filter(|why| !why.is_empty()),
         )
     });
@@ -191,6 +194,19 @@ fn atms(status: &v1::GetStatusResponse) -> Vec<Line<'static>> {
         Level::Critical => verdict.red(),
     };
     [verdict, head.bold()].into_iter().chain(atms).collect()
+}
+
+fn describe_share(status: &v1::GetStatusResponse, share: &v1::AtmShare) -> String {
+    if !share.error.is_empty() {
+        return format!("not counted ({})  ", share.error);
+    }
+    format!(
+        "{:>4} {:>7} open {:>7} packets/s {:>7}bit/s  ",
+        shares::percent(&status.shares, share),
+        share.connections,
+        format_si(share.packets_per_second),
+        format_si(8.0 * share.bytes_per_second)
+    )
 }
 
 fn services(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Line<'static>> {
@@ -220,7 +236,11 @@ fn services(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Li
 }
 
 fn servers(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Line<'static>> {
-    let mut lines = vec![line("From the active ATM to the servers", None).bold()];
+    let title = match status.shares.is_empty() {
+        true => "From the active ATM to the servers",
+        false => "From the ATMs to the servers",
+    };
+    let mut lines = vec![line(title, None).bold()];
     for server in &status.servers {
         for v1::ServerServiceStatus {
             name,
@@ -250,11 +270,22 @@ fn servers(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Lin
 }
 
 fn arrow(paths: &[v1::TrafficPath], matches: impl Fn(&&v1::TrafficPath) -> bool) -> String {
-    let rate = paths
-        .iter()
-        .filter(matches)
-        .fold(0.0, |sum, path| sum + path.frames_per_second);
-    format!("  {:─>18}─▶", format!(" {rate:.0} frames/s "))
+    let (mut packets, mut bytes_in, mut bytes_out, mut bypass) = (0.0, 0.0, 0.0, false);
+    for path in paths.iter().filter(matches) {
+        packets += path.frames_per_second;
+        bytes_in += path.bytes_in_per_second;
+        bytes_out += path.bytes_out_per_second;
+        bypass |= path.replies_bypass;
+    }
+    let out = match bypass && bytes_out <= 0.0 {
+        true => "bypass".to_owned(),
+        false => format_si(8.0 * bytes_out),
+    };
+    format!(
+        "  {:>6} packets/s, bit/s in {:>6} out {out:>6} ─▶",
+        format_si(packets),
+        format_si(8.0 * bytes_in)
+    )
 }
 
 /// Builds a line of text. If there is a problem, appends it and colours the line red.

@@ -25,9 +25,9 @@ pub(super) async fn run(global: &Global, arguments: &TraceArgs) -> Result<(), Cl
         let mut replies = admin.trace(request).await?.into_inner();
         match replies.message().await?.and_then(|reply| reply.event) {
             Some(Event::Started(atm)) => Ok((replies, atm)),
-            Some(Event::Frame(_) | Event::Missed(_)) | None => Err(Status::unavailable(
-                "the ATM closed the trace without starting it",
-            )),
+            Some(Event::Frame(_) | Event::Missed(_) | Event::SilentAtm(_)) | None => Err(
+                Status::unavailable("the ATM closed the trace without starting it"),
+            ),
         }
     });
     let ((replies, atm), endpoint) = started.await?;
@@ -76,6 +76,10 @@ impl TracePrinter {
                     listening
                 }
                 Some(Event::Missed(missed)) => self.missed(missed)?,
+                Some(Event::SilentAtm(atm)) => {
+                    super::shares::warn_of_silent(&[atm]);
+                    true
+                }
                 // Ignore messages that a later release may add.
                 Some(Event::Started(_)) | None => true,
             };
@@ -90,21 +94,28 @@ impl TracePrinter {
         let Format::Table = self.format else {
             return output::print_line_json(frame);
         };
+        let row = |atm: &str, cells: [&str; 6]| match frame.atm.is_empty() {
+            true => row(cells),
+            false => format!("{atm:<12}  {}", row(cells)),
+        };
         if !self.header_printed {
             self.header_printed = true;
             let titles = ["TIME", "SUMMARY", "VERDICT", "SERVICE", "SERVER", "REASON"];
-            if !output::print_line(&row(titles))? {
+            if !output::print_line(&row("ATM", titles))? {
                 return Ok(false);
             }
         }
-        output::print_line(&row([
-            &time_of_day(frame.at_unix_ns),
-            &printable(&frame.summary),
-            &printable(&frame.verdict),
-            &printable(or_dash(&frame.service)),
-            &printable(or_dash(&frame.server)),
-            &printable(&frame.reason),
-        ]))
+        output::print_line(&row(
+            &printable(&frame.atm),
+            [
+                &time_of_day(frame.at_unix_ns),
+                &printable(&frame.summary),
+                &printable(&frame.verdict),
+                &printable(or_dash(&frame.service)),
+                &printable(or_dash(&frame.server)),
+                &printable(&frame.reason),
+            ],
+        ))
     }
 
     /// Prints the number of skipped frames. Returns `false` if stdout has been closed.

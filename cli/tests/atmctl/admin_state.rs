@@ -10,6 +10,7 @@ fn double(changed: bool) -> Double {
     Double::start(Script {
         server_state: v1::SetServerStateResponse {
             changed,
+            silent_atms: Vec::new(),
             connections: 3,
             index: 77,
             idle_connections: 2,
@@ -194,6 +195,7 @@ serv1 gets no new connections of web: check: refused
         [Call::Explain(v1::ExplainServerRequest {
             server: "serv1".into(),
             service: "web".into(),
+            local: false,
         })]
     );
     let json = atmctl_against(&double, &["server", "explain", "serv1", "-ojson"]).done();

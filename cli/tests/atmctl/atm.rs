@@ -69,6 +69,7 @@ fn an_atm_is_disabled_and_enabled() {
             atm_state: v1::SetAtmStateResponse {
                 name: "atm2".into(),
                 unchanged: false,
+                forwards: false,
             },
             ..Script::default()
         });
@@ -85,5 +86,46 @@ fn an_atm_is_disabled_and_enabled() {
         let outcome = atmctl_against(&double, &["atm", order, "atm2", "--output", "json"]).done();
         let expected = json!({"name": "atm2", "unchanged": false});
         assert_eq!(outcome.json(), expected);
+    }
+}
+
+/// Returns a cluster in which the disabled atm2 has a node lease, and may announce a shared VIP.
+fn forwarding(announced_by: &[&str], error: &str) -> Double {
+    Double::start(Script {
+        atm_state: v1::SetAtmStateResponse {
+            name: "atm2".into(),
+            unchanged: false,
+            forwards: true,
+        },
+        status: v1::GetStatusResponse {
+            active: Some("atm1".into()),
+            shares: vec![v1::AtmShare {
+                atm: "atm2".into(),
+                error: error.into(),
+                ..Default::default()
+            }],
+            addresses: vec![v1::AddressStatus {
+                address: "198.51.100.7".into(),
+                shared: true,
+                announced_by: announced_by.iter().map(|atm| (*atm).into()).collect(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        },
+        ..Script::default()
+    })
+}
+
+#[test]
+fn disabling_a_forwarding_atm_succeeds_only_once_it_is_known_to_be_quiet() {
+    let outcome = atmctl_against(&forwarding(&["atm1"], ""), &["atm", "disable", "atm2"]).done();
+    assert!(outcome.stderr.contains("atm2 forwards nothing"));
+    for (double, why) in [
+        (forwarding(&["atm2"], ""), "it still announces 198.51.100.7"),
+        (forwarding(&[], "refused"), "it does not answer: refused"),
+    ] {
+        let outcome = atmctl_against(&double, &["atm", "disable", "atm2", "--wait", "0s"]);
+        let last = outcome.stderr.lines().last().unwrap();
+        assert!(last.starts_with("error") && last.contains(why), "{last}");
     }
 }

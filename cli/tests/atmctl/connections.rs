@@ -22,6 +22,7 @@ fn list(connections: Vec<v1::Connection>) -> v1::ListConnectionsResponse {
         next_page_token: String::new(),
         connections,
         total: 5,
+        ..Default::default()
     }
 }
 

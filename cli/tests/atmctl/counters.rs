@@ -37,6 +37,7 @@ fn example(rows: Vec<v1::ServiceCounter>) -> Double {
                 }]
             },
             by_service: rows,
+            ..Default::default()
         },
         ..Script::default()
     })
@@ -73,7 +74,10 @@ web      10.0.0.100:80  -       no-connection      3
     assert_eq!(outcome.stderr, "counters of atm1\n");
     assert_eq!(
         double.calls(),
-        [Call::Counters(v1::GetCountersRequest::default())]
+        [Call::Counters(v1::GetCountersRequest {
+            all_atms: true,
+            ..Default::default()
+        })]
     );
 }
 
@@ -101,6 +105,8 @@ web      10.0.0.100:80  serv1   transmit     12
         [Call::Counters(v1::GetCountersRequest {
             service: "web".into(),
             server: "serv1".into(),
+            all_atms: true,
+            ..Default::default()
         })]
     );
 }
@@ -120,6 +126,7 @@ fn prints_the_json() {
         outcome.json(),
         json!({
             "atm": "atm1",
+            "by_path": [],
             "counters": {"drop_lease_expired": 7, "never": 0, "transmit": u64::MAX},
             "by_interface": [{"interface": "eth1", "received": 15, "sent": 12, "missed": 1}],
             "by_service": [
@@ -138,4 +145,45 @@ fn prints_the_json() {
 fn zeros_are_shown_on_demand() {
     let outcome = atmctl_against(&example(Vec::new()), &["counters", "--all"]).done();
     assert!(outcome.stdout.contains("never  "), "{outcome:?}");
+}
+
+#[test]
+fn sums_show_each_atm_and_say_where_replies_bypass() {
+    let traffic = Some(v1::Traffic {
+        packets_in: 7,
+        bytes_in: 9000,
+        replies_bypass: true,
+        ..Default::default()
+    });
+    let share = |atm: &str, traffic, error: &str| v1::AtmShare {
+        atm: atm.into(),
+        error: error.into(),
+        traffic,
+        ..Default::default()
+    };
+    let double = Double::start(Script {
+        counters: v1::GetCountersResponse {
+            by_path: vec![v1::PathCounters {
+                service: "web".into(),
+                vip: "10.0.0.100:80".into(),
+                server: "serv1".into(),
+                traffic,
+                ..Default::default()
+            }],
+            shares: vec![share("atm1", traffic, ""), share("atm2", None, "refused")],
+            ..Default::default()
+        },
+        ..Script::default()
+    });
+    let outcome = atmctl_against(&double, &["counters"]).done();
+    let tables = "
+SERVICE  VIP            SERVER  PACKETS IN  BYTES IN  PACKETS OUT  BYTES OUT
+web      10.0.0.100:80  serv1            7      9000       bypass     bypass
+
+ATM   PACKETS IN  BYTES IN  PACKETS OUT  BYTES OUT
+atm1           7      9000       bypass     bypass
+atm2           ?         ?            ?          ?
+";
+    assert!(outcome.stdout.ends_with(tables), "{}", outcome.stdout);
+    assert!(outcome.stderr.contains("lacks the ATM atm2 (refused)"));
 }

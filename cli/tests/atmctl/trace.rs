@@ -28,6 +28,7 @@ fn segment() -> v1::TracedFrame {
         service: "web".into(),
         server: "serv1".into(),
         reason: "sent to the server of its connection".into(),
+        atm: String::new(),
     }
 }
 
