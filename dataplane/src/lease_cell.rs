@@ -106,6 +106,17 @@ impl LeaseCell {
         allowed
     }
 
+    /// Moves the deadline back to `until`, which must not be zero. The lease can be extended again.
+    pub fn shorten(&self, until: Instant) {
+        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        if until.as_nanos() < self.until.load(Ordering::Relaxed) {
+            self.until.store(until.as_nanos(), Ordering::Release);
+            self.update_gate(until.as_nanos());
+            drop(writer);
+            self.wake();
+        }
+    }
+
     /// Revokes the current lease, so that it can never be extended. The engine notices before its
     /// next send.
     pub fn revoke(&self) {

@@ -62,7 +62,9 @@ pub(crate) struct Resources {
     pub(crate) listed_atms: Vec<(String, IpAddr)>,
     pub(crate) keyring: Keyring,
     pub(crate) store: LogStore,
+    /// The engine's lease, and the active ATM's.
     pub(crate) cell: Arc<LeaseCell>,
+    pub(crate) active_cell: Arc<LeaseCell>,
     pub(crate) view: AtmView,
     pub(crate) state_machine: StateMachine,
     pub(crate) dataplane: Arc<Dataplane>,
@@ -149,6 +151,7 @@ impl Prepared {
         dataplane.load_routes(own_address6(&file, name)).await;
         let applied = Arc::<Dataplane>::clone(&dataplane);
         let state_machine = StateMachine::open(data.path(), applied, Arc::clone(&host)).await?;
+        let active_cell = Arc::new(LeaseCell::new());
         let shared = Resources {
             settings: settings.clone(),
             conflicts: Conflicts::new(host.clock()),
@@ -159,7 +162,8 @@ impl Prepared {
             listed_atms,
             keyring,
             store,
-            view: AtmView::new(Arc::clone(&cell), events.sender()),
+            view: AtmView::new(Arc::clone(&active_cell), Arc::clone(&cell), events.sender()),
+            active_cell,
             cell,
             state_machine,
             dataplane,

@@ -27,6 +27,7 @@ use crate::app::housekeeping::run_housekeeping;
 use crate::app::notify::{StopPhase, notify};
 use crate::app::recover::find_vip_owner;
 use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::node_lease::{self, NodeLeaseKeeper};
 use crate::cluster::peer::bootstrap::{self, BootstrapError, Founding, GroupEntry};
 use crate::cluster::peer::clones::{Addresses, Placement};
 use crate::cluster::peer::identity::{self, DataDir, Member};
@@ -356,7 +357,17 @@ impl Startup {
             ..
         } = &self.shared;
         let (id, group) = (NodeId(member.node), member.group());
-        let lease = LeaseKeeper::new(id, Arc::clone(&self.shared.cell), host.clock());
+        let timing = Timing::from_pool(&file.config.atm_pool);
+        let active = Arc::clone(&self.shared.active_cell);
+        let node_leases = NodeLeaseKeeper::new(
+            (id, self.local.start.mark.clone()),
+            timing,
+            Arc::clone(&self.shared.cell),
+            Arc::clone(&active),
+            host.clock(),
+        );
+        state_machine.read(|state| self.shared.dataplane.attach_leases(&node_leases, state));
+        let lease = LeaseKeeper::new(id, active, node_leases.clone(), host.clock());
         let lone_epoch = identity::lone_epoch(&self.shared.settings.data_dir);
         let lone_epoch = lone_epoch.unwrap_or_else(|error| {
             warn!(%error, "cannot read the last epoch that this ATM began alone");
@@ -368,7 +379,6 @@ impl Startup {
             rules.set_needs_second(file.config.atm_pool.tie_breaker != TieBreaker::None);
         });
         store.set_lease(lease.clone());
-        let timing = Timing::from_pool(&file.config.atm_pool);
         let channels = self.channels.clone();
         let network = PeerNetwork::new(id, group.clone(), lease.clone(), channels.clone(), host);
         let pause = network.pause();
@@ -380,7 +390,7 @@ impl Startup {
         let raft = raft.map_err(|error| ExitReason::ConsensusEnded(error.to_string()))?;
         self.shared
             .view
-            .set_raft(raft.clone(), state_machine.clone());
+            .set_raft(raft.clone(), state_machine.clone(), node_leases.clone());
         let (conflicts, name) = (self.shared.conflicts.clone(), self.shared.name.clone());
         self.local.attach_raft(
             (member.clone(), founders.clone()),
@@ -401,6 +411,8 @@ impl Startup {
             store: store.clone(),
             state_machine: state_machine.clone(),
             lease,
+            node_leases,
+            floating_reached: Default::default(),
             floating_epoch: Default::default(),
             floating_absent: Default::default(),
             floating_served: Default::default(),
@@ -439,6 +451,7 @@ impl Startup {
         tasks.spawn(tracker.run(shared.dataplane.engine().clone()));
         self.peer_service.start(Consensus {
             me: this.id.0,
+            node: Arc::downgrade(this),
             group: this.group.clone(),
             raft: this.raft.clone(),
             lease: this.lease.clone(),
@@ -506,6 +519,7 @@ impl Startup {
         };
         tasks.spawn(tie_breaker.run());
         tasks.spawn(members::run(node()));
+        tasks.spawn(node_lease::run(node(), shared.dataplane.engine().clone()));
         tasks.spawn(placement::run(node()));
         tasks.spawn(rivals::run(node(), shared.conflicts.clone()));
         let engine = shared.dataplane.engine().clone();

@@ -1,22 +1,27 @@
 //! Exposes a running ATM's internals to programs that embed the daemon, such as the simulator.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use dataplane::{EventSender, LeaseCell};
 use futures_util::FutureExt;
+use model::holdings::AddressRole;
 use model::lease::Lease;
 use model::state::State;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 
+use crate::cluster::node_lease::NodeLeaseKeeper;
 use crate::cluster::raft::{Atm, Raft, StateMachine};
 
 /// A handle for inspecting a running ATM. Clones refer to the same ATM.
 #[derive(Clone)]
 pub struct AtmView {
     lease: Arc<LeaseCell>,
+    forwarding_lease: Arc<LeaseCell>,
+    node_leases: Arc<OnceLock<NodeLeaseKeeper>>,
     events: Option<EventSender>,
     consensus: Arc<OnceLock<(Raft, StateMachine)>>,
 }
@@ -42,17 +47,29 @@ pub struct GroupMember {
 }
 
 impl AtmView {
-    pub(super) fn new(lease: Arc<LeaseCell>, events: Option<EventSender>) -> Self {
+    pub(super) fn new(
+        lease: Arc<LeaseCell>,
+        forwarding_lease: Arc<LeaseCell>,
+        events: Option<EventSender>,
+    ) -> Self {
         let consensus = Arc::default();
         Self {
             lease,
+            forwarding_lease,
+            node_leases: Arc::default(),
             events,
             consensus,
         }
     }
 
-    pub(super) fn set_raft(&self, raft: Raft, state_machine: StateMachine) {
+    pub(super) fn set_raft(
+        &self,
+        raft: Raft,
+        state_machine: StateMachine,
+        node_leases: NodeLeaseKeeper,
+    ) {
         // This is called only once per process.
+        let _ = self.node_leases.set(node_leases);
         let _ = self.consensus.set((raft, state_machine));
     }
 
@@ -62,6 +79,19 @@ impl AtmView {
     }
 
     /// Returns the dataplane's current lease, which may have expired.
+    pub fn forwarding_lease(&self) -> Option<Lease> {
+        self.forwarding_lease.read()
+    }
+
+    /// Returns this ATM's role for an address by the state in use, even if its lease has expired.
+    pub fn address_role(&self, address: IpAddr) -> AddressRole {
+        let role = self.node_leases.get().and_then(|leases| {
+            self.state_in_use(|state| state.address_role(address, leases.own_lease(state)))
+        });
+        role.unwrap_or(AddressRole::None)
+    }
+
+    /// Returns this ATM's latest lease as the active one, which may have expired.
     pub fn lease(&self) -> Option<Lease> {
         self.lease.read()
     }

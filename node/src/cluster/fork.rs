@@ -11,7 +11,9 @@ use model::connections::ConnectionChange;
 use model::fork::{Fork, administered_by};
 use model::ids::Epoch;
 use model::merge::Merger;
+use model::node_leases::LeaseChange;
 use model::planted::{self, Bug};
+use model::state::State;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout_at};
 use tracing::{info, warn};
@@ -104,6 +106,7 @@ impl Node {
         let Some((fork, group)) = machine.fork_and_group() else {
             return Ok(());
         };
+        self.end_node_leases(epoch, (fork.state(), &group)).await?;
         let merger = Arc::new(Merger::new(fork.state(), &group));
         // Once this is applied, so are all entries of an earlier attempt.
         self.commit_merge(&merger.command(&fork, &group, epoch))
@@ -152,6 +155,27 @@ impl Node {
     /// Drops the fork without a merge, and installs Raft's state again: another ATM serves.
     pub(crate) async fn discard_fork(&self) {
         self.state_machine.drop_fork(None, false).await;
+    }
+
+    /// Makes the group a plain cluster, as the fork must have become one (ADR-0036). The leases
+    /// open again after the merge.
+    async fn end_node_leases(
+        &self,
+        epoch: Epoch,
+        (fork, group): (&State, &State),
+    ) -> Result<(), ProposeError> {
+        let must_wait = group.has_node_leases() && !self.node_leases.have_grants_expired(group);
+        if fork.has_node_leases() || must_wait {
+            let why = "the other ATM's lease may not have expired";
+            return Err(ProposeError::Raft(why.to_owned()));
+        }
+        if group.has_node_leases() {
+            let above = fork.last_epoch();
+            let change = LeaseChange::End { above };
+            self.commit_merge(&Command::Control(Control::Lease { epoch, change }))
+                .await?;
+        }
+        Ok(())
     }
 
     async fn commit_records(

@@ -1,4 +1,5 @@
-//! Connects the lease rules to a clock and to the lease cell that the data plane reads.
+//! Connects the rules for the active ATM's lease to a clock and to a lease cell. The data plane's
+//! cell follows that one (`node_lease/keeper.rs`).
 //!
 //! Invariant: only this module writes the cell, and only while it holds the lock on the rules. The
 //! age sent with a granted vote therefore covers every extension that the data plane has seen.
@@ -12,13 +13,17 @@ use dataplane::{Clock, LeaseCell};
 use model::Instant;
 use model::ids::{Epoch, NodeId};
 use model::lease::{Lease, LeaseRules, LoneReport, Round, Term, Voters};
+use tokio::sync::watch;
 use tracing::trace;
+
+use super::node_lease::NodeLeaseKeeper;
 
 /// The lease state of this process, shared by all clones.
 #[derive(Clone)]
 pub(crate) struct LeaseKeeper {
     rules: Arc<Mutex<LeaseRules>>,
     cell: Arc<LeaseCell>,
+    node_leases: NodeLeaseKeeper,
     clock: Arc<dyn Clock>,
     /// The longest gap between two appends from the current leader, in nanoseconds.
     longest_silence: Arc<AtomicU64>,
@@ -31,11 +36,17 @@ pub(crate) struct LeaseKeeper {
 
 impl LeaseKeeper {
     /// Creates the lease state for a process that starts now.
-    pub(crate) fn new(me: NodeId, cell: Arc<LeaseCell>, clock: Arc<dyn Clock>) -> Self {
+    pub(crate) fn new(
+        me: NodeId,
+        cell: Arc<LeaseCell>,
+        node_leases: NodeLeaseKeeper,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
         let rules = LeaseRules::new(me, Voters::new(), clock.now());
         Self {
             rules: Arc::new(Mutex::new(rules)),
             cell,
+            node_leases,
             clock,
             longest_silence: Arc::default(),
             voters_at: Arc::default(),
@@ -50,6 +61,7 @@ impl LeaseKeeper {
         let known = self.voters_at.load(Ordering::Relaxed);
         if at >= known && !voters.is_empty() {
             self.voters_at.store(at, Ordering::Relaxed);
+            self.node_leases.set_voters(at, &voters);
             rules.set_voters(voters);
         }
     }
@@ -58,6 +70,7 @@ impl LeaseKeeper {
     /// entry, the next call of `set_voters` is accepted whatever its index.
     pub(crate) fn log_truncated(&self, from: u64) {
         let _rules = self.rules();
+        self.node_leases.log_truncated(from);
         if self.voters_at.load(Ordering::Relaxed) >= from {
             self.voters_at.store(0, Ordering::Relaxed);
         }
@@ -196,7 +209,8 @@ impl LeaseKeeper {
         self.publish(&mut rules);
     }
 
-    /// Revokes the lease at once, which fences the data plane, and stops extending it.
+    /// Revokes the lease at once, and stops extending it. That fences the data plane, unless it has
+    /// a node lease.
     pub(crate) fn ownership_ended(&self) {
         let mut rules = self.rules();
         rules.ownership_ended(self.clock.now());
@@ -205,6 +219,7 @@ impl LeaseKeeper {
 
     fn revoke(&self) {
         self.cell.revoke();
+        self.node_leases.active_lease_changed();
         trace!(target: "lease", now_ns = self.clock.now().as_nanos(), "ended");
     }
 
@@ -221,7 +236,12 @@ impl LeaseKeeper {
         self.publish(&mut rules);
     }
 
-    /// Returns the lease that the data plane currently sees.
+    /// Subscribes to the beginnings and revocations of the lease.
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.cell.changes()
+    }
+
+    /// Returns this ATM's latest lease as the active one, which may have expired.
     pub(crate) fn current(&self) -> Option<Lease> {
         self.cell.read()
     }
@@ -244,6 +264,9 @@ impl LeaseKeeper {
         if later {
             let (now_ns, until_ns) = (self.clock.now().as_nanos(), lease.until.as_nanos());
             trace!(target: "lease", epoch = lease.epoch.0, now_ns, until_ns, "held");
+            if !self.node_leases.active_lease_changed() {
+                rules.epoch_spent(lease.epoch);
+            }
         }
     }
 

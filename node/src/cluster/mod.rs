@@ -4,6 +4,7 @@ mod fork;
 pub(crate) mod lease;
 pub(crate) mod members;
 mod node;
+pub(crate) mod node_lease;
 pub(crate) mod peer;
 pub(crate) mod planned_stop;
 pub(crate) mod raft;

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::node_lease::NodeLeaseKeeper;
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::raft::{LogStore, QUEUE_MAX, Raft, StateMachine, WhyElected};
@@ -42,6 +43,10 @@ pub(crate) struct Node {
     pub(crate) store: LogStore,
     pub(crate) state_machine: StateMachine,
     pub(crate) lease: LeaseKeeper,
+    pub(crate) node_leases: NodeLeaseKeeper,
+    /// The state's last epoch up to which the kernel has lost the floating addresses, routes and
+    /// rules that this ATM no longer holds. A move waits for it (ADR-0036).
+    pub(crate) floating_reached: watch::Sender<Epoch>,
     /// The epoch for which the kernel has been given the floating addresses, routes and rules, or
     /// `None` once they are removed. It follows the lease even if there are no such addresses.
     pub(crate) floating_epoch: watch::Sender<Option<Epoch>>,
@@ -110,7 +115,7 @@ impl Node {
         self.state_machine.read_group(read)
     }
 
-    /// Returns true while this ATM holds an unexpired lease.
+    /// Returns true while this ATM holds the active ATM's lease, and that has not expired.
     pub(crate) fn is_active(&self) -> bool {
         !self.lease.left().is_zero()
     }

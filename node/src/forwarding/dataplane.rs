@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, OnceLock, PoisonError};
 
 use conf::ForwardingMethod;
 use dataplane::{FirewallSpec, Handle, IfaceCounters, NatServer, ProbePath};
@@ -17,6 +17,7 @@ use dataplane_core::{
 use futures_util::future::BoxFuture;
 use model::connections::ConnectionChange;
 use model::holdings::AddressRole;
+use model::ids::Epoch;
 use model::state::{IfaceEntry, Ownership, State};
 use proto::admin::v1;
 use tokio::sync::{Mutex, MutexGuard};
@@ -24,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::installed::{InstalledTable, orphaned};
+use crate::cluster::node_lease::NodeLeaseKeeper;
 use crate::cluster::raft::Applied;
 use crate::host::{Host, HostFirewall, HostFloating, Routes, View};
 
@@ -44,6 +46,8 @@ pub(crate) struct Dataplane {
     /// A separate lock, for the same reason. The lock is held until the engine has the table.
     installed: Mutex<InstalledTable>,
     routes: std::sync::Mutex<Option<Box<dyn Routes>>>,
+    /// Set before Raft starts.
+    node_leases: OnceLock<NodeLeaseKeeper>,
 }
 
 struct TableInputs {
@@ -140,6 +144,28 @@ impl Dataplane {
             others: Mutex::default(),
             installed: Mutex::default(),
             routes: std::sync::Mutex::default(),
+            node_leases: OnceLock::new(),
+        }
+    }
+
+    /// Keeps `node_leases` informed of the tables from now on. `state` is that of the last one.
+    pub(crate) fn attach_leases(&self, node_leases: &NodeLeaseKeeper, state: &State) {
+        node_leases.state_changed(state);
+        node_leases.table_sent(state);
+        // This is called only once per process.
+        let _ = self.node_leases.set(node_leases.clone());
+    }
+
+    /// Returns the epoch of this process's unrevoked node lease in `state`.
+    fn own_lease(&self, state: &State) -> Option<Epoch> {
+        self.node_leases.get()?.own_lease(state)
+    }
+
+    /// Lets the renewals report the last table. The engine must have been sent its connections.
+    async fn report_table(&self) {
+        let inputs = self.inputs.lock().await;
+        if let (Some(node_leases), Some(last)) = (self.node_leases.get(), &inputs.last) {
+            node_leases.table_sent(&last.state);
         }
     }
 
@@ -376,6 +402,9 @@ impl Dataplane {
     async fn set_state(&self, last: AppliedState) {
         let mut inputs = self.inputs.lock().await;
         let version = last.state.config_number().0;
+        if let Some(node_leases) = self.node_leases.get() {
+            node_leases.state_changed(&last.state);
+        }
         inputs.last = Some(last);
         self.installed.lock().await.state_changed();
         let sizes = self.install(&mut inputs).await;
@@ -633,7 +662,10 @@ impl Applied for Dataplane {
 
     fn table<'a>(&'a self, state: &State, index: u64) -> BoxFuture<'a, ()> {
         let last = AppliedState::new(state, index);
-        Box::pin(async move { self.set_state(last).await })
+        Box::pin(async move {
+            self.set_state(last).await;
+            self.report_table().await;
+        })
     }
 
     fn ownership(&self, state: &State) -> BoxFuture<'_, ()> {
@@ -663,6 +695,7 @@ impl Applied for Dataplane {
             if self.handle.replace(with).await.is_err() {
                 warn!("the engine has stopped; connections are not installed");
             }
+            self.report_table().await;
         })
     }
 }
@@ -680,7 +713,7 @@ mod tests {
     use dataplane::{EngineConfig, LeaseCell, PortKind};
     use dataplane_core::Limits;
     use model::command::{Command, Control, Response};
-    use model::ids::{Epoch, NodeId};
+    use model::ids::NodeId;
     use rustix::net::sockopt::{Timeout, set_socket_timeout};
     use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socket_with};
 

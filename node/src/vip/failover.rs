@@ -330,9 +330,14 @@ impl FailoverDriver {
                     StopReason::Requested => info!("releasing the lease for a switchover"),
                 }
                 self.node.lease.ownership_ended();
+                let engine = self.dataplane.engine();
                 // An error means that the engine has stopped. It sends no packets then, and any
-                // service may have orphans.
-                let recorded = self.dataplane.engine().relinquish().await;
+                // service may have orphans. With a node lease, it goes on forwarding.
+                let recorded = if self.node.node_leases.is_relinquished() {
+                    engine.relinquish().await
+                } else {
+                    engine.barrier().await.map(|()| Vec::new())
+                };
                 run.recorded = recorded.unwrap_or_default();
                 Some(ActionResult::Stopped)
             }

@@ -362,7 +362,9 @@ impl TieBreakerDriver {
         let found = node.read(|state| {
             let mut atms = state.current()?.config.atm_pool.atms.iter();
             let is_listed = atms.any(|atm| atm.host.to_string() == name);
-            let last = state.ownership().map(|last| (last.epoch, last.term));
+            let last = state
+                .ownership()
+                .map(|last| (state.last_epoch(), last.term));
             (is_listed && state.ineligibility(&name).is_none()).then(|| last.unwrap_or_default())
         });
         let Some((latest, term)) = found else {

@@ -57,6 +57,8 @@ pub enum EventKind {
     RoleChanged,
     /// Another server gets the connections of a single-writer service.
     WriterChanged,
+    /// The active ATM revoked the node lease of an ATM that has failed.
+    LeaseRevoked,
     /// An ATM started failing a tracked check.
     TrackDown,
     /// An ATM passes a tracked check again.
@@ -74,7 +76,7 @@ pub enum EventKind {
 }
 
 impl EventKind {
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 33] = [
         Self::ServerDown,
         Self::ServerUp,
         Self::ServiceDown,
@@ -107,6 +109,7 @@ impl EventKind {
         Self::BgpDown,
         Self::BgpUp,
         Self::AddressesMoved,
+        Self::LeaseRevoked,
     ];
 
     /// Returns the event kind's kebab-case name. The name is stable, so scripts may depend on it.
@@ -138,6 +141,7 @@ impl EventKind {
             Self::ConfigReverted => "config-reverted",
             Self::RoleChanged => "role-changed",
             Self::WriterChanged => "writer-changed",
+            Self::LeaseRevoked => "lease-revoked",
             Self::TrackDown => "track-down",
             Self::TrackUp => "track-up",
             Self::RouteAnnounced => "route-announced",

@@ -180,6 +180,26 @@ impl PeerClient {
         response.map_or_else(|_| Vec::new(), |response| response.missing)
     }
 
+    /// Asks the peer to renew this ATM's node lease.
+    pub(crate) async fn renew(
+        &self,
+        request: v1::RenewRequest,
+        limit: Duration,
+    ) -> Result<v1::RenewResponse, Status> {
+        let mut client = self.client.clone();
+        within(limit, client.renew(request)).await
+    }
+
+    /// Asks the peer, which is the leader, to commit a command.
+    pub(crate) async fn propose(
+        &self,
+        request: v1::ProposeRequest,
+        limit: Duration,
+    ) -> Result<(), Status> {
+        let mut client = self.client.clone();
+        within(limit, client.propose(request)).await.map(drop)
+    }
+
     /// Sends this ATM's health check results to the peer.
     pub(crate) async fn report(
         &self,

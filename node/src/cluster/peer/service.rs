@@ -7,7 +7,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
@@ -22,6 +22,7 @@ use proto::peer::v1::peer_service_server;
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::cluster::Node;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::arrivals::SnapshotReceiver;
 use crate::cluster::peer::local_node::HelloHandler;
@@ -46,6 +47,12 @@ const PROGRAMS_BYTES_MAX: usize = 1024 * 1024;
 /// The size limit of a health report, enough for the status and failure reason of 65,535 servers.
 const REPORT_BYTES_MAX: usize = 16 * 1024 * 1024;
 
+/// The size limit of a renewal, in bytes. The voters keep the latest one of each ATM.
+const RENEWAL_BYTES_MAX: usize = 256;
+
+/// The size limit of a member's proposal, in bytes. A full batch of sync records has 56 KiB.
+const PROPOSAL_BYTES_MAX: usize = 128 * 1024;
+
 /// The Peer gRPC service. It refuses Raft messages until Raft has started.
 #[derive(Clone)]
 pub(crate) struct PeerService {
@@ -59,6 +66,8 @@ pub(crate) struct PeerService {
 pub(crate) struct Consensus {
     /// This member's node ID.
     pub(crate) me: u64,
+    /// Handles the calls that concern node leases.
+    pub(crate) node: Weak<Node>,
     /// The random identifier of the Raft group.
     pub(crate) group: Bytes,
     pub(crate) raft: Raft,
@@ -94,6 +103,17 @@ impl Consensus {
         members
             .get(&node)
             .map_or(Ok(()), |atm| check_name(from, &atm.name))
+    }
+
+    /// Returns this ATM, if the caller is another member with the node ID `sender`.
+    fn node_for(&self, from: &Caller, sender: u64) -> Result<Arc<Node>, Status> {
+        self.check_sender(from, sender)?;
+        self.is_member(sender)?;
+        if sender == self.me {
+            return Err(refuse(from, &Implausible::Impostor));
+        }
+        let node = self.node.upgrade();
+        node.ok_or_else(|| Status::unavailable("this ATM is shutting down"))
     }
 
     /// Waits until a heartbeat may be acknowledged without going through openraft, which does not
@@ -415,6 +435,32 @@ impl peer_service_server::PeerService for PeerService {
             .try_send(suspicion)
             .map_err(|_full| Status::resource_exhausted("the suspicion queue is full"))?;
         Ok(Response::new(v1::SuspectResponse {}))
+    }
+
+    async fn renew(
+        &self,
+        request: Request<v1::RenewRequest>,
+    ) -> Result<Response<v1::RenewResponse>, Status> {
+        check_size(&request, RENEWAL_BYTES_MAX)?;
+        let from = caller(&request)?;
+        let request = request.into_inner();
+        let consensus = self.consensus(&request.group, request.target)?;
+        let node = consensus.node_for(&from, request.from)?;
+        Ok(Response::new(node.renew(request)))
+    }
+
+    async fn propose(
+        &self,
+        request: Request<v1::ProposeRequest>,
+    ) -> Result<Response<v1::ProposeResponse>, Status> {
+        check_size(&request, PROPOSAL_BYTES_MAX)?;
+        let from = caller(&request)?;
+        let request = request.into_inner();
+        let consensus = self.consensus(&request.group, request.target)?;
+        let node = consensus.node_for(&from, request.from)?;
+        node.commit_for(NodeId(request.from), &request.command)
+            .await?;
+        Ok(Response::new(v1::ProposeResponse {}))
     }
 
     async fn find_programs(

@@ -26,6 +26,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::node_lease::NodeLeaseKeeper;
 use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::service::{Consensus, PeerService};
 use crate::cluster::raft::{
@@ -611,7 +612,15 @@ impl Member {
         );
         let timing = Timing::from_pool(&conf::check("x", &conf).config.unwrap().atm_pool);
         let channels = Channels::new(Arc::clone(&host), Keyring::default());
-        let lease = LeaseKeeper::new(NodeId(id), Arc::default(), host.clock());
+        let (run, active) = ((NodeId(id), String::new()), Arc::default());
+        let node_leases = NodeLeaseKeeper::new(
+            run,
+            timing,
+            Arc::default(),
+            Arc::clone(&active),
+            host.clock(),
+        );
+        let lease = LeaseKeeper::new(NodeId(id), active, node_leases, host.clock());
         let store = LogStore::open(&*host, &directory.path().join("log")).unwrap();
         store.set_lease(lease.clone());
         let state_machine =
@@ -632,6 +641,7 @@ impl Member {
         let (reports, arrived) = mpsc::channel(100);
         let consensus = Consensus {
             me: id,
+            node: Default::default(),
             group,
             raft: raft.clone(),
             lease,

@@ -23,13 +23,14 @@ use futures_util::{Stream, TryStreamExt};
 use model::command::{Command, Control, Response};
 use model::connections::ConnectionChange;
 use model::fork::Fork;
-use model::ids::{ConfigNumber, NodeId};
+use model::ids::{ConfigNumber, Epoch, NodeId};
+use model::lease::Voters;
 use model::state::{Ownership, State};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use prost::bytes::Bytes;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tracing::{trace, warn};
 
 use super::plausible::{self, Implausible};
@@ -88,6 +89,10 @@ pub(crate) struct StateWatch {
     pub(crate) events: u64,
     /// The number of virtual services whose homes wait to move to another server set.
     pub(crate) moving_homes: usize,
+    /// The state's last epoch, and each open node lease with whether it is revoked. One of the two
+    /// changes whenever an ATM's role for an address does.
+    pub(crate) last_epoch: Epoch,
+    pub(crate) node_leases: Vec<(Epoch, bool)>,
 }
 
 /// The replicated state machine, shared by all clones.
@@ -125,7 +130,11 @@ struct MachineShared {
     /// the changes of one state at a time, in order.
     delivering: tokio::sync::Mutex<()>,
     forking: fork::Forking,
+    /// The commands that this ATM has sent to the leader, each with its proposer.
+    proposed: Mutex<Vec<Proposed>>,
 }
+
+type Proposed = (StoredCommand, oneshot::Sender<(Response, u64)>);
 
 #[derive(Default)]
 struct Core {
@@ -166,6 +175,7 @@ impl StateMachine {
                 state_watch: watch::Sender::default(),
                 delivering: Default::default(),
                 forking: fork::Forking::open(directory),
+                proposed: Mutex::default(),
             }),
         };
         state_machine.publish_state().await;
@@ -188,6 +198,31 @@ impl StateMachine {
     pub(crate) fn read_at<T>(&self, read: impl FnOnce(&State, u64) -> T) -> T {
         let core = self.core();
         read(&core.state, index(core.applied))
+    }
+
+    /// Like [`Self::read_at`], and also passes the applied voters, unless there is a fork.
+    pub(crate) fn read_with_voters<T>(
+        &self,
+        read: impl FnOnce(&State, u64, Option<Voters>) -> T,
+    ) -> T {
+        let core = self.core();
+        let voters = core.fork.is_none().then(|| super::voters(&core.membership));
+        read(&core.state, index(core.applied), voters)
+    }
+
+    /// Returns the response and the index of the next entry with this command, once the data plane
+    /// has its changes. There is none if the entry arrives in a snapshot or during a fork.
+    pub(crate) fn outcome_of(&self, command: StoredCommand) -> oneshot::Receiver<(Response, u64)> {
+        let (sender, outcome) = oneshot::channel();
+        let mut proposed = self.proposed();
+        proposed.retain(|(_, sender)| !sender.is_closed());
+        proposed.push((command, sender));
+        outcome
+    }
+
+    fn proposed(&self) -> MutexGuard<'_, Vec<Proposed>> {
+        let proposed = self.shared.proposed.lock();
+        proposed.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns all members of the group, both voters and learners.
@@ -311,6 +346,10 @@ impl StateMachine {
                 config: state.config_number(),
                 ownership: state.ownership().cloned(),
                 events: state.events().last(),
+                last_epoch: state.last_epoch(),
+                node_leases: (state.node_leases())
+                    .map(|lease| (lease.epoch, lease.is_revoked))
+                    .collect(),
                 moving_homes: (state.services().keys())
                     .filter_map(|service| state.homes(*service))
                     .filter(|homes| homes.current != homes.next)
@@ -329,7 +368,7 @@ impl StateMachine {
         payload: EntryPayload<StoredCommand, u64, super::Atm>,
     ) -> io::Result<Response> {
         let _delivering = self.shared.delivering.lock().await;
-        let command = match payload {
+        let stored = match payload {
             EntryPayload::Blank => {
                 self.core().applied = Some(id);
                 return Ok(Response::None);
@@ -342,10 +381,11 @@ impl StateMachine {
                 core.membership = StoredMembership::new(Some(id), membership);
                 return Ok(Response::None);
             }
-            // An undecodable command must stop this replica. Skipping it would make the replicas
-            // diverge.
-            EntryPayload::Normal(stored) => Command::decode(&stored.0).map_err(io::Error::other)?,
+            EntryPayload::Normal(stored) => stored,
         };
+        // An undecodable command must stop this replica. Skipping it would make the replicas
+        // diverge.
+        let command = Command::decode(&stored.0).map_err(io::Error::other)?;
         let (response, delivery) = {
             let mut core = self.core();
             if let Command::Control(Control::BeginEpoch { term, .. }) = &command {
@@ -375,6 +415,12 @@ impl StateMachine {
             (response, delivery)
         };
         self.deliver(delivery, id.index()).await;
+        if !self.is_forked() {
+            let mut proposed = self.proposed();
+            for (_, proposer) in proposed.extract_if(.., |(command, _)| *command == stored) {
+                let _timed_out = proposer.send((response.clone(), id.index()));
+            }
+        }
         Ok(response)
     }
 
@@ -401,6 +447,12 @@ impl Delivery {
     /// Derives the delivery from a command's response and the resulting state.
     fn after(response: &Response, state: &State) -> Self {
         match response {
+            // A renewal reports the last epoch of the engine's table.
+            Response::EpochBegun { .. } | Response::EpochEnded
+                if state.has_node_leases() || state.needs_node_leases() =>
+            {
+                Self::Table(Box::new(state.for_forwarding()))
+            }
             Response::EpochBegun { .. } | Response::EpochEnded => {
                 Self::Ownership(Box::new(state.for_forwarding()))
             }

@@ -125,6 +125,11 @@ impl LeaseRules {
         self.lone.used = self.lone.used.max(epoch);
     }
 
+    /// Records that the engine takes no lease of `epoch` any more, so the group must begin another.
+    pub fn epoch_spent(&mut self, epoch: Epoch) {
+        self.lone.used = self.lone.used.max(epoch);
+    }
+
     /// Sets whether a sole voter needs another member's acknowledgements for its lease.
     pub const fn set_needs_second(&mut self, needs_second: bool) {
         self.lone.needs_second = needs_second;

@@ -159,7 +159,7 @@ named! {
     NotifyState = Master Backup Fault Stop;
     RouteKind = Unicast Blackhole Unreachable Prohibit;
     RouteScope = Global Link Host;
-    EventKind = ServerDown ServerUp ServiceDown ServiceUp AdminStateSet AdminStateCleared ScriptStarted ScriptEnded ScriptRestarted
+    EventKind = LeaseRevoked ServerDown ServerUp ServiceDown ServiceUp AdminStateSet AdminStateCleared ScriptStarted ScriptEnded ScriptRestarted
         ScriptRefused Active ClientsBlocked ClientsUnblocked ConfigApplied Switchover AtmForgotten
         AtmJoined AtmLeft AtmStateSet KeyRevoked ClientsForgotten ConfigConfirmed ConfigReverted
         RoleChanged WriterChanged TrackDown TrackUp RouteAnnounced RouteWithdrawn

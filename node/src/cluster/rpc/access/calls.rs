@@ -56,6 +56,8 @@ const CALLS: [(&str, Role, &[&str]); 7] = [
             "Append",
             "FindPrograms",
             "Hello",
+            "Propose",
+            "Renew",
             "ReportHealth",
             "Snapshot",
             "Suspect",

@@ -1,0 +1,103 @@
+//! This ATM's own lease, and the active ATM's care for all of them (ADR-0036).
+//! [`model::node_leases`] makes the decisions.
+//!
+//! Invariant: a plain cluster sends no message and proposes no command from here.
+
+mod keeper;
+mod proposals;
+mod renewals;
+mod supervision;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dataplane::Handle;
+use model::holdings::AddressRole;
+use model::ids::{Epoch, NodeId};
+use model::lease::Lease;
+use model::state::State;
+use tracing::warn;
+
+use super::Node;
+pub(crate) use keeper::NodeLeaseKeeper;
+
+/// The time that a stopping ATM waits for its lease to be closed. That takes one commit.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Renews this ATM's lease, and supervises all leases while it is active, until shutdown.
+pub(crate) async fn run(node: Arc<Node>, engine: Handle) {
+    if node.is_portless {
+        return;
+    }
+    tokio::select! {
+        () = node.stop.cancelled() => {}
+        () = renewals::follow_engine(&node, &engine) => {}
+        () = renewals::send(&node) => {}
+        () = supervision::run(&node) => {}
+    }
+}
+
+impl Node {
+    /// Returns the lease by which the engine forwards, unless it has expired. That is the active
+    /// ATM's lease in a plain cluster, and otherwise this ATM's node lease.
+    pub(crate) fn forwarding_lease(&self) -> Option<Lease> {
+        let lease = self.node_leases.cell().read();
+        lease.filter(|lease| self.clock.now() < lease.until)
+    }
+
+    /// Returns the remaining time of the forwarding lease, or zero if there is none.
+    pub(crate) fn forwarding_left(&self) -> Duration {
+        let until = self.node_leases.cell().read().map(|lease| lease.until);
+        until.unwrap_or_default().saturating_since(self.clock.now())
+    }
+
+    pub(crate) fn is_forwarding(&self) -> bool {
+        self.forwarding_lease().is_some()
+    }
+
+    /// Returns the epoch of this process's unrevoked node lease in `state`.
+    pub(crate) fn own_lease(&self, state: &State) -> Option<Epoch> {
+        self.node_leases.own_lease(state)
+    }
+
+    /// Returns this ATM's role for an address, which is none without a valid forwarding lease.
+    pub(crate) fn address_role(&self, state: &State, address: IpAddr) -> AddressRole {
+        let Some(lease) = self.forwarding_lease() else {
+            return AddressRole::None;
+        };
+        let own = self.own_lease(state).filter(|own| *own == lease.epoch);
+        state.address_role(address, own)
+    }
+
+    /// Returns true if this ATM forwards for an address now.
+    pub(crate) fn serves(&self, address: IpAddr) -> bool {
+        self.read(|state| self.address_role(state, address)) != AddressRole::None
+    }
+
+    /// Returns the time since each ATM's last renewal, including this one's.
+    pub(crate) fn renewals(&self) -> BTreeMap<NodeId, Duration> {
+        self.node_leases
+            .supervise(|supervisor, now| supervisor.silences(now).collect())
+    }
+
+    /// Stops forwarding for good, and waits until the lease is closed, so that no successor has to
+    /// wait for it to expire. Does nothing in a plain cluster.
+    pub(crate) async fn release_lease(&self) {
+        if !self.read(State::has_node_leases) {
+            return;
+        }
+        self.node_leases.leave();
+        let mut states = self.state_machine.watch();
+        let closed = async {
+            while self.read(|state| state.lease_of(self.id).is_some())
+                && !self.is_alone()
+                && states.changed().await.is_ok()
+            {}
+        };
+        if tokio::time::timeout(RELEASE_TIMEOUT, closed).await.is_err() {
+            warn!("could not return the node lease: the others will wait for it to expire");
+        }
+    }
+}

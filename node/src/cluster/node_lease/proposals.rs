@@ -1,0 +1,172 @@
+//! Lets an ATM with a node lease write its sync records through the leader.
+//!
+//! The leader returns no result. The proposer applies the same entry, and takes the result from its
+//! own state machine, whose data plane then has the change.
+
+use std::time::Duration;
+
+use model::command::{Command, Control, Response};
+use model::ids::{Epoch, NodeId};
+use model::state::State;
+use openraft::async_runtime::WatchReceiver;
+use proto::peer::v1;
+use tokio::time::sleep;
+use tonic::{Code, Status};
+
+use crate::cluster::raft::StoredCommand;
+use crate::cluster::{Node, ProposeError};
+
+/// The time that the leader gives a member's proposal. The member has its own, shorter timeout.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The delay before a proposal is sent again to the same leader.
+const RETRY: Duration = Duration::from_millis(20);
+
+impl Node {
+    /// Commits a `Connections`, `Settle` or `MarkHashed` command, as [`Self::propose`] does, but on
+    /// any ATM that has a node lease. Returns once this ATM has applied the entry.
+    ///
+    /// The command is repeated at the next leader until `timeout`. The state refuses the duplicate
+    /// of a batch, and the others do no harm.
+    pub(crate) async fn propose_as_member(
+        &self,
+        command: &Command,
+        timeout: Duration,
+    ) -> Result<(Response, u64), ProposeError> {
+        if !self.read(State::has_node_leases) {
+            return self.propose(command, timeout).await;
+        }
+        let stored = self.state_machine.stored(command);
+        let applied = self.state_machine.outcome_of(stored.clone());
+        tokio::select! {
+            biased;
+            Ok(outcome) = applied => Ok(outcome),
+            outcome = self.submit(command, &stored, timeout) => outcome,
+            () = sleep(timeout) => Err(ProposeError::Timeout(timeout)),
+        }
+    }
+
+    /// Commits the proposal of the member `from`. Fails unless this ATM is the leader, and the
+    /// command is one that a member may propose, under that member's own lease.
+    pub(crate) async fn commit_for(&self, from: NodeId, stored: &[u8]) -> Result<(), Status> {
+        let command = Command::decode(stored);
+        let command = command.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let epoch = member_epoch(&command)
+            .ok_or_else(|| Status::invalid_argument("only the active ATM may propose this"))?;
+        match self.read_group(|state| state.node_lease(epoch).map(|lease| lease.node)) {
+            Some(node) if node == from => {}
+            Some(_) => return Err(Status::invalid_argument("the lease is another ATM's")),
+            // A new leader may not have applied the lease yet.
+            None => return Err(Status::unavailable(format!("lease {epoch} is not open"))),
+        }
+        match self.propose_to_group(&command, COMMIT_TIMEOUT).await {
+            Ok(_) => Ok(()),
+            Err(ProposeError::Raft(why)) => Err(Status::resource_exhausted(why)),
+            Err(
+                error @ (ProposeError::NotLeader(_)
+                | ProposeError::Timeout(_)
+                | ProposeError::Alone),
+            ) => Err(Status::unavailable(error.to_string())),
+        }
+    }
+
+    /// Hands a command to one leader after another. Returns only with a result of this ATM's own
+    /// Raft or fork, or with a leader's refusal.
+    async fn submit(
+        &self,
+        command: &Command,
+        stored: &StoredCommand,
+        timeout: Duration,
+    ) -> Result<(Response, u64), ProposeError> {
+        let mut metrics = self.raft.server_metrics();
+        loop {
+            let leader = metrics.borrow_watched().current_leader;
+            if self.is_alone() || leader == Some(self.id.0) {
+                let outcome = self.propose(command, timeout).await;
+                if !matches!(outcome, Err(ProposeError::NotLeader(_))) {
+                    return outcome;
+                }
+                sleep(RETRY).await;
+                continue;
+            }
+            let replaced = async {
+                while metrics.borrow_watched().current_leader == leader {
+                    if metrics.changed().await.is_err() {
+                        return Err(ProposeError::Raft("Raft has stopped".to_owned()));
+                    }
+                }
+                Ok(())
+            };
+            tokio::select! {
+                () = self.state_machine.forked() => {}
+                outcome = replaced => outcome?,
+                outcome = self.send_to_leader(leader, stored, timeout) => outcome?,
+            }
+        }
+    }
+
+    /// Returns `Ok` when it is time to send the command again.
+    async fn send_to_leader(
+        &self,
+        leader: Option<u64>,
+        stored: &StoredCommand,
+        timeout: Duration,
+    ) -> Result<(), ProposeError> {
+        let peer = leader.and_then(|id| self.peers.named(&self.name_of(NodeId(id))));
+        if let Some((target, peer)) = leader.zip(peer) {
+            let request = v1::ProposeRequest {
+                group: self.group.clone(),
+                target,
+                from: self.id.0,
+                command: stored.0.clone(),
+            };
+            match peer.propose(request, timeout).await {
+                // The entry is committed, and this ATM is about to apply it.
+                Ok(()) => sleep(timeout).await,
+                Err(status) => {
+                    if [Code::InvalidArgument, Code::ResourceExhausted].contains(&status.code()) {
+                        return Err(ProposeError::Raft(status.message().to_owned()));
+                    }
+                }
+            }
+        }
+        sleep(RETRY).await;
+        Ok(())
+    }
+}
+
+/// Returns the lease of a command that any member may propose.
+const fn member_epoch(command: &Command) -> Option<Epoch> {
+    // Batch 0 has the rights of the active ATM.
+    if let Command::Connections {
+        epoch, batch: 1.., ..
+    }
+    | Command::Control(Control::Settle { epoch, .. } | Control::MarkHashed { epoch, .. }) =
+        command
+    {
+        Some(*epoch)
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_proposes_only_numbered_batches_and_homes() {
+        let epoch = Epoch(7);
+        let batch = |batch| Command::Connections {
+            epoch,
+            batch,
+            seen: 0,
+            changes: Vec::new(),
+        };
+        let services = Vec::new();
+        let settle = Command::Control(Control::Settle { epoch, services });
+        let known = Command::Control(Control::Known { epoch, version: 1 });
+        let epochs = [batch(1), settle, batch(0), known].map(|it| member_epoch(&it));
+        assert_eq!(epochs, [Some(epoch), Some(epoch), None, None]);
+    }
+}

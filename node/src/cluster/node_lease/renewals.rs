@@ -1,0 +1,172 @@
+//! Sends this ATM's renewals to all members, and replies to theirs.
+//!
+//! Invariant: a renewal's send time is read before its bytes are sent, and it reports only what the
+//! engine has acknowledged.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use dataplane::Handle;
+use futures_util::future::join_all;
+use model::ids::{Epoch, NodeId};
+use model::node_leases::SLOTS;
+use model::node_leases::rules::{Progress, Renewal, Reply};
+use openraft::async_runtime::WatchReceiver;
+use proto::peer::v1;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::cluster::Node;
+use crate::cluster::raft::RoleMetrics;
+use crate::cluster::raft::codec::age_to;
+
+/// The longest lease that a renewal may ask for. No configuration has a longer one, and the wait
+/// for it cannot overflow.
+const LENGTH_MAX: Duration = Duration::from_secs(24 * 3600);
+
+impl Node {
+    /// Replies to the renewal of a member.
+    pub(crate) fn renew(&self, request: v1::RenewRequest) -> v1::RenewResponse {
+        let Reply { voters, ages } = self.reply(Renewal {
+            node: NodeId(request.from),
+            start: request.start_id,
+            lease: request.lease.map(Epoch),
+            length: Duration::from_nanos(request.length_ns).min(LENGTH_MAX),
+            progress: Progress {
+                last_epoch: Epoch(request.last_epoch),
+                version: request.homes_version,
+            },
+            released: Epoch(request.released),
+            is_leaving: request.is_leaving,
+        });
+        let set = |set: BTreeSet<NodeId>| v1::NodeSet {
+            ids: set.into_iter().map(|id| id.0).collect(),
+        };
+        let age = |(lease, age): (Epoch, Duration)| v1::GrantAge {
+            lease: lease.0,
+            age_ns: age_to(age),
+        };
+        v1::RenewResponse {
+            voters: voters.into_iter().map(set).collect(),
+            ages: ages.into_iter().map(age).collect(),
+        }
+    }
+
+    fn reply(&self, renewal: Renewal) -> Reply {
+        self.state_machine
+            .read_with_voters(|state, applied, voters| {
+                self.node_leases.reply(renewal, (state, applied), voters)
+            })
+    }
+}
+
+/// Keeps the report in step with the engine and the floating addresses. Returns when the engine has
+/// stopped.
+pub(super) async fn follow_engine(node: &Node, engine: &Handle) {
+    let leases = &node.node_leases;
+    let (mut tables, mut cell) = (leases.sent_tables(), leases.cell().changes());
+    let mut floating = node.floating_reached.subscribe();
+    loop {
+        let was_alone = node.is_alone();
+        let sent = *tables.borrow_and_update();
+        let released = leases.released();
+        if sent.is_some() && !was_alone && engine.barrier().await.is_err() {
+            return;
+        }
+        // The numbers of a fork mean nothing to the group.
+        let is_of_group = sent.is_some_and(|table| {
+            let group = node.read_group(Progress::from_state);
+            !was_alone && !node.is_alone() && group.covers(table.progress)
+        });
+        match sent.filter(|_| is_of_group) {
+            Some(mut table) => {
+                let last_epoch = &mut table.progress.last_epoch;
+                *last_epoch = (*last_epoch).min(*floating.borrow_and_update());
+                leases.report(table, released);
+            }
+            None => leases.stop_reporting(),
+        }
+        tokio::select! {
+            _ = tables.changed() => {}
+            _ = cell.changed() => {}
+            _ = floating.changed() => {}
+            () = sleep(node.timing.heartbeat / 2), if sent.is_some() && !is_of_group => {}
+        }
+    }
+}
+
+/// Sends the renewals. Returns when Raft has stopped.
+pub(super) async fn send(node: &Node) {
+    let mut metrics = node.raft.server_metrics();
+    let read_members = |metrics: &RoleMetrics| {
+        let metrics = metrics.borrow_watched();
+        let members = metrics.membership_config.nodes();
+        let members = members.map(|(id, atm)| (NodeId(*id), atm.name.clone()));
+        members.collect::<Vec<_>>()
+    };
+    loop {
+        let members = read_members(&metrics);
+        // Learners grant, too, so that a lease has their grants when they become voters.
+        let sending = join_all(members.iter().map(|(id, name)| send_to(node, *id, name)));
+        let changed = async {
+            while read_members(&metrics) == members {
+                if metrics.changed().await.is_err() {
+                    return false;
+                }
+            }
+            true
+        };
+        tokio::select! {
+            _ = sending, if !members.is_empty() => return,
+            is_running = changed => if !is_running { return },
+        }
+    }
+}
+
+/// Sends one member a renewal twice in each heartbeat, and whenever the report changes.
+async fn send_to(node: &Node, member: NodeId, name: &str) {
+    let mut renewals = node.node_leases.renewals();
+    loop {
+        let next = Instant::now() + node.timing.heartbeat / 2;
+        let renewal = renewals.borrow_and_update().clone();
+        let is_used = renewal.is_some();
+        if let Some(renewal) = renewal.filter(|_| !node.is_alone()) {
+            let round = (renewal.lease, node.clock.now());
+            let reply = if member == node.id {
+                Some(node.reply(renewal))
+            } else {
+                ask(node, (member, name), renewal).await
+            };
+            if let Some(reply) = reply {
+                node.node_leases.reply_received(round, member, reply);
+            }
+        }
+        tokio::select! {
+            changed = renewals.changed() => if changed.is_err() { return },
+            () = sleep_until(next), if is_used => {}
+        }
+    }
+}
+
+async fn ask(node: &Node, (member, name): (NodeId, &str), renewal: Renewal) -> Option<Reply> {
+    let request = v1::RenewRequest {
+        group: node.group.clone(),
+        target: member.0,
+        from: node.id.0,
+        start_id: renewal.start,
+        lease: renewal.lease.map(|lease| lease.0),
+        length_ns: age_to(renewal.length),
+        last_epoch: renewal.progress.last_epoch.0,
+        homes_version: renewal.progress.version,
+        released: renewal.released.0,
+        is_leaving: renewal.is_leaving,
+    };
+    let peer = node.peers.named(name)?;
+    let response = peer.renew(request, node.timing.lease).await.ok()?;
+    let set = |set: v1::NodeSet| set.ids.into_iter().map(NodeId).collect();
+    let age = |age: v1::GrantAge| (Epoch(age.lease), Duration::from_nanos(age.age_ns));
+    let ages = response.ages.into_iter().take(SLOTS.into());
+    Some(Reply {
+        voters: response.voters.into_iter().map(set).collect(),
+        ages: ages.map(age).collect(),
+    })
+}
