@@ -2,25 +2,63 @@
 
 use crate::command::{Refusal, Response};
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
+use crate::holdings::AddressRole;
 use crate::ids::{Epoch, ServerId};
+use crate::sharing::{Proposer, SharedChange, Users};
 use crate::source_ports::ServerTuple;
 use crate::state::{ServerEntry, State};
 use crate::sticky::StickyKey;
 
 impl State {
-    /// Applies a batch of changes in order. Refuses the whole batch unless `epoch` is current.
+    /// Applies a batch of changes in order. Refuses the whole batch unless `epoch` is current and
+    /// the batch is new, and skips the changes for addresses that the proposer does not serve.
+    ///
+    /// A batch without a number is the active ATM's, and may change the records of any address.
     pub(crate) fn change_connections(
         &mut self,
         (epoch, batch): (Epoch, u64),
-        _seen: u32,
+        seen: u32,
         changes: Vec<ConnectionChange>,
     ) -> Result<Response, Refusal> {
-        self.take_batch(epoch, batch)?;
+        if batch == 0 {
+            self.current_ownership(epoch)?;
+        } else {
+            self.take_batch(epoch, batch)?;
+        }
+        let checks_roles = batch > 0 && self.has_node_leases();
         let mut accepted = Vec::with_capacity(changes.len());
         let mut refused = Vec::new();
         let mut not_stuck = 0_u32;
         for change in changes {
+            let role = checks_roles.then(|| self.writer_role(epoch, change.service()));
+            match (role, change) {
+                (None | Some(Ok(AddressRole::Holder { .. })), _) => {}
+                (
+                    Some(Ok(AddressRole::Shared { slot, .. })),
+                    ConnectionChange::Shared(key, change),
+                ) => {
+                    self.change_shared(Proposer { slot, seen }, key, change, &mut accepted);
+                    continue;
+                }
+                (Some(_), ConnectionChange::Open(key, _)) => {
+                    refused.push((key, Refusal::OtherRole));
+                    continue;
+                }
+                (Some(_), _) => continue,
+            }
             match change {
+                ConnectionChange::Shared(key, SharedChange::Record(binding, users))
+                    if batch == 0 && users != Users::NONE =>
+                {
+                    match self.open(key, binding) {
+                        Ok(()) => {
+                            self.connections.set_users(&key, users);
+                            accepted.push(change);
+                        }
+                        Err(refusal) => refused.push((key, refusal)),
+                    }
+                }
+                ConnectionChange::Shared(..) => {}
                 ConnectionChange::Open(key, binding) => {
                     if let Err(refusal) = self.open(key, binding) {
                         refused.push((key, refusal));
@@ -65,20 +103,30 @@ impl State {
             Some(_) => return Err(Refusal::OtherServer),
             None => {}
         }
+        self.check_binding(&key, binding)?;
+        if self.connections.len() >= self.connections_max() {
+            return Err(Refusal::TableFull);
+        }
+        self.insert_connection(key, binding);
+        Ok(())
+    }
+
+    /// Checks that the server, the service and its port exist, and that the source port fits.
+    pub(crate) fn check_binding(
+        &self,
+        key: &ConnectionKey,
+        binding: Binding,
+    ) -> Result<(), Refusal> {
         let server = self.servers.get(&binding.server).ok_or(Refusal::Unknown)?;
         let service = self.services.get(&key.service).ok_or(Refusal::Unknown)?;
         if !service.had_port(key.vip_port) {
             return Err(Refusal::Unknown);
         }
         if !service.is_outbound() {
-            self.check_source_port(server, &key, binding)?;
+            self.check_source_port(server, key, binding)?;
         } else if binding.source_port.is_none() {
             return Err(Refusal::NoSourcePort);
         }
-        if self.connections.len() >= self.connections_max() {
-            return Err(Refusal::TableFull);
-        }
-        self.insert_connection(key, binding);
         Ok(())
     }
 
@@ -109,7 +157,7 @@ impl State {
         self.connections.insert(key, binding);
     }
 
-    fn close(&mut self, key: &ConnectionKey) {
+    pub(crate) fn close(&mut self, key: &ConnectionKey) {
         if let Some(binding) = self.connections.remove(key)
             && let Some(tuple) = self.server_tuple(key, binding)
         {

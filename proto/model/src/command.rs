@@ -320,6 +320,9 @@ pub enum Refusal {
     BlockedWith(Prefix),
     #[error("the connection belongs to another server")]
     OtherServer,
+    /// The address has moved to another ATM, or has become shared.
+    #[error("this ATM is not the only one that forwards the connection's address")]
+    OtherRole,
     #[error("the connection has another source port")]
     OtherSourcePort,
     /// The connection needs a source port (full NAT or outbound), but the record has none.

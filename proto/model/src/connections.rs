@@ -9,6 +9,7 @@ use std::num::NonZeroU16;
 
 use crate::ids::{ServerId, VirtualServiceId};
 use crate::sharded::{Fnv, ShardKey, Sharded};
+use crate::sharing::{Outcome, SharedChange, Users, Wish};
 use crate::sticky::StickyKey;
 
 /// Identifies a connection. The protocol and the VIP are implied by the virtual service.
@@ -60,6 +61,8 @@ pub enum ConnectionChange {
     /// Binds a sticky client to a server, whether or not it has a connection. Only the merge of a
     /// [`Fork`](crate::fork::Fork) needs this.
     Stick(StickyKey, ServerId),
+    /// Concerns a connection to an address that several ATMs forward (ADR-0037).
+    Shared(ConnectionKey, SharedChange),
 }
 
 /// Size of an encoded change in bytes. The size is fixed, so batches need no length prefix per
@@ -75,27 +78,48 @@ const OPEN: u8 = 1;
 const CLOSE: u8 = 2;
 const UNSTICK: u8 = 3;
 const STICK: u8 = 4;
+const JOIN: u8 = 5;
+const ADOPT: u8 = 6;
+const TAKE: u8 = 7;
+const REPLACE: u8 = 8;
+const LEAVE: u8 = 9;
+const POSTPONE: u8 = 10;
+const RECORD: u8 = 11;
+const CONTEST: u8 = 12;
+const GRANTED: u8 = 13;
+const RETRY: u8 = 14;
+const NO_RECORD: u8 = 15;
+const REFUSED: u8 = 16;
 
 impl ConnectionChange {
     /// Returns the affected connection, or `None` for the record of a sticky client.
     pub const fn key(&self) -> Option<&ConnectionKey> {
         match self {
-            Self::Open(key, _) | Self::Close(key) => Some(key),
+            Self::Open(key, _) | Self::Close(key) | Self::Shared(key, _) => Some(key),
             Self::Unstick(_) | Self::Stick(..) => None,
+        }
+    }
+
+    pub const fn service(&self) -> VirtualServiceId {
+        match self {
+            Self::Open(key, _) | Self::Close(key) | Self::Shared(key, _) => key.service,
+            Self::Unstick(client) | Self::Stick(client, _) => client.service,
         }
     }
 
     /// Encodes the change as a fixed-width record.
     ///
-    /// The big-endian fields and their sizes in bytes are: kind (1), reserved (1), server (2),
+    /// The big-endian fields and their sizes in bytes are: kind (1), users (1), server (2),
     /// service (2), client port (2), client address (16; IPv4 is mapped as in RFC 4291 §2.5.5.2),
-    /// source port (2) and VIP port (2). Unused fields are zero.
+    /// source port (2) and VIP port (2). Unused fields are zero. A [`SharedChange`] has its
+    /// ticket in the source port, and its epoch in the server and the source port.
     pub fn encode(&self) -> [u8; CHANGE_LEN] {
         match self {
             Self::Open(key, binding) => fields(OPEN, *binding, key),
             Self::Close(key) => fields(CLOSE, ServerId(0).into(), key),
             Self::Unstick(key) => fields(UNSTICK, ServerId(0).into(), &portless(*key)),
             Self::Stick(key, server) => fields(STICK, (*server).into(), &portless(*key)),
+            Self::Shared(key, change) => encode_shared(key, *change),
         }
     }
 
@@ -107,21 +131,111 @@ impl ConnectionChange {
             CLOSE => Ok(Self::Close(key)),
             UNSTICK => Ok(Self::Unstick(sticky(key))),
             STICK => Ok(Self::Stick(sticky(key), binding.server)),
-            kind => Err(BadRecord(kind)),
+            kind => Ok(Self::Shared(key, decode_shared(kind, bytes[1], binding)?)),
         }
     }
 }
 
+fn encode_shared(key: &ConnectionKey, change: SharedChange) -> [u8; CHANGE_LEN] {
+    let (kind, byte, server, port) = match change {
+        SharedChange::Take { wish, ticket } => match wish {
+            Wish::Join => (JOIN, 0, 0, ticket),
+            Wish::Adopt(server) => (ADOPT, 0, server.0, ticket),
+            Wish::Open(server) => (TAKE, 0, server.0, ticket),
+            Wish::Replace(server) => (REPLACE, 0, server.0, ticket),
+        },
+        SharedChange::Leave { users, last_epoch } => {
+            let [a, b, c, d] = last_epoch.to_be_bytes();
+            (
+                LEAVE,
+                users_byte(users),
+                u16::from_be_bytes([a, b]),
+                u16::from_be_bytes([c, d]),
+            )
+        }
+        SharedChange::Postpone => (POSTPONE, 0, 0, 0),
+        SharedChange::Record(binding, users) => return with_users(RECORD, binding, users, key),
+        SharedChange::Contest => (CONTEST, 0, 0, 0),
+        SharedChange::Reply {
+            slot,
+            ticket,
+            outcome,
+        } => match outcome {
+            Outcome::Granted => (GRANTED, slot, 0, ticket),
+            Outcome::Retry => (RETRY, slot, 0, ticket),
+            Outcome::NoRecord => (NO_RECORD, slot, 0, ticket),
+            Outcome::Refused => (REFUSED, slot, 0, ticket),
+        },
+    };
+    let (server, source_port) = (ServerId(server), NonZeroU16::new(port));
+    let mut bytes = fields(
+        kind,
+        Binding {
+            server,
+            source_port,
+        },
+        key,
+    );
+    bytes[1] = byte;
+    bytes
+}
+
+fn decode_shared(kind: u8, byte: u8, binding: Binding) -> Result<SharedChange, BadRecord> {
+    let (server, ticket) = (
+        binding.server,
+        binding.source_port.map_or(0, NonZeroU16::get),
+    );
+    let take = |wish| SharedChange::Take { wish, ticket };
+    let reply = |outcome| SharedChange::Reply {
+        slot: byte,
+        ticket,
+        outcome,
+    };
+    Ok(match kind {
+        JOIN => take(Wish::Join),
+        ADOPT => take(Wish::Adopt(server)),
+        TAKE => take(Wish::Open(server)),
+        REPLACE => take(Wish::Replace(server)),
+        LEAVE => SharedChange::Leave {
+            users: parse_users(byte),
+            last_epoch: u32::from(server.0) << 16 | u32::from(ticket),
+        },
+        POSTPONE => SharedChange::Postpone,
+        RECORD => SharedChange::Record(binding, parse_users(byte)),
+        CONTEST => SharedChange::Contest,
+        GRANTED => reply(Outcome::Granted),
+        RETRY => reply(Outcome::Retry),
+        NO_RECORD => reply(Outcome::NoRecord),
+        REFUSED => reply(Outcome::Refused),
+        kind => return Err(BadRecord(kind)),
+    })
+}
+
+/// Encodes the users so that a record of an address that was never shared has a zero.
+const fn users_byte(users: Users) -> u8 {
+    users.0 ^ Users::UNSHARED.0
+}
+
+const fn parse_users(byte: u8) -> Users {
+    Users(byte ^ Users::UNSHARED.0)
+}
+
+fn with_users(kind: u8, binding: Binding, users: Users, key: &ConnectionKey) -> [u8; CHANGE_LEN] {
+    let mut bytes = fields(kind, binding, key);
+    bytes[1] = users_byte(users);
+    bytes
+}
+
 /// A connection or a sticky client, as stored in a snapshot.
 pub(crate) enum SnapshotRecord {
-    Connection(ConnectionKey, Binding),
+    Connection(ConnectionKey, Binding, Users),
     Sticky(StickyKey, ServerId),
 }
 
 impl SnapshotRecord {
     pub(crate) fn encode(&self) -> [u8; CHANGE_LEN] {
         match self {
-            Self::Connection(key, binding) => fields(OPEN, *binding, key),
+            Self::Connection(key, binding, users) => with_users(OPEN, *binding, *users, key),
             Self::Sticky(key, server) => fields(STICK, (*server).into(), &portless(*key)),
         }
     }
@@ -129,7 +243,7 @@ impl SnapshotRecord {
     pub(crate) fn decode(bytes: &[u8; CHANGE_LEN]) -> Result<Self, BadRecord> {
         let (kind, binding, key) = parse(bytes);
         match kind {
-            OPEN => Ok(Self::Connection(key, binding)),
+            OPEN => Ok(Self::Connection(key, binding, parse_users(bytes[1]))),
             STICK => Ok(Self::Sticky(sticky(key), binding.server)),
             kind => Err(BadRecord(kind)),
         }
@@ -195,8 +309,8 @@ pub(crate) const fn to_ipv6_bytes(address: IpAddr) -> [u8; 16] {
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionTable {
     /// Connections of IPv4 clients, stored separately because their entries are half the size.
-    bindings4: Sharded<Key4, Binding>,
-    bindings6: Sharded<ConnectionKey, Binding>,
+    bindings4: Sharded<Key4, (Binding, Users)>,
+    bindings6: Sharded<ConnectionKey, (Binding, Users)>,
     /// Number of live connections per service and server. Entries are removed when they reach zero.
     counts: BTreeMap<(VirtualServiceId, ServerId), u64>,
     /// Number of live connections that have a source port, per service and server. Entries are
@@ -223,9 +337,30 @@ impl ConnectionTable {
     }
 
     pub fn get(&self, key: &ConnectionKey) -> Option<Binding> {
+        self.record(key).map(|(binding, _)| binding)
+    }
+
+    /// Returns a connection's binding, and the leases that use it (ADR-0037).
+    pub fn record(&self, key: &ConnectionKey) -> Option<(Binding, Users)> {
         match Key4::new(key) {
             Some(key) => self.bindings4.get(&key),
             None => self.bindings6.get(key),
+        }
+    }
+
+    /// Replaces the users of a connection, if it is in the table.
+    pub(crate) fn set_users(&mut self, key: &ConnectionKey, users: Users) {
+        if let Some((binding, before)) = self.record(key)
+            && before != users
+        {
+            self.put(*key, (binding, users));
+        }
+    }
+
+    fn put(&mut self, key: ConnectionKey, record: (Binding, Users)) -> Option<(Binding, Users)> {
+        match Key4::new(&key) {
+            Some(key) => self.bindings4.insert(key, record),
+            None => self.bindings6.insert(key, record),
         }
     }
 
@@ -235,18 +370,19 @@ impl ConnectionTable {
             .shards()
             .zip(self.bindings6.shards())
             .flat_map(merge)
+            .map(|(key, (binding, _))| (key, binding))
     }
 
     /// Iterates in the same order as [`iter`](Self::iter), freeing each shard once it has been
     /// read.
-    pub fn into_bindings(self) -> impl Iterator<Item = (ConnectionKey, Binding)> {
+    pub fn into_records(self) -> impl Iterator<Item = (ConnectionKey, (Binding, Users))> {
         self.bindings4
             .into_shards()
             .zip(self.bindings6.into_shards())
             .flat_map(merge)
     }
 
-    /// Returns the keys that are in only one of the tables, or have different bindings.
+    /// Returns the keys that are in only one of the tables, or have different records.
     pub(crate) fn changed_keys(&self, other: &Self) -> impl Iterator<Item = ConnectionKey> {
         let four = self.bindings4.changed_keys(&other.bindings4);
         let six = self.bindings6.changed_keys(&other.bindings6);
@@ -265,10 +401,7 @@ impl ConnectionTable {
 
     /// Inserts a connection. The key must not be in the table yet.
     pub(crate) fn insert(&mut self, key: ConnectionKey, binding: Binding) {
-        let old = match Key4::new(&key) {
-            Some(key) => self.bindings4.insert(key, binding),
-            None => self.bindings6.insert(key, binding),
-        };
+        let old = self.put(key, (binding, Users::UNSHARED));
         debug_assert_eq!(old, None, "a connection keeps its server");
         let pair = (key.service, binding.server);
         *self.counts.entry(pair).or_default() += 1;
@@ -279,7 +412,7 @@ impl ConnectionTable {
 
     /// Removes a connection and returns its binding, if it was in the table.
     pub(crate) fn remove(&mut self, key: &ConnectionKey) -> Option<Binding> {
-        let binding = match Key4::new(key) {
+        let (binding, _) = match Key4::new(key) {
             Some(key) => self.bindings4.remove(&key)?,
             None => self.bindings6.remove(key)?,
         };
@@ -348,14 +481,14 @@ impl Key4 {
 }
 
 /// Merges the IPv4 and IPv6 connections of one shard, in key order.
-fn merge(
+fn merge<V>(
     (four, six): (
-        impl IntoIterator<Item = (Key4, Binding)>,
-        impl IntoIterator<Item = (ConnectionKey, Binding)>,
+        impl IntoIterator<Item = (Key4, V)>,
+        impl IntoIterator<Item = (ConnectionKey, V)>,
     ),
-) -> impl Iterator<Item = (ConnectionKey, Binding)> {
+) -> impl Iterator<Item = (ConnectionKey, V)> {
     four.into_iter()
-        .map(|(key, binding)| (key.widen(), binding))
+        .map(|(key, record)| (key.widen(), record))
         .chain(six)
 }
 

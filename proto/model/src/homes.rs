@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler, Service};
 
 use crate::command::{Refusal, Response};
+use crate::holdings::AddressRole;
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::planted::{self, Bug};
 use crate::state::{ServerEntry, ServiceEntry, State};
@@ -102,15 +103,24 @@ impl State {
     }
 
     /// Makes `next` the `current` set of each service whose version is still the given one. Fails
-    /// unless `epoch` is current.
+    /// unless `epoch` is current. With node leases, it skips the services that `epoch` does not hold.
     pub(crate) fn settle(
         &mut self,
         epoch: Epoch,
         services: Vec<(VirtualServiceId, u32)>,
     ) -> Result<Response, Refusal> {
-        self.current_ownership(epoch)?;
+        if !self.has_node_leases() {
+            self.current_ownership(epoch)?;
+        }
         let mut released = Vec::new();
         for (id, version) in services {
+            let is_shared = match self.writer_role(epoch, id) {
+                Ok(AddressRole::Holder { .. }) => false,
+                Ok(AddressRole::Shared {
+                    is_holder: true, ..
+                }) => true,
+                Ok(AddressRole::Shared { .. } | AddressRole::None) | Err(_) => continue,
+            };
             if let Some(homes) = self.homes.services.get_mut(&id)
                 && (homes.version == version || planted::is(Bug::SettleAnyVersion))
                 && !homes.is_settled()
@@ -118,6 +128,10 @@ impl State {
                 released.extend(homes.current.iter().map(|it| (id, it.server)));
                 homes.current.clone_from(&homes.next);
                 homes.has_orphans = false;
+                if is_shared {
+                    // A wish for an old home must not become a record any more (ADR-0037).
+                    homes.version = advance(&mut self.homes.last_version);
+                }
             }
         }
         self.drop_removed(&released);
@@ -130,10 +144,14 @@ impl State {
         epoch: Epoch,
         services: &[VirtualServiceId],
     ) -> Result<Response, Refusal> {
-        self.current_ownership(epoch)?;
+        if !self.has_node_leases() {
+            self.current_ownership(epoch)?;
+        }
         let mut is_changed = false;
         for id in services {
-            if let Some(homes) = self.homes.services.get_mut(id) {
+            if matches!(self.writer_role(epoch, *id), Ok(AddressRole::Holder { .. }))
+                && let Some(homes) = self.homes.services.get_mut(id)
+            {
                 is_changed |= !std::mem::replace(&mut homes.is_hashed, true);
             }
         }

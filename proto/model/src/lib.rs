@@ -36,6 +36,7 @@ pub mod preemption;
 pub mod revoked;
 pub mod server;
 mod sharded;
+pub mod sharing;
 pub mod snapshot;
 pub mod source_ports;
 pub mod state;

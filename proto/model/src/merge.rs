@@ -17,6 +17,7 @@ use crate::health::{
 use crate::homes::HomeServer;
 use crate::ids::{ConfigNumber, Epoch, ServerId, VirtualServiceId};
 use crate::numbering::Numbered;
+use crate::sharing::{SharedChange, Users};
 use crate::state::{ServerEntry, ServiceEntry, State};
 use crate::sticky::StickyKey;
 
@@ -142,12 +143,25 @@ impl Merger {
         // Opening a connection also binds its client, perhaps to another server than in the fork.
         let mut rebound = BTreeSet::new();
         for key in keys {
-            let (known, wanted) = (group.connections.get(&key), self.binding(fork, key));
+            let (known, wanted) = (group.connections.record(&key), self.record(fork, key));
             if known == wanted {
                 continue;
             }
-            records.extend(known.map(|_| ConnectionChange::Close(key)));
-            if let Some(binding) = wanted {
+            let is_same = known.map(|it| it.0) == wanted.map(|it| it.0);
+            records.extend(
+                known
+                    .filter(|_| !is_same)
+                    .map(|_| ConnectionChange::Close(key)),
+            );
+            let Some((binding, users)) = wanted else {
+                continue;
+            };
+            if is_same || users != Users::UNSHARED {
+                opened.push(ConnectionChange::Shared(
+                    key,
+                    SharedChange::Record(binding, users),
+                ));
+            } else {
                 opened.push(ConnectionChange::Open(key, binding));
                 rebound.extend(group.sticky_key(key.service, key.client));
             }
@@ -208,18 +222,18 @@ impl Merger {
         }
         let keys = fork.connections.iter().filter_map(|(own, _)| key(own));
         let gone = group.connections.iter().map(|(key, _)| key);
-        let gone = gone.filter(|key| self.binding(fork, *key).is_none());
+        let gone = gone.filter(|key| self.record(fork, *key).is_none());
         let clients = fork.sticky.iter().filter_map(|(own, _)| client(own));
         let clients = clients.chain(group.sticky.iter().map(|(client, _)| client));
         (keys.chain(gone).collect(), clients.collect())
     }
 
     /// Looks up a connection in the fork. The key and the result have the group's IDs.
-    fn binding(&self, fork: &State, key: ConnectionKey) -> Option<Binding> {
+    fn record(&self, fork: &State, key: ConnectionKey) -> Option<(Binding, Users)> {
         let service = self.services.in_fork(key.service)?;
-        let binding = fork.connections.get(&ConnectionKey { service, ..key })?;
+        let (binding, users) = fork.connections.record(&ConnectionKey { service, ..key })?;
         let server = self.servers.in_group(binding.server)?;
-        Some(Binding { server, ..binding })
+        Some((Binding { server, ..binding }, users))
     }
 
     /// Looks up a sticky client in the fork. As after a change of the configuration, a client is

@@ -106,10 +106,22 @@ pub enum Bug {
     OverflowRefused,
     /// The active ATM does not note that it has forwarded a packet without an entry.
     UntrackedForgotten,
+    /// A packet for a shared address goes home without a record although its slot is watched.
+    WatchedGoesHome,
+    /// A wish replaces the record that another ATM has made for the connection.
+    LastRecordWins,
+    /// A record of a shared address ends with the first user that leaves.
+    AnyUserCloses,
+    /// A wish becomes a record although the homes have changed since it was decided.
+    WishUnfenced,
+    /// The homes of a shared address are settled without waiting for silent connections.
+    SharedSettleEarly,
+    /// An ATM forwards by a record without becoming one of its users.
+    ForwardWithoutJoin,
 }
 
 impl Bug {
-    pub const ALL: [Self; 45] = [
+    pub const ALL: [Self; 51] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -155,6 +167,12 @@ impl Bug {
         Self::ShortRecorded,
         Self::OverflowRefused,
         Self::UntrackedForgotten,
+        Self::WatchedGoesHome,
+        Self::LastRecordWins,
+        Self::AnyUserCloses,
+        Self::WishUnfenced,
+        Self::SharedSettleEarly,
+        Self::ForwardWithoutJoin,
     ];
 
     /// Returns the name that `--bug` and the environment variable `ATM_PLANTED` accept.
@@ -206,6 +224,12 @@ impl Bug {
             Self::ShortRecorded => "short-recorded",
             Self::OverflowRefused => "overflow-refused",
             Self::UntrackedForgotten => "untracked-forgotten",
+            Self::WatchedGoesHome => "watched-goes-home",
+            Self::LastRecordWins => "last-record-wins",
+            Self::AnyUserCloses => "any-user-closes",
+            Self::WishUnfenced => "wish-unfenced",
+            Self::SharedSettleEarly => "shared-settle-early",
+            Self::ForwardWithoutJoin => "forward-without-join",
         }
     }
 }

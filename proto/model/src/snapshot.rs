@@ -10,6 +10,7 @@ use crate::connections::{BadRecord, CHANGE_LEN, SnapshotRecord};
 use crate::invariants::Violation;
 use crate::level::{Level, UnknownLevel};
 use crate::planted::{self, Bug};
+use crate::sharing::Users;
 use crate::state::State;
 use crate::stored::{MalformedRecord, Stored};
 
@@ -54,8 +55,8 @@ impl State {
         write(&head);
         let left_out = usize::from(planted::is(Bug::SnapshotMissingAnEntry));
         let carried = self.connections.len().saturating_sub(left_out);
-        for (key, binding) in self.connections.into_bindings().take(carried) {
-            write(&SnapshotRecord::Connection(key, binding).encode());
+        for (key, (binding, users)) in self.connections.into_records().take(carried) {
+            write(&SnapshotRecord::Connection(key, binding, users).encode());
         }
         for (key, server) in self.sticky.iter() {
             write(&SnapshotRecord::Sticky(key, server).encode());
@@ -93,10 +94,11 @@ impl State {
     ) -> Result<(), BadSnapshot> {
         for (position, entry) in entries.enumerate() {
             match entry? {
-                SnapshotRecord::Connection(key, binding)
-                    if self.connections.get(&key).is_none() =>
+                SnapshotRecord::Connection(key, binding, users)
+                    if self.connections.get(&key).is_none() && users != Users::NONE =>
                 {
                     self.insert_connection(key, binding);
+                    self.connections.set_users(&key, users);
                 }
                 SnapshotRecord::Sticky(key, server)
                     if self.sticky.get(&key).is_none()

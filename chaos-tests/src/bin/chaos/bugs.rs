@@ -139,6 +139,12 @@ const fn setting_for(bug: Bug) -> (usize, &'static str) {
         | Bug::LastingNotRecorded
         | Bug::ShortRecorded
         | Bug::OverflowRefused
+        | Bug::WatchedGoesHome
+        | Bug::LastRecordWins
+        | Bug::AnyUserCloses
+        | Bug::WishUnfenced
+        | Bug::SharedSettleEarly
+        | Bug::ForwardWithoutJoin
         | Bug::UntrackedForgotten => (3, "process,operation"),
     }
 }

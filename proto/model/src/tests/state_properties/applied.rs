@@ -396,7 +396,9 @@ fn clients_stick(before: &State, after: &State, response: &Response) -> Checked 
                         expected.insert(client, binding.server);
                     }
                 }
-                ConnectionChange::Stick(..) => unreachable!("histories have no merge"),
+                ConnectionChange::Stick(..) | ConnectionChange::Shared(..) => {
+                    unreachable!("histories have no merge")
+                }
                 ConnectionChange::Unstick(client) => {
                     expected.remove(client);
                 }
