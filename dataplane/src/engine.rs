@@ -69,6 +69,7 @@ pub(crate) enum EngineRequest {
     Withheld(bool, BTreeSet<IpAddr>),
     AskTieBreaker(Hop, Request),
     Commit(Vec<ConnectionChange>),
+    ExpectSnapshot,
     Replace(Replacement),
     Refuse(ConnectionKey),
     Barrier(oneshot::Sender<()>),
@@ -513,6 +514,7 @@ impl Engine {
                         return;
                     }
                 }
+                EngineRequest::ExpectSnapshot => self.forwarder.expect_snapshot(),
                 EngineRequest::Replace(with) => {
                     self.withdraw_homes(now);
                     self.replacement = Some(with);

@@ -2,6 +2,7 @@
 
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{Epoch, VirtualServiceId};
+use model::sharing::SharedChange;
 use model::sticky::StickyKey;
 use tokio::sync::mpsc;
 
@@ -12,6 +13,14 @@ pub enum SyncEvent {
     Open(ConnectionKey, Binding),
     /// A connection has ended.
     Close(ConnectionKey),
+    /// A request for a shared address (ADR-0037), which holds only in the epoch of its lease.
+    Shared {
+        epoch: Epoch,
+        key: ConnectionKey,
+        change: SharedChange,
+        /// The last version of the homes in the table by which it was decided.
+        seen: u32,
+    },
     /// A sticky client has expired.
     Unstick(StickyKey),
     /// The homes of a service may move to this version of its server set (ADR-0032). That holds

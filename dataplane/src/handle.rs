@@ -451,6 +451,12 @@ impl Handle {
         Ok(())
     }
 
+    /// Announces that the next table belongs to a snapshot. With node leases, the engine serves no
+    /// address from then until it has loaded the connections of [`replace`](Self::replace).
+    pub async fn expect_snapshot(&self) -> Result<(), Gone> {
+        self.send(EngineRequest::ExpectSnapshot).await
+    }
+
     /// Replaces the connections and sticky clients with those of a snapshot. Forwarding continues
     /// meanwhile, but other requests wait.
     pub async fn replace(&self, with: Replacement) -> Result<(), Gone> {

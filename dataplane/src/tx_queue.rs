@@ -13,6 +13,7 @@ use model::Instant;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{Epoch, VirtualServiceId};
 use model::planted::{self, Bug};
+use model::sharing::SharedChange;
 use model::sticky::StickyKey;
 use rustix::io::Errno;
 use tracing::warn;
@@ -390,6 +391,17 @@ impl Sink for TxQueue {
 
     fn unstick(&mut self, key: StickyKey) -> bool {
         self.send_event(SyncEvent::Unstick(key))
+    }
+
+    fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
+        self.authorised.is_some_and(|epoch| {
+            self.send_event(SyncEvent::Shared {
+                epoch,
+                key,
+                change,
+                seen,
+            })
+        })
     }
 
     fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {

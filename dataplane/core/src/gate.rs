@@ -1,9 +1,9 @@
 //! Blocks the forwarder's output unless this ATM holds a valid lease (P1).
 //!
 //! Invariant: only this file calls [`Sink::transmit`], [`Sink::deliver`], [`Sink::relay`],
-//! [`Sink::open`], [`Sink::close`], [`Sink::unstick`] and [`Sink::settle`]. Sending on behalf of a
-//! VIP needs a [`TxPermit`], which exists only within a call whose `now` is before the lease's
-//! deadline.
+//! [`Sink::open`], [`Sink::close`], [`Sink::share`], [`Sink::unstick`] and [`Sink::settle`].
+//! Sending on behalf of a VIP needs a [`TxPermit`], which exists only within a call whose `now` is
+//! before the lease's deadline.
 //!
 //! Without the lease, an ATM can only resolve next hops from its own address ([`solicit`]), tell
 //! its group what it does ([`broadcast`]), and pass packets to another ATM ([`relay`]).
@@ -18,6 +18,7 @@ use model::connections::{Binding, ConnectionKey};
 use model::ids::{Epoch, VirtualServiceId};
 use model::lease::Lease;
 use model::planted::{self, Bug};
+use model::sharing::SharedChange;
 use model::sticky::StickyKey;
 
 use crate::neighbour::UNRESOLVED;
@@ -128,6 +129,11 @@ impl<S: Sink> TxPermit<'_, S> {
     #[must_use]
     pub(crate) fn close(&mut self, key: ConnectionKey) -> bool {
         self.out.close(key)
+    }
+
+    #[must_use]
+    pub(crate) fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
+        self.out.share(key, change, seen)
     }
 
     #[must_use]
@@ -253,6 +259,10 @@ impl<S: Sink> Sink for Resolving<'_, S> {
 
     fn close(&mut self, key: ConnectionKey) -> bool {
         self.out.close(key)
+    }
+
+    fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
+        self.out.share(key, change, seen)
     }
 
     fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {

@@ -3,6 +3,7 @@
 use model::Instant;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::VirtualServiceId;
+use model::sharing::SharedChange;
 use model::sticky::StickyKey;
 
 use crate::{FlowKey, IfaceId, TsoParams};
@@ -45,6 +46,12 @@ pub trait Sink {
     /// Requests replication of a connection's end. Returns `false` if the queue is full; the
     /// forwarder retries later.
     fn close(&mut self, key: ConnectionKey) -> bool;
+
+    /// Requests a change to the record of a shared address (ADR-0037). `seen` is the last version
+    /// of the homes in the table. Returns `false` if the queue is full.
+    fn share(&mut self, _key: ConnectionKey, _change: SharedChange, _seen: u32) -> bool {
+        false
+    }
 
     /// Requests that all ATMs forget a sticky client. Returns `false` if the queue is full; the
     /// forwarder retries later.

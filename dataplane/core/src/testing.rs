@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use model::connections::{Binding, ConnectionKey};
 use model::ids::VirtualServiceId;
+use model::sharing::SharedChange;
 use model::sticky::StickyKey;
 use pnet_packet::arp::{ArpHardwareTypes, ArpOperation, MutableArpPacket};
 use pnet_packet::ethernet::{EtherType, EtherTypes, MutableEthernetPacket};
@@ -37,6 +38,8 @@ pub struct Recorder {
     pub opened: Vec<(ConnectionKey, Binding)>,
     /// The requested close records.
     pub closed: Vec<ConnectionKey>,
+    /// The requests for shared addresses, each with the last version of the homes.
+    pub shared: Vec<(ConnectionKey, SharedChange, u32)>,
     /// The requested unstick records.
     pub unstuck: Vec<StickyKey>,
     /// The requests to settle a service, with the version of its homes.
@@ -71,6 +74,13 @@ impl Sink for Recorder {
     fn close(&mut self, key: ConnectionKey) -> bool {
         if !self.full {
             self.closed.push(key);
+        }
+        !self.full
+    }
+
+    fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
+        if !self.full {
+            self.shared.push((key, change, seen));
         }
         !self.full
     }

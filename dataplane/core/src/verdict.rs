@@ -63,6 +63,8 @@ pub enum DropReason {
     HoldExpired,
     /// The frame was held, but the replicated state rejected its sync record.
     RecordRefused,
+    /// The segment needs a record at a shared address, and too many unknown ones have come.
+    RecordLimited,
     /// There is no route to the server, or the next hop's MAC address is not resolved.
     NoNeighbour,
     /// The packet is from a server behind NAT, and this ATM has no route to its destination.
@@ -153,6 +155,7 @@ impl DropReason {
             Self::AlreadyHeld => "its connection waits for its record, and holds as much as it may",
             Self::HoldExpired => "its connection's record was not committed in time",
             Self::RecordRefused => "its connection's record was refused",
+            Self::RecordLimited => "too many packets of unknown connections need a record",
             Self::NoNeighbour => "the MAC address of the next hop is not known",
             Self::NoRoute => "from a server behind NAT, and this ATM has no route to the client",
             Self::NoOwnAddress => "this ATM has no address of the tunnel's IP version",
@@ -264,6 +267,7 @@ verdicts! {
     AlreadyHeld "already-held"
     HoldExpired "hold-expired"
     RecordRefused "record-refused"
+    RecordLimited "record-limited"
     NoNeighbour "no-neighbour"
     NoRoute "no-route"
     NoOwnAddress "no-own-address"

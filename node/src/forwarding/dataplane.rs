@@ -690,6 +690,7 @@ impl Applied for Dataplane {
             if last.state.current().is_none() {
                 return;
             }
+            let _reported_below = self.handle.expect_snapshot().await;
             self.set_state(last).await;
             let with = Replacement::new(connections, sticky.into_servers());
             if self.handle.replace(with).await.is_err() {

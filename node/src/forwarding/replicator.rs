@@ -14,6 +14,7 @@ use futures_util::future::join3;
 use model::command::{BATCH_CHANGES_MAX, Command, Control, Response};
 use model::connections::ConnectionChange;
 use model::ids::{Epoch, VirtualServiceId};
+use model::sharing::SharedChange;
 use tokio::sync::mpsc;
 use tracing::debug;
 
@@ -84,13 +85,27 @@ impl Replicator {
         settles: mpsc::Sender<SettleRequest>,
         marks: mpsc::Sender<VirtualServiceId>,
     ) {
-        let mut batch = Vec::new();
+        let (mut batch, mut number) = (Vec::new(), 0);
         while events.recv_many(&mut batch, BATCH_CHANGES_MAX).await > 0 {
+            let current = self.node.forwarding_lease().map(|lease| lease.epoch);
+            let mut oldest_seen = None;
             let (mut changes, mut requests) = (Vec::with_capacity(batch.len()), Vec::new());
             for event in batch.drain(..) {
                 match event {
                     SyncEvent::Open(key, to) => changes.push(ConnectionChange::Open(key, to)),
                     SyncEvent::Close(key) => changes.push(ConnectionChange::Close(key)),
+                    SyncEvent::Shared {
+                        epoch,
+                        key,
+                        change,
+                        seen,
+                    } => {
+                        // The engine has given up the requests of an earlier lease.
+                        if current.is_none_or(|current| current == epoch) {
+                            oldest_seen.get_or_insert(seen);
+                            changes.push(ConnectionChange::Shared(key, change));
+                        }
+                    }
                     SyncEvent::Unstick(key) => changes.push(ConnectionChange::Unstick(key)),
                     SyncEvent::Settle(epoch, id, version) => requests.push((epoch, id, version)),
                     SyncEvent::MarkHashed(id) => {
@@ -99,7 +114,9 @@ impl Replicator {
                 }
             }
             if !changes.is_empty() {
-                self.propose(changes).await;
+                number += 1;
+                self.propose(current, number, oldest_seen.unwrap_or(0), changes)
+                    .await;
             }
             for request in requests {
                 let _repeated_if_full = settles.try_send(request);
@@ -111,13 +128,13 @@ impl Replicator {
     async fn settle(&self, mut requests: mpsc::Receiver<SettleRequest>) {
         let mut batch = Vec::new();
         while requests.recv_many(&mut batch, SETTLES_MAX).await > 0 {
-            let lease = self.node.lease.current();
+            let lease = self.node.forwarding_lease();
             let control = lease.and_then(|lease| settlement(lease.epoch, &batch));
             batch.clear();
             let Some(command) = control.map(Command::Control) else {
                 continue;
             };
-            match self.node.propose(&command, COMMIT_TIMEOUT).await {
+            match self.node.propose_as_member(&command, COMMIT_TIMEOUT).await {
                 Ok((Response::Changed(true), _)) => {
                     self.counters.settled.fetch_add(1, Ordering::Relaxed);
                 }
@@ -131,36 +148,43 @@ impl Replicator {
         let mut batch = Vec::new();
         while requests.recv_many(&mut batch, SETTLES_MAX).await > 0 {
             let services: BTreeSet<_> = batch.drain(..).collect();
-            let Some(lease) = self.node.lease.current() else {
+            let Some(lease) = self.node.forwarding_lease() else {
                 continue;
             };
             let command = Command::Control(Control::MarkHashed {
                 epoch: lease.epoch,
                 services: services.into_iter().collect(),
             });
-            if let Err(error) = self.node.propose(&command, COMMIT_TIMEOUT).await {
+            if let Err(error) = self.node.propose_as_member(&command, COMMIT_TIMEOUT).await {
                 debug!(%error, "services not marked as hashed");
             }
         }
     }
 
-    async fn propose(&self, changes: Vec<ConnectionChange>) {
-        let Some(lease) = self.node.lease.current() else {
+    async fn propose(
+        &self,
+        epoch: Option<Epoch>,
+        batch: u64,
+        seen: u32,
+        changes: Vec<ConnectionChange>,
+    ) {
+        let Some(epoch) = epoch else {
             return self.refuse(&changes).await;
         };
-        let command = Command::connections(lease.epoch, changes.clone());
+        let command = Command::Connections {
+            epoch,
+            batch,
+            seen,
+            changes: changes.clone(),
+        };
         self.counters.entries.fetch_add(1, Ordering::Relaxed);
-        let outcome = self.node.propose(&command, COMMIT_TIMEOUT).await;
+        let outcome = self.node.propose_as_member(&command, COMMIT_TIMEOUT).await;
         match outcome.map(|(response, _)| response) {
             Ok(Response::Connections {
-                accepted,
-                refused,
-                not_stuck,
+                refused, not_stuck, ..
             }) => {
-                // Subtract the `not_stuck` changes that the state machine itself added to
-                // `accepted`.
                 let not_stuck = u64::from(not_stuck);
-                let committed = (accepted.len() as u64).saturating_sub(not_stuck);
+                let committed = changes.len().saturating_sub(refused.len()) as u64;
                 self.counters
                     .committed
                     .fetch_add(committed, Ordering::Relaxed);
@@ -193,7 +217,8 @@ impl Replicator {
             .refused
             .fetch_add(changes.len() as u64, Ordering::Relaxed);
         for change in changes {
-            if let ConnectionChange::Open(key, _) = change
+            if let ConnectionChange::Open(key, _)
+            | ConnectionChange::Shared(key, SharedChange::Take { .. }) = change
                 && self.engine.refuse(*key).await.is_err()
             {
                 return;

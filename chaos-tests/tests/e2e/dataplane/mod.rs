@@ -87,7 +87,9 @@ impl Router {
                     SyncEvent::Open(key, binding) => ConnectionChange::Open(key, binding),
                     SyncEvent::Close(key) => ConnectionChange::Close(key),
                     SyncEvent::Unstick(key) => ConnectionChange::Unstick(key),
-                    SyncEvent::Settle(..) | SyncEvent::MarkHashed(_) => continue,
+                    SyncEvent::Settle(..) | SyncEvent::MarkHashed(_) | SyncEvent::Shared { .. } => {
+                        continue;
+                    }
                 };
                 if replicator.commit(vec![change]).await.is_err() {
                     return;

@@ -7,6 +7,7 @@ use conf::Protocol;
 use model::Instant;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
+use model::sharing::Users;
 
 use super::held::SlotId;
 use super::sequence::Trust;
@@ -133,6 +134,8 @@ pub(crate) enum FlowState {
     Reset,
     /// The close record is being replicated. `seen` is the time at which it was requested.
     Leaving,
+    /// Other ATMs forward the connection and expire it, so it has no timer here (ADR-0037).
+    Remote,
 }
 
 impl FlowState {
@@ -149,6 +152,7 @@ impl FlowState {
             Self::Closing | Self::Finishing | Self::HalfClosed => "closing",
             Self::Reset => "reset",
             Self::Leaving => "leaving",
+            Self::Remote => "remote",
         }
     }
 
@@ -172,7 +176,7 @@ impl FlowState {
 
     /// Returns whether the connection keeps a sticky client on its server.
     pub(super) const fn is_open(self) -> bool {
-        self.is_live() || matches!(self, Self::Inherited | Self::Idle)
+        self.is_live() || matches!(self, Self::Inherited | Self::Idle | Self::Remote)
     }
 
     /// Returns the expiry queue for this state, or `None` if it uses the timer wheel.
@@ -185,7 +189,7 @@ impl FlowState {
             (Self::Idle, Protocol::Udp) => Some(ExpiryQueue::IdleUdp),
             (Self::Leaving, _) => Some(ExpiryQueue::Leaving),
             (Self::Gone | Self::Pending | Self::Established | Self::Inherited, _) => None,
-            (Self::Finishing | Self::HalfClosed, _) => None,
+            (Self::Finishing | Self::HalfClosed | Self::Remote, _) => None,
         }
     }
 
@@ -201,7 +205,7 @@ impl FlowState {
 /// The replication status of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SyncState {
-    /// The connection is not replicated.
+    /// The connection is not replicated. At a shared address, it has lasted at its home.
     Local,
     /// The connection's open record has been requested but is not committed yet.
     Requested,
@@ -215,6 +219,9 @@ pub(crate) enum SyncState {
     Home,
     /// As `Home`, but its open record has been requested in the background.
     Recording,
+    /// The address is shared, and this ATM may forward by the record: its latest request for the
+    /// key was granted (ADR-0037).
+    Joined,
 }
 
 impl SyncState {
@@ -237,7 +244,7 @@ impl SyncState {
     pub(crate) const fn is_recorded(self) -> bool {
         matches!(
             self,
-            Self::Committed | Self::CloseRequested | Self::Reopening
+            Self::Committed | Self::CloseRequested | Self::Reopening | Self::Joined
         )
     }
 }
@@ -277,11 +284,16 @@ pub(crate) struct Connection {
     /// The sequence number of the client's SYN, and later that of its FIN.
     pub(super) sequence: u32,
     pub(super) trust: Trust,
+    /// The users of the connection's record, if it has one.
+    pub(super) users: Users,
 }
 
 const _: () = assert!(size_of::<Connection>() == 64, "one line of the cache");
 
 impl Connection {
+    /// The server of a connection that has no wish of its own. No server has this ID.
+    pub(crate) const NO_SERVER: ServerId = ServerId(0);
+
     /// Returns the service and the server, which must stay configured for this connection.
     pub(super) const fn offer(&self) -> (VirtualServiceId, ServerId) {
         (self.flow.service(), self.binding.server)
@@ -295,6 +307,11 @@ impl Connection {
     /// Returns whether the connection is waiting for its sync record.
     pub(crate) fn waits(&self) -> bool {
         self.state == FlowState::Pending
+    }
+
+    /// Returns the connection's server, unless it waits for a record to learn it.
+    pub(crate) fn server(&self) -> Option<ServerId> {
+        Some(self.binding.server).filter(|server| *server != Self::NO_SERVER || !self.waits())
     }
 
     /// Returns whether the connection is established.
@@ -359,7 +376,7 @@ impl Connection {
     /// connection, because the FIN or RST may have been forged and ignored by the server.
     pub(super) fn after(&self, kind: SegmentKind, now: Instant) -> FlowState {
         match (self.protocol, self.state, kind) {
-            (_, FlowState::Gone | FlowState::Pending, _) => self.state,
+            (_, FlowState::Gone | FlowState::Pending | FlowState::Remote, _) => self.state,
             (Protocol::Udp, FlowState::Exchange, _) if now < self.seen + EXCHANGE_MAX => self.state,
             (Protocol::Udp, FlowState::Leaving, _) => FlowState::Exchange,
             (Protocol::Udp, _, _) => FlowState::Established,
@@ -400,6 +417,7 @@ mod tests {
 
     fn entry(protocol: Protocol, state: FlowState) -> Connection {
         Connection {
+            users: Users::UNSHARED,
             flow: Flow::new([192, 0, 2, 1].into(), 1, VirtualServiceId(1), 1),
             binding: ServerId(1).into(),
             reverse_key: None,

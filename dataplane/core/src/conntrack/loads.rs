@@ -1,6 +1,6 @@
 //! Counts the connections of each server by virtual service.
 //!
-//! Invariant: the counts match the entries of the connection table.
+//! Invariant: the counts match the entries of the connection table, except the remote ones.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,9 @@ impl LoadTable {
         before: FlowState,
         after: FlowState,
     ) {
-        let is_live = |state: FlowState| (state != FlowState::Gone).then(|| state.is_live());
+        let is_live = |state: FlowState| {
+            (!matches!(state, FlowState::Gone | FlowState::Remote)).then(|| state.is_live())
+        };
         let (before, after) = (is_live(before), is_live(after));
         if before == after {
             return;

@@ -6,6 +6,7 @@
 //! This module knows nothing of packet formats, the sink or the lease.
 
 mod clients;
+mod duties;
 mod entry;
 mod expiry;
 mod handshakes;
@@ -33,10 +34,12 @@ use model::Instant;
 use model::connections::{Binding, ConnectionTable};
 use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
+use model::sharing::Users;
 
 use crate::hashing::ConfigSet;
 use crate::{DropReason, FastPath, FlowKey, HashSeed, Limits, Offload};
 use clients::Clients;
+pub(crate) use duties::{Duties, Duty};
 pub(crate) use entry::{Connection, Flow, SegmentKind, SyncState};
 use entry::{FlowState, GRACE, HOLD_MAX, LINGER};
 pub(crate) use expiry::{Expiry, idle_max};
@@ -64,7 +67,7 @@ const ENTRIES_MAX: usize = 3 * conf::NUM_CONNECTIONS_MAX as usize;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
     /// One of `pending`, `half-open`, `exchange`, `established`, `inherited`, `idle`, `closing`,
-    /// `reset` and `leaving`.
+    /// `reset`, `leaving` and `remote`. The last means that only other ATMs forward it.
     pub state: &'static str,
     /// The time since the last packet, or since the failover.
     pub idle: Duration,
@@ -115,6 +118,7 @@ pub(crate) struct Connections {
     active: bool,
     next_sweep: Instant,
     offers: Offers,
+    pub(crate) duties: Duties,
     scan: TableScan,
 }
 
@@ -144,6 +148,7 @@ impl Connections {
             active: false,
             next_sweep: Instant::BOOT,
             offers: Offers::default(),
+            duties: Duties::default(),
             scan: TableScan::OVER,
         }
     }
@@ -303,10 +308,11 @@ impl Connections {
     /// Gives up a pending connection. If an earlier connection with its key is still committed, the
     /// entry stays until that is closed. The caller must have taken the held packets.
     pub(crate) fn abandon(&mut self, id: u32) {
-        if self.get(id).is_some_and(|entry| entry.record.is_recorded()) {
-            self.leave(id, self.latest);
-        } else {
-            self.remove(id);
+        match self.get(id).filter(|entry| entry.record.is_recorded()) {
+            Some(entry) if self.duties.of(entry.flow.service()) == Duty::All => {
+                self.leave(id, self.latest);
+            }
+            Some(_) | None => self.abandon_keeping_record(id),
         }
     }
 
@@ -352,7 +358,11 @@ impl Connections {
         } else {
             FlowState::Established
         };
-        Some(self.insert(flow, protocol, binding, state, SyncState::Committed, now))
+        let id = self.insert(flow, protocol, binding, state, SyncState::Committed, now);
+        if self.duties.of(flow.service()) != Duty::All {
+            self.restart(id, now);
+        }
+        Some(id)
     }
 
     /// Marks a connection's record as committed. A pending connection takes the record's binding,
@@ -548,7 +558,7 @@ impl Connections {
         if entry.state != after
             || !matches!(
                 after,
-                FlowState::Gone | FlowState::Pending | FlowState::Exchange
+                FlowState::Gone | FlowState::Pending | FlowState::Exchange | FlowState::Remote
             )
         {
             self.set_state(id, after, now);
@@ -573,7 +583,7 @@ impl Connections {
     /// close record was committed.
     pub(crate) fn reopened(&mut self, id: u32) {
         if let Some(entry) = self.entries.get_mut(id as usize) {
-            entry.record = SyncState::Requested;
+            (entry.record, entry.users) = (SyncState::Requested, Users::UNSHARED);
         }
     }
 
@@ -641,6 +651,7 @@ impl Connections {
             held: None,
             sequence: 0,
             trust: Trust::None,
+            users: Users::UNSHARED,
         };
         self.unrecorded.add(&entry);
         if !record.relies_on_home() {
@@ -688,6 +699,9 @@ impl Connections {
         }
         self.scan.refresh(id);
         self.count(id, flow, server, before, state);
+        if state == FlowState::Remote {
+            return self.wheel.cancel(id);
+        }
         if !self.has_timers() {
             return;
         }

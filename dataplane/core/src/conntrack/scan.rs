@@ -8,11 +8,13 @@
 use std::ops::Range;
 
 use model::Instant;
+use model::ids::VirtualServiceId;
+use model::sharing::Users;
 
 use super::entry::{Flow, FlowState, SyncState};
-use super::sequence::Trust;
 use super::wheel::ExpiryQueue;
 use super::{Connections, Offers};
+use crate::hashing::ConfigMap;
 
 /// The number of entries visited in one scan step, which takes about 100 µs.
 const SLICE: u32 = 1024;
@@ -28,6 +30,9 @@ pub(super) struct TableScan {
     /// running.
     stale: Vec<u64>,
     ownership_began: Instant,
+    /// The services and users whose entries are inherited, or `None` for all entries. With
+    /// [`Users::ALL`], this ATM has a new role for the service.
+    only: Option<ConfigMap<VirtualServiceId, Users>>,
     /// Set if the scan removes unreplicated connections.
     forgets: bool,
 }
@@ -37,6 +42,7 @@ impl TableScan {
         left: 0..0,
         stale: Vec::new(),
         ownership_began: Instant::BOOT,
+        only: None,
         forgets: false,
     };
 
@@ -82,6 +88,29 @@ impl Connections {
         self.latest = now;
         self.next_sweep = now;
         self.wheel.skip_to(now);
+        self.scan.only = None;
+        self.mark_stale(now);
+    }
+
+    /// Restarts the timeouts of the entries that have one of these users, because this ATM's duty
+    /// for them has changed. All other entries stay as they are.
+    pub(crate) fn inherit_some(&mut self, changed: &[(VirtualServiceId, Users)], now: Instant) {
+        if self.scan.is_inheriting() && self.scan.only.is_none() {
+            // Finish the new epoch first, so that its new entries are not inherited again.
+            for id in self.scan.left.clone() {
+                self.inherit(id);
+            }
+        }
+        let only = self.scan.only.get_or_insert_default();
+        for (service, users) in changed {
+            let known = only.entry(*service).or_default();
+            *known = known.with(*users);
+        }
+        self.latest = now;
+        self.mark_stale(now);
+    }
+
+    fn mark_stale(&mut self, now: Instant) {
         self.scan.stale = vec![u64::MAX; self.entries.len().div_ceil(64)];
         self.scan.ownership_began = now;
         self.begin_scan();
@@ -175,15 +204,25 @@ impl Connections {
 
     #[cold]
     fn inherit_if_stale(&mut self, id: u32) {
-        if self.scan.is_stale(id) {
-            let entry = &mut self.entries[id as usize];
-            // Another connection may have taken these ports while this ATM was not active.
-            entry.trust = Trust::None;
-            // The log refuses the batches of earlier epochs (ADR-0002).
-            if entry.record == SyncState::CloseRequested {
-                entry.record = SyncState::Committed;
-            }
-            self.set_state(id, FlowState::Inherited, self.scan.ownership_began);
+        if !self.scan.is_stale(id) {
+            return;
         }
+        self.scan.refresh(id);
+        let entry = &mut self.entries[id as usize];
+        let only = self.scan.only.as_ref();
+        let users = only.map(|only| only.get(&entry.flow.service()).copied().unwrap_or_default());
+        if entry.state == FlowState::Gone
+            || entry.waits()
+            || users.is_some_and(|users| !users.overlaps(entry.users))
+        {
+            return;
+        }
+        // The log refuses the batches of earlier epochs (ADR-0002), but not those of earlier roles.
+        if (entry.record == SyncState::CloseRequested && users.is_none())
+            || (entry.record == SyncState::Joined && users.is_none_or(|users| users == Users::ALL))
+        {
+            entry.record = SyncState::Committed;
+        }
+        self.restart(id, self.scan.ownership_began);
     }
 }

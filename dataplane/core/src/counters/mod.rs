@@ -58,6 +58,8 @@ pub enum Event {
     ConnectionAtHome,
     /// A TCP connection without an entry got one at its home server. It also counts as opened.
     ConnectionAdopted,
+    /// This ATM became a user of the record of an existing connection to a shared address.
+    ConnectionJoined,
     /// A packet was forwarded to or from its home server, and its connection got no entry.
     PacketUntracked,
     /// A connection ended after a FIN or an RST.
@@ -100,6 +102,7 @@ impl Event {
         Self::ConnectionOpened,
         Self::ConnectionAtHome,
         Self::ConnectionAdopted,
+        Self::ConnectionJoined,
         Self::PacketUntracked,
         Self::ConnectionClosed,
         Self::ConnectionExpired,
@@ -132,6 +135,7 @@ impl Event {
             Self::ConnectionOpened => "connection-opened",
             Self::ConnectionAtHome => "connection-at-home",
             Self::ConnectionAdopted => "connection-adopted",
+            Self::ConnectionJoined => "connection-joined",
             Self::PacketUntracked => "packet-untracked",
             Self::ConnectionClosed => "connection-closed",
             Self::ConnectionExpired => "connection-expired",

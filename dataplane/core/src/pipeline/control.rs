@@ -5,10 +5,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
+use model::holdings::AddressRole;
 use model::tie_breaker::Request;
 
 use super::Forwarder;
-use crate::conntrack::{Flow, SyncState};
+use crate::conntrack::{Duty, Flow, SyncState};
 use crate::gate::{LeaseChange, Resolving};
 use crate::{
     Conflict, DropReason, Event, ForwardingTable, Heard, Hop, IfaceId, Lease, MacAddr, OtherAtms,
@@ -44,7 +45,10 @@ impl Forwarder {
             .connections
             .count_clients(limited.map(|service| service.id));
         let services = table.services.iter();
-        let with_homes = services.filter(|service| !service.homes.current.is_empty());
+        let with_homes = services.filter(|service| {
+            let is_shared = matches!(table.role(service.vip), AddressRole::Shared { .. });
+            !service.homes.current.is_empty() && !is_shared
+        });
         self.flows
             .in_doubt
             .set_services(with_homes.map(|service| service.id));
@@ -53,6 +57,7 @@ impl Forwarder {
         let vips_changed = !self.routing.table.has_vips_of(&previous);
         let keys_changed = !self.routing.table.has_reverse_keys_of(&previous);
         self.invalidate_changed(&previous);
+        self.follow_roles(&previous, now);
 
         if keys_changed {
             self.flows.connections.begin_scan();
@@ -107,7 +112,7 @@ impl Forwarder {
                     .drop_held(&mut self.counters, DropReason::NotActive);
                 self.flows.connections.end_ownership();
                 self.flows
-                    .end_epoch(&self.routing.table, &mut self.counters, now);
+                    .end_epoch(&self.routing.table, &mut self.counters, |_| true, now);
                 self.routing.table.forget_outliers();
             }
             LeaseChange::NewEpoch => {
@@ -116,7 +121,7 @@ impl Forwarder {
                 self.flows
                     .drop_held(&mut self.counters, DropReason::LeaseExpired);
                 self.flows
-                    .end_epoch(&self.routing.table, &mut self.counters, now);
+                    .end_epoch(&self.routing.table, &mut self.counters, |_| true, now);
                 self.flows.connections.begin_ownership(now);
                 for service in self.routing.table.services_mut() {
                     service.homes.begin_epoch(now);
@@ -155,8 +160,13 @@ impl Forwarder {
 
     fn apply_records(&mut self, changes: &[ConnectionChange], now: Instant, out: &mut impl Sink) {
         for change in changes {
+            let Some(change) = &self.apply_if_shared(*change, now, out) else {
+                continue;
+            };
             let key = match change {
-                ConnectionChange::Open(key, _) | ConnectionChange::Close(key) => key,
+                ConnectionChange::Open(key, _)
+                | ConnectionChange::Close(key)
+                | ConnectionChange::Shared(key, _) => key,
                 ConnectionChange::Unstick(client) => {
                     self.counters.count_event(Event::ClientForgotten);
                     self.flows.connections.sticky.unstick(*client);
@@ -212,13 +222,17 @@ impl Forwarder {
                     );
                 }
                 (ConnectionChange::Open(_, binding), None) => {
-                    let first_hand = self.gate.check_lease(now).is_ok();
+                    let is_ours = self.flows.connections.duties.of(flow.service()) == Duty::All;
+                    let first_hand = is_ours && self.gate.check_lease(now).is_ok();
                     let protocol = self.routing.table.protocol_of(flow);
                     let id = self
                         .flows
                         .connections
                         .adopt(flow, protocol, binding, first_hand, now);
-                    if is_closing && let Some(id) = id {
+                    if is_closing
+                        && is_ours
+                        && let Some(id) = id
+                    {
                         self.flows.connections.leave(id, now);
                     }
                     let sticky = &mut self.flows.connections.sticky;
@@ -233,16 +247,24 @@ impl Forwarder {
                         .apply_close(&self.gate, &mut self.counters, id, now, out)
                 }
                 (ConnectionChange::Close(_), None)
-                | (ConnectionChange::Unstick(_) | ConnectionChange::Stick(..), _) => {}
+                | (
+                    ConnectionChange::Unstick(_)
+                    | ConnectionChange::Stick(..)
+                    | ConnectionChange::Shared(..),
+                    _,
+                ) => {}
             }
         }
     }
 
     /// Reports that a connection's sync record was rejected or abandoned. A connection that was
     /// waiting for it is dropped with its packets. One at its home asks again, and any other
-    /// continues unreplicated.
+    /// continues unreplicated. One of a shared address is decided again.
     pub fn refuse(&mut self, key: ConnectionKey, now: Instant) {
         let flow = Flow::from_key(&key);
+        if self.flows.waits.retry(flow, now) {
+            return;
+        }
         let Some(id) = self.flows.connections.find(flow) else {
             return;
         };
@@ -268,7 +290,8 @@ impl Forwarder {
                 | SyncState::Home
                 | SyncState::Committed
                 | SyncState::CloseRequested
-                | SyncState::Reopening,
+                | SyncState::Reopening
+                | SyncState::Joined,
                 false,
             ) => {}
         }
@@ -290,6 +313,7 @@ impl Forwarder {
             self.routing.path_mtus.poll_timeout(),
             self.flows.connections.poll_timeout(),
             self.poll_homes(),
+            self.flows.waits.poll_timeout(),
         ]
         .into_iter()
         .flatten()
@@ -323,6 +347,9 @@ impl Forwarder {
             .scan_some(&self.routing.table, &mut self.counters);
         self.flows.expire(&self.gate, &mut self.counters, now, out);
         self.tend_homes(now, out);
+        let mut out = Resolving::new(out);
+        self.retry_waits(now, &mut out);
+        self.queue_unresolved(out.unresolved);
     }
 
     /// Sets the other ATMs on an interface's network, and which of them is active.

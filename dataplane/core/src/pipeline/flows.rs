@@ -7,12 +7,14 @@ use std::net::IpAddr;
 use conf::Protocol;
 use model::Instant;
 use model::connections::Binding;
+use model::ids::VirtualServiceId;
 use model::planted::{self, Bug};
 
 use super::FlowLabels;
 use super::fragments::FragmentTarget;
 use super::in_doubt::InDoubt;
-use crate::conntrack::{Connections, Expiry, Flow, LostHandshakes, SyncState};
+use super::shared_records::Waits;
+use crate::conntrack::{Connection, Connections, Duty, Expiry, Flow, LostHandshakes, SyncState};
 use crate::fragments::{Bounds, Fragments};
 use crate::gate::{Gate, TxPermit};
 use crate::nat;
@@ -25,6 +27,7 @@ use crate::{Counters, DropReason, Event, HashSeed, Limits, Sink};
 pub(super) struct FlowTracker {
     pub(super) connections: Connections,
     pub(super) in_doubt: InDoubt,
+    pub(super) waits: Waits,
     /// The committed connections that were evicted, until the next record of their key. The
     /// replicated table still has them, and so bounds their number.
     pub(super) evicted: BTreeMap<Flow, Binding>,
@@ -39,6 +42,7 @@ impl FlowTracker {
         Self {
             connections: Connections::new(limits, seed),
             in_doubt: InDoubt::new(),
+            waits: Waits::default(),
             evicted: BTreeMap::new(),
             lost_handshakes: LostHandshakes::default(),
             fragments: Fragments::new(Bounds::default()),
@@ -68,7 +72,9 @@ impl FlowTracker {
         };
         let may_be_unknown = |flow: &Flow| {
             let service = table.service_of(flow.service());
-            protocol == Protocol::Tcp && service.is_ok_and(|it| it.homes.unknown_until().is_some())
+            protocol == Protocol::Tcp
+                && service
+                    .is_ok_and(|it| it.homes.unknown_until().is_some() || it.homes.is_shared())
         };
         former()
             .find(is_known)
@@ -94,7 +100,7 @@ impl FlowTracker {
             .and_then(|id| self.connections.get(id));
         FlowLabels {
             service: Some(flow.service()),
-            server: entry.map(|entry| entry.binding.server),
+            server: entry.and_then(Connection::server),
         }
     }
 
@@ -119,7 +125,12 @@ impl FlowTracker {
 
     /// Ends a connection: at once if it is not replicated, otherwise when its close record is
     /// committed. Returns `false` if the replicator's queue is full.
-    fn end<S: Sink>(&mut self, id: u32, now: Instant, permit: &mut TxPermit<'_, S>) -> bool {
+    pub(super) fn end<S: Sink>(
+        &mut self,
+        id: u32,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> bool {
         let Some(entry) = self.connections.get(id) else {
             return true;
         };
@@ -130,7 +141,11 @@ impl FlowTracker {
             self.connections.remove(id);
             return true;
         }
-        let asked = permit.close(entry.flow.key());
+        let (key, seen) = (entry.flow.key(), self.connections.duties.homes_version);
+        let asked = match self.connections.leave_request(id) {
+            Some(leave) => permit.share(key, leave, seen),
+            None => permit.close(key),
+        };
         if asked {
             self.connections.leave(id, now);
         }
@@ -160,7 +175,8 @@ impl FlowTracker {
             // The record closes an older connection with the same key.
             return self.connections.reopened(id);
         }
-        if let Ok(mut permit) = gate.permit(now, out) {
+        let is_ours = self.connections.duties.of(flow.service()) == Duty::All;
+        if is_ours && let Ok(mut permit) = gate.permit(now, out) {
             if record == SyncState::Requested {
                 return;
             }
@@ -187,15 +203,16 @@ impl FlowTracker {
         let mut budget = Connections::expire_budget();
         while let Some(expired) = self.connections.sticky.next_due(now, &mut budget) {
             let key = expired.key;
+            let is_ours = self.connections.duties.of(key.service) == Duty::All;
             match gate.permit(now, out) {
                 // The assignment was never replicated, so it can be removed locally.
                 _ if !expired.recorded => self.connections.sticky.forget(key),
                 // The client is removed later, when the unstick record is committed.
-                Ok(mut permit) => {
+                Ok(mut permit) if is_ours => {
                     let _no_room_yet = !permit.unstick(key);
                 }
                 // Only the active ATM sees traffic, so only it expires clients.
-                Err(_) => {
+                Ok(_) | Err(_) => {
                     let persist = self.connections.sticky.persist(key);
                     self.connections.sticky.ask_again(key, persist, now);
                 }
@@ -251,16 +268,21 @@ impl FlowTracker {
         }
     }
 
-    /// Gives up the close records in flight, because their epoch is over. Evicted connections get
-    /// their entries back, for the next active ATM has them and may use them again.
+    /// Gives up the close records in flight, because the epoch of these services is over. Evicted
+    /// connections get their entries back, for the next ATM has them and may use them again.
     pub(super) fn end_epoch(
         &mut self,
         table: &ServiceTable,
         counters: &mut Counters,
+        is_over: impl Fn(VirtualServiceId) -> bool,
         now: Instant,
     ) {
-        self.in_doubt.end_epoch();
+        self.in_doubt.end_epoch(&is_over);
         for (flow, binding) in std::mem::take(&mut self.evicted) {
+            if !is_over(flow.service()) {
+                self.evicted.insert(flow, binding);
+                continue;
+            }
             let protocol = table.protocol_of(flow);
             if self.connections.find(flow).is_none()
                 && let Some(id) = self.connections.adopt(flow, protocol, binding, false, now)

@@ -2,6 +2,7 @@
 
 use model::Instant;
 use model::connections::Binding;
+use model::ids::VirtualServiceId;
 
 use super::FlowLabels;
 use super::emitter::Emitter;
@@ -122,12 +123,28 @@ impl FlowTracker {
 
     /// Drops all held packets and fragments, and gives up all pending connections.
     pub(super) fn drop_held(&mut self, counters: &mut Counters, reason: DropReason) {
+        self.drop_held_if(counters, |_| true, reason);
+        self.drop_all_fragments(counters, reason);
+    }
+
+    /// Gives up the pending connections of the services for which `is_over` holds.
+    pub(super) fn drop_held_if(
+        &mut self,
+        counters: &mut Counters,
+        is_over: impl Fn(VirtualServiceId) -> bool,
+        reason: DropReason,
+    ) {
         let mut from = 0;
         while let Some((id, next)) = self.connections.pending_from(from) {
-            self.forget_held(counters, id, reason);
+            if self
+                .connections
+                .get(id)
+                .is_some_and(|it| is_over(it.flow.service()))
+            {
+                self.forget_held(counters, id, reason);
+            }
             from = next;
         }
-        self.drop_all_fragments(counters, reason);
     }
 
     /// Gives up a pending connection, and drops its held packets and fragments.
@@ -137,9 +154,13 @@ impl FlowTracker {
         };
         let labels = self.flow_labels(flow);
         self.drop_held_of(counters, id, labels, reason);
-        self.connections.abandon(id);
-        self.in_doubt
-            .note_abandoned(flow, self.connections.latest());
+        if self.waits.remove(flow) {
+            self.connections.abandon_keeping_record(id);
+        } else {
+            self.connections.abandon(id);
+            self.in_doubt
+                .note_abandoned(flow, self.connections.latest());
+        }
         self.drop_fragments(counters, flow, labels, reason);
     }
 

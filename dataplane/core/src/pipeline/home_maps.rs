@@ -204,6 +204,7 @@ impl Forwarder {
             former.next().is_some()
         };
         service.homes.is_busy_by_hash(now)
+            && self.check_service(service.id, now).is_ok()
             && service.protocol == Protocol::Tcp
             && service.max_per_client.is_none()
             && !service.silent

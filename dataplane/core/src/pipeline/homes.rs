@@ -211,7 +211,7 @@ impl Forwarder {
         // The replies to health checks come from the same ports.
         let is_for_client =
             !self.routing.is_atm_address(reply.peer) && !self.routing.table.is_martian(reply.peer);
-        (is_for_client && self.gate.check_lease(now).is_ok()).then_some(found)
+        (is_for_client && self.check_service(found.0.service(), now).is_ok()).then_some(found)
     }
 
     /// Adopts the connection of a server's packet if that is allowed, and returns its ID.
@@ -270,7 +270,12 @@ impl Forwarder {
         now: Instant,
     ) -> Option<u32> {
         let has_room = self.flows.connections.has_room_to_spare();
-        if !has_room || (syn.is_none() && !self.adoptions.take(now)) {
+        let quota = if self.is_shared(flow) {
+            &mut self.shared_quotas.entries
+        } else {
+            &mut self.adoptions
+        };
+        if !has_room || (syn.is_none() && !quota.take(now)) {
             return None;
         }
         let service = self.routing.table.service_mut_of(flow.service()).ok()?;

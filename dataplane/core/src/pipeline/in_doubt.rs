@@ -13,7 +13,7 @@ use model::Instant;
 use model::ids::VirtualServiceId;
 
 use crate::Sink;
-use crate::conntrack::{Connections, Flow, SyncState};
+use crate::conntrack::{Connections, Duty, Flow, SyncState};
 use crate::gate::TxPermit;
 use crate::hashing::ConfigSet;
 
@@ -126,10 +126,20 @@ impl InDoubt {
         }
     }
 
-    /// Gives up the close records in flight, because their epoch is over. The keys stay in doubt.
-    pub(super) fn end_epoch(&mut self) {
-        for doubt in self.keys.values_mut() {
-            doubt.is_closing = false;
+    /// Gives up the close records in flight, because the epoch of these services is over. The keys
+    /// stay in doubt.
+    pub(super) fn end_epoch(&mut self, is_over: impl Fn(VirtualServiceId) -> bool) {
+        for (flow, doubt) in &mut self.keys {
+            doubt.is_closing &= !is_over(flow.service());
+        }
+    }
+
+    /// Forgets the keys of the services that have become shared. The log refuses their old records.
+    pub(super) fn forget(&mut self, is_shared: impl Fn(VirtualServiceId) -> bool) {
+        let keys = self.keys.keys().copied();
+        let shared: Vec<Flow> = keys.filter(|flow| is_shared(flow.service())).collect();
+        for flow in shared {
+            self.remove(flow);
         }
     }
 
@@ -162,7 +172,8 @@ impl InDoubt {
             self.cursor = Bound::Excluded(flow);
             // While the log hangs, the last close record is late rather than lost.
             let is_in_flight = doubt.is_closing && self.last_commit <= doubt.since;
-            if is_in_flight || now < doubt.since + PATIENCE {
+            let is_ours = connections.duties.of(flow.service()) == Duty::All;
+            if !is_ours || is_in_flight || now < doubt.since + PATIENCE {
                 continue;
             }
             match connections.find(flow).and_then(|id| connections.get(id)) {

@@ -9,6 +9,7 @@ use conf::Protocol;
 use model::ids::{ServerId, VirtualServiceId};
 
 use super::Forwarder;
+use super::roles::is_same_tenure;
 use crate::table::services::{CompiledServer, CompiledService, ServiceTable};
 
 /// The most entries of the connection table that are searched for refused clients. Forwarding
@@ -99,7 +100,14 @@ impl PartialEq for Forwarding<'_> {
             neighbour: None,
             ..*it
         };
+        let (homes, other_homes) = (&self.service.homes, &other.service.homes);
+        let (sets, other_sets) = (homes.agreed(), other_homes.agreed());
+        // At a shared address, a flow without a record must stop when its slot becomes watched.
+        let keeps_homes = !homes.is_shared()
+            || (sets.current == other_sets.current && sets.next == other_sets.next);
         self.keeps_server == other.keeps_server
+            && is_same_tenure(homes.role, other_homes.role)
+            && keeps_homes
             && service(self.service) == service(other.service)
             && self.service.ports == other.service.ports
             && server(self.server) == server(other.server)

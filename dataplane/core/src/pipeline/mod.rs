@@ -28,9 +28,12 @@ mod relay;
 mod replacement;
 mod reports;
 mod reverse;
+mod roles;
 mod schedule;
 mod segment;
 mod settle;
+mod shared;
+mod shared_records;
 #[cfg(test)]
 mod tests;
 
@@ -98,6 +101,9 @@ pub struct Forwarder {
     published: Published,
     /// The quota for connections that get an entry without a handshake.
     adoptions: Limiter,
+    shared_quotas: shared::Quotas,
+    /// Set from the table of a snapshot until its connections are loaded.
+    is_loading: bool,
     nat: NatState,
     announcer: Announcer,
     icmp: IcmpResponder,
@@ -121,6 +127,8 @@ impl Forwarder {
             home_timers: HomeTimers::new(),
             published: Published::new(),
             adoptions: homes::adoption_quota(),
+            shared_quotas: shared::Quotas::new(),
+            is_loading: false,
             nat: NatState::default(),
             announcer: Announcer::default(),
             icmp: IcmpResponder::new(),
@@ -290,7 +298,7 @@ impl Forwarder {
         }
         if let Some(vip) = destination
             && self.routing.table.is_floating(vip)
-            && self.gate.check_lease(now).is_ok()
+            && self.check_role(vip, now).is_ok()
             && self.host_traffic.includes(&self.routing.table, vip, packet)
         {
             return Verdict::Host;
@@ -301,7 +309,11 @@ impl Forwarder {
             self.routing
                 .solicit_sender(&mut self.counters, source, frame, now, out);
         }
-        let decided = match self.gate.permit(now, out) {
+        let role = match destination {
+            Some(vip) if self.routing.table.roles.is_some() => self.check_role(vip, now),
+            Some(_) | None => Ok(()),
+        };
+        let decided = match role.and_then(|()| self.gate.permit(now, out)) {
             Ok(mut permit) => self.handle_vip_packet(frame, packet, now, &mut permit),
             Err(fenced) => {
                 self.relay
@@ -385,6 +397,7 @@ impl Forwarder {
         let vip = (quote.source, quote.source_port);
         let flow = self.lookup_flow(client, vip, protocol, false)?;
         let binding = match self.flows.connections.find(flow) {
+            _ if self.is_shared(flow) => self.shared_binding(flow)?,
             Some(id) => self.flows.connections.binding(id)?,
             None => {
                 let home = self.home_of_unknown(flow, now);

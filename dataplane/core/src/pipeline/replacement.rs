@@ -3,11 +3,12 @@
 use model::Instant;
 use model::connections::{Binding, ConnectionKey, ConnectionTable};
 use model::ids::ServerId;
+use model::sharing::Users;
 use model::sticky::StickyKey;
 
 use super::Forwarder;
 use super::flows::FlowTracker;
-use crate::conntrack::Flow;
+use crate::conntrack::{Duty, Flow};
 use crate::table::services::ServiceTable;
 use crate::{Counters, DropReason, Event};
 
@@ -17,7 +18,7 @@ const SLICE: usize = 256;
 /// The connections and sticky clients of a snapshot that a [`Forwarder`] is loading.
 pub struct Replacement {
     table: ConnectionTable,
-    connections: Box<dyn Iterator<Item = (ConnectionKey, Binding)> + Send>,
+    connections: Box<dyn Iterator<Item = (ConnectionKey, (Binding, Users))> + Send>,
     clients: Box<dyn Iterator<Item = (StickyKey, ServerId)> + Send>,
     step: usize,
     /// The index of the entry at which the current step resumes.
@@ -50,7 +51,7 @@ impl Replacement {
         clients: impl IntoIterator<Item = (StickyKey, ServerId), IntoIter: Send + 'static>,
     ) -> Self {
         Self {
-            connections: Box::new(table.clone().into_bindings()),
+            connections: Box::new(table.clone().into_records()),
             table,
             clients: Box::new(clients.into_iter()),
             step: 0,
@@ -75,6 +76,16 @@ impl Forwarder {
                 service.homes.note_untracked(now);
             }
         }
+        if (with.step, with.next) == (0, 0) && self.routing.table.has_shared {
+            // The snapshot hides the replies to this ATM's requests, and what others have dropped.
+            let table = &mut self.routing.table;
+            let is_shared = |id| table.service_of(id).is_ok_and(|it| it.homes.is_shared());
+            self.flows
+                .drop_held_if(&mut self.counters, is_shared, DropReason::NotActive);
+            for service in table.services_mut() {
+                service.homes.postpone(now);
+            }
+        }
         while let Some(step) = STEPS.get(with.step) {
             if self
                 .flows
@@ -87,6 +98,7 @@ impl Forwarder {
                 return false;
             }
         }
+        self.is_loading = false;
         true
     }
 }
@@ -117,10 +129,10 @@ impl FlowTracker {
             ReplaceStep::ForgetClients => return connections.sticky.forget_some(SLICE),
             ReplaceStep::Connections => {
                 for _ in 0..SLICE {
-                    let Some((key, binding)) = with.connections.next() else {
+                    let Some((key, record)) = with.connections.next() else {
                         return true;
                     };
-                    self.assign(table, counters, &key, binding, now);
+                    self.assign(table, counters, &key, record, now);
                 }
                 return false;
             }
@@ -142,11 +154,20 @@ impl FlowTracker {
         table: &ServiceTable,
         counters: &mut Counters,
         key: &ConnectionKey,
-        binding: Binding,
+        (binding, users): (Binding, Users),
         now: Instant,
     ) {
         let flow = Flow::from_key(key);
-        let id = if let Some(id) = self.connections.find(flow) {
+        let id = if self.connections.duties.of(key.service) != Duty::All {
+            let (connections, protocol) = (&mut self.connections, table.protocol_of(flow));
+            match connections.find_current(flow) {
+                Some(id) => {
+                    connections.apply_shared(id, (binding, users), now);
+                    Some(id)
+                }
+                None => connections.adopt_shared(flow, protocol, (binding, users), now),
+            }
+        } else if let Some(id) = self.connections.find(flow) {
             self.drop_held_of(counters, id, self.flow_labels(flow), DropReason::NotActive);
             self.connections.assign(id, binding, now);
             Some(id)
@@ -155,7 +176,10 @@ impl FlowTracker {
             self.connections.adopt(flow, protocol, binding, false, now)
         };
         match id {
-            Some(id) => self.link(table, counters, id),
+            Some(id) => {
+                self.connections.set_users(id, users);
+                self.link(table, counters, id);
+            }
             None => counters.count_event(Event::RecordIgnored),
         }
     }

@@ -208,7 +208,7 @@ impl Forwarder {
         now: Instant,
         out: &mut S,
     ) -> Option<Result<Verdict, DropReason>> {
-        let fenced = self.gate.check_lease(now).err()?;
+        let fenced = self.check_way_back(peer.peer, now).err()?;
         let table = &self.routing.table;
         let at_home = table
             .reply_sources
@@ -248,7 +248,7 @@ impl Forwarder {
         if !self.routing.table.is_behind_nat(packet.source())
             || self.routing.is_spoofed(packet.source(), frame)
             || self.routing.is_atm_address(packet.destination())
-            || self.gate.check_lease(now).is_err()
+            || self.check_way_back(packet.destination(), now).is_err()
         {
             return None;
         }
@@ -358,6 +358,9 @@ impl Forwarder {
     ) -> Result<TxPermit<'a, S>, DropReason> {
         self.labels.service = Some(flow.service());
         self.labels.server = Some(server);
+        if self.routing.table.roles.is_some() {
+            self.check_service(flow.service(), now)?;
+        }
         let permit = self.gate.permit(now, out)?;
         if is_stale(frame.waited) {
             return Err(DropReason::Stale);

@@ -12,7 +12,7 @@ use model::planted::{self, Bug};
 
 use super::emitter::Piece;
 use super::{Forwarder, schedule};
-use crate::conntrack::{Flow, SegmentKind, SyncState};
+use crate::conntrack::{Connection, Flow, SegmentKind, SyncState};
 use crate::fast_path::Direction;
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
@@ -49,6 +49,9 @@ impl Forwarder {
         if self.routing.is_spoofed(packet.source(), frame) && !self.routing.table.is_outbound(flow)
         {
             return Err(DropReason::Martian);
+        }
+        if self.is_shared(flow) {
+            return self.handle_shared(frame, packet, segment, flow, now, permit);
         }
         let Some(id) = self.flows.connections.find(flow) else {
             return self.new_flow(frame, packet, segment, flow, now, permit);
@@ -283,11 +286,7 @@ impl Forwarder {
         frame: FrameInfo,
         packet: &Ip<&mut [u8]>,
     ) -> Result<Verdict, DropReason> {
-        let server = self
-            .flows
-            .connections
-            .get(id)
-            .map(|entry| entry.binding.server);
+        let server = self.flows.connections.get(id).and_then(Connection::server);
         self.labels.server = server;
         let held = self
             .flows
@@ -342,7 +341,7 @@ impl Forwarder {
     }
 
     /// Schedules and sends one datagram of a `per-packet` service.
-    fn forward_datagram<S: Sink>(
+    pub(super) fn forward_datagram<S: Sink>(
         &mut self,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use model::Instant;
+use model::holdings::AddressRole;
 use model::ids::VirtualServiceId;
 use model::planted::{self, Bug};
 
@@ -56,7 +57,9 @@ impl Forwarder {
     pub fn recorded_services(&self, now: Instant) -> Vec<VirtualServiceId> {
         let services = self.routing.table.services().iter();
         let recorded = services.filter(|service| {
-            !self.flows.connections.has_unrecorded(service.id) && !service.homes.has_untracked(now)
+            service.homes.is_held()
+                && !self.flows.connections.has_unrecorded(service.id)
+                && !service.homes.has_untracked(now)
         });
         recorded.map(|service| service.id).collect()
     }
@@ -153,10 +156,13 @@ impl Forwarder {
                 && !planted::is(Bug::LastingNotRecorded)
                 && self.flows.in_doubt.has_room_for(flow)
             {
-                if !permit.open(flow.key(), binding) {
+                if connections.duties.slot(flow.service()).is_some() {
+                    connections.keep_unrecorded(id);
+                } else if permit.open(flow.key(), binding) {
+                    connections.set_recording(id, true);
+                } else {
                     return true;
                 }
-                connections.set_recording(id, true);
             }
         }
         false
@@ -176,8 +182,21 @@ fn settle<S: Sink>(
     if homes.agreed().is_settled() {
         return None;
     }
+    match homes.role {
+        AddressRole::Holder { .. } => {}
+        AddressRole::Shared {
+            is_holder: true, ..
+        } => {
+            let due = homes.all_recorded_at()?;
+            if now < due && !planted::is(Bug::SharedSettleEarly) {
+                return Some(due);
+            }
+        }
+        AddressRole::Shared { .. } | AddressRole::None => return None,
+    }
     let due = match homes.settling {
         Settling::Ready(due) => due,
+        Settling::Scanning(_) if homes.is_shared() => now,
         Settling::Scanning(_)
             if homes.expects_unknown(now) && !planted::is(Bug::SettleWithoutWait) =>
         {

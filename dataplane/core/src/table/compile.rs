@@ -147,6 +147,8 @@ impl ForwardingTable {
                 .filter(|it| !state.is_known(it.homes.version));
             Roles {
                 addresses: vips.iter().map(role).collect(),
+                open_slots: state.open_slots(),
+                last_epoch: state.last_epoch_bits(),
                 homes_version: state.homes_version(),
                 spreading: spreading.map(|service| service.id).collect(),
             }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Scheduler};
 use model::Instant;
+use model::holdings::AddressRole;
 use model::homes::{HomeServer, Homes};
 use model::ids::{ServerId, VirtualServiceId};
 
@@ -27,6 +28,10 @@ pub(crate) const SYN_LIFETIME: Duration = Duration::from_mins(2);
 #[derive(Debug)]
 pub(crate) struct ServiceHomes {
     agreed: Homes,
+    /// This ATM's role for the service's VIP.
+    pub(crate) role: AddressRole,
+    /// The time since which every ATM is known to have this version, if the VIP is shared.
+    known_since: Option<Instant>,
     current: Lookup,
     next: Lookup,
     scheduler: Scheduler,
@@ -54,6 +59,8 @@ struct Activity {
     last_untracked: Option<Instant>,
     /// The time of the latest first packet that went home untracked.
     last_overflow: Option<Instant>,
+    /// The time at which any ATM last dropped a packet for want of a shared record.
+    last_postponed: Option<Instant>,
 }
 
 /// The progress towards making `next` the `current` set.
@@ -69,12 +76,18 @@ impl ServiceHomes {
     /// Compiles the homes of `service`, which had `old` in the previous table.
     pub(super) fn new(
         service: &VirtualService,
-        connection_timeout: Duration,
+        table: &ForwardingTable,
         old: Option<&Self>,
         tables: &mut LookupTables,
         now: Instant,
     ) -> Self {
         let agreed = service.homes.clone();
+        let (connection_timeout, role) = (table.connection_timeout, table.role(service.vip));
+        let mut roles = table.roles.iter();
+        let is_known = roles.any(|roles| !roles.spreading.contains(&service.id));
+        let known_before =
+            old.filter(|old| old.agreed.version == agreed.version && old.role == role);
+        let known_before = known_before.and_then(|old| old.known_since);
         let mut lookup = |set: &[HomeServer]| {
             let share: Vec<_> = set.iter().map(|it| (it.server, it.weight)).collect();
             tables.get_unfilled(&share)
@@ -98,6 +111,8 @@ impl ServiceHomes {
         };
         let is_removed = service.ports.is_empty();
         Self {
+            role,
+            known_since: is_known.then(|| known_before.unwrap_or(now)),
             by_hash: Picker::Maglev(next.clone()),
             current,
             next,
@@ -131,13 +146,48 @@ impl ServiceHomes {
     pub(crate) fn begin_epoch(&mut self, now: Instant) {
         self.activity = Activity::new(now);
         self.settling = Settling::Scanning(0);
+        self.known_since = self.known_since.map(|_| now);
+    }
+
+    /// Returns whether this ATM forwards the service together with others (ADR-0037).
+    pub(crate) const fn is_shared(&self) -> bool {
+        matches!(self.role, AddressRole::Shared { .. })
+    }
+
+    /// Returns whether this ATM alone forwards the service while it has a lease.
+    pub(crate) const fn is_held(&self) -> bool {
+        matches!(self.role, AddressRole::Holder { .. })
+    }
+
+    /// Returns the time since which every ATM is known to have this version.
+    pub(crate) const fn known_since(&self) -> Option<Instant> {
+        self.known_since
+    }
+
+    /// Notes that an ATM has dropped a packet that would have given its connection a record.
+    pub(crate) const fn postpone(&mut self, now: Instant) {
+        self.activity.last_postponed = Some(now);
+    }
+
+    pub(crate) const fn last_postponed(&self) -> Option<Instant> {
+        self.activity.last_postponed
+    }
+
+    /// Returns when every live connection in a watched slot of a shared service has a record, or
+    /// `None` while the version is not known.
+    pub(crate) fn all_recorded_at(&self) -> Option<Instant> {
+        let since = self.known_since?;
+        let since = self.last_postponed().map_or(since, |last| last.max(since));
+        Some(since + self.longest_silence)
     }
 
     /// Counts a first packet, and decides whether it is scheduled by hash.
     pub(crate) fn note_first_packet(&mut self, is_log_slow: bool, now: Instant) {
         self.is_hashing = !self.agreed.next.is_empty()
             && match self.scheduler {
-                Scheduler::Auto => self.activity.count_first_packet(now) || is_log_slow,
+                Scheduler::Auto => {
+                    self.activity.count_first_packet(now) || is_log_slow || self.is_shared()
+                }
                 Scheduler::Maglev => {
                     self.activity.count_first_packet(now);
                     true
@@ -185,6 +235,7 @@ impl ServiceHomes {
     /// Returns whether the log has yet to say that the service opens connections without a record.
     pub(crate) const fn needs_mark(&self) -> bool {
         matches!(self.scheduler, Scheduler::Auto)
+            && self.is_held()
             && self.activity.has_hashed
             && !self.agreed.is_hashed
             && !self.agreed.next.is_empty()
@@ -245,6 +296,7 @@ impl ServiceHomes {
     /// Returns the server of a live connection that has no entry, if there may be one.
     pub(crate) fn home_of_unknown(&self, flow: Flow, now: Instant) -> Option<ServerId> {
         match self.settling {
+            _ if self.is_shared() => self.current(flow),
             _ if !self.expects_unknown(now) => None,
             Settling::Scanning(_) => self.current(flow),
             // A `Settle` may be in flight, so nothing may come to depend on `current` again.
@@ -290,6 +342,7 @@ impl Activity {
             orphaned: now,
             last_untracked: None,
             last_overflow: None,
+            last_postponed: None,
         }
     }
 

@@ -18,6 +18,7 @@ use model::Prefix;
 use model::holdings::AddressRole;
 use model::homes::Homes;
 use model::ids::{ServerId, VirtualServiceId};
+use model::sharing::Users;
 use model::sticky::StickyRules;
 
 use crate::{Hop, IfaceId, MacAddr};
@@ -138,6 +139,10 @@ impl ForwardingTable {
 pub struct Roles {
     /// An address that is not listed has [`AddressRole::None`].
     pub addresses: BTreeMap<IpAddr, AddressRole>,
+    /// The slots of the open node leases.
+    pub open_slots: Users,
+    /// The low bits of the last epoch, which changes whenever a lease is opened.
+    pub last_epoch: u32,
     /// The version that was last given to the homes of any service.
     pub homes_version: u32,
     /// The services whose version of the homes some ATM may not have installed yet.

@@ -21,7 +21,7 @@ impl CompiledService {
             }
         }
         self.slow_start = slow_start;
-        let observed = old.filter(|_| new.passive_checks);
+        let observed = old.filter(|_| self.passive_checks);
         let mut outliers = observed.map(|old| old.outliers.clone()).unwrap_or_default();
         outliers.configure(self.weighted().count(), |server| self.has_weight(server));
         self.outliers = outliers;

@@ -32,6 +32,8 @@ pub(crate) struct ServiceTable {
     pub(crate) blocked: Blocklist,
     pub(crate) reply_sources: ReplySources,
     pub(crate) roles: Option<Roles>,
+    /// Set if this ATM forwards an address together with others.
+    pub(crate) has_shared: bool,
     vip_ifaces: ConfigMap<AddressKey, IfaceId>,
     /// The VIPs that are announced by BGP alone, sorted.
     routed: Vec<IpAddr>,
@@ -168,13 +170,15 @@ impl ServiceTable {
                 ),
                 homes: ServiceHomes::new(
                     service,
-                    table.connection_timeout,
+                    &table,
                     before.get(&service.id).map(|service| &service.homes),
                     &mut tables,
                     now,
                 ),
                 slow_start: SlowStart::default(),
-                passive_checks: service.passive_checks,
+                // No ATM sees all handshakes of a shared address, or may avoid a home by itself.
+                passive_checks: service.passive_checks
+                    && !matches!(table.role(service.vip), AddressRole::Shared { .. }),
                 outliers: Outliers::default(),
             })
             .zip(&table.services)
@@ -259,6 +263,7 @@ impl ServiceTable {
         let with_services = table.services.iter().map(|it| AddressKey::from(it.vip));
         Self {
             reply_sources: ReplySources::new(&table),
+            has_shared: services.iter().any(|service| service.homes.is_shared()),
             mixed: with_services.filter(|vip| floating.contains(vip)).collect(),
             floating,
             applied_index: table.applied_index,

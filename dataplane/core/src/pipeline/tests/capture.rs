@@ -13,6 +13,7 @@ use std::thread;
 use model::Instant;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::VirtualServiceId;
+use model::sharing::SharedChange;
 use model::sticky::StickyKey;
 use pcap_file::DataLink;
 use pcap_file::pcapng::PcapNgWriter;
@@ -93,6 +94,10 @@ impl Sink for Capture {
 
     fn relay(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
         self.recorder.relay(iface, head, body);
+    }
+
+    fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
+        self.recorder.share(key, change, seen)
     }
 
     fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {

@@ -1,0 +1,233 @@
+//! Decides which entries this ATM expires, and keeps the users of shared records (ADR-0037).
+//!
+//! Invariant: an entry has a timer only if this ATM has the duty to end it. The timer has run from
+//! the time at which the duty began, or later.
+
+use conf::Protocol;
+use model::Instant;
+use model::connections::Binding;
+use model::ids::VirtualServiceId;
+use model::sharing::{SharedChange, Users};
+
+use super::entry::{Flow, FlowState, SyncState};
+use super::sequence::Trust;
+use super::{Connections, ENTRIES_MAX};
+use crate::DropReason;
+use crate::hashing::ConfigMap;
+
+/// The entries of one service that this ATM must expire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Duty {
+    /// None, because another ATM has the address.
+    None,
+    All,
+    /// Those without a record, and those with one of `users`: this ATM's `slot` and, on the
+    /// address's holder, all slots without an open lease.
+    Shared {
+        slot: u8,
+        users: Users,
+    },
+}
+
+/// This ATM's duties under the installed table.
+#[derive(Debug, Default)]
+pub(crate) struct Duties {
+    /// `None` if the active ATM has all addresses.
+    pub(crate) by_service: Option<ConfigMap<VirtualServiceId, Duty>>,
+    /// See [`Roles::last_epoch`](crate::Roles::last_epoch).
+    pub(crate) last_epoch: u32,
+    /// See [`Roles::homes_version`](crate::Roles::homes_version).
+    pub(crate) homes_version: u32,
+}
+
+impl Duties {
+    #[inline]
+    pub(crate) fn of(&self, service: VirtualServiceId) -> Duty {
+        self.by_service.as_ref().map_or(Duty::All, |duties| {
+            duties.get(&service).copied().unwrap_or(Duty::None)
+        })
+    }
+
+    /// Returns this ATM's slot if it shares the service with others.
+    pub(crate) fn slot(&self, service: VirtualServiceId) -> Option<u8> {
+        match self.of(service) {
+            Duty::Shared { slot, .. } => Some(slot),
+            Duty::None | Duty::All => None,
+        }
+    }
+}
+
+impl Connections {
+    /// Returns the request that ends this ATM's part in a record, if its address is shared.
+    pub(crate) fn leave_request(&self, id: u32) -> Option<SharedChange> {
+        let entry = self.get(id)?;
+        let Duty::Shared { users, .. } = self.duties.of(entry.flow.service()) else {
+            return None;
+        };
+        Some(SharedChange::Leave {
+            users: users.common(entry.users),
+            last_epoch: self.duties.last_epoch,
+        })
+    }
+
+    /// Returns whether the record of an entry names the lease in `slot`.
+    pub(crate) fn is_used_by(&self, id: u32, slot: u8) -> bool {
+        self.get(id).is_some_and(|entry| {
+            entry.record.is_recorded() && entry.users.overlaps(Users::only(slot))
+        })
+    }
+
+    /// Notes the users of a record whose address is not shared at present, but may be again.
+    pub(crate) fn set_users(&mut self, id: u32, users: Users) {
+        self.entries[id as usize].users = users;
+    }
+
+    /// Checks that there is room to wait for a shared record. The replicated table enforces
+    /// `NumConnections`, so that the entries without a record cannot keep one from being made.
+    pub(crate) fn admit_shared(&self) -> Result<(), DropReason> {
+        if self.len() >= self.max.saturating_mul(3).min(ENTRIES_MAX) {
+            return Err(DropReason::TableFull);
+        }
+        self.admit_held()
+    }
+
+    /// Applies a record with its users. It never gives the right to forward, but may end it.
+    pub(crate) fn apply_shared(
+        &mut self,
+        id: u32,
+        (binding, users): (Binding, Users),
+        now: Instant,
+    ) {
+        let entry = &self.entries[id as usize];
+        let is_same = entry.record.is_recorded() && entry.binding == binding;
+        let own = self
+            .duties
+            .slot(entry.flow.service())
+            .map_or(Users::NONE, Users::only);
+        let (waits, is_joined) = (entry.waits(), entry.record == SyncState::Joined);
+        let was_at_home = entry.record.relies_on_home();
+        self.unrecorded.remove(id, entry);
+        if was_at_home {
+            self.vetoes.set(entry.flow, true);
+        }
+        self.set_binding(id, binding);
+        let entry = &mut self.entries[id as usize];
+        entry.users = users;
+        entry.record = match waits {
+            true => SyncState::Reopening,
+            false if is_joined && is_same && users.overlaps(own) => SyncState::Joined,
+            false => SyncState::Committed,
+        };
+        if waits {
+            return;
+        }
+        // Another ATM may see the rest of the connection, and the next one on the same ports.
+        let was_trusted =
+            users != own && std::mem::replace(&mut entry.trust, Trust::None) != Trust::None;
+        let (state, seen) = (entry.state, entry.seen);
+        if !is_same || (state == FlowState::Remote) == self.must_expire(id) {
+            self.restart(id, now);
+        } else if was_trusted {
+            self.set_state(id, state, seen);
+        }
+    }
+
+    /// Gives a pending connection the right to forward. It `begins` with the given sequence number
+    /// if its record is new and only first packets are held.
+    pub(crate) fn grant(&mut self, id: u32, begins: Option<u32>, now: Instant) {
+        let entry = &mut self.entries[id as usize];
+        (entry.record, entry.trust) = (SyncState::Joined, Trust::None);
+        let own = self.duties.slot(entry.flow.service()).map(Users::only);
+        match begins.filter(|_| Some(entry.users) == own) {
+            Some(sequence) => {
+                let first = FlowState::first(entry.protocol);
+                self.set_initial_sequence(id, sequence);
+                self.set_state(id, first, now);
+            }
+            None => self.set_state(id, FlowState::Established, now),
+        }
+    }
+
+    /// Gives up a pending connection, and leaves its record to the users that it has. The caller
+    /// must have taken the held packets.
+    pub(crate) fn abandon_keeping_record(&mut self, id: u32) {
+        if self.get(id).is_some_and(|entry| entry.record.is_recorded()) {
+            self.entries[id as usize].record = SyncState::Committed;
+            self.restart(id, self.latest);
+        } else {
+            self.remove(id);
+        }
+    }
+
+    /// Adds the entry of a record that another ATM has made. Returns `None` at [`ENTRIES_MAX`].
+    pub(crate) fn adopt_shared(
+        &mut self,
+        flow: Flow,
+        protocol: Protocol,
+        (binding, users): (Binding, Users),
+        now: Instant,
+    ) -> Option<u32> {
+        if self.len() >= ENTRIES_MAX {
+            return None;
+        }
+        let id = self.insert(
+            flow,
+            protocol,
+            binding,
+            FlowState::Established,
+            SyncState::Committed,
+            now,
+        );
+        self.entries[id as usize].users = users;
+        self.restart(id, now);
+        Some(id)
+    }
+
+    /// Keeps a lasting connection at its home without a record. Its veto then lets it have a flow
+    /// entry, so that the kernel stops reporting its segments (ADR-0034).
+    pub(crate) fn keep_unrecorded(&mut self, id: u32) {
+        let entry = &mut self.entries[id as usize];
+        if entry.record == SyncState::Home {
+            self.unrecorded.remove(id, entry);
+            self.vetoes.set(entry.flow, true);
+            entry.record = SyncState::Local;
+        }
+    }
+
+    /// Removes the entries without a record for which `is_lost` holds. None may be pending.
+    pub(crate) fn forget_unrecorded_if(
+        &mut self,
+        is_lost: impl Fn(VirtualServiceId, SyncState) -> bool,
+    ) {
+        for id in self.slice(0, self.entries.len()) {
+            let entry = &self.entries[id as usize];
+            if !entry.record.is_recorded() && is_lost(entry.flow.service(), entry.record) {
+                self.remove(id);
+            }
+        }
+    }
+
+    /// Gives an entry its whole idle time from `now` on, or no timer if others expire it.
+    pub(super) fn restart(&mut self, id: u32, now: Instant) {
+        let must_expire = self.must_expire(id);
+        let entry = &mut self.entries[id as usize];
+        // Another connection may have taken these ports while this ATM did not see them.
+        entry.trust = Trust::None;
+        let state = if must_expire {
+            FlowState::Inherited
+        } else {
+            FlowState::Remote
+        };
+        self.set_state(id, state, now);
+    }
+
+    fn must_expire(&self, id: u32) -> bool {
+        let entry = &self.entries[id as usize];
+        match self.duties.of(entry.flow.service()) {
+            _ if !entry.record.is_recorded() => true,
+            Duty::None => false,
+            Duty::All => true,
+            Duty::Shared { users, .. } => entry.users.overlaps(users),
+        }
+    }
+}
