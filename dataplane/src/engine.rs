@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane_core::{
-    Conflict, Counters, Event, Forwarder, ForwardingTable, Frame, Heard, Hop, IfaceId, Interface,
-    Load, MacAddr, OtherAtms, Outlier, Rank, Replacement, Rival,
+    Conflict, Counters, DatagramKey, Event, Forwarder, ForwardingTable, Frame, Heard, Hop, IfaceId,
+    Interface, Load, MacAddr, OtherAtms, Outlier, Rank, Replacement, Rival,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
@@ -72,6 +72,7 @@ pub(crate) enum EngineRequest {
     ExpectSnapshot,
     Replace(Replacement),
     Refuse(ConnectionKey),
+    SendStrays(Vec<(DatagramKey, (VirtualServiceId, ServerId))>),
     Barrier(oneshot::Sender<()>),
     Relinquish(oneshot::Sender<Vec<VirtualServiceId>>),
     Snapshot(oneshot::Sender<EngineSnapshot>),
@@ -520,6 +521,11 @@ impl Engine {
                     self.replacement = Some(with);
                 }
                 EngineRequest::Refuse(key) => self.forwarder.refuse(key, now),
+                EngineRequest::SendStrays(found) => {
+                    for (key, to) in found {
+                        self.forwarder.send_strays(key, to, now, &mut self.tx_queue);
+                    }
+                }
                 EngineRequest::Barrier(reached) => responses.reached.push(reached),
                 EngineRequest::Relinquish(stopped) => {
                     self.withdraw_homes(now);

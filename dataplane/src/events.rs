@@ -1,5 +1,6 @@
 //! The bounded queue through which the engine requests sync records.
 
+use dataplane_core::DatagramKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{Epoch, VirtualServiceId};
 use model::sharing::SharedChange;
@@ -21,6 +22,8 @@ pub enum SyncEvent {
         /// The last version of the homes in the table by which it was decided.
         seen: u32,
     },
+    /// Fragments for a shared address lack their first one, which another ATM may have forwarded.
+    FindDatagram(DatagramKey),
     /// A sticky client has expired.
     Unstick(StickyKey),
     /// The homes of a service may move to this version of its server set (ADR-0032). That holds

@@ -9,12 +9,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use dataplane_core::{
-    Forwarder, ForwardingTable, HashSeed, Heard, Hop, IfaceId, Interface, Limits, OtherAtms,
-    Progress, Rank, Replacement,
+    DatagramKey, Forwarder, ForwardingTable, HashSeed, Heard, Hop, IfaceId, Interface, Limits,
+    OtherAtms, Progress, Rank, Replacement,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
-use model::ids::VirtualServiceId;
+use model::ids::{ServerId, VirtualServiceId};
 use model::tie_breaker::Request;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::info;
@@ -466,6 +466,15 @@ impl Handle {
     /// Reports that a connection's sync record was rejected, which drops its held frame.
     pub async fn refuse(&self, key: ConnectionKey) -> Result<(), Gone> {
         self.send(EngineRequest::Refuse(key)).await
+    }
+
+    /// Sends the held fragments of these datagrams to the servers that got their first fragments
+    /// through other ATMs.
+    pub async fn send_strays(
+        &self,
+        found: Vec<(DatagramKey, (VirtualServiceId, ServerId))>,
+    ) -> Result<(), Gone> {
+        self.send(EngineRequest::SendStrays(found)).await
     }
 
     /// Waits until all earlier requests have been applied and their frames have been sent.

@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 
 use dataplane_bpf::{Kernel, TX_MARK};
-use dataplane_core::{FlowKey, IfaceId, Lease, MacAddr, Sink, TsoParams};
+use dataplane_core::{DatagramKey, FlowKey, IfaceId, Lease, MacAddr, Sink, TsoParams};
 use model::Instant;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{Epoch, VirtualServiceId};
@@ -402,6 +402,10 @@ impl Sink for TxQueue {
                 seen,
             })
         })
+    }
+
+    fn find_datagram(&mut self, key: DatagramKey) -> bool {
+        self.send_event(SyncEvent::FindDatagram(key))
     }
 
     fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {

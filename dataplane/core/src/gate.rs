@@ -23,7 +23,9 @@ use model::sticky::StickyKey;
 
 use crate::neighbour::UNRESOLVED;
 use crate::neighbour::ifaces::L2Hop;
-use crate::{Counters, DropReason, Event, FlowKey, IfaceId, Interface, MacAddr, Sink, TsoParams};
+use crate::{
+    Counters, DatagramKey, DropReason, Event, FlowKey, IfaceId, Interface, MacAddr, Sink, TsoParams,
+};
 
 /// The effect of setting the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,6 +136,11 @@ impl<S: Sink> TxPermit<'_, S> {
     #[must_use]
     pub(crate) fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
         self.out.share(key, change, seen)
+    }
+
+    #[must_use]
+    pub(crate) fn find_datagram(&mut self, key: DatagramKey) -> bool {
+        self.out.find_datagram(key)
     }
 
     #[must_use]
@@ -263,6 +270,10 @@ impl<S: Sink> Sink for Resolving<'_, S> {
 
     fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
         self.out.share(key, change, seen)
+    }
+
+    fn find_datagram(&mut self, key: DatagramKey) -> bool {
+        self.out.find_datagram(key)
     }
 
     fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {

@@ -44,6 +44,7 @@ pub use counters::{Counters, Event};
 pub use dataplane_wire::beacon::Rank;
 pub use dataplane_wire::{MacAddr, Malformed};
 pub use fast_path::{FastPath, FlowEntry, FlowKey};
+pub use fragments::DatagramKey;
 pub use frame::{Checksum, FRAME_AGE_MAX, Frame, Gso, Offload, TsoParams};
 pub use hashing::HashSeed;
 pub use model::lease::Lease;

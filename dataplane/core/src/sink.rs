@@ -6,7 +6,7 @@ use model::ids::VirtualServiceId;
 use model::sharing::SharedChange;
 use model::sticky::StickyKey;
 
-use crate::{FlowKey, IfaceId, TsoParams};
+use crate::{DatagramKey, FlowKey, IfaceId, TsoParams};
 
 /// Receives the forwarder's frames and sync records. The engine implements it with the packet port
 /// and the replicator.
@@ -50,6 +50,12 @@ pub trait Sink {
     /// Requests a change to the record of a shared address (ADR-0037). `seen` is the last version
     /// of the homes in the table. Returns `false` if the queue is full.
     fn share(&mut self, _key: ConnectionKey, _change: SharedChange, _seen: u32) -> bool {
+        false
+    }
+
+    /// Asks the other ATMs which server got the first fragment of a datagram (ADR-0037). Returns
+    /// `false` if the queue is full.
+    fn find_datagram(&mut self, _key: DatagramKey) -> bool {
         false
     }
 

@@ -19,7 +19,7 @@ pub use pnet_packet::tcp::TcpFlags::{ACK, CWR, FIN, PSH, RST, SYN};
 use pnet_packet::udp::MutableUdpPacket;
 use pnet_packet::util;
 
-use crate::{Checksum, IfaceId, MacAddr, Offload, Sink};
+use crate::{Checksum, DatagramKey, IfaceId, MacAddr, Offload, Sink};
 
 const FITS: &str = "the buffer has room for the header";
 
@@ -40,6 +40,8 @@ pub struct Recorder {
     pub closed: Vec<ConnectionKey>,
     /// The requests for shared addresses, each with the last version of the homes.
     pub shared: Vec<(ConnectionKey, SharedChange, u32)>,
+    /// The datagrams about which the other ATMs were asked.
+    pub datagrams: Vec<DatagramKey>,
     /// The requested unstick records.
     pub unstuck: Vec<StickyKey>,
     /// The requests to settle a service, with the version of its homes.
@@ -81,6 +83,13 @@ impl Sink for Recorder {
     fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
         if !self.full {
             self.shared.push((key, change, seen));
+        }
+        !self.full
+    }
+
+    fn find_datagram(&mut self, key: DatagramKey) -> bool {
+        if !self.full {
+            self.datagrams.push(key);
         }
         !self.full
     }

@@ -412,6 +412,7 @@ impl Startup {
             state_machine: state_machine.clone(),
             lease,
             node_leases,
+            engine: Default::default(),
             floating_reached: Default::default(),
             floating_epoch: Default::default(),
             floating_absent: Default::default(),

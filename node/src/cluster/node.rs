@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dataplane::Clock;
@@ -44,6 +44,8 @@ pub(crate) struct Node {
     pub(crate) state_machine: StateMachine,
     pub(crate) lease: LeaseKeeper,
     pub(crate) node_leases: NodeLeaseKeeper,
+    /// The packet engine, for the other ATMs' questions about fragments. Unset until it replicates.
+    pub(crate) engine: OnceLock<dataplane::Handle>,
     /// The state's last epoch up to which the kernel has lost the floating addresses, routes and
     /// rules that this ATM no longer holds. A move waits for it (ADR-0036).
     pub(crate) floating_reached: watch::Sender<Epoch>,

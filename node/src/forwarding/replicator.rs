@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use dataplane::{Handle, SyncEvent, SyncEvents};
-use futures_util::future::join3;
+use dataplane_core::DatagramKey;
+use futures_util::future::join4;
 use model::command::{BATCH_CHANGES_MAX, Command, Control, Response};
 use model::connections::ConnectionChange;
 use model::ids::{Epoch, VirtualServiceId};
@@ -19,6 +20,7 @@ use tokio::sync::mpsc;
 use tracing::debug;
 
 use crate::cluster::Node;
+use crate::cluster::peer::datagrams;
 
 /// The timeout for committing an entry. Waiting longer is pointless, because the engine has dropped
 /// the buffered packet by then.
@@ -73,8 +75,15 @@ impl Replicator {
     async fn run(self, events: SyncEvents) {
         let (settles, requests) = mpsc::channel(SETTLES_MAX);
         let (marks, to_mark) = mpsc::channel(SETTLES_MAX);
-        let replicate = self.replicate(events, settles, marks);
-        let all = join3(replicate, self.settle(requests), self.mark_hashed(to_mark));
+        let (strays, questions) = mpsc::channel(datagrams::DATAGRAMS_MAX);
+        let replicate = self.replicate(events, settles, marks, strays);
+        let ask = datagrams::ask(&self.node, &self.engine, questions);
+        let all = join4(
+            replicate,
+            self.settle(requests),
+            self.mark_hashed(to_mark),
+            ask,
+        );
         self.node.stop.run_until_cancelled(all).await;
     }
 
@@ -84,6 +93,7 @@ impl Replicator {
         mut events: SyncEvents,
         settles: mpsc::Sender<SettleRequest>,
         marks: mpsc::Sender<VirtualServiceId>,
+        strays: mpsc::Sender<DatagramKey>,
     ) {
         let (mut batch, mut number) = (Vec::new(), 0);
         while events.recv_many(&mut batch, BATCH_CHANGES_MAX).await > 0 {
@@ -108,6 +118,9 @@ impl Replicator {
                     }
                     SyncEvent::Unstick(key) => changes.push(ConnectionChange::Unstick(key)),
                     SyncEvent::Settle(epoch, id, version) => requests.push((epoch, id, version)),
+                    SyncEvent::FindDatagram(key) => {
+                        let _repeated_if_full = strays.try_send(key);
+                    }
                     SyncEvent::MarkHashed(id) => {
                         let _repeated_if_full = marks.try_send(id);
                     }

@@ -87,7 +87,10 @@ impl Router {
                     SyncEvent::Open(key, binding) => ConnectionChange::Open(key, binding),
                     SyncEvent::Close(key) => ConnectionChange::Close(key),
                     SyncEvent::Unstick(key) => ConnectionChange::Unstick(key),
-                    SyncEvent::Settle(..) | SyncEvent::MarkHashed(_) | SyncEvent::Shared { .. } => {
+                    SyncEvent::Settle(..)
+                    | SyncEvent::MarkHashed(_)
+                    | SyncEvent::Shared { .. }
+                    | SyncEvent::FindDatagram(_) => {
                         continue;
                     }
                 };

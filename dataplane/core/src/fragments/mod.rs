@@ -40,11 +40,12 @@ const EXPIRE_BATCH: usize = 512;
 ///
 /// These keys are stored in a B-tree, so that a sender cannot provoke hash collisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct DatagramKey {
-    source: IpAddr,
-    destination: IpAddr,
-    identification: u32,
-    protocol: u8,
+pub struct DatagramKey {
+    pub source: IpAddr,
+    pub destination: IpAddr,
+    pub identification: u32,
+    /// 0 for IPv6.
+    pub protocol: u8,
 }
 
 impl DatagramKey {
@@ -281,6 +282,29 @@ impl<D: Copy> Fragments<D> {
             DatagramState::Decided(decision) => Some(decision),
             DatagramState::Undecided | DatagramState::Waiting(_) => None,
         }
+    }
+
+    /// As [`decision`](Self::decision), without removing a datagram that has expired.
+    pub(crate) fn peek(&self, key: DatagramKey, now: Instant) -> Option<D> {
+        match self.datagrams.get(&key).filter(|it| now < it.end())?.state {
+            DatagramState::Decided(decision) => Some(decision),
+            DatagramState::Undecided | DatagramState::Waiting(_) => None,
+        }
+    }
+
+    /// Returns the number of fragments that wait for the first fragment of a datagram.
+    pub(crate) fn strays(&self, key: DatagramKey) -> usize {
+        let datagram = self.datagrams.get(&key);
+        let undecided = datagram.filter(|it| matches!(it.state, DatagramState::Undecided));
+        undecided.map_or(0, |datagram| datagram.held.len())
+    }
+
+    /// Removes and returns the fragments that wait for the first fragment of a datagram.
+    pub(crate) fn take_strays(&mut self, key: DatagramKey) -> Vec<Box<[u8]>> {
+        if self.strays(key) == 0 {
+            return Vec::new();
+        }
+        self.take(key).map(|it| it.held).unwrap_or_default()
     }
 
     /// Releases the waiting datagrams whose decision satisfies `is_released`, and returns their

@@ -314,6 +314,7 @@ impl Forwarder {
             self.flows.connections.poll_timeout(),
             self.poll_homes(),
             self.flows.waits.poll_timeout(),
+            self.strays.poll_timeout(),
         ]
         .into_iter()
         .flatten()
@@ -347,6 +348,7 @@ impl Forwarder {
             .scan_some(&self.routing.table, &mut self.counters);
         self.flows.expire(&self.gate, &mut self.counters, now, out);
         self.tend_homes(now, out);
+        self.ask_about_strays(now, out);
         let mut out = Resolving::new(out);
         self.retry_waits(now, &mut out);
         self.queue_unresolved(out.unresolved);

@@ -86,7 +86,10 @@ impl Forwarder {
                     let path = self.fragment_path(decision)?;
                     self.emitter.send_later_fragment(packet, &path, permit)
                 }
-                LaterFragment::Held => Ok(Verdict::Held),
+                LaterFragment::Held => {
+                    self.note_stray(key, now);
+                    Ok(Verdict::Held)
+                }
                 LaterFragment::Full(_bound) => Err(DropReason::FragmentFull),
             },
         }

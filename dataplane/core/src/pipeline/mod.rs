@@ -34,6 +34,7 @@ mod segment;
 mod settle;
 mod shared;
 mod shared_records;
+mod strays;
 #[cfg(test)]
 mod tests;
 
@@ -102,6 +103,7 @@ pub struct Forwarder {
     /// The quota for connections that get an entry without a handshake.
     adoptions: Limiter,
     shared_quotas: shared::Quotas,
+    strays: strays::Strays,
     /// Set from the table of a snapshot until its connections are loaded.
     is_loading: bool,
     nat: NatState,
@@ -128,6 +130,7 @@ impl Forwarder {
             published: Published::new(),
             adoptions: homes::adoption_quota(),
             shared_quotas: shared::Quotas::new(),
+            strays: strays::Strays::new(),
             is_loading: false,
             nat: NatState::default(),
             announcer: Announcer::default(),

@@ -3,6 +3,7 @@
 mod arrivals;
 pub(crate) mod bootstrap;
 pub(crate) mod clones;
+pub(crate) mod datagrams;
 pub(crate) mod identity;
 pub(crate) mod local_node;
 pub(crate) mod peers;

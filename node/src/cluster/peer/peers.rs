@@ -180,6 +180,17 @@ impl PeerClient {
         response.map_or_else(|_| Vec::new(), |response| response.missing)
     }
 
+    /// Asks the peer which servers got these datagrams. The list is empty if the call fails.
+    pub(crate) async fn find_datagrams(
+        &self,
+        request: v1::FindDatagramsRequest,
+        limit: Duration,
+    ) -> Vec<v1::FoundDatagram> {
+        let mut client = self.client.clone();
+        let response = within(limit, client.find_datagrams(request)).await;
+        response.map_or_else(|_| Vec::new(), |response| response.found)
+    }
+
     /// Asks the peer to renew this ATM's node lease.
     pub(crate) async fn renew(
         &self,

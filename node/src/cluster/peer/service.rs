@@ -25,6 +25,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::cluster::Node;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::arrivals::SnapshotReceiver;
+use crate::cluster::peer::datagrams;
 use crate::cluster::peer::local_node::HelloHandler;
 use crate::cluster::raft::codec::{self, MalformedMessage};
 use crate::cluster::raft::plausible::{self, Appends, Implausible, Known};
@@ -461,6 +462,19 @@ impl peer_service_server::PeerService for PeerService {
         node.commit_for(NodeId(request.from), &request.command)
             .await?;
         Ok(Response::new(v1::ProposeResponse {}))
+    }
+
+    async fn find_datagrams(
+        &self,
+        request: Request<v1::FindDatagramsRequest>,
+    ) -> Result<Response<v1::FindDatagramsResponse>, Status> {
+        check_size(&request, datagrams::REQUEST_BYTES_MAX)?;
+        let from = caller(&request)?;
+        let request = request.into_inner();
+        let consensus = self.consensus(&request.group, request.target)?;
+        let node = consensus.node_for(&from, request.from)?;
+        let found = datagrams::answer(&node, &request.datagrams).await?;
+        Ok(Response::new(v1::FindDatagramsResponse { found }))
     }
 
     async fn find_programs(

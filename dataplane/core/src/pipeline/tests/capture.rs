@@ -22,7 +22,7 @@ use pcap_file::pcapng::blocks::interface_description::InterfaceDescriptionBlock;
 use pcap_file::pcapng::blocks::opt_common::CommonOption;
 
 use crate::testing::Recorder;
-use crate::{FlowKey, IfaceId, Sink};
+use crate::{DatagramKey, FlowKey, IfaceId, Sink};
 
 /// A [`Recorder`] that also writes to the capture file.
 #[derive(Debug, Default)]
@@ -98,6 +98,10 @@ impl Sink for Capture {
 
     fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
         self.recorder.share(key, change, seen)
+    }
+
+    fn find_datagram(&mut self, key: DatagramKey) -> bool {
+        self.recorder.find_datagram(key)
     }
 
     fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {

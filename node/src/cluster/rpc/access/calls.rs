@@ -54,6 +54,7 @@ const CALLS: [(&str, Role, &[&str]); 7] = [
         Role::Peer,
         &[
             "Append",
+            "FindDatagrams",
             "FindPrograms",
             "Hello",
             "Propose",
