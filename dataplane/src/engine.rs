@@ -66,6 +66,7 @@ pub(crate) enum EngineRequest {
     Link(IfaceId, LinkState),
     OtherAtms(IfaceId, Box<OtherAtms>),
     Rank(Rank),
+    Announce,
     Withheld(bool, BTreeSet<IpAddr>),
     AskTieBreaker(Hop, Request),
     Commit(Vec<ConnectionChange>),
@@ -501,6 +502,7 @@ impl Engine {
                     self.forwarder.set_other_atms(iface, *others, now)
                 }
                 EngineRequest::Rank(rank) => self.forwarder.set_rank(rank),
+                EngineRequest::Announce => self.forwarder.links_changed(now),
                 EngineRequest::Withheld(all, addresses) => {
                     self.forwarder.set_withheld(all, addresses, now)
                 }

@@ -423,6 +423,11 @@ impl Handle {
             .await
     }
 
+    /// Announces the VIPs that this ATM serves again.
+    pub async fn announce(&self) -> Result<(), Gone> {
+        self.send(EngineRequest::Announce).await
+    }
+
     /// Stops or resumes claiming the VIPs; see [`Forwarder::set_withheld`].
     pub async fn set_withheld(&self, all: bool, addresses: BTreeSet<IpAddr>) -> Result<(), Gone> {
         self.send(EngineRequest::Withheld(all, addresses)).await

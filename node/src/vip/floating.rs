@@ -46,7 +46,7 @@ struct Inputs {
     is_routing_reverted: bool,
     /// The addresses that are left to another group of ATMs.
     yielded: Vec<IpAddr>,
-    /// `None` in a cluster without node leases.
+    /// `None` if all addresses follow the active ATM.
     placed: Option<Placed>,
     /// The latest epoch of the state that `placed` comes from.
     last_epoch: Epoch,
@@ -96,7 +96,8 @@ pub(crate) async fn run(
         let deadline = node.read(|state| state.confirmed_commit().map(|it| it.until_ms));
         let is_overdue = deadline.is_some_and(|until_ms| until_ms <= node.unix_ms());
         let (placed, last_epoch) = node.read(|state| {
-            let placed = state.has_node_leases().then(|| Placed::read(&node, state));
+            let is_placed = state.has_node_leases() || state.needs_node_leases();
+            let placed = is_placed.then(|| Placed::read(&node, state));
             (placed, state.last_epoch())
         });
         Inputs {
@@ -130,7 +131,13 @@ pub(crate) async fn run(
         };
         let epoch = inputs.epoch.filter(|_| !inputs.is_withheld);
         let served = inputs.placed.as_ref().map(|it| it.served.clone());
-        publish_changed(&node.floating_served, served.unwrap_or_default());
+        let served = served.unwrap_or_default();
+        let has_gained = !served.is_subset(&node.floating_served.borrow());
+        if has_gained {
+            // The fence has dropped the announcements so far. Another task reports a dead engine.
+            let _gone = dataplane.engine().announce().await;
+        }
+        publish_changed(&node.floating_served, served);
         publish_changed(&node.floating_epoch, epoch);
         publish(&node, &dataplane, report, &inputs, &mut unfit);
         loop {

@@ -86,7 +86,7 @@ impl Scope {
             is_in_kernel,
             fault,
         } = self.standing(node);
-        self.own_epoch = epoch.unwrap_or(self.own_epoch);
+        self.own_epoch = self.own_epoch.max(epoch.unwrap_or_default());
         let is_change = epoch.is_some() != self.is_master();
         if is_change || epoch.is_none() {
             self.await_demotions(node, epoch, waits);
@@ -117,19 +117,23 @@ impl Scope {
         let active = lease.map(|lease| lease.epoch);
         let active = active.filter(|_| !node.withholds_addresses());
         node.read(|state| {
-            if !state.has_node_leases() {
-                // A virtual host that is about to get its own holder must not promote here first.
-                let is_placed = self.host(state).is_some_and(VirtualHost::has_own_placement);
-                let epoch = active.filter(|_| self.is_master() || !is_placed);
+            // Without node leases, the token must stay above those of the earlier holdings.
+            let owned = state.ownership().map(|ownership| ownership.epoch);
+            let is_plain = !state.has_node_leases();
+            let active = active.map(|epoch| match is_plain && owned == Some(epoch) {
+                true => epoch.max(state.last_epoch()),
+                false => epoch,
+            });
+            if is_plain && !state.needs_node_leases() {
                 return Standing {
-                    epoch,
-                    is_in_kernel: *node.floating_epoch.borrow() == epoch,
+                    epoch: active,
+                    is_in_kernel: node.floating_epoch.borrow().is_some() == active.is_some(),
                     fault: None,
                 };
             }
             let group = self.group(state);
             let since = |address: &IpAddr| match node.address_role(state, *address) {
-                AddressRole::Holder { since } => since,
+                AddressRole::Holder { since } => since.or(active),
                 AddressRole::None | AddressRole::Shared { .. } => None,
             };
             let mut epochs: Vec<Option<Epoch>> = group.addresses.iter().map(since).collect();
