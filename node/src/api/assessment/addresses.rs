@@ -77,7 +77,12 @@ impl Problems {
                 let text = format!("only {name} can serve {address}: its checks fail on {failing}");
                 self.add(Kind::LastHolder, name, address, text);
             }
-            _ => {}
+            // `check_announcers` reports a shared address.
+            _ if it.shared => {}
+            _ => {
+                let text = format!("the checks of {address} fail on {failing}");
+                self.add(Kind::AtmFault, "", address, text);
+            }
         }
     }
 
