@@ -137,8 +137,16 @@ in_every_shape!(haproxy needs "haproxy", dnsmasq needs "dnsmasq", redis needs "r
     gateway needs "ping");
 
 #[test]
+#[ignore = "slow: make test-full"]
+fn two_addresses_are_on_two_machines() {
+    for (atms, ipv6) in [(2, false), (3, true)] {
+        Shape { atms, ipv6 }.play("two-holders", "python3");
+    }
+}
+
+#[test]
 fn the_pages_have_valid_configurations_in_every_shape() {
-    for page in ["haproxy", "dnsmasq", "redis", "gateway"] {
+    for page in ["haproxy", "dnsmasq", "redis", "gateway", "two-holders"] {
         for (atms, ipv6) in [(2, false), (2, true), (3, false), (3, true)] {
             let blocks = Shape { atms, ipv6 }.read(page);
             let text = machines::find_configuration(&blocks);
