@@ -256,3 +256,26 @@ fn refusals_and_a_missing_fence_are_reported() {
         assert!(shell("ip addr show e0").contains(V4));
     });
 }
+
+#[test]
+fn the_address_of_another_atm_is_fenced_under_a_valid_lease() {
+    on_a_host(|| {
+        let (mut keeper, kernel) = start();
+        kernel.set_deadline(u64::MAX);
+        let mut spec = held("");
+        for moved in [1, 0] {
+            for (index, address) in spec.addresses.iter_mut().enumerate() {
+                address.is_elsewhere = index == moved;
+            }
+            // The address stays in the kernel, like the source of an open IPv6 socket.
+            put(&mut keeper, &spec);
+            shell(&format!(
+                "ip addr change {V4}/24 dev e0; ip addr change {V6}/64 dev e0 nodad"
+            ));
+            assert_eq!(
+                [V4, V6].map(|from| frames(from, 0, 2, 1)),
+                [moved, 1 - moved]
+            );
+        }
+    });
+}

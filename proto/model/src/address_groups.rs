@@ -128,3 +128,86 @@ fn without_addresses(hosts: &[&VirtualHost]) -> AddressGroup {
         tracks: tracks.map(ToString::to_string).collect(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::command::{Command, Control, Response};
+    use crate::ids::{Epoch, NodeId};
+
+    const FARM: &str = "\
+        NAT\n Gateway 10.0.1.1\nEndNAT\n\
+        Services\n Service web tcp:80 none\nEndServices\n\
+        Servers\n Server n 10.0.1.11 nat\n Server s 10.0.1.12 nat source=10.0.1.2\n\
+        Server t 10.0.1.13 tunnel\nEndServers\n\
+        ServerPool n\n AddServer n web\nEndServerPool\nServerPool s\n AddServer s web\nEndServerPool\n\
+        ServerPool t\n AddServer t web\nEndServerPool\n\
+        AtmPool\n AddAtm 10.0.0.1\n AddAtm 10.0.0.2\n AddAtm 10.0.0.3\nEndAtmPool\n";
+
+    /// Applies virtual hosts with the addresses 10.0.0.101 and so on, each with its options and pool.
+    fn apply(state: &mut State, hosts: &[(&str, &str)]) {
+        let blocks = (101..).zip(hosts).map(|(n, (options, pool))| {
+            format!("VirtualHost 10.0.0.{n} {options}\n AddServerPool {pool}\nEndVirtualHost\n")
+        });
+        let text = FARM.to_owned() + &blocks.collect::<Vec<_>>().concat();
+        let version = Control::apply_text(text, BTreeMap::new(), None, "test").unwrap();
+        let applied = state.apply(Command::Control(version));
+        assert!(matches!(applied, Response::Applied(_)), "{applied:?}");
+    }
+
+    /// Describes each group by its kind and the ends of its addresses.
+    fn groups(state: &State) -> Vec<String> {
+        let describe = |group: AddressGroup| {
+            let kind = match (group.is_default(), group.is_shared) {
+                (true, _) => "default",
+                (_, true) => "shared",
+                _ => "own",
+            };
+            format!("{kind} {:?}", group.addresses).replace("10.0.", "")
+        };
+        state.address_groups().into_iter().map(describe).collect()
+    }
+
+    /// kube-vip#947: two services of one address were elected to different nodes.
+    #[test]
+    fn virtual_hosts_with_a_common_address_or_equal_options_are_one_group() {
+        let mut state = State::default();
+        let hosts = [
+            ("prefer=10.0.0.2", "n"),
+            ("", "n"),
+            ("prefer=10.0.0.3", "s"),
+            ("prefer=10.0.0.3", "t"),
+            ("announce=bgp active=all", "t"),
+            ("", "t"),
+        ];
+        apply(&mut state, &hosts);
+        let expected = [
+            "own {0.101, 0.102, 1.1}",
+            "own {0.103, 0.104, 1.2}",
+            "shared {0.105}",
+            "default {0.106}",
+        ];
+        assert_eq!(groups(&state), expected);
+    }
+
+    #[test]
+    fn a_vip_stays_with_the_gateway_while_nat_connections_may_be_left() {
+        let mut state = State::default();
+        apply(&mut state, &[("", "n")]);
+        let _begun = state.apply(Command::Control(Control::BeginEpoch {
+            node: NodeId(1),
+            name: "10.0.0.1".to_owned(),
+            term: 1,
+            lease: Duration::from_secs(1),
+            above: Epoch(0),
+        }));
+        let shared = [("announce=bgp active=all", "t")];
+        apply(&mut state, &shared);
+        assert_eq!(groups(&state), ["default {0.101, 1.1, 1.2}"]);
+        let mut fresh = State::default();
+        apply(&mut fresh, &shared);
+        assert_eq!(groups(&fresh), ["shared {0.101}", "default {1.1, 1.2}"]);
+    }
+}

@@ -4,6 +4,7 @@ mod alone;
 mod failover_time;
 mod failure_detection;
 mod hashing;
+mod holders;
 mod homes;
 mod large_cluster;
 mod lost_directory;

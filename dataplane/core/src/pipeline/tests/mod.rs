@@ -13,6 +13,7 @@ mod floating;
 mod floods;
 mod fragments;
 mod fuzz;
+mod holders;
 mod homes;
 mod icmp;
 mod ifaces;

@@ -6,14 +6,14 @@ use crate::testing::{Packet6, ethernet, neighbour};
 use crate::{Checksum, Claimant, Event, FRAME_AGE_MAX, Gso, IfaceId, OtherAtms};
 
 const ACTIVE: MacAddr = OTHER_ATM;
-const THIRD: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xd]);
+pub(super) const THIRD: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xd]);
 const FOREIGN: MacAddr = MacAddr([2, 0, 0, 0, 9, 9]);
-const ACTIVE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 11);
-const THIRD_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 12);
+pub(super) const ACTIVE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 11);
+pub(super) const THIRD_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 12);
 const VIP6: std::net::Ipv6Addr = std::net::Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x100);
 const CLIENT6: std::net::Ipv6Addr = std::net::Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 7);
 
-fn others(active: Option<Ipv4Addr>) -> OtherAtms {
+pub(super) fn others(active: Option<Ipv4Addr>) -> OtherAtms {
     OtherAtms {
         holders: None,
         here: vec![ACTIVE_ADDRESS.into(), THIRD_ADDRESS.into()],
@@ -22,7 +22,7 @@ fn others(active: Option<Ipv4Addr>) -> OtherAtms {
     }
 }
 
-fn learn_mac(rig: &mut Rig, mac: MacAddr, address: Ipv4Addr) {
+pub(super) fn learn_mac(rig: &mut Rig, mac: MacAddr, address: Ipv4Addr) {
     let reply = arp((mac, ATM), 2, (mac, address), (ATM, ATM_ADDRESS));
     assert_eq!(rig.raw(&reply), Verdict::Host);
 }
@@ -51,7 +51,7 @@ fn between(source: MacAddr, destination: MacAddr, frame: &[u8]) -> Vec<u8> {
     [&destination.0[..], &source.0, &frame[12..]].concat()
 }
 
-fn claim(mac: MacAddr) -> Vec<u8> {
+pub(super) fn claim(mac: MacAddr) -> Vec<u8> {
     arp(
         (mac, MacAddr::BROADCAST),
         1,

@@ -42,7 +42,7 @@ fn connect(rigs: &mut [&mut Rig], seconds: u32) {
     }
 }
 
-fn answers(rig: &mut Rig, vip: IpAddr) -> bool {
+pub(super) fn answers(rig: &mut Rig, vip: IpAddr) -> bool {
     let request = match vip {
         IpAddr::V4(vip) => {
             let router = (ROUTER, Ipv4Addr::new(10, 1, 0, 254));
@@ -67,7 +67,7 @@ fn answers(rig: &mut Rig, vip: IpAddr) -> bool {
 }
 
 /// Returns true if the recorded frames claim `VIP`.
-fn has_claimed(rig: &Rig) -> bool {
+pub(super) fn has_claimed(rig: &Rig) -> bool {
     let mut frames = rig.out.frames.iter();
     frames.any(|frame| frame[12..14] == [8, 6] && frame[28..32] == VIP.octets())
 }

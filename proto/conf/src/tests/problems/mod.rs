@@ -4,6 +4,7 @@ mod addresses;
 mod bounds;
 mod cases;
 mod floating;
+mod placement;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -58,6 +59,7 @@ fn cases() -> impl Iterator<Item = &'static Case> {
         bounds::CASES,
         addresses::CASES,
         floating::CASES,
+        placement::CASES,
     ];
     groups.into_iter().flatten()
 }

@@ -1,0 +1,81 @@
+//! With `active=all`, the routes follow each ATM's fitness, and an ATM leaves without a loss.
+
+use std::fs;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
+use chaos_tests::lab::RoutingDaemon::Bird;
+use chaos_tests::lab::{with_all_active, write_program};
+use chaos_tests::nemesis::{Fault, Nemesis, Target};
+
+use super::{Traffic, next_hops, start, wait_until_complete};
+
+/// A check that fails while the file `fail-N` exists, where the host's address is 10.1.N.1.
+const CHECK: &str = r#"#!/bin/sh
+exec test ! -e "$0-fail-$(ip -brief address | sed -n 's|.* 10\.1\.\([123]\)\.1/.*|\1|p')"
+"#;
+
+#[track_caller]
+fn wait_for_routes_to(cluster: &Cluster, hosts: &[&str]) {
+    wait_until(&format!("routes to {hosts:?}"), SETTLE_MAX, || {
+        let mut hops = next_hops(cluster);
+        hops.iter_mut().for_each(|hops| hops.sort());
+        (hops == [hosts; 2])
+            .then_some(())
+            .ok_or(format!("{hops:?}"))
+    })
+    .unwrap();
+}
+
+fn replace(cluster: &Cluster, from: &str, to: &str) {
+    let output = cluster.edit("atm1", |text| text.replace(from, to)).unwrap();
+    assert_eq!(output.code, Some(0), "{output:?}");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn an_atm_withdraws_a_shared_address_without_a_loss() {
+    const ALL: [&str; 3] = ["atm1", "atm2", "atm3"];
+    let Some(cluster) = start(Bird) else { return };
+    let traffic = Traffic::start(&cluster);
+    let check = cluster.lab().dir().join("check");
+    write_program(&check, CHECK.as_bytes()).unwrap();
+    let (plain, check) = (" announce=bgp\n", check.display());
+    let shared = format!(
+        "{} Track program {check} user=root timeout=20\n",
+        with_all_active(plain)
+    );
+    replace(&cluster, plain, &shared);
+    wait_for_routes_to(&cluster, &ALL);
+
+    // If the check fails everywhere, a failing ATM is better than none.
+    for (atm, left) in [(1, &ALL[1..]), (2, &ALL[2..]), (3, &ALL[..])] {
+        fs::write(format!("{check}-fail-{atm}"), "").unwrap();
+        wait_for_routes_to(&cluster, left);
+        traffic.wait_until_it_flows();
+    }
+    for atm in 1..=3 {
+        fs::remove_file(format!("{check}-fail-{atm}")).unwrap();
+    }
+
+    let nemesis = Nemesis::new(&cluster);
+    for atm in ALL {
+        let others: Vec<&str> = ALL.into_iter().filter(|it| *it != atm).collect();
+        let name = cluster.name_of(atm).unwrap();
+        for (verb, left) in [("disable", &others[..]), ("enable", &ALL[..])] {
+            let output = cluster.atmctl(atm, &["atm", verb, &name]).unwrap();
+            assert_eq!(output.code, Some(0), "{output:?}");
+            wait_for_routes_to(&cluster, left);
+            traffic.wait_until_it_flows();
+        }
+        let target = Target::Host(atm.to_owned());
+        let (_, mut undo) = nemesis.inject(target, Fault::TERMINATE).unwrap();
+        wait_for_routes_to(&cluster, &others);
+        traffic.wait_until_it_flows();
+        undo.run(&nemesis).unwrap();
+        wait_for_routes_to(&cluster, &ALL);
+    }
+
+    replace(&cluster, &shared, plain);
+    wait_until_complete(&cluster);
+    traffic.finish();
+}

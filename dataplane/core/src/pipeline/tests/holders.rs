@@ -1,0 +1,86 @@
+//! Tests of an ATM that has a valid lease, but holds only some of the addresses.
+
+use std::collections::BTreeMap;
+
+use model::holdings::AddressRole;
+
+use super::relay::{ACTIVE_ADDRESS, THIRD, THIRD_ADDRESS, claim, learn_mac, others};
+use super::rivals::{answers, has_claimed};
+use super::*;
+use crate::{Holders, IfaceId, OtherAtms, Roles};
+
+const OWN_VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Installs a table in which this ATM holds `held`, and lets it finish its announcements.
+fn hold(rig: &mut Rig, held: &[Ipv4Addr]) {
+    let since = Some(Epoch(1));
+    let roles = held
+        .iter()
+        .map(|it| (IpAddr::from(*it), AddressRole::Holder { since }));
+    let mut table = table();
+    table.vips.push(OWN_VIP.into());
+    table.roles = Some(Roles {
+        addresses: roles.collect(),
+        ..Roles::default()
+    });
+    rig.out.frames.clear();
+    rig.forwarder.install(table, rig.now);
+    rig.sleep(SECOND);
+}
+
+/// Returns an ATM that holds `OWN_VIP`. The third ATM, which is not the active one, holds `VIP`.
+fn holder() -> Rig {
+    let mut rig = Rig::active();
+    hold(&mut rig, &[OWN_VIP]);
+    let holders = Holders {
+        by_address: BTreeMap::from([(VIP.into(), Some(THIRD_ADDRESS.into()))]),
+        of_gateway: None,
+    };
+    let others = OtherAtms {
+        holders: Some(holders),
+        ..others(Some(ACTIVE_ADDRESS))
+    };
+    rig.forwarder
+        .set_other_atms(IfaceId::FIRST, others, rig.now);
+    learn_mac(&mut rig, OTHER_ATM, ACTIVE_ADDRESS);
+    learn_mac(&mut rig, THIRD, THIRD_ADDRESS);
+    rig
+}
+
+#[test]
+fn an_address_is_claimed_only_while_it_is_held() {
+    let mut rig = holder();
+    assert!(!has_claimed(&rig));
+    assert!(answers(&mut rig, OWN_VIP.into()) && !answers(&mut rig, VIP.into()));
+    hold(&mut rig, &[VIP]);
+    assert!(has_claimed(&rig));
+    assert!(!answers(&mut rig, OWN_VIP.into()) && answers(&mut rig, VIP.into()));
+}
+
+#[test]
+fn the_claim_of_another_atm_is_a_conflict_only_for_the_holder() {
+    let mut rig = holder();
+    assert_eq!(rig.raw(&claim(THIRD)), Verdict::Host);
+    assert_eq!(rig.forwarder.conflicts(), []);
+    hold(&mut rig, &[VIP]);
+    assert_eq!(rig.raw(&claim(THIRD)), drop(DropReason::ForeignClaim));
+    assert_eq!(rig.forwarder.conflicts().len(), 1);
+}
+
+#[test]
+fn a_stale_arp_frame_goes_to_the_holder_and_not_to_the_active_atm() {
+    let mut rig = holder();
+    let frame = tcp(40000, QUORUM, ACK, b"data").frame(ROUTER, ATM);
+    assert_eq!(rig.raw(&frame), Verdict::Relayed);
+    assert_eq!(rig.out.relayed[0][..6], THIRD.0);
+}
+
+#[test]
+fn a_failed_check_withholds_only_its_own_address() {
+    let mut rig = holder();
+    hold(&mut rig, &[VIP, OWN_VIP]);
+    rig.forwarder
+        .set_withheld(false, [IpAddr::from(VIP)].into(), rig.now);
+    assert!(answers(&mut rig, OWN_VIP.into()) && !answers(&mut rig, VIP.into()));
+}
