@@ -41,16 +41,14 @@ pub(super) struct Part {
 
 impl Part {
     /// Takes this ATM's counts from its engine. Its copies of the records of other ATMs' addresses
-    /// do not count, but the active ATM stands in for an address that has no holder.
+    /// do not count.
     pub(super) fn own(node: &Node, state: &State, snapshot: &EngineSnapshot) -> Self {
-        let (lease, is_active) = (node.own_lease(state), node.is_active());
+        let lease = node.own_lease(state);
         let mut loads = snapshot.loads.clone();
         if state.has_node_leases() {
             loads.retain(|(service, _), _| {
-                state.services().get(service).is_some_and(|it| {
-                    state.address_role(it.vip, lease) != AddressRole::None
-                        || (is_active && state.holder_of(it.vip).is_none())
-                })
+                let entry = state.services().get(service);
+                entry.is_some_and(|it| state.address_role(it.vip, lease) != AddressRole::None)
             });
         }
         let counters = &snapshot.verdicts;

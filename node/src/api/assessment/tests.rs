@@ -396,3 +396,93 @@ fn every_atm_that_may_serve_needs_its_bgp_session() {
         status.atms[2].role = Role::Witness.into();
     });
 }
+
+/// Lets all ATMs announce the VIP, and gives a second address to atm2.
+fn spread(status: &mut GetStatusResponse) {
+    for atm in &mut status.atms {
+        atm.node_lease = "open".into();
+    }
+    let held = |address: &str, holder: &str| v1::AddressStatus {
+        address: address.into(),
+        holder: holder.into(),
+        ..Default::default()
+    };
+    let shared = v1::AddressStatus {
+        shared: true,
+        announced_by: ["atm1", "atm2", "atm3"].map(Into::into).into(),
+        ..held("10.0.0.100", "atm1")
+    };
+    status.addresses = vec![shared, held("10.0.0.101", "atm2")];
+}
+
+#[track_caller]
+fn expect_spread(level: Level, kinds: &[Kind], change: fn(&mut GetStatusResponse)) -> String {
+    expect(level, kinds, |status| {
+        spread(status);
+        change(status);
+    })
+}
+
+#[test]
+fn every_address_needs_an_atm() {
+    expect_spread(Level::Ok, &[], |_| {});
+    expect_spread(Level::Critical, &[Kind::NoHolder], |status| {
+        status.addresses[0].announced_by.clear();
+    });
+    // What clients notice comes first, whatever the number of its kind.
+    let kinds = [Kind::NoHolder, Kind::AtmBehind];
+    expect_spread(Level::Critical, &kinds, |status| {
+        status.addresses[1].holder.clear();
+        status.atms[2].behind = true;
+    });
+    // A VIP without a server has no route on purpose.
+    expect_spread(Level::Critical, &[Kind::NoServer], |status| {
+        status.addresses[0].announced_by.clear();
+        web(status).servers_accepting = 0;
+    });
+}
+
+#[test]
+fn an_atm_that_does_not_forward_is_reported_once_unless_it_is_disabled() {
+    expect_spread(Level::Warning, &[Kind::NotAnnounced], |status| {
+        status.addresses[0].announced_by.pop();
+    });
+    expect_spread(Level::Warning, &[Kind::NoNodeLease], |status| {
+        status.addresses[0].announced_by.pop();
+        status.atms[2].node_lease = "revoked".into();
+    });
+    expect_spread(Level::Ok, &[], |status| {
+        status.addresses[0].announced_by.pop();
+        status.atms[2].disabled_by = "root".into();
+    });
+}
+
+#[test]
+fn the_tracked_checks_of_an_address_must_pass_on_two_atms() {
+    expect_spread(Level::Ok, &[], |status| {
+        status.addresses[1].failing_on = vec!["atm1".into()];
+    });
+    let summary = expect_spread(Level::Warning, &[Kind::LastHolder], |status| {
+        status.addresses[1].failing_on = vec!["atm1".into()];
+        status.atms[2].disabled_by = "root".into();
+    });
+    assert!(summary.starts_with("only atm2 can serve 10.0.0.101"));
+    expect_spread(Level::Critical, &[Kind::NoFitAtm], |status| {
+        status.addresses[1].failing_on = ["atm1", "atm2", "atm3"].map(Into::into).into();
+    });
+}
+
+#[test]
+fn a_move_or_a_barrier_is_stuck_after_ten_seconds() {
+    expect_spread(Level::Ok, &[], |status| {
+        status.addresses[1].moving_ms = 9000
+    });
+    let summary = expect_spread(Level::Warning, &[Kind::Stuck], |status| {
+        status.addresses[1].moving_ms = 12_000;
+        status.addresses[1].waits_for = vec!["atm3".into()];
+    });
+    assert!(summary.starts_with("the move of 10.0.0.101 has waited 12 s for atm3"));
+    expect_spread(Level::Warning, &[Kind::Stuck], |status| {
+        web(status).homes.get_or_insert_default().unconfirmed_ms = 10_000;
+    });
+}
