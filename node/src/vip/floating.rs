@@ -63,8 +63,11 @@ struct Placed {
 
 impl Placed {
     fn read(node: &Node, state: &State) -> Self {
-        let groups = state.address_groups().into_iter();
-        let mut held: BTreeSet<IpAddr> = groups.flat_map(|group| group.addresses).collect();
+        let mut held: BTreeSet<IpAddr> = state.holdings().map(|(address, _)| address).collect();
+        if !state.has_node_leases() {
+            let groups = state.address_groups().into_iter();
+            held.extend(groups.flat_map(|group| group.addresses));
+        }
         held.retain(|it| matches!(node.address_role(state, *it), AddressRole::Holder { .. }));
         let served = match node.withholds_addresses() {
             true => BTreeSet::new(),

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use model::Instant;
 use model::address_groups::AddressGroup;
 use model::command::{Command, Control, Response};
 use model::health::EventKind;
-use model::ids::Epoch;
+use model::ids::{ConfigNumber, Epoch};
 use model::placement::{Candidate, Placement, PoolOrder, Reason, Report};
 use model::state::State;
 use proto::peer::v1;
@@ -27,6 +28,10 @@ const ASK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The interval at which the lease and the faults are read, because they wake no task.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The time for which the groups of one version are reused. They change without a version only when
+/// the last connections of an earlier one end, and deriving them takes a pass over all offers.
+const GROUPS_FOR: Duration = Duration::from_secs(1);
 
 /// The timeout for a proposal. The next pass repeats it if it is still needed.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,7 +50,7 @@ type Replies = BTreeMap<String, Option<Reply>>;
 
 /// The parts of the state and the replies from which one pass decides.
 struct Situation {
-    groups: Vec<AddressGroup>,
+    groups: Arc<[AddressGroup]>,
     candidates: Vec<Candidate>,
     pool: PoolOrder,
     /// False while a candidate has neither replied nor failed to.
@@ -177,8 +182,21 @@ fn report(fault: String, has_failed: bool, checks: &[v1::TrackedCheck]) -> Repor
 impl Driver {
     async fn run(mut self) {
         let mut states = self.node.state_machine.watch();
+        let mut groups = Arc::<[AddressGroup]>::default();
+        let mut derived: Option<(ConfigNumber, Instant)> = None;
         loop {
-            let situation = self.node.read(|state| self.observe(state));
+            let now = self.node.clock.now();
+            let situation = self.node.read(|state| {
+                let version = state.config_number();
+                let is_fresh = derived.is_some_and(|(of, until)| of == version && now < until);
+                if !is_fresh && state.has_node_leases() {
+                    (groups, derived) = (
+                        state.address_groups().into(),
+                        Some((version, now + GROUPS_FOR)),
+                    );
+                }
+                self.observe(state, &groups)
+            });
             let lease = self.node.lease.current().filter(|_| self.node.is_active());
             let epoch = lease.filter(|_| situation.is_some()).map(|it| it.epoch);
             let is_doubtful = self.choose_announced(situation.as_ref());
@@ -199,7 +217,7 @@ impl Driver {
         }
     }
 
-    fn observe(&self, state: &State) -> Option<Situation> {
+    fn observe(&self, state: &State, groups: &Arc<[AddressGroup]>) -> Option<Situation> {
         let config = &state.current()?.config;
         if !state.has_node_leases() || !config.needs_node_leases() {
             return None;
@@ -209,7 +227,8 @@ impl Driver {
         let leases = state.node_leases().filter(|lease| !lease.is_revoked);
         let candidates = leases.map(|lease| {
             let is_own = own == Some(lease.epoch);
-            is_complete &= lease.node == node.id || replies.contains_key(&lease.name);
+            is_complete &=
+                replies.contains_key(&lease.name) || node.peers.named(&lease.name).is_none();
             let reply = match is_own {
                 true => Some(self.own_reply()),
                 false => replies.get(&lease.name).cloned().flatten(),
@@ -228,7 +247,7 @@ impl Driver {
         let candidates = candidates.collect();
         let atms = config.atm_pool.atms.iter();
         Some(Situation {
-            groups: state.address_groups(),
+            groups: Arc::clone(groups),
             candidates,
             pool: PoolOrder {
                 atms: atms.map(|atm| atm.host.to_string()).collect(),
@@ -256,7 +275,7 @@ impl Driver {
         let own = candidates.find(|it| it.name == node.local.name);
         let before = node.shared_announced.borrow().clone();
         let (mut announced, mut is_doubtful) = (BTreeSet::<IpAddr>::new(), false);
-        for group in &situation.groups {
+        for group in situation.groups.iter() {
             let Some(own) = own.filter(|own| !own.is_leaving) else {
                 break;
             };
@@ -287,7 +306,7 @@ impl Driver {
         } = situation;
         self.rules.retain(groups);
         let mut moves = Vec::new();
-        for group in groups {
+        for group in groups.iter() {
             if !situation.is_complete && !group.is_default() && !group.is_shared {
                 continue;
             }

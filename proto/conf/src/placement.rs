@@ -79,6 +79,9 @@ impl Config {
     /// ATM as its VIPs. `hosts` maps host names to addresses.
     #[must_use]
     pub fn nat_addresses(&self, hosts: &BTreeMap<String, IpAddr>) -> Vec<BTreeSet<IpAddr>> {
+        if self.nat.is_none() && self.servers.iter().all(|it| it.source.is_none()) {
+            return vec![BTreeSet::new(); self.virtual_hosts.len()];
+        }
         let servers = self.servers.iter();
         let by_server: BTreeMap<&String, Vec<IpAddr>> = servers
             .map(|it| (&it.name, self.reply_addresses(it.method, it.source)))

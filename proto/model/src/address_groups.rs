@@ -69,7 +69,8 @@ impl State {
         let others: BTreeSet<IpAddr> = sources.chain(vips).collect();
         sets.extend(others.into_iter().map(|address| BTreeSet::from([address])));
         let mut in_use = BTreeMap::<IpAddr, BTreeSet<IpAddr>>::new();
-        for (service, server) in self.in_use() {
+        let has_nat = config.nat.is_some() || self.servers.values().any(|it| it.source.is_some());
+        for (service, server) in self.in_use().take_while(|_| has_nat) {
             if let Some(service) = self.services.get(&service)
                 && let Some(server) = self.servers.get(&server)
             {
