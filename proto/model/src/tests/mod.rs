@@ -4,6 +4,8 @@ mod failover_rules;
 mod health;
 mod homes;
 mod lease_simulation;
+mod node_lease_simulation;
+mod node_leases;
 mod state_properties;
 mod stored_bytes;
 mod writers;

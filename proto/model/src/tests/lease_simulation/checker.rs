@@ -1,13 +1,10 @@
 //! The safety properties that must hold at every instant of true time.
 
-use std::collections::BTreeMap;
-
 use crate::command::Response;
 use crate::ids::Epoch;
 use crate::lease::{Lease, Term};
 
-use super::raft::{Entry, Set};
-use super::spread::{HOSTS, Table};
+use super::raft::Entry;
 
 /// A violated promise.
 #[derive(Debug, thiserror::Error)]
@@ -54,12 +51,6 @@ pub(crate) enum Violation {
     },
     #[error("no process is active {0} ms after the last fault")]
     NoOwner(u64),
-    #[error("P1: the processes {0:#b} own one virtual host")]
-    TwoHolders(Set),
-    #[error("P2: process {process} has lost the server of client {client}")]
-    LostConnection { process: usize, client: u64 },
-    #[error("P3: process {process} forwards without the record of client {client}")]
-    MissingRecord { process: usize, client: u64 },
 }
 
 /// A global observer that works in true time.
@@ -74,7 +65,6 @@ pub(crate) struct Checker {
     responses: Vec<Response>,
     /// The highest epoch in which a process was active.
     pub(crate) latest_epoch: Epoch,
-    pub(crate) hosts: [HostChecker; HOSTS],
 }
 
 impl Checker {
@@ -161,47 +151,6 @@ impl Checker {
                 applied,
                 before,
             });
-        }
-        Ok(())
-    }
-}
-
-/// Checks one virtual host, from the behaviour of packet paths and clients.
-#[derive(Default)]
-pub(crate) struct HostChecker {
-    /// The client of each committed record, by its position in the log.
-    pub(crate) recorded: BTreeMap<usize, u64>,
-    /// The clients whose SYN has reached a server.
-    pub(crate) connected: Table,
-    pub(crate) last_owner: Option<usize>,
-}
-
-impl HostChecker {
-    /// Checks P1, P2 and P3 for a process that owns the virtual host in `epoch`.
-    pub(crate) fn check_owner(
-        &self,
-        process: usize,
-        owners: Set,
-        epoch: usize,
-        table: &Table,
-    ) -> Result<(), Violation> {
-        if owners.count_ones() > 1 {
-            return Err(Violation::TwoHolders(owners));
-        }
-        for (_, &client) in self.recorded.range(..epoch) {
-            if !table.contains_key(&client) {
-                return Err(Violation::MissingRecord { process, client });
-            }
-        }
-        self.check_connections(process, table)
-    }
-
-    /// Checks that `table` sends every connected client to its server (P2).
-    pub(crate) fn check_connections(&self, process: usize, table: &Table) -> Result<(), Violation> {
-        for (&client, server) in &self.connected {
-            if table.get(&client) != Some(server) {
-                return Err(Violation::LostConnection { process, client });
-            }
         }
         Ok(())
     }

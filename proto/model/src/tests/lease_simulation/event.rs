@@ -9,7 +9,7 @@ use crate::failover::ActionResult;
 use crate::lease::{Round, Term};
 
 use super::clock::TrueTime;
-use super::raft::{Append, Payload, Set, VoteRequest};
+use super::raft::{Append, Set, VoteRequest};
 
 /// A message between two processes.
 #[derive(Clone, Debug)]
@@ -30,8 +30,6 @@ pub(crate) enum Message {
     },
     /// Tells the receiver to start an election at once, as in a leadership transfer.
     TimeoutNow,
-    /// Asks the leader to append an entry.
-    Propose(Payload),
 }
 
 /// Work that a process does after a delay, during which other events can occur.
@@ -68,8 +66,6 @@ pub(crate) enum Deferred {
     Wake,
     /// Fires the heartbeat or election timer.
     Tick,
-    /// Lets the engine process the applied entries of one virtual host.
-    Engine(usize),
 }
 
 #[derive(Clone, Debug)]

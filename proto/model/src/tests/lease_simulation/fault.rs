@@ -38,23 +38,4 @@ pub(crate) enum Planted {
     AcknowledgesAfterVote,
     /// The same, but only if it has restarted since that vote.
     ForgetsStoredVote,
-    /// The model of several active ATMs omits this rule.
-    Without(Rule),
-}
-
-/// The safety rules of ADR-0023, under the names that it uses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rule {
-    CountFromSending,
-    Wait,
-    ClockFactor,
-    FenceRenewals,
-    FenceReleases,
-    OneProcess,
-    SilenceBeforeRelease,
-    WaitBeforeRelease,
-    HoldFirstPacket,
-    FenceRecords,
-    RecordOrder,
-    CatchUpBarrier,
 }

@@ -8,14 +8,13 @@
 
 mod chaos;
 mod checker;
-mod clock;
+pub(super) mod clock;
 mod event;
 mod fault;
 mod lease_driver;
 mod ownership;
 mod process;
 mod raft;
-mod spread;
 mod transport;
 mod world;
 
@@ -24,7 +23,7 @@ use rand_pcg::Pcg64;
 
 use checker::Violation;
 use clock::MS;
-use fault::{Planted, Rule};
+use fault::Planted;
 use world::{Group, Stats, World};
 
 const FIXED: &[Group] = &[Group::Three, Group::Three, Group::Five];
@@ -62,59 +61,6 @@ fn check_fixed_groups(runs: u64) {
 fn check_changing_groups(runs: u64) {
     let stats = run_seeds("single_owner_in_changing_groups_and_alone", CHANGING, runs);
     assert!(stats.changes > 0);
-}
-
-#[test]
-fn several_active_atms_keep_the_promises() {
-    let replayed = env_number("LEASE_SEED");
-    let runs = env_number("LEASE_RUNS").unwrap_or(500);
-    let (mut sum, mut several) = (Stats::default(), 0);
-    for seed in replayed.map_or(1..=runs, |seed| seed..=seed) {
-        let world = World::new(
-            seed,
-            group_of(seed, ALL),
-            Planted::Nothing,
-            replayed.is_some(),
-        );
-        let outcome = world.spread_hosts().run();
-        let stats = outcome.unwrap_or_else(|violation| panic!("LEASE_SEED={seed}: {violation}"));
-        several += u64::from(stats.most_active > 1);
-        sum.add(stats);
-    }
-    println!("several ATMs were active at once in {several} runs: {sum:?}");
-    if replayed.is_none() {
-        assert!(several > runs / 2 && sum.most_active == 3);
-        assert!(sum.moves > runs && sum.inherited as u64 > runs);
-        assert!(sum.ownerships > runs && sum.restarts > runs && sum.changes > 0);
-    }
-}
-
-#[test]
-fn several_active_atms_need_every_rule() {
-    for (rule, promise) in [
-        (Rule::CountFromSending, "P1:"),
-        (Rule::Wait, "P1:"),
-        (Rule::ClockFactor, "P1:"),
-        (Rule::FenceRenewals, "P1:"),
-        (Rule::FenceReleases, "P1:"),
-        (Rule::OneProcess, "P1:"),
-        (Rule::SilenceBeforeRelease, "P1:"),
-        (Rule::WaitBeforeRelease, "P1:"),
-        (Rule::HoldFirstPacket, "P2:"),
-        (Rule::FenceRecords, "P2:"),
-        (Rule::RecordOrder, "P2:"),
-        (Rule::CatchUpBarrier, "P3:"),
-    ] {
-        let detected = (1..=2_000).any(|seed| {
-            let world = World::new(seed, group_of(seed, ALL), Planted::Without(rule), false);
-            let Err(violation) = world.spread_hosts().run() else {
-                return false;
-            };
-            println!("without {rule:?}: seed {seed}: {violation}");
-            violation.to_string().starts_with(promise)
-        });
-        assert!(detected, "{promise} holds without {rule:?}");
-    }
 }
 
 /// Runs `runs` seeds, panics on any violation, and returns the summed statistics.
@@ -169,9 +115,6 @@ fn assert_detected(planted: Planted, groups: &[Group], runs: u64) {
             Violation::CatchUpBarrier { .. } => planted == Planted::NoCatchUpBarrier,
             Violation::OtherResponse { .. }
             | Violation::OtherEntry { .. }
-            | Violation::TwoHolders(_)
-            | Violation::LostConnection { .. }
-            | Violation::MissingRecord { .. }
             | Violation::NoOwner(_) => false,
         };
         assert!(expected, "{planted:?}, seed {seed}: {violation}");
@@ -216,9 +159,6 @@ impl Stats {
         self.switchovers += other.switchovers;
         self.restarts += other.restarts;
         self.changes += other.changes;
-        self.moves += other.moves;
-        self.inherited += other.inherited;
-        self.most_active = self.most_active.max(other.most_active);
     }
 }
 
@@ -230,7 +170,7 @@ fn pick<T: Copy>(rng: &mut Pcg64, values: &[T]) -> T {
     *values.choose(rng).expect("at least one value")
 }
 
-fn env_number(variable: &str) -> Option<u64> {
+pub(super) fn env_number(variable: &str) -> Option<u64> {
     #[expect(
         clippy::disallowed_methods,
         reason = "a test may be told which seed to replay"

@@ -235,7 +235,7 @@ impl World {
             let won = self.processes[me].won.map_or(now, |(_, at)| at);
             self.stats.waited += now - won;
         }
-        if now >= self.heal_at + HEALED_AFTER && (!self.spreads || self.serves_all_hosts()) {
+        if now >= self.heal_at + HEALED_AFTER {
             self.recovered_at = Some(now);
         }
         Ok(())
@@ -253,9 +253,6 @@ impl World {
         let mut response = process.apply_next();
         self.checker.check_commit(index, entry)?;
         self.checker.check_response(index, response.clone())?;
-        if let Payload::Spread(proposal) = entry.payload {
-            self.apply_proposal(me, proposal)?;
-        }
         if let (
             Planted::ForgetsOlderLease,
             Response::EpochBegun {

@@ -18,7 +18,6 @@ use super::lease_driver::LeaseDriver;
 use super::ownership::Awaited;
 use super::pick;
 use super::raft::{Members, Raft, node_id};
-use super::spread::{HOSTS, VirtualHost};
 
 pub(crate) struct Process {
     pub(crate) me: usize,
@@ -29,7 +28,6 @@ pub(crate) struct Process {
     pub(crate) driver: LeaseDriver,
     pub(crate) failover: Failover,
     pub(crate) awaited: Awaited,
-    pub(crate) hosts: [VirtualHost; HOSTS],
     /// The term that this process leads, as last seen by its failover task.
     pub(crate) observed_term: Option<Term>,
     /// The membership that the lease rules currently use.
@@ -67,7 +65,6 @@ impl Process {
             driver: LeaseDriver::new(node_id(me), members.voters(), started, planted),
             failover: failover(me, lease),
             awaited: Awaited::Nothing,
-            hosts: Default::default(),
             observed_term: None,
             voters: members,
             lease,
@@ -108,7 +105,6 @@ impl Process {
         );
         self.failover = failover(self.me, self.lease);
         self.awaited = Awaited::Nothing;
-        self.hosts = Default::default();
         self.observed_term = None;
         self.last_contact = started;
         self.won = None;

@@ -13,8 +13,6 @@ use crate::ids::{Epoch, NodeId};
 use crate::lease::{Term, Voters};
 use crate::state::MemberEntry;
 
-use super::spread::Proposal;
-
 pub(crate) const PROCESSES_MAX: usize = 5;
 
 /// A bit set of process indexes.
@@ -83,7 +81,6 @@ pub(crate) enum Payload {
         epoch: Epoch,
     },
     Members(Members),
-    Spread(Proposal),
     /// An unrelated command.
     Noise {
         by: usize,
@@ -91,8 +88,7 @@ pub(crate) enum Payload {
 }
 
 impl Entry {
-    /// Returns the command for the replicated state, or `None` for membership and virtual host
-    /// entries.
+    /// Returns the command for the replicated state, or `None` for a membership entry.
     pub(crate) fn command(&self) -> Option<Command> {
         let control = match self.payload {
             Payload::Begin { by, lease } => Control::BeginEpoch {
@@ -110,7 +106,7 @@ impl Entry {
                 node: node_id(by),
                 member: MemberEntry::default(),
             },
-            Payload::Members(_) | Payload::Spread(_) => return None,
+            Payload::Members(_) => return None,
         };
         Some(Command::Control(control))
     }
@@ -328,10 +324,7 @@ impl Raft {
             .rev()
             .find_map(|(at, entry)| match entry.payload {
                 Payload::Members(members) => Some((at, members)),
-                Payload::Begin { .. }
-                | Payload::End { .. }
-                | Payload::Noise { .. }
-                | Payload::Spread(_) => None,
+                Payload::Begin { .. } | Payload::End { .. } | Payload::Noise { .. } => None,
             });
         self.members = found.map_or(self.first_members, |(_, members)| members);
         self.members_at = found.map(|(at, _)| at);

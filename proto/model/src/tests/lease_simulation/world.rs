@@ -10,7 +10,6 @@ use super::fault::Planted;
 use super::ownership::Awaited;
 use super::process::Process;
 use super::raft::{Members, node_id};
-use super::spread::HOSTS;
 
 /// The initial cluster of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,12 +33,6 @@ pub(crate) struct Stats {
     pub(crate) changes: u64,
     /// The time from the end of the fault phase until recovery.
     pub(crate) healed_in: TrueTime,
-    /// The number of times that a virtual host moved to another ATM.
-    pub(crate) moves: u64,
-    /// The number of connections that moved with their virtual host.
-    pub(crate) inherited: usize,
-    /// The highest number of ATMs that owned virtual hosts at once during the fault phase.
-    pub(crate) most_active: u32,
 }
 
 /// A process must become active within this time after the last fault. It allows for a switchover
@@ -59,7 +52,6 @@ pub(crate) struct World {
     pub(crate) stats: Stats,
     pub(crate) planted: Planted,
     pub(crate) verbose: bool,
-    pub(crate) spreads: bool,
     pub(crate) checker: Checker,
     /// The end of the fault phase.
     pub(crate) heal_at: TrueTime,
@@ -89,7 +81,6 @@ impl World {
             stats: Stats::default(),
             planted,
             verbose,
-            spreads: false,
             checker: Checker::default(),
             heal_at,
             recovered_at: None,
@@ -99,14 +90,6 @@ impl World {
         }
         world.queue.push(0, Event::Chaos);
         world
-    }
-
-    /// Adds virtual hosts with their own leases, and triples the fault phase so that they have time
-    /// to move.
-    pub(crate) fn spread_hosts(mut self) -> Self {
-        self.spreads = true;
-        self.heal_at *= 3;
-        self
     }
 
     /// Runs the fault phase, and continues until the cluster has recovered.
@@ -239,21 +222,11 @@ impl World {
                 self.after_raft(to)
             }
             Message::Acknowledged { round, matched } => {
-                let commit = process.raft.commit;
                 process.raft.acknowledged(round.term, from, matched);
-                if self.spreads && process.raft.commit > commit {
-                    // Announce the commit at once, because lease holders are waiting for it.
-                    self.send_round(to);
-                }
                 self.run_or_defer(to, Deferred::Acknowledged { from, round })?;
                 self.after_raft(to)
             }
             Message::TimeoutNow => self.campaign(to),
-            Message::Propose(payload) => {
-                process.raft.propose(payload);
-                self.send_round(to);
-                self.after_raft(to)
-            }
         }
     }
 
@@ -335,18 +308,8 @@ impl World {
             Deferred::ObserveRole => self.observe_role(me),
             Deferred::Done(done) => self.done(me, done),
             Deferred::Wake => self.wake(me),
-            Deferred::Engine(host) => {
-                self.run_engine(me, host);
-                Ok(())
-            }
             Deferred::Tick => {
                 self.tick(me);
-                if self.spreads {
-                    for host in 0..HOSTS {
-                        self.drive_host(me, host);
-                        self.serve_clients(me, host)?;
-                    }
-                }
                 self.drive_failover(me)?;
                 if self.processes[me].raft.leads().is_some() {
                     self.lead(me)
