@@ -2,6 +2,7 @@
 
 mod mixed_faults;
 mod p01_no_split_brain;
+mod p01_node_leases;
 mod p01_pairs_and_floating;
 mod p01_planted_bug;
 mod p01_two_groups;
