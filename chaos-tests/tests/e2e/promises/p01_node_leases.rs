@@ -73,7 +73,7 @@ fn hung_disks_of_a_majority_interrupt_no_lease() {
     let Some(rig) = Rig::start(3) else { return };
     rig.cluster.switchover("atm1").unwrap();
     rig.prefer("atm3");
-    let hang = || Fault::Disk(DiskFault::Hang);
+    let hang = || Fault::Disk(DiskFault::HangSync);
     let undos = ["atm2", "atm3"].map(|host| rig.inject(host, hang()));
     // The ATMs write to their disks only if there is something to commit.
     let _timed_out = rig.cluster.atmctl("atm1", &["server", "drain", "serv1"]);
