@@ -91,6 +91,23 @@ fn hung_disks_of_a_majority_interrupt_no_lease() {
 
 #[test]
 #[ignore = "slow: make test-full"]
+fn a_holder_whose_disk_hangs_loses_its_lease() {
+    let Some(rig) = Rig::start(3) else { return };
+    let cluster = &rig.cluster;
+    cluster.switchover("atm1").unwrap();
+    rig.prefer("atm3");
+    let mut undo = rig.inject("atm3", Fault::Disk(DiskFault::HangSync));
+    // Only the records of these connections show that the holder cannot follow the log.
+    let churn = cluster.churn(10, 2).unwrap();
+    rig.wait_for(&cluster.others("atm3"), "atm1");
+    drop(churn);
+    undo.run(&Nemesis::new(cluster)).unwrap();
+    rig.wait_for(&cluster.atms(), "atm3");
+    rig.finish();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
 fn a_cluster_gets_node_leases_and_becomes_plain_again() {
     let Some(rig) = Rig::start(3) else { return };
     let cluster = &rig.cluster;

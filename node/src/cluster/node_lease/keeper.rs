@@ -224,6 +224,8 @@ impl NodeLeaseKeeper {
                 lease: forwarding.renewable(),
                 length: self.0.length,
                 progress: table.progress,
+                // It changes too often to be news, and is filled in when the renewal is sent.
+                applied: 0,
                 released,
                 is_leaving: forwarding.is_leaving(),
             })

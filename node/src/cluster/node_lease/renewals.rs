@@ -35,6 +35,7 @@ impl Node {
                 last_epoch: Epoch(request.last_epoch),
                 version: request.homes_version,
             },
+            applied: request.applied_index,
             released: Epoch(request.released),
             is_leaving: request.is_leaving,
         });
@@ -129,7 +130,8 @@ async fn send_to(node: &Node, member: NodeId, name: &str) {
         let next = Instant::now() + node.timing.heartbeat / 2;
         let renewal = renewals.borrow_and_update().clone();
         let is_used = renewal.is_some();
-        if let Some(renewal) = renewal.filter(|_| !node.is_alone()) {
+        if let Some(mut renewal) = renewal.filter(|_| !node.is_alone()) {
+            renewal.applied = node.state_machine.read_at(|_, applied| applied);
             let round = (renewal.lease, node.clock.now());
             let reply = if member == node.id {
                 Some(node.reply(renewal))
@@ -157,6 +159,7 @@ async fn ask(node: &Node, (member, name): (NodeId, &str), renewal: Renewal) -> O
         length_ns: age_to(renewal.length),
         last_epoch: renewal.progress.last_epoch.0,
         homes_version: renewal.progress.version,
+        applied_index: renewal.applied,
         released: renewal.released.0,
         is_leaving: renewal.is_leaving,
     };

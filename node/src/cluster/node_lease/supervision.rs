@@ -37,7 +37,9 @@ async fn observe(node: &Node) {
     let leases = &node.node_leases;
     let (mut tables, mut lapses) = (leases.sent_tables(), 0);
     while tables.wait_for(Option::is_some).await.is_ok() {
-        node.read_group(|state| leases.supervise(|supervisor, now| supervisor.observe(state, now)));
+        node.state_machine.read_at(|state, applied| {
+            leases.supervise(|supervisor, now| supervisor.observe(state, applied, now));
+        });
         // Expiry wakes no task.
         leases.update(|_| ());
         let before = std::mem::replace(&mut lapses, leases.lapses());
@@ -84,7 +86,7 @@ async fn decide(node: &Node) {
 /// Returns the next change. `look_at` is the next time to look for leftover addresses.
 fn next(node: &Node, epoch: Epoch, look_at: &mut Instant) -> Option<Control> {
     let leases = &node.node_leases;
-    node.read_group(|state| {
+    node.state_machine.read_at(|state, applied| {
         // The rest of a deposed ATM's lease is valid, but it decides nothing.
         state.ownership().filter(|it| it.epoch == epoch)?;
         if leases.update(|forwarding| forwarding.is_ending()) {
@@ -92,7 +94,7 @@ fn next(node: &Node, epoch: Epoch, look_at: &mut Instant) -> Option<Control> {
             return Some(Control::Lease { epoch, change });
         }
         let urgent = leases.supervise(|supervisor, now| {
-            supervisor.observe(state, now);
+            supervisor.observe(state, applied, now);
             supervisor.next(state, epoch, now)
         });
         if urgent.is_some() || Instant::now() < *look_at {

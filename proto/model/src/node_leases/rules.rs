@@ -55,6 +55,8 @@ pub struct Renewal {
     /// The length of the sender's leases.
     pub length: Duration,
     pub progress: Progress,
+    /// The index of the last entry that the sender has applied. Its new connections wait for that.
+    pub applied: u64,
     /// The sender will never again forward in this epoch or an earlier one.
     pub released: Epoch,
     /// True if the sender is shutting down, and wants no further lease.

@@ -54,8 +54,8 @@ pub struct Supervisor {
 struct Report {
     renewal: Renewal,
     at: Instant,
-    /// The position that the ATM has yet to reach, and since when.
-    due: Option<(Progress, Instant)>,
+    /// The position and the log index that the ATM has yet to reach, and since when.
+    due: Option<(Progress, u64, Instant)>,
 }
 
 impl Supervisor {
@@ -81,7 +81,10 @@ impl Supervisor {
             self.reports.pop_first();
         }
         let before = before.filter(|it| it.renewal.start == renewal.start);
-        let is_new = before.as_ref().is_none_or(|it| it.renewal != renewal);
+        let news = |it: &Renewal| (it.lease, it.progress, it.released, it.is_leaving);
+        let is_new = before
+            .as_ref()
+            .is_none_or(|it| news(&it.renewal) != news(&renewal));
         let report = Report {
             renewal,
             at: now,
@@ -108,8 +111,9 @@ impl Supervisor {
         }
     }
 
-    /// Follows Raft's own state. Call this at least three times in each detection time.
-    pub fn observe(&mut self, state: &State, now: Instant) {
+    /// Follows Raft's own state, which is at index `applied`. Call this at least three times in
+    /// each detection time.
+    pub fn observe(&mut self, state: &State, applied: u64, now: Instant) {
         // After a pause of this process, the others only seem to be silent.
         if now >= self.observed + self.detection / 2 {
             self.awake_since = now;
@@ -119,10 +123,14 @@ impl Supervisor {
             .retain(|lease, _| state.node_lease(*lease).is_some());
         let current = Progress::from_state(state);
         for report in self.reports.values_mut() {
-            let progress = report.renewal.progress;
-            report.due.take_if(|(due, _)| progress.covers(*due));
-            if !progress.covers(current) {
-                report.due.get_or_insert((current, now));
+            let renewal = &report.renewal;
+            let has =
+                |progress, index| renewal.progress.covers(progress) && renewal.applied >= index;
+            report
+                .due
+                .take_if(|(progress, index, _)| has(*progress, *index));
+            if !has(current, applied) {
+                report.due.get_or_insert((current, applied, now));
             }
         }
     }
@@ -177,7 +185,7 @@ impl Supervisor {
         let due = report.and_then(|report| report.due);
         if now >= heard + self.detection.max(lease_wait(lease.length)) {
             Some(Cause::Silent)
-        } else if due.is_some_and(|(_, since)| now >= since.max(self.awake_since) + LAG_MAX) {
+        } else if due.is_some_and(|(.., since)| now >= since.max(self.awake_since) + LAG_MAX) {
             Some(Cause::Lagging)
         } else {
             let has_role = state.holdings().any(|(_, it)| {
@@ -219,6 +227,7 @@ impl Supervisor {
             state.needs_node_leases() && self.report(own)?.renewal.lease == Some(own.epoch)
         };
         let is_ready = !renewal.is_leaving
+            && renewal.lease.is_none()
             && now < *at + self.detection
             && renewal.progress.covers(Progress::from_state(state))
             && state.members().get(&node)?.start == renewal.start;

@@ -183,16 +183,15 @@ fn the_end_of_the_active_lease_shortens_the_node_lease_to_its_grants() {
 
 #[test]
 fn a_lagging_atm_is_revoked_but_none_for_the_supervisors_own_pause() {
-    let mut state = three_leases();
+    let state = three_leases();
     let stale = renewal(&state, 2);
     let mut supervisor = Supervisor::new(NodeId(1), 2 * LENGTH, ms(0));
-    move_vip(&mut state, 1, false);
     let lease = state.node_lease(LEASES[1]).unwrap();
     let mut cause = |now, renews: bool| {
         if renews {
             supervisor.renewal_received(stale.clone(), now);
         }
-        supervisor.observe(&state, now);
+        supervisor.observe(&state, stale.applied + 1, now);
         supervisor.cause(&state, lease, now)
     };
     assert_eq!(cause(ms(10), true), None);

@@ -184,6 +184,7 @@ impl Process {
             lease: self.forwarding.renewable(),
             length: LENGTH,
             progress,
+            applied: self.applied as u64,
             released: self.forwarding.released(),
             is_leaving: self.forwarding.is_leaving(),
         }

@@ -287,7 +287,9 @@ impl World {
         let ignores_time = self.omitted == Omitted::WaitAfterNewVoters;
         let voters = voters(&self.log[..host.stored]);
         (process.supervisor).set_voters(&voters, if ignores_time { Instant::BOOT } else { now });
-        process.supervisor.observe(&process.state, now);
+        process
+            .supervisor
+            .observe(&process.state, process.applied as u64, now);
         process.write_cell(now);
         let is_due = (self.now + 3 * MS * me as u64).is_multiple_of(RENEW_EVERY);
         if !is_due && !has_news {
