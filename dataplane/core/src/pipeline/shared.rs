@@ -41,7 +41,7 @@ pub(super) struct Quotas {
     /// For entries at their homes. A packet beyond it is forwarded untracked.
     pub(super) entries: Limiter,
     /// For requests to the log. A packet beyond it is dropped.
-    records: Limiter,
+    pub(super) records: Limiter,
 }
 
 impl Quotas {

@@ -39,6 +39,7 @@ mod rewriting;
 mod rivals;
 mod routed;
 mod routes;
+mod shared;
 mod slow_start;
 mod sticky;
 mod tie_breaker;

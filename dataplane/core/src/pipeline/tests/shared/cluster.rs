@@ -1,0 +1,261 @@
+//! Checks on random histories that no packet of a live connection reaches another server.
+//!
+//! The ATMs apply the log late, their proposals arrive late or never, they crash, and every packet
+//! may reach any of them. Meanwhile servers change, clients fall silent, and ports are reused.
+
+use super::*;
+
+const PORTS: u16 = 24;
+const STEPS: usize = 1500;
+/// A client gives up on a handshake after this time, which is before the ATM does.
+const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+/// A client that has been silent for this long closes its connection.
+const SILENCE_MAX: Duration = Duration::from_mins(120);
+/// A connection's number is in the high bits of its sequence and acknowledgement numbers.
+const NUMBER_SHIFT: u32 = 21;
+
+/// The latest connection from one port.
+struct Connection {
+    number: u32,
+    /// The server that got its SYN.
+    server: Option<usize>,
+    is_established: bool,
+    is_over: bool,
+    /// The time of its SYN, or at which a later packet last reached its server.
+    heard: Instant,
+}
+
+struct History {
+    cluster: Cluster,
+    random: u64,
+    connections: BTreeMap<u16, Connection>,
+    is_down: [bool; 3],
+    /// The ATM that rarely applies the log or gets a proposal through.
+    slow: usize,
+    /// The number of packets that have reached their servers after the SYN.
+    checked: usize,
+}
+
+impl History {
+    /// Returns the next number of Knuth's MMIX generator, so that a seed never changes its meaning.
+    fn below(&mut self, bound: usize) -> usize {
+        self.random = self
+            .random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
+        usize::try_from(self.random >> 33).unwrap() % bound
+    }
+
+    fn step(&mut self) {
+        let atm = self.below(3);
+        let is_slow = atm == self.slow && self.below(20) > 0;
+        match self.below(1000) {
+            0..450 => self.send(atm),
+            450..900 if is_slow => {}
+            450..650 => {
+                self.cluster.propose(atm);
+            }
+            650..800 => {
+                self.cluster.apply(atm);
+            }
+            800..900 => {
+                self.cluster.serve(atm);
+            }
+            900..930 => self.cluster.supervise(),
+            930..950 => self.cluster.pass(Duration::from_millis(15)),
+            950..960 => {
+                self.cluster.run();
+                self.slow = self.below(4);
+            }
+            960..974 => self.pass(&[1, 2, 5]),
+            974..982 => self.pass(&[20, 300, 2400, 3600]),
+            982..988 => self.change_servers(),
+            988..992 => self.lose_proposal(atm),
+            992..995 => {
+                let cluster = &mut self.cluster;
+                cluster.atms[atm].load(&cluster.state, cluster.log.len());
+            }
+            995..997 => {
+                self.cluster.restart(atm);
+                if self.cluster.state.holder_of(VIP.into()).is_none() {
+                    self.cluster.give(VIP, atm, true);
+                }
+            }
+            _ => {
+                let is_shared = self.below(4) > 0;
+                self.cluster.give(VIP, atm, is_shared);
+            }
+        }
+        self.check();
+    }
+
+    /// Lets one of these numbers of seconds pass.
+    fn pass(&mut self, seconds: &[u32]) {
+        let duration = SECOND * seconds[self.below(seconds.len())];
+        let now = self.cluster.now + duration;
+        for connection in self.connections.values_mut() {
+            let patience = if connection.is_established {
+                SILENCE_MAX
+            } else {
+                HANDSHAKE_MAX
+            };
+            connection.is_over |= connection.heard + patience <= now;
+        }
+        self.cluster.pass(duration);
+    }
+
+    fn change_servers(&mut self) {
+        let server = self.below(3);
+        if self.below(4) > 0 {
+            let sets = [[1, 1, 0], [0, 1, 1], [1, 1, 1], [1, 1, 0]];
+            let weights = sets[self.below(sets.len())];
+            return self.cluster.set_weights(weights);
+        }
+        // Only one server is down at a time.
+        let server = self.is_down.iter().position(|it| *it).unwrap_or(server);
+        self.is_down[server] ^= true;
+        self.cluster.set_health(server, !self.is_down[server]);
+        for connection in self.connections.values_mut() {
+            connection.is_over |= connection.server == Some(server);
+        }
+    }
+
+    /// Tells an ATM that its oldest proposal has timed out. It may still be committed.
+    fn lose_proposal(&mut self, atm: usize) {
+        let is_lost = self.below(2) == 0;
+        let atm = &mut self.cluster.atms[atm];
+        if let Some(Command::Connections { changes, .. }) = atm.proposed.front() {
+            let opening = changes.iter().filter(|it| {
+                use model::sharing::SharedChange::Take;
+                matches!(
+                    it,
+                    ConnectionChange::Open(..) | ConnectionChange::Shared(_, Take { .. })
+                )
+            });
+            for key in opening.filter_map(ConnectionChange::key) {
+                atm.rig.forwarder.refuse(*key, atm.rig.now);
+            }
+        }
+        if is_lost {
+            atm.proposed.pop_front();
+        }
+    }
+
+    /// Sends the next packet of some port. The higher ports rarely have one.
+    fn send(&mut self, atm: usize) {
+        let bound = if self.below(8) == 0 { PORTS } else { PORTS / 2 };
+        let port = u16::try_from(self.below(bound.into())).unwrap() + 1;
+        let (now, closes) = (self.cluster.now, self.below(8) == 0);
+        let known = self.connections.get_mut(&port);
+        let (number, flags) = match known {
+            // A SYN that an ATM still holds would be a duplicate for the next connection.
+            Some(it) if it.server.is_none() && now <= it.heard + SECOND => return,
+            Some(it) if it.server.is_some() && !it.is_over => {
+                it.is_over = closes;
+                (it.number, if closes { FIN | ACK } else { ACK })
+            }
+            Some(it) => (it.number + 1, SYN),
+            None => (1, SYN),
+        };
+        if flags == SYN {
+            let connection = Connection {
+                number,
+                server: None,
+                is_established: false,
+                is_over: false,
+                heard: now,
+            };
+            self.connections.insert(port, connection);
+        }
+        let sequence = (number << NUMBER_SHIFT) + u32::from(flags != SYN);
+        let packet = numbered(
+            numbered(tcp(port, QUORUM, flags, b""), 4, sequence),
+            8,
+            sequence,
+        );
+        let _checked_by_its_frames = self.cluster.receive(atm, &packet);
+    }
+
+    /// Checks the frames that the ATMs have sent.
+    fn check(&mut self) {
+        let atms = self.cluster.atms.iter_mut();
+        let frames: Vec<_> = atms.flat_map(|atm| atm.rig.sent()).collect();
+        for frame in frames.iter().filter(|frame| frame[12..14] == [8, 0]) {
+            let server = server_of(frame);
+            let tcp = &frame[if frame[23] == 4 { 54 } else { 34 }..];
+            let port = if server.is_some() {
+                [tcp[0], tcp[1]]
+            } else {
+                [tcp[2], tcp[3]]
+            };
+            let port = u16::from_be_bytes(port);
+            let number = u32::from_be_bytes([tcp[4], tcp[5], tcp[6], tcp[7]]) >> NUMBER_SHIFT;
+            let connection = self.connections.get_mut(&port);
+            let Some(connection) = connection.filter(|it| it.number == number && !it.is_over)
+            else {
+                continue;
+            };
+            if tcp[13] == SYN {
+                connection.server = server;
+                connection.is_over = server.is_some_and(|server| self.is_down[server]);
+            } else {
+                assert_eq!(server, connection.server, "wrong server for port {port}");
+                (connection.is_established, connection.heard) = (true, self.cluster.now);
+                self.checked += 1;
+            }
+        }
+    }
+}
+
+fn run(seeds: std::ops::Range<u64>) {
+    let (mut checked, steps) = (0, seeds.clone().count() * STEPS);
+    for seed in seeds {
+        println!("seed {seed}");
+        let mut history = History {
+            cluster: Cluster::new(if seed % 4 == 3 { "wrr" } else { "auto" }),
+            random: seed,
+            connections: BTreeMap::new(),
+            is_down: [false; 3],
+            slow: 3,
+            checked: 0,
+        };
+        for _ in 0..STEPS {
+            history.step();
+        }
+        checked += history.checked;
+    }
+    println!("{checked} packets checked");
+    assert!(checked > steps / 20, "only {checked} packets got through");
+}
+
+#[test]
+fn no_packet_reaches_another_server() {
+    run(0..8);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn no_packet_reaches_another_server_in_many_histories() {
+    run(8..300);
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn each_planted_bug_is_found() {
+    use model::planted::{Bug, on_this_thread};
+
+    for bug in [
+        Bug::WatchedGoesHome,
+        Bug::LastRecordWins,
+        Bug::AnyUserCloses,
+        Bug::WishUnfenced,
+        Bug::SharedSettleEarly,
+        Bug::ForwardWithoutJoin,
+    ] {
+        let _planted = on_this_thread(bug);
+        let panic = std::panic::catch_unwind(|| run(0..300)).expect_err(bug.name());
+        let message = panic.downcast_ref::<String>().unwrap();
+        assert!(message.contains("wrong server"), "{bug}: {message}");
+        println!("{bug} is found");
+    }
+}

@@ -1,0 +1,476 @@
+//! Tests of several forwarders that share a log (ADR-0037). Each applies it at its own pace.
+
+mod cluster;
+mod roles;
+mod rules;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::mem::take;
+
+use model::command::{Command, Control, Response};
+use model::health::CheckTarget;
+use model::holdings::AddressRole;
+use model::ids::NodeId;
+use model::node_leases::LeaseChange;
+use model::sharing::Users;
+use model::state::{MemberEntry, State};
+
+use super::blind::numbered;
+use super::*;
+use crate::Event;
+use crate::testing::{FIN, RST};
+
+/// A second VIP, which only the tests of roles use.
+const OTHER_VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
+const OWNERSHIP: Epoch = Epoch(1);
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_mins(1);
+const TCP_SILENCE: Duration = Duration::from_mins(124);
+
+fn configuration(scheduler: &str, weights: [u16; 3]) -> String {
+    let [a, b, c] = weights;
+    format!(
+        "Services\n\
+         Service web tcp:{QUORUM} connect scheduler={scheduler}\n\
+         Service dns udp:{UDP} none scheduler={scheduler}\n\
+         EndServices\n\
+         Servers\n\
+         Server a 10.1.0.1 tunnel\nServer b 10.1.0.2 direct\nServer c 10.1.0.3 tunnel\n\
+         EndServers\n\
+         ServerPool P\n\
+         AddServer a web/{a} dns/{a}\nAddServer b web/{b} dns/{b}\nAddServer c web/{c} dns/{c}\n\
+         EndServerPool\n\
+         AtmPool ATMs\nAddAtm 10.1.0.10\nAddAtm 10.1.0.11\nAddAtm 10.1.0.12\nEndAtmPool\n\
+         VirtualHost {VIP}\nAddAtmPool ATMs\nAddServerPool P\nEndVirtualHost\n\
+         VirtualHost {OTHER_VIP}\nAddAtmPool ATMs\nAddServerPool P\nEndVirtualHost\n"
+    )
+}
+
+/// The part of a log entry that an engine gets.
+enum Entry {
+    Table(Box<State>),
+    Changes(Vec<ConnectionChange>),
+}
+
+struct Atm {
+    rig: Rig,
+    lease: Epoch,
+    /// The number of log entries applied.
+    applied: usize,
+    /// The last epoch and the last version of the homes in its table.
+    reached: (Epoch, u32),
+    batch: u64,
+    /// The commands that are on their way to the log.
+    proposed: VecDeque<Command>,
+}
+
+/// Three ATMs, of which the first holds both VIPs at the start.
+struct Cluster {
+    scheduler: &'static str,
+    state: State,
+    log: Vec<Entry>,
+    atms: Vec<Atm>,
+    now: Instant,
+}
+
+impl Cluster {
+    /// Returns a cluster that shares `VIP`, and whose third server has no weight yet.
+    fn new(scheduler: &'static str) -> Self {
+        let mut cluster = Self::unshared(scheduler);
+        cluster.give(VIP, 0, true);
+        cluster.run();
+        cluster
+    }
+
+    fn unshared(scheduler: &'static str) -> Self {
+        let mut cluster = Self {
+            scheduler,
+            state: State::default(),
+            log: Vec::new(),
+            atms: Vec::new(),
+            now: at(0),
+        };
+        cluster.set_weights([1, 1, 0]);
+        cluster.control(Control::BeginEpoch {
+            node: NodeId(1),
+            name: "10.1.0.10".to_owned(),
+            term: 1,
+            lease: SECOND,
+            above: Epoch(0),
+        });
+        for server in [2, 0, 1] {
+            cluster.set_health(server, true);
+        }
+        let versions = cluster.state.services().keys();
+        let versions = versions.filter_map(|id| Some((*id, cluster.state.homes(*id)?.version)));
+        let services = versions.collect();
+        cluster.control(Control::Settle {
+            epoch: OWNERSHIP,
+            services,
+        });
+        for atm in 0..3 {
+            let started = cluster.start(atm);
+            cluster.atms.push(started);
+        }
+        cluster.run();
+        cluster
+    }
+
+    /// Opens a lease for a new run of an ATM, which loads a snapshot.
+    fn start(&mut self, atm: usize) -> Atm {
+        let (node, start) = (NodeId(atm as u64 + 1), self.log.len().to_string());
+        let member = MemberEntry {
+            starts: self.log.len() as u64,
+            start: start.clone(),
+            name: format!("10.1.0.1{atm}"),
+            reads: self.state.level(),
+            ..MemberEntry::default()
+        };
+        self.control(Control::Register { node, member });
+        self.change_lease(LeaseChange::Open {
+            node,
+            start,
+            length: SECOND,
+        });
+        let mut rig = Rig::with(ForwardingTable::default(), 1000, 0);
+        rig.now = self.now;
+        let mut started = Atm {
+            rig,
+            lease: self.state.lease_of(node).unwrap().epoch,
+            applied: 0,
+            reached: (Epoch(0), 0),
+            batch: 0,
+            proposed: VecDeque::new(),
+        };
+        started.load(&self.state, self.log.len());
+        started.rig.lease(started.lease.0, at(u64::MAX / 4_000_000));
+        started.tick();
+        started
+    }
+
+    /// Closes an ATM's lease, and starts it again. Its proposals may still be on their way.
+    fn restart(&mut self, atm: usize) {
+        self.close(atm);
+        let started = self.start(atm);
+        let proposed = take(&mut self.atms[atm].proposed);
+        self.atms[atm] = Atm {
+            proposed,
+            ..started
+        };
+    }
+
+    fn close(&mut self, atm: usize) {
+        let lease = self.atms[atm].lease;
+        self.change_lease(LeaseChange::Revoke(lease));
+        self.change_lease(LeaseChange::Close(lease));
+    }
+
+    fn commit(&mut self, command: Command) -> Response {
+        let response = self.state.apply(command);
+        if let Response::Connections { accepted, .. } = &response {
+            self.log.push(Entry::Changes(accepted.clone()));
+        } else if !matches!(response, Response::Refused(_) | Response::Changed(false)) {
+            self.log
+                .push(Entry::Table(Box::new(self.state.for_forwarding())));
+        }
+        response
+    }
+
+    #[track_caller]
+    fn control(&mut self, control: Control) {
+        let response = self.commit(Command::Control(control));
+        assert!(!matches!(response, Response::Refused(_)), "{response:?}");
+    }
+
+    #[track_caller]
+    fn change_lease(&mut self, change: LeaseChange) {
+        self.control(Control::Lease {
+            epoch: OWNERSHIP,
+            change,
+        });
+    }
+
+    fn give(&mut self, address: Ipv4Addr, atm: usize, is_shared: bool) {
+        self.control(Control::Move {
+            epoch: OWNERSHIP,
+            addresses: vec![address.into()],
+            to: self.atms[atm].lease,
+            is_shared,
+        });
+    }
+
+    fn set_weights(&mut self, weights: [u16; 3]) {
+        let text = configuration(self.scheduler, weights);
+        self.control(Control::apply_text(&text, BTreeMap::new(), None, "atm").unwrap());
+    }
+
+    fn set_health(&mut self, server: usize, healthy: bool) {
+        let mut servers = self.state.servers().iter();
+        let (id, _) = servers
+            .find(|(_, it)| it.address == SERVERS[server])
+            .unwrap();
+        let targets: Vec<CheckTarget> = self
+            .state
+            .targets()
+            .into_keys()
+            .filter(|it| it.server == *id)
+            .collect();
+        for target in targets {
+            self.control(Control::Verdict {
+                epoch: OWNERSHIP,
+                target,
+                healthy,
+                at_ms: 0,
+                reason: String::new(),
+            });
+        }
+    }
+
+    /// Commits what the active ATM learns from the renewals.
+    fn supervise(&mut self) {
+        let is_open = |atm: &&Atm| self.state.node_lease(atm.lease).is_some();
+        let open = self.atms.iter().filter(is_open);
+        let reports: Vec<_> = open.map(|atm| (atm.lease, atm.reached)).collect();
+        for &(lease, (last_epoch, _)) in &reports {
+            self.change_lease(LeaseChange::Reached { lease, last_epoch });
+        }
+        let version = reports
+            .iter()
+            .map(|(_, (_, version))| *version)
+            .min()
+            .unwrap();
+        self.control(Control::Known {
+            epoch: OWNERSHIP,
+            version,
+        });
+    }
+
+    /// Commits an ATM's oldest proposal. Returns `false` if it has none.
+    fn propose(&mut self, atm: usize) -> bool {
+        let Some(command) = self.atms[atm].proposed.pop_front() else {
+            return false;
+        };
+        let stored = command.encode(self.state.level());
+        if let Response::Connections { refused, .. } =
+            self.commit(Command::decode(&stored).unwrap())
+        {
+            let rig = &mut self.atms[atm].rig;
+            for (key, _) in refused {
+                rig.forwarder.refuse(key, rig.now);
+            }
+        }
+        true
+    }
+
+    /// Lets an ATM apply the next entry. Returns `false` if it has applied all.
+    fn apply(&mut self, atm: usize) -> bool {
+        let atm = &mut self.atms[atm];
+        let Some(entry) = self.log.get(atm.applied) else {
+            return false;
+        };
+        atm.applied += 1;
+        match entry {
+            Entry::Table(state) => atm.install(state),
+            Entry::Changes(changes) => atm.rig.commit(changes),
+        }
+        atm.collect();
+        true
+    }
+
+    /// Commits an ATM's proposals, and lets it apply the log. The others go on lagging.
+    fn serve(&mut self, atm: usize) -> bool {
+        let mut is_busy = false;
+        while self.propose(atm) || self.apply(atm) {
+            is_busy = true;
+        }
+        is_busy
+    }
+
+    /// Lets all ATMs catch up, until nothing is left to do.
+    fn run(&mut self) {
+        loop {
+            let served = (0..self.atms.len()).filter(|atm| self.serve(*atm)).count();
+            let len = self.log.len();
+            self.supervise();
+            if served == 0 && len == self.log.len() {
+                return;
+            }
+        }
+    }
+
+    /// Sets the clocks forward, and runs the timers that are due by then.
+    fn pass(&mut self, duration: Duration) {
+        self.now = self.now + duration;
+        for atm in &mut self.atms {
+            atm.rig.now = self.now;
+            atm.tick();
+        }
+    }
+
+    /// Lets time pass in ten steps, in each of which the ATMs catch up.
+    fn wait(&mut self, duration: Duration) {
+        for _ in 0..10 {
+            self.pass(duration / 10);
+            self.run();
+        }
+    }
+
+    fn receive(&mut self, atm: usize, packet: &Packet) -> Verdict {
+        let verdict = self.atms[atm].rig.packet(packet);
+        self.atms[atm].collect();
+        verdict
+    }
+
+    /// Returns the servers to which an ATM has sent IP packets since the last call.
+    fn sent(&mut self, atm: usize) -> Vec<usize> {
+        let frames = self.atms[atm].rig.sent();
+        frames.iter().filter_map(|frame| server_of(frame)).collect()
+    }
+
+    /// Passes a packet to an ATM, which must send it at once. Returns its server.
+    #[track_caller]
+    fn at_once(&mut self, atm: usize, packet: &Packet) -> usize {
+        self.sent(atm);
+        assert_eq!(self.receive(atm, packet), Verdict::Transmit);
+        self.sent(atm)[0]
+    }
+
+    /// Passes a packet to an ATM, which must hold it for one commit. Returns its server.
+    #[track_caller]
+    fn after_commit(&mut self, atm: usize, packet: &Packet) -> usize {
+        self.sent(atm);
+        assert_eq!(self.receive(atm, packet), Verdict::Held);
+        self.serve(atm);
+        let sent = self.sent(atm);
+        assert_eq!(sent.len(), 1, "the held packet is sent");
+        sent[0]
+    }
+
+    /// Replaces the first server with the third, and waits until SYNs follow the new set.
+    fn replace_server(&mut self) {
+        self.set_weights([0, 1, 1]);
+        self.run();
+        self.wait(5 * SECOND);
+    }
+
+    fn service(&self, vip: Ipv4Addr, protocol: Protocol) -> VirtualServiceId {
+        let mut services = self.state.services().iter();
+        *services
+            .find(|(_, it)| it.vip == vip && it.protocol == protocol)
+            .unwrap()
+            .0
+    }
+
+    fn key(&self, port: u16) -> ConnectionKey {
+        ConnectionKey {
+            service: self.service(VIP, Protocol::Tcp),
+            ..key(port, 1)
+        }
+    }
+
+    fn users(&self, port: u16) -> Option<Users> {
+        Some(self.state.connections().record(&self.key(port))?.1)
+    }
+
+    /// Returns the client ports whose `current` and `next` homes at the first ATM are these.
+    fn ports(&self, current: usize, next: usize) -> Vec<u16> {
+        let table = &self.atms[0].rig.forwarder.routing.table;
+        let homes = &table.service_of(self.key(0).service).unwrap().homes;
+        let is = |home: Option<ServerId>, server: usize| {
+            home.is_some_and(|id| table.server(id).unwrap().address == SERVERS[server])
+        };
+        let fits = |port: &u16| {
+            let flow = crate::conntrack::Flow::from_key(&self.key(*port));
+            is(homes.current(flow), current) && is(homes.next(flow), next)
+        };
+        (1..200).filter(fits).collect()
+    }
+
+    fn is_settled(&self) -> bool {
+        self.state.homes(self.key(0).service).unwrap().is_settled()
+    }
+}
+
+impl Atm {
+    fn install(&mut self, state: &State) {
+        let table = ForwardingTable::compile(
+            state,
+            self.applied as u64,
+            Some(self.lease),
+            NextHop::default(),
+            |_| false,
+        );
+        self.rig.forwarder.install(table, self.rig.now);
+        self.reached = (state.last_epoch(), state.homes_version());
+        self.tick();
+    }
+
+    /// Catches up by a snapshot, which has gone through its encoding.
+    fn load(&mut self, state: &State, index: usize) {
+        let state = State::decode(&state.encode()).unwrap();
+        self.applied = index;
+        self.rig.forwarder.expect_snapshot();
+        self.install(&state);
+        self.rig
+            .replace(Replacement::new(state.connections().clone(), []));
+    }
+
+    /// Runs the timers that are due, and keeps the servers resolved.
+    fn tick(&mut self) {
+        self.rig.resolve_neighbours();
+        self.rig.sleep(Duration::ZERO);
+        self.rig.resolve_neighbours();
+        self.collect();
+    }
+
+    /// Turns the forwarder's requests into proposals, as the replicator does.
+    fn collect(&mut self) {
+        let (out, epoch) = (&mut *self.rig.out, self.lease);
+        let seen = out.shared.first().map_or(0, |(.., seen)| *seen);
+        let closed = take(&mut out.closed)
+            .into_iter()
+            .map(ConnectionChange::Close);
+        let opened = take(&mut out.opened).into_iter();
+        let opened = opened.map(|(key, binding)| ConnectionChange::Open(key, binding));
+        let shared = take(&mut out.shared).into_iter();
+        let shared = shared.map(|(key, change, _)| ConnectionChange::Shared(key, change));
+        let changes: Vec<_> = closed.chain(opened).chain(shared).collect();
+        if !changes.is_empty() {
+            self.batch += 1;
+            let batch = self.batch;
+            self.proposed.push_back(Command::Connections {
+                epoch,
+                batch,
+                seen,
+                changes,
+            });
+        }
+        let (services, marked) = (take(&mut out.settled), take(&mut out.marked));
+        if !services.is_empty() {
+            self.proposed
+                .push_back(Command::Control(Control::Settle { epoch, services }));
+        }
+        if !marked.is_empty() {
+            let mark = Control::MarkHashed {
+                epoch,
+                services: marked,
+            };
+            self.proposed.push_back(Command::Control(mark));
+        }
+    }
+}
+
+/// Returns the server for which a frame is meant, if it is an IPv4 packet for one.
+fn server_of(frame: &[u8]) -> Option<usize> {
+    let server = SERVER_MACS.iter().position(|mac| frame[..6] == mac.0);
+    server.filter(|_| frame[12..14] == [8, 0])
+}
+
+/// Builds a segment of the client, whose SYN has the sequence number 0.
+fn segment(port: u16, flags: u8) -> Packet {
+    numbered(tcp(port, QUORUM, flags, b""), 4, u32::from(flags != SYN))
+}
+
+fn datagram(port: u16) -> Packet {
+    Packet::udp((CLIENT, port), (VIP, UDP), b"query")
+}

@@ -1,0 +1,313 @@
+//! Tests of each rule for shared addresses.
+
+use super::*;
+use crate::DatagramKey;
+
+/// Returns a cluster after a change of servers, and a port whose home has moved from the first
+/// server to the third.
+fn changed() -> (Cluster, u16) {
+    let mut cluster = Cluster::new("auto");
+    cluster.replace_server();
+    let port = cluster.ports(0, 2)[0];
+    (cluster, port)
+}
+
+fn both(one: u8, other: u8) -> Option<Users> {
+    Some(Users::only(one).with(Users::only(other)))
+}
+
+#[test]
+fn an_unwatched_slot_needs_no_log_at_any_atm() {
+    let mut cluster = Cluster::new("auto");
+    let len = cluster.log.len();
+    for server in 0..2 {
+        let port = cluster.ports(server, server)[0];
+        assert_eq!(cluster.at_once(0, &segment(port, SYN)), server);
+        for atm in [0, 1, 2, 0] {
+            assert_eq!(cluster.at_once(atm, &segment(port, ACK)), server);
+            assert_eq!(cluster.at_once(atm, &datagram(port)), server);
+            cluster.wait(3 * SECOND);
+        }
+    }
+    assert_eq!(cluster.log.len(), len);
+    assert_eq!(
+        cluster.atms[0].rig.forwarder.unrecorded(),
+        0,
+        "lasting flows are vetoed"
+    );
+}
+
+#[test]
+fn in_a_watched_slot_old_connections_stay_and_new_ones_move() {
+    let (mut cluster, old) = changed();
+    let new = cluster.ports(0, 2)[1];
+    assert_eq!(cluster.after_commit(0, &segment(old, ACK)), 0);
+    assert_eq!(cluster.after_commit(0, &segment(new, SYN)), 2);
+    assert_eq!(cluster.at_once(0, &segment(new, ACK)), 2);
+    // The second ATM has not applied the record, and wishes for the home.
+    assert_eq!(cluster.after_commit(1, &segment(new, ACK)), 2);
+    assert_eq!(cluster.users(new), both(0, 1));
+    cluster.run();
+    assert_eq!(cluster.after_commit(2, &segment(old, ACK)), 0);
+    assert_eq!(cluster.at_once(2, &segment(old, ACK)), 0);
+}
+
+#[test]
+fn a_flow_entry_ends_when_its_slot_becomes_watched() {
+    let (_, port) = changed();
+    let mut cluster = Cluster::new("auto");
+    cluster.at_once(0, &segment(port, SYN));
+    cluster.at_once(0, &segment(port, ACK));
+    cluster.replace_server();
+    // The oracle fails if the kernel forwards this. The ATM's own entry keeps the SYN at home.
+    assert_eq!(cluster.receive(0, &segment(port, SYN)), Verdict::Held);
+    assert_eq!(cluster.receive(0, &segment(port, ACK)), Verdict::Held);
+    cluster.sent(0);
+    cluster.run();
+    assert_eq!(cluster.sent(0), [0, 0]);
+}
+
+#[test]
+fn a_record_ends_with_its_last_user() {
+    let (mut cluster, port) = changed();
+    cluster.after_commit(0, &segment(port, SYN));
+    cluster.after_commit(1, &segment(port, ACK));
+    cluster.wait(MINUTE);
+    assert_eq!(cluster.users(port), Some(Users::only(1)));
+    assert_eq!(cluster.atms[0].rig.forwarder.loads(), BTreeMap::new());
+    assert_eq!(cluster.at_once(1, &segment(port, ACK)), 2);
+    cluster.wait(TCP_SILENCE - MINUTE);
+    assert_eq!(cluster.users(port), Some(Users::only(1)));
+    cluster.wait(2 * MINUTE);
+    assert_eq!(cluster.users(port), None);
+    assert!(
+        cluster
+            .atms
+            .iter()
+            .all(|atm| atm.rig.forwarder.connections() == 0)
+    );
+}
+
+#[test]
+fn a_user_that_has_asked_to_leave_must_join_again() {
+    let (mut cluster, port) = changed();
+    cluster.after_commit(0, &segment(port, SYN));
+    cluster.run();
+    cluster.pass(20 * SECOND);
+    // This join shows the first ATM's bit, although its request to leave is on its way.
+    cluster.after_commit(1, &segment(port, ACK));
+    while cluster.apply(0) {}
+    assert_eq!(cluster.after_commit(0, &segment(port, ACK)), 2);
+    assert_eq!(cluster.users(port), both(0, 1));
+}
+
+#[test]
+fn the_holder_expires_the_records_of_a_closed_lease_with_fresh_times() {
+    let mut cluster = Cluster::new("wrr");
+    cluster.after_commit(2, &segment(7, SYN));
+    cluster.at_once(2, &segment(7, ACK));
+    cluster.wait(100 * MINUTE);
+    cluster.close(2);
+    cluster.run();
+    cluster.wait(TCP_SILENCE - MINUTE);
+    assert_eq!(cluster.users(7), Some(Users::only(2)));
+    cluster.wait(2 * MINUTE);
+    assert_eq!(cluster.users(7), None);
+}
+
+#[test]
+fn a_late_leave_spares_a_slot_that_was_used_meanwhile() {
+    let mut cluster = Cluster::new("wrr");
+    let server = cluster.after_commit(2, &segment(7, SYN));
+    cluster.close(2);
+    cluster.run();
+    cluster.pass(TCP_SILENCE + MINUTE);
+    cluster.pass(2 * SECOND);
+    assert!(!cluster.atms[0].proposed.is_empty());
+    cluster.restart(2);
+    assert_eq!(cluster.after_commit(2, &segment(7, ACK)), server);
+    cluster.close(2);
+    cluster.run();
+    assert_eq!(cluster.users(7), Some(Users::only(2)));
+}
+
+#[test]
+fn a_syn_for_another_server_waits_until_every_atm_has_the_version() {
+    let (_, port) = changed();
+    let mut cluster = Cluster::new("auto");
+    cluster.set_weights([0, 1, 1]);
+    cluster.serve(0);
+    cluster.supervise();
+    assert_eq!(cluster.receive(0, &segment(port, SYN)), Verdict::Held);
+    cluster.pass(SECOND / 10);
+    assert!(!cluster.serve(0), "nothing is proposed");
+    cluster.sent(0);
+    cluster.run();
+    cluster.wait(SECOND / 10);
+    assert_eq!(cluster.sent(0), [2]);
+}
+
+#[test]
+fn a_repeated_syn_stays_at_a_home_that_takes_connections() {
+    let mut cluster = Cluster::new("auto");
+    cluster.set_weights([1, 1, 1]);
+    cluster.run();
+    let ports = cluster.ports(0, 2);
+    cluster.wait(3 * SECOND);
+    assert_eq!(cluster.after_commit(1, &segment(ports[0], SYN)), 0);
+    cluster.wait(2 * SECOND);
+    assert_eq!(cluster.after_commit(1, &segment(ports[1], SYN)), 2);
+}
+
+#[test]
+fn a_wish_from_an_older_version_is_decided_again() {
+    let (mut cluster, port) = changed();
+    assert_eq!(cluster.receive(0, &segment(port, SYN)), Verdict::Held);
+    cluster.set_weights([1, 1, 0]);
+    cluster.sent(0);
+    cluster.run();
+    assert_eq!((cluster.users(port), cluster.sent(0)), (None, vec![]));
+    cluster.wait(SECOND / 10);
+    assert_eq!(cluster.sent(0), [0]);
+}
+
+#[test]
+fn homes_are_settled_after_the_longest_silence() {
+    let (mut cluster, old) = changed();
+    let new = cluster.ports(0, 2)[1];
+    cluster.wait(TCP_SILENCE - MINUTE);
+    assert!(!cluster.is_settled());
+    assert_eq!(cluster.after_commit(1, &segment(old, ACK)), 0);
+    cluster.wait(2 * MINUTE);
+    assert!(cluster.is_settled());
+    assert_eq!(cluster.after_commit(2, &segment(old, ACK)), 0);
+    assert_eq!(cluster.at_once(2, &segment(new, SYN)), 2);
+}
+
+#[test]
+fn a_drop_at_any_atm_postpones_settling() {
+    let (mut cluster, port) = changed();
+    cluster.wait(100 * MINUTE);
+    let quota = &mut cluster.atms[1].rig.forwarder.shared_quotas.records;
+    while quota.take(cluster.now) {}
+    assert_eq!(
+        cluster.receive(1, &segment(port, ACK)),
+        drop(DropReason::RecordLimited)
+    );
+    cluster.run();
+    cluster.wait(TCP_SILENCE - MINUTE);
+    assert!(!cluster.is_settled());
+    cluster.wait(2 * MINUTE);
+    assert!(cluster.is_settled());
+}
+
+#[test]
+fn without_homes_only_the_log_refuses_a_segment() {
+    let mut cluster = Cluster::new("wrr");
+    let server = cluster.after_commit(0, &segment(7, SYN));
+    assert_eq!(cluster.after_commit(1, &segment(7, ACK)), server);
+    assert_eq!(cluster.receive(1, &segment(8, ACK)), Verdict::Held);
+    cluster.serve(1);
+    let [reset] = &cluster.atms[1].rig.sent()[..] else {
+        panic!("one frame is sent");
+    };
+    assert_eq!((&reset[..6], reset[47]), (&ROUTER.0[..], RST));
+    assert_eq!(cluster.atms[1].rig.forwarder.connections(), 1);
+}
+
+#[test]
+fn a_record_of_a_dead_server_is_replaced_after_its_users_have_left() {
+    let mut cluster = Cluster::new("wrr");
+    let dead = cluster.after_commit(0, &segment(7, SYN));
+    cluster.at_once(0, &segment(7, ACK));
+    cluster.set_health(dead, false);
+    cluster.wait(SECOND);
+    assert_eq!(cluster.receive(1, &segment(7, SYN)), Verdict::Held);
+    cluster.serve(1);
+    assert_eq!(
+        (cluster.users(7), cluster.sent(1)),
+        (Some(Users::only(0)), vec![])
+    );
+    cluster.wait(SECOND / 5);
+    assert_eq!(
+        (cluster.users(7), cluster.sent(1)),
+        (Some(Users::only(1)), vec![1 - dead])
+    );
+}
+
+#[test]
+fn a_closed_connection_leaves_a_drained_server_with_its_next_syn() {
+    let mut cluster = Cluster::new("wrr");
+    let first = cluster.after_commit(0, &segment(7, SYN));
+    cluster.at_once(0, &segment(7, ACK));
+    cluster.at_once(0, &segment(7, FIN | ACK));
+    cluster.set_weights([0, 0, 1]);
+    cluster.wait(SECOND);
+    assert_eq!(cluster.at_once(0, &segment(7, ACK)), first);
+    assert_eq!(cluster.after_commit(0, &segment(7, SYN)), 2);
+}
+
+#[test]
+fn a_udp_flow_stays_with_a_healthy_home() {
+    let (mut cluster, port) = changed();
+    assert_eq!(cluster.after_commit(1, &datagram(port)), 0);
+    assert_eq!(cluster.after_commit(2, &datagram(port)), 0);
+}
+
+#[test]
+fn an_icmp_error_never_waits() {
+    let (mut cluster, old) = changed();
+    let new = cluster.ports(0, 2)[1];
+    cluster.after_commit(0, &segment(new, SYN));
+    cluster.run();
+    for (port, server) in [(old, 0), (new, 2)] {
+        let quoted = Packet::tcp((VIP, QUORUM), (CLIENT, port), ACK, b"data").bytes();
+        let router = Ipv4Addr::new(198, 51, 100, 9);
+        let error = Packet::icmp(router, VIP, 3, 4, [0, 0, 5, 0], &quoted);
+        assert_eq!(cluster.at_once(1, &error), server);
+    }
+    assert!(cluster.atms[1].proposed.is_empty());
+}
+
+#[test]
+fn fragments_follow_a_first_one_that_another_atm_has_forwarded() {
+    let mut cluster = Cluster::new("auto");
+    let whole = Packet::udp((CLIENT, 7), (VIP, UDP), &[1; 24]).with(|it| it.id = 9);
+    let part = |range: std::ops::Range<usize>, field| {
+        whole
+            .clone()
+            .with(|it| (it.payload, it.fragment) = (whole.payload[range].to_vec(), field))
+    };
+    assert_eq!(cluster.receive(1, &part(16..32, 2)), Verdict::Held);
+    let server = cluster.at_once(0, &part(0..16, 0x2000));
+    assert_eq!(cluster.atms[1].rig.out.datagrams, []);
+    cluster.pass(Duration::from_millis(20));
+    let key = DatagramKey::ipv4(CLIENT, VIP, 9, 17);
+    assert_eq!(take(&mut cluster.atms[1].rig.out.datagrams), [key]);
+    let ask = |atm: usize| {
+        cluster.atms[atm]
+            .rig
+            .forwarder
+            .server_of_datagram(key, cluster.now)
+    };
+    let (found, other) = (ask(0).unwrap(), ask(2));
+    assert_eq!(other, None);
+    cluster.sent(1);
+    let rig = &mut cluster.atms[1].rig;
+    rig.forwarder.send_strays(key, found, rig.now, &mut rig.out);
+    assert_eq!(cluster.sent(1), [server]);
+    cluster.wait(SECOND);
+    assert_eq!(cluster.atms[1].rig.out.datagrams, []);
+}
+
+#[test]
+fn nothing_is_forwarded_between_the_table_and_the_records_of_a_snapshot() {
+    let mut cluster = Cluster::new("auto");
+    cluster.atms[1].rig.forwarder.expect_snapshot();
+    assert_eq!(
+        cluster.receive(1, &segment(7, ACK)),
+        drop(DropReason::NotActive)
+    );
+    cluster.atms[1].load(&cluster.state, cluster.log.len());
+    cluster.at_once(1, &segment(7, ACK));
+}
