@@ -2,6 +2,7 @@
 //! packaged configurations of BIRD or FRR. The routes are read from the router's kernel.
 
 mod draining;
+mod ecmp;
 mod failover;
 mod health;
 mod pair;
