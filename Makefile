@@ -21,7 +21,7 @@ QEMU = qemu-system-x86_64:qemu-system-x86 busybox:busybox-static depmod:kmod
 SEED ?= 1
 SEEDS ?= 100
 
-.PHONY: acceptance bench bench-engine bench-failover bpf bpf-check buf bugs bugs-e2e build chaos \
+.PHONY: acceptance bench bench-ecmp bench-engine bench-failover bpf bpf-check buf bugs bugs-e2e build chaos \
   check clang contracts databases deb deb-tools demo deny dns fresh ftp gate instructions \
   ipvs-fixtures lint mail-packages peers planted proxy release-api routing rpm rpm-tools sim test \
   test-capture test-clients test-console test-full test-guest test-import test-monitoring \
@@ -216,7 +216,7 @@ fresh:
 
 # Measures a cluster beside routing, nftables, HAProxy and IPVS. BENCH='bulk --rounds 3' measures
 # one part and only prints it. With `--write docs/PERFORMANCE.md`, it replaces that part's section.
-bench: tools clang
+bench: tools clang routing
 	$(call install,haproxy:haproxy curl:curl ipvsadm:ipvsadm $(QEMU))
 	cargo build --release --workspace --bin atmd --bin atmctl --bin bench --example atmd-loaded
 	$(or $(CARGO_TARGET_DIR),target)/release/bench performance $(or $(BENCH),--write docs/PERFORMANCE.md)
@@ -229,6 +229,10 @@ bench-engine:
 # stopped. BENCH='--trials 5' measures less.
 bench-failover: tools peers build
 	$(or $(CARGO_TARGET_DIR),target)/debug/bench failover --write docs $(BENCH)
+
+# Measures lost connections behind ECMP beside nftables, and how long a route outlives its ATM.
+bench-ecmp: tools routing build
+	$(or $(CARGO_TARGET_DIR),target)/debug/bench ecmp --write docs/FAILOVER.md $(BENCH)
 
 # Records again what Debian's IPVS does with the frames of tests/e2e/forwarding/ipvs.rs.
 IPVS_FIXTURES = chaos-tests/tests/e2e/forwarding/ipvs
@@ -247,8 +251,9 @@ test-guest: tools mail-packages build
 	  chaos-tests/guest/run "modprobe -a nfsd nfsv4; $$e2e --include-ignored --skip child_ --test-threads 1 $(GUEST_TESTS)"
 
 # Injects random faults for ten minutes, then checks the history. TIME=8h SEED=4711 runs others.
-chaos: tools build
-	$(CHAOS) run --time $(or $(TIME),10m) $(if $(SEED),--seed $(SEED))
+# ROUTED=1 lets all ATMs forward behind a router with ECMP.
+chaos: tools $(if $(ROUTED),routing) build
+	$(CHAOS) run --time $(or $(TIME),10m) $(if $(SEED),--seed $(SEED)) $(if $(ROUTED),--routed)
 
 # Mutation tests: each planted bug must make a unit test or the simulator fail. Needs no lab.
 # BUGS='--bug no-lease-wait' simulates only that one.

@@ -8,6 +8,22 @@ use protox::prost_reflect::{DescriptorPool, Kind};
 
 const ADMIN: &str = ".atm.admin.v1";
 
+/// The fields that only a cluster with node leases sets. Other clusters omit them from JSON.
+const NODE_LEASE_FIELDS: [&str; 12] = [
+    "AtmStatus.node_lease",
+    "Connection.atms",
+    "GetCountersResponse.shares",
+    "GetStatusResponse.addresses",
+    "GetStatusResponse.forwarders_unchanged_ms",
+    "GetStatusResponse.shares",
+    "GetTrafficResponse.shares",
+    "HomesStatus.unconfirmed_ms",
+    "ListConnectionsResponse.silent_atms",
+    "SetAtmStateResponse.forwards",
+    "SetServerStateResponse.silent_atms",
+    "TracedFrame.atm",
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=atm");
     let files = protox::compile(
@@ -55,6 +71,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     for kind in admin.all_enums() {
         let unspecified = format!(".{}.{}", kind.full_name(), kind.default_value().name());
         builder = builder.field_attribute(unspecified, r#"#[serde(rename = "unknown")]"#);
+    }
+    for field in NODE_LEASE_FIELDS {
+        builder = builder.field_attribute(
+            format!("{ADMIN}.{field}"),
+            r#"#[serde(skip_serializing_if = "crate::json::is_default")]"#,
+        );
     }
     builder.compile_fds(files)?;
     list_json_methods(&admin)

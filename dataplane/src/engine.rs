@@ -7,16 +7,16 @@
 
 mod homes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane_core::{
-    Conflict, Counters, Event, Forwarder, ForwardingTable, Frame, Heard, Hop, IfaceId, Interface,
-    Load, MacAddr, OtherAtms, Outlier, Rank, Replacement, Rival,
+    Conflict, Counters, DatagramKey, Event, Forwarder, ForwardingTable, Frame, Heard, Hop, IfaceId,
+    Interface, Load, MacAddr, OtherAtms, Outlier, Rank, Replacement, Rival,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
@@ -66,11 +66,14 @@ pub(crate) enum EngineRequest {
     Link(IfaceId, LinkState),
     OtherAtms(IfaceId, Box<OtherAtms>),
     Rank(Rank),
-    Withheld(bool),
+    Announce,
+    Withheld(bool, BTreeSet<IpAddr>),
     AskTieBreaker(Hop, Request),
     Commit(Vec<ConnectionChange>),
+    ExpectSnapshot,
     Replace(Replacement),
     Refuse(ConnectionKey),
+    SendStrays(Vec<(DatagramKey, (VirtualServiceId, ServerId))>),
     Barrier(oneshot::Sender<()>),
     Relinquish(oneshot::Sender<Vec<VirtualServiceId>>),
     Snapshot(oneshot::Sender<EngineSnapshot>),
@@ -499,8 +502,9 @@ impl Engine {
                     self.forwarder.set_other_atms(iface, *others, now)
                 }
                 EngineRequest::Rank(rank) => self.forwarder.set_rank(rank),
-                EngineRequest::Withheld(is_withheld) => {
-                    self.forwarder.set_withheld(is_withheld, now)
+                EngineRequest::Announce => self.forwarder.links_changed(now),
+                EngineRequest::Withheld(all, addresses) => {
+                    self.forwarder.set_withheld(all, addresses, now)
                 }
                 EngineRequest::AskTieBreaker(hop, request) => {
                     self.forwarder
@@ -513,11 +517,17 @@ impl Engine {
                         return;
                     }
                 }
+                EngineRequest::ExpectSnapshot => self.forwarder.expect_snapshot(),
                 EngineRequest::Replace(with) => {
                     self.withdraw_homes(now);
                     self.replacement = Some(with);
                 }
                 EngineRequest::Refuse(key) => self.forwarder.refuse(key, now),
+                EngineRequest::SendStrays(found) => {
+                    for (key, to) in found {
+                        self.forwarder.send_strays(key, to, now, &mut self.tx_queue);
+                    }
+                }
                 EngineRequest::Barrier(reached) => responses.reached.push(reached),
                 EngineRequest::Relinquish(stopped) => {
                     self.withdraw_homes(now);

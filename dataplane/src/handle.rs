@@ -1,19 +1,20 @@
 //! Starts a packet engine, and gives the node a handle to control it.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use dataplane_core::{
-    Forwarder, ForwardingTable, HashSeed, Heard, Hop, IfaceId, Interface, Limits, OtherAtms,
-    Progress, Rank, Replacement,
+    DatagramKey, Forwarder, ForwardingTable, HashSeed, Heard, Hop, IfaceId, Interface, Limits,
+    OtherAtms, Progress, Rank, Replacement,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
-use model::ids::VirtualServiceId;
+use model::ids::{ServerId, VirtualServiceId};
 use model::tie_breaker::Request;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::info;
@@ -422,9 +423,14 @@ impl Handle {
             .await
     }
 
+    /// Announces the VIPs that this ATM serves again.
+    pub async fn announce(&self) -> Result<(), Gone> {
+        self.send(EngineRequest::Announce).await
+    }
+
     /// Stops or resumes claiming the VIPs; see [`Forwarder::set_withheld`].
-    pub async fn set_withheld(&self, is_withheld: bool) -> Result<(), Gone> {
-        self.send(EngineRequest::Withheld(is_withheld)).await
+    pub async fn set_withheld(&self, all: bool, addresses: BTreeSet<IpAddr>) -> Result<(), Gone> {
+        self.send(EngineRequest::Withheld(all, addresses)).await
     }
 
     /// Sets the rank of this ATM's group; see [`Forwarder::set_rank`].
@@ -450,6 +456,12 @@ impl Handle {
         Ok(())
     }
 
+    /// Announces that the next table belongs to a snapshot. With node leases, the engine serves no
+    /// address from then until it has loaded the connections of [`replace`](Self::replace).
+    pub async fn expect_snapshot(&self) -> Result<(), Gone> {
+        self.send(EngineRequest::ExpectSnapshot).await
+    }
+
     /// Replaces the connections and sticky clients with those of a snapshot. Forwarding continues
     /// meanwhile, but other requests wait.
     pub async fn replace(&self, with: Replacement) -> Result<(), Gone> {
@@ -459,6 +471,15 @@ impl Handle {
     /// Reports that a connection's sync record was rejected, which drops its held frame.
     pub async fn refuse(&self, key: ConnectionKey) -> Result<(), Gone> {
         self.send(EngineRequest::Refuse(key)).await
+    }
+
+    /// Sends the held fragments of these datagrams to the servers that got their first fragments
+    /// through other ATMs.
+    pub async fn send_strays(
+        &self,
+        found: Vec<(DatagramKey, (VirtualServiceId, ServerId))>,
+    ) -> Result<(), Gone> {
+        self.send(EngineRequest::SendStrays(found)).await
     }
 
     /// Waits until all earlier requests have been applied and their frames have been sent.

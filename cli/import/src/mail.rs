@@ -31,7 +31,8 @@ pub(crate) fn translate<'a>(router: &Router<'a>, has_checks: bool) -> Option<Mai
     };
     let common = global("smtp_alert");
     let default = global("smtp_alert_vrrp").or(common).unwrap_or(false);
-    let owners = router.owners().into_iter();
+    let groups = router.root().enter("vrrp_sync_group", 2);
+    let owners = router.instances.iter().copied().chain(groups);
     let alerts: Vec<bool> = owners
         .map(|one| switch(one, "smtp_alert").unwrap_or(default))
         .collect();

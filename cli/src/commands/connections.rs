@@ -30,6 +30,7 @@ pub(super) async fn run(
         collect(pages, filter, |page| &mut page.connections).await
     });
     let found = found.await?;
+    super::shares::warn_of_silent(&found.silent_atms);
     match global.output {
         Format::Json => output::print_json(&found),
         Format::Table => show(global, &table(&found), found.connections.len(), found.total),
@@ -96,7 +97,8 @@ async fn collect<P: Default, T>(
     Ok(last)
 }
 
-fn table(found: &v1::ListConnectionsResponse) -> Table<8> {
+fn table(found: &v1::ListConnectionsResponse) -> Table<9> {
+    let has_atms = found.connections.iter().any(|it| !it.atms.is_empty());
     let mut table = Table::new([
         Column::Left("PROTOCOL"),
         Column::Left("CLIENT"),
@@ -106,6 +108,7 @@ fn table(found: &v1::ListConnectionsResponse) -> Table<8> {
         Column::Left("STATE"),
         Column::Right("IDLE"),
         Column::Right("AGE"),
+        Column::Left(if has_atms { "ATM" } else { "" }),
     ]);
     for connection in &found.connections {
         // An empty state means that the active ATM was not queried, so the idle time and age are
@@ -127,6 +130,7 @@ fn table(found: &v1::ListConnectionsResponse) -> Table<8> {
             or_dash(&connection.state).into(),
             time(connection.idle_ms).into(),
             time(connection.age_ms).into(),
+            connection.atms.join(",").into(),
         ]);
     }
     table

@@ -19,6 +19,7 @@ mod pki;
 mod report;
 mod server;
 pub(crate) mod setup;
+mod shares;
 mod status;
 mod top;
 mod trace;

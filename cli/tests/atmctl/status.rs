@@ -28,6 +28,7 @@ fn atm(name: &str, node: u64, role: i32, applied_index: u64, reachable: bool) ->
         tie_breaker_silent: false,
         without_vote: false,
         bgp: None,
+        node_lease: String::new(),
         cannot_reach: Vec::new(),
         tracked: Vec::new(),
         node,
@@ -81,6 +82,9 @@ fn example() -> v1::GetStatusResponse {
         alone: false,
         heard_active: String::new(),
         limits: Vec::new(),
+        shares: Vec::new(),
+        addresses: Vec::new(),
+        forwarders_unchanged_ms: 0,
         pending_confirmation: None,
         answered_by: "atm2".into(),
         active: Some("atm1".into()),
@@ -113,6 +117,7 @@ fn example() -> v1::GetStatusResponse {
                     on_down: "reset".into(),
                     per_packet: true,
                     idle_connections: 3,
+                    traffic: None,
                     vip: "10.0.0.100".into(),
                     servers_up: 1,
                     servers_accepting: 1,
@@ -130,6 +135,7 @@ fn example() -> v1::GetStatusResponse {
                     homes: Some(v1::HomesStatus {
                         moving: false,
                         orphans: true,
+                        unconfirmed_ms: 0,
                         leaving: Vec::new(),
                     }),
                 }],
@@ -370,6 +376,7 @@ fn homes_are_listed_while_they_wait_to_move() {
         moving: true,
         orphans: true,
         leaving: vec!["serv1".into(), "serv2".into()],
+        ..Default::default()
     });
     let output = atmctl_against(&double(status), &["status", "-v"]).done();
     let table = "

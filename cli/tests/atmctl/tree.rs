@@ -54,6 +54,7 @@ fn cluster(vips: usize, servers: usize, failure: fn(usize) -> Option<String>) ->
                 service: "web".into(),
                 server: name.clone(),
                 frames_per_second: 10.0,
+                ..Default::default()
             });
             status.servers.push(v1::ServerStatus {
                 name,

@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use model::connections::{Binding, ConnectionKey};
 use model::ids::VirtualServiceId;
+use model::sharing::SharedChange;
 use model::sticky::StickyKey;
 use pnet_packet::arp::{ArpHardwareTypes, ArpOperation, MutableArpPacket};
 use pnet_packet::ethernet::{EtherType, EtherTypes, MutableEthernetPacket};
@@ -18,7 +19,7 @@ pub use pnet_packet::tcp::TcpFlags::{ACK, CWR, FIN, PSH, RST, SYN};
 use pnet_packet::udp::MutableUdpPacket;
 use pnet_packet::util;
 
-use crate::{Checksum, IfaceId, MacAddr, Offload, Sink};
+use crate::{Checksum, DatagramKey, IfaceId, MacAddr, Offload, Sink};
 
 const FITS: &str = "the buffer has room for the header";
 
@@ -37,6 +38,10 @@ pub struct Recorder {
     pub opened: Vec<(ConnectionKey, Binding)>,
     /// The requested close records.
     pub closed: Vec<ConnectionKey>,
+    /// The requests for shared addresses, each with the last version of the homes.
+    pub shared: Vec<(ConnectionKey, SharedChange, u32)>,
+    /// The datagrams about which the other ATMs were asked.
+    pub datagrams: Vec<DatagramKey>,
     /// The requested unstick records.
     pub unstuck: Vec<StickyKey>,
     /// The requests to settle a service, with the version of its homes.
@@ -71,6 +76,20 @@ impl Sink for Recorder {
     fn close(&mut self, key: ConnectionKey) -> bool {
         if !self.full {
             self.closed.push(key);
+        }
+        !self.full
+    }
+
+    fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
+        if !self.full {
+            self.shared.push((key, change, seen));
+        }
+        !self.full
+    }
+
+    fn find_datagram(&mut self, key: DatagramKey) -> bool {
+        if !self.full {
+            self.datagrams.push(key);
         }
         !self.full
     }

@@ -172,7 +172,9 @@ pub(super) async fn admit_host(
                 comment: format!("a new {} joins", token.role),
                 ..Default::default()
             };
-            added_version = config::apply_config(node, version).await?.version;
+            added_version = config::apply_config(node, &api.dataplane, version)
+                .await?
+                .version;
         }
     }
     if !request.dry_run {

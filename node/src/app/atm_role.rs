@@ -29,9 +29,9 @@ use crate::host::Keyring;
 use crate::host::witness::WitnessHost;
 use crate::host::{ApiThread, Host, Listener};
 use crate::settings::{PortSetting, Settings};
-use crate::vip::bgp;
 use crate::vip::conflicts::Conflicts;
 use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
+use crate::vip::{bgp, placement};
 
 /// The maximum number of connections that may wait for their sync record to commit. Each buffers
 /// one frame. The limit covers 250 ms at 40,000 new connections per second.
@@ -62,7 +62,9 @@ pub(crate) struct Resources {
     pub(crate) listed_atms: Vec<(String, IpAddr)>,
     pub(crate) keyring: Keyring,
     pub(crate) store: LogStore,
+    /// The engine's lease, and the active ATM's.
     pub(crate) cell: Arc<LeaseCell>,
+    pub(crate) active_cell: Arc<LeaseCell>,
     pub(crate) view: AtmView,
     pub(crate) state_machine: StateMachine,
     pub(crate) dataplane: Arc<Dataplane>,
@@ -149,6 +151,7 @@ impl Prepared {
         dataplane.load_routes(own_address6(&file, name)).await;
         let applied = Arc::<Dataplane>::clone(&dataplane);
         let state_machine = StateMachine::open(data.path(), applied, Arc::clone(&host)).await?;
+        let active_cell = Arc::new(LeaseCell::new());
         let shared = Resources {
             settings: settings.clone(),
             conflicts: Conflicts::new(host.clock()),
@@ -159,7 +162,8 @@ impl Prepared {
             listed_atms,
             keyring,
             store,
-            view: AtmView::new(Arc::clone(&cell), events.sender()),
+            view: AtmView::new(Arc::clone(&active_cell), Arc::clone(&cell), events.sender()),
+            active_cell,
             cell,
             state_machine,
             dataplane,
@@ -369,6 +373,7 @@ impl AtmRole {
             }
         }
         if let Some(node) = node {
+            placement::leave(&node).await;
             planned_stop::give_up_vote(&node).await;
             bgp::drain(&node).await;
         }

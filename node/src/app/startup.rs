@@ -28,6 +28,7 @@ use crate::app::housekeeping::run_housekeeping;
 use crate::app::notify::{StopPhase, notify};
 use crate::app::recover::find_vip_owner;
 use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::node_lease::{self, NodeLeaseKeeper};
 use crate::cluster::peer::bootstrap::{self, BootstrapError, Founding, GroupEntry};
 use crate::cluster::peer::clones::{Addresses, Placement};
 use crate::cluster::peer::identity::{self, DataDir, Member};
@@ -51,7 +52,7 @@ use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::{Timing, unix_ms};
 use crate::vip::failover::{self, SwitchoverRequest};
 use crate::vip::tie_breaker::TieBreakerDriver;
-use crate::vip::{bgp, floating, rivals};
+use crate::vip::{bgp, floating, placement, rivals};
 
 /// Before bootstrapping a group, wait this long for another host to answer for a VIP.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -148,6 +149,7 @@ pub(super) async fn run_atm(
     // After a failure, `stop` is not cancelled yet, so the tasks have to be aborted.
     atm.tasks.shutdown().await;
     let _retried_later = atm.shared.dataplane.floating().withdraw().await;
+    node.floating_served.send_replace(Default::default());
     node.floating_epoch.send_replace(None);
     // The notifier is not aborted, because it still has to report `STOP`.
     stop_notifier.cancel();
@@ -367,7 +369,17 @@ impl Startup {
             ..
         } = &self.shared;
         let (id, group) = (NodeId(member.node), member.group());
-        let lease = LeaseKeeper::new(id, Arc::clone(&self.shared.cell), host.clock());
+        let timing = Timing::from_pool(&file.config.atm_pool);
+        let active = Arc::clone(&self.shared.active_cell);
+        let node_leases = NodeLeaseKeeper::new(
+            (id, self.local.start.mark.clone()),
+            timing,
+            Arc::clone(&self.shared.cell),
+            Arc::clone(&active),
+            host.clock(),
+        );
+        state_machine.read(|state| self.shared.dataplane.attach_leases(&node_leases, state));
+        let lease = LeaseKeeper::new(id, active, node_leases.clone(), host.clock());
         let lone_epoch = identity::lone_epoch(&self.shared.settings.data_dir);
         let lone_epoch = lone_epoch.unwrap_or_else(|error| {
             warn!(%error, "cannot read the last epoch that this ATM began alone");
@@ -379,7 +391,6 @@ impl Startup {
             rules.set_needs_second(file.config.atm_pool.tie_breaker != TieBreaker::None);
         });
         store.set_lease(lease.clone());
-        let timing = Timing::from_pool(&file.config.atm_pool);
         let channels = self.channels.clone();
         let network = PeerNetwork::new(id, group.clone(), lease.clone(), channels.clone(), host);
         let pause = network.pause();
@@ -391,7 +402,7 @@ impl Startup {
         let raft = raft.map_err(|error| ExitReason::ConsensusEnded(error.to_string()))?;
         self.shared
             .view
-            .set_raft(raft.clone(), state_machine.clone());
+            .set_raft(raft.clone(), state_machine.clone(), node_leases.clone());
         let (conflicts, name) = (self.shared.conflicts.clone(), self.shared.name.clone());
         self.local.attach_raft(
             (member.clone(), founders.clone()),
@@ -412,8 +423,13 @@ impl Startup {
             store: store.clone(),
             state_machine: state_machine.clone(),
             lease,
+            node_leases,
+            engine: Default::default(),
+            floating_reached: Default::default(),
             floating_epoch: Default::default(),
             floating_absent: Default::default(),
+            floating_served: Default::default(),
+            shared_announced: Default::default(),
             bgp_stopping: Default::default(),
             tie_breaker: Default::default(),
             why_elected: WhyElected::default(),
@@ -444,10 +460,11 @@ impl Startup {
         let (health, timeline) = (HealthView::default(), Arc::default());
 
         // This comes first, so that no election can prefer this ATM before it has been checked.
-        let tracker = Tracker::start(node(), &shared.file.config.atm_pool.tracks);
+        let tracker = Tracker::start(node(), &shared.file.config);
         tasks.spawn(tracker.run(shared.dataplane.engine().clone()));
         self.peer_service.start(Consensus {
             me: this.id.0,
+            node: Arc::downgrade(this),
             group: this.group.clone(),
             raft: this.raft.clone(),
             lease: this.lease.clone(),
@@ -474,6 +491,8 @@ impl Startup {
             servers: Arc::clone(&servers),
             timeline: Arc::clone(&timeline),
             limits: Default::default(),
+            forwarders: Arc::new(api::Forwarders::new(node(), dataplane())),
+            waits: Arc::default(),
         };
         let api = Api::new(status, switchovers.clone());
         api.spawn(tasks, host(), shared.settings.data_dir.clone());
@@ -513,6 +532,8 @@ impl Startup {
         };
         tasks.spawn(tie_breaker.run());
         tasks.spawn(members::run(node()));
+        tasks.spawn(node_lease::run(node(), shared.dataplane.engine().clone()));
+        tasks.spawn(placement::run(node()));
         tasks.spawn(rivals::run(node(), shared.conflicts.clone()));
         let engine = shared.dataplane.engine().clone();
         tasks.spawn(health::passive::run(node(), engine));

@@ -1,7 +1,8 @@
 //! The handles that every subsystem of a running ATM shares.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dataplane::Clock;
@@ -17,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::node_lease::NodeLeaseKeeper;
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::raft::{LogStore, QUEUE_MAX, Raft, StateMachine, WhyElected};
@@ -41,11 +43,21 @@ pub(crate) struct Node {
     pub(crate) store: LogStore,
     pub(crate) state_machine: StateMachine,
     pub(crate) lease: LeaseKeeper,
+    pub(crate) node_leases: NodeLeaseKeeper,
+    /// The packet engine, for the other ATMs' questions about fragments. Unset until it replicates.
+    pub(crate) engine: OnceLock<dataplane::Handle>,
+    /// The state's last epoch up to which the kernel has lost the floating addresses, routes and
+    /// rules that this ATM no longer holds. A move waits for it (ADR-0036).
+    pub(crate) floating_reached: watch::Sender<Epoch>,
     /// The epoch for which the kernel has been given the floating addresses, routes and rules, or
     /// `None` once they are removed. It follows the lease even if there are no such addresses.
     pub(crate) floating_epoch: watch::Sender<Option<Epoch>>,
     /// The floating addresses that this ATM does not have although it is active.
     pub(crate) floating_absent: watch::Sender<Vec<IpAddr>>,
+    /// With node leases, the addresses that this ATM served at the last pass over the kernel.
+    pub(crate) floating_served: watch::Sender<BTreeSet<IpAddr>>,
+    /// The addresses with `active=all` for which this ATM should attract traffic.
+    pub(crate) shared_announced: watch::Sender<BTreeSet<IpAddr>>,
     /// Set at shutdown to withdraw the BGP routes. Its receiver is dropped once they have drained.
     pub(crate) bgp_stopping: watch::Sender<bool>,
     /// The state of this ATM's tie-breaker, or `None` if the cluster has none.
@@ -105,7 +117,7 @@ impl Node {
         self.state_machine.read_group(read)
     }
 
-    /// Returns true while this ATM holds an unexpired lease.
+    /// Returns true while this ATM holds the active ATM's lease, and that has not expired.
     pub(crate) fn is_active(&self) -> bool {
         !self.lease.left().is_zero()
     }
@@ -126,12 +138,27 @@ impl Node {
         fault.or_else(|| self.local.vote_fault())
     }
 
-    /// Returns true while a tracked check with `on-fail=drop` is down. This ATM then does not
-    /// answer for any address, even if it is active.
+    /// Returns true while a tracked check of `AtmPool` with `on-fail=drop` is down. This ATM then
+    /// does not answer for any address, even if it is active.
     pub(crate) fn withholds_addresses(&self) -> bool {
         let tracked = self.local.readiness.watch_tracked();
         let checks = &tracked.borrow().checks;
-        checks.iter().any(|it| it.drops_addresses && it.is_down())
+        let mut of_pool = checks.iter().filter(|it| it.is_of_pool());
+        of_pool.any(|it| it.drops_addresses && it.is_down())
+    }
+
+    /// Returns the addresses for which this ATM does not answer, because a check of their virtual
+    /// host with `on-fail=drop` is down.
+    pub(crate) fn withheld_addresses(&self, state: &State) -> BTreeSet<IpAddr> {
+        let checks = self.local.readiness.tracked().checks.into_iter();
+        let down = checks.filter(|it| !it.is_of_pool() && it.drops_addresses && it.is_down());
+        let down: BTreeSet<String> = down.map(|it| it.name).collect();
+        if down.is_empty() {
+            return BTreeSet::new();
+        }
+        let groups = state.address_groups().into_iter();
+        let failed = groups.filter(|group| !group.tracks.is_disjoint(&down));
+        failed.flat_map(|group| group.addresses).collect()
     }
 
     /// Returns the ATMs' names in the order of `AddAtm`, and the delay, if `Preempt` is set.

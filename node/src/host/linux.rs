@@ -107,19 +107,10 @@ impl Host for Linux {
         &self,
         from: IpAddr,
         to: SocketAddr,
-    ) -> BoxFuture<'static, io::Result<TcpStream>> {
+    ) -> BoxFuture<'static, io::Result<Box<dyn super::BgpStream>>> {
         Box::pin(async move {
-            let socket = match from {
-                IpAddr::V4(_) => TcpSocket::new_v4()?,
-                IpAddr::V6(_) => TcpSocket::new_v6()?,
-            };
-            socket.bind((from, 0).into())?;
-            let stream = socket.connect(to).await?;
-            stream.set_nodelay(true)?;
-            let stream = stream.into_std()?;
-            // Without a free descriptor up there, the routes only go later.
-            let moved = rustix::io::fcntl_dupfd_cloexec(&stream, BGP_DESCRIPTOR_MIN);
-            TcpStream::from_std(moved.map_or(stream, Into::into))
+            let stream: Box<dyn super::BgpStream> = Box::new(connect_bgp(from, to).await?);
+            Ok(stream)
         })
     }
 
@@ -199,6 +190,20 @@ impl Host for Linux {
     }
 }
 
+async fn connect_bgp(from: IpAddr, to: SocketAddr) -> io::Result<TcpStream> {
+    let socket = match from {
+        IpAddr::V4(_) => TcpSocket::new_v4()?,
+        IpAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    socket.bind((from, 0).into())?;
+    let stream = socket.connect(to).await?;
+    stream.set_nodelay(true)?;
+    let stream = stream.into_std()?;
+    // Without a free descriptor up there, the routes only go later.
+    let moved = rustix::io::fcntl_dupfd_cloexec(&stream, BGP_DESCRIPTOR_MIN);
+    TcpStream::from_std(moved.map_or(stream, Into::into))
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::fd::AsRawFd as _;
@@ -212,7 +217,7 @@ mod tests {
     async fn the_bgp_session_has_one_descriptor_and_it_is_high() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (from, to) = ([127, 0, 0, 2].into(), listener.local_addr().unwrap());
-        let stream = Linux.connect_bgp(from, to).await.unwrap();
+        let stream = connect_bgp(from, to).await.unwrap();
         assert!(stream.as_raw_fd() >= BGP_DESCRIPTOR_MIN);
         let (mut accepted, _) = listener.accept().await.unwrap();
         drop(stream);

@@ -1,5 +1,5 @@
 //! Holds the BGP session with this host's routing daemon, and announces the addresses with
-//! `announce=bgp` while this ATM is active (ADR-0035).
+//! `announce=bgp` that this ATM serves (ADR-0035).
 //!
 //! P1 does not depend on this task. A route that outlives the lease leads to a fenced ATM.
 
@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::LeaseCell;
+use futures_util::FutureExt;
 use model::Instant;
 use model::bgp::{Addresses, Notification, Session, SessionError, SessionState};
 use model::health::EventKind;
+use model::holdings::AddressRole;
 use proto::peer::v1;
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -23,7 +24,7 @@ use tracing::{info, warn};
 use crate::cluster::Node;
 use crate::cluster::raft::StateWatch;
 use crate::cluster::readiness::Need;
-use crate::host::Host;
+use crate::host::{BgpStream, Host};
 use crate::settings::BgpSettings;
 
 /// The interval at which the inputs that wake no task are read.
@@ -116,6 +117,7 @@ struct Wakers {
     lease_extensions: watch::Receiver<()>,
     /// Changes after each pass over the floating addresses, which also follows `on-fail=drop`.
     floating: watch::Receiver<Vec<IpAddr>>,
+    shared: watch::Receiver<BTreeSet<IpAddr>>,
 }
 
 /// Withdraws all routes for good, and waits until the traffic has had the time to move.
@@ -138,6 +140,7 @@ impl Speaker {
                 lease_changes: cell.changes(),
                 lease_extensions: cell.extensions(),
                 floating: node.floating_absent.subscribe(),
+                shared: node.shared_announced.subscribe(),
             },
             node,
             host,
@@ -188,7 +191,7 @@ impl Speaker {
     async fn connect_and_serve(&mut self) -> Result<(), Failure> {
         self.publish("connecting", self.failure.clone());
         let (from, to) = (self.settings.local_address, self.settings.peer);
-        let mut stream = in_time(self.host.connect_bgp(from, to)).await?;
+        let mut stream = BufReader::new(in_time(self.host.connect_bgp(from, to)).await?);
         let mut session = Session::new(self.settings.session(), self.node.clock.now());
         let outcome = self.serve(&mut stream, &mut session).await;
         if outcome.is_ok() {
@@ -202,20 +205,22 @@ impl Speaker {
 
     async fn serve(
         &mut self,
-        stream: &mut TcpStream,
+        stream: &mut BufReader<Box<dyn BgpStream>>,
         session: &mut Session,
     ) -> Result<(), Failure> {
-        let mut buffer = vec![0; 4096];
         in_time(stream.write_all(&session.take_output())).await?;
         loop {
             // Input comes first, so that a pause of this process does not expire the hold timer.
-            match stream.try_read(&mut buffer) {
-                Ok(0) => return Err(io::Error::other("the connection was closed").into()),
-                Ok(length) => session.receive(&buffer[..length], self.node.clock.now())?,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) => return Err(error.into()),
+            match stream.fill_buf().now_or_never().transpose()? {
+                Some([]) => return Err(io::Error::other("the connection was closed").into()),
+                Some(input) => {
+                    let length = input.len();
+                    session.receive(input, self.node.clock.now())?;
+                    stream.consume(length);
+                }
+                None => {}
             }
-            let lease_left = self.node.lease.left();
+            let lease_left = self.node.forwarding_left();
             let (wanted, why_not) = self.wanted(!lease_left.is_zero());
             session.advance(&wanted, self.node.clock.now())?;
             in_time(stream.write_all(&session.take_output())).await?;
@@ -229,7 +234,7 @@ impl Speaker {
             let timer = (session.poll_timeout()).saturating_since(self.node.clock.now());
             let mut wait = timer.min(POLL_INTERVAL);
             if !lease_left.is_zero() {
-                wait = wait.min(self.node.lease.left());
+                wait = wait.min(self.node.forwarding_left());
             }
             let wakers = &mut self.wakers;
             let may_have_changed = tokio::select! {
@@ -238,9 +243,10 @@ impl Speaker {
                 Ok(()) = wakers.lease_changes.changed() => true,
                 Ok(()) = wakers.lease_extensions.changed(), if lease_left.is_zero() => true,
                 Ok(()) = wakers.floating.changed() => false,
+                Ok(()) = wakers.shared.changed() => false,
                 Ok(()) = wakers.stopping.changed() => false,
                 () = sleep(wait) => true,
-                _ = stream.readable() => false,
+                input = stream.fill_buf() => input.map(|_| false)?,
             };
             if may_have_changed {
                 self.read_state();
@@ -276,6 +282,22 @@ impl Speaker {
             let floating = self.addresses.floating.iter();
             wanted.extend(floating.filter(|address| !absent.contains(address)));
         }
+        let shared = node.shared_announced.borrow().clone();
+        node.read(|state| {
+            let withheld = node.withheld_addresses(state);
+            wanted.retain(|address| match node.address_role(state, *address) {
+                _ if withheld.contains(address) => false,
+                AddressRole::None => false,
+                AddressRole::Holder { .. } => true,
+                AddressRole::Shared { is_holder, .. } => {
+                    // During a move, no other ATM forwards.
+                    let is_moving = state
+                        .holding(*address)
+                        .is_some_and(|it| it.moving.is_some());
+                    shared.contains(address) || (is_holder && is_moving)
+                }
+            });
+        });
         (wanted, "no healthy server, or no longer served")
     }
 
@@ -295,8 +317,11 @@ impl Speaker {
         }
         if !new.is_empty() {
             info!(routes = new, "BGP routes announced");
-            let text = format!("{}: {new}", node.local.name);
-            node.record_event(EventKind::RouteAnnounced, text);
+            // Only the active ATM can add to the log.
+            if node.is_active() {
+                let text = format!("{}: {new}", node.local.name);
+                node.record_event(EventKind::RouteAnnounced, text);
+            }
         }
         self.announced.clone_from(routes);
         let now = node.clock.now();

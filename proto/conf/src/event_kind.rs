@@ -57,6 +57,8 @@ pub enum EventKind {
     RoleChanged,
     /// Another server gets the connections of a single-writer service.
     WriterChanged,
+    /// The active ATM revoked the node lease of an ATM that has failed.
+    LeaseRevoked,
     /// An ATM started failing a tracked check.
     TrackDown,
     /// An ATM passes a tracked check again.
@@ -71,10 +73,16 @@ pub enum EventKind {
     TokenRevoked,
     /// A host was given a key for a join token.
     TokenUsed,
+    /// An ATM's BGP session with its routing daemon failed.
+    BgpDown,
+    /// An ATM's BGP session works again.
+    BgpUp,
+    /// The addresses of virtual hosts with `prefer=` or `Track` are moving to another ATM.
+    AddressesMoved,
 }
 
 impl EventKind {
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 36] = [
         Self::ServerDown,
         Self::ServerUp,
         Self::ServiceDown,
@@ -107,6 +115,10 @@ impl EventKind {
         Self::TokenCreated,
         Self::TokenRevoked,
         Self::TokenUsed,
+        Self::BgpDown,
+        Self::BgpUp,
+        Self::AddressesMoved,
+        Self::LeaseRevoked,
     ];
 
     /// Returns the event kind's kebab-case name. The name is stable, so scripts may depend on it.
@@ -138,6 +150,7 @@ impl EventKind {
             Self::ConfigReverted => "config-reverted",
             Self::RoleChanged => "role-changed",
             Self::WriterChanged => "writer-changed",
+            Self::LeaseRevoked => "lease-revoked",
             Self::TrackDown => "track-down",
             Self::TrackUp => "track-up",
             Self::RouteAnnounced => "route-announced",
@@ -145,6 +158,9 @@ impl EventKind {
             Self::TokenCreated => "token-created",
             Self::TokenRevoked => "token-revoked",
             Self::TokenUsed => "token-used",
+            Self::BgpDown => "bgp-down",
+            Self::BgpUp => "bgp-up",
+            Self::AddressesMoved => "addresses-moved",
         }
     }
 }

@@ -220,6 +220,12 @@ impl Directive {
         }
     }
 
+    /// Returns true if the directive may appear in `block`, or at the top level for `None`.
+    pub(super) fn fits(self, block: Option<BlockKind>) -> bool {
+        self.home() == block
+            || (matches!(self, Self::Track | Self::Notify) && block == Some(BlockKind::VirtualHost))
+    }
+
     /// Returns true if the directive may be repeated in its block. `Subnet` and `Gateway` may
     /// appear once per address family.
     pub(super) const fn repeats(self) -> bool {
@@ -283,6 +289,8 @@ pub fn options() -> impl Iterator<Item = &'static str> {
 
 pub(super) const PROGRAM_OPTIONS: &[&str] = &["user="];
 pub(super) const NOTIFY_OPTIONS: &[&str] = &["on=", "args=", "user=", "events="];
+/// Events concern the whole cluster, so a virtual host's `Notify` line gets none.
+pub(super) const HOST_NOTIFY_OPTIONS: &[&str] = &["on=", "args=", "user="];
 pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "sticky",
     "scheduler=",
@@ -318,7 +326,8 @@ pub(super) const TRACK_KINDS: &[(&str, &[&str])] = &[
     ("port", &["address="]),
     ("url", &["expect="]),
 ];
-pub(super) const VIRTUAL_HOST_OPTIONS: &[&str] = &["floating", "reject=", "announce="];
+pub(super) const VIRTUAL_HOST_OPTIONS: &[&str] =
+    &["floating", "reject=", "announce=", "active=", "prefer="];
 pub(super) const ADDRESS_OPTIONS: &[&str] = &["announce="];
 
 #[cfg(test)]

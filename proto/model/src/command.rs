@@ -4,6 +4,7 @@
 //! `KIND_CONTROL` is followed by an `atm/store/v1` protobuf message. `KIND_CONNECTIONS` is followed
 //! by the epoch (8 bytes, big endian) and fixed-width sync records.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::joining::{JoinToken, TOKENS_MAX};
 use crate::level::{Level, UnknownLevel};
 use crate::merge::Merge;
+use crate::node_leases::LeaseChange;
 use crate::revoked::{REVOKED_MAX, RevokedKey};
 use crate::state::{ConfigVersion, MemberEntry};
 use crate::stored::{MalformedRecord, Stored};
@@ -28,10 +30,15 @@ pub const BATCH_CHANGES_MAX: usize = 2048;
 /// of its epoch or expected version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// A batch of changes to the connection table, proposed by the active ATM.
+    /// A batch of changes to the connection table, proposed by an ATM that forwards.
     Connections {
-        /// The proposer's epoch. The batch is refused unless this epoch is current.
+        /// The proposer's ownership or node lease. The batch is refused unless it is current.
         epoch: Epoch,
+        /// Rises with each batch of a node lease, so that a late or repeated one is refused.
+        batch: u64,
+        /// The last version of the homes that the proposer knew when it decided the changes. Only
+        /// shared addresses need it (ADR-0037).
+        seen: u32,
         /// The changes, in order. A batch holds at most [`BATCH_CHANGES_MAX`].
         changes: Vec<ConnectionChange>,
     },
@@ -109,6 +116,28 @@ pub enum Control {
         epoch: Epoch,
         /// The services. One without homes is skipped.
         services: Vec<VirtualServiceId>,
+    },
+    /// Changes the node leases (ADR-0036).
+    Lease {
+        /// The proposer's ownership.
+        epoch: Epoch,
+        change: LeaseChange,
+    },
+    /// Begins to move addresses to another holder, or changes whether they are shared. The roles
+    /// that this excludes end at once. The new ones begin when their ATMs have reported that.
+    Move {
+        /// The proposer's ownership.
+        epoch: Epoch,
+        addresses: Vec<IpAddr>,
+        /// The next holder's node lease, which must not be revoked.
+        to: Epoch,
+        is_shared: bool,
+    },
+    /// Records that every open node lease has reported this version of the homes.
+    Known {
+        /// The proposer's ownership.
+        epoch: Epoch,
+        version: u32,
     },
     /// Records that a member has started.
     Register { node: NodeId, member: MemberEntry },
@@ -251,6 +280,16 @@ pub enum Refusal {
     /// The epoch has ended or has been superseded.
     #[error("epoch {given} has ended; the current epoch is {current}")]
     StaleEpoch { given: Epoch, current: Epoch },
+    #[error("node lease {0} is revoked or closed")]
+    NoLease(Epoch),
+    /// The run is not the member's latest, the member has a lease, or no slot is free.
+    #[error("no lease can be opened for node {0} now")]
+    LeaseNotOpened(NodeId),
+    /// The batch is a duplicate, or a later one has overtaken it.
+    #[error("batch {0} is out of order")]
+    StaleBatch(u64),
+    #[error("another ATM holds {0}")]
+    NotHolder(IpAddr),
     /// A leader of a later term has already begun an epoch.
     #[error("term {given} is stale; a leader of term {current} has already become active")]
     StaleTerm { given: u64, current: u64 },
@@ -294,6 +333,9 @@ pub enum Refusal {
     BlockedWith(Prefix),
     #[error("the connection belongs to another server")]
     OtherServer,
+    /// The address has moved to another ATM, or has become shared.
+    #[error("this ATM is not the only one that forwards the connection's address")]
+    OtherRole,
     #[error("the connection has another source port")]
     OtherSourcePort,
     /// The connection needs a source port (full NAT or outbound), but the record has none.
@@ -343,13 +385,31 @@ pub enum BadCommand {
 }
 
 impl Command {
+    /// Returns a batch under an ownership, which needs no number and no version of the homes.
+    #[must_use]
+    pub const fn connections(epoch: Epoch, changes: Vec<ConnectionChange>) -> Self {
+        Self::Connections {
+            epoch,
+            batch: 0,
+            seen: 0,
+            changes,
+        }
+    }
+
     /// Encodes the command for the log of a cluster at format level `level`.
     pub fn encode(&self, level: Level) -> Vec<u8> {
         match self {
-            Self::Connections { epoch, changes } => {
-                let mut bytes = Vec::with_capacity(10 + changes.len() * CHANGE_LEN);
+            Self::Connections {
+                epoch,
+                batch,
+                seen,
+                changes,
+            } => {
+                let mut bytes = Vec::with_capacity(22 + changes.len() * CHANGE_LEN);
                 bytes.extend([level.0, KIND_CONNECTIONS]);
                 bytes.extend_from_slice(&epoch.0.to_be_bytes());
+                bytes.extend_from_slice(&batch.to_be_bytes());
+                bytes.extend_from_slice(&seen.to_be_bytes());
                 for change in changes {
                     bytes.extend_from_slice(&change.encode());
                 }
@@ -372,9 +432,10 @@ impl Command {
         match *kind {
             KIND_CONTROL => Ok(Self::Control(Stored::from_bytes(rest)?)),
             KIND_CONNECTIONS => {
-                let (epoch, records) = rest
-                    .split_first_chunk()
-                    .ok_or(BadCommand::Length(rest.len()))?;
+                let short = || BadCommand::Length(rest.len());
+                let (epoch, records) = rest.split_first_chunk().ok_or_else(short)?;
+                let (batch, records) = records.split_first_chunk().ok_or_else(short)?;
+                let (seen, records) = records.split_first_chunk().ok_or_else(short)?;
                 let (records, odd) = records.as_chunks();
                 if !odd.is_empty() || records.len() > BATCH_CHANGES_MAX {
                     return Err(BadCommand::Length(rest.len()));
@@ -382,6 +443,8 @@ impl Command {
                 let changes = records.iter().map(ConnectionChange::decode);
                 Ok(Self::Connections {
                     epoch: Epoch(u64::from_be_bytes(*epoch)),
+                    batch: u64::from_be_bytes(*batch),
+                    seen: u32::from_be_bytes(*seen),
                     changes: changes.collect::<Result<_, _>>()?,
                 })
             }

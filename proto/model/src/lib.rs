@@ -7,6 +7,7 @@
 // to stderr, and it never blocks.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
+pub mod address_groups;
 pub mod bgp;
 pub mod blocks;
 mod changes;
@@ -18,6 +19,7 @@ pub mod failover;
 pub mod floating;
 pub mod fork;
 pub mod health;
+pub mod holdings;
 pub mod homes;
 pub mod ids;
 pub mod invariants;
@@ -26,13 +28,16 @@ pub mod lease;
 pub mod level;
 pub mod members;
 pub mod merge;
+pub mod node_leases;
 mod numbering;
 mod offers;
+pub mod placement;
 pub mod planted;
 pub mod preemption;
 pub mod revoked;
 pub mod server;
 mod sharded;
+pub mod sharing;
 pub mod snapshot;
 pub mod source_ports;
 pub mod state;

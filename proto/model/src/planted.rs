@@ -72,6 +72,14 @@ pub enum Bug {
     ForkWithoutTail,
     /// An ATM that served alone returns to its group without committing what it did meanwhile.
     MergeSkipped,
+    /// A revoked node lease is closed without waiting for it to expire.
+    NodeLeaseNoWait,
+    /// A voter goes on renewing a node lease that it knows as revoked.
+    GrantAfterRevoke,
+    /// An address gets its next holder before the last one has given it up.
+    MoveWithoutBarrier,
+    /// A version of the homes counts as known before every ATM has reported it.
+    KnownAtOnce,
     /// A first packet goes home without a record although the next server set has another home.
     HomeIgnoresNext,
     /// A first packet goes home although the log may have a record for another server.
@@ -98,10 +106,22 @@ pub enum Bug {
     OverflowRefused,
     /// The active ATM does not note that it has forwarded a packet without an entry.
     UntrackedForgotten,
+    /// A packet for a shared address goes home without a record although its slot is watched.
+    WatchedGoesHome,
+    /// A wish replaces the record that another ATM has made for the connection.
+    LastRecordWins,
+    /// A record of a shared address ends with the first user that leaves.
+    AnyUserCloses,
+    /// A wish becomes a record although the homes have changed since it was decided.
+    WishUnfenced,
+    /// The homes of a shared address are settled without waiting for silent connections.
+    SharedSettleEarly,
+    /// An ATM forwards by a record without becoming one of its users.
+    ForwardWithoutJoin,
 }
 
 impl Bug {
-    pub const ALL: [Self; 41] = [
+    pub const ALL: [Self; 51] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -130,6 +150,10 @@ impl Bug {
         Self::AddressKept,
         Self::ForkWithoutTail,
         Self::MergeSkipped,
+        Self::NodeLeaseNoWait,
+        Self::GrantAfterRevoke,
+        Self::MoveWithoutBarrier,
+        Self::KnownAtOnce,
         Self::HomeIgnoresNext,
         Self::HomeDespiteRecord,
         Self::UnknownPacketRefused,
@@ -143,6 +167,12 @@ impl Bug {
         Self::ShortRecorded,
         Self::OverflowRefused,
         Self::UntrackedForgotten,
+        Self::WatchedGoesHome,
+        Self::LastRecordWins,
+        Self::AnyUserCloses,
+        Self::WishUnfenced,
+        Self::SharedSettleEarly,
+        Self::ForwardWithoutJoin,
     ];
 
     /// Returns the name that `--bug` and the environment variable `ATM_PLANTED` accept.
@@ -177,6 +207,10 @@ impl Bug {
             Self::AddressKept => "address-kept",
             Self::ForkWithoutTail => "fork-without-tail",
             Self::MergeSkipped => "merge-skipped",
+            Self::NodeLeaseNoWait => "node-lease-no-wait",
+            Self::GrantAfterRevoke => "grant-after-revoke",
+            Self::MoveWithoutBarrier => "move-without-barrier",
+            Self::KnownAtOnce => "known-at-once",
             Self::HomeIgnoresNext => "home-ignores-next",
             Self::HomeDespiteRecord => "home-despite-record",
             Self::UnknownPacketRefused => "unknown-packet-refused",
@@ -190,6 +224,12 @@ impl Bug {
             Self::ShortRecorded => "short-recorded",
             Self::OverflowRefused => "overflow-refused",
             Self::UntrackedForgotten => "untracked-forgotten",
+            Self::WatchedGoesHome => "watched-goes-home",
+            Self::LastRecordWins => "last-record-wins",
+            Self::AnyUserCloses => "any-user-closes",
+            Self::WishUnfenced => "wish-unfenced",
+            Self::SharedSettleEarly => "shared-settle-early",
+            Self::ForwardWithoutJoin => "forward-without-join",
         }
     }
 }

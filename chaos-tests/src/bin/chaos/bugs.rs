@@ -71,10 +71,11 @@ fn first_violation(
     let (atms, faults) = setting_for(bug);
     let faults: Faults = faults.parse()?;
     for seed in 1..=args.seeds {
-        let schedule = faults.schedule(seed, atms, run::SERVERS, FAULT_TIME)?;
+        let schedule = faults.schedule(seed, atms, false, FAULT_TIME)?;
         let environment = vec![("ATM_PLANTED".to_owned(), bug.name().to_owned())];
         let options = Options {
             atms,
+            routed: false,
             report: args.reports.join(format!("{bug}-{seed}")),
             daemon: Some((daemon.clone(), environment)),
         };
@@ -121,6 +122,10 @@ const fn setting_for(bug: Bug) -> (usize, &'static str) {
         | Bug::WitnessClaims
         | Bug::HalfDoneChange
         | Bug::PromotedBeforeDemotion
+        | Bug::NodeLeaseNoWait
+        | Bug::GrantAfterRevoke
+        | Bug::MoveWithoutBarrier
+        | Bug::KnownAtOnce
         | Bug::GatewayAlone => (3, "process"),
         Bug::HomeIgnoresNext
         | Bug::HomeDespiteRecord
@@ -134,6 +139,12 @@ const fn setting_for(bug: Bug) -> (usize, &'static str) {
         | Bug::LastingNotRecorded
         | Bug::ShortRecorded
         | Bug::OverflowRefused
+        | Bug::WatchedGoesHome
+        | Bug::LastRecordWins
+        | Bug::AnyUserCloses
+        | Bug::WishUnfenced
+        | Bug::SharedSettleEarly
+        | Bug::ForwardWithoutJoin
         | Bug::UntrackedForgotten => (3, "process,operation"),
     }
 }

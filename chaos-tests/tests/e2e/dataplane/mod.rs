@@ -87,7 +87,12 @@ impl Router {
                     SyncEvent::Open(key, binding) => ConnectionChange::Open(key, binding),
                     SyncEvent::Close(key) => ConnectionChange::Close(key),
                     SyncEvent::Unstick(key) => ConnectionChange::Unstick(key),
-                    SyncEvent::Settle(..) | SyncEvent::MarkHashed(_) => continue,
+                    SyncEvent::Settle(..)
+                    | SyncEvent::MarkHashed(_)
+                    | SyncEvent::Shared { .. }
+                    | SyncEvent::FindDatagram(_) => {
+                        continue;
+                    }
                 };
                 if replicator.commit(vec![change]).await.is_err() {
                     return;
@@ -196,5 +201,6 @@ fn table(method: ForwardingMethod) -> ForwardingTable {
         connections_max: 10_000,
         connection_timeout: Duration::from_secs(30),
         send_arp_delay: Duration::from_secs(20),
+        roles: None,
     }
 }

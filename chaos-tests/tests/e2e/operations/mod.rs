@@ -5,6 +5,7 @@ mod commands;
 mod failover_time;
 mod failure_detection;
 mod hashing;
+mod holders;
 mod homes;
 mod json_api;
 mod large_cluster;

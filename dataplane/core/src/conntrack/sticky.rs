@@ -298,7 +298,7 @@ impl Sticky {
     }
 
     /// Restarts the persistence time of every client.
-    pub(super) const fn begin_ownership(&mut self, now: Instant) {
+    pub(crate) const fn begin_ownership(&mut self, now: Instant) {
         self.ownership_began = now;
     }
 

@@ -1,13 +1,15 @@
 //! The control interface of the forwarder: tables, sync records, the lease and timers.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
+use model::holdings::AddressRole;
 use model::tie_breaker::Request;
 
 use super::Forwarder;
-use crate::conntrack::{Flow, SyncState};
+use crate::conntrack::{Duty, Flow, SyncState};
 use crate::gate::{LeaseChange, Resolving};
 use crate::{
     Conflict, DropReason, Event, ForwardingTable, Heard, Hop, IfaceId, Lease, MacAddr, OtherAtms,
@@ -43,7 +45,10 @@ impl Forwarder {
             .connections
             .count_clients(limited.map(|service| service.id));
         let services = table.services.iter();
-        let with_homes = services.filter(|service| !service.homes.current.is_empty());
+        let with_homes = services.filter(|service| {
+            let is_shared = matches!(table.role(service.vip), AddressRole::Shared { .. });
+            !service.homes.current.is_empty() && !is_shared
+        });
         self.flows
             .in_doubt
             .set_services(with_homes.map(|service| service.id));
@@ -52,6 +57,7 @@ impl Forwarder {
         let vips_changed = !self.routing.table.has_vips_of(&previous);
         let keys_changed = !self.routing.table.has_reverse_keys_of(&previous);
         self.invalidate_changed(&previous);
+        self.follow_roles(&previous, now);
 
         if keys_changed {
             self.flows.connections.begin_scan();
@@ -106,7 +112,7 @@ impl Forwarder {
                     .drop_held(&mut self.counters, DropReason::NotActive);
                 self.flows.connections.end_ownership();
                 self.flows
-                    .end_epoch(&self.routing.table, &mut self.counters, now);
+                    .end_epoch(&self.routing.table, &mut self.counters, |_| true, now);
                 self.routing.table.forget_outliers();
             }
             LeaseChange::NewEpoch => {
@@ -115,7 +121,7 @@ impl Forwarder {
                 self.flows
                     .drop_held(&mut self.counters, DropReason::LeaseExpired);
                 self.flows
-                    .end_epoch(&self.routing.table, &mut self.counters, now);
+                    .end_epoch(&self.routing.table, &mut self.counters, |_| true, now);
                 self.flows.connections.begin_ownership(now);
                 for service in self.routing.table.services_mut() {
                     service.homes.begin_epoch(now);
@@ -154,8 +160,13 @@ impl Forwarder {
 
     fn apply_records(&mut self, changes: &[ConnectionChange], now: Instant, out: &mut impl Sink) {
         for change in changes {
+            let Some(change) = &self.apply_if_shared(*change, now, out) else {
+                continue;
+            };
             let key = match change {
-                ConnectionChange::Open(key, _) | ConnectionChange::Close(key) => key,
+                ConnectionChange::Open(key, _)
+                | ConnectionChange::Close(key)
+                | ConnectionChange::Shared(key, _) => key,
                 ConnectionChange::Unstick(client) => {
                     self.counters.count_event(Event::ClientForgotten);
                     self.flows.connections.sticky.unstick(*client);
@@ -211,13 +222,17 @@ impl Forwarder {
                     );
                 }
                 (ConnectionChange::Open(_, binding), None) => {
-                    let first_hand = self.gate.check_lease(now).is_ok();
+                    let is_ours = self.flows.connections.duties.of(flow.service()) == Duty::All;
+                    let first_hand = is_ours && self.gate.check_lease(now).is_ok();
                     let protocol = self.routing.table.protocol_of(flow);
                     let id = self
                         .flows
                         .connections
                         .adopt(flow, protocol, binding, first_hand, now);
-                    if is_closing && let Some(id) = id {
+                    if is_closing
+                        && is_ours
+                        && let Some(id) = id
+                    {
                         self.flows.connections.leave(id, now);
                     }
                     let sticky = &mut self.flows.connections.sticky;
@@ -232,16 +247,24 @@ impl Forwarder {
                         .apply_close(&self.gate, &mut self.counters, id, now, out)
                 }
                 (ConnectionChange::Close(_), None)
-                | (ConnectionChange::Unstick(_) | ConnectionChange::Stick(..), _) => {}
+                | (
+                    ConnectionChange::Unstick(_)
+                    | ConnectionChange::Stick(..)
+                    | ConnectionChange::Shared(..),
+                    _,
+                ) => {}
             }
         }
     }
 
     /// Reports that a connection's sync record was rejected or abandoned. A connection that was
     /// waiting for it is dropped with its packets. One at its home asks again, and any other
-    /// continues unreplicated.
+    /// continues unreplicated. One of a shared address is decided again.
     pub fn refuse(&mut self, key: ConnectionKey, now: Instant) {
         let flow = Flow::from_key(&key);
+        if self.flows.waits.retry(flow, now) {
+            return;
+        }
         let Some(id) = self.flows.connections.find(flow) else {
             return;
         };
@@ -267,7 +290,8 @@ impl Forwarder {
                 | SyncState::Home
                 | SyncState::Committed
                 | SyncState::CloseRequested
-                | SyncState::Reopening,
+                | SyncState::Reopening
+                | SyncState::Joined,
                 false,
             ) => {}
         }
@@ -289,6 +313,8 @@ impl Forwarder {
             self.routing.path_mtus.poll_timeout(),
             self.flows.connections.poll_timeout(),
             self.poll_homes(),
+            self.flows.waits.poll_timeout(),
+            self.strays.poll_timeout(),
         ]
         .into_iter()
         .flatten()
@@ -322,6 +348,10 @@ impl Forwarder {
             .scan_some(&self.routing.table, &mut self.counters);
         self.flows.expire(&self.gate, &mut self.counters, now, out);
         self.tend_homes(now, out);
+        self.ask_about_strays(now, out);
+        let mut out = Resolving::new(out);
+        self.retry_waits(now, &mut out);
+        self.queue_unresolved(out.unresolved);
     }
 
     /// Sets the other ATMs on an interface's network, and which of them is active.
@@ -381,10 +411,10 @@ impl Forwarder {
         self.announcer.set_rank(rank);
     }
 
-    /// Stops or resumes all ARP and NDP replies and announcements for the VIPs. Packets that still
-    /// arrive for a balanced service are forwarded.
-    pub fn set_withheld(&mut self, is_withheld: bool, now: Instant) {
-        self.announcer.set_withheld(is_withheld, now);
+    /// Stops ARP and NDP replies and announcements for `all` VIPs or for these `addresses`, and
+    /// resumes them for the others. Packets that still arrive for a balanced service are forwarded.
+    pub fn set_withheld(&mut self, all: bool, addresses: BTreeSet<IpAddr>, now: Instant) {
+        self.announcer.set_withheld(all, addresses, now);
     }
 
     /// Returns the VIPs that another group has, too.

@@ -28,9 +28,13 @@ mod relay;
 mod replacement;
 mod reports;
 mod reverse;
+mod roles;
 mod schedule;
 mod segment;
 mod settle;
+mod shared;
+mod shared_records;
+mod strays;
 #[cfg(test)]
 mod tests;
 
@@ -50,6 +54,7 @@ use model::ids::{ServerId, VirtualServiceId};
 
 use crate::announce::{Announcer, Context};
 use crate::conntrack::{Flow, Load, Progress};
+use crate::fast_path::Direction;
 use crate::fragments::part::FragmentInfo;
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::{Gate, Resolving, TxPermit};
@@ -62,7 +67,7 @@ use crate::routing::{Path, Routing};
 use crate::transport::{Segment, protocol};
 use crate::{
     Counters, DropReason, Event, FlowKey, Frame, HashSeed, IfaceId, Interface, Limits, MacAddr,
-    Sink, Verdict,
+    Sink, Verdict, Volume,
 };
 use emitter::{Emitter, Piece};
 use floating::HostTraffic;
@@ -97,6 +102,10 @@ pub struct Forwarder {
     published: Published,
     /// The quota for connections that get an entry without a handshake.
     adoptions: Limiter,
+    shared_quotas: shared::Quotas,
+    strays: strays::Strays,
+    /// Set from the table of a snapshot until its connections are loaded.
+    is_loading: bool,
     nat: NatState,
     announcer: Announcer,
     icmp: IcmpResponder,
@@ -104,6 +113,8 @@ pub struct Forwarder {
     host_traffic: HostTraffic,
     emitter: Emitter,
     labels: FlowLabels,
+    /// The direction of the current frame, for the counters.
+    direction: Direction,
     counters: Counters,
 }
 
@@ -118,6 +129,9 @@ impl Forwarder {
             home_timers: HomeTimers::new(),
             published: Published::new(),
             adoptions: homes::adoption_quota(),
+            shared_quotas: shared::Quotas::new(),
+            strays: strays::Strays::new(),
+            is_loading: false,
             nat: NatState::default(),
             announcer: Announcer::default(),
             icmp: IcmpResponder::new(),
@@ -125,6 +139,7 @@ impl Forwarder {
             host_traffic: HostTraffic::default(),
             emitter: Emitter::default(),
             labels: FlowLabels::default(),
+            direction: Direction::ToServer,
             counters: Counters::default(),
         }
     }
@@ -147,12 +162,15 @@ impl Forwarder {
         out: &mut impl Sink,
     ) -> Verdict {
         self.labels = FlowLabels::default();
+        self.direction = Direction::ToServer;
+        let volume = Volume::of_frame(&frame);
         let mut out = Resolving::new(out);
         let verdict = self.classify(iface, frame, waited, now, &mut out);
         if !out.unresolved.is_empty() {
             self.queue_unresolved(out.unresolved);
         }
-        self.counters.count(verdict, self.labels);
+        self.counters
+            .count(verdict, self.labels, (self.direction, volume));
         verdict
     }
 
@@ -193,6 +211,12 @@ impl Forwarder {
         self.flows
             .connections
             .progress(Flow::from_key(key), now, last_use)
+    }
+
+    /// Lists the connections among `count` entries of the table, except those of a shared address
+    /// that only other ATMs forward. Start at 0. One that opens between two calls may be missed.
+    pub fn list_connections(&self, from: usize, count: usize) -> crate::Listing {
+        self.flows.connections.list(from, count)
     }
 
     /// Returns the MAC address of a next hop towards servers, if it is resolved.
@@ -257,6 +281,7 @@ impl Forwarder {
             && let Ok(mut packet) = Ip::parse_mut(packet)
             && let Some(result) = self.handle_reverse(frame, &mut packet, now, out)
         {
+            self.direction = Direction::ToClient;
             return result.unwrap_or_else(Verdict::Drop);
         }
         if !for_vip || !(to_us || link.destination.is_group()) {
@@ -276,7 +301,7 @@ impl Forwarder {
         }
         if let Some(vip) = destination
             && self.routing.table.is_floating(vip)
-            && self.gate.check_lease(now).is_ok()
+            && self.check_role(vip, now).is_ok()
             && self.host_traffic.includes(&self.routing.table, vip, packet)
         {
             return Verdict::Host;
@@ -287,7 +312,11 @@ impl Forwarder {
             self.routing
                 .solicit_sender(&mut self.counters, source, frame, now, out);
         }
-        let decided = match self.gate.permit(now, out) {
+        let role = match destination {
+            Some(vip) if self.routing.table.roles.is_some() => self.check_role(vip, now),
+            Some(_) | None => Ok(()),
+        };
+        let decided = match role.and_then(|()| self.gate.permit(now, out)) {
             Ok(mut permit) => self.handle_vip_packet(frame, packet, now, &mut permit),
             Err(fenced) => {
                 self.relay
@@ -371,6 +400,7 @@ impl Forwarder {
         let vip = (quote.source, quote.source_port);
         let flow = self.lookup_flow(client, vip, protocol, false)?;
         let binding = match self.flows.connections.find(flow) {
+            _ if self.is_shared(flow) => self.shared_binding(flow)?,
             Some(id) => self.flows.connections.binding(id)?,
             None => {
                 let home = self.home_of_unknown(flow, now);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use conf::{ForwardingMethod, Ports, Protocol, Replication};
 use dataplane_wire::icmp;
 use model::Instant;
+use model::holdings::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 
 use crate::conntrack::Flow;
@@ -16,7 +17,7 @@ use crate::outliers::Outliers;
 use crate::scheduler::{LookupTables, Picker, SlowStart};
 use crate::table::blocked::Blocklist;
 use crate::table::homes::{ReplySources, ServiceHomes};
-use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer};
+use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer, Roles};
 
 /// Port ranges up to this length are stored as single ports, which are found faster.
 const FEW_PORTS: usize = 4;
@@ -30,6 +31,9 @@ pub(crate) struct ServiceTable {
     pub(crate) next_hop: NextHop,
     pub(crate) blocked: Blocklist,
     pub(crate) reply_sources: ReplySources,
+    pub(crate) roles: Option<Roles>,
+    /// Set if this ATM forwards an address together with others.
+    pub(crate) has_shared: bool,
     vip_ifaces: ConfigMap<AddressKey, IfaceId>,
     /// The VIPs that are announced by BGP alone, sorted.
     routed: Vec<IpAddr>,
@@ -166,13 +170,15 @@ impl ServiceTable {
                 ),
                 homes: ServiceHomes::new(
                     service,
-                    table.connection_timeout,
+                    &table,
                     before.get(&service.id).map(|service| &service.homes),
                     &mut tables,
                     now,
                 ),
                 slow_start: SlowStart::default(),
-                passive_checks: service.passive_checks,
+                // No ATM sees all handshakes of a shared address, or may avoid a home by itself.
+                passive_checks: service.passive_checks
+                    && !matches!(table.role(service.vip), AddressRole::Shared { .. }),
                 outliers: Outliers::default(),
             })
             .zip(&table.services)
@@ -257,6 +263,7 @@ impl ServiceTable {
         let with_services = table.services.iter().map(|it| AddressKey::from(it.vip));
         Self {
             reply_sources: ReplySources::new(&table),
+            has_shared: services.iter().any(|service| service.homes.is_shared()),
             mixed: with_services.filter(|vip| floating.contains(vip)).collect(),
             floating,
             applied_index: table.applied_index,
@@ -264,6 +271,7 @@ impl ServiceTable {
             vip_ifaces: vips.chain(elsewhere).collect(),
             routed: sorted(table.routed.into_iter()),
             gateways: table.gateways,
+            roles: table.roles,
             silent_vips: table.silent_vips,
             vips: table.vips,
             services,
@@ -309,6 +317,16 @@ impl ServiceTable {
                 })
                 .collect(),
         }
+    }
+
+    /// See [`ForwardingTable::role`].
+    pub(crate) fn role(&self, address: IpAddr) -> AddressRole {
+        super::role(self.roles.as_ref(), address)
+    }
+
+    /// Returns whether this ATM has a role for `address`.
+    pub(crate) fn serves(&self, address: IpAddr) -> bool {
+        self.role(address) != AddressRole::None
     }
 
     pub(crate) fn is_vip(&self, address: IpAddr) -> bool {

@@ -180,6 +180,37 @@ impl PeerClient {
         response.map_or_else(|_| Vec::new(), |response| response.missing)
     }
 
+    /// Asks the peer which servers got these datagrams. The list is empty if the call fails.
+    pub(crate) async fn find_datagrams(
+        &self,
+        request: v1::FindDatagramsRequest,
+        limit: Duration,
+    ) -> Vec<v1::FoundDatagram> {
+        let mut client = self.client.clone();
+        let response = within(limit, client.find_datagrams(request)).await;
+        response.map_or_else(|_| Vec::new(), |response| response.found)
+    }
+
+    /// Asks the peer to renew this ATM's node lease.
+    pub(crate) async fn renew(
+        &self,
+        request: v1::RenewRequest,
+        limit: Duration,
+    ) -> Result<v1::RenewResponse, Status> {
+        let mut client = self.client.clone();
+        within(limit, client.renew(request)).await
+    }
+
+    /// Asks the peer, which is the leader, to commit a command.
+    pub(crate) async fn propose(
+        &self,
+        request: v1::ProposeRequest,
+        limit: Duration,
+    ) -> Result<(), Status> {
+        let mut client = self.client.clone();
+        within(limit, client.propose(request)).await.map(drop)
+    }
+
     /// Sends this ATM's health check results to the peer.
     pub(crate) async fn report(
         &self,

@@ -5,6 +5,7 @@ mod command;
 mod config;
 mod floating;
 mod homes;
+mod node_leases;
 mod state;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -159,11 +160,11 @@ named! {
     NotifyState = Master Backup Fault Stop;
     RouteKind = Unicast Blackhole Unreachable Prohibit;
     RouteScope = Global Link Host;
-    EventKind = ServerDown ServerUp ServiceDown ServiceUp AdminStateSet AdminStateCleared ScriptStarted ScriptEnded ScriptRestarted
+    EventKind = LeaseRevoked ServerDown ServerUp ServiceDown ServiceUp AdminStateSet AdminStateCleared ScriptStarted ScriptEnded ScriptRestarted
         ScriptRefused Active ClientsBlocked ClientsUnblocked ConfigApplied Switchover AtmForgotten
         AtmJoined AtmLeft AtmStateSet KeyRevoked ClientsForgotten ConfigConfirmed ConfigReverted
         RoleChanged WriterChanged TrackDown TrackUp RouteAnnounced RouteWithdrawn
-        TokenCreated TokenRevoked TokenUsed;
+        TokenCreated TokenRevoked TokenUsed BgpDown BgpUp AddressesMoved;
     HostRole = Atm Witness Server;
     Role = Primary Standby;
     Standing = Writer Waiting Replaced Standby;

@@ -253,7 +253,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         clients-unblocked config-applied handed-over atm-forgotten atm-joined atm-left \
         atm-ordered key-revoked clients-forgotten config-confirmed config-reverted \
         role-changed writer-changed track-down track-up route-announced route-withdrawn \
-        token-created token-revoked token-used";
+        token-created token-revoked token-used bgp-down bgp-up addresses-moved lease-revoked";
     let mut texts = texts.split(' ');
     let mut note = |kind| Control::Note {
         at_ms: 5_000,
@@ -276,7 +276,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         }),
     ];
     let changes = connections;
-    commands.push(("connections", Command::Connections { epoch, changes }));
+    commands.push(("connections", Command::connections(epoch, changes)));
     let services = vec![VirtualServiceId(4), VirtualServiceId(5)];
     let mark = Control::MarkHashed { epoch, services };
     commands.push(("mark-hashed", Command::Control(mark)));

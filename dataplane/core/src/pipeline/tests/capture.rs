@@ -13,6 +13,7 @@ use std::thread;
 use model::Instant;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::VirtualServiceId;
+use model::sharing::SharedChange;
 use model::sticky::StickyKey;
 use pcap_file::DataLink;
 use pcap_file::pcapng::PcapNgWriter;
@@ -21,7 +22,7 @@ use pcap_file::pcapng::blocks::interface_description::InterfaceDescriptionBlock;
 use pcap_file::pcapng::blocks::opt_common::CommonOption;
 
 use crate::testing::Recorder;
-use crate::{FlowKey, IfaceId, Sink};
+use crate::{DatagramKey, FlowKey, IfaceId, Sink};
 
 /// A [`Recorder`] that also writes to the capture file.
 #[derive(Debug, Default)]
@@ -93,6 +94,14 @@ impl Sink for Capture {
 
     fn relay(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
         self.recorder.relay(iface, head, body);
+    }
+
+    fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
+        self.recorder.share(key, change, seen)
+    }
+
+    fn find_datagram(&mut self, key: DatagramKey) -> bool {
+        self.recorder.find_datagram(key)
     }
 
     fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {

@@ -13,6 +13,7 @@ mod floating;
 mod floods;
 mod fragments;
 mod fuzz;
+mod holders;
 mod homes;
 mod icmp;
 mod ifaces;
@@ -38,6 +39,7 @@ mod rewriting;
 mod rivals;
 mod routed;
 mod routes;
+mod shared;
 mod slow_start;
 mod sticky;
 mod tie_breaker;
@@ -172,6 +174,7 @@ fn table() -> ForwardingTable {
         connections_max: 100,
         connection_timeout: TIMEOUT,
         send_arp_delay: Duration::from_secs(20),
+        roles: None,
     }
 }
 

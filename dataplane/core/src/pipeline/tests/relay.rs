@@ -6,22 +6,23 @@ use crate::testing::{Packet6, ethernet, neighbour};
 use crate::{Checksum, Claimant, Event, FRAME_AGE_MAX, Gso, IfaceId, OtherAtms};
 
 const ACTIVE: MacAddr = OTHER_ATM;
-const THIRD: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xd]);
+pub(super) const THIRD: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xd]);
 const FOREIGN: MacAddr = MacAddr([2, 0, 0, 0, 9, 9]);
-const ACTIVE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 11);
-const THIRD_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 12);
+pub(super) const ACTIVE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 11);
+pub(super) const THIRD_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 12);
 const VIP6: std::net::Ipv6Addr = std::net::Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x100);
 const CLIENT6: std::net::Ipv6Addr = std::net::Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 7);
 
-fn others(active: Option<Ipv4Addr>) -> OtherAtms {
+pub(super) fn others(active: Option<Ipv4Addr>) -> OtherAtms {
     OtherAtms {
+        holders: None,
         here: vec![ACTIVE_ADDRESS.into(), THIRD_ADDRESS.into()],
         elsewhere: false,
         active: active.map(IpAddr::from),
     }
 }
 
-fn learn_mac(rig: &mut Rig, mac: MacAddr, address: Ipv4Addr) {
+pub(super) fn learn_mac(rig: &mut Rig, mac: MacAddr, address: Ipv4Addr) {
     let reply = arp((mac, ATM), 2, (mac, address), (ATM, ATM_ADDRESS));
     assert_eq!(rig.raw(&reply), Verdict::Host);
 }
@@ -50,7 +51,7 @@ fn between(source: MacAddr, destination: MacAddr, frame: &[u8]) -> Vec<u8> {
     [&destination.0[..], &source.0, &frame[12..]].concat()
 }
 
-fn claim(mac: MacAddr) -> Vec<u8> {
+pub(super) fn claim(mac: MacAddr) -> Vec<u8> {
     arp(
         (mac, MacAddr::BROADCAST),
         1,
@@ -248,6 +249,7 @@ fn disagreeing_atms_make_no_loop() {
             let others = [(me + 1) % 3, (me + 2) % 3];
             let active = others[beliefs >> me & 1];
             let other_atms = OtherAtms {
+                holders: None,
                 here: others.map(|other| ADDRESSES[other].into()).to_vec(),
                 elsewhere: false,
                 active: Some(ADDRESSES[active].into()),

@@ -42,7 +42,7 @@ fn connect(rigs: &mut [&mut Rig], seconds: u32) {
     }
 }
 
-fn answers(rig: &mut Rig, vip: IpAddr) -> bool {
+pub(super) fn answers(rig: &mut Rig, vip: IpAddr) -> bool {
     let request = match vip {
         IpAddr::V4(vip) => {
             let router = (ROUTER, Ipv4Addr::new(10, 1, 0, 254));
@@ -67,7 +67,7 @@ fn answers(rig: &mut Rig, vip: IpAddr) -> bool {
 }
 
 /// Returns true if the recorded frames claim `VIP`.
-fn has_claimed(rig: &Rig) -> bool {
+pub(super) fn has_claimed(rig: &Rig) -> bool {
     let mut frames = rig.out.frames.iter();
     frames.any(|frame| frame[12..14] == [8, 6] && frame[28..32] == VIP.octets())
 }
@@ -240,7 +240,8 @@ fn a_withheld_vip_is_neither_answered_for_nor_announced() {
     let vips = [VIP.into(), VIP6.into()];
     let mut rig = group(1, MacAddr([2, 0, 0, 0, 0, 0x77]), &vips);
     for is_withheld in [true, false] {
-        rig.forwarder.set_withheld(is_withheld, rig.now);
+        rig.forwarder
+            .set_withheld(is_withheld, Default::default(), rig.now);
         rig.sleep(SECOND);
         assert_eq!(has_claimed(&rig), !is_withheld);
         assert_eq!(vips.map(|vip| answers(&mut rig, vip)), [!is_withheld; 2]);

@@ -61,8 +61,11 @@ const CALLS: [(&str, Role, &[&str]); 9] = [
         Role::Peer,
         &[
             "Append",
+            "FindDatagrams",
             "FindPrograms",
             "Hello",
+            "Propose",
+            "Renew",
             "ReportHealth",
             "Snapshot",
             "Suspect",
