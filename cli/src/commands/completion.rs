@@ -38,8 +38,21 @@ const ZSH: &str = r#"    local -a names
     (( $#names )) && compadd -a names && return
 "#;
 
-const FISH: &str =
-    "complete -c atmctl -a '(atmctl completions --names (commandline -cp) 2>/dev/null)'\n";
+/// Fish completes the value of `--option=value` by itself.
+const FISH: &str = "-a '(atmctl completions --names (commandline -cp) 2>/dev/null \
+                    | string replace -r \"^--.*=\" \"\")'";
+
+/// The options whose values are names. After an option, fish uses only that option's own rule.
+const FISH_OPTIONS: [&str; 8] = [
+    "expect-version",
+    "like",
+    "pool",
+    "server",
+    "service",
+    "to",
+    "version",
+    "vip",
+];
 
 pub(super) fn script(shell: Shell) -> Result<(), CliError> {
     let mut script = Vec::new();
@@ -51,7 +64,15 @@ pub(super) fn script(shell: Shell) -> Result<(), CliError> {
         }
     }
     if shell == Shell::Fish {
-        script.push_str(FISH);
+        let extend = |rule: &str| {
+            let has = |option: &&str| rule.contains(&format!(" -l {option} "));
+            match rule.ends_with(" -r") && FISH_OPTIONS.iter().any(has) {
+                true => format!("{rule} -f {FISH}\n"),
+                false => format!("{rule}\n"),
+            }
+        };
+        script = script.lines().map(extend).collect();
+        script += &format!("complete -c atmctl {FISH}\n");
     }
     output::print(&script)
 }
