@@ -137,7 +137,8 @@ class Console(unittest.TestCase):
         _, command = read_blocks(PAGE, "Open it")
         command = command.replace("10.1.0.2", self.lab.address(self.backup))
         command = command.replace("alice.key", f"{self.lab.scratch}/{role}.key")
-        printed = self.lab.run("client", *command.split()).stdout
+        # An ATM that has just started accepts no key until it has caught up.
+        printed = wait_for("a link", lambda: self.lab.run("client", *command.split()).stdout)
         return re.search(r"https://\S+", printed)[0]
 
     def sign_in(self, role, view="Overview"):
@@ -204,7 +205,7 @@ class Console(unittest.TestCase):
         command, _ = read_blocks(PAGE, "Open it")
         link = re.search(r"https://\S+", self.lab.run(self.backup, *command.split()).stdout)[0]
         page.get(link)
-        page.expect("#who", "root.*admin")
+        page.expect("#who", r"root\s+admin")
         self.assertNotIn("ticket", page.current_url)
         page.refresh()
         page.expect("#summary", "is active")
@@ -257,7 +258,7 @@ class Console(unittest.TestCase):
         password = run("sh", "-ec", f"PATH={PROGRAMS}\n{command}").stdout.strip()
         with Browser(self.lab.scratch / "bob", (file, password)) as page:
             page.get(address)
-            page.expect("#who", "bob.*operator")
+            page.expect("#who", r"bob\s+operator")
             self.lab.fault("kill", self.backup)
             try:
                 page.expect("#contact", "does not answer")
