@@ -24,8 +24,8 @@ SEEDS ?= 100
 .PHONY: acceptance bench bench-ecmp bench-engine bench-failover bpf bpf-check buf bugs bugs-e2e build chaos \
   check clang contracts databases deb deb-tools demo deny dns fresh ftp gate instructions \
   ipvs-fixtures lint mail-packages peers planted proxy release-api routing rpm rpm-tools sim test \
-  test-capture test-clients test-console test-full test-guest test-import test-monitoring \
-  test-notify test-offload-off test-package test-pnet test-slow tools
+  test-ansible test-capture test-clients test-console test-full test-guest test-import test-monitoring \
+  test-notify test-offload-off test-package test-pnet test-setup test-slow tools
 
 # Takes PROGRAM:PACKAGE pairs. As root, installs the packages of the missing programs; otherwise,
 # names them.
@@ -169,8 +169,19 @@ test-package: tools deb-tools rpm-tools $(if $(ATM_PROGRAMS),,build)
 	  $(PYTHON_LIB)/selenium:python3-selenium $(PYTHON_LIB)/aiosmtpd:python3-aiosmtpd)
 	/usr/bin/python3 chaos-tests/acceptance/test_package.py -v
 
+# Sets up two clusters on such hosts as the documents say, and counts the commands and files.
+test-setup: tools deb-tools $(if $(ATM_PROGRAMS),,build)
+	$(call install,debootstrap:debootstrap curl:curl)
+	/usr/bin/python3 chaos-tests/acceptance/test_setup.py -v
+
+# The Ansible role, over ssh to such hosts.
+test-ansible: tools deb-tools $(if $(ATM_PROGRAMS),,build)
+	$(call install,debootstrap:debootstrap ansible-playbook:ansible-core ssh:openssh-client curl:curl)
+	/usr/bin/python3 chaos-tests/acceptance/test_ansible.py -v
+
 # Tests that need root and large third-party programs.
-acceptance: test-import test-clients test-notify test-console test-monitoring test-package
+acceptance: test-import test-clients test-notify test-console test-monitoring test-package \
+  test-setup test-ansible
 
 # The console in Chromium. Screenshots go to target/console.
 test-console: tools $(if $(ATM_PROGRAMS),,build)

@@ -18,7 +18,7 @@ from pathlib import Path
 from lab import PROGRAMS, ROOT, TARGET, run, wait_for
 
 IMAGE = TARGET / "debian-12"
-CACHED = ("iproute2 nftables procps ca-certificates dbus curl jq python3 keepalived haproxy rpm "
+CACHED = ("iproute2 nftables procps dbus curl jq python3 keepalived haproxy rpm "
           "openssh-server python3-apt")
 ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin", "DEBIAN_FRONTEND": "noninteractive"}
 FILE = "/etc/clusterserver/clusterserver.conf"
@@ -66,7 +66,8 @@ def download_debian():
     shutil.rmtree(new, ignore_errors=True)
     mirror = run("apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian").stdout
     run("unshare", "--mount", "--pid", "--fork", "sh", "-ec", f"""
-        debootstrap --variant=minbase --include=systemd bookworm {new} {mirror.split()[0]}
+        debootstrap --variant=minbase --include=systemd,ca-certificates \
+            bookworm {new} {mirror.split()[0]}
         echo 'APT::Get::Assume-Yes "true";' > {new}/etc/apt/apt.conf.d/yes
         echo force-unsafe-io > {new}/etc/dpkg/dpkg.cfg.d/fast
         chroot {new} sh -ec 'apt-get clean; apt-get update
