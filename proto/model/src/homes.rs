@@ -103,7 +103,7 @@ impl State {
     }
 
     /// Makes `next` the `current` set of each service whose version is still the given one. Fails
-    /// unless `epoch` is current. With node leases, it skips the services that `epoch` does not hold.
+    /// unless `epoch` is current. With node leases, it skips the services of other holders.
     pub(crate) fn settle(
         &mut self,
         epoch: Epoch,

@@ -207,6 +207,17 @@ impl Connections {
         }
     }
 
+    /// Restarts the idle time of a record that has a user without an open lease. A snapshot does
+    /// not show when that user last forwarded.
+    pub(crate) fn restart_for_others(&mut self, id: u32, now: Instant) {
+        let entry = &self.entries[id as usize];
+        if let Duty::Shared { slot, users } = self.duties.of(entry.flow.service())
+            && entry.users.overlaps(users.without(Users::only(slot)))
+        {
+            self.restart(id, now);
+        }
+    }
+
     /// Gives an entry its whole idle time from `now` on, or no timer if others expire it.
     pub(super) fn restart(&mut self, id: u32, now: Instant) {
         let must_expire = self.must_expire(id);

@@ -163,6 +163,7 @@ impl FlowTracker {
             match connections.find_current(flow) {
                 Some(id) => {
                     connections.apply_shared(id, (binding, users), now);
+                    connections.restart_for_others(id, now);
                     Some(id)
                 }
                 None => connections.adopt_shared(flow, protocol, (binding, users), now),

@@ -116,6 +116,20 @@ fn the_holder_expires_the_records_of_a_closed_lease_with_fresh_times() {
 }
 
 #[test]
+fn a_snapshot_restarts_the_times_of_closed_leases() {
+    let mut cluster = Cluster::new("wrr");
+    cluster.after_commit(2, &segment(7, SYN));
+    cluster.close(2);
+    cluster.wait(100 * MINUTE);
+    cluster.restart(2);
+    cluster.after_commit(2, &segment(7, ACK));
+    cluster.close(2);
+    cluster.atms[0].load(&cluster.state, cluster.log.len());
+    cluster.wait(TCP_SILENCE - MINUTE);
+    assert_eq!(cluster.users(7), Some(Users::only(2)));
+}
+
+#[test]
 fn a_late_leave_spares_a_slot_that_was_used_meanwhile() {
     let mut cluster = Cluster::new("wrr");
     let server = cluster.after_commit(2, &segment(7, SYN));
