@@ -82,9 +82,20 @@ pub(crate) fn blocks(text: &str) -> Result<Vec<Block>, String> {
             block.expected = Some((more, body));
             continue;
         }
+        if (language, tags.as_slice()) == ("text", &["output"][..]) {
+            check_sample(found.last(), &body).map_err(|why| format!("line {line}: {why}"))?;
+            continue;
+        }
         found.push(tagged(line, language, &tags, body)?);
     }
     Ok(found)
+}
+
+/// Checks that the output which a page shows meets the same expectation as the real output.
+fn check_sample(block: Option<&Block>, sample: &str) -> Result<(), String> {
+    let expected = block.and_then(|block| block.expected.as_ref());
+    let (words, expected) = expected.ok_or("a sample must follow an expectation")?;
+    check_output(sample, expected, !words.is_empty())
 }
 
 fn tagged(line: usize, language: &str, tags: &[&str], text: String) -> Result<Block, String> {
@@ -191,6 +202,11 @@ mod tests {
             ("```sh host=a rety=3\nx\n```\n", "what is rety=3"),
             ("```text expect\nx\n```\n", "nothing was run"),
             ("```sh host=a\nx\n", "does not end"),
+            ("```text output\nx\n```\n", "must follow an expectation"),
+            (
+                "```sh host=a\nx\n```\n```text expect\ny\n```\n```text output\nz\n```\n",
+                "no line like",
+            ),
             ("```text host=a\nx\n```\n", "only shown"),
         ] {
             let error = blocks(text).unwrap_err();

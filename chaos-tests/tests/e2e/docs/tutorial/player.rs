@@ -202,7 +202,12 @@ impl<'a> Player<'a> {
                 Some(format!("{} instead of {exit}", output.status))
             };
             let Some(wrong) = wrong else {
-                self.remember_tokens(&String::from_utf8_lossy(&output.stdout));
+                let stdout = String::from_utf8_lossy(&output.stdout);
+                if block.expected.is_some() {
+                    // The source of the page's samples.
+                    println!("--- line {} on {host}\n{stdout}---", block.line);
+                }
+                self.remember_tokens(&stdout);
                 return;
             };
             assert!(
