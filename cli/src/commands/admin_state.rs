@@ -60,6 +60,7 @@ pub(super) async fn run(global: &Global, command: &AdminStateCommand) -> Result<
             Format::Json => output::print_json(&done)?,
             Format::Table => output::print(&describe(target, &done, command))?,
         }
+        super::shares::warn_of_silent(&done.silent_atms);
         names.push(done.server);
     }
     if let AdminStateCommand::Drain {
@@ -143,6 +144,15 @@ fn remaining(
                 "{name} may have connections from before the last failover"
             ));
         }
+    }
+    if !status.silent_atms().is_empty() {
+        let atms = status.silent_atms().join(", ");
+        busy.push(format!("the connections on {atms} cannot be counted"));
+    }
+    // The connections of a lost ATM are known again only with their next packets.
+    let unchanged_for = Duration::from_millis(status.forwarders_unchanged_ms);
+    if busy.is_empty() && !status.shares.is_empty() && unchanged_for < idle_after {
+        busy.push("there may be connections from before the last change of the ATMs".to_owned());
     }
     Ok((!busy.is_empty()).then(|| some_of(&busy, NAMES_MAX)))
 }

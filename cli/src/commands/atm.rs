@@ -106,7 +106,7 @@ async fn await_quiet(global: &Global, name: &str, time: Duration) -> Result<(), 
             Ok(Some((now, rate))) if packets.replace(now).is_some_and(|last| last != now) => {
                 quiet_since = Instant::now();
                 match rate > 0.0 {
-                    true => format!("it still forwards {} packets/s", shares::format_si(rate)),
+                    true => format!("it still forwards {} packets/s", shares::format_rate(rate)),
                     false => "it still forwards packets".to_owned(),
                 }
             }

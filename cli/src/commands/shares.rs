@@ -26,8 +26,8 @@ pub(super) fn table(shares: &[v1::AtmShare]) -> Table<6> {
         table.push([
             atm,
             share.connections.into(),
-            format_si(share.packets_per_second).into(),
-            format_si(8.0 * share.bytes_per_second).into(),
+            format_rate(share.packets_per_second).into(),
+            format_rate(8.0 * share.bytes_per_second).into(),
             percent(shares, share).into(),
             "".into(),
         ]);
@@ -101,19 +101,25 @@ pub(super) fn warn_of_silent(atms: &[String]) {
     }
 }
 
-/// Formats a number with a decimal prefix, such as `950` or `1.2M`.
-pub(super) fn format_si(value: f64) -> String {
+/// Formats a rate in at most five characters, such as `950`, `12.3k` or `480M`.
+pub(super) fn format_rate(rate: f64) -> String {
     let units = [(1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")];
-    match units.into_iter().find(|(size, _)| value >= *size) {
-        Some((size, prefix)) => format!("{:.1}{prefix}", value / size),
-        // Some traffic must not look like none.
-        None => format!("{:.0}", value.ceil().abs()),
+    match units.into_iter().find(|(unit, _)| rate >= unit * 0.9995) {
+        Some((unit, letter)) if rate < unit * 99.95 => format!("{:.1}{letter}", rate / unit),
+        Some((unit, letter)) => format!("{:.0}{letter}", rate / unit),
+        None => format!("{:.0}", rate.ceil()),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rates_are_short_and_no_traffic_is_rounded_away() {
+        let rates = [0.0, 0.4, 950.0, 999.9, 12_345.0, 480e6].map(format_rate);
+        assert_eq!(rates, ["0", "1", "950", "1.0k", "12.3k", "480M"]);
+    }
 
     #[test]
     fn a_silent_atm_has_no_numbers() {

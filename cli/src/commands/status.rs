@@ -10,8 +10,8 @@ use proto::admin::v1;
 use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::conflict::Claimant;
 
-use super::clients;
 use super::events::format_time;
+use super::{clients, shares};
 use crate::args::{Format, Global, StatusArgs};
 use crate::client;
 use crate::error::CliError;
@@ -131,6 +131,8 @@ fn sections(
         .push_str(&tree::render(status, paths, unfolded, color));
     page.append(floating(status));
     if arguments.select.is_none() {
+        page.append(shares::addresses(status, unfolded));
+        page.append(shares::table(&status.shares));
         page.append(atms(status, verbose));
         page.append(tracked(status));
         page.append(bgp_sessions(status));
@@ -234,7 +236,8 @@ fn fields(lines: &[(&str, Cell)], color: bool) -> String {
         .collect()
 }
 
-fn atms(status: &v1::GetStatusResponse, verbose: bool) -> Table<6> {
+fn atms(status: &v1::GetStatusResponse, verbose: bool) -> Table<7> {
+    let has_problems = status.atms.iter().any(|atm| !problem(atm).is_empty());
     let mut table = Table::new([
         Column::Left("ATM"),
         Column::Left("ROLE"),
@@ -242,6 +245,7 @@ fn atms(status: &v1::GetStatusResponse, verbose: bool) -> Table<6> {
         Column::Right("LAG"),
         Column::Left("REACHABLE"),
         Column::Left("ADDRESS"),
+        Column::Left(if has_problems { "PROBLEM" } else { "" }),
     ]);
     if !verbose {
         table.hide(&["APPLIED", "LAG"]);
@@ -261,15 +265,22 @@ fn atms(status: &v1::GetStatusResponse, verbose: bool) -> Table<6> {
             Cell::new(role, tone),
             atm.applied_index.into(),
             atm.lag.into(),
-            match atm.reachable {
-                true if !atm.fault.is_empty() => Cell::new("fault", Tone::Bad),
-                true if atm.suspected => Cell::new("suspected", Tone::Bad),
-                reachable => yes_or_no(reachable),
-            },
+            yes_or_no(atm.reachable),
             (&atm.address).into(),
+            Cell::new(problem(atm), Tone::Bad),
         ]);
     }
     table
+}
+
+/// Names what keeps an ATM from serving, if anything. The verdict above has the details.
+fn problem(atm: &v1::AtmStatus) -> &'static str {
+    match atm.fault.as_str() {
+        "" if atm.suspected => "suspected",
+        "" => "",
+        fault if atm.bgp.as_ref().is_some_and(|it| it.error == fault) => "BGP session",
+        _ => "fault",
+    }
 }
 
 /// Lists the tracked checks of each ATM.

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::check;
-use super::shares::{self, format_si};
+use super::shares::{self, format_rate};
 use crate::args::Global;
 use crate::client;
 use crate::error::CliError;
@@ -115,7 +115,7 @@ fn draw(frame: &mut Frame<'_>, view: &Screen, scroll: &mut u16) {
                 " {} connections, {:.0} new per second, {}bit/s ",
                 status.connections,
                 last.opened_per_second,
-                format_si(bits)
+                format_rate(bits)
             );
             let plot = Sparkline::default()
                 .data(connections.take(below.width.into()))
@@ -204,8 +204,8 @@ fn describe_share(status: &v1::GetStatusResponse, share: &v1::AtmShare) -> Strin
         "{:>4} {:>7} open {:>7} packets/s {:>7}bit/s  ",
         shares::percent(&status.shares, share),
         share.connections,
-        format_si(share.packets_per_second),
-        format_si(8.0 * share.bytes_per_second)
+        format_rate(share.packets_per_second),
+        format_rate(8.0 * share.bytes_per_second)
     )
 }
 
@@ -279,12 +279,12 @@ fn arrow(paths: &[v1::TrafficPath], matches: impl Fn(&&v1::TrafficPath) -> bool)
     }
     let out = match bypass && bytes_out <= 0.0 {
         true => "bypass".to_owned(),
-        false => format_si(8.0 * bytes_out),
+        false => format_rate(8.0 * bytes_out),
     };
     format!(
         "  {:>6} packets/s, bit/s in {:>6} out {out:>6} ─▶",
-        format_si(packets),
-        format_si(8.0 * bytes_in)
+        format_rate(packets),
+        format_rate(8.0 * bytes_in)
     )
 }
 

@@ -278,12 +278,12 @@ mail                10.0.0.100  -       conflict       -     12     3          0
   smtp              tcp:25,587  wrr     1/1 up         -     12     3          0
     serv1           10.0.0.11   tunnel  draining      10     12     3          0
 
-ATM   ROLE      REACHABLE  ADDRESS
+ATM   ROLE      REACHABLE  ADDRESS   PROBLEM
 atm1  active    yes        10.0.0.1
 atm2  disabled  yes        10.0.0.2
 atm3  witness   no         10.0.0.3
-atm4  claiming  suspected  10.0.0.4
-atm5  unknown   fault      10.0.0.5
+atm4  claiming  yes        10.0.0.4  suspected
+atm5  unknown   yes        10.0.0.5  fault
 
 ATM   INTERFACE  ADDRESSES             ANNOUNCES
 atm1  eth0       10.0.0.1              10.0.0.100
@@ -317,12 +317,12 @@ Unreplicated:     2
 Answered by:      atm2
 ",
         "\
-ATM   ROLE      APPLIED   LAG  REACHABLE  ADDRESS
+ATM   ROLE      APPLIED   LAG  REACHABLE  ADDRESS   PROBLEM
 atm1  active       1200     0  yes        10.0.0.1
 atm2  disabled     1199     1  yes        10.0.0.2
 atm3  witness         0  1200  no         10.0.0.3
-atm4  claiming     1200     0  suspected  10.0.0.4
-atm5  unknown      1200     0  fault      10.0.0.5
+atm4  claiming     1200     0  yes        10.0.0.4  suspected
+atm5  unknown      1200     0  yes        10.0.0.5  fault
 ",
         "\
 VIRTUAL HOST  ADDRESS     SERVICE  PORT        SCHEDULER  REPLICATION  CONNECTIONS  IDLE

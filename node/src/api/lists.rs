@@ -122,7 +122,7 @@ pub(super) async fn list_connections(
 }
 
 /// Returns the connections of `found` that are in one of `states`.
-async fn in_states(
+pub(super) async fn in_states(
     node: &Node,
     dataplane: &Dataplane,
     found: &[(ConnectionKey, ServerId)],
@@ -133,7 +133,7 @@ async fn in_states(
         let why = format!("each is one of {}", proto::CONNECTION_STATES.join(", "));
         return Err(errors::invalid_field("states", &why));
     }
-    if !node.is_active() {
+    if !node.is_active() && !node.read(State::has_node_leases) {
         let why = "only the active ATM knows the states of connections, and it could not be asked";
         return Err(Status::failed_precondition(why));
     }
@@ -157,7 +157,7 @@ async fn progress(
     dataplane: &Dataplane,
     keys: Vec<ConnectionKey>,
 ) -> Vec<Option<Progress>> {
-    if !node.is_active() {
+    if !node.is_active() && !node.is_forwarding() {
         return Vec::new();
     }
     let engine = dataplane.engine();

@@ -69,6 +69,9 @@ pub(super) async fn own(
     };
     let sorted = tokio::task::spawn_blocking(sorting).await;
     let mut found = sorted.map_err(|_ended| errors::try_again("this ATM is shutting down"))?;
+    if !request.states.is_empty() {
+        found = lists::in_states(&api.node, &api.dataplane, &found, &request.states).await?;
+    }
     let total = found.len() as u64;
     let (token, limit) = (&request.page_token, wanted.limit);
     let empty = v1::ListConnectionsResponse {

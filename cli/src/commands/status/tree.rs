@@ -8,6 +8,7 @@ use std::ops::Add;
 use proto::admin::v1;
 
 use super::{ABSENT, address, state};
+use crate::commands::shares::format_rate;
 use crate::output::count;
 use crate::table::{Cell, Column, Table, Tone};
 
@@ -353,26 +354,5 @@ impl Rows {
             node.load.idle.into(),
             format_rate(node.load.packets_per_second).into(),
         ]);
-    }
-}
-
-/// Formats a rate in at most five characters, such as `950`, `12.3k` or `480M`.
-fn format_rate(rate: f64) -> String {
-    let units = [(1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")];
-    match units.into_iter().find(|(unit, _)| rate >= unit * 0.9995) {
-        Some((unit, letter)) if rate < unit * 99.95 => format!("{:.1}{letter}", rate / unit),
-        Some((unit, letter)) => format!("{:.0}{letter}", rate / unit),
-        None => format!("{:.0}", rate.ceil()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rates_are_short_and_no_traffic_is_rounded_away() {
-        let rates = [0.0, 0.4, 950.0, 999.9, 12_345.0, 480e6].map(format_rate);
-        assert_eq!(rates, ["0", "1", "950", "1.0k", "12.3k", "480M"]);
     }
 }
