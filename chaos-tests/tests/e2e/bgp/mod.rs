@@ -7,6 +7,7 @@ mod failover;
 mod health;
 mod pair;
 mod session;
+mod view;
 
 use std::time::Duration;
 

@@ -17,3 +17,4 @@ mod sandbox;
 mod server_agents;
 mod tie_breaker;
 mod tracking;
+mod traffic;

@@ -1,0 +1,174 @@
+//! What `atmctl` and the metrics show of a cluster in which all ATMs forward.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, eventually, wait_until};
+use chaos_tests::lab::{ATMD, RoutingDaemon::Bird, Signal, with_all_active};
+use proto::admin::v1::{
+    ExplainServerResponse, GetCountersResponse, ListConnectionsResponse, SetServerStateResponse,
+    TracedFrame,
+};
+
+use super::{birdc, start, wait_for_check};
+
+/// With this many connections, the chance that one of three ATMs gets none is below 1e-10.
+const CONNECTIONS: usize = 60;
+
+fn configuration(cluster: &Cluster) -> String {
+    let dir = cluster.lab().host("atm1").unwrap().dir();
+    fs::read_to_string(dir.join("clusterserver.conf")).unwrap()
+}
+
+fn start_all_active() -> Option<Cluster> {
+    let cluster = start(Bird)?;
+    assert!(cluster.status("atm1").unwrap().shares.is_empty());
+    let text = with_all_active(&configuration(&cluster));
+    assert_eq!(cluster.apply("atm1", &text, &[]).unwrap().code, Some(0));
+    wait_for_all_routes(&cluster);
+    Some(cluster)
+}
+
+fn wait_for_all_routes(cluster: &Cluster) {
+    let has_all = || cluster.lab().next_hops(cluster.target()).unwrap().len() == 3;
+    eventually("routes to all ATMs", SETTLE_MAX, has_all).unwrap();
+    wait_for_check(cluster, "atm1", "OK", |code, _| code == 0);
+}
+
+fn until(cluster: &Cluster, what: &str, holds: impl Fn(&Status) -> bool) -> Status {
+    cluster
+        .wait_for(what, &["atm2"], SETTLE_MAX, holds)
+        .unwrap()
+}
+
+fn listed(cluster: &Cluster, filter: &[&str]) -> ListConnectionsResponse {
+    let output = cluster.atmctl("atm3", &[&["connections"], filter].concat());
+    output.unwrap().json().unwrap()
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn every_command_covers_all_atms_and_lists_a_moved_connection_once() {
+    let Some(cluster) = start_all_active() else {
+        return;
+    };
+    let client = cluster.lines(CONNECTIONS).unwrap();
+    let status = until(&cluster, "a share for each ATM", |status| {
+        let mut shares = status.shares.iter();
+        status.shares.len() == 3
+            && status.connections == CONNECTIONS as u64
+            && shares.all(|it| it.connections > 0 && it.packets_per_second > 0.0)
+    });
+    assert!(status.addresses.iter().all(|it| it.announced_by.len() == 3));
+    let live = status.servers.iter().map(|it| it.services[0].connections);
+    assert_eq!(live.sum::<u64>(), CONNECTIONS as u64);
+
+    let in_metrics = cluster.atms().into_iter().map(|atm| {
+        let (host, url) = (cluster.lab().host(&atm).unwrap(), "127.0.0.1:9410/metrics");
+        let text = host.capture_stdout(["curl", "-s", url]).unwrap();
+        assert!(text.contains("atm_service_bytes_total{"), "{text}");
+        let live = |line: &str| {
+            line.strip_prefix("atm_connections{state=\"live\"} ")?
+                .parse()
+                .ok()
+        };
+        text.lines().find_map(live).unwrap_or(0_usize)
+    });
+    assert_eq!(in_metrics.sum::<usize>(), CONNECTIONS);
+
+    let counters = cluster.atmctl("atm2", &["counters"]).unwrap();
+    let counters: GetCountersResponse = counters.json().unwrap();
+    assert_eq!(counters.shares.len(), 3);
+    assert!(counters.counters["connection-opened"] >= CONNECTIONS as u64);
+
+    let explained = cluster.atmctl("atm2", &["server", "explain", "serv1"]);
+    let explained: ExplainServerResponse = explained.unwrap().json().unwrap();
+    let routes = explained.facts.iter().filter(|fact| fact.topic == "route");
+    assert_eq!(routes.count(), 3, "{explained:#?}");
+
+    let all = listed(&cluster, &["--state", "established"]);
+    assert_eq!((all.connections.len(), all.total), (CONNECTIONS, 60));
+    cluster.lab().rehash().unwrap();
+    let all = wait_until("a connection on two ATMs", SETTLE_MAX, || {
+        let all = listed(&cluster, &["--state", "established"]);
+        let has_moved = all.connections.iter().any(|it| it.atms.len() == 2);
+        has_moved.then_some(all).ok_or_else(String::new)
+    });
+    let all = all.unwrap();
+    let clients = BTreeSet::from_iter(all.connections.iter().map(|it| &it.client));
+    assert_eq!((all.connections.len(), clients.len()), (60, 60));
+    assert_eq!((all.total, all.silent_atms.len()), (60, 0));
+
+    let churn = cluster.churn(50, 1).unwrap();
+    let vip = cluster.target().to_string();
+    let traced = cluster.atmctl("atm1", &["trace", "--vip", &vip, "--count", "300"]);
+    let traced = traced.unwrap().stdout;
+    let frames = traced.lines().map(serde_json::from_str::<TracedFrame>);
+    let atms = BTreeSet::from_iter(frames.flatten().map(|frame| frame.atm));
+    assert_eq!(atms.len(), 3, "{traced}");
+    drop(churn);
+    assert!(client.finish(SETTLE_MAX).is_unbroken());
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_disabled_atm_drains_and_a_silent_one_keeps_a_drain_waiting() {
+    let Some(cluster) = start_all_active() else {
+        return;
+    };
+    let client = cluster.lines(CONNECTIONS).unwrap();
+    let (active, _) = cluster.active().unwrap();
+    let other = cluster.others(&active).remove(0);
+    let name = cluster.name_of(&other).unwrap();
+    let atmctl = |args: &[&str]| cluster.atmctl(&active, args).unwrap();
+
+    let disabled = atmctl(&["atm", "disable", &name]);
+    assert_eq!(disabled.code, Some(0), "{disabled:?}");
+    let forwarded = cluster.counter(&other, "transmit").unwrap();
+    cluster.wait_until_all_flow(&client, SETTLE_MAX).unwrap();
+    assert_eq!(cluster.counter(&other, "transmit").unwrap(), forwarded);
+    assert_eq!(atmctl(&["atm", "enable", &name]).code, Some(0));
+    wait_for_all_routes(&cluster);
+    assert!(client.finish(SETTLE_MAX).is_unbroken());
+
+    // The ATM is either named as silent, or its lease is closed and has left orphans.
+    cluster.lab().signal(&other, ATMD, Signal::STOP).unwrap();
+    let drained: SetServerStateResponse = atmctl(&["server", "drain", "serv1"]).json().unwrap();
+    assert!(!drained.silent_atms.is_empty() || drained.orphans);
+    let waited = atmctl(&["server", "drain", "serv1", "--wait", "--for", "3s"]);
+    assert_eq!(waited.code, Some(1), "{waited:?}");
+    cluster.lab().signal(&other, ATMD, Signal::CONT).unwrap();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_failed_session_gives_events_and_a_forgotten_option_a_warning() {
+    let Some(cluster) = start(Bird) else { return };
+    let has_event = |parts: &[&str]| {
+        wait_until(parts[0], SETTLE_MAX, || {
+            let events = cluster.atmctl("atm1", &["events"]).unwrap().stdout;
+            let is_meant = |line: &str| parts.iter().all(|part| line.contains(part));
+            events
+                .lines()
+                .any(is_meant)
+                .then_some(())
+                .ok_or(events.clone())
+        })
+        .unwrap();
+    };
+    let (active, _) = cluster.active().unwrap();
+    let backup = cluster.others(&active).remove(0);
+    let name = cluster.name_of(&backup).unwrap();
+    birdc(&cluster, &backup, "disable atmd");
+    has_event(&["bgp-down", &name, "enable this session there"]);
+    birdc(&cluster, &backup, "enable atmd");
+    wait_for_check(&cluster, "atm1", "OK", |code, _| code == 0);
+    has_event(&["bgp-up", &name]);
+
+    let text = configuration(&cluster).replace(" announce=bgp", "");
+    let applied = cluster.apply(&active, &text, &[]).unwrap();
+    assert!(applied.stdout.contains("vip-off-link"), "{applied:?}");
+    wait_for_check(&cluster, "atm1", "a warning", |code, output| {
+        code == 1 && output.contains("add announce=bgp")
+    });
+}

@@ -1,0 +1,153 @@
+//! The counts of packets and bytes, compared with transfers of known size and with the counters of
+//! the client's own TCP stack.
+
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use chaos_tests::cluster::{
+    Cluster, SETTLE_MAX, eventually, only_lines, steady_configuration_on, with_scheduler,
+};
+use chaos_tests::lab::{Lab, read_configuration, ready};
+use conf::Scheduler;
+use proto::admin::v1::{GetCountersResponse, Traffic};
+
+const PORT: u16 = 9000;
+
+/// The IPv4 and TCP headers with timestamps, the further options of a SYN, and a full segment.
+const HEADERS: u64 = 52;
+const SYN_OPTIONS: u64 = 8;
+const MSS: u64 = 1448;
+
+/// Starts one ATM and one server, whose service `lines` is on [`PORT`] and has no check.
+fn start(networks: usize, offload: &str) -> Cluster {
+    let text = only_lines(&steady_configuration_on(networks, 1, 1).unwrap()).unwrap();
+    let text = with_scheduler(&text, Scheduler::Maglev).unwrap();
+    let config = read_configuration("generated", &text).unwrap();
+    let port = config.services[0].ports.first();
+    let text = text.replace(&format!("tcp:{port}"), &format!("tcp:{port},{PORT}"));
+    let builder = Lab::builder().conf(text).networks(networks);
+    Cluster::start_with(builder.settings(format!("offload = \"{offload}\""))).unwrap()
+}
+
+/// Opens `count` connections in turn. Each sends `upload` bytes, and then gets `download` bytes.
+fn transfer(cluster: &Cluster, count: u64, upload: u64, download: u64) {
+    let (lab, vip) = (cluster.lab(), cluster.vip());
+    let listener = lab.in_netns("serv1", || TcpListener::bind(("0.0.0.0", PORT)));
+    let (listener, is_over) = (listener.unwrap().unwrap(), AtomicBool::new(false));
+    listener.set_nonblocking(true).unwrap();
+    let send = |stream: &mut TcpStream, bytes: u64| {
+        stream.set_write_timeout(Some(SETTLE_MAX))?;
+        stream.write_all(&vec![7; usize::try_from(bytes).unwrap()])?;
+        stream.shutdown(Shutdown::Write)
+    };
+    let receive = |stream: &mut TcpStream| {
+        stream.set_read_timeout(Some(SETTLE_MAX))?;
+        stream.read_to_end(&mut Vec::new())
+    };
+    let client = || {
+        (0..count).try_for_each(|_| {
+            let mut stream = TcpStream::connect_timeout(&(vip, PORT).into(), SETTLE_MAX)?;
+            send(&mut stream, upload)?;
+            let is_whole = receive(&mut stream)? as u64 == download;
+            is_whole.then_some(()).ok_or(io::Error::other("cut short"))
+        })
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                let Ok((mut stream, _)) = listener.accept() else {
+                    thread::sleep(Duration::from_micros(200));
+                    continue;
+                };
+                assert_eq!(receive(&mut stream).unwrap() as u64, upload);
+                send(&mut stream, download).unwrap();
+            }
+        });
+        let outcome = lab.in_netns("client", client);
+        is_over.store(true, Ordering::Relaxed);
+        outcome.unwrap().unwrap();
+    });
+}
+
+/// Returns the counters of a host's TCP stack with these names.
+fn tcp_counters<const N: usize>(cluster: &Cluster, host: &str, names: [&str; N]) -> [u64; N] {
+    let host = cluster.lab().host(host).unwrap();
+    let text = host.capture_stdout(["cat", "/proc/net/snmp"]).unwrap();
+    let lines = Vec::from_iter(text.lines().filter(|line| line.starts_with("Tcp:")));
+    names.map(|name| {
+        let at = lines[0].split(' ').position(|it| it == name).unwrap();
+        lines[1].split(' ').nth(at).unwrap().parse().unwrap()
+    })
+}
+
+fn counted(cluster: &Cluster) -> Traffic {
+    let response = cluster.atmctl("atm1", &["counters"]).unwrap();
+    let response: GetCountersResponse = response.json().unwrap();
+    let path = response.by_path.first();
+    path.and_then(|path| path.traffic).unwrap_or_default()
+}
+
+/// Checks a transfer, and returns the rise of the counter `offloaded`.
+fn check(cluster: &Cluster, count: u64, upload: u64, download: u64) -> u64 {
+    let client = || tcp_counters(cluster, "client", ["OutSegs", "RetransSegs"]);
+    let server = || tcp_counters(cluster, "serv1", ["RetransSegs"])[0];
+    let offloaded = || cluster.counter("atm1", "offloaded").unwrap();
+    let (before, [sent, repeated], repeated_out) = (counted(cluster), client(), server());
+    let offloaded_before = offloaded();
+    transfer(cluster, count, upload, download);
+    let (after, [sent_after, repeated_after]) = (counted(cluster), client());
+    let (sent, repeated) = (sent_after - sent, repeated_after - repeated);
+    let packets = after.packets_in - before.packets_in;
+    let payload = after.bytes_in - before.bytes_in - packets * HEADERS - count * SYN_OPTIONS;
+    println!(
+        "in: {packets} packets of {sent} + {repeated} sent, {payload} of {count} x {upload} B"
+    );
+    assert!((count * upload.div_ceil(MSS)..=sent + repeated).contains(&packets));
+    // Only a retransmission, or the SACK option of an ACK, adds to the payload.
+    let repeated_out = server() - repeated_out;
+    let slack = repeated * MSS + if repeated_out > 0 { packets * 28 } else { 0 };
+    assert!((count * upload..=count * upload + slack).contains(&payload));
+
+    let packets = after.packets_out - before.packets_out;
+    if after.replies_bypass {
+        assert_eq!(packets, 0);
+    } else {
+        let payload = after.bytes_out - before.bytes_out - packets * HEADERS - count * SYN_OPTIONS;
+        println!("out: {packets} packets, {payload} of {count} x {download} B");
+        let slack = repeated_out * MSS + if repeated > 0 { packets * 28 } else { 0 };
+        assert!(packets >= count * download.div_ceil(MSS));
+        assert!((count * download..=count * download + slack).contains(&payload));
+    }
+    offloaded() - offloaded_before
+}
+
+/// openwrt/openwrt#10399: the counters missed the packets of offloaded flows.
+#[test]
+#[ignore = "slow: make test-full"]
+fn transfers_of_known_size_are_counted_on_every_path() {
+    if !ready() {
+        return;
+    }
+    for (networks, offload) in [(1, "auto"), (1, "off"), (2, "auto"), (2, "off")] {
+        println!("{networks} networks, offload {offload}");
+        let cluster = start(networks, offload);
+        let is_served = || cluster.connect(cluster.vip().into(), PORT, SETTLE_MAX);
+        // Nothing listens yet, so a refusal comes from the server.
+        eventually("a packet at the server", SETTLE_MAX, || {
+            is_served().is_err() && counted(&cluster).packets_in > 0
+        })
+        .unwrap();
+        let offloaded = check(&cluster, 1, 20_000_000, 10_000_000);
+        assert_eq!(offloaded > 0, offload == "auto");
+        // The short connections of a busy tunnel service go by the kernel's home maps.
+        println!("offloaded: {}", check(&cluster, 1500, 100, 3000));
+
+        let (traffic, status) = (counted(&cluster), cluster.status("atm1").unwrap());
+        assert_eq!(traffic.replies_bypass, networks == 1);
+        assert_eq!(status.virtual_hosts[0].services[0].traffic, Some(traffic));
+        assert_eq!(status.servers[0].services[0].traffic, Some(traffic));
+    }
+}
