@@ -246,6 +246,7 @@ impl ForwardingRules {
         }
         own.grants.insert(from, (sent, voters));
         let times = own.grants.values().map(|(at, _)| *at);
+        let times = times.filter(|at| *at <= sent && own.until < *at + own.length);
         if let Some(at) = times.filter(|at| has_quorum(&own.grants, *at)).max() {
             own.until = own.until.max(at + own.length);
         }
@@ -327,22 +328,22 @@ impl ForwardingRules {
 ///
 /// One member is never enough: the learner of a sole voter may serve alone (ADR-0031).
 fn has_quorum(grants: &BTreeMap<NodeId, (Instant, Voters)>, since: Instant) -> bool {
-    let mut counted: BTreeMap<NodeId, &Voters> = grants
-        .iter()
-        .filter(|(_, (at, _))| *at >= since)
-        .map(|(node, (_, voters))| (*node, voters))
-        .collect();
-    loop {
-        let nodes: BTreeSet<NodeId> = counted.keys().copied().collect();
-        counted.retain(|_, voters| is_quorum(voters, &nodes));
-        if counted.len() == nodes.len() {
-            return nodes.len() > 1;
-        }
+    let recent = grants.iter().filter(|(_, (at, _))| *at >= since);
+    let mut nodes: Vec<NodeId> = recent.map(|(node, _)| *node).collect();
+    while nodes.len() > 1 {
+        let is_unmet = |node: &NodeId| grants.get(node).is_none_or(|it| !is_quorum(&it.1, &nodes));
+        match nodes.iter().position(is_unmet) {
+            Some(at) => nodes.swap_remove(at),
+            None => return true,
+        };
     }
+    false
 }
 
-/// Returns true if `nodes` are a majority of every voter set, and there is such a set.
-pub(super) fn is_quorum(voters: &Voters, nodes: &BTreeSet<NodeId>) -> bool {
-    let has_majority = |set: &BTreeSet<NodeId>| set.intersection(nodes).count() > set.len() / 2;
+/// Returns true if the distinct `nodes` are a majority of every voter set, and there is such a set.
+pub(super) fn is_quorum(voters: &Voters, nodes: &[NodeId]) -> bool {
+    let has_majority = |set: &BTreeSet<NodeId>| {
+        nodes.iter().filter(|it| set.contains(*it)).count() > set.len() / 2
+    };
     !voters.is_empty() && voters.iter().all(has_majority)
 }

@@ -2,7 +2,7 @@
 //!
 //! Every ATM keeps a [`Supervisor`] informed, so that a new active ATM can act at once.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -248,7 +248,7 @@ impl Supervisor {
         let is_over = |at: Instant| now >= at + lease_wait(lease.length);
         let members = self.last_grants.get(&lease.epoch).into_iter().flatten();
         let members = members.filter(|(_, at)| is_over(**at));
-        let members: BTreeSet<NodeId> = members.map(|(node, _)| *node).collect();
+        let members: Vec<NodeId> = members.map(|(node, _)| *node).collect();
         // A quorum of earlier voters need not have a member in common with this one.
         let has_expired = is_quorum(&self.voters, &members) && is_over(self.voters_since);
         lease.is_revoked && (has_expired || planted::is(Bug::NodeLeaseNoWait))

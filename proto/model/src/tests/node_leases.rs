@@ -40,6 +40,34 @@ pub(super) fn register(node: NodeId, starts: u64) -> Control {
     Control::Register { node, member }
 }
 
+/// Returns one command of each kind, and a state with a revoked lease and a move under way.
+pub(super) fn stored_examples() -> (Vec<Control>, State) {
+    let (epoch, lease) = (OWNED, LEASES[1]);
+    let changes = [
+        open(2),
+        LeaseChange::Revoke(lease),
+        LeaseChange::Close(lease),
+        LeaseChange::Reached {
+            lease,
+            last_epoch: Epoch(4),
+        },
+        LeaseChange::Release(vec![VIP]),
+        LeaseChange::End { above: Epoch(5) },
+    ];
+    let mut commands = Vec::from(changes.map(|change| Control::Lease { epoch, change }));
+    commands.push(Control::Known { epoch, version: 6 });
+    commands.push(Control::Move {
+        epoch,
+        addresses: vec![VIP],
+        to: lease,
+        is_shared: true,
+    });
+    let mut state = three_leases();
+    move_vip(&mut state, 1, true);
+    change(&mut state, LeaseChange::Revoke(LEASES[2]));
+    (commands, state)
+}
+
 #[test]
 fn the_first_lease_is_the_active_atms_and_keeps_its_epoch_and_addresses() {
     let mut state = plain();

@@ -336,6 +336,14 @@ fn the_first_level_is_written_and_read_as_ever() {
     let snapshot = state.encode();
     assert_eq!(State::decode(&snapshot).unwrap(), state);
     line(&mut written, "snapshot", &snapshot);
+    let (commands, state) = super::node_leases::stored_examples();
+    for control in commands {
+        let command = Command::Control(control);
+        let bytes = command.encode(Level::FIRST);
+        assert_eq!(Command::decode(&bytes).unwrap(), command);
+        line(&mut written, "lease", &bytes);
+    }
+    line(&mut written, "leases", &state.encode());
 
     compare(Level::FIRST, &written);
 }

@@ -11,10 +11,61 @@ use crate::tests::node_leases::configuration;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Faults {
-    /// Any faults, at any time.
-    All,
+    /// These faults, at any time.
+    Only(&'static [Fault]),
     /// A crash, a stop or a planned change, each after the cluster has recovered from the last one.
     OneAtATime,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    Crash,
+    SwitchOver,
+    ChangeVoters,
+    Configure,
+    Stop,
+    Pause,
+    DiskHangs,
+    ApplyHangs,
+    EngineHangs,
+    Drift,
+    SlowNetwork,
+    Partition,
+    AbandonVoters,
+    VoterRestarts,
+    Election,
+    /// An ATM may reach a majority, but the leader takes it for dead.
+    Unheard,
+}
+
+impl Fault {
+    pub(super) const ALL: [Self; 16] = [
+        Self::Crash,
+        Self::SwitchOver,
+        Self::ChangeVoters,
+        Self::Configure,
+        Self::Stop,
+        Self::Pause,
+        Self::DiskHangs,
+        Self::ApplyHangs,
+        Self::EngineHangs,
+        Self::Drift,
+        Self::SlowNetwork,
+        Self::Partition,
+        Self::AbandonVoters,
+        Self::VoterRestarts,
+        Self::Election,
+        Self::Unheard,
+    ];
+
+    /// The faults that must cost no other ATM its lease.
+    const HARMLESS: [Self; 5] = [
+        Self::Crash,
+        Self::SwitchOver,
+        Self::ChangeVoters,
+        Self::Configure,
+        Self::Stop,
+    ];
 }
 
 impl World {
@@ -28,40 +79,40 @@ impl World {
             .leader
             .filter(|_| self.rng.random_bool(0.3))
             .unwrap_or(me);
-        let kind = match self.faults {
-            Faults::All => self.rng.random_range(0..18),
+        let faults: &[Fault] = match self.faults {
+            Faults::Only(faults) => faults,
             Faults::OneAtATime if self.is_whole() && self.committed == self.log.len() => {
-                self.rng.random_range(0..6)
+                &Fault::HARMLESS
             }
             Faults::OneAtATime => return,
         };
+        let fault = *faults.choose(&mut self.rng).unwrap();
         self.next_fault = self.now + self.rng.random_range(1..130) * MS;
         let until = self.now + self.rng.random_range(1..450) * MS;
-        self.trace(|| format!("fault {kind} of {me} until {} ms", until / MS));
-        match kind {
-            0 | 1 => self.crash(me, until),
-            2 => self.switch_over(me),
-            3 => drop(self.change_voters()),
-            4 => {
+        self.trace(|| format!("{fault:?} of {me} until {} ms", until / MS));
+        match fault {
+            Fault::Crash => self.crash(me, until),
+            Fault::SwitchOver => self.switch_over(me),
+            Fault::ChangeVoters => drop(self.change_voters()),
+            Fault::Configure => {
                 let needs_leases = !self.truth.needs_node_leases() || self.rng.random_bool(0.5);
                 self.append(Entry::Command(configuration(needs_leases)));
             }
-            5 => self.stop(me),
-            6 => self.hosts[me].paused_until = until.max(self.hosts[me].paused_until),
-            7 => self.hosts[me].disk_hangs_until = until,
-            8 => self.hosts[me].apply_hangs_until = until,
-            9 => self.hosts[me].engine_hangs_until = until,
-            10 => self.hosts[me].clock.drift(&mut self.rng, self.now),
-            11 => self.slow_until = until,
-            12 => {
+            Fault::Stop => self.stop(me),
+            Fault::Pause => self.hosts[me].paused_until = until.max(self.hosts[me].paused_until),
+            Fault::DiskHangs => self.hosts[me].disk_hangs_until = until,
+            Fault::ApplyHangs => self.hosts[me].apply_hangs_until = until,
+            Fault::EngineHangs => self.hosts[me].engine_hangs_until = until,
+            Fault::Drift => self.hosts[me].clock.drift(&mut self.rng, self.now),
+            Fault::SlowNetwork => self.slow_until = until,
+            Fault::Partition => {
                 let other = self.rng.random_range(0..ATMS);
                 self.isolate(&[me, other], until);
             }
-            13 => self.abandon_voters(),
-            14 => self.restart_voter_of_a_revoked_lease(),
-            15 => self.elect(me),
-            // The ATM may reach a majority, but the leader takes it for dead.
-            _ => {
+            Fault::AbandonVoters => self.abandon_voters(),
+            Fault::VoterRestarts => self.restart_voter_of_a_revoked_lease(),
+            Fault::Election => self.elect(me),
+            Fault::Unheard => {
                 let leader = self.leader.unwrap_or_default();
                 self.cut_until[me][leader] = until;
                 self.cut_until[me][self.rng.random_range(0..ATMS)] = until;

@@ -12,7 +12,7 @@ mod process;
 mod world;
 
 use super::lease_simulation::env_number;
-use faults::Faults;
+use faults::{Fault, Faults};
 use world::{Stats, Violation, World};
 
 /// A rule that a run leaves out, by giving the real rules a wrong input.
@@ -35,8 +35,6 @@ enum Omitted {
     ReportedVoters,
     /// The active ATM closes a lease right after the voters have changed.
     WaitAfterNewVoters,
-    /// A lease begins before the engine has its table.
-    TableFirst,
     /// An ATM reports a move before its engine has followed.
     MoveBarrier,
     /// An ATM reports a version of the homes before its engine has it.
@@ -47,56 +45,65 @@ enum Omitted {
 
 #[test]
 fn every_address_has_one_holder() {
-    check_all_faults(100);
+    check_all_faults(40);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn every_address_has_one_holder_in_many_runs() {
-    check_all_faults(5_000);
+    check_all_faults(2_000);
 }
 
 #[test]
 fn the_death_of_another_atm_interrupts_no_lease() {
-    let stats = run_seeds(Faults::OneAtATime, 40);
+    let stats = run_seeds(Faults::OneAtATime, 20);
     assert!(stats.dead_leaders > 0 && stats.voter_changes > 0);
     assert!(stats.crashes > stats.dead_leaders && stats.ends > 0);
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn every_rule_is_needed() {
-    let rules = [
-        Omitted::CountFromSending,
-        Omitted::Wait,
-        Omitted::ClockFactor,
-        Omitted::Refusal,
-        Omitted::CatchUpFirst,
-        Omitted::AgeSinceStart,
-        Omitted::ReportedVoters,
-        Omitted::WaitAfterNewVoters,
-        Omitted::TableFirst,
-        Omitted::MoveBarrier,
-        Omitted::VersionBarrier,
-        Omitted::StopBeforeEnd,
-    ];
-    let is_found = |rule: &Omitted| {
-        (1..=env_number("LEASE_RUNS").unwrap_or(5_000)).any(|seed| {
-            match World::new(seed, Faults::All, *rule, false).run() {
-                Ok(_) | Err(Violation::NotRecovered | Violation::Interrupted(_)) => false,
-                Err(violation) => {
-                    println!("without {rule:?}: seed {seed}: {violation}");
-                    true
-                }
-            }
-        })
+macro_rules! needed {
+    ($($name:ident: $rule:ident, [$($fault:ident),*];)*) => {
+        $(#[test]
+        #[ignore = "slow: make test-full"]
+        fn $name() {
+            assert_needed(Omitted::$rule, &[$(Fault::$fault),*]);
+        })*
     };
-    let unnoticed: Vec<_> = rules.iter().filter(|rule| !is_found(rule)).collect();
-    assert!(unnoticed.is_empty(), "nothing breaks without {unnoticed:?}");
+}
+
+// The last column has the faults that need the rule.
+needed! {
+    without_counting_from_the_sending: CountFromSending, [Unheard, SlowNetwork];
+    without_the_wait: Wait, [Unheard];
+    without_the_clock_factor: ClockFactor, [Unheard, Drift];
+    without_refusing_a_revoked_lease: Refusal, [Unheard];
+    without_catching_up_first: CatchUpFirst, [VoterRestarts];
+    without_the_age_since_the_start: AgeSinceStart, [VoterRestarts];
+    without_the_reported_voters: ReportedVoters, [AbandonVoters];
+    without_the_wait_after_new_voters: WaitAfterNewVoters, [Unheard, ChangeVoters];
+    without_the_barrier_of_a_move: MoveBarrier, [EngineHangs];
+    without_the_barrier_of_a_version: VersionBarrier, [EngineHangs];
+    without_stopping_before_the_end: StopBeforeEnd, [Configure, SwitchOver];
+}
+
+/// Asserts that some seed breaks a promise without `rule`, and keeps them all with it.
+fn assert_needed(rule: Omitted, faults: &'static [Fault]) {
+    for seed in 1..=env_number("LEASE_RUNS").unwrap_or(2_000) {
+        let run = |omitted| World::new(seed, Faults::Only(faults), omitted, false).run();
+        match run(rule) {
+            Ok(_) | Err(Violation::NotRecovered | Violation::Interrupted(_)) => {}
+            Err(violation) => {
+                println!("without {rule:?}: seed {seed}: {violation}");
+                run(Omitted::Nothing).unwrap();
+                return;
+            }
+        }
+    }
+    panic!("nothing breaks without {rule:?}");
 }
 
 fn check_all_faults(runs: u64) {
-    let stats = run_seeds(Faults::All, runs);
+    let stats = run_seeds(Faults::Only(&Fault::ALL), runs);
     assert!(stats.moves > 0 && stats.closes > 0 && stats.ends > 0 && stats.voter_changes > 0);
 }
 

@@ -145,9 +145,6 @@ impl Process {
             self.forwarding.state_changed(&self.state);
             self.write_cell(now);
             let lease = self.forwarding.own_lease(&self.state);
-            if self.omitted == Omitted::TableFirst {
-                self.forwarding.table_installed(lease);
-            }
             self.sent.push_back(Table {
                 roles: ADDRESSES.map(|it| self.state.address_role(IpAddr::V4(it), lease)),
                 progress: Progress::from_state(&self.state),

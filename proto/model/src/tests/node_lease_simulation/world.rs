@@ -188,7 +188,12 @@ impl World {
             })
         };
         let voters = voters(&self.log[..stored]);
-        let is_voter = voters.iter().any(|set| set.contains(&node_id(me)));
+        // The longest log may be that of an ATM whose removal is not committed yet.
+        let earlier = self::voters(&self.log[..self.committed]);
+        let is_voter = voters
+            .iter()
+            .chain(&earlier)
+            .any(|set| set.contains(&node_id(me)));
         if !is_voter || stored < self.committed || !is_quorum(&voters, votes) {
             return;
         }
@@ -258,6 +263,10 @@ impl World {
             let had_leases = self.truth.node_leases().count();
             let response = entry.apply_to(&mut self.truth);
             let leases = self.truth.node_leases().count();
+            if leases > had_leases && self.faults == Faults::OneAtATime {
+                // A lease has begun only when it has its first grants.
+                self.next_fault = self.next_fault.max(self.now + 2 * RENEW_EVERY);
+            }
             self.stats.closes += u64::from(leases < had_leases);
             self.stats.ends += u64::from(leases == 0 && had_leases > 0);
             let is_move = matches!(entry, Entry::Command(Control::Move { .. }));
@@ -284,23 +293,27 @@ impl World {
         }
         let tables = self.rng.random_range(0..8);
         let has_news = self.now >= host.engine_hangs_until && process.install(tables);
-        let ignores_time = self.omitted == Omitted::WaitAfterNewVoters;
-        let voters = voters(&self.log[..host.stored]);
-        (process.supervisor).set_voters(&voters, if ignores_time { Instant::BOOT } else { now });
-        process
-            .supervisor
-            .observe(&process.state, process.applied as u64, now);
-        process.write_cell(now);
         let is_due = (self.now + 3 * MS * me as u64).is_multiple_of(RENEW_EVERY);
+        let leads = self.leader == Some(me);
+        if is_due || leads {
+            let ignores_time = self.omitted == Omitted::WaitAfterNewVoters;
+            let since = if ignores_time { Instant::BOOT } else { now };
+            let supervisor = &mut process.supervisor;
+            supervisor.set_voters(&voters(&self.log[..host.stored]), since);
+            supervisor.observe(&process.state, process.applied as u64, now);
+        }
         if !is_due && !has_news {
             return;
         }
+        process.write_cell(now);
         let (renewal, starts, is_registered) =
             (process.renewal(), host.starts, process.is_registered());
         if is_due && !is_registered && self.leader.is_some_and(|it| self.are_connected(me, it)) {
             self.append(Entry::Command(register(node_id(me), starts)));
         }
-        for to in 0..ATMS {
+        // Only the leader needs a new report at once, and the rest would take most of the time.
+        let leader = self.leader;
+        for to in (0..ATMS).filter(|to| is_due || leader == Some(*to)) {
             self.send(Message {
                 from: me,
                 to,
@@ -399,6 +412,12 @@ impl World {
         if next.as_ref() == Some(&end) && self.omitted != Omitted::StopBeforeEnd {
             process.forwarding.begin_ending(epoch);
             process.write_cell(now);
+        }
+        if next.as_ref() == Some(&end)
+            && self.faults != Faults::OneAtATime
+            && self.rng.random_bool(0.5)
+        {
+            self.hosts[me].apply_hangs_until = self.now + 200 * MS;
         }
         if let Some(control) = next.or_else(|| self.place(epoch)) {
             self.append(Entry::Command(control));
