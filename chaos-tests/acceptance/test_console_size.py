@@ -42,7 +42,7 @@ def configuration(servers, vips, shared=0):
         members = apps if vip < shared else apps[vip::vips]
         lines += [f"ServerPool Pool{vip}", *(f"AddServer app{n} app/1" for n in members),
                   "EndServerPool", f"VirtualHost shop{vip}.example.org",
-                  f"Address 10.1.{vip // 128}.{100 + vip % 128}", "AddAtmPool ATMs",
+                  f"Address 10.1.{vip // 64}.{100 + vip % 64}", "AddAtmPool ATMs",
                   f"AddServerPool Pool{vip}", "AddServerPool Mail" * (vip == vips - 1),
                   "EndVirtualHost"]
     return "\n".join(lines) + "\n"
@@ -51,7 +51,9 @@ def configuration(servers, vips, shared=0):
 class Size(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.lab = lab = cls.enterClassContext(Lab(configuration(3, 1)))
+        # The lab builds a host for each server of the first version only.
+        first = configuration(3, 1).replace("10.1.100.1", "10.1.0.13")
+        cls.lab = lab = cls.enterClassContext(Lab(first))
         lab.active()
         cls.enterClassContext(lab.inside("client"))
         cls.page = page = cls.enterClassContext(Browser(lab.scratch / "browser"))
