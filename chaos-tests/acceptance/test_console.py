@@ -293,10 +293,15 @@ class Console(unittest.TestCase):
         page.expect("#connections", r"live [1-9]\d\s+new per second [1-9]")
         page.expect("#verdicts", r"forwarded [1-9]\d")
         self.assertGreater(page.find("#verdicts .accent").rect["height"], 20)
+        page.expect("#bytes", r"in [1-9][\d.]* kB\s+replies bypass")
         for _ in range(200):
             with socket.socket(type=socket.SOCK_DGRAM) as stray:
                 stray.sendto(b"?", (self.lab.vips[0], 9))
         page.expect("#verdicts", "dropped: no-service")
+        self.go_to("Services")
+        page.expect("#tree .service", r"[1-9][\d.]* kB/s\s+bypass")
+        self.go_to("Servers")
+        page.expect("#server-serv1", r"B/s in, replies bypass the ATM\s+Total: [1-9]")
 
     def test_outage_shows_everywhere_and_markup_stays_text(self):
         page = self.sign_in("viewer")

@@ -1,6 +1,6 @@
 // Judges the parts of the cluster. A condition is a label, a colour and an optional reason.
 
-import { endpoint, formatRate, sum } from "./elements.js";
+import { endpoint, formatRate, listSome, sum } from "./elements.js";
 import { isStale, state } from "./session.js";
 
 export const LEVEL_TONES = { ok: "good", warning: "warn", critical: "bad", unknown: "plain" };
@@ -21,42 +21,74 @@ export function cluster() {
   return derived;
 }
 
-function derive({ virtual_hosts, servers, assessment }, paths) {
+/** The rates of a path without traffic: packets in both directions, and bytes in each. */
+const IDLE = { rate: 0, bytesIn: 0, bytesOut: 0 };
+
+const addRates = (a, b) =>
+  ({ rate: a.rate + b.rate, bytesIn: a.bytesIn + b.bytesIn, bytesOut: a.bytesOut + b.bytesOut });
+
+function derive({ virtual_hosts, servers, assessment, addresses }, paths) {
   const rates = new Map();
-  for (const { vip: endpoint, service, server, frames_per_second } of paths) {
+  const ratesOf = (service, vip, server) => rates.get(`${service} ${vip} ${server}`) ?? IDLE;
+  for (const { vip: endpoint, service, server, ...path } of paths) {
     const vip = endpoint.replace(/^\[|\]?:[^:]*$/g, "");
-    for (const key of [`${service}@${vip}`, `${service}@${vip} ${server}`, ` ${server}`]) {
-      rates.set(key, (rates.get(key) ?? 0) + frames_per_second);
-    }
+    const own = {
+      rate: path.frames_per_second,
+      bytesIn: path.bytes_in_per_second, bytesOut: path.bytes_out_per_second,
+    };
+    const sums =
+      [[service, vip, server], [service, vip, ""], [service, "", server], ["", "", server]];
+    for (const key of sums) rates.set(key.join(" "), addRates(ratesOf(...key), own));
   }
   // The most urgent problem of a subject comes first, and so must be inserted last.
   const problems = new Map(assessment.problems.map((p) => [p.subject, p]).reverse());
+  const places = new Map(addresses.map((place) => [place.address, place]));
   const vips = virtual_hosts.flatMap((host) => host.addresses.map((address) => {
+    const place = places.get(address);
+    const atms = forwarders(place);
     const services = host.services.filter(({ vip }) => vip === address).map((service) => {
       const id = `${service.name}@${address}`;
-      const rate = rates.get(id) ?? 0;
-      return { ...service, id, rate, ...judgeService(service, problems.get(id)) };
+      return {
+        ...service, id, ...ratesOf(service.name, address, ""),
+        ...judgeService(service, problems.get(id), atms), isDirect: service.traffic?.replies_bypass,
+      };
     });
     const floating = host.floating.find((it) => it.address === address);
-    return {
-      name: address, host: host.name, services, floating, ...judgeVip(address, services, floating),
+    const vip = {
+      name: address, host: host.name, services, floating, place, atms,
       connections: sum(services.map((service) => service.connections)),
-      rate: sum(services.map((service) => service.rate)),
+      isDirect: services.some((service) => service.isDirect), ...services.reduce(addRates, IDLE),
     };
+    return { ...vip, ...judgeVip(vip, problems.get(address)) };
   }));
   const judged = servers.map((server) => ({
-    ...server, ...judgeServer(server), rate: rates.get(` ${server.name}`) ?? 0,
+    ...server, ...judgeServer(server), ...ratesOf("", "", server.name),
     connections: sum(server.services.map((offer) => offer.connections)),
   }));
-  return {
-    vips, servers: judged, serverNamed: new Map(judged.map((server) => [server.name, server])),
-    memberRate: (service, server) => rates.get(`${service.id} ${server}`) ?? 0,
-  };
+  const serverNamed = new Map(judged.map((server) => [server.name, server]));
+  return { vips, servers: judged, serverNamed, ratesOf };
+}
+
+/** Returns the names of the ATMs that serve an address. Without a `place`, the active one does. */
+function forwarders(place) {
+  if (place?.shared) return place.announced_by;
+  return [place ? place.holder : leaseHolder()].filter(Boolean);
+}
+
+/** Returns the addresses that an ATM serves, if several ATMs may forward. */
+export const addressesOf = ({ name }) =>
+  state.status.addresses.filter((place) => forwarders(place).includes(name));
+
+/** Says where a VIP is, unless it simply follows the active ATM. */
+export function describePlace({ place, floating, atms }) {
+  if (atms.length === 0 || (floating && !floating.holder)) return "";
+  const where = `on ${listSome(atms)}${place?.moving_to ? `, moving to ${place.moving_to}` : ""}`;
+  return floating ? `floating, ${where}` : place && where;
 }
 
 /** Returns false if the rates are too old to be shown. */
 export const hasRates = () => leaseHolder() && !isStale() && !state.failures.traffic;
-export const perSecond = (rate) => (hasRates() ? `${formatRate(rate)}/s` : "?");
+export const perSecond = (rate, format = formatRate) => (hasRates() ? `${format(rate)}/s` : "?");
 
 export const condition = (word, tone, reason = "") => ({ word, tone, reason });
 
@@ -73,6 +105,10 @@ export function judgeAtm(atm) {
   if (role === "active") return condition("no lease", "bad");
   if (atm.suspected) return condition("suspected", "warn", "Only this ATM sees all servers down.");
   if (atm.disabled_by) return condition("disabled", "warn", `by ${atm.disabled_by}`);
+  if (role === "backup" && atm.node_lease && atm.node_lease !== "open") {
+    return condition("no lease", "warn");
+  }
+  if (addressesOf(atm).length > 0) return condition("forwarding", "accent");
   return condition(role, ["backup", "witness"].includes(role) ? "plain" : "warn");
 }
 
@@ -106,18 +142,24 @@ function judgeServer(server) {
   return condition(isPartly ? `partly ${word}` : word, tone, [...reasons].join("; "));
 }
 
-function judgeService({ servers_accepting, only_server, fallback }, problem) {
+function judgeService({ servers_accepting, only_server, fallback }, problem, atms) {
   const count = only_server && only_server === fallback ? "fallback" : `${servers_accepting} up`;
   const word = servers_accepting > 0 ? count : "no server";
   if (problem) return condition(word, LEVEL_TONES[problem.level], problem.text);
-  return condition(word, leaseHolder() ? "good" : "plain");
+  return condition(word, atms.length > 0 ? "good" : "plain");
 }
 
-function judgeVip(vip, services, floating) {
-  const rival = state.status.conflicts.find((conflict) => conflict.vip === vip);
+function judgeVip({ name, services, floating, place, atms }, problem) {
+  const rival = state.status.conflicts.find((conflict) => conflict.vip === name);
   if (rival) return condition("conflict", "bad", `${rival.atm || rival.mac} claims it too.`);
-  if (!leaseHolder()) return condition("no ATM", "bad", "No ATM is known to hold the lease.");
-  if (floating && !floating.holder) return condition("no holder", "bad", "No ATM has the address.");
   const worst = problemsFirst(services).find(isProblem);
-  return worst ? condition(worst.word, worst.tone, worst.reason) : condition("up", "good");
+  // A VIP without a server loses its route, and the lack of servers is then the cause.
+  if (atms.length === 0 && !(place?.shared && worst?.tone === "bad")) {
+    const why = place ? "No ATM serves the address." : "No ATM is known to hold the lease.";
+    return condition("no ATM", "bad", why);
+  }
+  if (floating && !floating.holder) return condition("no holder", "bad", "No ATM has the address.");
+  if (worst) return condition(worst.word, worst.tone, worst.reason);
+  if (problem) return condition("at risk", LEVEL_TONES[problem.level], problem.text);
+  return condition("up", "good");
 }

@@ -24,7 +24,8 @@ export async function loadConnections(tokens = []) {
   try {
     const messages = await callStream("ListConnections", request);
     const connections = messages.flatMap((message) => message.connections);
-    page = { ...messages[0], connections, at: clusterNow() };
+    const silent = new Set(messages.flatMap((message) => message.silent_atms));
+    page = { ...messages.at(-1), connections, silent: [...silent], at: clusterNow() };
   } catch (failure) {
     error = failure;
   }
@@ -48,13 +49,15 @@ export function renderConnections() {
   const unrecorded = state.status.unrecorded_connections;
   show("#connection-list",
     error && el("p.bad", error.message),
+    page?.silent.map((why) => el("p.warn", `Connections are missing: ${why}`)),
     page && (range ? connectionTable(page.connections) : note("No connection matches.")),
     unrecorded > 0 && note(`Not listed: ${plural(unrecorded, "connection")} without a record.`));
 }
 
 function connectionTable(connections) {
   const heads = ["Client", "VIP", "Service", "Server", "State", "Age", "Idle"];
-  return table("connections", heads, connections.map((it) => [
+  const hasAtms = connections.some(({ atms }) => atms.length > 0);
+  return table("connections", hasAtms ? [...heads, "ATM"] : heads, connections.map((it) => [
     it.client,
     it.vip,
     `${it.service} (${it.protocol})`,
@@ -62,5 +65,6 @@ function connectionTable(connections) {
     it.state ? badge({ word: it.state, tone: STATE_TONES[it.state] ?? "plain" }) : "?",
     it.state ? formatDuration(it.age_ms) : "?",
     it.state ? formatDuration(it.idle_ms) : "?",
+    ...(hasAtms ? [it.atms.join(", ")] : []),
   ]));
 }

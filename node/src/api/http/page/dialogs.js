@@ -78,7 +78,8 @@ export function askWeight(server) {
 }
 
 export function successors() {
-  return leaseHolder() ? state.status.atms.filter((atm) => judgeAtm(atm).word === "backup") : [];
+  const isFit = (atm) => ["backup", "forwarding"].includes(judgeAtm(atm).word);
+  return leaseHolder() ? state.status.atms.filter(isFit) : [];
 }
 
 export function askSwitchover() {

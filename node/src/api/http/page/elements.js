@@ -165,7 +165,15 @@ export const formatCount = new Intl.NumberFormat("en").format;
 export const formatRate = new Intl.NumberFormat("en", { notation: "compact" }).format;
 export const formatClock = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" }).format;
 const formatDay = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" }).format;
-export const plural = (count, noun) => `${formatCount(count)} ${noun}${count === 1 ? "" : "s"}`;
+export const plural = (count, noun) =>
+  `${formatCount(count)} ${noun}${count === 1 ? "" : noun.endsWith("s") ? "es" : "s"}`;
+
+/** Formats a number of bytes with a decimal prefix, such as "1.2 MB". */
+export function formatBytes(bytes) {
+  const power = Math.min(Math.max(Math.floor(Math.log10(bytes / 0.9995) / 3), 0), 5);
+  const value = Number((bytes / 1000 ** power).toPrecision(3));
+  return `${power === 0 ? Math.round(bytes) : value} ${["", "k", "M", "G", "T", "P"][power]}B`;
+}
 
 export function listSome(names) {
   if (names.length <= 3) return names.join(", ");

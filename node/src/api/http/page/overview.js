@@ -1,12 +1,14 @@
 // The overview: the assessment, the map of the traffic, the plots and the last failover.
 
 import {
-  LEVEL_TONES, cluster, condition, hasRates, isProblem, judgeAtm, leaseHolder, perSecond,
+  LEVEL_TONES, addressesOf, cluster, condition, describePlace, hasRates, isProblem, judgeAtm,
+  leaseHolder, perSecond,
 } from "./cluster.js";
 import { askSwitchover, successors } from "./dialogs.js";
 import {
-  $, HOUR_MS, actionButton, badge, card, el, endpoint, formatClock, formatCount, formatDuration,
-  formatRate, formatTime, limit, listSome, note, plural, show, spanSince, strip, sum, viewLink,
+  $, HOUR_MS, actionButton, badge, card, el, endpoint, formatBytes, formatClock, formatCount,
+  formatDuration, formatRate, formatTime, limit, listSome, note, plural, show, spanSince, strip,
+  sum, table, viewLink,
 } from "./elements.js";
 import { eventList } from "./events.js";
 import { call, clusterNow, feeds, isStale, state } from "./session.js";
@@ -29,12 +31,15 @@ export function renderOverview() {
   show("#summary", summary());
   renderNotices();
   renderMap();
-  show("#panels",
+  show("#plots",
     plot("connections", "Connections", [
       { name: "live", tone: "accent", read: (sample) => sample.connections },
       { name: "new per second", tone: "teal", read: (sample) => sample.opened_per_second },
     ]),
-    plot("verdicts", "Verdicts per second", verdictSeries()),
+    plot("bytes", "Bytes per second", byteSeries(), formatBytes),
+    plot("verdicts", "Verdicts per second", verdictSeries()));
+  show("#forwarders", forwardersCard());
+  show("#panels",
     failoverCard(),
     card("latest", "Latest events", el("a", { href: "#events" }, "All events"),
       eventList(state.events.slice(-4))));
@@ -93,15 +98,14 @@ function summary() {
 }
 
 function renderMap() {
-  const { atms, active, connections } = state.status;
+  const { atms, active, connections, shares } = state.status;
   const { vips, servers } = cluster();
   const clients = {
     id: "clients", name: "Clients", tone: "plain", details: [plural(connections, "connection")],
   };
   const vipNodes = group(vips, VIP_BOXES_MAX, "services", "VIP", (vip) => {
-    const uses = vip.services.map(({ name }) => name);
-    if (vip.floating?.holder) uses.push(`floating, on ${vip.floating.holder}`);
-    const details = [vip.host !== vip.name && vip.host, listSome(uses)];
+    const uses = listSome(vip.services.map(({ name }) => name));
+    const details = [vip.host !== vip.name && vip.host, uses, describePlace(vip)];
     return { ...vip, id: `vip-${vip.host}-${vip.name}`, details };
   });
   const atmNodes = atms.map((atm) => ({
@@ -118,13 +122,57 @@ function renderMap() {
   show("#nodes", mapColumn("From", [clients]), mapColumn("Virtual addresses", vipNodes),
     mapColumn("ATMs", atmNodes), mapColumn("Servers", serverNodes));
 
-  const hub = atmNodes.find((atm) => atm.name === active);
   const total = sum(vipNodes.map((vip) => vip.rate));
+  const rateOf = ({ name }) => (shares.length === 0 ? total
+    : shares.find(({ atm }) => atm === name)?.packets_per_second ?? 0);
+  const hubsOf = (vip) => atmNodes
+    .filter(({ name }) => vip.atms.includes(name) || (shares.length === 0 && name === active))
+    .map((atm) => ({ ...atm, rate: rateOf(atm) }));
+  const hubs = hubsOf({ atms: vipNodes.flatMap((vip) => vip.atms) });
   const idleFirst = [...serverNodes].sort((a, b) => a.rate - b.rate); // Busy lines lie on top.
   show("#lines",
     vipNodes.map((vip) => mapLine(clients, vip, total)),
-    hub && vipNodes.map((vip) => mapLine(vip, { ...hub, rate: total }, total)),
-    hub && idleFirst.map((server) => mapLine(hub, server, total)));
+    vipNodes.map((vip) => hubsOf(vip).map((hub) => mapLine(vip, hub, total))),
+    idleFirst.map((server) =>
+      (server.rate > 0 ? hubs : hubs.slice(0, 1)).map((hub) => mapLine(hub, server, total))));
+}
+
+/** Lists each ATM's share, addresses and BGP session, if the cluster has any of those. */
+function forwardersCard() {
+  const { atms, shares } = state.status;
+  const total = sum(shares.map((share) => share.packets_per_second));
+  const describeShare = ({ name }) => {
+    const share = shares.find(({ atm }) => atm === name);
+    if (!share || share.error) return note(share?.error ?? "none");
+    const percent = total > 0 ? (100 * share.packets_per_second) / total : 0;
+    const parts = hasRates() && percent > 0 ? [{ from: 0, to: percent, tone: "accent" }] : [];
+    return [strip(0, 100, parts), note([
+      hasRates() ? `${percent.toFixed(0)} %` : "?", perSecond(share.bytes_per_second, formatBytes),
+      plural(share.connections, "connection"),
+    ].join(" · "))];
+  };
+  const describeSession = ({ bgp }) => bgp && [
+    badge({ word: bgp.state, tone: bgp.state === "established" && !bgp.error ? "good" : "bad" }),
+    note(bgp.error || `with ${bgp.peer}`),
+  ];
+  const some = (id, all, noun) => {
+    const [shown, more] = limit(id, all, 3, noun);
+    return all.length > 0 ? [shown.join(", "), more] : note("none");
+  };
+  const held = (atm) => addressesOf(atm).map(({ address }) => address);
+  const hasBgp = atms.some((atm) => atm.bgp);
+  const columns = [
+    shares.length > 0 && ["Share of the packets", describeShare],
+    shares.length > 0 && ["Addresses", (atm) => some(`held ${atm.name}`, held(atm), "address")],
+    hasBgp && ["BGP session", describeSession],
+    hasBgp && ["Routes", (atm) => some(`routes ${atm.name}`, atm.bgp?.routes ?? [], "route")],
+  ].filter(Boolean);
+  const row = (atm) => [
+    el("span.row", el("strong", atm.name), badge(judgeAtm(atm))),
+    ...columns.map(([, describe]) => describe(atm)),
+  ];
+  return columns.length > 0 && card("atms", "ATMs", null,
+    table("atms", ["ATM", ...columns.map(([head]) => head)], atms.map(row)));
 }
 
 /**
@@ -146,7 +194,7 @@ function group(entries, most, view, noun, describe) {
     return {
       id: `${view}-${tones[0]}`, name, title: viewLink(view, {}, name),
       word: words.size === 1 ? first.word : mixed, tone: tones[0],
-      rate: sum(same.map(({ rate }) => rate)),
+      rate: sum(same.map(({ rate }) => rate)), atms: same.flatMap(({ atms }) => atms ?? []),
       details: [isProblem(first)
         ? listSome(same.map(({ name }) => name))
         : plural(sum(same.map(({ connections }) => connections)), "connection")],
@@ -162,7 +210,7 @@ function mapColumn(title, nodes) {
   return el("section", el("h3", title), el("ul", nodes.map(draw)));
 }
 
-/** Draws a line between two laid-out nodes, labelled with the frame rate into `to`. */
+/** Draws a line between two laid-out nodes, labelled with the packet rate into `to`. */
 function mapLine(from, to, total) {
   const origin = $("#map").getBoundingClientRect();
   const [a, b] = [from, to].map(({ id }) => {
@@ -173,11 +221,23 @@ function mapLine(from, to, total) {
   const d = b.left > a.right
     ? `M${a.right} ${a.y} C${bend} ${a.y} ${a.right + 8} ${b.y} ${bend + 20} ${b.y} H${b.left}`
     : `M${a.left} ${a.y + 12} H12 q-8 0 -8 8 V${b.y - 8} q0 8 8 8 H${b.left}`;
-  const isBroken = to.tone === "bad" || !leaseHolder();
+  const isBroken = to.tone === "bad" || (!leaseHolder() && state.status.shares.length === 0);
   const flowTone = hasRates() && to.rate > 0 ? "accent" : "plain";
   return el(`g.${isBroken ? "bad" : flowTone}`, { "data-to": to.name },
     el("path", { d, "stroke-width": 1.25 + 2 * Math.min(1, to.rate / (total || 1)) }),
     el("text", { x: b.left - 7, y: b.y - 7 }, perSecond(to.rate)));
+}
+
+function byteSeries() {
+  const { servers } = cluster();
+  const direct = servers.filter(({ method }) => method !== "nat").length;
+  const out = direct > 0 ? "out, without direct replies" : "out";
+  return [
+    { name: "in", tone: "accent", read: (sample) => sample.bytes_in_per_second },
+    direct > 0 && direct === servers.length
+      ? { name: "replies bypass the ATMs" }
+      : { name: out, tone: "teal", read: (sample) => sample.bytes_out_per_second },
+  ];
 }
 
 // The verdicts of frames that were served. All others are reasons for dropping one.
@@ -205,7 +265,9 @@ function verdictSeries() {
   ].filter(Boolean);
 }
 
-function plot(id, title, series) {
+/** Plots the series. An entry without `read` is only a remark in the legend. */
+function plot(id, title, entries, format = formatRate) {
+  const series = entries.filter(({ read }) => read);
   const { samples } = state;
   if (samples.length === 0) return card(id, title, null, note("No samples yet."));
   const latest = samples.at(-1);
@@ -223,18 +285,18 @@ function plot(id, title, series) {
     return el(`g.${tone}`, el("path.area", { d: `${d}V100H${x(run[0])}` }), el("path.line", { d }));
   });
   const isCurrent = !isStale() && end - latest.at_unix_ms < 2 * SAMPLE_GAP_MS;
-  const legend = ({ name, tone, read }) => el("li", el(`span.dot.${tone}`), `${name} `,
-    el("strong", isCurrent ? formatRate(read(latest)) : "?"));
+  const legend = ({ name, tone, read }) => el("li", read && el(`span.dot.${tone}`), `${name} `,
+    read && el("strong", isCurrent ? format(read(latest)) : "?"));
   const frame = {
     viewBox: "0 0 100 100", preserveAspectRatio: "none",
-    role: "img", "aria-label": `${title}: at most ${formatRate(peak)}`,
+    role: "img", "aria-label": `${title}: at most ${format(peak)}`,
   };
   return card(id, title, note(`last ${formatDuration(span)}`),
     el("div.plot",
-      el("div.axis.y", [top, top / 2, 0].map((value) => el("span", formatRate(value)))),
+      el("div.axis.y", [top, top / 2, 0].map((value) => el("span", format(value)))),
       el("svg", frame, el("path.grid", { d: "M0 0H100M0 50H100M0 100H100" }), series.map(draw)),
       el("div.axis.x", [span, span / 2, 0].map((ago) => el("time", formatClock(end - ago))))),
-    el("ul.row.note", series.map(legend)));
+    el("ul.row.note", entries.map(legend)));
 }
 
 function splitAtGaps(samples) {

@@ -1,11 +1,13 @@
 // The tree of VIPs, services and servers, and the list of servers. Both put problems first.
 
-import { cluster, condition, isProblem, judgeOffer, perSecond, problemsFirst } from "./cluster.js";
+import {
+  cluster, condition, describePlace, isProblem, judgeOffer, perSecond, problemsFirst,
+} from "./cluster.js";
 import { askDrain, askEnable, askWeight, explainServer } from "./dialogs.js";
 import {
-  $, HOUR_MS, actionButton, badge, card, el, endpoint, formatCount, formatDuration, formatTime,
-  isOpen, limit, listSome, missingWords, note, plural, searchWords, show, spanSince, strip, sum,
-  table, toggle, viewLink,
+  $, HOUR_MS, actionButton, badge, card, el, endpoint, formatBytes, formatCount, formatDuration,
+  formatRate, formatTime, isOpen, limit, listSome, missingWords, note, plural, searchWords, show,
+  spanSince, strip, sum, table, toggle, viewLink,
 } from "./elements.js";
 import { call, clusterNow, feeds, state } from "./session.js";
 
@@ -24,7 +26,8 @@ export const MEMBERS_MAX = 5000;
 
 // ---- Services
 
-const TREE_HEADS = ["VIP, service, server", "State", "Weight", "Connections", "Frames"];
+const TREE_HEADS =
+  ["VIP, service, server", "State", "Weight", "Connections", "Packets", "Bytes in", "Bytes out"];
 
 /** The VIPs that are open although the status does not list their servers. */
 let unlisted = [];
@@ -66,6 +69,7 @@ export function renderServices() {
   });
   const services = sum(vips.map((vip) => vip.services.length));
   show("#services-count", `${plural(vips.length, "VIP")} · ${plural(services, "service")}`);
+  $("#direct").hidden = !shown.some((vip) => vip.isDirect);
   show("#tree", found.length === 0 ? note("No VIP, service or server matches.")
     : el("table.tree", el("thead", el("tr", TREE_HEADS.map((head) => el("th", head)))), groups),
   more);
@@ -80,7 +84,7 @@ function exactFirst(entries, words) {
 /** Returns the VIP with the services and servers that match all `words`, or nothing. */
 function searchVip(vip, words) {
   const { serverNamed } = cluster();
-  const left = missingWords(words, vip.name, vip.host, vip.word);
+  const left = missingWords(words, vip.name, vip.host, vip.word, vip.place ? vip.atms : "");
   const services = vip.services.flatMap((service) => {
     const rest = missingWords(left, service.name, service.protocol, service.ports, service.word);
     const matches = ({ server }) => {
@@ -96,18 +100,28 @@ function searchVip(vip, words) {
   return { ...vip, ...judged, services };
 }
 
-function treeRow(kind, name, { word, tone, reason }, weight, connections, rate) {
-  const cells = { Weight: weight, Connections: connections, Frames: perSecond(rate) };
-  return el(`tr.${kind}`, el("td", name), el("td", badge({ word, tone }), note(reason)),
-    Object.entries(cells).map(([label, value]) => el("td", { "data-label": label }, value)));
+function treeRow(kind, name, entry, weight, connections) {
+  const { reason, rate, bytesIn, bytesOut, isDirect, traffic } = entry;
+  const isCounted = !isDirect || bytesOut > 0;
+  const out = [isCounted && perSecond(bytesOut, formatBytes), isDirect && note("bypass")];
+  const cells = [weight, connections, perSecond(rate), perSecond(bytesIn, formatBytes), out];
+  return el(`tr.${kind}`, { title: Boolean(traffic) && describeTotals(traffic) },
+    el("td", name), el("td", badge(entry), note(reason)),
+    cells.map((value, i) => el("td", { "data-label": TREE_HEADS[i + 2] }, value)));
+}
+
+function describeTotals({ bytes_in, bytes_out, packets_in, packets_out }) {
+  const out = packets_out > 0 ? `, ${formatBytes(bytes_out)} out` : "";
+  const packets = formatRate(packets_in + packets_out);
+  return `Total: ${formatBytes(bytes_in)} in${out}, ${packets} packets`;
 }
 
 function vipRows(vip, open) {
-  const { name, host, floating, services, connections, rate } = vip;
+  const { name, host, services, connections } = vip;
   if (open && services.some(lacksMembers)) unlisted.push(name);
   const about = [
     host !== name && host,
-    floating?.holder && `floating, on ${floating.holder}`,
+    describePlace(vip),
     !open && listSome(services.map((service) => service.name)),
   ];
   const title = [toggle(name, open, name), el("span.note", about.filter(Boolean).join(" · "))];
@@ -116,23 +130,22 @@ function vipRows(vip, open) {
   const judged = isRepeated ? { ...vip, reason: "" } : vip;
   const [shown, more] = limit(name, open ? problemsFirst(services) : [], SERVICES_FIRST, "service");
   return el("tbody", { "data-vip": name },
-    treeRow("vip", title, judged, "", formatCount(connections), rate),
+    treeRow("vip", title, judged, "", formatCount(connections)),
     shown.map(serviceRows),
     more && el("tr.service", el("td", { colspan: TREE_HEADS.length }, more)));
 }
 
 function serviceRows(service) {
-  const { id, name, protocol, ports, scheduler, connections, rate } = service;
+  const { id, name, protocol, ports, scheduler, connections } = service;
   const title = [el("strong", name), el("span.note", `${protocol} ${ports} · ${scheduler}`)];
   const members = problemsFirst(service.shown.map((member) => judgeMember(service, member)));
   const [shown, more] = limit(id, members, MEMBERS_FIRST, "server");
   const memberRow = (member) => treeRow("member",
     [viewLink("servers", { q: member.server }, member.server), el("span.note", member.endpoint)],
     member, member.weight,
-    connectionsLink(member.connections, { service: name, server: member.server }),
-    cluster().memberRate(service, member.server));
+    connectionsLink(member.connections, { service: name, server: member.server }));
   return [
-    treeRow("service", title, service, "", connectionsLink(connections, { service: name }), rate),
+    treeRow("service", title, service, "", connectionsLink(connections, { service: name })),
     shown.map(memberRow),
     more && el("tr.member", el("td", { colspan: TREE_HEADS.length }, more)),
   ];
@@ -149,7 +162,10 @@ function judgeMember(service, member) {
     const down = healthy ? null : offer.down;
     judged = judgeOffer(server, { ...offer, healthy, down, weight: member.weight });
   }
-  return { ...member, ...judged, endpoint: server && endpoint(server) };
+  return {
+    ...member, ...judged, ...cluster().ratesOf(service.name, service.vip, member.server),
+    endpoint: server && endpoint(server), isDirect: server?.method !== "nat",
+  };
 }
 
 function connectionsLink(count, fields) {
@@ -198,7 +214,8 @@ function serverCard(server, open) {
 function offerTable(server) {
   const knownSince = state.events.find((event) => event.at_unix_ms)?.at_unix_ms ?? clusterNow();
   const span = spanSince(knownSince, 24 * HOUR_MS);
-  const heads = ["Service", "State", "Weight", "Connections", `Last ${formatDuration(span)}`];
+  const heads =
+    ["Service", "State", "Weight", "Connections", "Traffic", `Last ${formatDuration(span)}`];
   const offers = server.services.map((offer) => ({ ...offer, ...judgeOffer(server, offer) }));
   const [shown, more] = limit(` ${server.name}`, problemsFirst(offers), SERVICES_FIRST, "service");
   const rows = shown.map((offer) => {
@@ -208,10 +225,19 @@ function offerTable(server) {
       [badge(offer), note(offer.reason)],
       [weight, weight !== weight_configured && note(`${weight_configured} configured`)],
       connectionsLink(connections, { service: name, server: server.name }),
+      describeTraffic(server, offer),
       healthHistory(server, offer, knownSince, span),
     ];
   });
   return [table("offers", heads, rows), more];
+}
+
+function describeTraffic(server, { name, traffic }) {
+  const { bytesIn, bytesOut } = cluster().ratesOf(name, "", server.name);
+  const isDirect = server.method !== "nat";
+  const out = isDirect ? "replies bypass the ATM" : `${perSecond(bytesOut, formatBytes)} out`;
+  const totals = traffic && note(describeTotals(traffic));
+  return [`${perSecond(bytesIn, formatBytes)} in, ${out}`, totals];
 }
 
 /** Returns the times in which a service of a server was down, as the events record them. */
