@@ -10,6 +10,9 @@ const RANKS = { bad: 0, warn: 1, good: 2, accent: 2, plain: 2 };
 export const isProblem = ({ tone }) => RANKS[tone] < RANKS.good;
 export const problemsFirst = (all) => [...all].sort((a, b) => RANKS[a.tone] - RANKS[b.tone]);
 
+/** Orders names with their numbers by value: serv2 comes before serv10. */
+export const compareNames = new Intl.Collator("en", { numeric: true }).compare;
+
 let derived = {};
 
 /** Returns the VIPs and servers with their conditions and rates. It is computed once per poll. */
@@ -65,6 +68,7 @@ function derive({ virtual_hosts, servers, assessment, addresses }, paths) {
     ...server, ...judgeServer(server), ...ratesOf("", "", server.name),
     connections: sum(server.services.map((offer) => offer.connections)),
   }));
+  judged.sort((a, b) => compareNames(a.name, b.name));
   const serverNamed = new Map(judged.map((server) => [server.name, server]));
   return { vips, servers: judged, serverNamed, ratesOf };
 }

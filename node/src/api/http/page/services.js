@@ -1,7 +1,7 @@
 // The tree of VIPs, services and servers, and the list of servers. Both put problems first.
 
 import {
-  cluster, condition, describePlace, isProblem, judgeOffer, perSecond, problemsFirst,
+  cluster, compareNames, condition, describePlace, isProblem, judgeOffer, perSecond, problemsFirst,
 } from "./cluster.js";
 import { askDrain, askEnable, askWeight, explainServer } from "./dialogs.js";
 import {
@@ -124,7 +124,7 @@ function vipRows(vip, open) {
     describePlace(vip),
     !open && listSome(services.map((service) => service.name)),
   ];
-  const title = [toggle(name, open, name), el("span.note", about.filter(Boolean).join(" · "))];
+  const title = [toggle(name, open, name), " ", el("span.note", about.filter(Boolean).join(" · "))];
   // An open VIP shows the reason at its service.
   const isRepeated = open && services.some((service) => service.reason === vip.reason);
   const judged = isRepeated ? { ...vip, reason: "" } : vip;
@@ -137,11 +137,13 @@ function vipRows(vip, open) {
 
 function serviceRows(service) {
   const { id, name, protocol, ports, scheduler, connections } = service;
-  const title = [el("strong", name), el("span.note", `${protocol} ${ports} · ${scheduler}`)];
-  const members = problemsFirst(service.shown.map((member) => judgeMember(service, member)));
+  const title = [el("strong", name), " ", el("span.note", `${protocol} ${ports} · ${scheduler}`)];
+  const judged = service.shown.map((member) => judgeMember(service, member));
+  const members = problemsFirst(judged.sort((a, b) => compareNames(a.server, b.server)));
   const [shown, more] = limit(id, members, MEMBERS_FIRST, "server");
   const memberRow = (member) => treeRow("member",
-    [viewLink("servers", { q: member.server }, member.server), el("span.note", member.endpoint)],
+    [viewLink("servers", { q: member.server }, member.server), " ",
+      el("span.note", member.endpoint)],
     member, member.weight,
     connectionsLink(member.connections, { service: name, server: member.server }));
   return [
