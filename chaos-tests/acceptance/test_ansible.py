@@ -71,7 +71,7 @@ class Role(unittest.TestCase):
                        cwd=self.home, stdin=subprocess.DEVNULL, check=False, timeout=900)
         self.output = done.stdout + done.stderr
         self.assertEqual(done.returncode != 0, fails is not None, self.output[-6000:])
-        self.assertRegex(self.output, fails or "PLAY RECAP")
+        self.assertIn(fails or "PLAY RECAP", self.output[-20000:])
         self.assertNotRegex(self.output, "ATM1-|PRIVATE KEY")
         return re.findall(r"^(\w+) +: ok=\d+ +changed=[1-9]", self.output, re.M)
 
@@ -156,7 +156,7 @@ class Role(unittest.TestCase):
                              for word in ("Stopping", "Started"))
             away[host] = float(stops[0]), float(starts[-1])
         order = sorted(away, key=away.get)
-        self.assertEqual(order[-1], active)
+        self.assertEqual(order[-1].name, active.name, active.sh("atmctl events") + self.output)
         for earlier, later in zip(order, order[1:]):
             self.assertLess(away[earlier][1], away[later][0])
 
@@ -177,6 +177,12 @@ class Role(unittest.TestCase):
         self.play("--limit", "atm1")
         self.assertEqual(first.sh(key), self.hosts["atm2"].sh(key))
         first.sh("atmctl wait ok")
+
+        # An ATM that is down fails the run, but does not keep a change from the others.
+        self.edit("inventory", "atm1 ", "atm1 ansible_port=1 ")
+        self.edit("clusterserver.conf", "10.1.0.80", "10.1.0.81")
+        self.play(fails="unreachable=1")
+        first.sh("atmctl config show | grep 10.1.0.81")
 
     def write_floating(self):
         self.write_inventory(atms="atm1 atm2 atm3")

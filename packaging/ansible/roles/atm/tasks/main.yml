@@ -28,6 +28,7 @@
   run_once: true
 
 # This includes the ATMs that --limit leaves out, so that a second cluster is never started.
+# With run_once, an ATM that is down would end the play in spite of ignore_unreachable.
 - name: Look for the cluster on all ATMs
   ansible.builtin.shell: "! {{ _atm_signs }} || echo set-up"
   delegate_to: "{{ item }}"
@@ -36,7 +37,7 @@
   ignore_unreachable: true
   changed_when: false
   check_mode: false
-  run_once: true
+  when: inventory_hostname == ansible_play_batch[0]
 
 - name: Note the ATMs that are set up
   ansible.builtin.set_fact:
