@@ -291,8 +291,8 @@ pub(crate) struct Connection {
 const _: () = assert!(size_of::<Connection>() == 64, "one line of the cache");
 
 impl Connection {
-    /// The server of a connection that has no wish of its own. No server has this ID.
-    pub(crate) const NO_SERVER: ServerId = ServerId(0);
+    /// The server of a connection that has no wish of its own. Only labels depend on it.
+    pub(crate) const NO_SERVER: ServerId = ServerId(u16::MAX);
 
     /// Returns the service and the server, which must stay configured for this connection.
     pub(super) const fn offer(&self) -> (VirtualServiceId, ServerId) {
