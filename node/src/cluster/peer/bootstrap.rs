@@ -275,7 +275,8 @@ impl LocalNode {
                 } else if data.joins_only() {
                     info!(
                         missing,
-                        "waiting for the group; if it is gone for good, move the data directory away, and with `bootstrap = false` run `atmd --found` on one ATM"
+                        "waiting for the group; if it is gone for good, move the data directory away, \
+                         and with `bootstrap = false` run `atmd --found` on one ATM"
                     );
                 } else {
                     let have = founders.len();

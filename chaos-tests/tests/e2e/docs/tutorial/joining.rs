@@ -5,7 +5,9 @@ use std::thread;
 use std::time::Duration;
 
 use chaos_tests::cluster::{SETTLE_MAX, wait_until};
-use chaos_tests::lab::Lab;
+use chaos_tests::injectors::ClockPage;
+use chaos_tests::injectors::clock_control::ENV_CONTROL;
+use chaos_tests::lab::{Lab, program};
 use trust::{Authority, Identity, Role};
 
 use super::{can_play, machines};
@@ -40,6 +42,19 @@ struct Hosts(Lab);
 impl Hosts {
     /// Starts the machines, and runs `init` on atm1.
     fn start() -> Option<Self> {
+        let hosts = Self::install()?;
+        hosts.init("atm1", CONFIGURATION);
+        Some(hosts)
+    }
+
+    fn init(&self, host: &str, configuration: &str) -> String {
+        self.run(
+            host,
+            &format!("echo '{configuration}' | atmctl init --config -"),
+        )
+    }
+
+    fn install() -> Option<Self> {
         if !can_play() {
             return None;
         }
@@ -50,8 +65,6 @@ impl Hosts {
             machines::start_machine(&hosts.0, &host, Vec::new(), "").unwrap();
             hosts.run(&host, &machines::install_command());
         }
-        hosts.run("atm1", &format!("echo '{CONFIGURATION}' > /root/farm.conf"));
-        hosts.run("atm1", "atmctl init --config /root/farm.conf");
         Some(hosts)
     }
 
@@ -127,10 +140,12 @@ fn a_join_that_must_fail_changes_nothing() {
     hosts.refuses("serv1", "atmctl init --config /dev/null", "invalid");
 
     // A host that only claims the address of a server does not get its key.
-    hosts.run("serv2", "ip address add 10.1.0.11/32 dev lo");
-    let claim = join(1, &server) + " --timeout 2 --interface eth0";
-    hosts.refuses("serv2", &claim, "as it was");
-    hosts.run("serv2", "ip address del 10.1.0.11/32 dev lo");
+    let claim = "ip address add 10.1.0.11/32 dev lo\n\
+        nft 'add table ip t; add chain ip t c { type nat hook postrouting priority 0; }; \
+        add rule ip t c snat to 10.1.0.31'";
+    hosts.run("serv2", claim);
+    let claim = join(1, &server) + " --interface eth0";
+    hosts.refuses("serv2", &claim, "must call from 10.1.0.11");
 
     // A port that is taken is found before the cluster is changed.
     hosts.run(
@@ -143,7 +158,6 @@ fn a_join_that_must_fail_changes_nothing() {
 
     // Another cluster is what a man in the middle looks like. This one runs without systemd.
     hosts.run("atm4", "rm /usr/local/sbin/systemctl");
-    hosts.refuses("atm4", "atmctl init --config - < /dev/null", "invalid");
     assert!(
         hosts
             .wait("atm4", "atmctl init")
@@ -156,6 +170,8 @@ fn a_join_that_must_fail_changes_nothing() {
         add rule ip t c meta skuid atmd drop'";
     hosts.run("atm2", block);
     hosts.refuses("atm2", &(join(1, &atm) + " --timeout 3"), "as it was");
+    let interrupted = format!("timeout --foreground -s INT 4 {}", join(1, &atm));
+    hosts.refuses("atm2", &interrupted, "interrupted");
     hosts.run("atm2", "nft delete table ip t");
 
     hosts.run("atm2", &join(1, &atm));
@@ -174,7 +190,9 @@ fn a_join_that_must_fail_changes_nothing() {
     let visible = "journalctl -u atmd; atmctl events; atmctl config show; atmctl token list\n\
         find /var/lib/atmd* -type f -exec cat {} +";
     let visible = hosts.run("atm1", visible) + &hosts.run("atm2", visible);
-    assert!(visible.contains("token-used") && !visible.contains("PRIVATE KEY"));
+    let key = "grep -A2 'BEGIN PRIVATE KEY' /etc/clusterserver/cluster.key | tail -1";
+    assert!(visible.contains("token-used"));
+    assert!(!visible.contains(hosts.run("atm1", key).trim()));
     for token in [atm, server, revoked] {
         assert!(!visible.contains(token.split('-').nth(3).unwrap()));
     }
@@ -212,7 +230,7 @@ fn hosts_join_at_once_and_without_the_first_and_never_found_a_group() {
         ("serv2", join(2, &server)),
         ("atm4", join(3, &witness)),
     ]);
-    let text = hosts.wait("atm2", "atmctl config show");
+    let text = hosts.wait("atm2", "atmctl config show 2> /dev/null");
     for line in [
         "Server serv2 10.1.0.31 direct",
         "AddServer serv2",
@@ -241,6 +259,7 @@ fn hosts_join_at_once_and_without_the_first_and_never_found_a_group() {
     hosts
         .attempt("atm1", "atmctl wait active --for 15s")
         .unwrap_err();
+    hosts.run("atm1", "journalctl -u atmd | grep 'waiting for the group'");
     hosts.run(
         "atm2",
         "systemctl stop atmd; atmd --found; systemctl start atmd",
@@ -326,4 +345,53 @@ fn servers_and_witnesses_renew_their_keys_without_the_first_host() {
         "serv1",
         "journalctl -u atmd | grep 'no ATM renews.*revoked'",
     );
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_failing_check_and_wrong_clocks_do_not_keep_hosts_out() {
+    let Some(hosts) = Hosts::install() else {
+        return;
+    };
+    let servers = "Server serv1 10.1.0.11 direct\nServer two 10.1.0.2 tunnel\n\
+        Server three 10.1.0.3 tunnel";
+    let configuration = CONFIGURATION
+        .replace(
+            "AddAtm 10.1.0.3",
+            "AddAtm 10.1.0.3 witness\nTrack process missing",
+        )
+        .replace("Server serv1 10.1.0.11 direct", servers);
+    // Only an ATM can begin, and only if nobody has the VIP.
+    for host in ["serv1", "atm3", "atm4"] {
+        let init = format!("echo '{configuration}' | atmctl init --config -");
+        hosts.refuses(host, &init, "as it was");
+    }
+    hosts.run("serv2", "ip address add 10.1.0.100/24 dev eth0");
+    let init = format!("echo '{configuration}' | atmctl init --timeout 5 --config -");
+    hosts.refuses("atm1", &init, "answers for 10.1.0.100");
+    hosts.run("serv2", "ip address del 10.1.0.100/24 dev eth0");
+    println!("{}", hosts.init("atm1", &configuration));
+    let library = program("libfaulty_clock.so").unwrap();
+    for (host, role, days) in [
+        ("atm2", "atm", 400),
+        ("atm3", "witness", -3),
+        ("serv1", "server", -400),
+    ] {
+        let page = hosts.0.dir().join(format!("{host}.clock"));
+        let clock = ClockPage::create(&page).unwrap();
+        clock.step_wall(days * 86_400_000).unwrap();
+        // The stand-in for systemd passes the environment on to the daemon.
+        let skewed = format!(
+            "install -m 666 {} /run/clock; install {} /usr/local/lib/clock.so\n\
+             {ENV_CONTROL}=/run/clock LD_PRELOAD=/usr/local/lib/clock.so {}",
+            page.display(),
+            library.display(),
+            join(1, &hosts.token("atm1", role))
+        );
+        assert!(hosts.run(host, &skewed).contains("clock differs"));
+    }
+    // An ATM and a witness that are servers too have the keys for both roles.
+    for host in ["atm2", "atm3"] {
+        hosts.wait(host, "journalctl -u atmd | grep 'agent connected to ATM'");
+    }
 }
