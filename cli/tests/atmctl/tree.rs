@@ -54,6 +54,8 @@ fn cluster(vips: usize, servers: usize, failure: fn(usize) -> Option<String>) ->
                 service: "web".into(),
                 server: name.clone(),
                 frames_per_second: 10.0,
+                bytes_in_per_second: 100.0,
+                bytes_out_per_second: 1000.0,
                 ..Default::default()
             });
             status.servers.push(v1::ServerStatus {
@@ -111,7 +113,10 @@ fn folded(double: &Double) -> String {
 fn a_healthy_cluster_folds_and_keeps_its_totals() {
     let shown = folded(&cluster(1, 1000, |_| None));
     assert!(shown.starts_with("OK: "), "{shown}");
-    assert!(shown.contains("1000/1000 up - 0 0 10.0k"), "{shown}");
+    assert!(
+        shown.contains("1000/1000 up - 0 0 10.0k 800.0k 8.0M"),
+        "{shown}"
+    );
     let double = cluster(256, 1000, |_| None);
     let shown = folded(&double);
     assert!(shown.contains("252 more VIPs - - up - 0 0 9.8k"), "{shown}");

@@ -66,6 +66,10 @@ struct Load {
     connections: u64,
     idle: u64,
     packets_per_second: f64,
+    bytes_in_per_second: f64,
+    bytes_out_per_second: f64,
+    /// Some servers reply straight to the clients, where no ATM can count that.
+    replies_bypass: bool,
 }
 
 impl Add for Load {
@@ -76,6 +80,9 @@ impl Add for Load {
             connections: self.connections + other.connections,
             idle: self.idle + other.idle,
             packets_per_second: self.packets_per_second + other.packets_per_second,
+            bytes_in_per_second: self.bytes_in_per_second + other.bytes_in_per_second,
+            bytes_out_per_second: self.bytes_out_per_second + other.bytes_out_per_second,
+            replies_bypass: self.replies_bypass || other.replies_bypass,
         }
     }
 }
@@ -124,10 +131,12 @@ pub(super) fn render(
         Column::Right("WEIGHT"),
         Column::Right("CONNS"),
         Column::Right("IDLE"),
-        Column::Right("PACKETS/S"),
+        Column::Right("PKT/S"),
+        Column::Right("BIT/S-IN"),
+        Column::Right("OUT"),
     ]);
     if paths.is_none() {
-        table.hide(&["PACKETS/S"]);
+        table.hide(&["PKT/S", "BIT/S-IN", "OUT"]);
     }
     for row in rows.rows {
         table.push(row);
@@ -156,6 +165,8 @@ fn rates(paths: &[v1::TrafficPath]) -> Rates<'_> {
         let service = rates.entry((vip.ip().to_string(), &path.service));
         let load = Load {
             packets_per_second: path.frames_per_second,
+            bytes_in_per_second: path.bytes_in_per_second,
+            bytes_out_per_second: path.bytes_out_per_second,
             ..Load::default()
         };
         service.or_default().insert(&path.server, load);
@@ -177,8 +188,19 @@ fn vips(status: &v1::GetStatusResponse, rates: &Rates<'_>) -> Vec<Node> {
                 continue;
             };
             let is_claimed = status.conflicts.iter().any(|it| it.vip == *vip);
+            let mut addresses = status.addresses.iter();
+            let has_no_atm = addresses.any(|it| {
+                let is_unserved = match it.shared {
+                    true => it.announced_by.is_empty(),
+                    false => it.holder.is_empty(),
+                };
+                it.address == *vip && is_unserved
+            });
             let (health, state) = match worst {
-                _ if !is_served => (Health::Down, Cell::new("not-served", Tone::Bad)),
+                // A VIP without a server loses its routes, but the server is the cause.
+                _ if !is_served || (has_no_atm && worst != Health::Down) => {
+                    (Health::Down, Cell::new("not-served", Tone::Bad))
+                }
                 _ if is_claimed => (Health::Down, Cell::new("conflict", Tone::Bad)),
                 Health::Down => (worst, Cell::new("no-server", Tone::Bad)),
                 Health::Degraded => (worst, Cell::new("degraded", Tone::Warning)),
@@ -232,6 +254,8 @@ fn service(
     let counts = Load {
         connections: service.connections,
         idle: service.idle_connections,
+        replies_bypass: service.traffic.is_some_and(|it| it.replies_bypass)
+            || total(&children).replies_bypass,
         ..Load::default()
     };
     Node {
@@ -276,6 +300,7 @@ fn server(
         load: Load {
             connections: member.connections,
             idle: member.idle_connections,
+            replies_bypass: matches!(server.method.as_str(), "tunnel" | "direct"),
             ..rate.unwrap_or_default()
         },
         children: Vec::new(),
@@ -290,7 +315,7 @@ fn total<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Load {
 /// The rows of one way to fold.
 #[derive(Default)]
 struct Rows {
-    rows: Vec<[Cell; 8]>,
+    rows: Vec<[Cell; 10]>,
     /// Adding stops soon after this many rows.
     rows_max: usize,
     is_folded: bool,
@@ -353,6 +378,12 @@ impl Rows {
             node.load.connections.into(),
             node.load.idle.into(),
             format_rate(node.load.packets_per_second).into(),
+            format_rate(8.0 * node.load.bytes_in_per_second).into(),
+            match (node.load.replies_bypass, node.load.bytes_out_per_second) {
+                (true, ..=0.0) => "bypass".into(),
+                (true, rate) => format!(">{}", format_rate(8.0 * rate)).into(),
+                (false, rate) => format_rate(8.0 * rate).into(),
+            },
         ]);
     }
 }
