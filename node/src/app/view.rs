@@ -91,6 +91,7 @@ impl AtmView {
         let role = match bar {
             _ if node.is_active() && node.is_alone() => "active, alone",
             _ if node.is_active() => "active",
+            _ if node.is_forwarding() => "forwarding",
             _ if !node.has_caught_up() => "joining",
             Some(Ineligibility::Witness) => "witness",
             Some(Ineligibility::Disabled(_)) => "disabled",
