@@ -7,8 +7,9 @@ case ${4-} in
 "")
     mkdir -p groups upper work root
     mount -t cgroup2 cgroup2 groups
-    export group=groups/atm-package-$$
-    mkdir "$group"
+    group=$(mktemp -d groups/atm-package-XXXXXX)
+    chmod 755 "$group"
+    export group
     unshare --mount --pid --uts --ipc --fork --kill-child sh "$0" "$@" enter 2>&1 |
         grep -v sigprocmask || : # Hide unshare's complaint that it cannot forward SIGKILL.
     exec find "$group" -depth -type d -exec rmdir {} +
