@@ -188,7 +188,7 @@ fn each_address_follows_its_own_check() {
          Track program /usr/local/sbin/ready args=\"ingress\" user=root interval=2s fall=1 \
          on-fail=drop|EndVirtualHost"
     );
-    expect(&result, 3, &["add `prefer=ADDRESS`"]);
+    expect(&result, 2, &["add `prefer=ADDRESS`"]);
     let peers = "unicast_src_ip 10.20.0.1\nunicast_peer { 10.20.0.2 }\npriority";
     let lines = [
         "VirtualHost api prefer=10.20.0.1,10.20.0.2\n",

@@ -459,7 +459,7 @@ fn an_atm_that_does_not_forward_is_reported_once_unless_it_is_disabled() {
 
 #[test]
 fn the_tracked_checks_of_an_address_must_pass_on_two_atms() {
-    expect_spread(Level::Ok, &[], |status| {
+    expect_spread(Level::Warning, &[Kind::AtmFault], |status| {
         status.addresses[1].failing_on = vec!["atm1".into()];
     });
     let summary = expect_spread(Level::Warning, &[Kind::LastHolder], |status| {
