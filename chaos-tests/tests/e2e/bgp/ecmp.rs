@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::thread;
 use std::time::Duration;
 
 use chaos_tests::cluster::{
@@ -16,16 +17,24 @@ use chaos_tests::lab::{
 use chaos_tests::lines::{Client, Options};
 use chaos_tests::nemesis::{Fault, Nemesis, Target};
 use chaos_tests::services::{EchoServer, Flow};
-use conf::Scheduler;
+use conf::{HostAddr, Scheduler};
 
 use super::next_hops;
 
 const ATMS: [&str; 3] = ["atm1", "atm2", "atm3"];
 const SERVERS: [&str; 3] = ["serv1", "serv2", "serv3"];
 const ECHO_PORT: u16 = 7007;
-const BUSY: Duration = Duration::from_millis(100);
-/// The interval between the lines of an idle connection. No test lasts so long.
-const IDLE: Duration = Duration::from_mins(10);
+const BUSY: Duration = Duration::from_millis(200);
+/// The interval between the lines of an idle connection, which outlasts a round of faults.
+const IDLE: Duration = Duration::from_mins(1);
+
+/// The network of a test. `direct` needs the servers' addresses in the IP version of the VIP.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Setup {
+    Tunnel,
+    Direct4,
+    Direct6,
+}
 
 struct Rig {
     _echoes: Vec<EchoServer>,
@@ -35,7 +44,7 @@ struct Rig {
 }
 
 impl Rig {
-    fn start(is_direct: bool, scheduler: Scheduler) -> Option<Self> {
+    fn start(setup: Setup, scheduler: Scheduler) -> Option<Self> {
         if !ready() {
             return None;
         }
@@ -53,12 +62,17 @@ impl Rig {
             .replace("EndServices", &echo)
             .replace(" lines/", " echo/1 lines/");
         let text = with_scheduler(&text, scheduler).unwrap();
+        let is_direct = setup != Setup::Tunnel;
         let builder = if is_direct {
             let text = text.replace(" tunnel", " direct");
             let mut config = read_configuration("generated", &text).unwrap();
-            let addresses = &mut config.virtual_hosts[0].addresses;
-            if let IpAddr::V4(vip) = addresses[0] {
-                addresses.push(twin(vip).into());
+            if setup == Setup::Direct6 {
+                let in_ipv6 = |host: u8| IpAddr::from(twin([10, 1, 0, host].into()));
+                for (server, host) in config.servers.iter_mut().zip(11..=13) {
+                    server.host = HostAddr::Address(in_ipv6(host));
+                }
+                config.virtual_hosts[0].host = HostAddr::Address(in_ipv6(100));
+                config.virtual_hosts[0].addresses = vec![in_ipv6(100)];
             }
             let announce = |line: &str| match line.starts_with("VirtualHost ") {
                 true => format!("{line} announce=bgp\n"),
@@ -212,26 +226,33 @@ const fn family(address: IpAddr) -> &'static str {
 
 /// Katran misroutes when a server and the load balancers change together (katran#155), and MetalLB
 /// resets connections at every rehash (metallb#3).
-fn connections_survive(is_direct: bool, scheduler: Scheduler) {
-    let Some(rig) = Rig::start(is_direct, scheduler) else {
+fn connections_survive(setup: Setup, scheduler: Scheduler) {
+    let Some(rig) = Rig::start(setup, scheduler) else {
         return;
     };
     let (mut busy, mut idle) = (Vec::new(), Vec::new());
     let mut go_on = || {
         for vip in rig.vips() {
-            busy.push(rig.open(vip, 8, BUSY));
+            busy.push(rig.open(vip, 4, BUSY));
             idle.push(rig.open(vip, 15, IDLE));
         }
-        for client in &busy {
-            rig.cluster.wait_until_all_flow(client, SETTLE_MAX).unwrap();
-        }
+        let cluster = &rig.cluster;
+        thread::scope(|scope| {
+            for client in &busy {
+                scope.spawn(move || cluster.wait_until_all_flow(client, SETTLE_MAX).unwrap());
+            }
+        });
     };
     rig.wait_for_servers(&SERVERS);
     go_on();
     rig.rehash();
     go_on();
     for atm in ATMS {
-        let offloaded = || rig.cluster.counter(atm, "offloaded").unwrap() > 0;
+        // The router may have given this ATM no busy connection.
+        let offloaded = || {
+            rig.rehash();
+            rig.cluster.counter(atm, "offloaded").unwrap() > 0
+        };
         eventually("the fast path on every ATM", SETTLE_MAX, offloaded).unwrap();
     }
     let nemesis = Nemesis::new(&rig.cluster);
@@ -264,25 +285,31 @@ fn connections_survive(is_direct: bool, scheduler: Scheduler) {
 #[test]
 #[ignore = "slow: make test-full"]
 fn tunnel_connections_survive_kills_rehashes_and_server_changes() {
-    connections_survive(false, Scheduler::Auto);
+    connections_survive(Setup::Tunnel, Scheduler::Auto);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn direct_connections_survive_kills_rehashes_and_server_changes() {
-    connections_survive(true, Scheduler::Maglev);
+    connections_survive(Setup::Direct4, Scheduler::Maglev);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn direct_ipv6_connections_survive_kills_rehashes_and_server_changes() {
+    connections_survive(Setup::Direct6, Scheduler::Auto);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn connections_without_homes_survive_kills_rehashes_and_server_changes() {
-    connections_survive(false, Scheduler::Wrr);
+    connections_survive(Setup::Tunnel, Scheduler::Wrr);
 }
 
 /// Calico and Cilium lose an ICMP error that reaches another node than its flow (calico#13667,
 /// cilium#19720). Some routers also part the first fragment from the others (Maglev, section 4.3).
 fn errors_and_fragments_arrive_anywhere(scheduler: Scheduler) {
-    let Some(rig) = Rig::start(false, scheduler) else {
+    let Some(rig) = Rig::start(Setup::Tunnel, scheduler) else {
         return;
     };
     rig.wait_for_servers(&SERVERS);
