@@ -175,7 +175,8 @@ impl Rig {
             })
             .unwrap();
         }
-        assert!(self.run(api, "ip route").contains("192.0.2.0/24"));
+        let has_route = || self.run(api, "ip route").contains("192.0.2.0/24");
+        eventually(&format!("the route on {api}"), SETTLE_MAX, has_route).unwrap();
         self.open_more();
     }
 
