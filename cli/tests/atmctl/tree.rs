@@ -114,7 +114,7 @@ fn a_healthy_cluster_folds_and_keeps_its_totals() {
     let shown = folded(&cluster(1, 1000, |_| None));
     assert!(shown.starts_with("OK: "), "{shown}");
     assert!(
-        shown.contains("1000/1000 up - 0 0 10.0k 800.0k 8.0M"),
+        shown.contains("1000/1000 up - 0 0 10.0k 800k 8.0M"),
         "{shown}"
     );
     let double = cluster(256, 1000, |_| None);
