@@ -485,6 +485,7 @@ impl Engine {
                     }
                     self.withdraw_homes(now);
                     self.forwarder.install(*table, now);
+                    self.forwarder.announce_first(now, &mut self.tx_queue);
                     self.offload.follow_table(&mut self.forwarder);
                 }
                 EngineRequest::Link(iface, link) => {

@@ -134,7 +134,12 @@ impl Forwarder {
                 self.announcer.begin(now);
             }
         }
-        // The first announcement must precede any forwarded packet.
+        self.announce_first(now, out);
+    }
+
+    /// Sends the first announcement of a burst, which must precede any forwarded packet. Call this
+    /// after [`install`](Self::install), because a table can give this ATM an address.
+    pub fn announce_first(&mut self, now: Instant, out: &mut impl Sink) {
         if self.announcer.is_beginning() {
             self.announce(now, out);
         }

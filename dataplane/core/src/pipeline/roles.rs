@@ -89,11 +89,12 @@ impl Forwarder {
         let is_moved =
             |vip: &IpAddr| old.is_vip(*vip) && !is_same_tenure(old.role(*vip), new.role(*vip));
         let has_come = |vip: &IpAddr| matches!(new.role(*vip), AddressRole::Holder { .. });
-        if self.gate.check_lease(now).is_ok()
-            && new.vips.iter().any(|vip| is_moved(vip) && has_come(vip))
-        {
+        if new.vips.iter().any(|vip| is_moved(vip) && has_come(vip)) {
+            // A lapsed lease resumes in its epoch, so the announcement waits for that.
             self.announcer.begin(now);
-            self.flows.connections.sticky.begin_ownership(now);
+            if self.gate.check_lease(now).is_ok() {
+                self.flows.connections.sticky.begin_ownership(now);
+            }
         }
         if !moved.is_empty() {
             self.end_roles(&moved, old, now);

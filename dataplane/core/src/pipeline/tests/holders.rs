@@ -84,3 +84,13 @@ fn a_failed_check_withholds_only_its_own_address() {
         .set_withheld(false, [IpAddr::from(VIP)].into(), rig.now);
     assert!(answers(&mut rig, OWN_VIP.into()) && !answers(&mut rig, VIP.into()));
 }
+
+#[test]
+fn an_address_that_comes_while_the_lease_has_lapsed_is_announced_when_it_resumes() {
+    let mut rig = holder();
+    rig.lease(1, rig.now);
+    hold(&mut rig, &[VIP]);
+    assert!(!has_claimed(&rig));
+    rig.lease(1, rig.now + SECOND);
+    assert!(has_claimed(&rig));
+}
