@@ -139,8 +139,8 @@ in_every_shape!(haproxy needs "haproxy", dnsmasq needs "dnsmasq", redis needs "r
 #[test]
 #[ignore = "slow: make test-full"]
 fn two_addresses_are_on_two_machines() {
-    for (atms, ipv6) in [(2, false), (3, true)] {
-        Shape { atms, ipv6 }.play("two-holders", "python3");
+    for ipv6 in [false, true] {
+        Shape { atms: 2, ipv6 }.play("two-holders", "python3");
     }
 }
 
