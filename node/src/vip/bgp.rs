@@ -346,7 +346,12 @@ impl Speaker {
                 self.last_error = Some((*error, now));
                 self.refusal = Refusal::after(*error, self.refusal, now).or(self.refusal);
             }
-            (Failure::Io(_), Some(earlier)) => self.failure += &format!("; before that, {earlier}"),
+            (Failure::Io(_), Some(earlier)) => {
+                // The cause comes first, because an event has room for only the start of this.
+                self.failure = format!(
+                    "its BGP session with {peer} is down: {earlier}; since then, {failure}"
+                );
+            }
             (Failure::Io(_), None) => {}
         }
         self.publish("idle", self.failure.clone());
