@@ -21,6 +21,9 @@ const HEADERS: u64 = 52;
 const SYN_OPTIONS: u64 = 8;
 const MSS: u64 = 1448;
 
+/// The length of the timestamp option, which an RST for an unknown connection lacks.
+const TIMESTAMPS: u64 = 12;
+
 /// Starts one ATM and one server, whose service `lines` is on [`PORT`] and has no check.
 fn start(networks: usize, offload: &str) -> Cluster {
     let text = only_lines(&steady_configuration_on(networks, 1, 1).unwrap()).unwrap();
@@ -96,10 +99,14 @@ fn check(cluster: &Cluster, count: u64, upload: u64, download: u64) -> u64 {
     let server = || tcp_counters(cluster, "serv1", ["RetransSegs"])[0];
     let offloaded = || cluster.counter("atm1", "offloaded").unwrap();
     let (before, [sent, repeated], repeated_out) = (counted(cluster), client(), server());
-    let offloaded_before = offloaded();
+    let resets = || ["client", "serv1"].map(|host| tcp_counters(cluster, host, ["OutRsts"])[0]);
+    let (offloaded_before, resets_before) = (offloaded(), resets());
     transfer(cluster, count, upload, download);
     let (after, [sent_after, repeated_after]) = (counted(cluster), client());
     let (sent, repeated) = (sent_after - sent, repeated_after - repeated);
+    let resets_after = resets();
+    let [short_in, short_out] =
+        [0, 1].map(|at| (resets_after[at] - resets_before[at]) * TIMESTAMPS);
     let packets = after.packets_in - before.packets_in;
     let payload = after.bytes_in - before.bytes_in - packets * HEADERS - count * SYN_OPTIONS;
     println!(
@@ -109,17 +116,17 @@ fn check(cluster: &Cluster, count: u64, upload: u64, download: u64) -> u64 {
     // Only a retransmission, or the SACK option of an ACK, adds to the payload.
     let repeated_out = server() - repeated_out;
     let slack = repeated * MSS + if repeated_out > 0 { packets * 28 } else { 0 };
-    assert!((count * upload..=count * upload + slack).contains(&payload));
+    assert!((count * upload - short_in..=count * upload + slack).contains(&payload));
 
     let packets = after.packets_out - before.packets_out;
     if after.replies_bypass {
         assert_eq!(packets, 0);
     } else {
         let payload = after.bytes_out - before.bytes_out - packets * HEADERS - count * SYN_OPTIONS;
-        println!("out: {packets} packets, {payload} of {count} x {download} B");
+        println!("out: {packets} packets, {payload} of {count} x {download} B, less {short_out}");
         let slack = repeated_out * MSS + if repeated > 0 { packets * 28 } else { 0 };
         assert!(packets >= count * download.div_ceil(MSS));
-        assert!((count * download..=count * download + slack).contains(&payload));
+        assert!((count * download - short_out..=count * download + slack).contains(&payload));
     }
     offloaded() - offloaded_before
 }
