@@ -51,6 +51,8 @@ struct Rules {
     memberships: BTreeMap<u64, Voters>,
     /// The deadline of the forwarding lease, if that was valid when it was last written.
     valid_until: Option<Instant>,
+    /// False if the configuration is plain, so that a revocation is no failure.
+    is_needed: bool,
     lapses: u64,
 }
 
@@ -77,6 +79,7 @@ impl NodeLeaseKeeper {
             supervisor: Supervisor::new(me, timing.detection, now),
             memberships: BTreeMap::new(),
             valid_until: None,
+            is_needed: false,
             lapses: 0,
         };
         Self(Arc::new(Shared {
@@ -100,6 +103,7 @@ impl NodeLeaseKeeper {
 
     /// Follows the state in use. Must be called before the engine is sent the table of that state.
     pub(crate) fn state_changed(&self, state: &State) {
+        self.rules().is_needed = state.needs_node_leases();
         self.update(|forwarding| forwarding.state_changed(state));
     }
 
@@ -259,7 +263,8 @@ impl NodeLeaseKeeper {
         let until = lease.map(|lease| lease.until).filter(|until| now < *until);
         let before = std::mem::replace(&mut rules.valid_until, until);
         let is_wanted = rules.forwarding.has_node_leases() && !rules.forwarding.is_leaving();
-        if is_wanted && before.is_some_and(|before| before <= now || until.is_none()) {
+        let is_taken = until.is_none() && rules.is_needed;
+        if is_wanted && before.is_some_and(|before| before <= now || is_taken) {
             rules.lapses += 1;
         }
         result
