@@ -184,11 +184,12 @@ acceptance: test-import test-clients test-notify test-console test-monitoring te
   test-setup test-ansible
 
 # The console in Chromium. Screenshots go to target/console.
-test-console: tools $(if $(ATM_PROGRAMS),,build)
+test-console: tools routing $(if $(ATM_PROGRAMS),,build)
 	$(call install,chromium:chromium chromedriver:chromium-driver pk12util:libnss3-tools \
 	  $(PYTHON_LIB)/selenium:python3-selenium)
 	/usr/bin/python3 chaos-tests/acceptance/test_console.py -v
 	/usr/bin/python3 chaos-tests/acceptance/test_console_size.py -v
+	/usr/bin/python3 chaos-tests/acceptance/test_console_routed.py -v
 
 # Causes the fault of each alert and checks the rules with promtool. QUIET=3600 adds a quiet hour.
 test-monitoring: tools $(if $(ATM_PROGRAMS),,build)
