@@ -6,16 +6,13 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
 use std::sync::Mutex;
 
-use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, only_lines, steady_configuration, wait_until, with_scheduler,
-};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, only_lines, steady_configuration, wait_until};
 use chaos_tests::lab::{LINES_PORT, Lab, RoutingDaemon, with_all_active, with_routing};
 use chaos_tests::nemesis::{Fault, Nemesis, Target, Undo};
-use conf::Scheduler;
 
 use super::Change;
 use crate::Result;
-use crate::rig::run_script;
+use crate::rig::{WRR, run_script};
 
 /// The balancer that fails.
 pub(super) const VICTIM: &str = "atm1";
@@ -87,7 +84,11 @@ impl Balancers {
     pub(super) fn start(kind: Kind, daemon: RoutingDaemon) -> Result<Self> {
         let mut text = only_lines(&steady_configuration(3, SERVERS.len())?)?;
         if kind == Kind::AtmWrr {
-            text = with_scheduler(&text, Scheduler::Wrr)?;
+            let option = |line: &str| match line.trim_start().starts_with("Service ") {
+                true => format!("{line} {WRR}\n"),
+                false => format!("{line}\n"),
+            };
+            text = text.lines().map(option).collect();
         }
         let text = with_all_active(&with_routing(&text)?);
         let builder = Lab::builder().routed(Some(daemon)).conf(text);
