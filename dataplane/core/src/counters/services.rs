@@ -140,7 +140,7 @@ impl ServiceCounters {
     pub(crate) fn traffic(&self) -> BTreeMap<(VirtualServiceId, ServerId), Traffic> {
         let mut sums = BTreeMap::<_, Traffic>::new();
         #[expect(clippy::disallowed_methods, reason = "a sum has no order")]
-        let rows = self.rows.iter();
+        let rows: Vec<_> = self.rows.iter().collect();
         for (row, counts) in rows {
             let FlowLabels { service, server } = row.labels();
             if let Some(path) = service.zip(server)

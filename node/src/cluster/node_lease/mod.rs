@@ -8,14 +8,13 @@ mod proposals;
 mod renewals;
 mod supervision;
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::Handle;
 use model::holdings::AddressRole;
-use model::ids::{Epoch, NodeId};
+use model::ids::Epoch;
 use model::lease::Lease;
 use model::state::State;
 use tracing::warn;
@@ -74,12 +73,6 @@ impl Node {
     /// Returns true if this ATM forwards for an address now.
     pub(crate) fn serves(&self, address: IpAddr) -> bool {
         self.read(|state| self.address_role(state, address)) != AddressRole::None
-    }
-
-    /// Returns the time since each ATM's last renewal, including this one's.
-    pub(crate) fn renewals(&self) -> BTreeMap<NodeId, Duration> {
-        self.node_leases
-            .supervise(|supervisor, now| supervisor.silences(now).collect())
     }
 
     /// Stops forwarding for good, and waits until the lease is closed, so that no successor has to

@@ -135,12 +135,6 @@ impl Supervisor {
         }
     }
 
-    /// Returns the time since each ATM's last renewal.
-    pub fn silences(&self, now: Instant) -> impl Iterator<Item = (NodeId, Duration)> {
-        let reports = self.reports.iter();
-        reports.map(move |(node, report)| (*node, now.saturating_since(report.at)))
-    }
-
     /// Returns the next command for the active ATM of `epoch`, if there is anything to do. `state`
     /// is Raft's own, and has just been [observed](Self::observe).
     #[must_use]
