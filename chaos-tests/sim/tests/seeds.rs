@@ -73,6 +73,7 @@ fn promises_hold_for_floating_addresses_without_a_tie_breaker() {
 
 /// These seeds have no faults of ATMs but crashes, and each scheduler once.
 #[test]
+#[ignore = "slow: make test-full"]
 fn connections_and_leases_survive_crashes_behind_ecmp() {
     let summaries = [9, 10, 11].map(|seed| run_seed("ecmp", seed, 8_000));
     for what in ["at_home", "survived_crashes"] {
