@@ -156,9 +156,9 @@ class Role(unittest.TestCase):
                              for word in ("Stopping", "Started"))
             away[host] = float(stops[0]), float(starts[-1])
         order = sorted(away, key=away.get)
-        self.assertEqual(order[-1].name, active.name, active.sh("atmctl events") + self.output)
+        self.assertEqual(order[-1].name, active.name, active.sh("atmctl events"))
         for earlier, later in zip(order, order[1:]):
-            self.assertLess(away[earlier][1], away[later][0])
+            self.assertLess(away[earlier][1], away[later][0], self.output)
 
     # https://github.com/mantl/mantl/issues/1566
     def test_a_reinstalled_first_atm_starts_no_second_cluster(self):

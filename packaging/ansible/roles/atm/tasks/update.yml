@@ -8,29 +8,24 @@
   vars:
     _atm_dry_run: true
 
+# `atmctl status` cannot tell, because a backup relays it to the leader.
+- name: Ask whether this host is active
+  ansible.builtin.command: systemctl show --property StatusText atmd
+  register: _atm_status
+  changed_when: false
+  check_mode: false
+
+# Ansible runs the includes of a loop one after the other, and each applies to one host. The active
+# ATM is last, so that there is only one switchover.
 - name: Restart one host at a time
-  when: not ansible_check_mode and (_atm_install is changed or _atm_toml is changed)
-  block:
-    - name: Ask whether this host is active
-      ansible.builtin.command: atmctl --output json status
-      register: _atm_status
-      changed_when: false
-      when: _atm_role == 'atm'
-
-    - name: Note whether it is
-      ansible.builtin.set_fact:
-        _atm_is_active: >-
-          {{ _atm_role == 'atm' and (_atm_status.stdout | from_json).active
-             == (_atm_status.stdout | from_json).answered_by }}
-
-    # Ansible runs the includes of a loop one after the other, each on the hosts that it applies to.
-    - name: Restart all but the active ATM
-      ansible.builtin.include_tasks: restart.yml
-      loop: "{{ ansible_play_batch }}"
-      loop_control:
-        loop_var: _atm_turn
-      when: _atm_turn == inventory_hostname and not _atm_is_active
-
-    - name: Restart the active ATM last, so that there is only one switchover
-      ansible.builtin.include_tasks: restart.yml
-      when: _atm_is_active
+  ansible.builtin.include_tasks: restart.yml
+  vars:
+    _atm_active: >-
+      {{ ansible_play_batch | zip(ansible_play_batch | map('extract', hostvars, '_atm_status'))
+         | selectattr('1.stdout', 'search', ': active') | map('first') | list }}
+  loop: "{{ ansible_play_batch | reject('in', _atm_active) | list + _atm_active }}"
+  loop_control:
+    loop_var: _atm_turn
+  when:
+    - _atm_turn == inventory_hostname and not ansible_check_mode
+    - _atm_install is changed or _atm_toml is changed
