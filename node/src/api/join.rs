@@ -40,17 +40,14 @@ impl JoinService {
         Self { admin, access }
     }
 
-    fn renew(
-        &self,
-        request: &Request<v1::RenewKeyRequest>,
-    ) -> Result<Response<v1::RenewKeyResponse>, Status> {
+    fn renew(&self, request: &Request<impl AsRef<[u8]>>) -> Result<String, Status> {
         let node = &self.admin.api()?.node;
         let refuse = |why: &str| Err(Status::failed_precondition(why));
         let caller = &ConnectionInfo::find(request.extensions())?.caller;
         let Caller::Certified(who, _, issued) = caller else {
             return refuse("the caller has no certificate");
         };
-        let certificate = &request.get_ref().certificate[..];
+        let certificate = request.get_ref().as_ref();
         if Issued::parse(&certificate.into()).ok().as_ref() != Some(&**issued) {
             return refuse("a host can renew only its own certificate");
         }
@@ -71,7 +68,7 @@ impl JoinService {
             return refuse("another authority issued the certificate");
         };
         info!(target: "audit", who = %caller, request = "RenewKey", "done");
-        Ok(v1::RenewKeyResponse { certificate }.into())
+        Ok(certificate)
     }
 }
 
@@ -132,16 +129,18 @@ impl join_service_server::JoinService for JoinService {
 
     async fn renew_server_key(
         &self,
-        request: Request<v1::RenewKeyRequest>,
-    ) -> Result<Response<v1::RenewKeyResponse>, Status> {
-        self.renew(&request)
+        request: Request<v1::RenewServerKeyRequest>,
+    ) -> Result<Response<v1::RenewServerKeyResponse>, Status> {
+        let certificate = self.renew(&request.map(|it| it.certificate))?;
+        Ok(v1::RenewServerKeyResponse { certificate }.into())
     }
 
     async fn renew_atm_key(
         &self,
-        request: Request<v1::RenewKeyRequest>,
-    ) -> Result<Response<v1::RenewKeyResponse>, Status> {
-        self.renew(&request)
+        request: Request<v1::RenewAtmKeyRequest>,
+    ) -> Result<Response<v1::RenewAtmKeyResponse>, Status> {
+        let certificate = self.renew(&request.map(|it| it.certificate))?;
+        Ok(v1::RenewAtmKeyResponse { certificate }.into())
     }
 }
 

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-use proto::join::v1::RenewKeyRequest;
 use proto::join::v1::join_service_client::JoinServiceClient;
+use proto::join::v1::{RenewAtmKeyRequest, RenewServerKeyRequest};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tracing::info;
@@ -48,19 +48,20 @@ async fn renew(channels: &Channels, keys: &Keys, atm: SocketAddr) -> Result<(), 
     let channel = channels.to_atm(&atm.to_string(), None);
     let channel = channel.map_err(|error| Status::invalid_argument(error.to_string()))?;
     let mut client = JoinServiceClient::new(channel);
-    let request = RenewKeyRequest {
-        certificate: keys.certificate().into(),
-    };
+    let certificate = keys.certificate().into();
     let is_atm = keys.own.identity.as_ref().map(|who| who.role) == Some(Role::Peer);
     let call = async {
-        match is_atm {
-            true => client.renew_atm_key(request).await,
-            false => client.renew_server_key(request).await,
+        if is_atm {
+            let renewed = client.renew_atm_key(RenewAtmKeyRequest { certificate });
+            renewed.await.map(|it| it.into_inner().certificate)
+        } else {
+            let renewed = client.renew_server_key(RenewServerKeyRequest { certificate });
+            renewed.await.map(|it| it.into_inner().certificate)
         }
     };
     let renewed = timeout(CALL_TIMEOUT, call).await;
     let renewed = renewed.map_err(|_| Status::deadline_exceeded("no response"))??;
-    match channels.keyring().extend(&renewed.get_ref().certificate) {
+    match channels.keyring().extend(&renewed) {
         true => Ok(()),
         false => Err(Status::data_loss("its certificate does not fit this key")),
     }
