@@ -150,7 +150,7 @@ impl Placement {
         let rest = pool.atms.iter().filter(|name| !group.prefer.contains(name));
         let order: Vec<String> = group.prefer.iter().chain(rest).cloned().collect();
         let named = |name: &String| candidates.iter().find(|it| it.name == *name);
-        // Of equal ATMs, `max_by_key` returns the last.
+        // `max_by_key` returns the last ATM among equals.
         let listed = order.iter().rev().filter_map(named);
         let best = listed.max_by_key(|it| it.proven(group))?;
         let records = self.preemptions.entry(group.name().to_owned()).or_default();

@@ -37,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 enum Change {
     /// The first balancer loses power.
     Crash,
-    /// It starts again.
+    /// The crashed balancer starts again.
     Return,
     Rehash,
     DrainServer,

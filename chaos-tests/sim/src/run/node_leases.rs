@@ -1,7 +1,8 @@
 //! The router in front of ATMs that all forward, and the promises of node leases (ADR-0036).
 //!
 //! - An ATM has a route only while it has a lease.
-//! - An address that is not shared has one holder at a time, and no frame comes from an earlier one.
+//! - An address that is not shared has one holder at a time, and no frame comes from an earlier
+//!   one.
 //! - While the only faults are crashes of a minority, no other ATM loses its lease.
 
 use std::net::IpAddr;
@@ -22,7 +23,8 @@ const AFTERMATH_MS: u64 = 2500;
 /// The longest time for which the router keeps the route of an ATM, as with BFD at 3 x 100 ms.
 const ROUTER_LAG_MS: u64 = 300;
 
-/// The history that the router and the promises depend on. Times are milliseconds of simulated time.
+/// The history that the router and the promises depend on. Times are milliseconds of simulated
+/// time.
 pub(super) struct NodeLeases {
     /// The number of times that the router has changed its hash.
     pub(super) rehashes: u64,

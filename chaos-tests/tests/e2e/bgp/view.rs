@@ -1,4 +1,4 @@
-//! What `atmctl` and the metrics show of a cluster in which all ATMs forward.
+//! The output of `atmctl` and the metrics in a cluster in which all ATMs forward.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -429,7 +429,7 @@ fn every_address_needs_an_atm() {
     expect_spread(Level::Critical, &[Kind::NoHolder], |status| {
         status.addresses[0].announced_by.clear();
     });
-    // What clients notice comes first, whatever the number of its kind.
+    // Problems that affect clients come first, regardless of their kind's number.
     let kinds = [Kind::NoHolder, Kind::AtmBehind];
     expect_spread(Level::Critical, &kinds, |status| {
         status.addresses[1].holder.clear();

@@ -228,7 +228,7 @@ impl NodeLeaseKeeper {
                 lease: forwarding.renewable(),
                 length: self.0.length,
                 progress: table.progress,
-                // It changes too often to be news, and is filled in when the renewal is sent.
+                // This field changes too often to report, so it is set at send time.
                 applied: 0,
                 released,
                 is_leaving: forwarding.is_leaving(),
