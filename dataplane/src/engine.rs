@@ -93,8 +93,9 @@ pub struct EngineSnapshot {
     pub connections: usize,
     /// The number of connections waiting for their sync record to be committed.
     pub pending: usize,
-    /// The number of connections that are at their homes without a committed sync record.
-    pub unrecorded: usize,
+    /// The number of each service's connections that are at their homes without a committed sync
+    /// record.
+    pub unrecorded: BTreeMap<VirtualServiceId, u32>,
     /// The connection counts of each virtual service and server.
     pub loads: BTreeMap<(VirtualServiceId, ServerId), Load>,
     /// Other hosts that claim a VIP, oldest first. The list is bounded.
@@ -611,7 +612,7 @@ impl Engine {
                 ifaces,
                 connections: self.forwarder.connections(),
                 pending: self.forwarder.pending(),
-                unrecorded: self.forwarder.unrecorded(),
+                unrecorded: self.forwarder.unrecorded_by_service(),
                 loads: self.forwarder.loads(),
                 conflicts: self.forwarder.conflicts().to_vec(),
                 rivals: self.forwarder.rivals(),

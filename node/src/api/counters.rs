@@ -123,6 +123,8 @@ pub(crate) async fn counters(
         snapshot.connections as u64,
     ));
     counters.push(counter("engine-pending".into(), snapshot.pending as u64));
+    let own = Part::own(node, &state, &snapshot);
+    counters.push(counter(super::usage::UNREPLICATED.into(), own.unreplicated));
     let names = convert::NameTable::new(&state);
     let is_wanted = |of_service: &str, of_server: &str| {
         (request.service.is_empty() || of_service == request.service)
@@ -134,7 +136,7 @@ pub(crate) async fn counters(
     };
     let by_service = rows.iter().map(|row| convert::service_counter(&names, row));
     let by_service = by_service.filter(|row| is_wanted(&row.service, &row.server));
-    let mut by_path = Part::own(node, &state, &snapshot).rows(&state, &names);
+    let mut by_path = own.rows(&state, &names);
     by_path.retain(|row| is_wanted(&row.service, &row.server));
     Ok(v1::GetCountersResponse {
         atm: node.local.name.clone(),

@@ -279,17 +279,15 @@ impl StatusSources {
             ));
         }
         let snapshot = self.dataplane.engine().snapshot().await.ok();
-        let unrecorded = snapshot.as_ref().map_or(0, |it| it.unrecorded as u64);
-        let known = snapshot.as_ref().map_or(0, |snapshot| {
-            (snapshot.connections.saturating_sub(snapshot.pending)) as u64
-        });
-        // No other ATM gets the connections of a fork.
-        let committed = match is_alone {
-            true => 0,
-            false => state.connections().len() as u64,
-        };
+        let unrecorded = snapshot.iter().flat_map(|it| it.unrecorded.values());
+        let unrecorded = unrecorded.copied().map(u64::from).sum::<u64>();
         let usage = self.forwarders.combine(&state, snapshot.as_ref(), &others);
-        let super::usage::Part { loads, traffic, .. } = usage.sum();
+        let super::usage::Part {
+            loads,
+            traffic,
+            unreplicated,
+            ..
+        } = usage.sum();
         let (connections, idle_connections) = convert::sum(&loads);
         let mut servers = convert::servers(&state, &loads, &self.health.details());
         let mut warnings = self.servers.add_reports(&mut servers);
@@ -335,11 +333,7 @@ impl StatusSources {
             connections,
             idle_connections,
             connections_max: state.connections_max() as u64,
-            unreplicated_connections: if is_active {
-                known.saturating_sub(committed + unrecorded)
-            } else {
-                0
-            },
+            unreplicated_connections: unreplicated,
             unrecorded_connections: match is_active || self.node.is_forwarding() {
                 true => unrecorded,
                 false => 0,

@@ -26,6 +26,9 @@ use crate::forwarding::dataplane::Dataplane;
 /// the ATM that relayed the request within its `READ_TIMEOUT`.
 pub(super) const COUNTERS_TIMEOUT: Duration = Duration::from_millis(750);
 
+/// The name of the counter that carries [`Part::unreplicated`].
+pub(super) const UNREPLICATED: &str = "engine-unreplicated";
+
 /// A virtual service on one server.
 pub(super) type Path = (VirtualServiceId, ServerId);
 
@@ -37,6 +40,8 @@ pub(super) struct Part {
     /// Frames by the name of their verdict.
     pub(super) verdicts: BTreeMap<&'static str, u64>,
     pub(super) opened: u64,
+    /// The number of live connections that a crash of the ATM would lose.
+    pub(super) unreplicated: u64,
 }
 
 impl Part {
@@ -51,6 +56,21 @@ impl Part {
                 entry.is_some_and(|it| state.address_role(it.vip, lease) != AddressRole::None)
             });
         }
+        let recorded = state.connections().counts();
+        let is_alone = node.is_alone();
+        let at_risk = at_risk(&loads, |service| {
+            let entry = state.services().get(&service);
+            let role = entry.map(|it| state.address_role(it.vip, lease));
+            let at_home = snapshot.unrecorded.get(&service).copied().unwrap_or(0);
+            let paths = recorded.range((service, ServerId(0))..=(service, ServerId(u16::MAX)));
+            match role {
+                // Each connection is recorded or at its home, however long it lasts (ADR-0037).
+                Some(AddressRole::Shared { .. }) => u64::MAX,
+                // No other ATM gets the records of a fork.
+                _ if is_alone => at_home.into(),
+                _ => u64::from(at_home) + paths.map(|(_, count)| count).sum::<u64>(),
+            }
+        });
         let counters = &snapshot.verdicts;
         let traffic = counters.traffic().into_iter().map(|(path, counted)| {
             let traffic = v1::Traffic {
@@ -68,6 +88,8 @@ impl Part {
             traffic: traffic.collect(),
             verdicts: verdicts.into(),
             opened: counters.event(Event::ConnectionOpened),
+            // The client of a pending connection has had no reply yet, and will try again.
+            unreplicated: at_risk.saturating_sub(snapshot.pending as u64),
         }
     }
 
@@ -78,6 +100,7 @@ impl Part {
         let mut part = Self {
             verdicts: verdicts.into(),
             opened: counter(Event::ConnectionOpened.name()),
+            unreplicated: counter(UNREPLICATED),
             ..Self::default()
         };
         for row in &response.by_path {
@@ -124,6 +147,21 @@ impl Part {
     }
 }
 
+/// Counts the live connections that a successor would not find. `safe` returns how many entries of
+/// a service, live or idle, have a record or are at their homes.
+fn at_risk(loads: &Loads, safe: impl Fn(VirtualServiceId) -> u64) -> u64 {
+    let mut by_service = BTreeMap::<VirtualServiceId, (u64, u64)>::new();
+    for ((service, _), load) in loads {
+        let (live, idle) = by_service.entry(*service).or_default();
+        *live += u64::from(load.live);
+        *idle += u64::from(load.idle);
+    }
+    let services = by_service.into_iter();
+    let counts =
+        services.map(|(id, (live, idle))| live.min((live + idle).saturating_sub(safe(id))));
+    counts.sum()
+}
+
 /// Returns true if the replies of this server do not pass through an ATM.
 fn replies_bypass(state: &State, server: ServerId) -> bool {
     let entry = state.servers().get(&server);
@@ -156,6 +194,7 @@ impl Usage {
             for (path, traffic) in &part.traffic {
                 sum.traffic.entry(*path).or_default().include(traffic);
             }
+            sum.unreplicated = sum.unreplicated.saturating_add(part.unreplicated);
         }
         sum
     }
@@ -359,6 +398,7 @@ pub(super) mod tests {
             traffic: [(PATH, traffic)].into(),
             verdicts: [("transmit", count.into())].into(),
             opened: count.into(),
+            unreplicated: count.into(),
         };
         (atm.to_owned(), Ok(Arc::new(part)))
     }
@@ -372,11 +412,20 @@ pub(super) mod tests {
         };
         let sum = usage.sum();
         assert_eq!(sum.loads[&PATH], Load { live: 7, idle: 2 });
-        assert_eq!(sum.traffic[&PATH].bytes_in, 700);
+        assert_eq!((sum.traffic[&PATH].bytes_in, sum.unreplicated), (700, 7));
         assert_eq!(usage.silent_atms(), ["atm3 (no answer in time)"]);
         let shares = usage.shares().into_iter();
         let shares: Vec<_> = shares.map(|it| (it.connections, it.error.len())).collect();
         assert_eq!(shares, [(3, 0), (4, 0), (0, fan_out::LATE.len())]);
+    }
+
+    #[test]
+    fn only_live_connections_without_a_record_or_a_home_are_at_risk() {
+        let load = |service, live, idle| ((VirtualServiceId(service), PATH.1), Load { live, idle });
+        let loads = [load(1, 12, 231), load(2, 5, 40), load(3, 9, 1)].into();
+        // The spare records of one service do not hide the connections of another.
+        let safe = |service: VirtualServiceId| [u64::MAX, 0, 8][usize::from(service.0) - 1];
+        assert_eq!(at_risk(&loads, safe), 5 + 2);
     }
 
     #[test]

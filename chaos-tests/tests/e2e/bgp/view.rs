@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, eventually, wait_until};
-use chaos_tests::lab::{ATMD, RoutingDaemon::Bird, Signal, with_all_active};
+use chaos_tests::lab::{ATMD, RoutingDaemon::Bird, Signal, read_configuration, with_all_active};
 use proto::admin::v1::{
     ExplainServerResponse, GetCountersResponse, ListConnectionsResponse, SetServerStateResponse,
     TracedFrame,
@@ -98,6 +98,11 @@ fn every_command_covers_all_atms_and_lists_a_moved_connection_once() {
     let clients = BTreeSet::from_iter(all.connections.iter().map(|it| &it.client));
     assert_eq!((all.connections.len(), clients.len()), (60, 60));
     assert_eq!((all.total, all.silent_atms.len()), (60, 0));
+    // These have lasted at their homes for more than a second, and have no record.
+    assert_eq!(
+        until(&cluster, "a status", |_| true).unreplicated_connections,
+        0
+    );
 
     let churn = cluster.churn(50, 1).unwrap();
     let vip = cluster.target().to_string();
@@ -108,6 +113,31 @@ fn every_command_covers_all_atms_and_lists_a_moved_connection_once() {
     assert_eq!(atms.len(), 3, "{traced}");
     drop(churn);
     assert!(client.finish(SETTLE_MAX).is_unbroken());
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_unreplicated_connections_of_a_backup_are_counted() {
+    let Some(cluster) = start(Bird) else { return };
+    let holder = cluster.others(&cluster.active().unwrap().0).remove(0);
+    let name = cluster.name_of(&holder).unwrap();
+    let mut config = read_configuration("current", &configuration(&cluster)).unwrap();
+    config.services[0].replication = conf::Replication::None;
+    let text = conf::print(&config).replace("announce=bgp", &format!("announce=bgp prefer={name}"));
+    assert_eq!(cluster.apply("atm1", &text, &[]).unwrap().code, Some(0));
+    let is_routed = || cluster.lab().next_hops(cluster.target()).unwrap() == [holder.as_str()];
+    eventually("a route to the holder", SETTLE_MAX, is_routed).unwrap();
+    let _client = cluster.lines(5).unwrap();
+    until(&cluster, "five at risk", |it| {
+        it.unreplicated_connections == 5
+    });
+    let metrics = ["curl", "-s", "127.0.0.1:9410/metrics"];
+    for atm in cluster.atms() {
+        let text = cluster.lab().host(&atm).unwrap().capture_stdout(metrics);
+        let count = if atm == holder { 5 } else { 0 };
+        let line = format!("\natm_unreplicated_connections {count}\n");
+        assert!(text.unwrap().contains(&line), "{atm} lacks {line}");
+    }
 }
 
 #[test]

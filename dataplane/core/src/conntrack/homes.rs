@@ -63,6 +63,12 @@ impl Connections {
         self.unrecorded.len
     }
 
+    /// Returns the number of such connections of a service.
+    pub(crate) fn unrecorded_of(&self, service: VirtualServiceId) -> u32 {
+        let count = self.unrecorded.by_service.get(&service);
+        count.copied().unwrap_or(0)
+    }
+
     /// Returns whether a service has such a connection.
     pub(crate) fn has_unrecorded(&self, service: VirtualServiceId) -> bool {
         self.unrecorded.by_service.contains_key(&service)

@@ -1,6 +1,7 @@
 //! The active ATM's background work for homes (ADR-0032). It records the connections that last, and
 //! requests `Settle` once no connection without a record depends on a service's `current` set.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use model::Instant;
@@ -50,6 +51,13 @@ impl Forwarder {
     /// record.
     pub const fn unrecorded(&self) -> usize {
         self.flows.connections.unrecorded()
+    }
+
+    /// Returns [`unrecorded`](Self::unrecorded) for each service that has such connections.
+    pub fn unrecorded_by_service(&self) -> BTreeMap<VirtualServiceId, u32> {
+        let services = self.routing.table.services().iter();
+        let counts = services.map(|it| (it.id, self.flows.connections.unrecorded_of(it.id)));
+        counts.filter(|(_, count)| *count > 0).collect()
     }
 
     /// Returns the services of which this ATM's latest epoch leaves no connection without a record.

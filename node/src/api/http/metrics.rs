@@ -143,10 +143,6 @@ impl Scrape {
                 status.pending_confirmation.is_some().into(),
             ),
             ("atm_raft_applied_index", status.applied_index),
-            (
-                "atm_unreplicated_connections",
-                status.unreplicated_connections,
-            ),
             ("atm_unrecorded_connections", status.unrecorded_connections),
             ("atm_vip_conflicts", status.conflicts.len() as u64),
             ("atm_notices", status.notices.len() as u64),
@@ -293,6 +289,8 @@ impl Scrape {
         for (name, value) in &all.counters {
             if Verdict::ALL.iter().any(|verdict| verdict.name() == name) {
                 self.add("atm_frames_total", &[("verdict", name)], *value);
+            } else if name == crate::api::usage::UNREPLICATED {
+                self.add("atm_unreplicated_connections", &[], *value);
             } else if !GAUGES.contains(&name.as_str()) {
                 self.add("atm_events_total", &[("event", name)], *value);
             }
