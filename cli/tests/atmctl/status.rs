@@ -215,6 +215,7 @@ fn example() -> v1::GetStatusResponse {
             wait_until_ns: 4,
             claimed_at_ns: 5,
             first_arp_at_ns: 6,
+            announced_at_ns: 6,
             first_forward_at_ns: 0,
             now_ns: 8,
             now_unix_ns: 9,

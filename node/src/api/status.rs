@@ -339,7 +339,7 @@ impl StatusSources {
                 false => 0,
             },
             notices,
-            last_failover: is_active.then(|| self.timeline()),
+            last_failover: is_active.then(|| self.timeline(&state)),
             conflicts: conflicts.into_iter().map(convert::conflict).collect(),
             format_level: state.level().0.into(),
             blocked: clients::blocked(&state),
@@ -360,7 +360,7 @@ impl StatusSources {
         (status, state, loads)
     }
 
-    fn timeline(&self) -> v1::FailoverTimeline {
+    fn timeline(&self, state: &State) -> v1::FailoverTimeline {
         let timeline = *self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
         let stats = self.dataplane.engine().stats();
         // Until the engine has sent a frame in this epoch, its times are those of an earlier one.
@@ -368,6 +368,22 @@ impl StatusSources {
         let nanos = |at: Option<model::Instant>| {
             at.filter(|_| is_current)
                 .map_or(0, model::Instant::as_nanos)
+        };
+        let first_arp = stats
+            .first_gratuitous_arp_of_epoch_at()
+            .filter(|_| is_current);
+        let routes_sent = *self.node.routes_sent.borrow();
+        let first_routes = routes_sent.filter(|(epoch, _)| *epoch == timeline.epoch);
+        let has_nothing_to_announce = state.has_node_leases()
+            || state
+                .current()
+                .is_none_or(|it| it.config.virtual_hosts.is_empty());
+        let announced = match has_nothing_to_announce {
+            true => Some(timeline.claimed),
+            false => first_arp
+                .into_iter()
+                .chain(first_routes.map(|(_, at)| at))
+                .min(),
         };
         let (now, since_1970) = self.read_clocks();
         v1::FailoverTimeline {
@@ -377,7 +393,8 @@ impl StatusSources {
             table_at_ns: timeline.table.as_nanos(),
             wait_until_ns: timeline.wait_until.as_nanos(),
             claimed_at_ns: timeline.claimed.as_nanos(),
-            first_arp_at_ns: nanos(stats.first_gratuitous_arp_of_epoch_at()),
+            first_arp_at_ns: nanos(first_arp),
+            announced_at_ns: announced.map_or(0, model::Instant::as_nanos),
             first_forward_at_ns: nanos(stats.first_transmit_of_epoch_at()),
             now_ns: now.as_nanos(),
             now_unix_ns: u64::try_from(since_1970.as_nanos()).unwrap_or(u64::MAX),

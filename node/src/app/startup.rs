@@ -431,6 +431,7 @@ impl Startup {
             floating_served: Default::default(),
             shared_announced: Default::default(),
             bgp_stopping: Default::default(),
+            routes_sent: Default::default(),
             tie_breaker: Default::default(),
             why_elected: WhyElected::default(),
             timing,

@@ -60,6 +60,8 @@ pub(crate) struct Node {
     pub(crate) shared_announced: watch::Sender<BTreeSet<IpAddr>>,
     /// Set at shutdown to withdraw the BGP routes. Its receiver is dropped once they have drained.
     pub(crate) bgp_stopping: watch::Sender<bool>,
+    /// The latest epoch in which this ATM has sent its BGP routes, and when it first did.
+    pub(crate) routes_sent: watch::Sender<Option<(Epoch, model::Instant)>>,
     /// The state of this ATM's tie-breaker, or `None` if the cluster has none.
     pub(crate) tie_breaker: watch::Sender<Option<TieBreakerStatus>>,
     pub(crate) why_elected: WhyElected,

@@ -225,6 +225,9 @@ impl Speaker {
             session.advance(&wanted, self.node.clock.now())?;
             in_time(stream.write_all(&session.take_output())).await?;
             self.record_routes(session.routes(), why_not);
+            if !lease_left.is_zero() && session.state() == SessionState::Established {
+                self.note_routes_sent();
+            }
             self.publish_session(session);
             if self.is_stopping() || self.addresses.is_empty() {
                 return Ok(());
@@ -299,6 +302,16 @@ impl Speaker {
             });
         });
         (wanted, "no healthy server, or no longer served")
+    }
+
+    /// Ends the timeline of a failover, even if no VIP has a server and so a route.
+    fn note_routes_sent(&self) {
+        let node = &self.node;
+        let last = node.routes_sent.borrow().map(|(epoch, _)| epoch);
+        if let Some(lease) = node.lease.current().filter(|it| Some(it.epoch) != last) {
+            node.routes_sent
+                .send_replace(Some((lease.epoch, node.clock.now())));
+        }
     }
 
     /// Logs how `routes` differ from the last ones, and records that as events.

@@ -142,6 +142,28 @@ fn the_unreplicated_connections_of_a_backup_are_counted() {
 
 #[test]
 #[ignore = "slow: make test-full"]
+fn a_failover_ends_without_a_gratuitous_arp() {
+    let Some(cluster) = start(Bird) else { return };
+    let switch_over = || {
+        let successor = cluster.others(&cluster.active().unwrap().0).remove(0);
+        cluster.switchover(&successor).unwrap();
+        until(&cluster, "the end of the failover", |status| {
+            let mut timeline = status.last_failover.iter();
+            timeline.any(|it| it.announced_at_ns >= it.claimed_at_ns.max(1))
+        });
+        let host = cluster.lab().host(&cluster.active().unwrap().0).unwrap();
+        let metrics = host.capture_stdout(["curl", "-s", "127.0.0.1:9410/metrics"]);
+        assert!(metrics.unwrap().contains("{phase=\"announcement\"}"));
+    };
+    switch_over();
+    let text = with_all_active(&configuration(&cluster));
+    assert_eq!(cluster.apply("atm1", &text, &[]).unwrap().code, Some(0));
+    wait_for_all_routes(&cluster);
+    switch_over();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
 fn a_disabled_atm_drains_and_a_silent_one_keeps_a_drain_waiting() {
     let Some(cluster) = start_all_active() else {
         return;

@@ -267,7 +267,7 @@ impl Scrape {
             ("commit", timeline.committed_at_ns),
             ("table", timeline.table_at_ns),
             ("lease-wait", timeline.claimed_at_ns),
-            ("announcement", timeline.first_arp_at_ns),
+            ("announcement", timeline.announced_at_ns),
         ] {
             if (1..=end).contains(&begin) {
                 self.add_time(

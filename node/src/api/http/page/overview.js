@@ -315,7 +315,7 @@ const PHASES = [
   ["Load the table", "table_at_ns"],
   ["Wait for older leases", "wait_until_ns"],
   ["Take the lease", "claimed_at_ns"],
-  ["Announce the VIPs", "first_arp_at_ns"],
+  ["Announce the VIPs", "announced_at_ns"],
 ];
 
 function failoverCard() {
@@ -333,10 +333,11 @@ function failoverCard() {
       el("span.note", timeline[field] ? between(from, reached) : "–"));
   });
   const began = formatTime((timeline.now_unix_ns - (timeline.now_ns - start)) / 1e6);
-  const took = timeline.first_arp_at_ns ? `took ${between(start, end)}` : "under way";
+  const took = timeline.announced_at_ns ? `took ${between(start, end)}` : "under way";
   return card("failover", "Last failover", note(`epoch ${timeline.epoch} · ${began} · ${took}`),
     el("ol.phases", phases),
-    note(timeline.first_forward_at_ns
+    // ATMs that have leases of their own go on forwarding during a failover.
+    state.status.shares.length === 0 && note(timeline.first_forward_at_ns
       ? `The first packet was forwarded after ${between(start, timeline.first_forward_at_ns)}.`
       : "No packet has been forwarded yet."));
 }
