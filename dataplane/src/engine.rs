@@ -96,6 +96,8 @@ pub struct EngineSnapshot {
     /// The number of each service's connections that are at their homes without a committed sync
     /// record.
     pub unrecorded: BTreeMap<VirtualServiceId, u32>,
+    /// The services whose scheduler `auto` works like `maglev` at present.
+    pub hashing: BTreeSet<VirtualServiceId>,
     /// The connection counts of each virtual service and server.
     pub loads: BTreeMap<(VirtualServiceId, ServerId), Load>,
     /// Other hosts that claim a VIP, oldest first. The list is bounded.
@@ -613,6 +615,7 @@ impl Engine {
                 connections: self.forwarder.connections(),
                 pending: self.forwarder.pending(),
                 unrecorded: self.forwarder.unrecorded_by_service(),
+                hashing: self.forwarder.hashing(self.clock.now()),
                 loads: self.forwarder.loads(),
                 conflicts: self.forwarder.conflicts().to_vec(),
                 rivals: self.forwarder.rivals(),

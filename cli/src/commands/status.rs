@@ -408,7 +408,10 @@ fn virtual_hosts(status: &v1::GetStatusResponse) -> Table<8> {
                 (&service.vip).into(),
                 (&service.name).into(),
                 format!("{}:{}", service.protocol, service.ports).into(),
-                (&service.scheduler).into(),
+                match service.auto_mode.as_str() {
+                    "" => (&service.scheduler).into(),
+                    mode => format!("{}:{mode}", service.scheduler).into(),
+                },
                 (&service.replication).into(),
                 service.connections.into(),
                 service.idle_connections.into(),

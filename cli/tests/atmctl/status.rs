@@ -112,6 +112,7 @@ fn example() -> v1::GetStatusResponse {
                     ports: "25,587".into(),
                     connections: 12,
                     scheduler: "wrr".into(),
+                    auto_mode: String::new(),
                     replication: "quorum".into(),
                     fallback: "idle".into(),
                     on_down: "reset".into(),
@@ -303,6 +304,19 @@ CLAIMED     BY                 WHO           SINCE  LAST  CLAIMS  SEEN-BY
     );
     assert_eq!(outcome.stderr, "");
     assert_eq!(double.calls(), [Call::Status]);
+}
+
+#[test]
+fn verbose_shows_the_mode_of_the_scheduler_auto() {
+    let mut status = example();
+    let service = &mut status.virtual_hosts[0].services[0];
+    (service.scheduler, service.auto_mode) = ("auto".into(), "maglev".into());
+    let shown = atmctl_against(&double(status), &["status", "-v"]).done();
+    assert!(
+        shown.stdout.contains("  auto:maglev  quorum"),
+        "{}",
+        shown.stdout
+    );
 }
 
 #[test]

@@ -281,6 +281,7 @@ fn virtual_service(
         servers_accepting: u32::try_from(accepting.len()).unwrap_or(u32::MAX),
         servers_configured: u32::try_from(state.offered(*id).len()).unwrap_or(u32::MAX),
         homes: homes(state, *id),
+        auto_mode: String::new(),
         members: Vec::new(),
         only_server: only_server.map_or_else(String::new, |server| server.name.clone()),
         name: entry.name.clone(),

@@ -145,6 +145,7 @@ pub(crate) async fn counters(
         by_interface: dataplane.by_interface(&snapshot.ifaces),
         by_path,
         shares: Vec::new(),
+        hashing_service_ids: own.hashing_ids(),
     })
 }
 
@@ -218,7 +219,9 @@ fn add_up(state: &State, answers: Vec<Answer<v1::GetCountersResponse>>) -> v1::G
         parts,
         has_node_leases: true,
     };
-    sum.by_path = usage.sum().rows(state, &convert::NameTable::new(state));
+    let total = usage.sum();
+    sum.hashing_service_ids = total.hashing_ids();
+    sum.by_path = total.rows(state, &convert::NameTable::new(state));
     sum.shares = usage.shares();
     sum
 }

@@ -284,6 +284,7 @@ impl StatusSources {
         let usage = self.forwarders.combine(&state, snapshot.as_ref(), &others);
         let super::usage::Part {
             loads,
+            hashing,
             traffic,
             unreplicated,
             ..
@@ -355,6 +356,7 @@ impl StatusSources {
             forwarders_unchanged_ms: 0,
         };
         super::usage::add_traffic(&mut status, &state, &traffic);
+        super::usage::add_auto_modes(&mut status, &state, &hashing);
         addresses::describe(&mut status, &state, &self.waits);
         status.assessment = Some(assess(&status, &warnings));
         (status, state, loads)

@@ -2,7 +2,7 @@
 //!
 //! Invariant: each ATM with a node lease is either in the sums or named as silent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,6 +42,8 @@ pub(super) struct Part {
     pub(super) opened: u64,
     /// The number of live connections that a crash of the ATM would lose.
     pub(super) unreplicated: u64,
+    /// The services whose scheduler `auto` works like `maglev`.
+    pub(super) hashing: BTreeSet<VirtualServiceId>,
 }
 
 impl Part {
@@ -90,6 +92,7 @@ impl Part {
             opened: counters.event(Event::ConnectionOpened),
             // The client of a pending connection has had no reply yet, and will try again.
             unreplicated: at_risk.saturating_sub(snapshot.pending as u64),
+            hashing: snapshot.hashing.clone(),
         }
     }
 
@@ -97,7 +100,10 @@ impl Part {
     pub(super) fn reported(response: &v1::GetCountersResponse) -> Self {
         let counter = |name: &str| response.counters.get(name).copied().unwrap_or(0);
         let verdicts = Verdict::ALL.map(|verdict| (verdict.name(), counter(verdict.name())));
+        let hashing = response.hashing_service_ids.iter();
+        let hashing = hashing.filter_map(|id| u16::try_from(*id).ok().map(VirtualServiceId));
         let mut part = Self {
+            hashing: hashing.collect(),
             verdicts: verdicts.into(),
             opened: counter(Event::ConnectionOpened.name()),
             unreplicated: counter(UNREPLICATED),
@@ -117,6 +123,10 @@ impl Part {
             part.traffic.extend(row.traffic.map(|it| (path, it)));
         }
         part
+    }
+
+    pub(super) fn hashing_ids(&self) -> Vec<u32> {
+        self.hashing.iter().map(|id| id.0.into()).collect()
     }
 
     /// Returns a row for each path that has traffic or connections.
@@ -195,6 +205,7 @@ impl Usage {
                 sum.traffic.entry(*path).or_default().include(traffic);
             }
             sum.unreplicated = sum.unreplicated.saturating_add(part.unreplicated);
+            sum.hashing.extend(&part.hashing);
         }
         sum
     }
@@ -260,6 +271,22 @@ pub(super) fn add_traffic(
             let counted = by_server.get(&(*id, service.name.as_str())).copied();
             service.traffic = Some(counted.unwrap_or_else(|| no_traffic(state, *id)));
         }
+    }
+}
+
+/// Says of each service with the scheduler `auto` which one it works like.
+pub(super) fn add_auto_modes(
+    status: &mut v1::GetStatusResponse,
+    state: &State,
+    hashing: &BTreeSet<VirtualServiceId>,
+) {
+    let entries = hashing.iter().filter_map(|id| state.services().get(id));
+    let hashing = BTreeSet::from_iter(entries.map(|it| (it.vip.to_string(), it.name.clone())));
+    let hosts = status.virtual_hosts.iter_mut();
+    let services = hosts.flat_map(|host| &mut host.services);
+    for service in services.filter(|it| it.scheduler == "auto") {
+        let is_hashing = hashing.contains(&(service.vip.clone(), service.name.clone()));
+        service.auto_mode = if is_hashing { "maglev" } else { "wrr" }.to_owned();
     }
 }
 
@@ -399,6 +426,7 @@ pub(super) mod tests {
             verdicts: [("transmit", count.into())].into(),
             opened: count.into(),
             unreplicated: count.into(),
+            hashing: [PATH.0].into(),
         };
         (atm.to_owned(), Ok(Arc::new(part)))
     }
@@ -432,10 +460,12 @@ pub(super) mod tests {
     fn a_part_survives_the_trip_to_another_atm() {
         let (state, sent) = (State::default(), answer("atm1", 3).1.unwrap());
         let received = Part::reported(&v1::GetCountersResponse {
+            hashing_service_ids: sent.hashing_ids(),
             by_path: sent.rows(&state, &NameTable::new(&state)),
             ..Default::default()
         });
         assert_eq!(received.loads, sent.loads);
+        assert_eq!(received.hashing, sent.hashing);
         assert_eq!(received.traffic, sent.traffic);
     }
 }

@@ -22,7 +22,9 @@ fn configuration(cluster: &Cluster) -> String {
 
 fn start_all_active() -> Option<Cluster> {
     let cluster = start(Bird)?;
-    assert!(cluster.status("atm1").unwrap().shares.is_empty());
+    let status = cluster.status("atm1").unwrap();
+    assert!(status.shares.is_empty());
+    assert_eq!(status.virtual_hosts[0].services[0].auto_mode, "wrr");
     let text = with_all_active(&configuration(&cluster));
     assert_eq!(cluster.apply("atm1", &text, &[]).unwrap().code, Some(0));
     wait_for_all_routes(&cluster);
@@ -60,6 +62,7 @@ fn every_command_covers_all_atms_and_lists_a_moved_connection_once() {
             && shares.all(|it| it.connections > 0 && it.packets_per_second > 0.0)
     });
     assert!(status.addresses.iter().all(|it| it.announced_by.len() == 3));
+    assert_eq!(status.virtual_hosts[0].services[0].auto_mode, "maglev");
     let live = status.servers.iter().map(|it| it.services[0].connections);
     assert_eq!(live.sum::<u64>(), CONNECTIONS as u64);
 

@@ -1,7 +1,7 @@
 //! The active ATM's background work for homes (ADR-0032). It records the connections that last, and
 //! requests `Settle` once no connection without a record depends on a service's `current` set.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use model::Instant;
@@ -58,6 +58,16 @@ impl Forwarder {
         let services = self.routing.table.services().iter();
         let counts = services.map(|it| (it.id, self.flows.connections.unrecorded_of(it.id)));
         counts.filter(|(_, count)| *count > 0).collect()
+    }
+
+    /// Returns the services whose scheduler `auto` works like `maglev` at present.
+    pub fn hashing(&self, now: Instant) -> BTreeSet<VirtualServiceId> {
+        let is_log_slow = self.flows.connections.is_log_slow(now);
+        let services = self.routing.table.services().iter();
+        let hashing = services.filter(|service| {
+            service.homes.role != AddressRole::None && service.homes.auto_hashes(is_log_slow, now)
+        });
+        hashing.map(|service| service.id).collect()
     }
 
     /// Returns the services of which this ATM's latest epoch leaves no connection without a record.

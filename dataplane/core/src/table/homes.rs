@@ -199,6 +199,13 @@ impl ServiceHomes {
         self.may_skip_record = self.is_hashing && (is_log_slow || !self.needs_mark());
     }
 
+    /// Returns whether the scheduler `auto` would take the next first packet by hash.
+    pub(crate) fn auto_hashes(&self, is_log_slow: bool, now: Instant) -> bool {
+        self.scheduler == Scheduler::Auto
+            && !self.agreed.next.is_empty()
+            && (self.activity.is_still_busy(now) || is_log_slow || self.is_shared())
+    }
+
     /// Returns whether the service is busy, and its next first packet would go by hash and need no
     /// record.
     pub(crate) fn is_busy_by_hash(&self, now: Instant) -> bool {
