@@ -27,7 +27,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use model::command::{Command, Control, Response};
 use model::health::judge::{CheckReport, Judge, Majority, REPORT_INTERVAL};
 use model::health::role_votes::RoleVotes;
-use model::health::{CheckTarget, EventKind, HOST, ScriptStep};
+use model::health::{CheckTarget, EventKind, HOST, HealthVerdict, ScriptStep};
 use model::ids::{ConfigNumber, Epoch, NodeId, ServerId};
 use model::state::Ineligibility;
 use openraft::async_runtime::WatchReceiver;
@@ -60,9 +60,11 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// much.
 const REFUSED_PAUSE: Duration = Duration::from_millis(100);
 
-/// The maximum number of proposals in flight. At this limit, a thousand simultaneous failures are
-/// committed in a few round trips.
+/// The maximum number of proposals in flight.
 const PROPOSALS_MAX: usize = 64;
+
+/// The maximum number of verdicts in one log entry, which then has about 100 kB at most.
+const VERDICTS_MAX: usize = 256;
 
 /// A shared handle through which the API reads health details that are not replicated.
 #[derive(Clone, Debug, Default)]
@@ -132,7 +134,7 @@ impl HealthView {
 /// Identifies a proposal, so that the same one is never in flight twice.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ProposalKey {
-    CheckTarget(CheckTarget),
+    Verdicts,
     Role(ServerId, String),
     Run(u64),
     ActivePeriod(Epoch),
@@ -166,8 +168,6 @@ struct HealthTask {
     /// The roles that the ATMs report while this one is active.
     role_votes: RoleVotes,
     announced: Option<Epoch>,
-    /// Verdicts from the last judgement that wait for a free proposal slot.
-    unproposed: BTreeMap<CheckTarget, Majority>,
     proposals: FuturesUnordered<Proposal>,
     proposed: BTreeSet<ProposalKey>,
     /// The report that is being sent to the leader.
@@ -205,7 +205,6 @@ pub(crate) async fn run(
         judging: None,
         role_votes: RoleVotes::new(node.clock.now()),
         announced: None,
-        unproposed: BTreeMap::new(),
         proposals: FuturesUnordered::new(),
         proposed: BTreeSet::new(),
         reporting: None,
@@ -286,8 +285,6 @@ impl HealthTask {
         self.fresh_for = fresh
             .map(|(target, spec)| (target, spec.fresh_for()))
             .collect();
-        // Discard queued verdicts, because server IDs may differ in the new configuration.
-        self.unproposed.clear();
         self.role_votes = RoleVotes::new(self.node.clock.now());
         self.report.request();
         self.judgement.request();
@@ -318,10 +315,9 @@ impl HealthTask {
             self.end_blocks();
         }
         if self.judgement.try_start(now) {
-            self.judge();
+            self.judge(ownership);
             self.propose_roles(ownership);
         }
-        self.propose_verdicts(ownership);
     }
 
     /// Updates this ATM's readiness according to whether it can reach any server. Also publishes a
@@ -388,8 +384,10 @@ impl HealthTask {
         }
     }
 
-    /// Computes the majority results, and queues those that differ from the replicated state.
-    fn judge(&mut self) {
+    /// Computes the majority results, and proposes those that differ from the replicated state.
+    /// Only one entry is in flight, so that other commands never queue behind many. Another
+    /// judgement follows it.
+    fn judge(&mut self, ownership: ActivePeriod) {
         let Some((_, judge)) = &self.judging else {
             return;
         };
@@ -402,13 +400,29 @@ impl HealthTask {
         let at_ms = self.node.unix_ms();
         self.view.note_reasons(&judgement.verdicts, at_ms);
         self.view.lock().unchecked = judgement.unchecked;
-        self.unproposed = self.node.read(|state| {
-            let verdicts = judgement.verdicts.into_iter();
-            let unproposed = verdicts.filter(|(target, verdict)| {
+        let verdicts: Vec<_> = self.node.read(|state| {
+            let all = judgement.verdicts.into_iter();
+            let new = all.filter(|(target, verdict)| {
                 state.is_down(target) != verdict.down.is_some() || state.pending().contains(target)
             });
-            unproposed.collect()
+            let new = new.map(|(target, majority)| HealthVerdict {
+                target,
+                healthy: majority.down.is_none(),
+                reason: majority.describe(),
+            });
+            new.take(VERDICTS_MAX).collect()
         });
+        if !verdicts.is_empty() {
+            let epoch = ownership.epoch;
+            self.propose(
+                ProposalKey::Verdicts,
+                Control::Verdicts {
+                    epoch,
+                    verdicts,
+                    at_ms,
+                },
+            );
+        }
     }
 
     /// Proposes the roles that differ from the replicated state. Any that find no free slot are
@@ -431,23 +445,6 @@ impl HealthTask {
                 at_ms: self.node.unix_ms(),
             };
             self.propose(key, change);
-        }
-    }
-
-    /// Proposes queued verdicts while there are free slots.
-    fn propose_verdicts(&mut self, ownership: ActivePeriod) {
-        while self.proposals.len() < PROPOSALS_MAX
-            && let Some((target, majority)) = self.unproposed.pop_first()
-        {
-            let key = ProposalKey::CheckTarget(target.clone());
-            let verdict = Control::Verdict {
-                epoch: ownership.epoch,
-                target,
-                healthy: majority.down.is_none(),
-                at_ms: self.node.unix_ms(),
-                reason: majority.describe(),
-            };
-            self.propose(key, verdict);
         }
     }
 
@@ -507,7 +504,6 @@ impl HealthTask {
         self.role_votes = RoleVotes::new(now);
         self.scripts.begin_ownership();
         self.scripts_are_due = true;
-        self.unproposed.clear();
         self.view.set(BTreeSet::new(), |id| self.node.name_of(id));
         self.view.lock().unchecked.clear();
         self.report.request();
@@ -612,7 +608,7 @@ impl HealthTask {
             self.announced = Some(*epoch);
         }
         self.scripts_are_due = true;
-        if let ProposalKey::CheckTarget(_) | ProposalKey::Role(..) = key {
+        if let ProposalKey::Verdicts | ProposalKey::Role(..) = key {
             // Judge again: a rejected verdict may still apply, or the reports may have changed.
             self.judgement.request();
         }
@@ -620,24 +616,23 @@ impl HealthTask {
             return;
         };
         match (control, response) {
-            (
-                Control::Verdict {
+            (Control::Verdicts { verdicts, .. }, Some(Response::Changed(true))) => {
+                for HealthVerdict {
                     target,
                     healthy,
                     reason,
-                    ..
-                },
-                Some(Response::Changed(true)),
-            ) => {
-                let name = self.node.read(|state| {
-                    let known = state.servers().get(&target.server);
-                    known.map(|known| known.name.clone())
-                });
-                let (service, vip) = (&target.service, target.vip.map(tracing::field::display));
-                info!(
-                    server = name,
-                    service, vip, healthy, reason, "health changed"
-                );
+                } in verdicts
+                {
+                    let name = self.node.read(|state| {
+                        let known = state.servers().get(&target.server);
+                        known.map(|known| known.name.clone())
+                    });
+                    let (service, vip) = (&target.service, target.vip.map(tracing::field::display));
+                    info!(
+                        server = name,
+                        service, vip, healthy, reason, "health changed"
+                    );
+                }
             }
             (
                 Control::SetRole {

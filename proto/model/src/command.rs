@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::Prefix;
 use crate::blocks::{BLOCKS_MAX, Block};
 use crate::connections::{BadRecord, CHANGE_LEN, ConnectionChange, ConnectionKey};
-use crate::health::{AdminState, CheckTarget, EventKind, OverrideKey, Role, ScriptStep};
+use crate::health::{AdminState, EventKind, HealthVerdict, OverrideKey, Role, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::joining::{JoinToken, TOKENS_MAX};
 use crate::level::{Level, UnknownLevel};
@@ -151,16 +151,14 @@ pub enum Control {
         /// Unix time in milliseconds, from the proposer's wall clock.
         at_ms: u64,
     },
-    /// Records a health verdict, which the active ATM derived from the checks of all ATMs.
-    Verdict {
+    /// Records health verdicts, which the active ATM derived from the checks of all ATMs. They
+    /// share an entry because each entry costs every ATM a new forwarding table.
+    Verdicts {
         /// The proposer's epoch.
         epoch: Epoch,
-        target: CheckTarget,
-        healthy: bool,
+        verdicts: Vec<HealthVerdict>,
         /// Unix time in milliseconds, from the proposer's wall clock.
         at_ms: u64,
-        /// A human-readable description of the check result that led to the verdict.
-        reason: String,
     },
     /// Records the role of a server in a single-writer service, as the ATMs' checks found it.
     SetRole {

@@ -211,7 +211,7 @@ fn is_local(control: &Control) -> bool {
         | Control::EndEpoch { .. }
         | Control::Settle { .. }
         | Control::MarkHashed { .. }
-        | Control::Verdict { .. }
+        | Control::Verdicts { .. }
         | Control::SetRole { .. }
         | Control::SetAdminState { .. }
         | Control::Script { .. }
@@ -226,7 +226,7 @@ fn is_local(control: &Control) -> bool {
 const fn epoch_of(command: &Command) -> Option<Epoch> {
     if let Command::Connections { epoch, .. }
     | Command::Control(
-        Control::Verdict { epoch, .. }
+        Control::Verdicts { epoch, .. }
         | Control::SetRole { epoch, .. }
         | Control::Script { epoch, .. }
         | Control::Settle { epoch, .. }

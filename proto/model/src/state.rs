@@ -14,7 +14,7 @@ use crate::blocks::Block;
 use crate::command::{Command, Control, Refusal, Response};
 use crate::confirmed_commit::ConfirmedCommit;
 use crate::connections::ConnectionTable;
-use crate::health::{CheckTarget, EventKind, Health, HealthVerdict};
+use crate::health::{CheckTarget, EventKind, Health};
 use crate::homes::HomeTable;
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::joining::JoinToken;
@@ -279,21 +279,11 @@ impl State {
                 by,
                 at_ms,
             }) => self.set_atm_state(name, enabled, by, at_ms),
-            Command::Control(Control::Verdict {
+            Command::Control(Control::Verdicts {
                 epoch,
-                target,
-                healthy,
+                verdicts,
                 at_ms,
-                reason,
-            }) => self.verdict(
-                epoch,
-                HealthVerdict {
-                    target,
-                    healthy,
-                    at_ms,
-                    reason,
-                },
-            ),
+            }) => self.apply_verdicts(epoch, verdicts, at_ms),
             Command::Control(Control::SetRole {
                 epoch,
                 server,

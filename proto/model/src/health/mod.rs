@@ -23,7 +23,7 @@ pub use events::{ClusterEvent, EVENTS_MAX, EventKind, Events, TEXT_BYTES_MAX};
 pub use overrides::{AdminState, Mode, Override, OverrideKey};
 pub use scripts::{Begun, RUNS_MAX, ScriptRun, ScriptStep};
 pub use targets::{Check, CheckSpec};
-pub(crate) use verdicts::HealthVerdict;
+pub use verdicts::HealthVerdict;
 pub use writers::Role;
 pub(crate) use writers::{RoleEntry, Standing};
 

@@ -16,11 +16,12 @@ fn is_at(target: &CheckTarget, service: &ServiceEntry) -> bool {
 }
 
 /// The active ATM's decision that a target is up or down.
-pub(crate) struct HealthVerdict {
-    pub(crate) target: CheckTarget,
-    pub(crate) healthy: bool,
-    pub(crate) at_ms: u64,
-    pub(crate) reason: String,
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HealthVerdict {
+    pub target: CheckTarget,
+    pub healthy: bool,
+    /// A human-readable description of the check result that led to the verdict.
+    pub reason: String,
 }
 
 impl State {
@@ -228,24 +229,35 @@ impl State {
         offers.flat_map(|it| it.vips.keys().cloned()).collect()
     }
 
-    /// Applies a health verdict, records an event and queues any `Up` or `Down` scripts. Fails
-    /// unless `epoch` is current.
-    pub(crate) fn verdict(
+    /// Applies health verdicts, and skips those for targets that are not checked. Fails if that
+    /// leaves none, or unless `epoch` is current.
+    pub(crate) fn apply_verdicts(
         &mut self,
         epoch: Epoch,
-        verdict: HealthVerdict,
+        mut verdicts: Vec<HealthVerdict>,
+        at_ms: u64,
     ) -> Result<Response, Refusal> {
         self.current_ownership(epoch)?;
+        verdicts.retain(|it| self.targets_of(it.target.server).contains_key(&it.target));
+        if verdicts.is_empty() {
+            return Err(Refusal::Unknown);
+        }
+        let mut is_changed = false;
+        for verdict in verdicts {
+            is_changed |= self.apply_verdict(verdict, at_ms);
+        }
+        Ok(Response::Changed(is_changed))
+    }
+
+    /// Records a verdict and its event, and queues any `Up` or `Down` scripts. Returns whether the
+    /// state has changed.
+    fn apply_verdict(&mut self, verdict: HealthVerdict, at_ms: u64) -> bool {
         let HealthVerdict {
             target,
             healthy,
-            at_ms,
             reason,
         } = verdict;
         let (server, service) = (target.server, target.service.clone());
-        if !self.targets_of(server).contains_key(&target) {
-            return Err(Refusal::Unknown);
-        }
         let services = self.services_of(server);
         let health = |state: &Self| -> Vec<(String, bool)> {
             let healthy = |name: &String| state.is_healthy(server, name);
@@ -255,7 +267,7 @@ impl State {
         let before = health(self);
         let was_pending = self.health.pending.remove(&target);
         if !self.set_down(target.clone(), !healthy) && !was_pending {
-            return Ok(Response::Changed(false));
+            return false;
         }
         let reason = bounded(reason);
         let kind = match (service.as_str(), healthy) {
@@ -284,7 +296,7 @@ impl State {
                 self.want_script(server, &name, is, at_ms);
             }
         }
-        Ok(Response::Changed(true))
+        true
     }
 
     fn set_down(&mut self, target: CheckTarget, down: bool) -> bool {

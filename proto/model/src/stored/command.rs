@@ -12,7 +12,7 @@ use super::{MalformedRecord, Named, Stored, nanos, narrow, required};
 use crate::Prefix;
 use crate::blocks::Block;
 use crate::command::Control;
-use crate::health::{AdminState, CheckTarget, OverrideKey, ScriptStep};
+use crate::health::{AdminState, CheckTarget, HealthVerdict, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId};
 use crate::joining::JoinToken;
 use crate::revoked::RevokedKey;
@@ -109,18 +109,14 @@ impl Stored for Control {
                 by,
                 at_ms,
             }),
-            Self::Verdict {
+            Self::Verdicts {
                 epoch,
-                target,
-                healthy,
+                verdicts,
                 at_ms,
-                reason,
-            } => Change::Verdict(store::Verdict {
+            } => Change::Verdicts(store::Verdicts {
                 epoch: epoch.0,
-                target: Some(target.to_form()),
-                healthy,
                 at_ms,
-                reason,
+                verdicts: verdicts.into_iter().map(verdict_form).collect(),
             }),
             Self::SetRole {
                 epoch,
@@ -258,12 +254,14 @@ impl Stored for Control {
                 by: set.by,
                 at_ms: set.at_ms,
             },
-            Change::Verdict(verdict) => Self::Verdict {
-                epoch: Epoch(verdict.epoch),
-                target: required(verdict.target, "target")?,
-                healthy: verdict.healthy,
-                at_ms: verdict.at_ms,
-                reason: verdict.reason,
+            Change::Verdicts(all) => Self::Verdicts {
+                epoch: Epoch(all.epoch),
+                verdicts: all
+                    .verdicts
+                    .into_iter()
+                    .map(verdict_from)
+                    .collect::<Result<_, _>>()?,
+                at_ms: all.at_ms,
             },
             Change::SetRole(set) => Self::SetRole {
                 epoch: Epoch(set.epoch),
@@ -487,4 +485,20 @@ impl Stored for OverrideKey {
         let store::Target { server, service } = form;
         Ok(Self { server, service })
     }
+}
+
+fn verdict_form(verdict: HealthVerdict) -> store::Verdict {
+    store::Verdict {
+        target: Some(verdict.target.to_form()),
+        healthy: verdict.healthy,
+        reason: verdict.reason,
+    }
+}
+
+fn verdict_from(form: store::Verdict) -> Result<HealthVerdict, MalformedRecord> {
+    Ok(HealthVerdict {
+        target: required(form.target, "target")?,
+        healthy: form.healthy,
+        reason: form.reason,
+    })
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use crate::command::{Command, Control, Refusal, Response};
 use crate::health::{
-    AdminState, CheckTarget, EventKind, HOST, Mode, OverrideKey, RUNS_MAX, ScriptStep,
+    AdminState, CheckTarget, EventKind, HOST, HealthVerdict, Mode, OverrideKey, RUNS_MAX,
+    ScriptStep,
 };
 use crate::ids::{Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::state::State;
@@ -74,12 +75,14 @@ fn verdict_of(state: &mut State, target: CheckTarget, healthy: bool) -> Response
     let epoch = state.ownership().unwrap().epoch;
     apply(
         state,
-        Control::Verdict {
+        Control::Verdicts {
             epoch,
-            target,
-            healthy,
+            verdicts: vec![HealthVerdict {
+                target,
+                healthy,
+                reason: "said so".to_owned(),
+            }],
             at_ms: 1_000,
-            reason: "said so".to_owned(),
         },
     )
 }
@@ -222,18 +225,50 @@ fn what_is_not_checked_gets_no_verdict() {
             "{server} {service}"
         );
     }
-    let late = Control::Verdict {
+    let late = Control::Verdicts {
         epoch: Epoch(9),
-        target: CheckTarget::new(S1, "smtp"),
-        healthy: false,
+        verdicts: vec![HealthVerdict {
+            target: CheckTarget::new(S1, "smtp"),
+            healthy: false,
+            reason: String::new(),
+        }],
         at_ms: 0,
-        reason: String::new(),
     };
     let response = apply(&mut state, late);
     assert!(matches!(
         response,
         Response::Refused(Refusal::StaleEpoch { .. })
     ));
+}
+
+#[test]
+fn verdicts_in_one_entry_have_the_effect_of_one_entry_each() {
+    let (mut apart, mut together) = (example(), example());
+    let unknown = CheckTarget::new(ServerId(9), "smtp");
+    let targets: Vec<_> = [unknown]
+        .into_iter()
+        .chain(apart.targets().into_keys())
+        .collect();
+    for target in &targets {
+        verdict_of(&mut apart, target.clone(), false);
+    }
+    let down = |target| HealthVerdict {
+        target,
+        healthy: false,
+        reason: "said so".to_owned(),
+    };
+    let all = Control::Verdicts {
+        epoch: together.ownership().unwrap().epoch,
+        verdicts: targets.into_iter().map(down).collect(),
+        at_ms: 1_000,
+    };
+    assert_eq!(apply(&mut together, all.clone()), Response::Changed(true));
+    assert!(!together.is_healthy(S1, "smtp"));
+    assert_eq!(
+        (&together.down, &together.health),
+        (&apart.down, &apart.health)
+    );
+    assert_eq!(apply(&mut together, all), Response::Changed(false));
 }
 
 #[test]

@@ -9,7 +9,9 @@ use std::time::Duration;
 use crate::blocks::Block;
 use crate::command::{Command, Control, Response};
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
-use crate::health::{AdminState, CheckTarget, EventKind, HOST, OverrideKey, ScriptStep};
+use crate::health::{
+    AdminState, CheckTarget, EventKind, HOST, HealthVerdict, OverrideKey, ScriptStep,
+};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::joining::{HostRole, JoinToken};
 use crate::level::Level;
@@ -127,15 +129,17 @@ fn commands() -> Vec<(&'static str, Command)> {
             }],
         },
     };
-    let verdict = |server, service: &str| Control::Verdict {
+    let verdict = |server, service: &str| Control::Verdicts {
         epoch,
-        target: CheckTarget {
-            vip: (server == 3).then_some([10, 1, 0, 100].into()),
-            ..CheckTarget::new(ServerId(server), service)
-        },
-        healthy: false,
+        verdicts: vec![HealthVerdict {
+            target: CheckTarget {
+                vip: (server == 3).then_some([10, 1, 0, 100].into()),
+                ..CheckTarget::new(ServerId(server), service)
+            },
+            healthy: false,
+            reason: "refused".to_owned(),
+        }],
         at_ms: 1_000,
-        reason: "refused".to_owned(),
     };
     let order = |service: &str, order| Control::SetAdminState {
         key: OverrideKey {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::command::{Command, Control, Response};
 use crate::health::Role::{Primary, Standby};
-use crate::health::{AdminState, CheckTarget, OverrideKey, Role};
+use crate::health::{AdminState, CheckTarget, HealthVerdict, OverrideKey, Role};
 use crate::ids::{Epoch, NodeId, ServerId};
 use crate::state::State;
 
@@ -64,12 +64,14 @@ impl Cluster {
     }
 
     fn verdict(&mut self, target: CheckTarget, healthy: bool) -> &mut Self {
-        self.apply(Control::Verdict {
+        self.apply(Control::Verdicts {
             epoch: Epoch(1),
-            target,
-            healthy,
+            verdicts: vec![HealthVerdict {
+                target,
+                healthy,
+                reason: String::new(),
+            }],
             at_ms: 1,
-            reason: String::new(),
         })
     }
 

@@ -217,8 +217,13 @@ fn health_is_of_the_server(before: &State, after: &State, command: &Command) -> 
             if after.is_healthy(*id, service) {
                 continue;
             }
-            let judged = matches!(command, Command::Control(Control::Verdict { target, healthy: false, .. })
-                if target.server == *id && [service, HOST].contains(&target.service.as_str()));
+            let is_meant = |it: &crate::health::HealthVerdict| {
+                !it.healthy
+                    && it.target.server == *id
+                    && [service, HOST].contains(&it.target.service.as_str())
+            };
+            let judged = matches!(command, Command::Control(Control::Verdicts { verdicts, .. })
+                if verdicts.iter().any(is_meant));
             let was = before.servers().get(id).is_some_and(|known| {
                 (&known.name, known.address, known.method, known.source)
                     == (&entry.name, entry.address, entry.method, entry.source)

@@ -9,7 +9,9 @@ use crate::Prefix;
 use crate::blocks::Block;
 use crate::command::{Command, Control};
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
-use crate::health::{AdminState, CheckTarget, EventKind, HOST, OverrideKey, ScriptStep};
+use crate::health::{
+    AdminState, CheckTarget, EventKind, HOST, HealthVerdict, OverrideKey, ScriptStep,
+};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
 use crate::revoked::RevokedKey;
@@ -261,12 +263,14 @@ impl Step {
                 service,
                 vip,
                 healthy,
-            } => Control::Verdict {
+            } => Control::Verdicts {
                 epoch: epoch(*behind),
-                target: target(state, ServerId(*server), &service_name(*service), *vip),
-                healthy: *healthy,
+                verdicts: vec![HealthVerdict {
+                    target: target(state, ServerId(*server), &service_name(*service), *vip),
+                    healthy: *healthy,
+                    reason: "refused".into(),
+                }],
                 at_ms: 7,
-                reason: "refused".into(),
             },
             Self::AdminState {
                 server,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem::take;
 
 use model::command::{Command, Control, Response};
-use model::health::CheckTarget;
+use model::health::{CheckTarget, HealthVerdict};
 use model::holdings::AddressRole;
 use model::ids::NodeId;
 use model::node_leases::LeaseChange;
@@ -216,12 +216,14 @@ impl Cluster {
             .filter(|it| it.server == *id)
             .collect();
         for target in targets {
-            self.control(Control::Verdict {
+            self.control(Control::Verdicts {
                 epoch: OWNERSHIP,
-                target,
-                healthy,
+                verdicts: vec![HealthVerdict {
+                    target,
+                    healthy,
+                    reason: String::new(),
+                }],
                 at_ms: 0,
-                reason: String::new(),
             });
         }
     }
