@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
 
+pub(crate) use conf::some_of;
 use serde::Serialize;
 
 use crate::args::Color;
@@ -77,15 +78,6 @@ pub(crate) fn or_dash(text: &str) -> &str {
 pub(crate) fn count<N: fmt::Display + From<u8> + PartialEq>(number: N, noun: &str) -> String {
     let ending = if number == N::from(1) { "" } else { "s" };
     format!("{number} {noun}{ending}")
-}
-
-/// Joins the first `shown_max` names, and counts the others.
-pub(crate) fn some_of(names: &[impl AsRef<str>], shown_max: usize) -> String {
-    let shown: Vec<&str> = names.iter().take(shown_max).map(AsRef::as_ref).collect();
-    match names.len() - shown.len() {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
-    }
 }
 
 impl Color {

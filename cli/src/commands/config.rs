@@ -2,7 +2,6 @@
 
 mod edit;
 mod merge;
-mod server_lines;
 mod servers;
 
 use std::collections::BTreeSet;

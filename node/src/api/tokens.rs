@@ -49,7 +49,8 @@ pub(super) async fn create_token(
             return Err(errors::invalid_field("pool", "only servers have one"));
         }
         let current = node.read(|state| state.current().cloned());
-        let found = last_member(&current.ok_or_else(no_version)?.config, &request.pool);
+        let current = current.ok_or_else(no_version)?;
+        let found = last_member(&current.config, &request.pool);
         found.map_err(|why| errors::invalid_field("pool", &why))?;
     }
     let id = getrandom::u32().map_err(|error| Status::internal(error.to_string()))?;

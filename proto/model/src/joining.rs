@@ -8,7 +8,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use conf::{Config, ConfigPath, HostAddr};
+use conf::{Config, Document, HostAddr, NewServer};
 
 use crate::command::{Refusal, Response};
 use crate::health::EventKind;
@@ -205,16 +205,12 @@ impl Applicant<'_> {
                 ));
             }
         }
-        let places = conf::check("", source).places;
-        let at = |path| places.span(path).start;
+        let document = Document::parse(source, BTreeMap::new());
+        let document = document.ok_or("this ATM cannot read the configuration: upgrade it")?;
         let added = match token.role {
-            HostRole::Server => add_server(config, source, at, (&name, address), &token.pool)?,
-            HostRole::Atm | HostRole::Witness => {
-                let last = ConfigPath::Atm(config.atm_pool.atms.len().saturating_sub(1));
-                let is_witness = token.role == HostRole::Witness;
-                let flag = if is_witness { " witness" } else { "" };
-                insert_after(source, at(last), &format!("AddAtm {name}{flag}"))
-            }
+            HostRole::Server => add_server(config, &document, (&name, address), &token.pool)?,
+            HostRole::Atm => document.add_atm(&name, false),
+            HostRole::Witness => document.add_atm(&name, true),
         };
         Ok(Place {
             name,
@@ -230,66 +226,42 @@ impl Applicant<'_> {
 }
 
 /// Adds a server that is like the last one of `pool`. Without a pool it is like the last server,
-/// and gets no connections. `at` returns the offset of a part of `source`.
+/// and gets no connections.
 fn add_server(
     config: &Config,
-    source: &str,
-    at: impl Fn(ConfigPath) -> usize,
+    document: &Document,
     (name, address): (&str, IpAddr),
     pool: &str,
 ) -> Result<String, String> {
-    let Some(last) = config.servers.len().checked_sub(1) else {
+    let Some(last) = config.servers.last() else {
         return Err(format!(
             "the configuration has no server to take the forwarding method from: add `Server \
              {name} {address} METHOD` to it first"
         ));
     };
-    let (mut like, mut lines) = (last, Vec::new());
-    if !pool.is_empty() {
-        let (member, server) = last_member(config, pool)?;
-        like = server;
-        let offers = words_after(source, at(member));
-        lines.push((at(member), format!("AddServer {name} {offers}")));
+    let mut new = NewServer {
+        name: name.to_owned(),
+        host: Some(address.to_string()),
+        like: Some(last.name.clone()),
+        ..NewServer::default()
+    };
+    if pool.is_empty() {
+        return document.declare(&new);
     }
-    let method = words_after(source, at(ConfigPath::ServerHost(like)));
-    let line = format!("Server {name} {address} {method}");
-    lines.push((at(ConfigPath::Server(last)), line));
-    // Inserting the later line first keeps the other offset valid.
-    lines.sort();
-    let insert = |text: String, (at, line): &(usize, String)| insert_after(&text, *at, line);
-    Ok(lines.iter().rev().fold(source.to_owned(), insert))
+    new.like = Some(last_member(config, pool)?.to_owned());
+    new.pools.push(pool.to_owned());
+    document.add(&new)
 }
 
-/// Returns the last `AddServer` line of a pool, and the index of its server.
+/// Returns the name of the last server of a pool.
 ///
 /// # Errors
 /// Fails if there is no such pool, or if it is empty.
-pub fn last_member(config: &Config, pool: &str) -> Result<(ConfigPath, usize), String> {
-    let found = || {
-        let index = config.server_pools.iter().position(|it| it.name == pool)?;
-        let members = &config.server_pools[index].servers;
-        let last = &members.last()?.server;
-        let server = config.servers.iter().position(|it| it.name == *last)?;
-        Some((ConfigPath::AddServer(index, members.len() - 1), server))
-    };
-    found().ok_or_else(|| format!("the configuration has no pool {pool:?} with a server"))
-}
-
-/// Returns the words that follow the one at `offset` on its line, without the comment.
-fn words_after(source: &str, offset: usize) -> String {
-    let line = source[offset..].split(['\n', '#']).next();
-    let words = line.unwrap_or_default().split_whitespace().skip(1);
-    words.collect::<Vec<_>>().join(" ")
-}
-
-/// Inserts `line` after the line that contains `offset`, with the same indentation.
-fn insert_after(source: &str, offset: usize, line: &str) -> String {
-    let start = source[..offset].rfind('\n').map_or(0, |at| at + 1);
-    let old = source[start..].split_inclusive('\n').next();
-    let old = old.unwrap_or_default();
-    let indent = &old[..old.len() - old.trim_start().len()];
-    let (head, tail) = source.split_at(start + old.len());
-    format!("{head}{indent}{line}\n{tail}")
+pub fn last_member<'a>(config: &'a Config, pool: &str) -> Result<&'a str, String> {
+    let found = config.server_pools.iter().find(|it| it.name == pool);
+    let last = found.and_then(|it| it.servers.last());
+    last.map(|it| it.server.as_str())
+        .ok_or_else(|| format!("the configuration has no pool {pool:?} with a server"))
 }
 
 #[cfg(test)]

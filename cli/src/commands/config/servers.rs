@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use conf::Document;
 use proto::admin::v1;
 
-use super::server_lines::Document;
 use super::{Submitted, fetch, report, request, require_confirmed, show_change, submit};
 use crate::args::{Global, NewServer, VersionOptions};
 use crate::commands::status;
@@ -21,8 +21,18 @@ pub(in crate::commands) async fn add_server(
     server: &NewServer,
     options: &VersionOptions,
 ) -> Result<(), CliError> {
+    let server = conf::NewServer {
+        name: server.name.clone(),
+        host: server.host.clone(),
+        like: server.like.clone(),
+        pools: server.pools.clone(),
+        services: server.services.clone(),
+        weight: server.weight,
+        method: server.method.clone(),
+        port: server.port,
+    };
     change(global, options, async |document| {
-        let text = document.add(server).map_err(CliError::Refused)?;
+        let text = document.add(&server).map_err(CliError::Refused)?;
         Ok((text, format!("add server {}", server.name)))
     })
     .await
@@ -58,7 +68,7 @@ async fn change(
     loop {
         let current = fetch(global, 0, false).await?;
         require_confirmed(&status::fetch(global).await?)?;
-        let document = Document::parse(&current).map_err(CliError::Refused)?;
+        let document = parse(&current)?;
         let (text, action) = edit(&document).await?;
         let file = offline::check_text("the new version", &text);
         let request = request(options, current.version, &action);
@@ -78,6 +88,17 @@ async fn change(
         let pause_ms = getrandom::u64().unwrap_or_default() % (100 * attempt.min(10));
         tokio::time::sleep(Duration::from_millis(pause_ms)).await;
     }
+}
+
+fn parse(version: &v1::GetConfigResponse) -> Result<Document, CliError> {
+    let hosts = version.hosts.iter();
+    let hosts = hosts.filter_map(|it| Some((it.name.clone(), it.address.parse().ok()?)));
+    Document::parse(&version.source, hosts.collect()).ok_or_else(|| {
+        let number = version.version;
+        CliError::Refused(format!(
+            "this atmctl cannot read version {number}: upgrade it"
+        ))
+    })
 }
 
 /// Fails if only the servers `names` take new connections of some service.

@@ -1,21 +1,37 @@
-//! Adds and removes the lines of servers in the text of a configuration. All other lines stay as
-//! they are, byte for byte. Errors are sentences for the user.
+//! Adds and removes the lines of hosts in the text of a configuration, for `atmctl server add`,
+//! `server remove` and `join`. All other lines stay as they are, byte for byte. Errors are
+//! sentences for the user.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 
-use conf::{Config, ConfigPath, Offer, Server, ServerPool, SourceMap};
-use proto::admin::v1;
-
-use crate::args::NewServer;
-use crate::output::some_of;
+use super::places::{ConfigPath, SourceMap};
+use super::types::{Config, Offer, Server, ServerPool};
 
 /// The number of names that an error offers.
 const NAMES_MAX: usize = 10;
 
+/// A server to add. Each text must be one word of the file. Whatever is not given is copied from
+/// `like`, or else from the last server of the pool.
+#[derive(Debug, Default)]
+pub struct NewServer {
+    pub name: String,
+    /// Its address or host name, if that is not `name`.
+    pub host: Option<String>,
+    pub like: Option<String>,
+    /// The pools that it joins. The default is those of `like`, or the only one.
+    pub pools: Vec<String>,
+    /// Its services, each as `NAME` or `NAME/WEIGHT`.
+    pub services: Vec<String>,
+    pub weight: Option<u16>,
+    pub method: Option<String>,
+    pub port: Option<u16>,
+}
+
 /// A version of the configuration, with the place of each part in its text.
-pub(super) struct Document {
+#[derive(Debug)]
+pub struct Document {
     source: String,
     config: Config,
     places: SourceMap,
@@ -23,23 +39,23 @@ pub(super) struct Document {
 }
 
 impl Document {
-    pub(super) fn parse(version: &v1::GetConfigResponse) -> Result<Self, String> {
-        let checked = conf::check("", &version.source);
-        let number = version.version;
-        let config = (checked.config)
-            .ok_or_else(|| format!("this atmctl cannot read version {number}: upgrade it"))?;
-        let hosts = version.hosts.iter();
-        let hosts = hosts.filter_map(|it| Some((it.name.clone(), it.address.parse().ok()?)));
-        Ok(Self {
-            source: version.source.clone(),
-            config,
+    /// Returns `None` if `source` has errors. `hosts` has the addresses of its host names.
+    #[must_use]
+    pub fn parse(source: &str, hosts: BTreeMap<String, IpAddr>) -> Option<Self> {
+        let checked = super::check("", source);
+        Some(Self {
+            source: source.to_owned(),
+            config: checked.config?,
             places: checked.places,
-            hosts: hosts.collect(),
+            hosts,
         })
     }
 
     /// Finds a server as the API does: by its name, its short name, its host, or its address.
-    pub(super) fn find(&self, given: &str) -> Result<&Server, String> {
+    ///
+    /// # Errors
+    /// Fails if there is none, or several.
+    pub fn find(&self, given: &str) -> Result<&Server, String> {
         let with_port = given.parse::<SocketAddr>().ok();
         let address = with_port.map(|at| at.ip()).or_else(|| given.parse().ok());
         let address = address.or_else(|| self.hosts.get(given).copied());
@@ -71,13 +87,43 @@ impl Document {
 
     /// Returns the text with a `Server` line and its `AddServer` lines, each after the last of its
     /// kind and indented like it.
-    pub(super) fn add(&self, new: &NewServer) -> Result<String, String> {
+    ///
+    /// # Errors
+    /// Fails if the name is in use, or if the pool, the method or the services are not clear.
+    pub fn add(&self, new: &NewServer) -> Result<String, String> {
+        let like = new.like.as_ref().map(|it| self.find(it)).transpose()?;
+        self.add_to(self.pools_for(new, like)?, new, like)
+    }
+
+    /// Returns the text with only a `Server` line, so the server gets no connections.
+    ///
+    /// # Errors
+    /// Fails if the name is in use, or if the method is not clear.
+    pub fn declare(&self, new: &NewServer) -> Result<String, String> {
+        let like = new.like.as_ref().map(|it| self.find(it)).transpose()?;
+        self.add_to(Vec::new(), new, like)
+    }
+
+    /// Returns the text with an `AddAtm` line after the last one. `host` must be one word.
+    #[must_use]
+    pub fn add_atm(&self, host: &str, is_witness: bool) -> String {
+        let last = self.line(ConfigPath::Atm(
+            self.config.atm_pool.atms.len().saturating_sub(1),
+        ));
+        let flag = if is_witness { " witness" } else { "" };
+        self.with(vec![self.after(&last, "", &format!("AddAtm {host}{flag}"))])
+    }
+
+    fn add_to(
+        &self,
+        pools: Vec<(usize, &ServerPool)>,
+        new: &NewServer,
+        like: Option<&Server>,
+    ) -> Result<String, String> {
         let name = &new.name;
         if self.config.servers.iter().any(|it| it.name == *name) {
             return Err(format!("there is already a server named {name}"));
         }
-        let like = new.like.as_ref().map(|it| self.find(it)).transpose()?;
-        let pools = self.pools_for(new, like)?;
         let last = pools.iter().find_map(|(_, pool)| pool.servers.last());
         let model = like.or_else(|| self.find(&last?.server).ok());
         let mut insertions = vec![self.declaration(&server_line(new, model)?)];
@@ -89,16 +135,24 @@ impl Document {
                 None => self.after(&self.line(ConfigPath::ServerPool(at)), "  ", &line),
             });
         }
+        Ok(self.with(insertions))
+    }
+
+    /// Returns the text with each insertion at its offset.
+    fn with(&self, mut insertions: Vec<(usize, String)>) -> String {
         insertions.sort();
         let mut text = self.source.clone();
         for (at, line) in insertions.iter().rev() {
             text.insert_str(*at, line);
         }
-        Ok(text)
+        text
     }
 
     /// Returns the text without the `Server` and `AddServer` lines of these servers.
-    pub(super) fn remove(&self, names: &BTreeSet<&str>) -> Result<String, String> {
+    ///
+    /// # Errors
+    /// Fails if one of them is a fallback server.
+    pub fn remove(&self, names: &BTreeSet<&str>) -> Result<String, String> {
         for service in &self.config.services {
             if let Some(name) = service.fallback.as_deref().filter(|it| names.contains(it)) {
                 return Err(format!(
@@ -258,6 +312,15 @@ fn offers(
     Ok(copied.iter().map(|it| word(&it.service)).collect())
 }
 
+/// Joins the first `shown_max` names, and counts the others.
+pub fn some_of(names: &[impl AsRef<str>], shown_max: usize) -> String {
+    let shown: Vec<&str> = names.iter().take(shown_max).map(AsRef::as_ref).collect();
+    match names.len() - shown.len() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -289,11 +352,7 @@ EndVirtualHost
 ";
 
     fn document(source: &str) -> Document {
-        let version = v1::GetConfigResponse {
-            source: source.to_owned(),
-            ..Default::default()
-        };
-        Document::parse(&version).unwrap()
+        Document::parse(source, BTreeMap::new()).unwrap()
     }
 
     fn new() -> NewServer {
@@ -315,6 +374,12 @@ EndVirtualHost
             assert_eq!(added, expected.replace('\n', end));
             assert_eq!(document(&added).remove(&["c"].into()).unwrap(), file);
         }
+    }
+
+    #[test]
+    fn an_atm_gets_the_line_end_of_the_file() {
+        let added = document(&FILE.replace('\n', "\r\n")).add_atm("10.0.0.2", true);
+        assert!(added.contains(".1\r\n  AddAtm 10.0.0.2 witness\r\nEndAtmPool"));
     }
 
     #[test]
