@@ -127,6 +127,7 @@ fn prints_the_json() {
         json!({
             "atm": "atm1",
             "by_path": [],
+            "hashing_service_ids": [],
             "counters": {"drop_lease_expired": 7, "never": 0, "transmit": u64::MAX},
             "by_interface": [{"interface": "eth1", "received": 15, "sent": 12, "missed": 1}],
             "by_service": [
