@@ -25,4 +25,4 @@ pub use status::{
     Applied, AtmStatus, FailoverTimeline, Problem, Role, ServerReport, ServerService, Status,
 };
 pub use traffic::{LINES_INTERVAL, OPEN_MAX};
-pub use wait::{eventually, wait_until};
+pub use wait::{eventually, wait_for_text, wait_until};

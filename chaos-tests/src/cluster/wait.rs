@@ -51,3 +51,15 @@ pub fn eventually(
             .ok_or_else(|| "it does not hold".to_owned())
     })
 }
+
+/// Waits until the file at `path` exists and contains `text`.
+pub fn wait_for_text(
+    path: &std::path::Path,
+    text: &str,
+    limit: Duration,
+) -> Result<(), ClusterError> {
+    wait_until(text, limit, || {
+        let found = std::fs::read_to_string(path).unwrap_or_default();
+        found.contains(text).then_some(()).ok_or(found)
+    })
+}

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use chaos_tests::cluster::{
     Cluster, SETTLE_MAX, eventually, only_lines, pair_configuration, steady_configuration,
-    steady_configuration_on, wait_until,
+    steady_configuration_on, wait_for_text, wait_until,
 };
 use chaos_tests::lab::{LINES_PORT, Lab, has_ipv6, read_configuration, ready, twin, write_program};
 use chaos_tests::lines::{Client, Server};
@@ -199,11 +199,7 @@ impl Rig {
 
     #[track_caller]
     fn expect_call(&self, text: &str) {
-        wait_until(text, SETTLE_MAX, || {
-            let calls = self.calls();
-            calls.contains(text).then_some(()).ok_or(calls)
-        })
-        .unwrap();
+        wait_for_text(&self.path("calls"), text, SETTLE_MAX).unwrap();
     }
 
     /// Checks all connections, all frames, and that each promotion had a higher token.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::thread::{self, sleep};
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, eventually, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, eventually, wait_for_text, wait_until};
 use chaos_tests::lab::{ATMD, Lab, ready, write_program};
 use chaos_tests::nemesis::Fault;
 use proto::admin::v1::assessment::Level;
@@ -126,11 +126,7 @@ impl Rig {
 
     #[track_caller]
     fn expect_call(&self, text: &str) {
-        wait_until(text, SETTLE_MAX, || {
-            let calls = self.calls();
-            calls.contains(text).then_some(()).ok_or(calls)
-        })
-        .unwrap();
+        wait_for_text(&self.path("calls"), text, SETTLE_MAX).unwrap();
     }
 
     /// Waits until atm1 is promoted and the others are demoted, and then forgets all calls.
