@@ -91,11 +91,18 @@ pub(crate) fn blocks(text: &str) -> Result<Vec<Block>, String> {
     Ok(found)
 }
 
-/// Checks that the output which a page shows meets the same expectation as the real output.
+/// Checks that the output which a page shows meets the same expectation as the real output, and has
+/// no line that the expectation leaves unchecked.
 fn check_sample(block: Option<&Block>, sample: &str) -> Result<(), String> {
     let expected = block.and_then(|block| block.expected.as_ref());
     let (words, expected) = expected.ok_or("a sample must follow an expectation")?;
-    check_output(sample, expected, !words.is_empty())
+    check_output(sample, expected, !words.is_empty())?;
+    let patterns = || expected.lines().map(str::trim);
+    let mut lines = sample.lines().map(str::trim).filter(|it| !it.is_empty());
+    match lines.find(|line| !patterns().any(|it| matches_pattern(line, it))) {
+        Some(line) => Err(format!("nothing checks the line {line:?}")),
+        None => Ok(()),
+    }
 }
 
 fn tagged(line: usize, language: &str, tags: &[&str], text: String) -> Result<Block, String> {
@@ -206,6 +213,10 @@ mod tests {
             (
                 "```sh host=a\nx\n```\n```text expect\ny\n```\n```text output\nz\n```\n",
                 "no line like",
+            ),
+            (
+                "```sh host=a\nx\n```\n```text expect\ny\n```\n```text output\ny\nz\n```\n",
+                "nothing checks",
             ),
             ("```text host=a\nx\n```\n", "only shown"),
         ] {
