@@ -194,17 +194,18 @@ impl Authority {
 fn leaf_params(identity: &Identity, valid: Duration) -> Result<CertificateParams, KeyError> {
     let mut params = params(identity.name(), valid);
     params.subject_alt_names = vec![SanType::URI(identity.uri().try_into()?)];
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    // Only an ATM may be a TLS server. curl accepts the common name of a certificate without a DNS
+    // name, and a server that joins chooses its own name.
     if identity.role == Role::Peer {
+        let usages = &mut params.extended_key_usages;
+        usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         // TLS libraries require a server certificate to have a DNS name.
         params
             .subject_alt_names
             .push(SanType::DnsName(ATM.try_into()?));
     }
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = vec![
-        ExtendedKeyUsagePurpose::ClientAuth,
-        ExtendedKeyUsagePurpose::ServerAuth,
-    ];
     Ok(params)
 }
 

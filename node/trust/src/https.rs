@@ -190,7 +190,7 @@ fn roots(keys: &Keys) -> Result<RootCertStore, KeyError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Authority, Role};
+    use crate::{Authority, Identity, Role};
 
     fn keys() -> Keys {
         let directory = tempfile::tempdir().unwrap();
@@ -215,6 +215,19 @@ mod tests {
         let alone = Https::from_pem(&Https::generate(&names, None).unwrap(), None).unwrap();
         assert!(alone.is_current(&names, None, now));
         assert!(!alone.is_current(&names, Some(&keys), now));
+    }
+
+    #[test]
+    fn no_key_but_an_atms_can_pose_as_the_https_port() {
+        let authority = Authority::create().unwrap();
+        for role in Role::ALL {
+            let who = Identity::new(role, "atm1.my.org").unwrap();
+            let text = authority.issue(&who, LIFETIME).unwrap();
+            let keys = Keys::from_pem(&text).unwrap();
+            let https = Https::from_pem(&text, None).unwrap();
+            let verified = https.verify_issuer(&keys, SystemTime::now());
+            assert_eq!(verified.is_ok(), role == Role::Peer, "{role}");
+        }
     }
 
     #[test]
