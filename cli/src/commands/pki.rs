@@ -147,7 +147,7 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), CliE
             ))
         };
         let request = owned.next().ok_or_else(authority)?;
-        if owned.next().is_some() {
+        if owned.any(|other| other.serial != request.serial) {
             return Err(CliError::Usage(format!(
                 "{} holds several keys: revoke each serial number that `atmctl pki show` prints",
                 key.display()

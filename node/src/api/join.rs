@@ -13,7 +13,7 @@ use proto::admin::v1::{AdmitHostRequest, AdmitHostResponse};
 use proto::join::v1::{self, join_service_server};
 use tonic::{Request, Response, Status};
 use tracing::info;
-use trust::{Authority, Identity, Issued, KeyError, Role, Token};
+use trust::{Authority, Identity, Issued, JoinSerial, KeyError, Role, Token};
 
 use super::{AdminService, errors, tokens};
 use crate::cluster::Node;
@@ -111,7 +111,8 @@ impl join_service_server::JoinService for JoinService {
         let who = format!("{address} with the token {}", token.id());
         let admitted = access::on_behalf_of(&who, None, self.admin.admit_host(admission));
         let admitted = admitted.await?.into_inner();
-        let key = (!request.dry_run).then(|| key_file(authority, role, &admitted));
+        let serial = JoinSerial::new(token.id(), address);
+        let key = (!request.dry_run).then(|| key_file(authority, role, &admitted, serial));
         let key = key.transpose();
         let key = key.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(v1::JoinResponse {
@@ -149,8 +150,11 @@ fn key_file(
     authority: &Authority,
     role: HostRole,
     host: &AdmitHostResponse,
+    serial: JoinSerial,
 ) -> Result<String, KeyError> {
-    let issue = |role, name: &str| authority.issue(&Identity::new(role, name)?, KEY_LIFETIME);
+    let issue = |role, name: &str| {
+        authority.issue_to_joiner(&Identity::new(role, name)?, KEY_LIFETIME, serial)
+    };
     match role {
         HostRole::Atm => Ok(authority.to_pem()),
         HostRole::Server => issue(Role::Server, &host.name),

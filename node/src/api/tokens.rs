@@ -4,13 +4,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use model::command::{Control, Response as Outcome};
-use model::health::EventKind;
+use model::health::{ClusterEvent, EventKind};
 use model::joining::{Applicant, HostRole, JoinToken, Place, last_member};
 use model::server::Resolved;
 use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1;
 use tonic::Status;
-use trust::{Authority, Keys};
+use tracing::info;
+use trust::{Authority, JoinSerial, Keys};
 
 use super::commit::{author, await_linearizable, commit, refusal_status, require_group};
 use super::{Api, config, errors};
@@ -18,6 +19,10 @@ use crate::cluster::Node;
 use crate::cluster_file::{ClusterFile, peer_address};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
+
+/// A join that is repeated within this time gets no further event, so that a token's holder cannot
+/// push the other events out.
+const REPEAT_MS: u64 = 3600 * 1000;
 
 const LATE: &str = "no quorum committed it in time; it may still take effect: see `atmctl events`";
 
@@ -142,6 +147,14 @@ pub(super) async fn admit_host(
     // A deposed leader may not know that the token has been revoked.
     await_linearizable(node).await?;
     let token = valid_token(node, &request)?;
+    let (id, from) = (&request.token_id, applicant.address);
+    let serial = JoinSerial::new(id, from).to_string();
+    if node.read(|state| state.revoked().contains_key(&serial)) {
+        return Err(Status::unauthenticated(format!(
+            "the key that {from} got with the token {id} is revoked: get a new token with `atmctl \
+             token create` on an ATM"
+        )));
+    }
     let _turn = api.admission_turn.lock().await;
     let (number, file) = node
         .read(|state| {
@@ -179,13 +192,14 @@ pub(super) async fn admit_host(
         }
     }
     if !request.dry_run {
-        let (id, name, address) = (&request.token_id, &place.name, place.address);
-        let used = Control::Note {
-            at_ms: node.unix_ms(),
-            kind: EventKind::TokenUsed,
-            text: format!("{id}, by the {} {name} at {address}", token.role),
+        let key = match token.role {
+            HostRole::Atm => "the CA's key".to_owned(),
+            HostRole::Witness | HostRole::Server => format!("the key {serial}"),
         };
-        commit(node, used, LATE).await?;
+        // A host name has at most 253 bytes, which is more than an event holds.
+        let name: String = place.name.chars().take(64).collect();
+        let text = format!("{id}, by the {} {name} at {from}, for {key}", token.role);
+        record_use(node, text).await?;
     }
     let atms = file.atms().into_iter();
     let atms = atms.filter(|(name, _)| !file.has_witness(name));
@@ -201,6 +215,21 @@ pub(super) async fn admit_host(
         has_joined: outcome.is_some(),
         error: outcome.unwrap_or_default(),
     })
+}
+
+/// Logs and commits the use of a token. The log outlasts the events, and a stolen key can only be
+/// revoked by the serial number in `text`.
+async fn record_use(node: &Node, text: String) -> Result<(), Status> {
+    let (at_ms, kind) = (node.unix_ms(), EventKind::TokenUsed);
+    let is_same = |old: &ClusterEvent| {
+        old.kind == kind && old.text == text && old.at_ms.abs_diff(at_ms) < REPEAT_MS
+    };
+    if node.read(|state| state.events().since(0).any(is_same)) {
+        return Ok(());
+    }
+    info!(target: "audit", token = text, "a token was used");
+    let used = Control::Note { at_ms, kind, text };
+    commit(node, used, LATE).await.map(drop)
 }
 
 fn valid_token(node: &Node, request: &v1::AdmitHostRequest) -> Result<JoinToken, Status> {

@@ -16,7 +16,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::file::{self, Issued, KeyError};
 use crate::identity::{Identity, Role};
-use crate::token::Token;
+use crate::token::{JoinSerial, Token};
 use crate::verifier::Verifier;
 
 /// The validity period of a new CA. A CA cannot be renewed, only replaced, so it should outlive the
@@ -112,8 +112,23 @@ impl Authority {
     /// Issues a certificate for `identity`. Returns PEM text with the certificate, its new private
     /// key and the CA certificates.
     pub fn issue(&self, identity: &Identity, valid: Duration) -> Result<String, KeyError> {
+        self.issue_with(&leaf_params(identity, valid)?)
+    }
+
+    /// Like [`issue`](Self::issue), but with the given serial number.
+    pub fn issue_to_joiner(
+        &self,
+        identity: &Identity,
+        valid: Duration,
+        serial: JoinSerial,
+    ) -> Result<String, KeyError> {
+        let mut params = leaf_params(identity, valid)?;
+        params.serial_number = Some(SerialNumber::from_slice(&serial.0.to_be_bytes()));
+        self.issue_with(&params)
+    }
+
+    fn issue_with(&self, params: &CertificateParams) -> Result<String, KeyError> {
         let key = KeyPair::generate()?;
-        let params = leaf_params(identity, valid)?;
         let certificate = params.signed_by(&key, &self.issuer)?.pem();
         Ok([&certificate, &key.serialize_pem(), &self.certificates]
             .map(String::as_str)

@@ -22,4 +22,4 @@ pub use file::{Issued, KeyError, parse_serial};
 pub use https::Https;
 pub use identity::{BadIdentity, Identity, Role};
 pub use keys::Keys;
-pub use token::{BadToken, Token};
+pub use token::{BadToken, JoinSerial, Token};

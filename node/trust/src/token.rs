@@ -2,6 +2,7 @@
 
 use std::fmt::{self, Write as _};
 use std::io;
+use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -146,6 +147,26 @@ impl fmt::Debug for Token {
     }
 }
 
+/// The serial number of all certificates that one token gives to one address. So the leader can
+/// record it, and one revocation covers any number of repeated joins.
+#[derive(Clone, Copy, Debug)]
+pub struct JoinSerial(pub(crate) u128);
+
+impl JoinSerial {
+    pub fn new(token_id: &str, address: IpAddr) -> Self {
+        let hash = digest(&SHA256, format!("{token_id} {address}").as_bytes());
+        let bytes = hash.as_ref().iter().take(PART_BYTES);
+        Self(bytes.fold(0, |number, byte| (number << 8) | u128::from(*byte)))
+    }
+}
+
+impl fmt::Display for JoinSerial {
+    /// Uses the form of [`Issued::serial`](crate::Issued::serial).
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}", self.0)
+    }
+}
+
 fn pin(certificate: &[u8]) -> String {
     shorten(digest(&SHA256, certificate).as_ref())
 }
@@ -208,11 +229,14 @@ impl ServerCertVerifier for PinnedVerifier {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
     use std::time::Duration;
+
+    use tokio_rustls::rustls::pki_types::pem::PemObject;
 
     use super::*;
     use crate::authority::blocks;
-    use crate::{Authority, Identity, Keys, Role};
+    use crate::{Authority, Identity, Issued, Keys, Role};
 
     fn key_text(authority: &Authority, role: Role) -> String {
         let who = Identity::new(role, "host").unwrap();
@@ -242,6 +266,23 @@ mod tests {
         let token: Token = text.parse().unwrap();
         assert!(!Authority::create().unwrap().has_made(&token));
         assert_eq!(format!("{token:?}"), "ATM1-server-0123abcd-...");
+    }
+
+    #[test]
+    fn the_recorded_serial_number_is_that_of_the_key_and_of_its_renewals() {
+        let authority = Authority::create().unwrap();
+        let who = Identity::new(Role::Server, "host").unwrap();
+        let mut seen = BTreeSet::new();
+        for (id, host) in ["0123abcd", "0123abce"].repeat(32).into_iter().zip(0..) {
+            let serial = JoinSerial::new(id, [10, 0, 0, host / 2].into());
+            let text = authority.issue_to_joiner(&who, Duration::from_hours(1), serial);
+            let keys = Keys::from_pem(&text.unwrap()).unwrap();
+            let renewed = authority.extend(&keys.certificate()).unwrap();
+            let renewed = CertificateDer::from_pem_slice(renewed.as_bytes()).unwrap();
+            assert_eq!(keys.own.serial, serial.to_string());
+            assert_eq!(keys.own.serial, Issued::parse(&renewed).unwrap().serial);
+            assert!(seen.insert(keys.own.serial));
+        }
     }
 
     #[tokio::test]

@@ -185,6 +185,16 @@ fn a_join_that_must_fail_changes_nothing() {
     hosts.wait("atm1", "atmctl atm forget 10.1.0.3");
     hosts.run("atm3", &join(1, &atm));
 
+    // The events suffice to revoke a key, and its token does not give the host another.
+    let serial = "atmctl events | sed -n 's/.*token-used.* serv1 .*for the key //p' | tail -1";
+    let serial = hosts.run("atm1", serial);
+    let shown = hosts.run("serv1", "atmctl pki show /etc/clusterserver/cluster.key");
+    assert!(shown.contains(&format!(" {} ", serial.trim())), "{serial}");
+    hosts.wait("atm1", &format!("atmctl pki revoke {serial}"));
+    hosts.run("serv1", reinstall);
+    hosts.refuses("serv1", &join(1, &server), "is revoked");
+    hosts.run("serv1", &join(1, &hosts.token("atm1", "server")));
+
     let history = hosts.run("atm1", "atmctl config history");
     assert_eq!(history.lines().count(), 2, "{history}");
     let visible = "journalctl -u atmd; atmctl events; atmctl config show; atmctl token list\n\
