@@ -11,6 +11,8 @@ use model::server::{Names, Resolved};
 use proto::admin::v1::admin_service_server::AdminService as _;
 use proto::admin::v1::{AdmitHostRequest, AdmitHostResponse};
 use proto::join::v1::{self, join_service_server};
+use tokio::sync::Mutex;
+use tokio::time::sleep;
 use tonic::{Request, Response, Status};
 use tracing::info;
 use trust::{Authority, Identity, Issued, JoinSerial, KeyError, Role, Token};
@@ -29,15 +31,35 @@ const NAME_BYTES_MAX: usize = 253;
 
 const ADDRESSES_MAX: usize = 256;
 
+/// Old tokens together cost the leader and the audit log at most one call in this time.
+const DOUBTFUL_PAUSE: Duration = Duration::from_millis(200);
+
 #[derive(Clone)]
 pub(crate) struct JoinService {
     admin: AdminService,
     access: Arc<Access>,
+    /// Serializes the pauses of calls whose token this ATM does not know to be valid.
+    doubtful: Arc<Mutex<()>>,
 }
 
 impl JoinService {
-    pub(crate) const fn new(admin: AdminService, access: Arc<Access>) -> Self {
-        Self { admin, access }
+    pub(crate) fn new(admin: AdminService, access: Arc<Access>) -> Self {
+        let doubtful = Arc::default();
+        Self {
+            admin,
+            access,
+            doubtful,
+        }
+    }
+
+    /// Limits the rate of calls with a token that has probably expired or been revoked. Its secret
+    /// stays right for ever, and only the leader can tell, because this ATM may lag behind.
+    async fn delay_if_doubtful(&self, node: &Node, token: &Token) {
+        let until_ms = node.read(|state| state.tokens().get(token.id()).map(|it| it.until_ms));
+        if until_ms.is_none_or(|until_ms| until_ms <= node.unix_ms()) {
+            let _turn = self.doubtful.lock().await;
+            sleep(DOUBTFUL_PAUSE).await;
+        }
     }
 
     fn renew(&self, request: &Request<impl AsRef<[u8]>>) -> Result<String, Status> {
@@ -98,6 +120,7 @@ impl join_service_server::JoinService for JoinService {
             let why = "a name is too long, or there are too many addresses";
             return Err(Status::invalid_argument(why));
         }
+        self.delay_if_doubtful(node, &token).await;
         let admission = Request::new(AdmitHostRequest {
             token_id: token.id().to_owned(),
             role: role.to_string(),

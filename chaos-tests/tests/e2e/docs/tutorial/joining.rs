@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{SETTLE_MAX, wait_until};
 use chaos_tests::injectors::ClockPage;
@@ -129,6 +129,21 @@ fn a_join_that_must_fail_changes_nothing() {
     ] {
         hosts.refuses("atm2", &join(1, token), words);
     }
+    // Ten calls with an old token take their turns, even if they come at once.
+    let one = format!(
+        "printf '\\0\\0\\0\\0\\{:o}\\n\\{:o}{revoked}' | curl -ski --data-binary @- \
+         -H content-type:application/grpc --connect-to ::10.1.0.1:7410 \
+         https://join.atm.invalid/atm.join.v1.JoinService/Join",
+        revoked.len() + 2,
+        revoked.len()
+    );
+    let start = Instant::now();
+    let replies = hosts.run(
+        "atm2",
+        &format!("for _ in $(seq 10); do {one} & done; wait"),
+    );
+    assert!(replies.contains("revoked"), "{replies}");
+    assert!(start.elapsed() >= Duration::from_secs(2));
     let as_nobody = format!("runuser -u nobody -- {}", join(1, &atm));
     hosts.refuses("atm2", &as_nobody, "as root");
     hosts.refuses("atm2", &join(3, &atm), "cannot reach");
