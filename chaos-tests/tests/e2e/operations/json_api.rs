@@ -160,10 +160,9 @@ fn every_method_is_served_and_every_mistake_has_its_status() {
 
     let bearer = format!("curl -ski -H \"Authorization: Bearer $(cat token)\" {API}");
     site.run("atmctl console --token >token");
-    site.expect(
-        &format!("{bearer}/OpenConsole -d {{}}"),
-        "cannot create another",
-    );
+    for call in ["OpenConsole -d {}", r#"CreateToken -d '{"role": "atm"}'"#] {
+        site.expect(&format!("{bearer}/{call}"), "cannot create another");
+    }
     let sign_out = bearer.replace("/api/v1", "/session -X DELETE");
     site.expect(&sign_out, "200 OK");
     site.expect(&format!("{bearer}/GetStatus"), "HTTP/1.1 401");

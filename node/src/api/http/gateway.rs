@@ -43,7 +43,8 @@ impl Web {
     ) -> Result<HttpResponse, Failure> {
         let caller = credential.caller(&self.sessions)?;
         let method = find_method(name, &request)?;
-        if credential.is_token() && name == "OpenConsole" {
+        // Both calls would give access that outlasts the session.
+        if credential.is_token() && ["OpenConsole", "CreateToken"].contains(&name) {
             let why = "a token cannot create another one: use a key, or atmctl on an ATM";
             return Err(Status::permission_denied(why).into());
         }
