@@ -7,11 +7,13 @@ use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
 use std::net::IpAddr;
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
+use rustix::fs::Mode;
+use rustix::process::umask;
 use serde::Deserialize;
 use tokio::signal::unix::{SignalKind, signal};
 use toml::{Table, Value};
@@ -77,6 +79,8 @@ impl Host {
         if !rustix::process::geteuid().is_root() {
             return Err(CliError::Usage("run this command as root".to_owned()));
         }
+        // The daemon inherits the mask. A stricter one would keep the group `atm` from its socket.
+        umask(Mode::from_raw_mode(0o022));
         let lock = fs::create_dir_all(DIRECTORY).and_then(|()| File::open(DIRECTORY));
         let lock = lock.map_err(unwritable(Path::new(DIRECTORY)))?;
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
@@ -129,7 +133,7 @@ impl Host {
         let path = self.paths.cluster_config.clone();
         let is_ours = self.written.iter().any(|(written, _)| *written == path);
         if let Some(old) = read(&path)?.filter(|old| !is_ours && old != source.as_bytes()) {
-            let copy = path.with_added_extension("old");
+            let copy = name_of_copy(&path);
             self.write(&copy, &old, 0o600)?;
             progress(format_args!(
                 "Kept the earlier configuration as {}",
@@ -288,10 +292,21 @@ fn with_options(text: &str, options: &HostArgs) -> Result<String, CliError> {
     ))
 }
 
-/// Replaces a file atomically and durably. `mode` applies only if the file is new.
+/// Returns `PATH.old`, or `PATH.old.N` if that is taken. After a killed command, the first copy may
+/// be all that is left of the operator's file.
+fn name_of_copy(path: &Path) -> PathBuf {
+    let (mut copy, mut number) = (path.with_added_extension("old"), 0);
+    while copy.symlink_metadata().is_ok() {
+        number += 1;
+        copy = path.with_added_extension(format!("old.{number}"));
+    }
+    copy
+}
+
+/// Replaces a file atomically and durably. An existing file keeps its owner and its mode.
 fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let mode = path.metadata().map_or(mode, |old| old.permissions().mode());
+    let old = path.metadata().ok();
     let beside = path.with_added_extension("new");
     remove(&beside)?;
     let write = || {
@@ -300,6 +315,10 @@ fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
             .create_new(true)
             .mode(mode)
             .open(&beside)?;
+        if let Some(old) = &old {
+            fchown(&file, Some(old.uid()), Some(old.gid()))?;
+            file.set_permissions(old.permissions())?;
+        }
         file.write_all(bytes)?;
         file.sync_all()?;
         fs::rename(&beside, path)
@@ -345,7 +364,23 @@ fn invalid_settings(error: toml::de::Error) -> CliError {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
+
+    #[test]
+    fn a_file_keeps_its_mode_and_a_copy_never_replaces_another() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a.conf");
+        fs::write(&path, "old").unwrap();
+        fs::set_permissions(&path, PermissionsExt::from_mode(0o666)).unwrap();
+        replace(&path, b"new", 0o600).unwrap();
+        assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o666);
+        for name in ["a.conf.old", "a.conf.old.1", "a.conf.old.2"] {
+            assert_eq!(name_of_copy(&path), directory.path().join(name));
+            fs::write(name_of_copy(&path), "copy").unwrap();
+        }
+    }
 
     #[test]
     fn options_are_added_before_the_tables_and_never_override_a_setting() {
