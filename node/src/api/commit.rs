@@ -83,9 +83,9 @@ pub(super) async fn await_linearizable(node: &Node) -> Result<(), Status> {
     let confirmed = node.raft.ensure_linearizable(ReadPolicy::ReadIndex);
     match tokio::time::timeout(READ_TIMEOUT, confirmed).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(errors::try_again(format!(
-            "no majority of the ATMs confirms this one as their leader ({error}); with `local` it says what it has applied"
-        ))),
+        Ok(Err(_)) => Err(errors::try_again(
+            "no majority of the ATMs confirms this one as their leader; with `local` it says what it has applied",
+        )),
         Err(_) => Err(errors::try_again(format!(
             "no majority of the ATMs answered within {READ_TIMEOUT:?}; with `local` this one says what it has applied"
         ))),
