@@ -296,6 +296,7 @@ impl HealthTask {
         let now = tokio::time::Instant::now();
         if self.can_report() && self.report.try_start(now) {
             self.send_report();
+            self.report.finish(now);
         }
         let Some(ownership) = self.judging.as_ref().map(|(ownership, _)| *ownership) else {
             return;
@@ -314,9 +315,11 @@ impl HealthTask {
             self.run_scripts(ownership);
             self.end_blocks();
         }
+        let now = tokio::time::Instant::now();
         if self.judgement.try_start(now) {
             self.judge(ownership);
             self.propose_roles(ownership);
+            self.judgement.finish(now);
         }
     }
 

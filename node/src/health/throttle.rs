@@ -8,6 +8,9 @@ use tokio::time::Instant;
 /// failures, but short compared with a check interval.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The longest pause after a slow run. It is well below the silence that costs an ATM its vote.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
 /// Starts requested work at most once per [`MIN_INTERVAL`].
 #[derive(Debug)]
 pub(super) struct Throttle {
@@ -37,6 +40,14 @@ impl Throttle {
         try_start
     }
 
+    /// Pauses for three times as long as the run that `began` has taken. Otherwise a run that
+    /// outlasts [`MIN_INTERVAL`] would be due again after each single request.
+    pub(super) fn finish(&mut self, began: Instant) {
+        let now = Instant::now();
+        let pause = PAUSE_MAX.min(3 * now.duration_since(began));
+        self.not_before = self.not_before.max(now + pause);
+    }
+
     /// Waits until [`try_start`](Self::try_start) would succeed.
     pub(super) async fn ready(&self) {
         if self.is_due {
@@ -50,6 +61,20 @@ impl Throttle {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_run_is_followed_by_a_longer_pause() {
+        for (took_ms, pause_ms) in [(10, 90), (200, 600), (5000, 1000)] {
+            let began = Instant::now();
+            let mut throttle = Throttle::new(began);
+            throttle.request();
+            assert!(throttle.try_start(began));
+            tokio::time::advance(Duration::from_millis(took_ms)).await;
+            throttle.finish(began);
+            let pause = throttle.not_before - Instant::now();
+            assert_eq!(pause, Duration::from_millis(pause_ms));
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_first_request_runs_at_once_and_later_ones_are_coalesced() {
