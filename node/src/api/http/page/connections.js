@@ -24,7 +24,7 @@ export async function loadConnections(tokens = []) {
   try {
     const messages = await callStream("ListConnections", request);
     const connections = messages.flatMap((message) => message.connections);
-    const silent = new Set(messages.flatMap((message) => message.silent_atms));
+    const silent = new Set(messages.flatMap((message) => message.silent_atms ?? []));
     page = { ...messages.at(-1), connections, silent: [...silent], at: clusterNow() };
   } catch (failure) {
     error = failure;
@@ -56,7 +56,7 @@ export function renderConnections() {
 
 function connectionTable(connections) {
   const heads = ["Client", "VIP", "Service", "Server", "State", "Age", "Idle"];
-  const hasAtms = connections.some(({ atms }) => atms.length > 0);
+  const hasAtms = connections.some(({ atms }) => atms?.length > 0);
   return table("connections", hasAtms ? [...heads, "ATM"] : heads, connections.map((it) => [
     it.client,
     it.vip,
@@ -65,6 +65,6 @@ function connectionTable(connections) {
     it.state ? badge({ word: it.state, tone: STATE_TONES[it.state] ?? "plain" }) : "?",
     it.state ? formatDuration(it.age_ms) : "?",
     it.state ? formatDuration(it.idle_ms) : "?",
-    ...(hasAtms ? [it.atms.join(", ")] : []),
+    ...(hasAtms ? [it.atms?.join(", ")] : []),
   ]));
 }
