@@ -74,7 +74,9 @@ export function headline() {
   const promise = tie_breaker?.address
     ? ` · tie-breaker ${tie_breaker.address}; ${tie_breaker.promise}` : "";
   const role = alone ? "serves alone" : "is active";
-  return condition(`${level}: ${active} ${role}`, tone, lease + promise);
+  const { length } = assessment.problems;
+  const cause = length > 0 ? `${plural(length, "problem")} · ` : "";
+  return condition(`${level}: ${cause}${active} ${role}`, tone, lease + promise);
 }
 
 function summary() {
