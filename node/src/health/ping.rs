@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use surge_ping::{Client, Config, ICMP, PingIdentifier, PingSequence, SurgeError};
+use surge_ping::{Client, Config, ICMP, IcmpPacket, PingIdentifier, PingSequence, SurgeError};
 use tracing::warn;
 
 use super::error::{CheckError, Reason};
@@ -32,6 +32,27 @@ impl Pinger {
         let Some(client) = self.socket(address) else {
             return Err(CheckError::Local(Reason::PingNotPermitted));
         };
+        let mut answer = self.request(client, address, timeout).await?;
+        // A redirect hides the reply that follows it, and routers limit their rate.
+        if matches!(icmp_type(&answer), IcmpType::Redirect) {
+            answer = self.request(client, address, timeout).await?;
+        }
+        let (kind, code) = match &answer {
+            _ if matches!(icmp_type(&answer), IcmpType::EchoReply) => return Ok(()),
+            IcmpPacket::V4(it) => (it.get_icmp_type().0, it.get_icmp_code().0),
+            IcmpPacket::V6(it) => (it.get_icmpv6_type().0, it.get_icmpv6_code().0),
+        };
+        let why = format!("the host is unreachable (ICMP type {kind}, code {code})");
+        Err(CheckError::Failed(Reason::Ping(why)))
+    }
+
+    /// Sends one echo request. The answer is its reply, or an ICMP error that quotes it.
+    async fn request(
+        &self,
+        client: &Client,
+        address: IpAddr,
+        timeout: Duration,
+    ) -> Result<IcmpPacket, CheckError> {
         // Each ping gets its own sequence number, so a late reply cannot match a later ping, even
         // if two `Server` lines share an address. A number is reused only long after its ping has
         // timed out.
@@ -40,7 +61,7 @@ impl Pinger {
         let mut pinger = client.pinger(address, identifier).await;
         pinger.timeout(timeout);
         match pinger.ping(sequence, PAYLOAD).await {
-            Ok(_reply) => Ok(()),
+            Ok((answer, _round_trip)) => Ok(answer),
             Err(SurgeError::Timeout { .. }) => {
                 Err(CheckError::Failed(Reason::PingTimeout(timeout)))
             }
@@ -64,6 +85,27 @@ impl Pinger {
                 .ok()
         };
         socket.get_or_init(open).as_ref()
+    }
+}
+
+enum IcmpType {
+    EchoReply,
+    Redirect,
+    Error,
+}
+
+/// Classifies an answer by the types of RFC 792, RFC 4443 §4.2 and RFC 4861 §4.5.
+fn icmp_type(answer: &IcmpPacket) -> IcmpType {
+    let (kind, echo_reply, redirect) = match answer {
+        IcmpPacket::V4(it) => (it.get_icmp_type().0, 0, 5),
+        IcmpPacket::V6(it) => (it.get_icmpv6_type().0, 129, 137),
+    };
+    if kind == echo_reply {
+        IcmpType::EchoReply
+    } else if kind == redirect {
+        IcmpType::Redirect
+    } else {
+        IcmpType::Error
     }
 }
 

@@ -84,3 +84,21 @@ fn a_drain_waits_for_the_clients_and_the_server_sees_it() {
     assert!(lines.finish(SETTLE_MAX).is_unbroken());
     sees("atm2", drain, "drained: serv1, serv2");
 }
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn an_icmp_error_is_no_reply_to_a_ping() {
+    if !ready() {
+        return;
+    }
+    let cluster = Cluster::start().unwrap();
+    let rules = "add table ip t; add chain ip t input { type filter hook input priority 0; }; \
+                 add rule ip t input icmp type echo-request reject with icmp type host-unreachable";
+    let host = cluster.lab().host("serv1").unwrap();
+    host.capture_stdout(["nft", rules]).unwrap();
+    let status = cluster.wait_for("serv1 to be down", &["atm1"], SETTLE_MAX, |status| {
+        let down = status.servers[0].down.as_ref();
+        down.is_some_and(|it| it.reason.contains("ICMP type 3, code 1"))
+    });
+    status.unwrap();
+}
