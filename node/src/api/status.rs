@@ -269,9 +269,10 @@ impl StatusSources {
         if leads
             && !is_active
             && heard_active.is_none()
-            && state
-                .ownership()
-                .is_some_and(|ownership| ownership.name == self.node.local.name)
+            && state.ownership().is_some_and(|ownership| {
+                let timeline = self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
+                ownership.name == self.node.local.name && has_served(&timeline, ownership.epoch)
+            })
         {
             let name = &self.node.local.name;
             notices.push(format!(
@@ -417,6 +418,11 @@ impl StatusSources {
     }
 }
 
+/// Returns false while the winner of an election still waits for its first lease in `epoch`.
+fn has_served(timeline: &Timeline, epoch: model::ids::Epoch) -> bool {
+    timeline.epoch == epoch && timeline.claimed > model::Instant::BOOT
+}
+
 fn tracked_check(check: proto::peer::v1::TrackedCheck) -> v1::TrackedCheckStatus {
     let state = match check.up {
         Some(true) => "up",
@@ -451,4 +457,22 @@ fn held_back(state: &State, members: &[(u64, Atm)]) -> Option<String> {
          atmd: {holders}",
         state.level()
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use model::ids::Epoch;
+
+    use super::*;
+
+    #[test]
+    fn an_atm_that_waits_for_older_leases_has_not_served() {
+        let mut timeline = Timeline {
+            epoch: Epoch(2),
+            ..Timeline::default()
+        };
+        assert!(!has_served(&timeline, Epoch(2)));
+        timeline.claimed = model::Instant::BOOT + Duration::from_secs(1);
+        assert!(has_served(&timeline, Epoch(2)) && !has_served(&timeline, Epoch(3)));
+    }
 }
