@@ -15,17 +15,24 @@
   changed_when: false
   check_mode: false
 
-# Ansible runs the includes of a loop one after the other, and each applies to one host. The active
-# ATM is last, so that there is only one switchover.
-- name: Restart one host at a time
+- name: Note whether and when this host restarts
+  ansible.builtin.set_fact:
+    _atm_must_restart: >-
+      {{ not ansible_check_mode and (_atm_install is changed or _atm_toml is changed) }}
+    _atm_is_active: "{{ ': active' in _atm_status.stdout }}"
+
+# Ansible runs includes with different loop items one after the other, but in the order of the
+# inventory. So the active ATM needs a task of its own to be last, which saves a switchover.
+- name: Restart the other hosts, one at a time
   ansible.builtin.include_tasks: restart.yml
-  vars:
-    _atm_active: >-
-      {{ ansible_play_batch | zip(ansible_play_batch | map('extract', hostvars, '_atm_status'))
-         | selectattr('1.stdout', 'search', ': active') | map('first') | list }}
-  loop: "{{ ansible_play_batch | reject('in', _atm_active) | list + _atm_active }}"
+  loop: ["{{ inventory_hostname }}"]
   loop_control:
     loop_var: _atm_turn
-  when:
-    - _atm_turn == inventory_hostname and not ansible_check_mode
-    - _atm_install is changed or _atm_toml is changed
+  when: _atm_must_restart and not _atm_is_active
+
+- name: Restart the active ATM
+  ansible.builtin.include_tasks: restart.yml
+  loop: ["{{ inventory_hostname }}"]
+  loop_control:
+    loop_var: _atm_turn
+  when: _atm_must_restart and _atm_is_active
