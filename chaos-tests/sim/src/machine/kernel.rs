@@ -100,7 +100,11 @@ impl HostFloating for Kernel {
             let is_held = spec.addresses.iter().any(|address| address.is_held);
             state.fence = state.lease.clone().filter(|_| !spec.addresses.is_empty());
             state.address_until = is_held.then(|| self.clock.now() + LIFETIME);
-            FloatingReport::default()
+            let absent = spec.addresses.iter().filter(|address| !address.is_held);
+            FloatingReport {
+                absent: absent.map(|it| it.address).collect(),
+                ..FloatingReport::default()
+            }
         })
     }
 
