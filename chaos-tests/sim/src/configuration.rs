@@ -19,6 +19,9 @@ pub(crate) const FLOATING: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 101);
 pub(crate) const TIE_BREAKER: (MacAddr, Ipv4Addr) =
     (MacAddr([2, 0, 0, 0, 3, 1]), Ipv4Addr::new(10, 0, 0, 254));
 pub(crate) const HEARTBEAT_MS: u64 = 100;
+/// The `ConnectionTimeout` of some runs behind ECMP. An ATM that has seen only the SYN of a
+/// connection then leaves its record during the run.
+pub(crate) const SHORT_TIMEOUT_MS: u64 = 2000;
 pub(crate) const PORT: u16 = 7000;
 /// The number of real servers. No fault concerns the first, so the service always has one.
 pub(crate) const SERVERS: u8 = 4;
@@ -106,7 +109,10 @@ pub(crate) enum Scheduler {
 impl Scheduler {
     /// Returns the scheduler for a seed, or one with which `target` can show.
     pub(crate) fn choose(seed: u64, target: Option<Bug>) -> Self {
-        let needs_homes = |bug| concerns_homes(bug) || concerns_shared_vips(bug);
+        // These bugs concern records, and `wrr` makes one for every connection.
+        let of_records = [Bug::AnyUserCloses, Bug::ForwardWithoutJoin];
+        let needs_homes =
+            |bug| concerns_homes(bug) || (concerns_shared_vips(bug) && !of_records.contains(&bug));
         match (target.map(needs_homes), seed % 3) {
             (Some(false), _) | (None, 0) => Self::Wrr,
             (Some(true) | None, 2) => Self::Auto,
@@ -204,6 +210,8 @@ pub(crate) fn neighbour(iface: usize, address: Ipv4Addr) -> Option<MacAddr> {
 pub(crate) struct Pool {
     pub(crate) cluster: Cluster,
     pub(crate) scheduler: Scheduler,
+    /// Whether `ConnectionTimeout` is [`SHORT_TIMEOUT_MS`] instead of an hour.
+    pub(crate) has_short_timeout: bool,
     /// A bit for each server that new versions omit, or for the spare server if they have it.
     pub(crate) toggled: Rc<Cell<u8>>,
     /// The total number of ATMs.
@@ -287,10 +295,14 @@ pub(crate) fn text(pool: &Pool, value: u64) -> String {
         Cluster::Ecmp => (" announce=bgp active=all".to_owned(), None),
         Cluster::Holders => (prefer(0), Some(prefer(1))),
     };
+    let timeout = match pool.has_short_timeout {
+        true => SHORT_TIMEOUT_MS / 1000,
+        false => 3600,
+    };
     let _ = write!(
         text,
         "  HeartBeatDelay {HEARTBEAT_MS}ms\n  MaxLostHeartbeats 3\n  NumConnections 20000\n  \
-         ConnectionTimeout 3600\nEndAtmPool\n\
+         ConnectionTimeout {timeout}\nEndAtmPool\n\
          VirtualHost sim{options}\n  Address {VIP}\n  AddAtmPool ATMs\n  AddServerPool Pool\nEndVirtualHost\n"
     );
     if let Some(options) = floating {

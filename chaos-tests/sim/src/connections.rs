@@ -69,6 +69,8 @@ pub(crate) struct Acknowledged {
 
 #[derive(Default)]
 pub(crate) struct Connections {
+    /// Whether every client completes its handshake at once. Otherwise only idle ones do.
+    acks_at_once: bool,
     all: BTreeMap<Endpoint, Connection>,
     next: u16,
     /// The clients that were acknowledged since [`Self::take_new`].
@@ -78,6 +80,13 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
+    pub(crate) fn new(acks_at_once: bool) -> Self {
+        Self {
+            acks_at_once,
+            ..Self::default()
+        }
+    }
+
     /// Adds a connection whose first SYN is due at once. After its handshake, it sends nothing for
     /// `idle_ms`.
     pub(crate) fn open(&mut self, now_ms: u64, idle_ms: u64) {
@@ -167,7 +176,7 @@ impl Connections {
             None if segment.flags == SYN => {
                 (connection.server, connection.only_at) = (Some(server), only_at);
                 self.new.push(client);
-                if connection.idle_ms > 0 {
+                if connection.idle_ms > 0 || self.acks_at_once {
                     connection.next_ms = now_ms;
                 }
             }

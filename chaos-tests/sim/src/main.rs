@@ -236,7 +236,8 @@ fn first_violation(options: &Options, seeds: u64, bug: Bug) -> Result<Option<Str
                 .arg("--control")
                 .output()?;
             if !control.status.success() {
-                let command = format!("sim run --seed {seed} --bug {bug} --control");
+                let ms = options.ms;
+                let command = format!("sim run --seed {seed} --ms {ms} --bug {bug} --control");
                 return Err(format!("a run fails without any planted bug: {command}").into());
             }
             let message = violation["message"].as_str().unwrap_or_default();

@@ -110,6 +110,12 @@ impl Plan {
         }
     }
 
+    fn has_short_timeout(&self) -> bool {
+        let is_wanted = |bug| bug == Bug::AnyUserCloses;
+        let is_drawn = self.seed.is_multiple_of(2);
+        self.cluster == Cluster::Ecmp && self.target.map_or(is_drawn, is_wanted)
+    }
+
     fn atms(&self, rng: &mut Pcg64) -> usize {
         let atms = if rng.random_ratio(1, 4) { 5 } else { 3 };
         if self.cluster == Cluster::Pair {
@@ -264,6 +270,7 @@ impl<'a> World<'a> {
         let pool = Pool {
             cluster: plan.cluster,
             scheduler: plan.scheduler,
+            has_short_timeout: plan.has_short_timeout(),
             toggled: Rc::default(),
             atms: count,
             has_witness: has_witness && count > 2,
@@ -354,7 +361,8 @@ impl<'a> World<'a> {
             checker: Checker::default(),
             promises: Promises::new(count),
             node_leases: NodeLeases::new(plan.seed, count),
-            connections: Connections::default(),
+            // Behind ECMP, the ACK may reach an ATM that has not heard of the SYN yet.
+            connections: Connections::new(plan.cluster == Cluster::Ecmp),
             tables: Tables::default(),
             late_replies: Vec::new(),
             history,

@@ -40,7 +40,11 @@ fn round(rng: &mut Pcg64, atms: usize, only_crashes: bool) -> Vec<(u64, Fault)> 
     let mut faults = vec![(500, failure(rng, atms, only_crashes))];
     for _ in 0..rng.random_range(1..=2) {
         let at_ms = rng.random_range(400..700);
-        faults.push((at_ms, change_of_server(rng)));
+        let change = change_of_server(rng);
+        faults.push((at_ms, change));
+        if let Fault::Drain { for_ms, .. } = change {
+            faults.extend(handshakes_around(at_ms).chain(handshakes_around(at_ms + for_ms)));
+        }
         // A second change may overtake the records that were proposed after the first.
         if rng.random() {
             faults.push((at_ms + rng.random_range(0..400), change_of_server(rng)));
@@ -63,6 +67,14 @@ fn round(rng: &mut Pcg64, atms: usize, only_crashes: bool) -> Vec<(u64, Fault)> 
         faults.push((rng.random_range(0..1000), Fault::Reconnect { one_in }));
     }
     faults
+}
+
+/// Opens connections while the ATMs apply a change that is requested at `at_ms`, and sends their
+/// SYNs and ACKs to different ATMs.
+fn handshakes_around(at_ms: u64) -> impl Iterator<Item = (u64, Fault)> {
+    let (count, idle_ms) = (2, 3000);
+    let bursts = (1..=12).map(move |step| (at_ms + 4 * step, Fault::Burst { count, idle_ms }));
+    bursts.chain([(at_ms, Fault::Spray { for_ms: 100 })])
 }
 
 fn failure(rng: &mut Pcg64, atms: usize, only_crashes: bool) -> Fault {

@@ -12,7 +12,7 @@ use model::ids::Epoch;
 
 use super::{World, mix};
 use crate::checker::{FENCING, FLOATING_ADDRESS, LEASES, NO_GAP};
-use crate::configuration::{Cluster, FLOATING, VIP};
+use crate::configuration::{Cluster, FLOATING, SHORT_TIMEOUT_MS, VIP};
 use crate::fault::Fault;
 use crate::frames::Segment;
 
@@ -38,6 +38,8 @@ pub(super) struct NodeLeases {
     /// The newest holding under which a frame was sent for the VIP.
     newest_holding: Option<Epoch>,
     router_lag_ms: u64,
+    /// A bit for each server that a fault has added or removed.
+    toggled: u8,
 }
 
 #[derive(Clone, Default)]
@@ -60,6 +62,7 @@ impl NodeLeases {
             disturbed_at: 0,
             newest_holding: None,
             router_lag_ms: seed * 37 % ROUTER_LAG_MS,
+            toggled: 0,
         }
     }
 
@@ -167,6 +170,21 @@ impl World<'_> {
         if self.plan.cluster == Cluster::Holders {
             self.check_single_holders();
         }
+        self.node_leases.toggled |= self.pool.toggled.get();
+        if self.pool.has_short_timeout && self.now_ms.is_multiple_of(100) {
+            self.abandon_expired();
+        }
+    }
+
+    /// Abandons the connections that may expire, even on a fast clock: those that are idle in their
+    /// handshake, or on a server that has been removed (ADR-0016).
+    fn abandon_expired(&mut self) {
+        let oldest_ms = self.now_ms.saturating_sub(SHORT_TIMEOUT_MS * 4 / 5);
+        let toggled = self.node_leases.toggled;
+        self.connections.abandon(|it, _| {
+            let may_expire = it.forwarded_ms == 0 || toggled & (1 << it.server) != 0;
+            may_expire && it.opened_ms.max(it.forwarded_ms) < oldest_ms
+        });
     }
 
     fn check_lease_and_route(&mut self, atm: usize) {
