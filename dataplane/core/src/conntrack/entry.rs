@@ -7,6 +7,7 @@ use conf::Protocol;
 use model::Instant;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
+use model::node_leases::supervisor::LAG_MAX;
 use model::sharing::Users;
 
 use super::held::SlotId;
@@ -18,6 +19,10 @@ use crate::fast_path::EntryOwner;
 /// How long a connection's first packets may wait for its sync record. After 1 s the client
 /// retransmits its SYN (RFC 6298 §2.1), which starts a new attempt.
 pub(super) const HOLD_MAX: Duration = Duration::from_secs(1);
+/// The same for a shared address, where only the reply to a waiting packet gives the right to
+/// forward (ADR-0037). An ATM keeps its lease while it lags by up to [`LAG_MAX`], and a request may
+/// have to wait for an earlier one.
+pub(super) const SHARED_HOLD_MAX: Duration = LAG_MAX.saturating_mul(2);
 /// The longest UDP flow that is treated as a single request and reply, such as the A and AAAA
 /// queries of a DNS lookup. A flow that lasts longer is considered established.
 const EXCHANGE_MAX: Duration = Duration::from_secs(2);

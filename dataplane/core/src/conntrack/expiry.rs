@@ -6,7 +6,7 @@ use conf::Protocol;
 use model::Instant;
 
 use super::Connections;
-use super::entry::{FlowState, GRACE, HOLD_MAX, LINGER};
+use super::entry::{FlowState, GRACE, HOLD_MAX, LINGER, SHARED_HOLD_MAX};
 use super::wheel::ExpiryQueue;
 use crate::FlowKey;
 
@@ -177,7 +177,12 @@ impl Connections {
                 continue;
             }
             let stays = self.offers.contains(&entry.offer());
-            let end = seen + if waits { HOLD_MAX } else { self.timeout };
+            let limit = match waits {
+                true if self.duties.slot(entry.flow.service()).is_some() => SHARED_HOLD_MAX,
+                true => HOLD_MAX,
+                false => self.timeout,
+            };
+            let end = seen + limit;
             if end > now {
                 self.wheel.schedule(id, end);
             } else if waits {

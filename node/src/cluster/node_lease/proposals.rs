@@ -3,10 +3,12 @@
 //! The leader returns no result. The proposer applies the same entry, and takes the result from its
 //! own state machine, whose data plane then has the change.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use model::command::{Command, Control, Response};
 use model::ids::{Epoch, NodeId};
+use model::node_leases::supervisor::LAG_MAX;
 use model::state::State;
 use openraft::async_runtime::WatchReceiver;
 use proto::peer::v1;
@@ -38,11 +40,19 @@ impl Node {
         }
         let stored = self.state_machine.stored(command);
         let applied = self.state_machine.outcome_of(stored.clone());
+        let is_committed = AtomicBool::new(false);
+        let expired = async {
+            sleep(timeout).await;
+            // An ATM keeps its lease while it lags this long, so it must still get its results.
+            if is_committed.load(Ordering::Relaxed) {
+                sleep(LAG_MAX).await;
+            }
+        };
         tokio::select! {
             biased;
             Ok(outcome) = applied => Ok(outcome),
-            outcome = self.submit(command, &stored, timeout) => outcome,
-            () = sleep(timeout) => Err(ProposeError::Timeout(timeout)),
+            outcome = self.submit((command, &stored), timeout, &is_committed) => outcome,
+            () = expired => Err(ProposeError::Timeout(timeout)),
         }
     }
 
@@ -74,9 +84,9 @@ impl Node {
     /// Raft or fork, or with a leader's refusal.
     async fn submit(
         &self,
-        command: &Command,
-        stored: &StoredCommand,
+        (command, stored): (&Command, &StoredCommand),
         timeout: Duration,
+        is_committed: &AtomicBool,
     ) -> Result<(Response, u64), ProposeError> {
         let mut metrics = self.raft.server_metrics();
         loop {
@@ -100,7 +110,7 @@ impl Node {
             tokio::select! {
                 () = self.state_machine.forked() => {}
                 outcome = replaced => outcome?,
-                outcome = self.send_to_leader(leader, stored, timeout) => outcome?,
+                outcome = self.send_to_leader(leader, stored, timeout, is_committed) => outcome?,
             }
         }
     }
@@ -111,6 +121,7 @@ impl Node {
         leader: Option<u64>,
         stored: &StoredCommand,
         timeout: Duration,
+        is_committed: &AtomicBool,
     ) -> Result<(), ProposeError> {
         let peer = leader.and_then(|id| self.peers.named(&self.name_of(NodeId(id))));
         if let Some((target, peer)) = leader.zip(peer) {
@@ -121,8 +132,10 @@ impl Node {
                 command: stored.0.clone(),
             };
             match peer.propose(request, timeout).await {
-                // The entry is committed, and this ATM is about to apply it.
-                Ok(()) => sleep(timeout).await,
+                Ok(()) => {
+                    is_committed.store(true, Ordering::Relaxed);
+                    sleep(timeout + LAG_MAX).await;
+                }
                 Err(status) => {
                     if [Code::InvalidArgument, Code::ResourceExhausted].contains(&status.code()) {
                         return Err(ProposeError::Raft(status.message().to_owned()));

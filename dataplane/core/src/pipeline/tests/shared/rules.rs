@@ -53,6 +53,17 @@ fn in_a_watched_slot_old_connections_stay_and_new_ones_move() {
 }
 
 #[test]
+fn an_atm_that_lags_as_long_as_its_lease_allows_still_joins() {
+    let (mut cluster, port) = changed();
+    assert_eq!(cluster.receive(1, &segment(port, ACK)), Verdict::Held);
+    cluster.sent(1);
+    cluster.pass(model::node_leases::supervisor::LAG_MAX);
+    cluster.serve(1);
+    assert_eq!(cluster.sent(1), [0]);
+    assert_eq!(cluster.at_once(1, &segment(port, ACK)), 0);
+}
+
+#[test]
 fn a_flow_entry_ends_when_its_slot_becomes_watched() {
     let (_, port) = changed();
     let mut cluster = Cluster::new("auto");
