@@ -82,7 +82,7 @@ impl Forwarder {
         let mut found = self.flows.connections.find_current(flow);
         if let Some(id) = found {
             if self.flows.connections.binding(id).is_err() {
-                self.flows.waits.note_packet(flow, segment);
+                self.flows.waits.note_packet(flow, segment, now);
                 return self.hold(id, frame, packet);
             }
             if self.remove_reused_home(id, segment) {
@@ -151,7 +151,7 @@ impl Forwarder {
                 (false, false) => Intent::Unknown,
             }
         };
-        let wait = Wait::new(intent, frame, segment);
+        let wait = Wait::new(intent, frame, segment, now);
         let held = self.wait_for_record(flow, found, wait, packet, now, permit);
         if held.is_err() && matches!(intent, Intent::Known | Intent::Unknown) {
             self.postpone_settle(flow, now, permit);

@@ -25,6 +25,9 @@ use crate::{DropReason, Event, Sink};
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The most requests for one held packet. Two changes of the homes in a row need three.
 const REQUESTS_MAX: u8 = 8;
+/// A SYN that has waited longer may have been repeated, and the copy may have gone home through an
+/// ATM that lagged. This is well below a client's first timeout of 1 s (RFC 6298 §2.1).
+const SYN_AGE_MAX: Duration = Duration::from_millis(250);
 /// The number of connections decided again per call, which takes about 100 µs.
 const RETRY_SLICE: usize = 256;
 
@@ -36,6 +39,8 @@ pub(super) struct Wait {
     pub(super) frame: FrameInfo,
     /// The sequence number of the first packet, unless the connection may have begun earlier.
     begins: Option<u32>,
+    /// The arrival of the latest held packet.
+    heard: Instant,
     /// The server of the record that the connection had when it began to wait.
     recorded: Option<ServerId>,
     /// The ticket of the request that is in flight.
@@ -44,12 +49,13 @@ pub(super) struct Wait {
 }
 
 impl Wait {
-    pub(super) fn new(intent: Intent, frame: FrameInfo, segment: &Segment) -> Self {
+    pub(super) fn new(intent: Intent, frame: FrameInfo, segment: &Segment, now: Instant) -> Self {
         let begins = matches!(intent, Intent::Open | Intent::Move);
         Self {
             intent,
             frame,
             begins: begins.then_some(segment.sequence),
+            heard: now,
             recorded: None,
             ticket: None,
             requests: 0,
@@ -77,11 +83,12 @@ impl Waits {
     }
 
     /// Notes a further packet of a pending connection.
-    pub(super) fn note_packet(&mut self, flow: Flow, segment: &Segment) {
-        if let Some(wait) = self.by_flow.get_mut(&flow)
-            && segment.protocol == Protocol::Tcp
-            && segment.kind != SegmentKind::Syn
-        {
+    pub(super) fn note_packet(&mut self, flow: Flow, segment: &Segment, now: Instant) {
+        let Some(wait) = self.by_flow.get_mut(&flow) else {
+            return;
+        };
+        wait.heard = now;
+        if segment.protocol == Protocol::Tcp && segment.kind != SegmentKind::Syn {
             // The client is past its handshake, so the held SYN is not that of a new connection.
             (wait.begins, wait.intent) = (None, Intent::Known);
         }
@@ -171,6 +178,11 @@ impl Forwarder {
         let reason = match self.wish(flow, intent, recorded, now) {
             Ok(Some(Wish::Join)) if has_no_record => DropReason::NoConnection,
             Ok(_) if wait.requests >= REQUESTS_MAX => DropReason::RecordRefused,
+            Ok(Some(Wish::Open(server)))
+                if now > wait.heard + SYN_AGE_MAX && self.leaves_tcp_home(flow, server) =>
+            {
+                DropReason::HoldExpired
+            }
             Ok(wish) => return self.request(flow, wish, now, &mut permit),
             Err(reason) => reason,
         };
@@ -180,6 +192,15 @@ impl Forwarder {
             self.postpone_settle(flow, now, &mut permit);
         }
         self.flows.forget_held(&mut self.counters, id, reason);
+    }
+
+    /// Returns whether a TCP connection has a home other than `server`.
+    fn leaves_tcp_home(&self, flow: Flow, server: ServerId) -> bool {
+        let service = self.routing.table.service_of(flow.service());
+        service.is_ok_and(|service| {
+            let home = service.homes.current(flow);
+            service.protocol == Protocol::Tcp && home.is_some_and(|home| home != server)
+        })
     }
 
     /// Drops the first held packet of a connection, and rejects it as if it had just arrived.

@@ -173,6 +173,22 @@ fn a_syn_for_another_server_waits_until_every_atm_has_the_version() {
 }
 
 #[test]
+fn a_syn_whose_copy_may_have_gone_home_meanwhile_is_dropped() {
+    let (_, port) = changed();
+    let mut cluster = Cluster::new("auto");
+    cluster.set_weights([0, 1, 1]);
+    cluster.serve(0);
+    assert_eq!(cluster.receive(0, &segment(port, SYN)), Verdict::Held);
+    cluster.pass(SECOND);
+    assert_eq!(cluster.at_once(1, &segment(port, SYN)), 0);
+    cluster.sent(0);
+    cluster.run();
+    cluster.wait(SECOND / 10);
+    assert!(cluster.sent(0).is_empty());
+    assert_eq!(cluster.after_commit(0, &segment(port, ACK)), 0);
+}
+
+#[test]
 fn a_repeated_syn_stays_at_a_home_that_takes_connections() {
     let mut cluster = Cluster::new("auto");
     cluster.set_weights([1, 1, 1]);
