@@ -9,6 +9,8 @@ use rand::prelude::*;
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use ecmp::Failures;
+
 /// A fault. ATMs are numbered from 0. A fault with `for_ms` is healed after that many milliseconds
 /// of simulated time.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

@@ -28,7 +28,7 @@ use crate::checker::{ABORTED, Checker, LIVENESS, REGISTER, Violation};
 use crate::client::Client;
 use crate::configuration::{self, Cluster, Pool, Scheduler};
 use crate::connections::Connections;
-use crate::fault::{Fault, Schedule};
+use crate::fault::{Failures, Fault, Schedule};
 use crate::frames::{self, Segment};
 use crate::machine::{Clock, Machine, OPERATORS_PORT};
 use crate::operators::{self, History, ServerChanges};
@@ -89,14 +89,20 @@ impl Plan {
             schedule
         };
         let with_node_leases = || {
-            let kind = if self.target.is_some() {
-                1
-            } else {
-                seed / 3 % 3
+            let need_cuts = [
+                Bug::NodeLeaseNoWait,
+                Bug::GrantAfterRevoke,
+                Bug::ForwardWithoutJoin,
+            ];
+            let kind = seed / 3 % 3;
+            let failures = match self.target {
+                Some(bug) if need_cuts.contains(&bug) => Failures::Cuts,
+                None if kind == 0 => Failures::Crashes,
+                Some(_) | None => Failures::All,
             };
             let times_ms = FORMING_MS..until_ms;
-            let mut schedule = Schedule::draw_for_node_leases(seed, atms, &times_ms, kind == 0);
-            if kind == 2 {
+            let mut schedule = Schedule::draw_for_node_leases(seed, atms, &times_ms, failures);
+            if kind == 2 && self.target.is_none() {
                 schedule.0.extend(drawn().0);
                 schedule.0.sort_by_key(|step| step.at_ms);
             }

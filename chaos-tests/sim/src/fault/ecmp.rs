@@ -8,21 +8,31 @@ use rand_pcg::Pcg64;
 use super::homes::change_of_server;
 use super::{Fault, Schedule, Step};
 
+/// The faults of ATMs that a schedule has.
+#[derive(Clone, Copy)]
+pub(crate) enum Failures {
+    /// Only crashes, which must interrupt no other ATM's lease.
+    Crashes,
+    /// Only cuts between the active ATM and another, which keeps its lease for a while.
+    Cuts,
+    All,
+}
+
 impl Schedule {
     /// Generates rounds that start in `times_ms`. In each, an ATM fails or falls behind while
     /// servers come and go, the router rehashes, and clients open idle connections and reuse their
-    /// ports. With `only_crashes`, no lease of another ATM may be interrupted.
+    /// ports.
     pub(crate) fn draw_for_node_leases(
         seed: u64,
         atms: usize,
         times_ms: &Range<u64>,
-        only_crashes: bool,
+        failures: Failures,
     ) -> Self {
         let mut rng = Pcg64::seed_from_u64(seed ^ 0xec39);
         let mut steps = Vec::new();
         let mut at_ms = times_ms.start + rng.random_range(50..500);
         while at_ms < times_ms.end {
-            let faults = round(&mut rng, atms, only_crashes).into_iter();
+            let faults = round(&mut rng, atms, failures).into_iter();
             steps.extend(faults.map(|(after_ms, fault)| Step {
                 at_ms: at_ms + after_ms,
                 fault,
@@ -36,8 +46,8 @@ impl Schedule {
 }
 
 /// Returns the faults of one round, each with its delay. The fault of the ATM comes after 500 ms.
-fn round(rng: &mut Pcg64, atms: usize, only_crashes: bool) -> Vec<(u64, Fault)> {
-    let mut faults = vec![(500, failure(rng, atms, only_crashes))];
+fn round(rng: &mut Pcg64, atms: usize, failures: Failures) -> Vec<(u64, Fault)> {
+    let mut faults = vec![(500, failure(rng, atms, failures))];
     for _ in 0..rng.random_range(1..=2) {
         let at_ms = rng.random_range(400..700);
         let change = change_of_server(rng);
@@ -77,12 +87,17 @@ fn handshakes_around(at_ms: u64) -> impl Iterator<Item = (u64, Fault)> {
     bursts.chain([(at_ms, Fault::Spray { for_ms: 100 })])
 }
 
-fn failure(rng: &mut Pcg64, atms: usize, only_crashes: bool) -> Fault {
+fn failure(rng: &mut Pcg64, atms: usize, failures: Failures) -> Fault {
     let atm = rng.random_range(0..atms);
     let other = (atm + rng.random_range(1..atms)) % atms;
     let for_ms = rng.random_range(100..2500);
     let down_ms = for_ms / 2;
-    match rng.random_range(0..if only_crashes { 3_u8 } else { 11 }) {
+    let kinds = match failures {
+        Failures::Crashes => 0..3_u8,
+        Failures::Cuts => 9..11,
+        Failures::All => 0..11,
+    };
+    match rng.random_range(kinds) {
         0 => Fault::CrashActive { down_ms },
         1 => Fault::Crash { atm, down_ms },
         2 => Fault::Kill { atm, down_ms },
