@@ -40,13 +40,12 @@ pub(crate) fn main(args: &Args) -> ExitCode {
 /// Prints one line per bug. Returns whether a checker detected each of them.
 fn test_bugs(args: &Args) -> Result<bool, Box<dyn Error>> {
     let interrupt = Interrupt::listen()?;
-    let bugs = if args.bugs.is_empty() {
-        &Bug::ALL[..]
-    } else {
-        &args.bugs
-    };
+    let mut bugs = args.bugs.clone();
+    if bugs.is_empty() {
+        bugs.extend(Bug::ALL.iter().filter(|bug| setting_for(**bug).is_some()));
+    }
     let mut all_detected = true;
-    for &bug in bugs {
+    for bug in bugs {
         match first_violation(args, bug, &interrupt)? {
             Some(violation) => println!("{bug:26} detected by {violation}"),
             None => {
@@ -68,7 +67,8 @@ fn first_violation(
     if !daemon.is_file() {
         return Err(format!("{} is missing; run `make planted`", daemon.display()).into());
     }
-    let (atms, faults) = setting_for(bug);
+    let (atms, faults) = setting_for(bug)
+        .ok_or_else(|| format!("only the simulator can expose {bug}: run `sim bugs`"))?;
     let faults: Faults = faults.parse()?;
     for seed in 1..=args.seeds {
         let schedule = faults.schedule(seed, atms, false, FAULT_TIME)?;
@@ -94,9 +94,20 @@ fn first_violation(
 }
 
 /// Returns the number of ATMs and the fault families that can expose `bug`. Other faults would only
-/// take time. Two ATMs have a tie-breaker and a floating address.
-const fn setting_for(bug: Bug) -> (usize, &'static str) {
-    match bug {
+/// take time. Two ATMs have a tie-breaker and a floating address. Returns `None` for the bugs
+/// of node leases and shared addresses, whose races only the simulator hits.
+const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
+    Some(match bug {
+        Bug::NodeLeaseNoWait
+        | Bug::GrantAfterRevoke
+        | Bug::MoveWithoutBarrier
+        | Bug::KnownAtOnce
+        | Bug::WatchedGoesHome
+        | Bug::LastRecordWins
+        | Bug::AnyUserCloses
+        | Bug::WishUnfenced
+        | Bug::SharedSettleEarly
+        | Bug::ForwardWithoutJoin => return None,
         Bug::LogNotSynced => (3, "power"),
         Bug::NoTieBreaker
         | Bug::RenewalAfterLapse
@@ -122,10 +133,6 @@ const fn setting_for(bug: Bug) -> (usize, &'static str) {
         | Bug::WitnessClaims
         | Bug::HalfDoneChange
         | Bug::PromotedBeforeDemotion
-        | Bug::NodeLeaseNoWait
-        | Bug::GrantAfterRevoke
-        | Bug::MoveWithoutBarrier
-        | Bug::KnownAtOnce
         | Bug::GatewayAlone => (3, "process"),
         Bug::HomeIgnoresNext
         | Bug::HomeDespiteRecord
@@ -139,12 +146,6 @@ const fn setting_for(bug: Bug) -> (usize, &'static str) {
         | Bug::LastingNotRecorded
         | Bug::ShortRecorded
         | Bug::OverflowRefused
-        | Bug::WatchedGoesHome
-        | Bug::LastRecordWins
-        | Bug::AnyUserCloses
-        | Bug::WishUnfenced
-        | Bug::SharedSettleEarly
-        | Bug::ForwardWithoutJoin
         | Bug::UntrackedForgotten => (3, "process,operation"),
-    }
+    })
 }
