@@ -1,9 +1,9 @@
 //! The forwarding table: the part of the replicated state that the packet path needs. It is
 //! replaced as a whole between two batches of frames.
 
-mod blocked;
 mod compile;
 pub(crate) mod homes;
+mod networks;
 mod rotation;
 pub(crate) mod services;
 

@@ -15,8 +15,8 @@ use crate::hashing::{ConfigMap, ConfigSet};
 use crate::neighbour::ifaces::Ifaces;
 use crate::outliers::Outliers;
 use crate::scheduler::{LookupTables, Picker, SlowStart};
-use crate::table::blocked::Blocklist;
 use crate::table::homes::{ReplySources, ServiceHomes};
+use crate::table::networks::NetworkSet;
 use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer, Roles};
 
 /// Port ranges up to this length are stored as single ports, which are found faster.
@@ -29,7 +29,7 @@ pub(crate) struct ServiceTable {
     pub(crate) vips: Vec<IpAddr>,
     pub(crate) arp_interval: Duration,
     pub(crate) next_hop: NextHop,
-    pub(crate) blocked: Blocklist,
+    pub(crate) blocked: NetworkSet,
     pub(crate) reply_sources: ReplySources,
     pub(crate) roles: Option<Roles>,
     /// Set if this ATM forwards an address together with others.
@@ -287,7 +287,7 @@ impl ServiceTable {
             outbound,
             tunnel_ends,
             next_hop: table.next_hop,
-            blocked: Blocklist::new(table.blocked),
+            blocked: NetworkSet::new(table.blocked),
             servers: table
                 .servers
                 .into_iter()

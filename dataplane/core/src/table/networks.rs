@@ -1,4 +1,4 @@
-//! The blocked client networks, indexed for lookups.
+//! A set of client networks, indexed for lookups.
 
 use std::net::IpAddr;
 
@@ -6,9 +6,9 @@ use model::Prefix;
 
 /// The networks, sorted and disjoint.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Blocklist(Vec<Prefix>);
+pub(crate) struct NetworkSet(Vec<Prefix>);
 
-impl Blocklist {
+impl NetworkSet {
     pub(crate) fn new(mut networks: Vec<Prefix>) -> Self {
         networks.sort_unstable();
         // If two prefixes overlap, one contains the other and sorts first.
@@ -16,10 +16,15 @@ impl Blocklist {
         Self(networks)
     }
 
-    /// Returns whether a client is blocked. This is almost free while the list is empty.
+    /// Returns whether a client is in one of the networks. This is almost free if there are none.
     #[inline]
     pub(crate) fn contains(&self, client: IpAddr) -> bool {
         !self.0.is_empty() && self.find(client)
+    }
+
+    #[inline]
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Returns the first address and the prefix length of each network.
@@ -53,7 +58,7 @@ mod tests {
             "255.255.255.255",
         ];
         let networks = networks.map(|text| text.parse::<Prefix>().unwrap());
-        let blocked = Blocklist::new(networks.to_vec());
+        let blocked = NetworkSet::new(networks.to_vec());
         assert_eq!(blocked.0.len(), 5);
         for client in [
             "9.255.255.255",
@@ -78,14 +83,14 @@ mod tests {
             let in_one = networks.iter().any(|network| network.contains(client));
             assert_eq!(blocked.contains(client), in_one, "{client}");
         }
-        assert!(!Blocklist::default().contains([10, 0, 0, 1].into()));
+        assert!(!NetworkSet::default().contains([10, 0, 0, 1].into()));
     }
 
     #[test]
     fn blocking_one_ip_version_leaves_the_other() {
         let (v4, v6) = ([192, 0, 2, 1].into(), "2001:db8::1".parse().unwrap());
         for (all, blocked) in [("0.0.0.0/0", [true, false]), ("::/0", [false, true])] {
-            let found = Blocklist::new(vec![all.parse().unwrap()]);
+            let found = NetworkSet::new(vec![all.parse().unwrap()]);
             assert_eq!(
                 [v4, v6].map(|client| found.contains(client)),
                 blocked,
