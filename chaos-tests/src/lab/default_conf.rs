@@ -98,6 +98,7 @@ fn set_services(config: &mut Config) {
         fallback: None,
         on_down: Default::default(),
         max_per_client: None,
+        allow: Vec::new(),
         passive_checks: true,
         slow_start: None,
         silent: false,

@@ -418,6 +418,7 @@ fn table(scenario: &Scenario, connections_max: usize) -> ForwardingTable {
             share: (0..SERVERS).map(|id| (ServerId(id.into()), 1)).collect(),
             reset: vec![],
             max_per_client: None,
+            allow: Vec::new(),
             passive_checks: false,
             slow_start: None,
             offering: (0..SERVERS).map(|id| ServerId(id.into())).collect(),

@@ -111,6 +111,8 @@ pub enum DropReason {
     Martian,
     /// An operator has blocked the client.
     ClientBlocked,
+    /// The client is outside the service's `allow=` ranges, and the packet is of no open connection.
+    ClientNotAllowed,
     /// Another MAC address claims a VIP while this ATM holds the lease.
     ForeignClaim,
 }
@@ -181,6 +183,7 @@ impl DropReason {
             Self::SourceRoute => "has a routing header that leads on from here",
             Self::Martian => "a source address that no client can have",
             Self::ClientBlocked => "an operator has blocked the client",
+            Self::ClientNotAllowed => "the client is outside the allow= ranges of the service",
             Self::ForeignClaim => "another MAC address claims the VIP",
         }
     }
@@ -289,6 +292,7 @@ verdicts! {
     SourceRoute "source-route"
     Martian "martian"
     ClientBlocked "client-blocked"
+    ClientNotAllowed "client-not-allowed"
     ForeignClaim "foreign-claim"
 }
 

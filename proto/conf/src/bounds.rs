@@ -16,6 +16,9 @@ pub const VIRTUAL_SERVICES_MAX: usize = 65_535;
 /// Maximum number of ports or port ranges in one service. FTP needs three, and a mail server with
 /// all its protocols needs nine.
 pub const PORT_RANGES_MAX: usize = 16;
+/// Maximum number of networks in the `allow=` of one service. As many IPv4 networks about fill a
+/// line.
+pub const ALLOWED_NETWORKS_MAX: usize = 256;
 
 /// Default value for `CheckServerFrequency` and `CheckPortFrequency`, as in HAProxy.
 pub const CHECK_FREQUENCY_DEFAULT: Duration = Duration::from_secs(2);

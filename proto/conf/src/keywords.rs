@@ -305,6 +305,7 @@ pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "check-port=",
     "per-packet",
     "max-per-client=",
+    "allow=",
     "slow-start=",
     "observe=",
     "agent-path=",

@@ -137,6 +137,7 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
         fallback,
         on_down,
         max_per_client,
+        allow,
         slow_start,
         passive_checks,
         silent,
@@ -184,6 +185,10 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
     }
     if let Some(most) = max_per_client {
         write!(text, " max-per-client={most}")?;
+    }
+    if !allow.is_empty() {
+        let networks: Vec<String> = allow.iter().map(ToString::to_string).collect();
+        write!(text, " allow={}", networks.join(","))?;
     }
     if *silent {
         write!(text, " reject=silent")?;

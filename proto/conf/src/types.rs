@@ -11,6 +11,7 @@ use super::bounds;
 use super::nat::Nat;
 use super::placement::Active;
 use super::ports::Ports;
+use super::prefix::Prefix;
 use super::routes::{Route, Rule};
 use super::track::{TieBreaker, Track, TrackedCheck};
 
@@ -508,6 +509,8 @@ pub struct Service {
     pub on_down: OnDown,
     /// `max-per-client=`: the maximum number of live connections per client address.
     pub max_per_client: Option<u32>,
+    /// `allow=`: the clients that may open connections, sorted. Empty allows all.
+    pub allow: Vec<Prefix>,
     /// `slow-start=`: the time in which a returning server reaches its full weight.
     pub slow_start: Option<Duration>,
     /// False with `observe=none`: servers stay in rotation even if handshakes do not complete.

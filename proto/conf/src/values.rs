@@ -6,9 +6,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::bounds::PORT_RANGES_MAX;
+use super::bounds::{ALLOWED_NETWORKS_MAX, PORT_RANGES_MAX};
 use super::code::Code;
 use super::ports::Ports;
+use super::prefix::Prefix;
 use super::types::{HostAddr, NotifyState, PrefixLength};
 use crate::EventKind;
 
@@ -426,6 +427,34 @@ pub(super) fn prefix_length(address: IpAddr, word: &str) -> Result<u8, ValueErro
                 format!("a whole number from 1 to {bits}"),
             )
         })
+}
+
+/// Parses a network such as `192.0.2.0/24`, or one address. Host bits are an error, because they
+/// suggest that a smaller network was meant.
+pub(super) fn exact_network(word: &str) -> Result<Prefix, ValueError> {
+    let help = "an address, or a network as in `192.0.2.0/24` or `2001:db8::/32`";
+    let network: Prefix = word.parse().map_err(|_| {
+        ValueError::new(Code::BadAddress, format!("`{word}` is not a network"), help)
+    })?;
+    let written = word.split('/').next().and_then(|it| it.parse().ok());
+    if written != Some(network.address()) {
+        let message = format!("`{word}` is not the address of its network");
+        let help = format!("write `{network}`, or a longer prefix");
+        return Err(ValueError::new(Code::BadAddress, message, help));
+    }
+    Ok(network)
+}
+
+/// Parses `allow=`, a comma-separated list of networks, and sorts it.
+pub(super) fn allowed_networks(word: &str) -> Result<Vec<Prefix>, ValueError> {
+    let networks = word.split(',').map(exact_network);
+    let networks: BTreeSet<Prefix> = networks.collect::<Result<_, _>>()?;
+    if networks.len() > ALLOWED_NETWORKS_MAX {
+        let message = format!("`allow=` takes at most {ALLOWED_NETWORKS_MAX} networks");
+        let help = "write wider networks, or filter in a firewall";
+        return Err(ValueError::new(Code::BadOptionValue, message, help));
+    }
+    Ok(networks.into_iter().collect())
 }
 
 /// Parses `mask=`, the prefix length that groups sticky clients.

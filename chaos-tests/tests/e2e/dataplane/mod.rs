@@ -184,6 +184,7 @@ fn table(method: ForwardingMethod) -> ForwardingTable {
             share: vec![(server, 1)],
             reset: vec![],
             max_per_client: None,
+            allow: Vec::new(),
             passive_checks: false,
             slow_start: None,
             offering: vec![server],

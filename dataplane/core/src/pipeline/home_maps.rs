@@ -207,6 +207,7 @@ impl Forwarder {
             && self.check_service(service.id, now).is_ok()
             && service.protocol == Protocol::Tcp
             && service.max_per_client.is_none()
+            && service.allow.is_empty()
             && !service.silent
             && ports.clone().nth(PORTS_MAX as usize).is_none()
             && !ports.any(has_moved)

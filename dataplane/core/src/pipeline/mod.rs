@@ -399,6 +399,7 @@ impl Forwarder {
         let client = (quote.destination, quote.destination_port);
         let vip = (quote.source, quote.source_port);
         let flow = self.lookup_flow(client, vip, protocol, false)?;
+        self.check_allowed(flow, false)?;
         let binding = match self.flows.connections.find(flow) {
             _ if self.is_shared(flow) => self.shared_binding(flow)?,
             Some(id) => self.flows.connections.binding(id)?,

@@ -50,6 +50,9 @@ impl Forwarder {
         {
             return Err(DropReason::Martian);
         }
+        if self.routing.table.restricts_clients {
+            self.check_allowed(flow, segment.kind == SegmentKind::Syn)?;
+        }
         if self.is_shared(flow) {
             return self.handle_shared(frame, packet, segment, flow, now, permit);
         }
@@ -152,6 +155,21 @@ impl Forwarder {
             self.offload_flow((id, Direction::ToServer), frame, packet, path);
         }
         self.transmit(frame, packet, path, Piece::WithHeader, now, permit)
+    }
+
+    /// Enforces `allow=`. A client outside the ranges may only continue a connection that has an
+    /// entry. Its other packets must not go to a home either, for nothing shows that they are old.
+    #[inline(never)]
+    pub(super) fn check_allowed(&self, flow: Flow, is_syn: bool) -> Result<(), DropReason> {
+        let service = self.routing.table.service_of(flow.service())?;
+        if service.allow.is_empty() || service.allow.contains(flow.client()) {
+            return Ok(());
+        }
+        let continues = !is_syn && !service.per_packet;
+        if continues && self.flows.connections.find(flow).is_some() {
+            return Ok(());
+        }
+        Err(DropReason::ClientNotAllowed)
     }
 
     /// Removes the entry of a closed connection that was never recorded, if `segment` begins a new

@@ -63,6 +63,7 @@ impl ForwardingTable {
                     .unwrap_or_default(),
                 silent: silent_host || settings.is_some_and(|service| service.silent),
                 max_per_client: settings.and_then(|service| service.max_per_client),
+                allow: settings.map_or_else(Vec::new, |service| service.allow.clone()),
                 slow_start: settings.and_then(|service| service.slow_start),
                 passive_checks: entry.protocol == Protocol::Tcp
                     && settings.is_some_and(|service| service.passive_checks),

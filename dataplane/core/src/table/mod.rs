@@ -256,6 +256,8 @@ pub struct VirtualService {
     pub silent: bool,
     /// The limit on live connections per client, if any.
     pub max_per_client: Option<u32>,
+    /// The clients that may open connections (`allow=`). Empty allows all.
+    pub allow: Vec<Prefix>,
     /// The time in which a server that returns to `share` reaches its full weight, if any.
     pub slow_start: Option<Duration>,
     /// Set if servers are ejected when handshakes do not complete. Only TCP has handshakes.

@@ -34,6 +34,8 @@ pub(crate) struct ServiceTable {
     pub(crate) roles: Option<Roles>,
     /// Set if this ATM forwards an address together with others.
     pub(crate) has_shared: bool,
+    /// Set if some service has `allow=`.
+    pub(crate) restricts_clients: bool,
     vip_ifaces: ConfigMap<AddressKey, IfaceId>,
     /// The VIPs that are announced by BGP alone, sorted.
     routed: Vec<IpAddr>,
@@ -87,6 +89,8 @@ pub(crate) struct CompiledService {
     /// Set if rejected packets get no reply.
     pub(crate) silent: bool,
     pub(crate) max_per_client: Option<u32>,
+    /// The clients that may open connections. Empty allows all.
+    pub(crate) allow: NetworkSet,
     pub(super) picker: Picker,
     pub(crate) homes: ServiceHomes,
     pub(super) slow_start: SlowStart,
@@ -162,6 +166,7 @@ impl ServiceTable {
                 silent: service.silent
                     || (service.outbound && table.silent_vips.contains(&service.vip)),
                 max_per_client: service.max_per_client,
+                allow: NetworkSet::new(service.allow.clone()),
                 picker: Picker::new(
                     service.scheduler,
                     &service.share,
@@ -264,6 +269,7 @@ impl ServiceTable {
         Self {
             reply_sources: ReplySources::new(&table),
             has_shared: services.iter().any(|service| service.homes.is_shared()),
+            restricts_clients: services.iter().any(|service| !service.allow.is_empty()),
             mixed: with_services.filter(|vip| floating.contains(vip)).collect(),
             floating,
             applied_index: table.applied_index,

@@ -197,6 +197,7 @@ impl<'a> Checker<'a> {
         let (on_down, tls) = (self.on_down(&options), self.tls(&options));
         let silent = self.silent(&options);
         let max_per_client = self.max_per_client(&options);
+        let allow = self.value(&options, "allow=", values::allowed_networks);
         let slow_start = self.slow_start(&options);
         let passive_checks = self.passive_checks(&options);
         let fallback = options.get("fallback=").copied();
@@ -319,6 +320,7 @@ impl<'a> Checker<'a> {
             fallback: fallback.map(|word| word.text.to_owned()),
             on_down,
             max_per_client,
+            allow: allow.unwrap_or_default(),
             slow_start,
             passive_checks,
             silent,

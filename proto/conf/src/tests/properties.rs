@@ -102,6 +102,7 @@ prop_compose! {
         let (on_down, tls) = (on_down.1, tls.map(|tls| tls.1));
         Service {
             passive_checks: observed || udp,
+            allow: ["10.0.0.0/8", "192.0.2.1", "::/0"].iter().filter(|_| silent).map(|it| it.parse().unwrap()).collect(),
             name, protocol, ports, agent, check_port, sticky, slow_start, scheduler, replication, persist, mask, on_down, tls, silent,
             fallback: None, per_packet: per_packet && udp, max_per_client, agent_options,
         }

@@ -33,6 +33,7 @@ fn rig() -> Rig {
             share: vec![(ServerId(0), 1)],
             reset: vec![],
             max_per_client: None,
+            allow: Vec::new(),
             passive_checks: false,
             slow_start: None,
             offering: vec![ServerId(0)],

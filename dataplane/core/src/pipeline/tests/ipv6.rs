@@ -41,6 +41,7 @@ pub(super) fn table6() -> ForwardingTable {
         share: vec![(ServerId(server), 1)],
         reset: vec![],
         max_per_client: None,
+        allow: Vec::new(),
         passive_checks: false,
         slow_start: None,
         offering: vec![ServerId(server)],

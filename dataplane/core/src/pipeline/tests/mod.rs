@@ -1,5 +1,6 @@
 //! Black-box tests of the forwarder: frames go in, and verdicts and frames come out.
 
+mod allowed;
 mod arp;
 mod blind;
 mod blocked;
@@ -131,6 +132,7 @@ fn table() -> ForwardingTable {
             .collect(),
         reset: vec![],
         max_per_client: None,
+        allow: Vec::new(),
         passive_checks: false,
         slow_start: None,
         offering: share.iter().map(|&(server, _)| ServerId(server)).collect(),

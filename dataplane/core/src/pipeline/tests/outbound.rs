@@ -35,6 +35,7 @@ fn table() -> ForwardingTable {
             share: vec![],
             reset: vec![],
             max_per_client: None,
+            allow: Vec::new(),
             passive_checks: false,
             slow_start: None,
             // SNAT works with any forwarding method.

@@ -308,6 +308,7 @@ fn ipv6_by_nat() {
         share: vec![(ServerId(9), 1)],
         reset: vec![],
         max_per_client: None,
+        allow: Vec::new(),
         passive_checks: false,
         slow_start: None,
         offering: vec![ServerId(9)],

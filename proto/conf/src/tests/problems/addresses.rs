@@ -7,6 +7,17 @@ use crate::{Code, check, print};
 use super::{BASE, Case, codes};
 
 pub(crate) const CASES: &[Case] = &[
+    ("tcp:25 mine", "tcp:25 mine allow=10.0.0.0/8,fd00::1", &[]),
+    (
+        "tcp:25 mine",
+        "tcp:25 mine allow=10.0.0.1/8",
+        &[(Code::BadAddress, "10.0.0.1/8")],
+    ),
+    (
+        "tcp:25 mine",
+        "tcp:25 mine allow=10.0.0.1,",
+        &[(Code::BadAddress, "10.0.0.1,")],
+    ),
     (
         "VirtualHost 10.1.0.100",
         "VirtualHost 10.1.0.1",

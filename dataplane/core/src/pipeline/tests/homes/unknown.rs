@@ -36,6 +36,20 @@ fn an_orphan_is_adopted_at_its_old_home_and_recorded() {
 }
 
 #[test]
+fn nothing_goes_home_for_a_client_outside_the_allowed_ranges() {
+    let mut table = table_with(Scheduler::Auto, &with_orphans(homes(ALL, FEWER, 2)));
+    for service in &mut table.services {
+        service.allow = vec!["198.51.100.0/24".parse().unwrap()];
+    }
+    let mut rig = Rig::serving(table);
+    let reply = Packet::tcp((VIP, QUORUM), (CLIENT, 1), ACK, b"");
+    let error = Packet::icmp(CLIENT, VIP, 3, 1, [0; 4], &reply.bytes());
+    for packet in [segment(1, SYN, 0), segment(1, ACK, 1), datagram(1), error] {
+        assert_eq!(rig.packet(&packet), drop(DropReason::ClientNotAllowed));
+    }
+}
+
+#[test]
 fn forged_segments_get_entries_only_within_the_quota() {
     let mut rig = successor();
     for port in 1..=1100 {

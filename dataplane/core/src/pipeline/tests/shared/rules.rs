@@ -38,6 +38,15 @@ fn an_unwatched_slot_needs_no_log_at_any_atm() {
 }
 
 #[test]
+fn a_shared_address_admits_only_the_allowed_clients() {
+    let mut cluster = Cluster::new("auto allow=198.51.100.0/24");
+    for packet in [segment(1, SYN), segment(1, ACK), datagram(1)] {
+        let verdict = cluster.receive(1, &packet);
+        assert_eq!(verdict, Verdict::Drop(DropReason::ClientNotAllowed));
+    }
+}
+
+#[test]
 fn in_a_watched_slot_old_connections_stay_and_new_ones_move() {
     let (mut cluster, old) = changed();
     let new = cluster.ports(0, 2)[1];
