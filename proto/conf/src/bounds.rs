@@ -5,8 +5,10 @@ use std::time::Duration;
 /// Maximum number of ATMs. Every ATM votes, and seven already tolerate three failures.
 pub const ATMS_MAX: usize = 7;
 /// Maximum number of VIPs. Each VIP needs a periodic gratuitous ARP, and a failover must announce
-/// all of them.
-pub const VIRTUAL_ADDRESSES_MAX: usize = 256;
+/// all of them. This is room for 2,000 virtual hosts with both IP versions.
+pub const VIRTUAL_ADDRESSES_MAX: usize = 4096;
+/// Maximum number of checks of all shared pools: each has one for each server and distinct check.
+pub const SHARED_CHECKS_MAX: usize = 65_536;
 /// Maximum number of full-NAT source addresses. The active ATM answers ARP for each of them, as it
 /// does for VIPs.
 pub const SOURCE_ADDRESSES_MAX: usize = 256;

@@ -100,7 +100,7 @@ impl Config {
         let outbound = self.nat.iter().flat_map(|nat| &nat.outbound);
         let outbound: BTreeSet<IpAddr> = outbound.map(|line| line.from).collect();
         let by_host = self.virtual_hosts.iter().map(|host| {
-            let pools = host.server_pools.iter().filter_map(|it| by_pool.get(it));
+            let pools = host.pools().filter_map(|it| by_pool.get(it));
             let mut addresses: BTreeSet<IpAddr> = pools.flatten().copied().collect();
             let mut vips = host.virtual_addresses().filter_map(|it| it.address(hosts));
             if vips.any(|vip| outbound.contains(&vip)) {

@@ -36,6 +36,17 @@ impl Ports {
         self.ranges().chain(other.ranges()).collect()
     }
 
+    /// Adds the ports of `other`. Unlike [`with`](Self::with), this does not sort the set again.
+    pub fn add(&mut self, other: &Self) {
+        for &(first, last) in &other.0 {
+            let from = self.0.partition_point(|it| it.1.saturating_add(1) < first);
+            let to = self.0.partition_point(|it| it.0 <= last.saturating_add(1));
+            let touching = self.0.drain(from..to);
+            let merged = touching.fold((first, last), |all, it| (all.0.min(it.0), all.1.max(it.1)));
+            self.0.insert(from, merged);
+        }
+    }
+
     /// Returns the ports that are in `self` but not in `other`.
     #[must_use]
     pub fn without(&self, other: &Self) -> Self {
@@ -140,6 +151,9 @@ mod tests {
         for (a, b) in (0..32).flat_map(|a| (0..32).map(move |b| (a, b))) {
             let (one, other) = (of_bits(a), of_bits(b));
             assert_eq!(one.with(&other), of_bits(a | b));
+            let mut sum = one.clone();
+            sum.add(&other);
+            assert_eq!(sum, of_bits(a | b));
             assert_eq!(one.without(&other), of_bits(a & !b));
             assert_eq!(one.common(&other), of_bits(a & b));
             assert_eq!(one.contains(u16::MAX), a & 16 != 0);

@@ -10,6 +10,7 @@ use super::announce::Announce;
 use super::bounds;
 use super::nat::Nat;
 use super::placement::Active;
+use super::pooled::PooledService;
 use super::ports::Ports;
 use super::prefix::Prefix;
 use super::routes::{Route, Rule};
@@ -789,6 +790,8 @@ pub struct VirtualHost {
     pub atm_pool: String,
     /// The names of the server pools, from `AddServerPool`.
     pub server_pools: Vec<String>,
+    /// The services that name their own pools. They are derived, and neither printed nor stored.
+    pub services: Vec<PooledService>,
 }
 
 impl VirtualHost {
@@ -812,6 +815,7 @@ impl VirtualHost {
             rules: Vec::new(),
             atm_pool: atm_pool.to_owned(),
             server_pools: Vec::new(),
+            services: Vec::new(),
         }
     }
 

@@ -178,7 +178,7 @@ fn bounds_and_defaults_are_those_of_the_program() {
         ("at most 1 MiB", conf::FILE_BYTES_MAX / (1 << 20)),
         ("| 7 lines |", conf::ATMS_MAX),
         (
-            "| 256 virtual addresses in all |",
+            "| 4096 virtual addresses in all |",
             conf::VIRTUAL_ADDRESSES_MAX,
         ),
         (

@@ -552,6 +552,7 @@ impl Stored for VirtualHost {
             rules,
             atm_pool,
             server_pools,
+            services: _,
         } = self;
         let devices = devices.iter().map(|(address, interface)| store::Device {
             address: to_bytes(*address),
@@ -622,6 +623,7 @@ impl Stored for VirtualHost {
             addresses: addresses.collect::<Result<Vec<IpAddr>, _>>()?,
             atm_pool: form.atm_pool,
             server_pools: form.server_pools,
+            services: Vec::new(),
         })
     }
 }

@@ -37,13 +37,13 @@ pub(crate) const CASES: &[Case] = &[
 #[test]
 fn virtual_addresses_are_bounded() {
     let mut addresses = String::new();
-    for i in 0..257 {
+    for i in 0..=crate::VIRTUAL_ADDRESSES_MAX {
         writeln!(addresses, "  Address 10.2.{}.{}", i / 256, i % 256).unwrap();
     }
     let source = BASE.replacen("  AddAtmPool", &format!("{addresses}  AddAtmPool"), 1);
     let checked = check("many", &source);
     assert_eq!(codes(&checked), [Code::TooManyAddresses]);
-    assert_eq!(&source[checked.diagnostics[0].span.clone()], "10.2.1.0");
+    assert_eq!(&source[checked.diagnostics[0].span.clone()], "10.2.16.0");
 }
 
 #[test]

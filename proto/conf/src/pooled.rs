@@ -1,0 +1,133 @@
+//! Services that name a pool, and share its servers and checks (ADR-0042).
+//!
+//! In a file, each server lists its services, so the size is the product of their numbers. Here a
+//! pool offers one service for each distinct check, and any number of pooled services refer to it.
+
+use std::collections::BTreeMap;
+
+use super::ports::Ports;
+use super::types::{
+    AddServer, Agent, AgentOptions, Config, Offer, OnDown, Protocol, Replication, Scheduler,
+    ServerPool, Service, VirtualHost,
+};
+
+/// A service of one virtual host that all servers of a pool offer. A file has none.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PooledService {
+    /// The settings. The name is unique within the virtual host. `fallback` and `on_down` do not
+    /// apply, and the check uses only `agent`, `check_port` and `agent_options.path`.
+    pub service: Service,
+    /// The name of the [`SharedPool`]. Only its `tunnel` servers serve both IP versions.
+    pub pool: String,
+    /// The port on which `nat` servers listen. The service must then have only one port.
+    pub server_port: Option<u16>,
+    /// The name under which the pool offers and checks the service, such as
+    /// `nodes:http:10256/healthz`.
+    pub offered_as: String,
+}
+
+/// The servers that pooled services use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SharedPool {
+    pub name: String,
+    /// The name and the weight of each server.
+    pub members: Vec<(String, u16)>,
+}
+
+impl PooledService {
+    /// Attaches `service` to a pool. Its check goes to each server's own address, by TCP.
+    #[must_use]
+    pub fn new(service: Service, pool: &str, server_port: Option<u16>) -> Self {
+        let (agent, port) = (service.agent.name(), service.checked_port(server_port));
+        let path = service.agent_options.path.as_deref().unwrap_or_default();
+        Self {
+            offered_as: match service.agent {
+                Agent::None => format!("{pool}:{agent}"),
+                Agent::Http | Agent::Connect | Agent::User(_) => {
+                    format!("{pool}:{agent}:{port}{path}")
+                }
+            },
+            pool: pool.to_owned(),
+            server_port,
+            service,
+        }
+    }
+
+    /// Returns the service that the pool offers in place of this one. It has no ports.
+    fn shared_service(&self) -> Service {
+        let mut shared = Service::new(&self.offered_as, Protocol::Tcp, Ports::default());
+        shared.agent_options.at_vip = Some(false);
+        if self.service.agent != Agent::None {
+            shared.agent = self.service.agent.clone();
+            shared.check_port = Some(self.service.checked_port(self.server_port));
+            shared.agent_options.path = self.service.agent_options.path.clone();
+        }
+        shared
+    }
+}
+
+impl Service {
+    /// Creates a service with the default settings and no check.
+    #[must_use]
+    pub fn new(name: &str, protocol: Protocol, ports: Ports) -> Self {
+        Self {
+            name: name.to_owned(),
+            protocol,
+            ports,
+            agent: Agent::None,
+            check_port: None,
+            sticky: false,
+            scheduler: Scheduler::default(),
+            replication: Replication::default(),
+            persist: None,
+            mask: None,
+            fallback: None,
+            on_down: OnDown::default(),
+            max_per_client: None,
+            slow_start: None,
+            passive_checks: true,
+            silent: false,
+            tls: None,
+            per_packet: false,
+            allow: Vec::new(),
+            agent_options: AgentOptions::default(),
+        }
+    }
+}
+
+impl VirtualHost {
+    /// Returns the names of all pools that serve this virtual host. A name may come twice.
+    pub fn pools(&self) -> impl Iterator<Item = &String> {
+        let shared = self.services.iter().map(|service| &service.pool);
+        self.server_pools.iter().chain(shared)
+    }
+}
+
+impl Config {
+    /// Adds `pools`, and lets each offer one service for each distinct check of its pooled
+    /// services. Call this once, after all virtual hosts have been added.
+    pub fn share_pools(&mut self, pools: Vec<SharedPool>) {
+        let mut checks = BTreeMap::<&String, BTreeMap<&String, &PooledService>>::new();
+        for pooled in self.virtual_hosts.iter().flat_map(|host| &host.services) {
+            let of_pool = checks.entry(&pooled.pool).or_default();
+            of_pool.insert(&pooled.offered_as, pooled);
+        }
+        for SharedPool { name, members } in pools {
+            let checks = checks.remove(&name).unwrap_or_default();
+            let shared = checks.values().map(|pooled| pooled.shared_service());
+            self.services.extend(shared);
+            let servers = members.into_iter().map(|(server, weight)| {
+                let offers = checks.keys().map(|service| Offer {
+                    service: (*service).clone(),
+                    weight,
+                });
+                let offers = offers.collect();
+                AddServer { server, offers }
+            });
+            self.server_pools.push(ServerPool {
+                servers: servers.collect(),
+                ..ServerPool::named(&name)
+            });
+        }
+    }
+}
