@@ -32,6 +32,10 @@ const OTHER_DEVICES: &str =
 /// version. Further ones get no replies.
 const DIRECT_MAX: u32 = 65_535;
 
+/// The most port ranges of a NAT server that are listed together with its address. Servers with
+/// more share a rule if their ports are the same, as those of a Kubernetes cluster are.
+const OWN_RANGES_MAX: usize = 16;
+
 /// The traffic to hide from the kernel. The lists may be unordered and contain duplicates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FirewallSpec {
@@ -156,13 +160,31 @@ impl FirewallSpec {
             for server in self.nat_servers.iter().filter(|it| has(ip, it.address)) {
                 let alike = groups.entry((server.protocol, server.checked_from));
                 let ports = alike.or_default().entry(server.address).or_default();
-                *ports = ports.with(&server.ports);
+                ports.add(&server.ports);
             }
-            for ((protocol, checked_from), servers) in groups {
+            for ((protocol, checked_from), mut servers) in groups {
                 let word = match protocol {
                     Protocol::Tcp => "tcp",
                     Protocol::Udp => "udp",
                 };
+                let [to, from] = ["daddr", "saddr"].map(|end| {
+                    checked_from.map_or(String::new(), |own| format!(" {ip} {end} != {own}"))
+                });
+                let mut alike = BTreeMap::<Ports, Vec<IpAddr>>::new();
+                for (server, ports) in
+                    servers.extract_if(.., |_, it| it.ranges().count() > OWN_RANGES_MAX)
+                {
+                    alike.entry(ports).or_default().push(server);
+                }
+                for (ports, servers) in alike {
+                    let servers = addresses(ip, &servers).unwrap_or_default();
+                    replies += &format!(
+                        "    {ip} saddr {servers} {word} sport {{ {ports} }}{to} goto {ip}_reply\n"
+                    );
+                    requests += &format!(
+                        "    {ip} daddr {servers} {word} dport {{ {ports} }}{from} goto {ip}_request\n"
+                    );
+                }
                 let ends = servers.iter().flat_map(|(from, ports)| {
                     let ranges = ports.ranges();
                     ranges.map(|range| (*from, *range.start(), *range.end()))
@@ -172,9 +194,6 @@ impl FirewallSpec {
                     _ => format!("{from} . {first}-{last}"),
                 });
                 let Some(ends) = ends else { continue };
-                let [to, from] = ["daddr", "saddr"].map(|end| {
-                    checked_from.map_or(String::new(), |own| format!(" {ip} {end} != {own}"))
-                });
                 replies += &format!("    {ip} saddr . {word} sport {ends}{to} goto {ip}_reply\n");
                 requests +=
                     &format!("    {ip} daddr . {word} dport {ends}{from} goto {ip}_request\n");

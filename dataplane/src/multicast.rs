@@ -19,9 +19,12 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
 use crate::network::Network;
 
-/// The maximum number of multicast groups to join. Each takes about 64 bytes of the socket's option
-/// memory, which older kernels limit to 20 KiB (`net.core.optmem_max`).
-const GROUPS_MAX: usize = 256;
+/// The maximum number of multicast groups to join, which is one for each VIP.
+const GROUPS_MAX: usize = conf::VIRTUAL_ADDRESSES_MAX;
+
+/// The most groups of one socket. Each takes about 64 bytes of its option memory, which older
+/// kernels limit to 20 KiB (`net.core.optmem_max`).
+const GROUPS_PER_SOCKET: usize = 256;
 
 /// A failure to join the groups of some IPv6 VIPs. All other groups are still joined.
 #[derive(Debug, thiserror::Error)]
@@ -59,11 +62,33 @@ pub struct SolicitedNodes {
 
 #[derive(Debug)]
 struct Joined {
-    /// The socket that holds the group memberships. It is unbound, so it receives no packets.
-    socket: OwnedFd,
+    /// The sockets that hold the memberships, each with its groups. They are unbound, so they
+    /// receive no packets.
+    sockets: Vec<(OwnedFd, BTreeSet<Ipv6Addr>)>,
     /// The interface's index. A recreated interface has a new index and has lost its groups.
     index: u32,
-    groups: BTreeSet<Ipv6Addr>,
+}
+
+impl Joined {
+    /// Returns a socket that has room for another group, and its groups.
+    fn with_room(&mut self) -> Result<&mut (OwnedFd, BTreeSet<Ipv6Addr>), GroupError> {
+        let free = self
+            .sockets
+            .iter()
+            .position(|(_, groups)| groups.len() < GROUPS_PER_SOCKET);
+        let at = free.unwrap_or(self.sockets.len());
+        if free.is_none() {
+            let socket = socket_with(
+                AddressFamily::INET6,
+                SocketType::DGRAM,
+                SocketFlags::CLOEXEC,
+                None,
+            );
+            let socket = socket.map_err(|errno| GroupError::Socket(errno.into()))?;
+            self.sockets.push((socket, BTreeSet::new()));
+        }
+        Ok(&mut self.sockets[at])
+    }
 }
 
 impl SolicitedNodes {
@@ -84,22 +109,21 @@ impl SolicitedNodes {
             return Ok(());
         }
         let count = all.len();
-        let wanted: BTreeSet<Ipv6Addr> = all.into_iter().take(GROUPS_MAX).collect();
+        let mut missing: BTreeSet<Ipv6Addr> = all.into_iter().take(GROUPS_MAX).collect();
         let joined = self.on_interface()?;
-        let superfluous: Vec<Ipv6Addr> = joined.groups.difference(&wanted).copied().collect();
-        for group in superfluous {
-            // Leaving a group fails only if the socket is no longer a member.
-            let _left = set_ipv6_drop_membership(&joined.socket, &group, joined.index);
-            joined.groups.remove(&group);
+        let index = joined.index;
+        for (socket, groups) in &mut joined.sockets {
+            for group in groups.extract_if(.., |group| !missing.remove(group)) {
+                // Leaving a group fails only if the socket is no longer a member.
+                let _left = set_ipv6_drop_membership(&*socket, &group, index);
+            }
         }
         let mut refused = Vec::new();
-        for group in wanted {
-            if joined.groups.contains(&group) {
-                continue;
-            }
-            match set_ipv6_add_membership(&joined.socket, &group, joined.index) {
+        for group in missing {
+            let (socket, groups) = joined.with_room()?;
+            match set_ipv6_add_membership(&*socket, &group, index) {
                 Ok(()) => {
-                    joined.groups.insert(group);
+                    groups.insert(group);
                 }
                 Err(errno) => refused.push((group, errno)),
             }
@@ -121,20 +145,8 @@ impl SolicitedNodes {
         let index = network.link(&self.interface).map(|link| link.index);
         let index = index.ok_or_else(|| GroupError::Interface(self.interface.clone()))?;
         let kept = self.joined.take().filter(|joined| joined.index == index);
-        let joined = match kept {
-            Some(kept) => kept,
-            None => Joined {
-                socket: socket_with(
-                    AddressFamily::INET6,
-                    SocketType::DGRAM,
-                    SocketFlags::CLOEXEC,
-                    None,
-                )
-                .map_err(|errno| GroupError::Socket(errno.into()))?,
-                index,
-                groups: BTreeSet::new(),
-            },
-        };
+        let sockets = Vec::new();
+        let joined = kept.unwrap_or(Joined { sockets, index });
         Ok(self.joined.insert(joined))
     }
 }

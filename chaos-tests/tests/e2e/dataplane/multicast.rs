@@ -44,15 +44,15 @@ fn the_groups_of_ipv6_vips_are_joined_and_left() {
 fn too_many_groups_are_an_error_and_the_first_ones_are_joined() {
     let Some(lab) = start_lab() else { return };
     let vip = |number: u128| Ipv6Addr::from_bits(0x2001_0db8 << 96 | (0xaa_1000 + number)).into();
-    let vips: Vec<IpAddr> = (0..257).map(vip).collect();
+    let vips: Vec<IpAddr> = (0..4097).map(vip).collect();
     let mut nodes = SolicitedNodes::new("eth0");
     let error = lab.on("atm1", || nodes.follow(&vips).unwrap_err());
     assert!(
-        matches!(error, GroupError::TooMany { wanted: 257 }),
+        matches!(error, GroupError::TooMany { wanted: 4097 }),
         "{error}"
     );
     let joined = lab.run("atm1", "ip maddr show dev eth0");
-    for (number, expected) in [("1000", true), ("10ff", true), ("1100", false)] {
+    for (number, expected) in [("1000", true), ("1fff", true), ("2000", false)] {
         let group = format!("inet6 ff02::1:ffaa:{number}");
         assert_eq!(joined.contains(&group), expected, "{group}");
     }

@@ -220,10 +220,10 @@ fn what_start_refuses_it_leaves_untouched() {
         ),
         (
             Plan {
-                vips: vec![VIP; 1025],
+                vips: vec![VIP; 8193],
                 ..plan(&lab)
             },
-            "1025 VIPs",
+            "8193 VIPs",
             78,
         ),
     ];
