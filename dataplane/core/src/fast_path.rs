@@ -147,8 +147,9 @@ pub(crate) struct FlowSpec {
 }
 
 impl FastPath {
-    /// The number of kernel counters: enough for 1,000 servers with 8 services, in both directions.
-    pub const COUNTERS_MAX: u32 = 16_384;
+    /// The number of kernel counters. Half of them are enough for 1,000 servers with 8 services in
+    /// both directions, and the other half for 8,000 services without their servers.
+    pub const COUNTERS_MAX: u32 = 32_768;
 
     /// Enables offloading. From then on, the caller must call `take_offsets` and `take_changes`
     /// after each batch of frames.
@@ -191,12 +192,17 @@ impl FastPath {
     }
 
     /// Invalidates the entries of the services and servers for which `is_stale` holds, and all
-    /// entries that are counted without labels.
-    pub(crate) fn invalidate(&mut self, is_stale: impl Fn(VirtualServiceId, ServerId) -> bool) {
+    /// entries that are counted without labels. `None` stands for any server.
+    pub(crate) fn invalidate(
+        &mut self,
+        is_stale: impl Fn(VirtualServiceId, Option<ServerId>) -> bool,
+    ) {
         let all = self.counters.iter().zip(&mut self.offsets);
         for (counter, (((labels, ..), _), offset)) in (0..).zip(all) {
-            let labels = labels.service.zip(labels.server);
-            if labels.is_none_or(|(service, server)| is_stale(service, server)) {
+            if labels
+                .service
+                .is_none_or(|service| is_stale(service, labels.server))
+            {
                 *offset = offset.wrapping_add(2);
                 self.new_offsets.push(counter);
             }
@@ -318,11 +324,19 @@ impl FastPath {
             .map(|number| self.shapes.get(number))
     }
 
-    /// Returns the index of the kernel counter for a flow, allocating one if needed. The last 256
-    /// counters are reserved for counts without labels.
+    /// Returns the index of the kernel counter for a flow, allocating one if needed. The second
+    /// half is reserved for counts by service alone, and the last 256 for counts without labels.
     fn counter(&mut self, flow_spec: &FlowSpec, direction: Direction) -> Option<u32> {
         let next = u32::try_from(self.counters.len()).ok()?;
-        for (labels, spared) in [(flow_spec.labels, 256), (FlowLabels::default(), 0)] {
+        let by_service = FlowLabels {
+            server: None,
+            ..flow_spec.labels
+        };
+        for (labels, spared) in [
+            (flow_spec.labels, Self::COUNTERS_MAX / 2),
+            (by_service, 256),
+            (FlowLabels::default(), 0),
+        ] {
             let counted = (labels, flow_spec.iface, flow_spec.egress.iface, direction);
             if let Some(counter) = self.counter_of.get(&counted) {
                 return Some(*counter);

@@ -108,25 +108,30 @@ pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits:
                 .push(atm.name.clone());
         }
     }
+    let mut hosts_with = BTreeMap::<&String, Vec<String>>::new();
+    for host in &status.virtual_hosts {
+        for address in &host.addresses {
+            hosts_with
+                .entry(address)
+                .or_default()
+                .push(host.name.clone());
+        }
+    }
     for group in state.address_groups() {
         let failing = status.atms.iter().filter(|atm| {
             let mut checks = atm.tracked.iter();
             checks.any(|check| check.is_down() && group.tracks.contains(&check.name))
         });
         let failing_on: Vec<String> = failing.map(|atm| atm.name.clone()).collect();
-        let hosts = status.virtual_hosts.iter();
-        let hosts: Vec<_> = hosts
-            .filter(|it| group.virtual_hosts.contains(&it.name))
-            .collect();
         for address in &group.addresses {
             let holding = state.holding(*address);
             let moving = holding.and_then(|it| it.moving.as_ref());
             let awaited = moving.into_iter().flat_map(|it| &it.waits_for);
             let holder = state.holder_of(*address);
             let text = address.to_string();
-            let own = hosts.iter().filter(|host| host.addresses.contains(&text));
+
             status.addresses.push(v1::AddressStatus {
-                virtual_hosts: own.map(|host| host.name.clone()).collect(),
+                virtual_hosts: hosts_with.remove(&text).unwrap_or_default(),
                 address: text,
                 holder: holder.map(|it| it.name.clone()).unwrap_or_default(),
                 shared: holding.is_some_and(|it| it.is_shared),

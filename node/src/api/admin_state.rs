@@ -146,14 +146,12 @@ fn connections(state: &State, loads: &Loads, key: &OverrideKey) -> (u64, u64) {
 /// service that has always taken turns has recorded its connections, so it does not count.
 fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
     state.services().iter().any(|(service, entry)| {
-        let mut settings = state
-            .current()
-            .into_iter()
-            .flat_map(|it| &it.config.services);
         let is_shared = state.holding(entry.vip).is_some_and(|it| it.is_shared);
         let takes_turns = entry.protocol == Protocol::Tcp
             && !is_shared
-            && settings.any(|it| it.name == entry.name && it.scheduler == Scheduler::Auto);
+            && state
+                .settings(*service)
+                .is_some_and(|it| it.scheduler == Scheduler::Auto);
         let homes = state.homes(*service);
         let homes = homes.filter(|it| it.has_orphans && (it.is_hashed || !takes_turns));
         let mut servers = homes.into_iter().flat_map(|homes| &homes.current);
@@ -163,9 +161,8 @@ fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
 
 fn is_named(state: &State, key: &OverrideKey, service: VirtualServiceId, server: ServerId) -> bool {
     let server = state.servers().get(&server);
-    let service = state.services().get(&service);
     server.is_some_and(|known| known.name == key.server)
-        && (key.service == HOST || service.is_some_and(|known| known.name == key.service))
+        && (key.service == HOST || state.offered_as(service) == key.service)
 }
 
 #[cfg(test)]

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 
-use conf::{Config, Diagnostic, Protocol, Replication, Scheduler};
+use conf::{Diagnostic, Protocol, Replication, Scheduler};
 use dataplane_core::{FlowLabels, Load, ServiceCount};
+use model::PerList;
 use model::health::{CheckTarget, HOST, Mode, OverrideKey, Role};
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::{ServerEntry, ServiceEntry, State};
@@ -223,6 +224,25 @@ pub(super) fn virtual_hosts(
         };
         floating.entry(it.virtual_host).or_default().push(status);
     }
+    let mut accepting = PerList::default();
+    let statuses = state
+        .rotations()
+        .filter(|(_, entry, _)| entry.configured)
+        .map(|(id, entry, rotation)| {
+            let accepting: &Vec<ServerId> =
+                accepting.get(&rotation.share, || self::accepting(state, id));
+            (
+                id,
+                virtual_service(
+                    state,
+                    loads,
+                    (id, entry),
+                    accepting,
+                    rotation.healthy_servers.len(),
+                ),
+            )
+        });
+    let statuses: BTreeMap<_, _> = statuses.collect();
     let host_status = |host: &conf::VirtualHost| {
         let name = host.host.to_string();
         let services = by_host.get(&name);
@@ -233,7 +253,7 @@ pub(super) fn virtual_hosts(
         addresses.sort_unstable();
         addresses.dedup();
         let services = mine()
-            .map(|service| virtual_service(state, loads, &current.config, service))
+            .filter_map(|(id, _)| statuses.get(id).cloned())
             .collect();
         v1::VirtualHostStatus {
             name,
@@ -263,24 +283,24 @@ pub(super) fn sum<'l, K>(loads: impl IntoIterator<Item = (K, &'l Load)>) -> (u64
 fn virtual_service(
     state: &State,
     loads: &Loads,
-    config: &Config,
-    (id, entry): (&VirtualServiceId, &ServiceEntry),
+    (id, entry): (VirtualServiceId, &ServiceEntry),
+    accepting: &[ServerId],
+    servers_up: usize,
 ) -> v1::VirtualServiceStatus {
-    let settings = config
-        .services
-        .iter()
-        .find(|service| service.name == entry.name);
-    let own = loads.range((*id, ServerId(0))..=(*id, ServerId(u16::MAX)));
+    let settings = state.settings(id);
+    let configured = state
+        .server_group(id)
+        .map_or(0, |group| group.weights.len());
+    let own = loads.range((id, ServerId(0))..=(id, ServerId(u16::MAX)));
     let (connections, idle_connections) = sum(own);
-    let accepting = accepting(state, *id);
-    let only_server = match accepting.as_slice() {
+    let only_server = match accepting {
         [only] => state.servers().get(only),
         _ => None,
     };
     v1::VirtualServiceStatus {
         servers_accepting: u32::try_from(accepting.len()).unwrap_or(u32::MAX),
-        servers_configured: u32::try_from(state.offered(*id).len()).unwrap_or(u32::MAX),
-        homes: homes(state, *id),
+        servers_configured: u32::try_from(configured).unwrap_or(u32::MAX),
+        homes: homes(state, id),
         auto_mode: String::new(),
         members: Vec::new(),
         only_server: only_server.map_or_else(String::new, |server| server.name.clone()),
@@ -294,7 +314,7 @@ fn virtual_service(
         idle_connections,
         vip: entry.vip.to_string(),
         traffic: None,
-        servers_up: u32::try_from(state.healthy_servers(*id).len()).unwrap_or(u32::MAX),
+        servers_up: u32::try_from(servers_up).unwrap_or(u32::MAX),
         scheduler: settings
             .map_or("", |service| scheduler(service.scheduler))
             .into(),
@@ -312,15 +332,20 @@ fn virtual_service(
 
 fn homes(state: &State, service: VirtualServiceId) -> Option<v1::HomesStatus> {
     let homes = state.homes(service).filter(|it| !it.current.is_empty())?;
-    let leaving = homes.current.iter().filter(|home| {
-        let next = homes
-            .next
-            .binary_search_by_key(&home.server, |it| it.server);
-        home.is_home && next.is_err()
-    });
+    let is_moving = homes.current != homes.next;
+    let leaving = homes
+        .current
+        .iter()
+        .take_while(|_| is_moving)
+        .filter(|home| {
+            let next = homes
+                .next
+                .binary_search_by_key(&home.server, |it| it.server);
+            home.is_home && next.is_err()
+        });
     let leaving = leaving.filter_map(|home| state.servers().get(&home.server));
     Some(v1::HomesStatus {
-        moving: homes.current != homes.next,
+        moving: is_moving,
         orphans: homes.has_orphans,
         unconfirmed_ms: 0,
         leaving: leaving.map(|server| server.name.clone()).collect(),
@@ -350,44 +375,45 @@ pub(super) fn servers(
         .collect();
     let server_status = |(id, entry): (&ServerId, &ServerEntry)| {
         let mut services: Vec<v1::ServerServiceStatus> = Vec::new();
-        let mut places: BTreeMap<&String, usize> = BTreeMap::new();
+        let mut places: BTreeMap<&str, usize> = BTreeMap::new();
         for (service_id, usage) in uses.get(id).into_iter().flatten() {
-            let Some(service) = state.services().get(service_id) else {
+            let name = state.offered_as(*service_id);
+            if name.is_empty() {
                 continue;
-            };
+            }
             let (connections, idle_connections) = (usage.load.live.into(), usage.load.idle.into());
-            let place = *places.entry(&service.name).or_insert(services.len());
+            let place = *places.entry(name).or_insert(services.len());
             if let Some(known) = services.get_mut(place) {
                 known.connections += connections;
                 known.idle_connections += idle_connections;
                 continue;
             }
-            let (mode, set_weight) = state.admin_state(&entry.name, &service.name);
+            let (mode, set_weight) = state.admin_state(&entry.name, name);
             let fallback = usage.is_fallback && usage.weight.is_none();
             let configured = usage.weight.unwrap_or(u16::from(fallback));
-            let role = match state.role(*id, &service.name) {
+            let role = match state.role(*id, name) {
                 Some(Role::Primary) if state.writer(*service_id) != Some(*id) => SECOND_PRIMARY,
                 role => role.map_or("", Role::as_str),
             };
             let lacks_role = role.is_empty()
                 && usage.weight.is_some()
-                && state.is_single_writer(&service.name)
-                && state.is_healthy(*id, &service.name);
+                && state.is_single_writer(name)
+                && state.is_healthy(*id, name);
             services.push(v1::ServerServiceStatus {
                 role: role.into(),
                 traffic: None,
-                name: service.name.clone(),
-                healthy: state.is_healthy(*id, &service.name),
+                name: name.to_owned(),
+                healthy: state.is_healthy(*id, name),
                 weight: set_weight.unwrap_or(configured).into(),
                 connections,
                 idle_connections,
-                down: finding(state, health, *id, &service.name),
-                admin_state: admin_state(state, &entry.name, &service.name),
+                down: finding(state, health, *id, name),
+                admin_state: admin_state(state, &entry.name, name),
                 mode: mode.as_str().into(),
                 weight_configured: configured.into(),
                 fallback,
                 unchecked: lacks_role
-                    || unchecked.contains(&(*id, service.name.as_str()))
+                    || unchecked.contains(&(*id, name))
                     || state.pending().contains(&CheckTarget::new(*id, HOST)),
             });
         }
@@ -414,18 +440,22 @@ struct ServerUse {
     load: Load,
 }
 
-/// Returns the virtual services that each server offers or has connections of.
+/// Returns the virtual services that each server offers or has connections of. The first service of
+/// a group stands for the offers of all.
 fn uses_by_server(
     state: &State,
     loads: &Loads,
 ) -> BTreeMap<ServerId, BTreeMap<VirtualServiceId, ServerUse>> {
     let mut uses: BTreeMap<_, BTreeMap<_, ServerUse>> = BTreeMap::new();
-    for service in state.services().keys().copied() {
-        for (server, weight) in state.offered(service) {
+    for group in state.server_groups() {
+        let Some(&service) = group.services.first() else {
+            continue;
+        };
+        for &(server, weight) in &group.weights {
             let usage = uses.entry(server).or_default().entry(service);
             usage.or_default().weight = Some(weight);
         }
-        if let Some(server) = state.fallback(service) {
+        if let Some(server) = group.fallback {
             let usage = uses.entry(server).or_default().entry(service);
             usage.or_default().is_fallback = true;
         }

@@ -134,9 +134,10 @@ pub(super) async fn explain_server(
         };
         facts.extend(handshake_facts(&state, (*id, service), &now.outliers));
         let facts = of_all_atms(facts, service);
-        let is_chosen = state.services().iter().any(|(at, entry)| {
-            let share = || state.share(*at).into_iter();
-            entry.name == service && share().any(|(server, weight)| server == *id && weight > 0)
+        let is_chosen = state.rotations().any(|(at, _, rotation)| {
+            let mut share = rotation.share.iter();
+            state.offered_as(at) == service
+                && share.any(|(server, weight)| server == id && *weight > 0)
         });
         let all = whole.iter().chain(&facts);
         let conclusion = conclusion(&name, service, is_chosen, all);
@@ -365,7 +366,8 @@ fn handshake_facts(
             false => (Effect::Limits, "so it is only tried from time to time"),
         };
         let text = format!("they do not complete at {}, {result}", entry.vip);
-        (entry.name == service).then(|| fact(service, "handshakes", effect, text))
+        (state.offered_as(outlier.service) == service)
+            .then(|| fact(service, "handshakes", effect, text))
     });
     facts.collect()
 }

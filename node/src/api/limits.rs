@@ -85,7 +85,7 @@ fn table_limits(state: &State, loads: &Loads) -> [v1::Limit; 3] {
             (state.services().get(service), state.servers().get(server))
             && let Some(source) = server.source
         {
-            let endpoint = server.endpoint(service.ports.first());
+            let endpoint = server.endpoint(service.server_port.unwrap_or(service.ports.first()));
             let target = (source, endpoint, service.protocol);
             *ports.entry(target).or_insert(0) += u64::from(load.live);
         }

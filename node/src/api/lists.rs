@@ -265,7 +265,11 @@ pub(super) fn connection(
         vip: SocketAddr::new(service.vip, key.vip_port).to_string(),
         service: service.name.clone(),
         server: server.name.clone(),
-        server_port: server.port.map_or(0, u32::from),
+        server_port: (server.port)
+            .or(service
+                .server_port
+                .filter(|_| server.method == conf::ForwardingMethod::Nat))
+            .map_or(0, u32::from),
         state: progress.map_or("", |progress| progress.state).into(),
         idle_ms: progress.map_or(0, |progress| millis(progress.idle)),
         atms: Vec::new(),

@@ -1,5 +1,5 @@
 //! Narrows a status to the part that a request selects, and lists the servers of each virtual
-//! service. The lists are optional, because 256 VIPs may share 1,000 servers.
+//! service. The lists are optional, because 4,096 VIPs may share 1,000 servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -95,7 +95,7 @@ fn members<'s>(
     weights.extend(offered.map(|(server, weight)| (server, Some(weight))));
     let healthy = BTreeSet::from_iter(state.healthy_servers(id));
     let accepting = BTreeSet::from_iter(convert::accepting(state, id));
-    let service = state.services().get(&id).map_or("", |it| &it.name);
+    let service = state.offered_as(id);
     weights.into_iter().filter_map(move |(server, configured)| {
         let name = state.servers().get(&server)?.name.as_str();
         if !is_wanted(name) {

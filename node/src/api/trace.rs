@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use dataplane::{Clock, Decision, Trace, TraceError, TraceFilter, Traced};
 use futures_util::{Stream, StreamExt, stream};
-use model::ids::ConfigNumber;
+
 use model::state::State;
 use proto::admin::v1;
 use proto::admin::v1::trace_response::Event;
@@ -38,7 +38,7 @@ pub(super) async fn trace(
     let begun = Event::Started(node.local.name.clone());
     let reader = TraceReader {
         trace,
-        version: state.config_number(),
+        generation: state.generation(),
         names: NameTable::new(&state),
         node: Arc::clone(node),
     };
@@ -118,7 +118,7 @@ fn events_of(atm: String, decisions: Decisions) -> stream::BoxStream<'static, Ev
 struct TraceReader {
     trace: Trace,
     /// The configuration version that `names` was built from.
-    version: ConfigNumber,
+    generation: u64,
     names: NameTable,
     node: Arc<Node>,
 }
@@ -128,11 +128,11 @@ impl TraceReader {
         Some(match self.trace.next().await? {
             Traced::Missed(missed) => Event::Missed(missed),
             Traced::Decision(decision) => {
-                // Rebuild the name table only when the configuration version changes. Rebuilding it
+                // Rebuild the name table only when the configuration changes. Rebuilding it
                 // for every frame would be too slow.
-                if self.node.state_machine.watch().borrow().config != self.version {
+                if self.node.state_machine.watch().borrow().generation != self.generation {
                     let (state, _) = self.node.state_machine.state();
-                    self.version = state.config_number();
+                    self.generation = state.generation();
                     self.names = NameTable::new(&state);
                 }
                 Event::Frame(Box::new(frame(&self.names, &decision, &*self.node.clock)))

@@ -9,6 +9,7 @@ use std::time::Duration;
 use conf::ForwardingMethod;
 use dataplane::EngineSnapshot;
 use dataplane_core::{Event, FlowLabels, Load, Verdict};
+use model::PerList;
 use model::holdings::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::State;
@@ -249,16 +250,27 @@ pub(super) fn add_traffic(
 ) {
     let mut by_service = BTreeMap::<(String, &str), v1::Traffic>::new();
     let mut by_server = BTreeMap::<(ServerId, &str), v1::Traffic>::new();
+    let mut by_group = PerList::default();
     for (id, service) in state.services() {
         let name = service.name.as_str();
         let total = by_service.entry((service.vip.to_string(), name));
         let total = total.or_default();
-        let mut offered = state.offered(*id).into_iter();
-        total.replies_bypass |= offered.any(|(server, _)| replies_bypass(state, server));
+        if let Some(group) = state.server_group(*id) {
+            let bypasses = || {
+                group
+                    .weights
+                    .iter()
+                    .any(|(server, _)| replies_bypass(state, *server))
+            };
+            total.replies_bypass |= *by_group.get(&group.servers, bypasses);
+        }
         let paths = traffic.range((*id, ServerId(0))..=(*id, ServerId(u16::MAX)));
         for ((_, server), more) in paths {
             total.include(more);
-            by_server.entry((*server, name)).or_default().include(more);
+            by_server
+                .entry((*server, state.offered_as(*id)))
+                .or_default()
+                .include(more);
         }
     }
     let hosts = status.virtual_hosts.iter_mut();

@@ -9,16 +9,18 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, OnceLock, PoisonError};
 
-use conf::ForwardingMethod;
+use conf::{ForwardingMethod, Ports, Protocol};
 use dataplane::{FirewallSpec, Handle, IfaceCounters, NatServer, ProbePath};
 use dataplane_core::{
     ForwardingTable, Hop, IfaceId, Interface, NextHop, OtherAtms, RealServer, Replacement, Silence,
 };
 use futures_util::future::BoxFuture;
+use model::PerList;
 use model::connections::ConnectionChange;
 use model::holdings::AddressRole;
-use model::ids::Epoch;
-use model::state::{IfaceEntry, Ownership, State};
+use model::ids::{Epoch, ServerId, VirtualServiceId};
+use model::server::ServicePorts;
+use model::state::{IfaceEntry, Ownership, ServerEntry, State};
 use proto::admin::v1;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
@@ -54,6 +56,8 @@ struct TableInputs {
     last: Option<AppliedState>,
     /// The kernel's routes and addresses, or `None` if they cannot be read.
     view: Option<View>,
+    /// True until the firewall has been written with `view`.
+    is_view_new: bool,
     /// The lookup in the routes of `view`. Tables that share it keep their flow entries.
     next_hop: NextHop,
     /// The configuration version and table sizes that were last logged.
@@ -126,6 +130,7 @@ impl Dataplane {
         let inputs = TableInputs {
             last: None,
             view: None,
+            is_view_new: true,
             next_hop: NextHop::default(),
             logged: (0, None),
             announced: Vec::new(),
@@ -215,9 +220,9 @@ impl Dataplane {
     /// are announced by BGP have none, and are left out.
     pub(crate) async fn announced(&self) -> Vec<(IpAddr, IfaceId)> {
         let inputs = self.inputs.lock().await;
+        let routed = BTreeSet::from_iter(&inputs.routed);
         let all = inputs.announced.iter().copied();
-        all.filter(|(vip, _)| !inputs.routed.contains(vip))
-            .collect()
+        all.filter(|(vip, _)| !routed.contains(vip)).collect()
     }
 
     /// Returns a balanced VIP that is announced by BGP, although it is on the network of an
@@ -402,6 +407,7 @@ impl Dataplane {
     async fn set_state(&self, last: AppliedState) {
         let mut inputs = self.inputs.lock().await;
         let version = last.state.config_number().0;
+        let is_amended = last.state.generation() != version;
         if let Some(node_leases) = self.node_leases.get() {
             node_leases.state_changed(&last.state);
         }
@@ -410,8 +416,10 @@ impl Dataplane {
         let sizes = self.install(&mut inputs).await;
         // Health and admin state changes also recompile the table, but are logged elsewhere.
         let before = std::mem::replace(&mut inputs.logged, (version, sizes));
+        // The changes of parts have their own events, and may come ten times a second.
         if let (version, Some(table)) = inputs.logged
             && inputs.logged != before
+            && (version != before.0 || before.1.is_none() || !is_amended)
         {
             info!(
                 version,
@@ -441,7 +449,7 @@ impl Dataplane {
             let next_hop = NextHop::new(move |address| routes.next_hop(address));
             inputs.next_hop = next_hop.with_on_link(view.routes.on_link());
         }
-        inputs.view = Some(view);
+        (inputs.view, inputs.is_view_new) = (Some(view), true);
         if self.install(&mut inputs).await.is_some() {
             info!("the kernel's routes or addresses changed; forwarding table compiled");
         }
@@ -502,8 +510,12 @@ impl Dataplane {
             probes: last.probes,
         };
         self.set_other_atms(last.state.clone(), own, next_hop).await;
-        self.firewall(|firewall_inputs| firewall_inputs.spec = spec)
-            .await;
+        // The rules also depend on the kernel's routes and interfaces.
+        let is_view_new = std::mem::take(&mut inputs.is_view_new);
+        if is_view_new || self.firewall_inputs.lock().await.spec != spec {
+            self.firewall(|firewall_inputs| firewall_inputs.spec = spec)
+                .await;
+        }
         let mut installed = self.installed.lock().await;
         self.send_table(installed.replace(table)).await;
         Some(sizes)
@@ -599,7 +611,8 @@ fn find_without_ipv4(table: &ForwardingTable, ifaces: &[Interface]) -> Option<(I
     // A VIP that is announced by BGP may arrive on any interface.
     let has_ipv4 = ifaces.iter().any(|iface| iface.address.is_some());
     let vips = table.vip_ifaces.iter().map(|(vip, iface)| (*iface, *vip));
-    let vips = vips.filter(|(_, vip)| !(has_ipv4 && table.routed.contains(vip)));
+    let routed = BTreeSet::from_iter(&table.routed);
+    let vips = vips.filter(|(_, vip)| !(has_ipv4 && routed.contains(vip)));
     let servers = table.servers.iter();
     let servers = servers.filter_map(|server| Some((server.next_hop?.iface, server.address)));
     vips.chain(servers).find(|(IfaceId(iface), address)| {
@@ -625,30 +638,67 @@ fn snat_sources(table: &ForwardingTable) -> Vec<IpAddr> {
 /// Returns the addresses and ports from which NAT servers reply. This includes services that a
 /// server no longer offers but still has connections for, or is still a home of.
 fn nat_servers(state: &State) -> Vec<NatServer> {
-    let offered = state.services().keys().flat_map(|service| {
-        let servers = state.offered(*service).into_iter();
-        servers.map(|(server, _weight)| (*service, server))
-    });
-    let mut found: Vec<_> = offered
-        .chain(state.in_use())
-        .filter_map(|(service, server)| {
-            let service = state.services().get(&service)?;
-            let server = state.servers().get(&server)?;
-            let replies_via_atm = server.method == ForwardingMethod::Nat && !service.is_outbound();
-            replies_via_atm.then(|| NatServer {
-                address: server.address,
-                protocol: service.protocol,
-                ports: match server.port {
-                    Some(port) => port.into(),
-                    None => service.ports.with(&service.former_ports),
-                },
-                checked_from: None,
-            })
-        })
-        .collect();
-    found.sort_unstable();
-    found.dedup();
-    found
+    let is_nat = |server: &&ServerEntry| server.method == ForwardingMethod::Nat;
+    if !state.servers().values().any(|server| is_nat(&server)) {
+        return Vec::new();
+    }
+    let add_service = |ports: &mut ServicePorts, id: VirtualServiceId| {
+        let Some(service) = state.services().get(&id).filter(|it| !it.is_outbound()) else {
+            return;
+        };
+        let own = match service.server_port {
+            Some(port) => port.into(),
+            None => service.ports.with(&service.former_ports),
+        };
+        ports.add(service.protocol, &own);
+    };
+    let mut found = BTreeMap::<_, Ports>::new();
+    let mut add_server = |id: ServerId, ports: &ServicePorts| {
+        let Some(server) = state.servers().get(&id).filter(is_nat) else {
+            return;
+        };
+        for (protocol, ports) in [(Protocol::Tcp, &ports.tcp), (Protocol::Udp, &ports.udp)] {
+            if !ports.is_empty() {
+                let known = found.entry((server.address, protocol)).or_default();
+                match server.port {
+                    Some(port) => known.add(&port.into()),
+                    None => known.add(ports),
+                }
+            }
+        }
+    };
+    for group in state.server_groups() {
+        let mut ports = ServicePorts::default();
+        group
+            .services
+            .iter()
+            .for_each(|id| add_service(&mut ports, *id));
+        group
+            .weights
+            .iter()
+            .for_each(|(id, _)| add_server(*id, &ports));
+    }
+    let mut by_set = PerList::default();
+    for (id, set) in state.homes_in_use() {
+        add_service(by_set.get(set, ServicePorts::default), id);
+    }
+    for (set, ports) in by_set.into_entries() {
+        set.iter().for_each(|home| add_server(home.server, &ports));
+    }
+    for (service, server) in state.connections().counts().keys() {
+        let mut ports = ServicePorts::default();
+        add_service(&mut ports, *service);
+        add_server(*server, &ports);
+    }
+    let servers = found
+        .into_iter()
+        .map(|((address, protocol), ports)| NatServer {
+            address,
+            protocol,
+            ports,
+            checked_from: None,
+        });
+    servers.collect()
 }
 
 impl Applied for Dataplane {

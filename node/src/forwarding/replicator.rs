@@ -28,7 +28,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most requests to settle that wait, and that one entry carries. The engine repeats a request
 /// each second, so one that does not fit is dropped.
-const SETTLES_MAX: usize = 1024;
+const SETTLES_MAX: usize = 2 * conf::VIRTUAL_ADDRESSES_MAX;
 
 /// The fields of [`SyncEvent::Settle`].
 type SettleRequest = (Epoch, VirtualServiceId, u32);

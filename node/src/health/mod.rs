@@ -27,7 +27,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use model::command::{Command, Control, Response};
 use model::health::judge::{CheckReport, Judge, Majority, REPORT_INTERVAL};
 use model::health::role_votes::RoleVotes;
-use model::health::{CheckTarget, EventKind, HOST, HealthVerdict, ScriptStep};
+use model::health::{CheckPlan, CheckTarget, EventKind, HOST, HealthVerdict, ScriptStep};
 use model::ids::{ConfigNumber, Epoch, NodeId, ServerId};
 use model::state::Ineligibility;
 use openraft::async_runtime::WatchReceiver;
@@ -156,7 +156,10 @@ struct HealthTask {
     isolated_since: Option<tokio::time::Instant>,
     /// True if no server has responded for a long time, or servers respond only to other ATMs.
     is_isolated: bool,
-    version: Option<ConfigNumber>,
+    /// The generation of the configuration that the checks follow.
+    generation: Option<u64>,
+    /// The inputs of the checks, and the generation since which they have been the same.
+    plan: Option<(CheckPlan, u64)>,
     /// The sequence number of the latest cluster event. Used to detect changes to the script runs,
     /// since each change adds an event.
     events: u64,
@@ -199,7 +202,8 @@ pub(crate) async fn run(
         fresh_for: BTreeMap::new(),
         isolated_since: None,
         is_isolated: false,
-        version: None,
+        generation: None,
+        plan: None,
         events: 0,
         scripts_are_due: false,
         judging: None,
@@ -217,16 +221,15 @@ pub(crate) async fn run(
     let mut tick = tokio::time::interval(REPORT_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let (config, events) = {
+        let (generation, events) = {
             let state_watch = state_watches.borrow_and_update();
-            (state_watch.config, state_watch.events)
+            (state_watch.generation, state_watch.events)
         };
         if task.events != events {
             task.events = events;
             task.scripts_are_due = true;
         }
-        if task.version != Some(config) {
-            task.version = Some(config);
+        if task.generation != Some(generation) {
             task.follow_config();
         }
         task.act();
@@ -269,6 +272,14 @@ async fn wait(future: &mut Option<BoxFuture<'static, ()>>) {
 impl HealthTask {
     /// Starts and stops checks to match the current configuration.
     fn follow_config(&mut self) {
+        let (generation, plan) = self
+            .node
+            .read(|state| (state.generation(), state.check_plan()));
+        self.generation = Some(generation);
+        if self.plan.as_ref().is_some_and(|(known, _)| *known == plan) {
+            return;
+        }
+        self.plan = Some((plan, generation));
         let name = &self.node.local.name;
         let targets = self.node.read(|state| {
             // A witness checks nothing, and may not even have a route to the servers.
@@ -544,7 +555,7 @@ impl HealthTask {
         };
         self.scripts.forget_all_but(&self.live_runs());
         let address = (self.node.group.clone(), leader, self.node.id.0);
-        let version = self.version.unwrap_or(ConfigNumber(0));
+        let version = ConfigNumber(self.generation.unwrap_or(0));
         let statuses = self.scripts.statuses();
         let reports = self.prober.reports(&self.servers.gone());
         let report = reports::to_wire(address, version, reports, self.prober.roles(), statuses);
@@ -570,9 +581,9 @@ impl HealthTask {
         arrived.scripts.retain(|status| live.contains(&status.run));
         self.scripts.receive(arrived.from, arrived.scripts);
         self.scripts_are_due = true;
-        // Server IDs may differ between configuration versions, so ignore check results for any
-        // other version.
-        if Some(arrived.version) == self.version {
+        // Server IDs may differ between configurations, so ignore the results of other checks.
+        let since = self.plan.as_ref().map(|(_, since)| *since);
+        if (since..=self.generation).contains(&Some(arrived.version.0)) {
             let is_checked = |report: &CheckReport| self.fresh_for.contains_key(&report.target);
             arrived.reports.retain(is_checked);
             judge.receive(arrived.from, arrived.reports, self.node.clock.now());

@@ -14,7 +14,7 @@ use super::scripts::ScriptStatus;
 /// A health report from another ATM.
 pub(super) struct PeerReport {
     pub(crate) from: NodeId,
-    /// The configuration version that the server IDs refer to.
+    /// The generation of the configuration that the server IDs refer to.
     pub(crate) version: ConfigNumber,
     pub(crate) reports: Vec<CheckReport>,
     pub(crate) roles: Vec<RoleReport>,

@@ -4,6 +4,7 @@
 //! the interfaces receive neighbour solicitations for them. Hairpin routes send this host's own
 //! traffic for a VIP to the engine while this ATM is active.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -100,7 +101,8 @@ impl HostFirewall for KernelFirewall {
                 server.checked_from = source_towards(server.address).ok();
             }
             let mut mixed = spec.floating.clone();
-            let is_here = |vip: &IpAddr| !spec.elsewhere.contains(vip);
+            let elsewhere = BTreeSet::from_iter(&spec.elsewhere);
+            let is_here = |vip: &IpAddr| !elsewhere.contains(vip);
             mixed.retain(|vip, ports| is_here(vip) && *ports != ServicePorts::default());
             let mut vips = spec.balanced_vips();
             vips.retain(is_here);

@@ -11,6 +11,7 @@ use model::server::ServicePorts;
 use rtnetlink::MulticastGroup;
 use tokio::net::UnixDatagram;
 use tokio::runtime::Handle;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -22,6 +23,10 @@ const SETTLE: Duration = Duration::from_millis(50);
 /// The delay between repairs is at least this multiple of the last repair's duration, which bounds
 /// CPU use.
 const REST: u32 = 4;
+/// The most VIPs whose routes are installed before `put` returns. Checking more of them would delay
+/// each change of the configuration, so they follow in the background (ADR-0042).
+const AWAITED_MAX: usize = 256;
+
 /// The delay before retrying a failed repair.
 const RETRY: Duration = Duration::from_secs(10);
 
@@ -50,11 +55,17 @@ pub(crate) struct KeptHairpinRoutes {
     hairpin_routes: HairpinRoutes,
     interfaces: Vec<String>,
     wanted: Arc<Mutex<Wanted>>,
+    /// The addresses for the next pass. A pass holds `wanted` for long, but not this.
+    next: Arc<Mutex<Option<Addresses>>>,
+    has_next: Notify,
     /// The nftables rules for guests.
     table: NftTable,
     /// Receives netlink notifications. Subscribed before the first route is installed.
     changes: OnceLock<io::Result<UnixDatagram>>,
 }
+
+/// The first two fields of [`Wanted`].
+type Addresses = (Vec<IpAddr>, BTreeMap<IpAddr, ServicePorts>);
 
 #[derive(Debug, Default)]
 struct Wanted {
@@ -74,6 +85,8 @@ impl KeptHairpinRoutes {
             hairpin_routes,
             interfaces: interfaces.to_vec(),
             wanted: Arc::default(),
+            next: Arc::default(),
+            has_next: Notify::new(),
             table: NftTable::new(hairpin_routes.nft_table(), None),
             changes: OnceLock::new(),
         }
@@ -87,8 +100,13 @@ impl KeptHairpinRoutes {
 
     /// Like [`put`](Self::put), and also for the balanced ports of these floating addresses.
     pub(crate) async fn put_with(&self, vips: Vec<IpAddr>, mixed: BTreeMap<IpAddr, ServicePorts>) {
-        self.run(move |wanted| (wanted.vips, wanted.mixed) = (vips, mixed))
-            .await;
+        let is_awaited = vips.len() <= AWAITED_MAX || self.changes().is_err();
+        *self.next.lock().unwrap_or_else(PoisonError::into_inner) = Some((vips, mixed));
+        if is_awaited {
+            self.run().await;
+        } else {
+            self.has_next.notify_one();
+        }
     }
 
     /// Repairs the routes whenever the network changes. Never returns. Cancel-safe: a later call
@@ -103,12 +121,22 @@ impl KeptHairpinRoutes {
         };
         let mut pause = SETTLE;
         loop {
-            // Ignore socket errors, since an unnecessary repair is harmless.
-            let _ready = changes.readable().await;
+            if self
+                .next
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .is_none()
+            {
+                tokio::select! {
+                    // Ignore socket errors, since an unnecessary repair is harmless.
+                    _ready = changes.readable() => {}
+                    () = self.has_next.notified() => {}
+                }
+            }
             tokio::time::sleep(pause).await;
             while changes.try_recv(&mut [0]).is_ok() {}
             let begun = Instant::now();
-            let done = self.run(|_same| ()).await;
+            let done = self.run().await;
             pause = if done { SETTLE } else { RETRY }.max(begun.elapsed() * REST);
         }
     }
@@ -119,13 +147,17 @@ impl KeptHairpinRoutes {
 
     /// Updates the desired state and applies it. Returns true on success. The work finishes even if
     /// the caller is cancelled.
-    async fn run(&self, change: impl FnOnce(&mut Wanted) + Send + 'static) -> bool {
+    async fn run(&self) -> bool {
         let _from_now_on = self.changes();
         let (hairpin_routes, interfaces) = (self.hairpin_routes, self.interfaces.clone());
         let (wanted, table) = (Arc::clone(&self.wanted), self.table.clone());
+        let next = Arc::clone(&self.next);
         let done = tokio::task::spawn_blocking(move || {
             let mut wanted = wanted.lock().unwrap_or_else(PoisonError::into_inner);
-            change(&mut wanted);
+            let next = next.lock().unwrap_or_else(PoisonError::into_inner).take();
+            if let Some(next) = next {
+                (wanted.vips, wanted.mixed) = next;
+            }
             let done = hairpin_routes.keep(&interfaces, &wanted.vips, &wanted.mixed);
             let done = done.map(|rules| Handle::current().block_on(wanted.install(&table, rules)));
             let failed_before = std::mem::replace(&mut wanted.failing, done.is_err());

@@ -14,7 +14,7 @@ const HOST_NAMES_MAX: usize = 4;
 
 /// The maximum number of addresses in a report, more than any host has on its interfaces, including
 /// VIPs.
-const ADDRESSES_MAX: usize = 4096;
+const ADDRESSES_MAX: usize = VIPS_MAX + 4096;
 
 /// The maximum number of source addresses accepted from an ATM. An ATM sends one per address
 /// family, and the rest is headroom for later releases.
@@ -72,6 +72,7 @@ pub(crate) fn plan_to(plan: &NodePlan, sends_from: &[IpAddr]) -> v1::FollowRespo
     v1::FollowResponse {
         group: plan.group.clone().into(),
         config_version: plan.version.0,
+        generation: plan.generation,
         server: plan.part.as_ref().map(part_to),
         atms: plan.atms.iter().map(atm).collect(),
         source_addresses: sends_from.iter().map(IpAddr::to_string).collect(),
@@ -129,6 +130,7 @@ pub(crate) fn plan_from(plan: v1::FollowResponse) -> Result<NodePlan, InvalidMes
     Ok(NodePlan {
         group: plan.group.to_vec(),
         version: ConfigNumber(plan.config_version),
+        generation: plan.generation,
         part: plan.server.map(part_from).transpose()?,
         atms: atms.collect::<Result<_, InvalidMessage>>()?,
     })
@@ -187,6 +189,7 @@ mod tests {
         NodePlan {
             group: vec![1, 2, 3],
             version: ConfigNumber(7),
+            generation: 9,
             part: Some(ServerPart {
                 name: "serv1".to_owned(),
                 address: "2001:db8::11".parse().unwrap(),

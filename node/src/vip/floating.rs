@@ -107,7 +107,7 @@ pub(crate) async fn run(
             placed,
             last_epoch,
             epoch: lease.map(|lease| lease.epoch).or(kept),
-            version: node.read(|state| state.config_number().0),
+            version: node.read(State::generation),
             is_current: lease.is_some()
                 || node.has_caught_up()
                 || before.is_some_and(|before| before.is_current),
@@ -119,8 +119,10 @@ pub(crate) async fn run(
     };
     let (mut inputs, mut unfit) = (read_inputs(None), Unfit::default());
     loop {
+        let mut floating = BTreeSet::new();
         let report = if inputs.is_current {
             let spec = node.read(|state| spec(state, &inputs));
+            floating.extend(spec.addresses.iter().map(|it| it.address));
             let elsewhere = spec.addresses.iter().filter(|it| it.is_elsewhere);
             let elsewhere: Vec<IpAddr> = elsewhere.map(|it| it.address).collect();
             let report = dataplane.floating().put(spec).await;
@@ -135,7 +137,8 @@ pub(crate) async fn run(
         let epoch = inputs.epoch.filter(|_| !inputs.is_withheld);
         let served = inputs.placed.as_ref().map(|it| it.served.clone());
         let served = served.unwrap_or_default();
-        let has_gained = !served.is_subset(&node.floating_served.borrow());
+        let has_gained =
+            (served.difference(&node.floating_served.borrow())).any(|it| floating.contains(it));
         if has_gained {
             // The fence has dropped the announcements so far. Another task reports a dead engine.
             let _gone = dataplane.engine().announce().await;
@@ -216,7 +219,11 @@ fn spec(state: &State, inputs: &Inputs) -> FloatingSpec {
         .confirmed_commit()
         .filter(|_| inputs.is_routing_reverted);
     let routing = reverted.map_or(config, |it| it.config_before());
-    let hosts = routing.virtual_hosts.iter().filter(is_whole);
+    let hosts = routing
+        .virtual_hosts
+        .iter()
+        .filter(|it| it.is_floating)
+        .filter(is_whole);
     FloatingSpec {
         addresses,
         routes: hosts.clone().flat_map(|it| it.routes.clone()).collect(),

@@ -11,7 +11,7 @@ use model::Instant;
 use model::address_groups::AddressGroup;
 use model::command::{Command, Control, Response};
 use model::health::EventKind;
-use model::ids::{ConfigNumber, Epoch};
+use model::ids::Epoch;
 use model::placement::{Candidate, Placement, PoolOrder, Reason, Report};
 use model::state::State;
 use proto::peer::v1;
@@ -183,11 +183,11 @@ impl Driver {
     async fn run(mut self) {
         let mut states = self.node.state_machine.watch();
         let mut groups = Arc::<[AddressGroup]>::default();
-        let mut derived: Option<(ConfigNumber, Instant)> = None;
+        let mut derived: Option<(u64, Instant)> = None;
         loop {
             let now = self.node.clock.now();
             let situation = self.node.read(|state| {
-                let version = state.config_number();
+                let version = state.generation();
                 let is_fresh = derived.is_some_and(|(of, until)| of == version && now < until);
                 if !is_fresh && state.has_node_leases() {
                     (groups, derived) = (

@@ -8,7 +8,9 @@ use std::net::IpAddr;
 
 use conf::{Active, ForwardingMethod, VirtualHost};
 
-use crate::state::State;
+use crate::PerList;
+use crate::ids::ServerId;
+use crate::state::{ServiceEntry, State};
 
 /// Addresses that are always on the same ATMs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -70,17 +72,35 @@ impl State {
         sets.extend(others.into_iter().map(|address| BTreeSet::from([address])));
         let mut in_use = BTreeMap::<IpAddr, BTreeSet<IpAddr>>::new();
         let has_nat = config.nat.is_some() || self.servers.values().any(|it| it.source.is_some());
-        for (service, server) in self.in_use().take_while(|_| has_nat) {
-            if let Some(service) = self.services.get(&service)
-                && let Some(server) = self.servers.get(&server)
-            {
-                let method = match service.is_outbound() {
-                    true => ForwardingMethod::Nat,
-                    false => server.method,
-                };
-                let set = in_use.entry(service.vip);
-                let set = set.or_insert_with(|| BTreeSet::from([service.vip]));
-                set.extend(config.reply_addresses(method, server.source));
+        let replies_to = |server: ServerId, is_outbound: bool| {
+            let server = self.servers.get(&server).into_iter();
+            server.flat_map(move |server| match is_outbound {
+                true => config.reply_addresses(ForwardingMethod::Nat, server.source),
+                false => config.reply_addresses(server.method, server.source),
+            })
+        };
+        let mut link = |service: &ServiceEntry, addresses: &BTreeSet<IpAddr>| {
+            let set = in_use.entry(service.vip).or_default();
+            set.insert(service.vip);
+            set.extend(addresses);
+        };
+        for (service, server) in self.connections.counts().keys().take_while(|_| has_nat) {
+            if let Some(service) = self.services.get(service) {
+                link(
+                    service,
+                    &replies_to(*server, service.is_outbound()).collect(),
+                );
+            }
+        }
+        let mut by_set = PerList::<_, BTreeSet<IpAddr>>::default();
+        for (service, set) in self.homes_in_use().take_while(|_| has_nat) {
+            let addresses = by_set.get(set, || {
+                set.iter()
+                    .flat_map(|it| replies_to(it.server, false))
+                    .collect()
+            });
+            if let Some(service) = self.services.get(&service) {
+                link(service, addresses);
             }
         }
         sets.extend(in_use.into_values());
@@ -97,7 +117,7 @@ impl State {
             group.is_shared = group.is_shared && !self.has_reply_address(&group.addresses);
             match groups.iter_mut().find(|it| it.has_options_of(&group)) {
                 Some(same) => {
-                    same.addresses.append(&mut group.addresses);
+                    same.addresses.extend(group.addresses);
                     same.virtual_hosts.append(&mut group.virtual_hosts);
                 }
                 None => groups.push(group),

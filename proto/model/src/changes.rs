@@ -176,7 +176,7 @@ impl State {
         if service.is_outbound() {
             return None;
         }
-        let (address, port) = server.endpoint(key.vip_port);
+        let (address, port) = server.endpoint(service.server_port.unwrap_or(key.vip_port));
         Some(ServerTuple {
             source: server.source?,
             source_port: binding.source_port?,

@@ -6,17 +6,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler, Service};
 
 use crate::command::{Refusal, Response};
+use crate::health::Rotation;
 use crate::holdings::AddressRole;
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::planted::{self, Bug};
 use crate::state::{ServerEntry, ServiceEntry, State};
+use crate::{ListInterner, PerList, SharedList};
 
 /// One server of a set.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HomeServer {
     pub server: ServerId,
     /// The server's effective weight, at least 1.
@@ -30,10 +33,10 @@ pub struct HomeServer {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Homes {
     /// The set on which connections without a record may depend.
-    pub current: Vec<HomeServer>,
+    pub current: SharedList<HomeServer>,
     /// The set that follows from the configuration, the health and the admin states. It is empty if
     /// no new connection can have a home.
-    pub next: Vec<HomeServer>,
+    pub next: SharedList<HomeServer>,
     /// Changes with `next`, and whenever there may be new orphans. All services draw their versions
     /// from one counter, so a late `Settle` cannot match a service that has reused an ID.
     pub version: u32,
@@ -95,11 +98,53 @@ impl State {
     /// Returns each service and server that may have a live connection between them: those with a
     /// record, and those of the `current` sets. A pair may come twice.
     pub fn in_use(&self) -> impl Iterator<Item = (VirtualServiceId, ServerId)> {
-        let has_homes = self.ownership.is_some() && !planted::is(Bug::HomeServerDropped);
-        let services = self.homes.services.iter().filter(move |_| has_homes);
-        let homes =
-            services.flat_map(|(id, homes)| homes.current.iter().map(|it| (*id, it.server)));
+        let homes = self
+            .homes_in_use()
+            .flat_map(|(id, set)| set.iter().map(move |it| (id, it.server)));
         self.connections.counts().keys().copied().chain(homes)
+    }
+
+    /// Returns the `current` sets on which a live connection may depend.
+    pub fn homes_in_use(
+        &self,
+    ) -> impl Iterator<Item = (VirtualServiceId, &SharedList<HomeServer>)> {
+        let services = self.homes.services.iter().filter(|_| self.has_used_homes());
+        services.map(|(id, homes)| (*id, &homes.current))
+    }
+
+    fn has_used_homes(&self) -> bool {
+        self.ownership.is_some() && !planted::is(Bug::HomeServerDropped)
+    }
+
+    /// Returns the servers that [`in_use`](Self::in_use) pairs with one service.
+    pub(crate) fn servers_used_by(
+        &self,
+        service: VirtualServiceId,
+    ) -> impl Iterator<Item = ServerId> {
+        let own = (service, ServerId(0))..=(service, ServerId(u16::MAX));
+        let recorded = self
+            .connections
+            .counts()
+            .range(own)
+            .map(|((_, server), _)| *server);
+        let homes = self.homes(service).filter(|_| self.has_used_homes());
+        recorded.chain(
+            homes
+                .into_iter()
+                .flat_map(|it| &it.current)
+                .map(|it| it.server),
+        )
+    }
+
+    pub(crate) fn is_service_in_use(&self, service: VirtualServiceId) -> bool {
+        self.servers_used_by(service).next().is_some()
+    }
+
+    /// Returns all servers of [`in_use`](Self::in_use).
+    pub(crate) fn servers_in_use(&self) -> BTreeSet<ServerId> {
+        let sets = SharedList::distinct(self.homes_in_use().map(|(_, set)| set));
+        let recorded = self.connections.counts().keys().map(|(_, server)| *server);
+        recorded.chain(sets.flatten().map(|it| it.server)).collect()
     }
 
     /// Makes `next` the `current` set of each service whose version is still the given one. Fails
@@ -125,8 +170,8 @@ impl State {
                 && (homes.version == version || planted::is(Bug::SettleAnyVersion))
                 && !homes.is_settled()
             {
-                released.extend(homes.current.iter().map(|it| (id, it.server)));
-                homes.current.clone_from(&homes.next);
+                let set = std::mem::replace(&mut homes.current, homes.next.clone());
+                released.push((id, set));
                 homes.has_orphans = false;
                 if is_shared {
                     // A wish for an old home must not become a record any more (ADR-0037).
@@ -159,15 +204,19 @@ impl State {
     }
 
     /// Drops those of the given services and servers that are neither configured nor in use.
-    fn drop_removed(&mut self, released: &[(VirtualServiceId, ServerId)]) {
-        let (services, servers): (BTreeSet<_>, BTreeSet<_>) = self.in_use().unzip();
-        for (service, server) in released {
+    fn drop_removed(&mut self, released: &[(VirtualServiceId, SharedList<HomeServer>)]) {
+        for (service, _) in released {
             let is_removed = self.services.get(service).is_some_and(|it| !it.configured);
-            if is_removed && !services.contains(service) {
-                self.services.remove(service);
+            if is_removed && !self.is_service_in_use(*service) {
+                Arc::make_mut(&mut self.services).remove(service);
             }
+        }
+        let in_use = self.servers_in_use();
+        for HomeServer { server, .. } in
+            SharedList::distinct(released.iter().map(|(_, set)| set)).flatten()
+        {
             let is_removed = self.servers.get(server).is_some_and(|it| !it.configured);
-            if is_removed && !servers.contains(server) {
+            if is_removed && !in_use.contains(server) {
                 self.servers.remove(server);
             }
         }
@@ -178,16 +227,22 @@ impl State {
     pub(crate) fn update_homes(&mut self) {
         // No connection can depend on a set before the first epoch.
         let is_unused = self.ownership.is_none();
-        let mut wanted = self.wanted_homes(is_unused);
+        let wanted = self.wanted_homes(is_unused);
         let HomeTable {
             services,
             last_version,
         } = &mut self.homes;
+        // Equal sets become one list, so that the comparisons here and elsewhere are quick.
+        let (mut sets, empty) = (ListInterner::default(), SharedList::default());
+        for homes in services.values_mut() {
+            homes.current = sets.intern(&homes.current);
+            homes.next = sets.intern(&homes.next);
+        }
         for id in wanted.keys() {
             services.entry(*id).or_default();
         }
         services.retain(|id, homes| {
-            let next = wanted.remove(id).unwrap_or_default();
+            let next = sets.intern(wanted.get(id).unwrap_or(&empty));
             if homes.next != next {
                 homes.next = next;
                 homes.version = advance(last_version);
@@ -214,7 +269,7 @@ impl State {
         self.homes.last_version = self.homes.last_version.max(fork_version);
         for (id, set) in &sets {
             let homes = self.homes.services.entry(*id).or_default();
-            homes.current.clone_from(set);
+            homes.current = set.clone().into();
         }
         self.update_homes();
         // A `Settle` that was meant for the fork may still reach the group.
@@ -232,49 +287,91 @@ impl State {
     }
 
     /// Returns the `next` sets that are not empty.
-    fn wanted_homes(&self, ignores_current: bool) -> BTreeMap<VirtualServiceId, Vec<HomeServer>> {
-        let settings = self.current.iter().flat_map(|it| &it.config.services);
-        let names: BTreeSet<&String> = settings
-            .filter(|service| may_have_homes(service))
-            .map(|service| &service.name)
-            .collect();
-        let mut endpoints = NatEndpoints::default();
-        for (id, homes) in self.homes.services.iter().filter(|_| !ignores_current) {
-            for home in homes.current.iter().filter(|it| it.is_home) {
-                if let (Some(service), Some(server)) =
-                    (self.services.get(id), self.servers.get(&home.server))
-                {
+    fn wanted_homes(
+        &self,
+        ignores_current: bool,
+    ) -> BTreeMap<VirtualServiceId, SharedList<HomeServer>> {
+        let mut endpoints = match ignores_current {
+            true => NatEndpoints::default(),
+            false => self.current_endpoints(),
+        };
+        let (mut shared, mut wanted) = (PerList::default(), BTreeMap::new());
+        for (id, service, Rotation { share, .. }) in self.rotations() {
+            let Some(group) = self.server_group(id) else {
+                continue;
+            };
+            if !self.settings(id).is_some_and(may_have_homes) {
+                continue;
+            }
+            let needs_endpoint = |(server, _): &(ServerId, u16)| {
+                let server = self.servers.get(server);
+                server.is_some_and(|it| it.method == ForwardingMethod::Nat && it.source.is_none())
+            };
+            // A `nat` server is no home of a pooled service, or each would need a set of its own.
+            let common: &Option<SharedList<HomeServer>> = shared.get(&share, || {
+                let is_common = group.is_pooled || !share.iter().any(needs_endpoint);
+                is_common
+                    .then(|| self.home_set(&share, |server| server.method != ForwardingMethod::Nat))
+            });
+            let set = common.clone().unwrap_or_else(|| {
+                self.home_set(&share, |server| {
+                    let is_free = endpoints.is_free(id, service, server);
+                    if is_free {
+                        endpoints.add(id, service, server);
+                    }
+                    is_free
+                })
+            });
+            if !set.is_empty() {
+                wanted.insert(id, set);
+            }
+        }
+        wanted
+    }
+
+    /// Returns the set of the servers in `share` that have a weight. `is_home` is asked about
+    /// each that has no source address.
+    fn home_set(
+        &self,
+        share: &[(ServerId, u16)],
+        mut is_home: impl FnMut(&ServerEntry) -> bool,
+    ) -> SharedList<HomeServer> {
+        let mut set = Vec::new();
+        for &(server, weight) in share {
+            if let Some(entry) = self.servers.get(&server).filter(|_| weight > 0) {
+                set.push(HomeServer {
+                    server,
+                    weight,
+                    is_home: entry.source.is_none() && is_home(entry),
+                });
+            }
+        }
+        // A set without a home would only keep removed servers and admit unknown packets.
+        if !set.iter().any(|it| it.is_home) {
+            set.clear();
+        }
+        set.sort_unstable_by_key(|it| it.server);
+        set.into()
+    }
+
+    /// Returns the ports that the `current` sets have taken.
+    fn current_endpoints(&self) -> NatEndpoints {
+        let (mut endpoints, mut by_set) = (NatEndpoints::default(), PerList::default());
+        for (id, homes) in &self.homes.services {
+            let servers: &Vec<&ServerEntry> = by_set.get(&homes.current, || {
+                let homes = homes.current.iter().filter(|it| it.is_home);
+                let servers = homes.filter_map(|it| self.servers.get(&it.server));
+                servers
+                    .filter(|it| it.method == ForwardingMethod::Nat)
+                    .collect::<Vec<_>>()
+            });
+            for server in servers {
+                if let Some(service) = self.services.get(id) {
                     endpoints.add(*id, service, server);
                 }
             }
         }
-        let mut wanted = BTreeMap::new();
-        for (id, service) in &self.services {
-            if !service.configured || service.is_outbound() || !names.contains(&service.name) {
-                continue;
-            }
-            let mut set = Vec::new();
-            for (server, weight) in self.share(*id) {
-                let Some(entry) = self.servers.get(&server).filter(|_| weight > 0) else {
-                    continue;
-                };
-                let is_home = entry.source.is_none() && endpoints.is_free(*id, service, entry);
-                if is_home {
-                    endpoints.add(*id, service, entry);
-                }
-                set.push(HomeServer {
-                    server,
-                    weight,
-                    is_home,
-                });
-            }
-            // A set without a home would only keep removed servers and admit unknown packets.
-            if set.iter().any(|it| it.is_home) {
-                set.sort_unstable_by_key(|it| it.server);
-                wanted.insert(*id, set);
-            }
-        }
-        wanted
+        endpoints
     }
 }
 

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use crate::PerList;
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::node_leases::SLOTS;
 use crate::planted::{self, Bug};
@@ -74,10 +75,13 @@ impl State {
                 found.push(Violation::Sticky(*service, *server));
             }
         }
+        let mut valid = PerList::default();
         for (id, homes) in &self.homes.services {
             let is_valid = !homes.current.is_empty()
-                && self.is_valid_set(*id, &homes.current)
-                && self.is_valid_set(*id, &homes.next);
+                && self.services.contains_key(id)
+                && [&homes.current, &homes.next]
+                    .into_iter()
+                    .all(|set| *valid.get(set, || self.is_valid_set(*id, set)));
             if !is_valid && !planted::is(Bug::HomeServerDropped) {
                 found.push(Violation::Homes(*id));
             }

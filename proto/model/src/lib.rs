@@ -37,6 +37,7 @@ pub mod preemption;
 pub mod revoked;
 pub mod server;
 mod sharded;
+mod shared_list;
 pub mod sharing;
 pub mod snapshot;
 pub mod source_ports;
@@ -51,4 +52,6 @@ mod time;
 mod version;
 
 pub use conf::{BadPrefix, Prefix};
+pub use offers::ServerGroup;
+pub use shared_list::{ListInterner, PerList, SharedList};
 pub use time::Instant;

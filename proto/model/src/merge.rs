@@ -5,6 +5,7 @@
 //! and the blocks, it decides only those that an operator has changed in it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crate::Prefix;
 use crate::blocks::{BLOCKS_MAX, Block};
@@ -29,7 +30,7 @@ const ADVANCE_MAX: u64 = 1 << 32;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Merge {
     pub(crate) epoch: Epoch,
-    /// The group's configuration version. The IDs are valid only while it is current.
+    /// The generation of the group's configuration. The IDs are valid only while it is current.
     pub(crate) version: ConfigNumber,
     /// The entries that are removed, that the group lacks, or that have other ports there.
     pub(crate) servers: BTreeMap<ServerId, ServerEntry>,
@@ -68,7 +69,7 @@ impl Merger {
     /// differ if one of the two logs had a configuration version that the other lacked.
     pub fn new(fork: &State, group: &State) -> Self {
         Self {
-            version: group.config_number(),
+            version: ConfigNumber(group.generation()),
             servers: Ids::new(&fork.servers, &group.servers),
             services: Ids::new(&fork.services, &group.services),
         }
@@ -328,7 +329,7 @@ impl State {
     /// Applies a [`Merge`]. Fails unless its epoch and its configuration version are current.
     pub(crate) fn merge(&mut self, merge: Merge) -> Result<Response, Refusal> {
         self.current_ownership(merge.epoch)?;
-        let (expected, current) = (merge.version, self.config_number());
+        let (expected, current) = (merge.version, ConfigNumber(self.generation()));
         if expected != current {
             return Err(Refusal::OtherVersion { expected, current });
         }
@@ -340,7 +341,7 @@ impl State {
         for (id, mut entry) in merge.services {
             entry.retire();
             let had = entry.ports.with(&entry.former_ports);
-            let known = self.services.entry(id).or_insert(entry);
+            let known = Arc::make_mut(&mut self.services).entry(id).or_insert(entry);
             known.former_ports = known.former_ports.with(&had).without(&known.ports);
         }
         for target in merge.judged.iter().chain(merge.outages.keys()) {

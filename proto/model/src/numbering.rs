@@ -2,6 +2,7 @@
 //! versions, and is not reused while connections refer to it.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use crate::command::Refusal;
 use crate::ids::{ServerId, VirtualServiceId};
@@ -12,15 +13,21 @@ pub(crate) trait Numbered: Clone {
     const WHAT: &'static str;
     /// Returns true if both entries describe the same server or service.
     fn is_same(&self, other: &Self) -> bool;
+    /// Returns an address that is equal for entries that are the same.
+    fn address(&self) -> IpAddr;
     fn is_configured(&self) -> bool;
     fn retire(&mut self);
     /// Copies the data that live connections still need from the previous version's entry.
-    /// `_in_use` is true if that entry has connections.
-    fn inherit(&mut self, _before: &Self, _in_use: bool) {}
+    /// `_in_use` returns true if that entry has connections.
+    fn inherit(&mut self, _before: &Self, _in_use: impl FnOnce() -> bool) {}
 }
 
 impl Numbered for ServerEntry {
     const WHAT: &'static str = "server";
+
+    fn address(&self) -> IpAddr {
+        self.address
+    }
     fn is_same(&self, other: &Self) -> bool {
         (
             &self.name,
@@ -46,16 +53,25 @@ impl Numbered for ServerEntry {
 
 impl Numbered for ServiceEntry {
     const WHAT: &'static str = "virtual service";
+
+    fn address(&self) -> IpAddr {
+        self.vip
+    }
     /// A service keeps its identity when its ports change, as long as the old and new sets share a
-    /// port.
+    /// port. Its connections cannot follow a change of the port on the servers.
     fn is_same(&self, other: &Self) -> bool {
         (self.vip, self.protocol, self.is_outbound())
             == (other.vip, other.protocol, other.is_outbound())
-            && !self.ports.common(&other.ports).is_empty()
+            && self.server_port == other.server_port
+            && ((self.ports == other.ports && !self.ports.is_empty())
+                || !self.ports.common(&other.ports).is_empty())
     }
-    fn inherit(&mut self, before: &Self, in_use: bool) {
+    fn inherit(&mut self, before: &Self, in_use: impl FnOnce() -> bool) {
+        if before.ports == self.ports && before.former_ports.is_empty() {
+            return;
+        }
         let mut had = before.ports.clone();
-        if in_use {
+        if in_use() {
             had = had.with(&before.former_ports);
         }
         self.former_ports = had.without(&self.ports);
@@ -108,13 +124,21 @@ where
 {
     let mut next = BTreeMap::new();
     let mut new = Vec::new();
+    let mut by_address = BTreeMap::<IpAddr, Vec<(&I, &T)>>::new();
+    for (id, known) in old {
+        by_address
+            .entry(known.address())
+            .or_default()
+            .push((id, known));
+    }
     for mut entry in wanted {
-        let same = old.iter().filter(|(_, known)| known.is_same(&entry));
+        let there = by_address.get(&entry.address()).into_iter().flatten();
+        let same = there.copied().filter(|(_, known)| known.is_same(&entry));
         let known = same.filter(|(id, _)| !next.contains_key(*id));
         // Prefer a configured entry, because a removed service may share a port with it.
         match known.min_by_key(|(_, known)| !known.is_configured()) {
             Some((id, known)) => {
-                entry.inherit(known, in_use(*id));
+                entry.inherit(known, || in_use(*id));
                 next.insert(*id, entry);
             }
             None => new.push(entry),

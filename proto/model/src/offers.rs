@@ -1,133 +1,263 @@
 //! Indexes which servers offer which virtual services.
 //!
-//! The configuration links them by name, through virtual hosts and pools. Following those names for
-//! each query would take time that grows with the cube of the number of servers, so the links are
-//! resolved once for each version.
+//! The configuration links them by name, through virtual hosts and pools. The links are resolved
+//! once for each configuration, and only once for all virtual services that have the same ones. So
+//! the index grows with the sum of the services and the servers, not their product (ADR-0042).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use conf::Config;
+use conf::{Config, ForwardingMethod, Service};
 
+use crate::SharedList;
 use crate::ids::{ServerId, VirtualServiceId};
-use crate::state::State;
+use crate::state::{ServerEntry, ServiceEntry, State};
 
 /// The offers of the current configuration. They are derived, and not stored in snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Offers {
-    by_service: BTreeMap<VirtualServiceId, ServiceOffers>,
+    /// Sorted by name.
+    groups: Vec<ServerGroup>,
+    /// The position in `groups` of each configured virtual service.
+    group_of: BTreeMap<VirtualServiceId, usize>,
+    settings: BTreeMap<VirtualServiceId, Settings>,
     by_server: BTreeMap<ServerId, ServerOffers>,
 }
 
-/// The servers of one configured virtual service.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct ServiceOffers {
+/// The servers of all virtual services that use the same pools under the same name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServerGroup {
+    /// The name under which the servers offer these services, and are checked for them.
+    pub name: String,
     /// The servers in the pools, with their weights, in file order.
-    weights: Vec<(ServerId, u16)>,
-    fallback: Option<ServerId>,
+    pub weights: Vec<(ServerId, u16)>,
+    /// The server that is used when no other is available.
+    pub fallback: Option<ServerId>,
+    /// The servers of `weights` and `fallback`, sorted.
+    pub servers: SharedList<ServerId>,
+    /// The virtual services, sorted. There is at least one.
+    pub services: Vec<VirtualServiceId>,
+    pub(crate) vips: BTreeSet<IpAddr>,
+    pub(crate) is_checked_at_vips: bool,
+    /// True if the services are [`conf::PooledService`]s.
+    pub(crate) is_pooled: bool,
+}
+
+/// The position of a virtual service's settings in the configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Settings {
+    Named(usize),
+    Pooled { host: usize, service: usize },
 }
 
 /// The services of one configured server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ServerOffers {
-    /// The VIPs at which the server offers each service, in a pool or as the fallback.
-    pub(crate) vips: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// The positions of the groups that have the server, sorted.
+    groups: Vec<usize>,
     /// The position of the first pool that lists the server.
     pub(crate) pool: Option<usize>,
     pub(crate) is_pinged: bool,
 }
 
-/// The pool members of each virtual host: by service name, the servers' names and their weights,
-/// in file order.
-pub(crate) type PoolMembers<'a> = BTreeMap<String, BTreeMap<&'a str, Vec<(&'a str, u16)>>>;
+/// Identifies a [`ServerGroup`].
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey<'a> {
+    name: &'a str,
+    pools: &'a [String],
+    /// For pooled services, whether the VIPs are IPv4 addresses.
+    is_ipv4: Option<bool>,
+}
 
-/// Resolves the pools of every virtual host.
-pub(crate) fn pool_members(config: &Config) -> PoolMembers<'_> {
-    let pools = config.server_pools.iter();
-    let pools: BTreeMap<&String, _> = pools.map(|pool| (&pool.name, pool)).collect();
-    let mut members = PoolMembers::new();
-    for host in &config.virtual_hosts {
-        let services = members.entry(host.host.to_string()).or_default();
-        let added = host.server_pools.iter().filter_map(|name| pools.get(name));
-        for added in added.flat_map(|pool| &pool.servers) {
+/// The offers of each pool: by service name, the servers' names and their weights, in file order.
+pub(crate) type PoolOffers<'a> = BTreeMap<&'a str, BTreeMap<&'a str, Vec<(&'a str, u16)>>>;
+
+pub(crate) fn pool_offers(config: &Config) -> PoolOffers<'_> {
+    let mut pools = PoolOffers::new();
+    for pool in &config.server_pools {
+        let services = pools.entry(pool.name.as_str()).or_default();
+        for added in &pool.servers {
             for offer in &added.offers {
                 let servers = services.entry(offer.service.as_str()).or_default();
                 servers.push((added.server.as_str(), offer.weight));
             }
         }
     }
-    members
+    pools
+}
+
+/// Returns the position of each entry of `config.services`, by its name.
+pub(crate) fn service_positions(config: &Config) -> BTreeMap<&str, usize> {
+    let names = config.services.iter().map(|service| service.name.as_str());
+    names.zip(0..).collect()
 }
 
 impl Offers {
     /// Indexes the state's current configuration under the state's IDs.
     pub(crate) fn compile(state: &State) -> Self {
+        state.current().map_or_else(Self::default, |current| {
+            Self::new(&current.config, state.servers(), state.services())
+        })
+    }
+
+    /// Indexes `config` under the IDs of `servers` and `services`.
+    pub(crate) fn new(
+        config: &Config,
+        servers: &BTreeMap<ServerId, ServerEntry>,
+        services: &BTreeMap<VirtualServiceId, ServiceEntry>,
+    ) -> Self {
         let mut offers = Self::default();
-        let Some(config) = state.current().map(|current| &current.config) else {
-            return offers;
-        };
-        let servers = state.servers().iter().filter(|(_, entry)| entry.configured);
-        let ids: BTreeMap<&str, ServerId> = servers
+        let configured = servers.iter().filter(|(_, entry)| entry.configured);
+        let ids: BTreeMap<&str, ServerId> = configured
             .map(|(id, entry)| (entry.name.as_str(), *id))
             .collect();
+        offers.add_servers(config, &ids);
+        let (pools, positions) = (pool_offers(config), service_positions(config));
+        for (key, members) in offers.add_services(config, &pools, &positions, services) {
+            let Some(service) = positions.get(key.name).map(|at| &config.services[*at]) else {
+                continue;
+            };
+            let can_serve = |server: &ServerEntry| {
+                let is_ipv4 = server.address.is_ipv4();
+                server.method == ForwardingMethod::Tunnel
+                    || key.is_ipv4.is_none_or(|wanted| wanted == is_ipv4)
+            };
+            let listed = key.pools.iter();
+            let listed = listed.filter_map(|pool| pools.get(pool.as_str())?.get(key.name));
+            let listed = listed.flatten();
+            let listed = listed.filter_map(|(name, weight)| Some((*ids.get(name)?, *weight)));
+            let weights = merged(listed.filter(|(id, _)| servers.get(id).is_some_and(can_serve)));
+            let fallback = service.fallback.as_deref();
+            let fallback = fallback.and_then(|name| ids.get(name).copied());
+            let all: BTreeSet<ServerId> = weights.iter().map(|it| it.0).chain(fallback).collect();
+            let entries = members.iter().filter_map(|id| services.get(id));
+            offers.add_group(ServerGroup {
+                name: key.name.to_owned(),
+                weights,
+                fallback,
+                servers: all.into_iter().collect(),
+                vips: entries.map(|entry| entry.vip).collect(),
+                services: members,
+                is_checked_at_vips: config.is_checked_at_vips(service),
+                is_pooled: key.is_ipv4.is_some(),
+            });
+        }
+        offers
+    }
+
+    fn add_servers(&mut self, config: &Config, ids: &BTreeMap<&str, ServerId>) {
         for server in &config.servers {
             if let Some(id) = ids.get(server.name.as_str()) {
-                offers.by_server.entry(*id).or_default().is_pinged = !server.noping;
+                self.by_server.entry(*id).or_default().is_pinged = !server.noping;
             }
         }
         for (position, pool) in config.server_pools.iter().enumerate() {
             for added in &pool.servers {
                 if let Some(id) = ids.get(added.server.as_str()) {
-                    let server = offers.by_server.entry(*id).or_default();
+                    let server = self.by_server.entry(*id).or_default();
                     server.pool.get_or_insert(position);
                 }
             }
         }
-        let fallbacks: BTreeMap<&String, ServerId> = config
-            .services
-            .iter()
-            .filter_map(|service| Some((&service.name, *ids.get(service.fallback.as_deref()?)?)))
-            .collect();
-        let members = pool_members(config);
-        for (id, entry) in state.services() {
-            let listed = members.get(&entry.virtual_host);
-            let listed = listed.and_then(|services| services.get(entry.name.as_str()));
-            let Some(listed) = listed.filter(|_| entry.configured) else {
+    }
+
+    /// Finds the settings of each service, and returns the configured ones by their group.
+    fn add_services<'a>(
+        &mut self,
+        config: &'a Config,
+        pools: &PoolOffers<'_>,
+        positions: &BTreeMap<&str, usize>,
+        services: &'a BTreeMap<VirtualServiceId, ServiceEntry>,
+    ) -> BTreeMap<GroupKey<'a>, Vec<VirtualServiceId>> {
+        let mut hosts = BTreeMap::<String, Vec<usize>>::new();
+        for (at, host) in config.virtual_hosts.iter().enumerate() {
+            hosts.entry(host.host.to_string()).or_default().push(at);
+        }
+        let mut members = BTreeMap::<_, Vec<_>>::new();
+        for (id, entry) in services {
+            let named = positions.get(entry.name.as_str());
+            self.settings
+                .extend(named.map(|at| (*id, Settings::Named(*at))));
+            // Several blocks may have the same name.
+            let has_service = |at: &&usize| {
+                let host = &config.virtual_hosts[**at];
+                let mut own = host
+                    .server_pools
+                    .iter()
+                    .filter_map(|it| pools.get(it.as_str()));
+                (host.addresses.is_empty() || host.addresses.contains(&entry.vip))
+                    && own.any(|offered| offered.contains_key(entry.name.as_str()))
+            };
+            let host = match hosts.get(&entry.virtual_host).map(Vec::as_slice) {
+                Some([only]) => Some(only),
+                Some(several) => several.iter().find(has_service).or(several.last()),
+                None => None,
+            };
+            let Some(&host) = host.filter(|_| entry.configured) else {
                 continue;
             };
-            let listed = listed.iter();
-            let service = ServiceOffers {
-                weights: merged(
-                    listed.filter_map(|(name, weight)| Some((*ids.get(name)?, *weight))),
-                ),
-                fallback: fallbacks.get(&entry.name).copied(),
+            let own = &config.virtual_hosts[host];
+            let mut pooled = own.services.iter().enumerate();
+            let key = match pooled.find(|(_, it)| it.service.name == entry.name) {
+                Some((service, pooled)) => {
+                    self.settings
+                        .insert(*id, Settings::Pooled { host, service });
+                    GroupKey {
+                        name: &pooled.offered_as,
+                        pools: std::slice::from_ref(&pooled.pool),
+                        is_ipv4: Some(entry.vip.is_ipv4()),
+                    }
+                }
+                None => GroupKey {
+                    name: &entry.name,
+                    pools: &own.server_pools,
+                    is_ipv4: None,
+                },
             };
-            let servers = service.weights.iter().map(|(server, _)| *server);
-            for server in servers.chain(service.fallback) {
-                let vips = &mut offers.by_server.entry(server).or_default().vips;
-                vips.entry(entry.name.clone())
-                    .or_default()
-                    .insert(entry.vip);
-            }
-            offers.by_service.insert(*id, service);
+            members.entry(key).or_default().push(*id);
         }
-        offers
+        members
+    }
+
+    fn add_group(&mut self, group: ServerGroup) {
+        let position = self.groups.len();
+        for server in &group.servers {
+            let server = self.by_server.entry(*server).or_default();
+            server.groups.push(position);
+        }
+        let services = group.services.iter();
+        self.group_of.extend(services.map(|id| (*id, position)));
+        self.groups.push(group);
+    }
+
+    /// Returns the position of a configured service's group among all groups.
+    pub(crate) fn position(&self, service: VirtualServiceId) -> Option<usize> {
+        self.group_of.get(&service).copied()
+    }
+
+    fn group(&self, service: VirtualServiceId) -> Option<&ServerGroup> {
+        self.groups.get(self.position(service)?)
     }
 
     /// Returns the servers in the pools of a virtual service, with their weights, in file order.
     pub(crate) fn weights(&self, service: VirtualServiceId) -> &[(ServerId, u16)] {
-        let offers = self.by_service.get(&service);
-        offers.map_or(&[], |offers| &offers.weights)
+        self.group(service).map_or(&[], |group| &group.weights)
     }
 
     /// Returns the server that is used when no other server of the service is available.
     pub(crate) fn fallback(&self, service: VirtualServiceId) -> Option<ServerId> {
-        self.by_service.get(&service)?.fallback
+        self.group(service)?.fallback
     }
 
     /// Returns the services of a server, or `None` if the server is not configured.
     pub(crate) fn of_server(&self, server: ServerId) -> Option<&ServerOffers> {
         self.by_server.get(&server)
+    }
+
+    /// Returns the groups that have a server, sorted by name.
+    pub(crate) fn groups_of(&self, server: ServerId) -> impl Iterator<Item = &ServerGroup> {
+        let positions = self.of_server(server).into_iter().flat_map(|it| &it.groups);
+        positions.map(|at| &self.groups[*at])
     }
 
     /// Returns the VIPs at which a server offers a service, sorted.
@@ -136,8 +266,56 @@ impl Offers {
         server: ServerId,
         service: &str,
     ) -> impl ExactSizeIterator<Item = IpAddr> {
-        let vips = self.of_server(server).and_then(|it| it.vips.get(service));
-        vips.map(BTreeSet::iter).unwrap_or_default().copied()
+        let positions = self.of_server(server).map_or(&[][..], |it| &it.groups);
+        let first = positions.partition_point(|at| self.groups[*at].name.as_str() < service);
+        let groups = positions[first..].iter().map(|at| &self.groups[*at]);
+        let groups = groups.take_while(|group| group.name == service);
+        BTreeSet::from_iter(groups.flat_map(|group| &group.vips).copied()).into_iter()
+    }
+
+    /// Returns true if the same servers offer the same names in both, and at the same VIPs if
+    /// they are checked there.
+    pub(crate) fn has_targets_of(&self, other: &Self) -> bool {
+        let is_same = |(one, other): (&ServerGroup, &ServerGroup)| {
+            one.name == other.name && (!one.is_checked_at_vips || one.vips == other.vips)
+        };
+        self.by_server == other.by_server
+            && self.groups.len() == other.groups.len()
+            && self.groups.iter().zip(&other.groups).all(is_same)
+    }
+}
+
+impl State {
+    /// Returns the servers of all configured virtual services, once for those that share them.
+    pub fn server_groups(&self) -> &[ServerGroup] {
+        &self.offers.groups
+    }
+
+    /// Returns the servers of a virtual service, or `None` if it is removed or outbound.
+    pub fn server_group(&self, service: VirtualServiceId) -> Option<&ServerGroup> {
+        self.offers.group(service)
+    }
+
+    /// Returns the name by which verdicts and admin states refer to a virtual service. It differs
+    /// from the service's own only for a [`conf::PooledService`].
+    pub fn offered_as(&self, service: VirtualServiceId) -> &str {
+        match self.server_group(service) {
+            Some(group) => &group.name,
+            None => self.services.get(&service).map_or("", |entry| &entry.name),
+        }
+    }
+
+    /// Returns the settings of a virtual service. A removed one has those of the `Service` line
+    /// with its name, if there still is one.
+    pub fn settings(&self, service: VirtualServiceId) -> Option<&Service> {
+        let config = &self.current()?.config;
+        match *self.offers.settings.get(&service)? {
+            Settings::Named(at) => config.services.get(at),
+            Settings::Pooled { host, service } => {
+                let pooled = config.virtual_hosts.get(host)?.services.get(service);
+                pooled.map(|pooled| &pooled.service)
+            }
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 //! Invariant: applying the same commands in the same order yields the same bytes
 //! ([`State::encode`]) on every ATM (P4).
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
@@ -14,7 +15,7 @@ use crate::blocks::Block;
 use crate::command::{Command, Control, Refusal, Response};
 use crate::confirmed_commit::ConfirmedCommit;
 use crate::connections::ConnectionTable;
-use crate::health::{CheckTarget, EventKind, Health};
+use crate::health::{CheckPlan, CheckTarget, EventKind, Health};
 use crate::homes::HomeTable;
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::joining::JoinToken;
@@ -26,7 +27,7 @@ use crate::revoked::RevokedKey;
 use crate::source_ports::SourcePorts;
 use crate::sticky::{StickyKey, StickyRule, StickyRules, StickyTable};
 use crate::version::{wanted_servers, wanted_services};
-use conf::{Config, ForwardingMethod, HostAddr, Ports, Protocol, Service};
+use conf::{Config, ForwardingMethod, HostAddr, Ports, Protocol};
 
 /// Number of configuration versions kept for `config show --version`. Each takes a few KiB, so the
 /// history adds little to a snapshot.
@@ -40,6 +41,8 @@ pub struct State {
     pub(crate) versions: BTreeMap<ConfigNumber, ConfigVersion>,
     /// The current configuration, or `None` until the first one is applied.
     pub(crate) current: Option<Current>,
+    /// The number of changes of `current` that were not versions.
+    pub(crate) amendments: u64,
     pub(crate) confirmed_commit: Option<ConfirmedCommit>,
     pub(crate) ownership: Option<Ownership>,
     pub(crate) leases: LeaseTable,
@@ -50,7 +53,7 @@ pub struct State {
     /// Maps the name of each disabled ATM to the operator who disabled it.
     pub(crate) disabled_atms: BTreeMap<String, String>,
     pub(crate) servers: BTreeMap<ServerId, ServerEntry>,
-    pub(crate) services: BTreeMap<VirtualServiceId, ServiceEntry>,
+    pub(crate) services: Arc<BTreeMap<VirtualServiceId, ServiceEntry>>,
     pub(crate) offers: Arc<Offers>,
     pub(crate) homes: HomeTable,
     /// The configured check targets that are failing their health checks.
@@ -199,6 +202,8 @@ pub struct ServiceEntry {
     pub ports: Ports,
     /// Ports that were removed from the service but may still have live connections.
     pub former_ports: Ports,
+    /// The port on which `nat` servers without a `port=` listen, if it is not the service's.
+    pub server_port: Option<u16>,
     /// The service's name in the configuration.
     pub name: String,
     /// The virtual host's name in the configuration.
@@ -349,6 +354,12 @@ impl State {
             .map_or(ConfigNumber(0), |current| current.number)
     }
 
+    /// Returns a number that rises with every change of the current configuration, whether or not
+    /// that is a new version. IDs may mean something else in another generation.
+    pub fn generation(&self) -> u64 {
+        self.config_number().0.saturating_add(self.amendments)
+    }
+
     /// Returns a lightweight copy for the dataplane, with connection counts but no connections or
     /// version history. Holding a full clone would force every shard of the connection table to be
     /// copied on its next write.
@@ -360,13 +371,14 @@ impl State {
             confirmed_commit: None,
             connections: self.connections.counts_only(),
             current: self.current.clone(),
+            amendments: self.amendments,
             ownership: self.ownership.clone(),
             leases: self.leases.clone(),
             last_node: self.last_node,
             members: self.members.clone(),
             disabled_atms: self.disabled_atms.clone(),
             servers: self.servers.clone(),
-            services: self.services.clone(),
+            services: Arc::clone(&self.services),
             offers: Arc::clone(&self.offers),
             homes: self.homes.clone(),
             down: self.down.clone(),
@@ -500,80 +512,91 @@ impl State {
             config,
             hosts: Arc::new(version.hosts.clone()),
         };
-        let (services_in_use, servers_in_use): (BTreeSet<_>, BTreeSet<_>) = self.in_use().unzip();
-        let servers = renumber(&self.servers, wanted_servers(&current), |id| {
-            servers_in_use.contains(&id)
-        })?;
+        let number = current.number;
+        self.set_current(current, Some(version))?;
+        self.confirmed_commit = None;
+        Ok(Response::Applied(number))
+    }
+
+    /// Makes `current` the configuration, and updates everything that follows from it. `version` is
+    /// its source if it is a new version. Fails, and changes nothing, if the IDs run out.
+    pub(crate) fn set_current(
+        &mut self,
+        current: Current,
+        version: Option<ConfigVersion>,
+    ) -> Result<(), Refusal> {
+        let servers = {
+            let in_use = LazyCell::new(|| self.servers_in_use());
+            renumber(&self.servers, wanted_servers(&current), |id| {
+                in_use.contains(&id)
+            })?
+        };
         let services = renumber(&self.services, wanted_services(&current), |id| {
-            services_in_use.contains(&id)
+            self.is_service_in_use(id)
         })?;
-        let offered = self.offered_so_far();
+        let offers = Arc::new(Offers::new(&current.config, &servers, &services));
         let kept = servers.keys().copied();
         let kept: BTreeSet<ServerId> = kept
             .filter(|id| keeps_number(&self.servers, &servers, *id))
             .collect();
-        let failing = self.failing();
-        self.down
-            .retain(|down| keeps_number(&self.servers, &servers, down.server));
-        let failing = failing.into_iter();
-        let failing: Vec<_> = failing
-            .filter(|((server, _), _)| keeps_number(&self.servers, &servers, *server))
-            .collect();
+        let has_other_checks = self.check_plan() != CheckPlan::new(Some(&current), &offers);
+        let before = has_other_checks.then(|| (self.offered_so_far(), self.failing()));
+        self.down.retain(|down| kept.contains(&down.server));
         self.health
             .roles
-            .retain(|(server, _), _| keeps_number(&self.servers, &servers, *server));
+            .retain(|(server, _), _| kept.contains(server));
         self.sticky.retain(|service, server| {
-            keeps_number(&self.services, &services, service)
-                && keeps_number(&self.servers, &servers, server)
+            keeps_number(&self.services, &services, service) && kept.contains(&server)
         });
         self.servers = servers;
-        self.services = services;
-        let text = format!("version {}, by {}", current.number, version.by);
-        let kind = EventKind::ConfigApplied;
-        self.health.events.add(version.at_ms, kind, ("", ""), text);
-        self.versions.insert(current.number, version);
-        while self.versions.len() > VERSIONS_MAX {
-            self.versions.pop_first();
+        self.services = Arc::new(services);
+        self.offers = offers;
+        match version {
+            Some(version) => self.add_version(current.number, version),
+            None => self.amendments = self.amendments.saturating_add(1),
         }
-        let number = current.number;
         self.current = Some(current);
-        self.offers = Arc::new(Offers::compile(self));
-        self.confirmed_commit = None;
         self.drop_stale_disabled_atms();
-        self.keep_down(failing);
-        self.drop_stale_verdicts();
-        self.drop_stale_roles();
-        self.mark_pending(&offered, |id| kept.contains(&id));
-        self.drop_stale_overrides();
+        if let Some((offered, mut failing)) = before {
+            failing.retain(|((server, _), _)| kept.contains(server));
+            self.keep_down(failing);
+            self.drop_stale_verdicts();
+            self.drop_stale_roles();
+            self.mark_pending(&offered, |id| kept.contains(&id));
+            self.drop_stale_overrides();
+        }
         let before = std::mem::take(&mut self.sticky_rules);
         let rules = self.compile_sticky_rules();
         self.sticky
             .retain(|service, server| rules.keeps(&before, service, server));
         self.sticky_rules = rules;
         self.agree_on_level();
-        Ok(Response::Applied(number))
+        Ok(())
+    }
+
+    fn add_version(&mut self, number: ConfigNumber, version: ConfigVersion) {
+        let text = format!("version {number}, by {}", version.by);
+        let kind = EventKind::ConfigApplied;
+        self.health.events.add(version.at_ms, kind, ("", ""), text);
+        self.versions.insert(number, version);
+        while self.versions.len() > VERSIONS_MAX {
+            self.versions.pop_first();
+        }
     }
 
     /// Builds the rules for the sticky services of the current configuration.
     pub(crate) fn compile_sticky_rules(&self) -> StickyRules {
-        let Some(current) = self.current.as_ref() else {
-            return StickyRules::default();
-        };
-        let sticky: BTreeMap<&str, &Service> = current
-            .config
-            .services
-            .iter()
-            .filter(|service| service.sticky)
-            .map(|service| (service.name.as_str(), service))
-            .collect();
-        let configured = self.services.iter().filter(|(_, entry)| entry.configured);
-        let rules = configured.filter_map(|(id, entry)| {
-            let service = sticky.get(entry.name.as_str())?;
-            let offered = self.offered(*id).into_iter();
-            let servers = offered.map(|(server, _)| server).collect();
-            Some((*id, StickyRule::new(service, servers)))
-        });
-        StickyRules::new(rules.collect())
+        let mut rules = BTreeMap::new();
+        for group in self.server_groups() {
+            let servers: LazyCell<Arc<BTreeSet<ServerId>>, _> =
+                LazyCell::new(|| Arc::new(group.weights.iter().map(|it| it.0).collect()));
+            for id in &group.services {
+                if let Some(service) = self.settings(*id).filter(|it| it.sticky) {
+                    rules.insert(*id, StickyRule::new(service, Arc::clone(&*servers)));
+                }
+            }
+        }
+        StickyRules::new(rules)
     }
 
     fn begin_epoch(

@@ -65,11 +65,11 @@ pub struct StickyRule {
     pub persist: Duration,
     /// The servers that clients may stick to: all that offer the service, even if they are down or
     /// have weight 0.
-    pub servers: BTreeSet<ServerId>,
+    pub servers: Arc<BTreeSet<ServerId>>,
 }
 
 impl StickyRule {
-    pub(crate) fn new(service: &Service, servers: BTreeSet<ServerId>) -> Self {
+    pub(crate) fn new(service: &Service, servers: Arc<BTreeSet<ServerId>>) -> Self {
         Self {
             mask: ClientMask::for_service(service),
             persist: service.persist.unwrap_or(PERSIST_DEFAULT),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::command::Control;
 use crate::ids::ConfigNumber;
-use crate::offers::pool_members;
+use crate::offers::{pool_offers, service_positions};
 use crate::state::{ConfigVersion, Current, ServerEntry, ServiceEntry};
 use conf::{Diagnostic, Ports, Severity};
 
@@ -117,6 +117,7 @@ fn outbound_services(current: &Current, services: &[ServiceEntry]) -> Vec<Servic
             protocol,
             ports: here.fold(all, |free, known| free.without(&known.ports)),
             former_ports: Ports::default(),
+            server_port: None,
             name: "outbound".to_owned(),
             virtual_host: String::new(),
             configured: true,
@@ -127,7 +128,10 @@ fn outbound_services(current: &Current, services: &[ServiceEntry]) -> Vec<Servic
 
 pub(crate) fn wanted_services(current: &Current) -> Vec<ServiceEntry> {
     let mut wanted = Vec::new();
-    let members = pool_members(&current.config);
+    let (pools, positions) = (
+        pool_offers(&current.config),
+        service_positions(&current.config),
+    );
     for host in &current.config.virtual_hosts {
         let vips: Vec<IpAddr> = if host.addresses.is_empty() {
             current.address(&host.host).into_iter().collect()
@@ -135,16 +139,25 @@ pub(crate) fn wanted_services(current: &Current) -> Vec<ServiceEntry> {
             host.addresses.clone()
         };
         let name = host.host.to_string();
-        for service in &current.config.services {
-            let offered = members.get(&name);
-            if !offered.is_some_and(|offered| offered.contains_key(service.name.as_str())) {
-                continue;
-            }
+        let offered = host
+            .server_pools
+            .iter()
+            .filter_map(|pool| pools.get(pool.as_str()));
+        let offered = offered
+            .flat_map(BTreeMap::keys)
+            .filter_map(|name| positions.get(name));
+        let offered: BTreeSet<usize> = offered.copied().collect();
+        let named = offered
+            .into_iter()
+            .map(|at| (&current.config.services[at], None));
+        let pooled = host.services.iter().map(|it| (&it.service, it.server_port));
+        for (service, server_port) in named.chain(pooled) {
             wanted.extend(vips.iter().map(|vip| ServiceEntry {
                 vip: *vip,
                 protocol: service.protocol,
                 ports: service.ports.clone(),
                 former_ports: Ports::default(),
+                server_port,
                 name: service.name.clone(),
                 virtual_host: name.clone(),
                 configured: true,

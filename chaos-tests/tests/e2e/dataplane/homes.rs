@@ -53,8 +53,8 @@ fn run_rounds(methods: &[ForwardingMethod], batches_max: u64) {
         let mut table = table(method);
         table.services[0].scheduler = Scheduler::Maglev;
         table.services[0].homes = Homes {
-            current: set.clone(),
-            next: set,
+            current: set.clone().into(),
+            next: set.into(),
             ..Homes::default()
         };
         block_on(router.handle.install(table)).unwrap();

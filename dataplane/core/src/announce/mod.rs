@@ -97,6 +97,16 @@ impl Announcer {
         self.speaker.vips_changed(now);
     }
 
+    /// Announces VIPs that are new to this ATM, and no others.
+    pub(crate) fn add_vips(&mut self, vips: &[IpAddr], now: Instant) {
+        self.speaker.add_vips(vips, now);
+    }
+
+    /// Returns whether an announcement of a new VIP is due.
+    pub(crate) fn has_new_vips(&self, now: Instant) -> bool {
+        self.speaker.single_due().is_some_and(|due| due <= now)
+    }
+
     /// Returns whether the first announcement of a burst is still to be sent.
     pub(crate) const fn is_beginning(&self) -> bool {
         self.speaker.is_beginning()

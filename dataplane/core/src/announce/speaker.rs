@@ -3,6 +3,7 @@
 //!
 //! All of them need a [`TxPermit`], so nothing is sent without the lease.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
@@ -34,6 +35,9 @@ const BATCH: usize = 64;
 /// between two hosts that claim the same address.
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The most announcements of single VIPs that wait. Beyond that, all VIPs are announced.
+const SINGLES_MAX: usize = BURST.len() * conf::VIRTUAL_ADDRESSES_MAX;
+
 /// The schedule of announcements.
 #[derive(Debug, Default)]
 pub(crate) struct Speaker {
@@ -45,6 +49,10 @@ pub(crate) struct Speaker {
     /// The number of VIPs already covered by the current announcement.
     done: usize,
     defended: Option<Instant>,
+    /// The remaining bursts of new VIPs, by the time at which each announcement is due.
+    singles: BTreeSet<(Instant, IpAddr)>,
+    /// The end of the last lease under which an announcement could not be sent.
+    postponed: Instant,
 }
 
 impl Speaker {
@@ -64,6 +72,29 @@ impl Speaker {
         }
     }
 
+    /// Starts a burst for these VIPs alone, unless this ATM has never been active.
+    pub(crate) fn add_vips(&mut self, vips: &[IpAddr], now: Instant) {
+        // The other VIPs may have moved in the list.
+        self.done = 0;
+        if self.due.is_none() {
+            return;
+        }
+        let bursts = vips
+            .iter()
+            .flat_map(|vip| BURST.map(|after| (now + after, *vip)));
+        self.singles.extend(bursts);
+        if self.singles.len() > SINGLES_MAX {
+            self.begin(now);
+        }
+    }
+
+    /// Returns when the next announcement of a single VIP is due.
+    pub(crate) fn single_due(&self) -> Option<Instant> {
+        self.singles
+            .first()
+            .map(|(due, _)| self.postponed.max(*due))
+    }
+
     /// Returns whether the first announcement of a burst is still to be sent.
     pub(crate) const fn is_beginning(&self) -> bool {
         self.due.is_some() && self.step == 0
@@ -81,13 +112,14 @@ impl Speaker {
     }
 
     /// Returns when the next announcement is due, regardless of the lease.
-    pub(crate) const fn due(&self) -> Option<Instant> {
-        self.due
+    pub(crate) fn due(&self) -> Option<Instant> {
+        self.due.into_iter().chain(self.single_due()).min()
     }
 
     /// Defers the due announcement to the next lease, because the current one ended at `until`.
     pub(crate) fn postpone(&mut self, until: Instant) {
         self.due = self.due.map(|due| due.max(until));
+        self.postponed = until;
     }
 
     /// Announces each VIP that is not yielded, if an announcement is due.
@@ -100,6 +132,17 @@ impl Speaker {
         permit: &mut TxPermit<'_, S>,
         counters: &mut Counters,
     ) {
+        for _ in 0..BATCH {
+            if self.single_due().is_some_and(|due| due <= now)
+                && let Some((_, vip)) = self.singles.pop_first()
+            {
+                if !rivals.is_yielded(vip) {
+                    announce_vip(ifaces, table, vip, permit, counters);
+                }
+            } else {
+                break;
+            }
+        }
         if self.due.is_none_or(|due| due > now) {
             return;
         }

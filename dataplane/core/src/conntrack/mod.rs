@@ -30,13 +30,13 @@ use std::ops::Range;
 use std::time::Duration;
 
 use conf::Protocol;
-use model::Instant;
 use model::connections::{Binding, ConnectionTable};
 use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 use model::sharing::Users;
+use model::{Instant, SharedList};
 
-use crate::hashing::ConfigSet;
+use crate::hashing::ConfigMap;
 use crate::{DropReason, FastPath, FlowKey, HashSeed, Limits, Offload};
 use clients::Clients;
 pub(crate) use duties::{Duties, Duty};
@@ -83,8 +83,16 @@ const fn ticks(now: Instant) -> u32 {
     (now.as_nanos() / TICK.as_nanos() as u64) as u32
 }
 
-/// The set of (virtual service, server) pairs in which the server offers the service.
-type Offers = ConfigSet<(VirtualServiceId, ServerId)>;
+/// The servers that offer each virtual service, sorted.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Offers(pub(crate) ConfigMap<VirtualServiceId, SharedList<ServerId>>);
+
+impl Offers {
+    fn contains(&self, (service, server): &(VirtualServiceId, ServerId)) -> bool {
+        let servers = self.0.get(service);
+        servers.is_some_and(|servers| servers.binary_search(server).is_ok())
+    }
+}
 
 /// The connection table. An entry's index in `entries` is its id.
 #[derive(Debug)]

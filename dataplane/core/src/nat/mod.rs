@@ -245,7 +245,10 @@ pub(crate) fn reverse_key(
         protocol: service.protocol,
         // A tunnel or DSR server replies from the VIP.
         server: if is_nat { server.address } else { service.vip },
-        server_port: server.port.unwrap_or(flow.vip_port()),
+        server_port: server
+            .port
+            .or(service.server_port.filter(|_| is_nat))
+            .unwrap_or(flow.vip_port()),
         peer,
         peer_port,
     })

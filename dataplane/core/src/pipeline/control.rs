@@ -9,7 +9,7 @@ use model::holdings::AddressRole;
 use model::tie_breaker::Request;
 
 use super::Forwarder;
-use crate::conntrack::{Duty, Flow, SyncState};
+use crate::conntrack::{Duty, Flow, Offers, SyncState};
 use crate::gate::{LeaseChange, Resolving};
 use crate::{
     Conflict, DropReason, Event, ForwardingTable, Heard, Hop, IfaceId, Lease, MacAddr, OtherAtms,
@@ -34,11 +34,6 @@ impl Forwarder {
             .connections
             .configure(table.connections_max, table.connection_timeout);
         self.flows.connections.sticky.set_rules(&table.sticky);
-        let offers = table.services.iter().flat_map(|service| {
-            let servers = service.offering.iter();
-            servers.map(|server| (service.id, *server))
-        });
-        self.flows.connections.set_offers(offers.collect());
         let services = table.services.iter();
         let limited = services.filter(|service| service.max_per_client.is_some());
         self.flows
@@ -54,19 +49,27 @@ impl Forwarder {
             .set_services(with_homes.map(|service| service.id));
         self.counters.retain(&table);
         let previous = self.routing.install(table, now);
-        let vips_changed = !self.routing.table.has_vips_of(&previous);
+        let offers = self
+            .routing
+            .table
+            .services()
+            .iter()
+            .map(|it| (it.id, it.offering.clone()));
+        self.flows.connections.set_offers(Offers(offers.collect()));
+        let has_other_vips = self.routing.table.vips != previous.vips;
         let keys_changed = !self.routing.table.has_reverse_keys_of(&previous);
         self.invalidate_changed(&previous);
         self.follow_roles(&previous, now);
 
-        if keys_changed {
+        if keys_changed || has_other_vips {
             self.flows.connections.begin_scan();
         }
         self.flows
             .scan_some(&self.routing.table, &mut self.counters);
         self.begin_settling(now);
-        if vips_changed {
-            self.announcer.vips_changed(now);
+        let added = self.routing.table.newly_announced(&previous);
+        if has_other_vips || !added.is_empty() {
+            self.announcer.add_vips(&added, now);
         }
     }
 
@@ -140,7 +143,7 @@ impl Forwarder {
     /// Sends the first announcement of a burst, which must precede any forwarded packet. Call this
     /// after [`install`](Self::install), because a table can give this ATM an address.
     pub fn announce_first(&mut self, now: Instant, out: &mut impl Sink) {
-        if self.announcer.is_beginning() {
+        if self.announcer.is_beginning() || self.announcer.has_new_vips(now) {
             self.announce(now, out);
         }
     }

@@ -254,6 +254,11 @@ impl FlowTracker {
     pub(super) fn scan_some(&mut self, table: &ServiceTable, counters: &mut Counters) {
         for id in self.connections.scan_some() {
             self.link(table, counters, id);
+            // A client whose address has become a VIP is refused, which the kernel cannot do.
+            let owner = self.connections.get(id).map(|entry| entry.owner());
+            if let Some(owner) = owner.filter(|(flow, _)| table.is_vip(flow.client())) {
+                self.connections.fast_path.withdraw(id, owner);
+            }
         }
     }
 

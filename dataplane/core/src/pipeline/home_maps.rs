@@ -21,6 +21,10 @@ use crate::{FiveTuple, FlowEntry, FlowKey, IfaceId};
 
 /// The time between two reviews of the maps.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
+/// The least time between two builds, which take up to 2 ms. It is short enough that ten tables a
+/// second do not keep the maps withdrawn.
+const BUILD_INTERVAL: Duration = Duration::from_millis(25);
+
 const SERVICES_MAX: u32 = 8;
 /// Each port of a service takes a map entry, and so a system call.
 const PORTS_MAX: u32 = 64;
@@ -131,7 +135,7 @@ impl Forwarder {
     /// Returns the maps to publish, if any. The previous ones must have been withdrawn, and all of
     /// their reports replayed.
     pub fn build_home_maps(&mut self, now: Instant) -> Option<HomeMaps> {
-        self.published.next_build = now + REVIEW_INTERVAL;
+        self.published.next_build = now + BUILD_INTERVAL;
         self.published.templates = self.templates(now);
         let templates = &self.published.templates;
         if templates.is_empty() {

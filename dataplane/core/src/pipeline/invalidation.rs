@@ -1,7 +1,7 @@
 //! Finds the flow entries that a new forwarding table makes wrong (ADR-0033).
 //!
 //! Invariant: everything in the table that the path of an established connection's packet depends
-//! on is compared here.
+//! on is compared here. Only a client that has become a VIP is left to the scan of the connections.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,16 @@ impl Forwarder {
             return self.fast_path().invalidate_all();
         };
         let (new, fast_path) = (&self.routing.table, &mut self.flows.connections.fast_path);
+        let keeps_servers = old
+            .server_ids()
+            .all(|id| old.server(id).ok().map(path_to) == new.server(id).ok().map(path_to));
         fast_path.invalidate(|service, server| {
+            let Some(server) = server else {
+                let own = (service, ServerId(0))..=(service, ServerId(u16::MAX));
+                return !keeps_servers
+                    || of_clients.range(own).next().is_some()
+                    || !keeps_service(old, new, service);
+            };
             of_clients.contains(&(service, server))
                 || Forwarding::of(old, service, server) != Forwarding::of(new, service, server)
         });
@@ -52,14 +61,14 @@ impl Forwarder {
         let mut ids: Vec<u32> = forgotten
             .flat_map(|hop| connections.fast_path.on_link(hop.address))
             .collect();
-        if new.blocked != old.blocked || new.vips.iter().any(|vip| !old.is_vip(*vip)) {
+        if new.blocked != old.blocked {
             let all = connections.slice(0, SEARCH_MAX + 1);
             if all.len() > SEARCH_MAX {
                 return None;
             }
             ids.extend(all.filter(|id| {
                 let client = connections.get(*id).map(|entry| entry.flow.client());
-                client.is_some_and(|it| new.is_vip(it) || new.blocked.contains(it))
+                client.is_some_and(|it| new.blocked.contains(it))
             }));
         }
         let entries = ids.into_iter().filter_map(|id| connections.get(id));
@@ -94,22 +103,40 @@ impl<'a> Forwarding<'a> {
 
 impl PartialEq for Forwarding<'_> {
     fn eq(&self, other: &Self) -> bool {
-        let service = |it: &CompiledService| (it.vip, it.protocol, it.outbound);
-        // The index of a neighbour changes whenever an earlier one is removed.
-        let server = |it: &CompiledServer| CompiledServer {
-            neighbour: None,
-            ..*it
-        };
-        let (homes, other_homes) = (&self.service.homes, &other.service.homes);
-        let (sets, other_sets) = (homes.agreed(), other_homes.agreed());
-        // At a shared address, a flow without a record must stop when its slot becomes watched.
-        let keeps_homes = !homes.is_shared()
-            || (sets.current == other_sets.current && sets.next == other_sets.next);
         self.keeps_server == other.keeps_server
-            && is_same_tenure(homes.role, other_homes.role)
-            && keeps_homes
-            && service(self.service) == service(other.service)
-            && self.service.ports == other.service.ports
-            && server(self.server) == server(other.server)
+            && forwards_alike(self.service, other.service)
+            && path_to(self.server) == path_to(other.server)
+    }
+}
+
+/// Returns whether both tables forward a service alike, provided that their servers are the same.
+fn keeps_service(old: &ServiceTable, new: &ServiceTable, id: VirtualServiceId) -> bool {
+    match (old.service_of(id), new.service_of(id)) {
+        (Ok(one), Ok(other)) => {
+            forwards_alike(one, other)
+                && one.keeps_servers_like(other)
+                && old.is_vip(one.vip) == new.is_vip(one.vip)
+        }
+        (one, other) => one.is_ok() == other.is_ok(),
+    }
+}
+
+fn forwards_alike(one: &CompiledService, other: &CompiledService) -> bool {
+    let settings = |it: &CompiledService| (it.vip, it.protocol, it.outbound, it.server_port);
+    let (sets, other_sets) = (one.homes.agreed(), other.homes.agreed());
+    // At a shared address, a flow without a record must stop when its slot becomes watched.
+    let keeps_homes = !one.homes.is_shared()
+        || (sets.current == other_sets.current && sets.next == other_sets.next);
+    is_same_tenure(one.homes.role, other.homes.role)
+        && keeps_homes
+        && settings(one) == settings(other)
+        && one.ports == other.ports
+}
+
+/// Leaves out the index of the neighbour, which changes whenever an earlier one is removed.
+const fn path_to(server: &CompiledServer) -> CompiledServer {
+    CompiledServer {
+        neighbour: None,
+        ..*server
     }
 }

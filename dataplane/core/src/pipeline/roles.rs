@@ -89,9 +89,11 @@ impl Forwarder {
         let is_moved =
             |vip: &IpAddr| old.is_vip(*vip) && !is_same_tenure(old.role(*vip), new.role(*vip));
         let has_come = |vip: &IpAddr| matches!(new.role(*vip), AddressRole::Holder { .. });
-        if new.vips.iter().any(|vip| is_moved(vip) && has_come(vip)) {
+        let come = new.vips.iter().filter(|vip| is_moved(vip) && has_come(vip));
+        let come: Vec<IpAddr> = come.copied().collect();
+        if !come.is_empty() {
             // A lapsed lease resumes in its epoch, so the announcement waits for that.
-            self.announcer.begin(now);
+            self.announcer.add_vips(&come, now);
             if self.gate.check_lease(now).is_ok() {
                 self.flows.connections.sticky.begin_ownership(now);
             }

@@ -83,9 +83,11 @@ impl Routing {
                 .source
                 .zip(binding.source_port)
                 .map(|(source, port)| (source, port.get()));
+            let service = self.table.service_of(flow.service());
+            let port = server.port.or(service.ok().and_then(|it| it.server_port));
             Some(Translation {
                 source,
-                destination: Some((server.address, server.port.unwrap_or(flow.vip_port()))),
+                destination: Some((server.address, port.unwrap_or(flow.vip_port()))),
             })
         } else {
             None

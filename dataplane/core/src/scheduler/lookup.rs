@@ -10,10 +10,12 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
+use model::homes::HomeServer;
 use model::ids::ServerId;
+use model::{PerList, SharedList};
 
 use super::{hash, hash_client};
-use crate::hashing::ConfigMap;
+use crate::hashing::{ConfigMap, ConfigSet};
 
 /// The number of slots: the smaller of the two primes in the Maglev paper (§5.3). Shares are
 /// accurate to 1/65537, and even 65,536 servers get one slot each.
@@ -87,11 +89,26 @@ impl Lookup {
 pub(crate) struct LookupTables {
     all: BTreeMap<Arc<Share>, Lookup>,
     seeds: ConfigMap<ServerId, u64>,
+    /// The addresses of the shares in `all` that were kept, so that each is compared only once.
+    kept: ConfigSet<usize>,
+    by_set: PerList<HomeServer, Option<Lookup>>,
 }
 
 impl LookupTables {
     pub(crate) fn keep(&mut self, lookup: &Lookup) {
-        self.all.insert(Arc::clone(&lookup.share), lookup.clone());
+        if self.kept.insert(Arc::as_ptr(&lookup.share).addr()) {
+            self.all.insert(Arc::clone(&lookup.share), lookup.clone());
+        }
+    }
+
+    /// Returns the table of a server set, which is filled at its first use.
+    pub(crate) fn of_homes(&mut self, set: &SharedList<HomeServer>) -> Lookup {
+        if let Some(known) = self.by_set.get(set, || None) {
+            return known.clone();
+        }
+        let share: Vec<_> = set.iter().map(|it| (it.server, it.weight)).collect();
+        let lookup = self.get_unfilled(&share);
+        self.by_set.get(set, || None).insert(lookup).clone()
     }
 
     /// Derives each server's hash seed from its IP address and its `port=`. Servers not listed here

@@ -32,7 +32,7 @@ pub(crate) fn hash_client(client: IpAddr, port: u16) -> u64 {
 }
 
 /// The scheduler of one virtual service, with its state.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum Picker {
     Wrr(Wrr),
     Wlc(Wlc),

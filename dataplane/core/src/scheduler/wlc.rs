@@ -10,7 +10,7 @@ use model::ids::ServerId;
 use super::wrr::Wrr;
 
 /// The weighted least-connections scheduler. Its only state is a round robin that breaks ties.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Wlc {
     pub(super) turns: Wrr,
 }

@@ -1,15 +1,16 @@
 //! Smooth weighted round robin, as in nginx (`ngx_http_upstream_get_peer`). In each cycle, a server
 //! is picked as many times as its weight, and its picks are spread evenly over the cycle.
 
+use model::SharedList;
 use model::ids::ServerId;
 
 /// The state of the round robin.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Wrr {
-    turns: Vec<WrrServer>,
+    turns: SharedList<WrrServer>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct WrrServer {
     server: ServerId,
     /// The server's weight, in the range 1..=65535.
@@ -24,8 +25,14 @@ impl Wrr {
     /// `previous` keep their credit.
     pub(super) fn new(share: &[(ServerId, u16)], previous: Option<&Self>) -> Self {
         let total: i64 = share.iter().map(|&(_, weight)| i64::from(weight)).sum();
-        let place = |server| {
-            let turn = previous?.turns.iter().find(|turn| turn.server == server)?;
+        let mut last = 0;
+        let mut place = |server| {
+            // The order rarely changes, so the search goes on from the last match.
+            let turns = &previous?.turns;
+            last = (last..turns.len())
+                .chain(0..last)
+                .find(|at| turns[*at].server == server)?;
+            let turn = &turns[last];
             // Clamp the credit to the new total weight, so that removing a high-weight server does
             // not distort later cycles.
             Some(turn.current.clamp(-total, total))
@@ -59,7 +66,7 @@ impl Wrr {
     ) -> Option<ServerId> {
         let mut total = 0;
         let mut best: Option<&mut WrrServer> = None;
-        for turn in &mut self.turns {
+        for turn in self.turns.iter_mut() {
             if !is_candidate(turn.server, turn.weight) {
                 continue;
             }

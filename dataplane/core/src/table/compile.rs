@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use conf::{ForwardingMethod, Ports, Protocol};
+use model::homes::Homes;
 use model::ids::{Epoch, ServerId};
 use model::state::{ServiceEntry, State};
 
@@ -26,33 +27,31 @@ impl ForwardingTable {
         let pool = &current.config.atm_pool;
         let (mut vips, mut silent_vips) = (BTreeSet::new(), BTreeSet::new());
         let mut services = Vec::new();
+        let no_homes = Homes::default();
         let hosts = current.config.virtual_hosts.iter();
         let silent_hosts: BTreeSet<String> = hosts
             .filter(|host| host.silent)
             .map(|host| host.host.to_string())
             .collect();
-        for (id, entry) in state.services() {
+        for (id, entry, rotation) in state.rotations() {
             vips.insert(entry.vip);
             let silent_host = silent_hosts.contains(&entry.virtual_host);
             if silent_host {
                 silent_vips.insert(entry.vip);
             }
-            let settings = current
-                .config
-                .services
-                .iter()
-                .find(|service| service.name == entry.name);
+            let settings = state.settings(id);
             let (ports, former_ports) = if entry.configured {
                 (entry.ports.clone(), entry.former_ports.clone())
             } else {
                 (Ports::default(), entry.ports.with(&entry.former_ports))
             };
             services.push(VirtualService {
-                id: *id,
+                id,
                 vip: entry.vip,
                 protocol: entry.protocol,
                 ports,
                 former_ports,
+                server_port: entry.server_port,
                 outbound: entry.is_outbound(),
                 per_packet: settings.is_some_and(|service| service.per_packet),
                 scheduler: settings
@@ -67,11 +66,11 @@ impl ForwardingTable {
                 slow_start: settings.and_then(|service| service.slow_start),
                 passive_checks: entry.protocol == Protocol::Tcp
                     && settings.is_some_and(|service| service.passive_checks),
-                share: state.share(*id),
-                offering: state.offering(*id),
-                serving: state.serving(*id),
-                reset: state.reset(*id),
-                homes: state.homes(*id).cloned().unwrap_or_default(),
+                share: rotation.share,
+                offering: rotation.offering,
+                serving: rotation.serving,
+                reset: rotation.reset,
+                homes: state.homes(id).unwrap_or(&no_homes).clone(),
             });
         }
         let servers = state.servers().iter().map(|(id, entry)| {
@@ -92,7 +91,8 @@ impl ForwardingTable {
         vips.extend(servers.iter().filter_map(|server| server.source));
         let outbound = services.iter().filter(|service| service.outbound);
         let live = state.connections().counts().keys();
-        let live = live.filter(|(service, _)| {
+        let has_outbound = outbound.clone().next().is_some();
+        let live = live.take_while(|_| has_outbound).filter(|(service, _)| {
             let service = state.services().get(service);
             service.is_some_and(ServiceEntry::is_outbound)
         });

@@ -5,16 +5,16 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Scheduler};
-use model::Instant;
 use model::holdings::AddressRole;
 use model::homes::{HomeServer, Homes};
 use model::ids::{ServerId, VirtualServiceId};
+use model::{Instant, PerList, SharedList};
 
 use crate::conntrack::{Flow, ReverseKey, idle_max};
 use crate::hashing::ConfigMap;
 use crate::limiter::Limiter;
 use crate::scheduler::{Lookup, LookupTables, Picker};
-use crate::{ForwardingTable, VirtualService};
+use crate::{ForwardingTable, RealServer, VirtualService};
 
 /// A service is busy once it has exceeded 20 new connections a second by 64, and until it has made
 /// up for them.
@@ -84,14 +84,11 @@ impl ServiceHomes {
         let agreed = service.homes.clone();
         let (connection_timeout, role) = (table.connection_timeout, table.role(service.vip));
         let mut roles = table.roles.iter();
-        let is_known = roles.any(|roles| !roles.spreading.contains(&service.id));
+        let is_known = roles.any(|roles| roles.spreading.binary_search(&service.id).is_err());
         let known_before =
             old.filter(|old| old.agreed.version == agreed.version && old.role == role);
         let known_before = known_before.and_then(|old| old.known_since);
-        let mut lookup = |set: &[HomeServer]| {
-            let share: Vec<_> = set.iter().map(|it| (it.server, it.weight)).collect();
-            tables.get_unfilled(&share)
-        };
+        let mut lookup = |set: &SharedList<HomeServer>| tables.of_homes(set);
         let (current, next) = (lookup(&agreed.current), lookup(&agreed.next));
         let mut activity = old.map_or_else(|| Activity::new(now), |old| old.activity.clone());
         if old.is_some_and(|old| !old.agreed.has_orphans) {
@@ -382,16 +379,23 @@ struct ReplySource {
 impl ReplySources {
     pub(super) fn new(table: &ForwardingTable) -> Self {
         let servers: ConfigMap<_, _> = table.servers.iter().map(|it| (it.id, it)).collect();
-        let mut sources = Self::default();
+        let (mut sources, mut by_set) =
+            (Self::default(), PerList::<_, Vec<&RealServer>>::default());
         for service in &table.services {
-            let homes = service.homes.current.iter().filter(|it| it.is_home);
-            for server in homes.filter_map(|it| servers.get(&it.server)) {
+            let replying = by_set.get(&service.homes.current, || {
+                let homes = service.homes.current.iter().filter(|it| it.is_home);
+                let homes = homes.filter_map(|it| servers.get(&it.server).copied());
+                homes
+                    .filter(|it| {
+                        it.method == ForwardingMethod::Nat || table.snat_servers.contains(&it.id)
+                    })
+                    .collect()
+            });
+            for server in replying.iter() {
                 let address = if server.method == ForwardingMethod::Nat {
                     server.address
-                } else if table.snat_servers.contains(&server.id) {
-                    service.vip
                 } else {
-                    continue;
+                    service.vip
                 };
                 sources.0.entry(address).or_default().push(ReplySource {
                     service: service.id,

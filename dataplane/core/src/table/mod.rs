@@ -3,6 +3,7 @@
 
 mod compile;
 pub(crate) mod homes;
+mod lists;
 mod networks;
 mod rotation;
 pub(crate) mod services;
@@ -14,12 +15,12 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
-use model::Prefix;
 use model::holdings::AddressRole;
 use model::homes::Homes;
 use model::ids::{ServerId, VirtualServiceId};
 use model::sharing::Users;
 use model::sticky::StickyRules;
+use model::{Prefix, SharedList};
 
 use crate::{Hop, IfaceId, MacAddr};
 
@@ -145,7 +146,7 @@ pub struct Roles {
     pub last_epoch: u32,
     /// The version that was last given to the homes of any service.
     pub homes_version: u32,
-    /// The services whose version of the homes some ATM may not have installed yet.
+    /// The services whose version of the homes some ATM may not have installed yet, sorted.
     pub spreading: Vec<VirtualServiceId>,
 }
 
@@ -244,6 +245,8 @@ pub struct VirtualService {
     /// Ports that the service had in earlier versions. Its connections continue on them, even if
     /// another service has taken the port.
     pub former_ports: Ports,
+    /// The port on which `nat` servers without a port of their own listen, if it is not the same.
+    pub server_port: Option<u16>,
     /// Set for the SNAT service, through which the servers in `offering` connect to external hosts
     /// with the VIP as their source address. Its `share` is empty.
     pub outbound: bool,
@@ -264,14 +267,14 @@ pub struct VirtualService {
     pub passive_checks: bool,
     /// The healthy servers in rotation with their weights, in configuration order. A server of
     /// weight 0 takes only its sticky clients.
-    pub share: Vec<(ServerId, u16)>,
+    pub share: SharedList<(ServerId, u16)>,
     /// The servers configured for this service. Connections to other servers end after
     /// `connection_timeout` without traffic.
-    pub offering: Vec<ServerId>,
+    pub offering: SharedList<ServerId>,
     /// The healthy servers in `offering`, regardless of their admin state.
-    pub serving: Vec<ServerId>,
+    pub serving: SharedList<ServerId>,
     /// The servers that are down and whose connections must be reset, sorted.
-    pub reset: Vec<ServerId>,
+    pub reset: SharedList<ServerId>,
     /// The server sets that give connections their homes (ADR-0032). Empty if there are none.
     pub homes: Homes,
 }

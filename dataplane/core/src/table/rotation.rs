@@ -15,15 +15,15 @@ impl CompiledService {
     pub(super) fn resume(mut self, new: &VirtualService, old: Option<&Self>, now: Instant) -> Self {
         let mut slow_start = old.map(|old| old.slow_start.clone()).unwrap_or_default();
         slow_start.configure(new.slow_start, |server| self.has_weight(server), now);
-        for server in self.weighted() {
-            if old.is_some_and(|old| !old.has_weight(server)) {
+        if let Some(old) = old.filter(|old| new.slow_start.is_some() && !old.has_share_of(&self)) {
+            for server in self.weighted().filter(|server| !old.has_weight(*server)) {
                 slow_start.begin(server, now);
             }
         }
         self.slow_start = slow_start;
         let observed = old.filter(|_| self.passive_checks);
         let mut outliers = observed.map(|old| old.outliers.clone()).unwrap_or_default();
-        outliers.configure(self.weighted().count(), |server| self.has_weight(server));
+        outliers.configure(self.weighted_count, |server| self.has_weight(server));
         self.outliers = outliers;
         self
     }

@@ -4,11 +4,12 @@ use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use conf::{ForwardingMethod, Ports, Protocol, Replication};
+use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use dataplane_wire::icmp;
-use model::Instant;
 use model::holdings::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
+use model::server::ServicePorts;
+use model::{Instant, PerList, SharedList};
 
 use crate::conntrack::Flow;
 use crate::hashing::{ConfigMap, ConfigSet};
@@ -16,6 +17,7 @@ use crate::neighbour::ifaces::Ifaces;
 use crate::outliers::Outliers;
 use crate::scheduler::{LookupTables, Picker, SlowStart};
 use crate::table::homes::{ReplySources, ServiceHomes};
+use crate::table::lists::ServerLists;
 use crate::table::networks::NetworkSet;
 use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer, Roles};
 
@@ -74,13 +76,21 @@ pub(crate) struct CompiledService {
     pub(crate) vip: IpAddr,
     pub(crate) protocol: Protocol,
     pub(crate) ports: Ports,
+    pub(crate) server_port: Option<u16>,
+    scheduler: Scheduler,
+    /// `share` in configuration order.
+    pub(super) listed: SharedList<(ServerId, u16)>,
+    /// The number of servers in `share` with a weight above 0.
+    pub(super) weighted_count: usize,
+    /// The configured servers, sorted.
+    pub(crate) offering: SharedList<ServerId>,
     /// The healthy servers in rotation with their weights, sorted by ID. A server with weight 0
     /// accepts only its sticky clients.
-    share: Vec<(ServerId, u16)>,
+    pub(super) share: SharedList<(ServerId, u16)>,
     /// The healthy servers regardless of admin state, sorted.
-    serving: Vec<ServerId>,
+    serving: SharedList<ServerId>,
     /// The servers whose connections are reset, sorted. Usually empty.
-    reset: Vec<ServerId>,
+    reset: SharedList<ServerId>,
     pub(crate) replication: Replication,
     /// See [`VirtualService::outbound`](crate::VirtualService::outbound).
     pub(crate) outbound: bool,
@@ -149,45 +159,67 @@ impl ServiceTable {
                 .iter()
                 .map(|server| (server.id, (server.address, server.port))),
         );
+        let mut lists = ServerLists::new(previous);
+        // A lookup table depends on the addresses, and a snapshot may give an ID to another server.
+        let keeps_addresses = table.servers.iter().all(|new| {
+            let old = previous.server(new.id).ok();
+            old.is_none_or(|old| (old.address, old.port) == (new.address, new.port))
+        });
         let services: Vec<CompiledService> = table
             .services
             .iter()
-            .map(|service| CompiledService {
-                id: service.id,
-                vip: service.vip,
-                protocol: service.protocol,
-                ports: service.ports.clone(),
-                share: sorted(service.share.iter().copied()),
-                serving: sorted(service.serving.iter().copied()),
-                reset: sorted(service.reset.iter().copied()),
-                replication: service.replication,
-                outbound: service.outbound,
-                per_packet: service.per_packet,
-                silent: service.silent
-                    || (service.outbound && table.silent_vips.contains(&service.vip)),
-                max_per_client: service.max_per_client,
-                allow: NetworkSet::new(service.allow.clone()),
-                picker: Picker::new(
-                    service.scheduler,
-                    &service.share,
-                    before.get(&service.id).map(|service| &service.picker),
-                    &mut tables,
-                ),
-                homes: ServiceHomes::new(
-                    service,
-                    &table,
-                    before.get(&service.id).map(|service| &service.homes),
-                    &mut tables,
-                    now,
-                ),
-                slow_start: SlowStart::default(),
-                // No ATM sees all handshakes of a shared address, or may avoid a home by itself.
-                passive_checks: service.passive_checks
-                    && !matches!(table.role(service.vip), AddressRole::Shared { .. }),
-                outliers: Outliers::default(),
+            .map(|service| {
+                let listed = lists.shares.intern(&service.share);
+                let (share, weighted_count) = lists.sort_share(&listed);
+                let old = before.get(&service.id).copied();
+                let unchanged = old.filter(|old| {
+                    keeps_addresses && old.scheduler == service.scheduler && old.listed == listed
+                });
+                let picker = match unchanged {
+                    Some(old) => old.picker.clone(),
+                    None => Picker::new(
+                        service.scheduler,
+                        &listed,
+                        old.map(|old| &old.picker),
+                        &mut tables,
+                    ),
+                };
+                let compiled = CompiledService {
+                    id: service.id,
+                    vip: service.vip,
+                    protocol: service.protocol,
+                    ports: service.ports.clone(),
+                    server_port: service.server_port,
+                    scheduler: service.scheduler,
+                    listed,
+                    share,
+                    weighted_count,
+                    offering: lists.sort(&service.offering),
+                    serving: lists.sort(&service.serving),
+                    reset: lists.sort(&service.reset),
+                    replication: service.replication,
+                    outbound: service.outbound,
+                    per_packet: service.per_packet,
+                    silent: service.silent
+                        || (service.outbound && table.silent_vips.contains(&service.vip)),
+                    max_per_client: service.max_per_client,
+                    allow: NetworkSet::new(service.allow.clone()),
+                    picker,
+                    homes: ServiceHomes::new(
+                        service,
+                        &table,
+                        old.map(|old| &old.homes),
+                        &mut tables,
+                        now,
+                    ),
+                    slow_start: SlowStart::default(),
+                    // No ATM sees all handshakes of a shared address, or may avoid a home by itself.
+                    passive_checks: service.passive_checks
+                        && !matches!(table.role(service.vip), AddressRole::Shared { .. }),
+                    outliers: Outliers::default(),
+                };
+                compiled.resume(service, old, now)
             })
-            .zip(&table.services)
-            .map(|(compiled, new)| compiled.resume(new, before.get(&new.id).copied(), now))
             .collect();
         let mut by_port = ConfigMap::default();
         let mut by_range = Vec::new();
@@ -228,25 +260,7 @@ impl ServiceTable {
                 }
             }
         }
-        let mut nat_ports = ConfigMap::<_, Ports>::default();
-        for service in table.services.iter().filter(|service| !service.outbound) {
-            let places = service
-                .offering
-                .iter()
-                .filter_map(|id| servers_at.position(id.0));
-            for server in places.map(|at| &table.servers[at]) {
-                if server.method == ForwardingMethod::Nat {
-                    let ports = nat_ports
-                        .entry(ServiceKey::new(server.address, service.protocol, 0))
-                        .or_default();
-                    *ports = ports.with(
-                        &server
-                            .port
-                            .map_or_else(|| service.ports.clone(), Ports::from),
-                    );
-                }
-            }
-        }
+        let nat_ports = nat_ports(&table, &servers_at);
         for server in &table.servers {
             if table.snat_servers.contains(&server.id) {
                 behind_nat.insert(server.address.into());
@@ -404,11 +418,21 @@ impl ServiceTable {
                 .is_some_and(|source| self.is_behind_nat(source) || icmp::may_be(source, packet))
     }
 
-    /// Returns whether `other` has the same VIPs on the same interfaces.
-    pub(crate) fn has_vips_of(&self, other: &Self) -> bool {
-        self.vips == other.vips
-            && self.vip_ifaces == other.vip_ifaces
-            && self.routed == other.routed
+    /// Returns the VIPs that `old` does not announce on the same interface.
+    pub(crate) fn newly_announced(&self, old: &Self) -> Vec<IpAddr> {
+        let is_new = |vip: &IpAddr| {
+            self.iface_of(*vip)
+                .is_some_and(|it| old.iface_of(*vip) != Some(it))
+        };
+        self.vips.iter().copied().filter(is_new).collect()
+    }
+
+    /// Returns the IDs of all servers.
+    pub(crate) fn server_ids(&self) -> impl Iterator<Item = ServerId> {
+        let places = (0..=u16::MAX).zip(&self.servers_at.0);
+        places
+            .filter(|(_, at)| **at != IdIndex::NONE)
+            .map(|(id, _)| ServerId(id))
     }
 
     /// Returns the interface on which a VIP is announced, or `None` if the address is not a VIP or
@@ -581,7 +605,7 @@ impl ServiceTable {
                 server.uses_snat,
             )
         };
-        let protocol = |service: &CompiledService| (service.id, service.protocol);
+        let protocol = |it: &CompiledService| (it.id, it.protocol, it.server_port);
         self.servers_at == other.servers_at
             && self
                 .servers
@@ -619,6 +643,35 @@ impl ServiceTable {
         let server = at.and_then(|at| self.servers.get(at));
         server.ok_or(DropReason::UnknownServer)
     }
+}
+
+/// Returns the ports on which the NAT servers listen, by address and protocol.
+fn nat_ports(table: &ForwardingTable, servers_at: &IdIndex) -> ConfigMap<ServiceKey, Ports> {
+    let mut by_list = PerList::<_, ServicePorts>::default();
+    for service in table.services.iter().filter(|service| !service.outbound) {
+        let ports = by_list.get(&service.offering, ServicePorts::default);
+        match service.server_port {
+            Some(port) => ports.add(service.protocol, &port.into()),
+            None => ports.add(service.protocol, &service.ports),
+        }
+    }
+    let mut found = ConfigMap::<_, Ports>::default();
+    for (offering, ports) in by_list.into_entries() {
+        let places = offering.iter().filter_map(|id| servers_at.position(id.0));
+        let servers = places.map(|at| &table.servers[at]);
+        for server in servers.filter(|server| server.method == ForwardingMethod::Nat) {
+            for (protocol, ports) in [(Protocol::Tcp, &ports.tcp), (Protocol::Udp, &ports.udp)] {
+                let known = found
+                    .entry(ServiceKey::new(server.address, protocol, 0))
+                    .or_default();
+                match server.port.filter(|_| !ports.is_empty()) {
+                    Some(port) => known.add(&port.into()),
+                    None => known.add(ports),
+                }
+            }
+        }
+    }
+    found
 }
 
 /// Maps an ID to its index in a list, using an array of up to 65,536 elements. Each packet needs
@@ -699,6 +752,18 @@ impl ServiceKey {
 }
 
 impl CompiledService {
+    /// Returns whether `other` keeps the same connections on their servers.
+    pub(crate) fn keeps_servers_like(&self, other: &Self) -> bool {
+        match self.protocol {
+            Protocol::Tcp => self.reset == other.reset,
+            Protocol::Udp => self.per_packet == other.per_packet && self.has_share_of(other),
+        }
+    }
+
+    pub(super) fn has_share_of(&self, other: &Self) -> bool {
+        self.share == other.share
+    }
+
     /// Returns whether this server is down and its connections must be reset.
     pub(crate) fn resets(&self, server: ServerId) -> bool {
         self.reset.binary_search(&server).is_ok()

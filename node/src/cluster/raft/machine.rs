@@ -84,6 +84,8 @@ impl Applied for NoopApplied {
 pub(crate) struct StateWatch {
     /// The number of the current configuration version.
     pub(crate) config: ConfigNumber,
+    /// See [`State::generation`].
+    pub(crate) generation: u64,
     pub(crate) ownership: Option<Ownership>,
     /// The sequence number of the latest event.
     pub(crate) events: u64,
@@ -344,6 +346,7 @@ impl StateMachine {
         self.shared.state_watch.send_if_modified(|last| {
             let state_watch = self.read(|state| StateWatch {
                 config: state.config_number(),
+                generation: state.generation(),
                 ownership: state.ownership().cloned(),
                 events: state.events().last(),
                 last_epoch: state.last_epoch(),

@@ -26,9 +26,9 @@ const KEEPALIVE: Duration = Duration::from_millis(500);
 /// little load.
 const NODE_KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// The size limit of a server report or plan, in bytes. It is ample for 1024 VIPs, an error
+/// The size limit of a server report or plan, in bytes. It has room for 8192 VIPs, an error
 /// message and 4096 revoked serial numbers.
-pub(crate) const NODE_MESSAGE_MAX: usize = 256 * 1024;
+pub(crate) const NODE_MESSAGE_MAX: usize = 768 * 1024;
 
 /// The size limit of any message, in bytes. It fits openraft's largest append even if every entry
 /// is a full batch of sync records.

@@ -117,6 +117,7 @@ mod tests {
         NodePlan {
             group: vec![7; 16],
             version: ConfigNumber(12),
+            generation: 9,
             part: None,
             atms: vec![("atm1".to_owned(), "10.1.0.1".parse().unwrap())],
         }

@@ -88,6 +88,7 @@ impl ServerAgent {
         let file_plan = part.map(|part| NodePlan {
             group: Vec::new(),
             version: ConfigNumber(0),
+            generation: 0,
             part: Some(part),
             atms: file_atms.clone(),
         });

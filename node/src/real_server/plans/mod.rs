@@ -46,6 +46,12 @@ const AGENTS_MAX: usize = 4000;
 /// drained. Keeping their VIPs and tunnels a little longer is harmless.
 const DRAIN_CHECK_EVERY: Duration = Duration::from_secs(5);
 
+/// The pause after new plans, for each service and agent. Every plan lists all VIPs, and its agent
+/// rewrites its nftables table, so 100 servers with 2,000 VIPs get two plans a second.
+const PAUSE_PER_PAIR: Duration = Duration::from_nanos(2500);
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+
 /// Time allowed for an agent to send its first report, which identifies it.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -259,7 +265,7 @@ impl AgentSession {
         let leaving = in_force.leaving.to_vec();
         let plan = plan(
             &self.servers.group,
-            &current,
+            (&current, in_force.generation),
             &self.names,
             &draining,
             leaving,
@@ -304,7 +310,7 @@ impl Drop for AgentSession {
 /// Computes the plan for the host identified by `names`.
 fn plan(
     group: &[u8],
-    current: &Current,
+    (current, generation): (&Current, u64),
     names: &Names,
     draining: &BTreeMap<IpAddr, Draining>,
     leaving: Vec<(String, IpAddr)>,
@@ -317,6 +323,7 @@ fn plan(
     NodePlan {
         group: group.to_vec(),
         version: current.number,
+        generation,
         part: ServerPart::with_draining(
             line.and_then(|line| ServerPart::from_config(&version, &line.name)),
             names,
@@ -343,6 +350,7 @@ impl Servers {
             session_slots: Arc::new(Semaphore::new(AGENTS_MAX)),
             version: watch::Sender::new(InForce {
                 version: ConfigNumber(0),
+                generation: 0,
                 since: Instant::BOOT,
                 current: None,
                 by_tunnel: Arc::default(),
@@ -370,8 +378,9 @@ impl Servers {
             // A server keeps a removed VIP or tunnel until the homes have left it.
             let have_moved = seen.moving_homes < moving_homes;
             moving_homes = seen.moving_homes;
-            if have_moved || seen.config != self.version.borrow().version {
+            if have_moved || seen.generation != self.version.borrow().generation {
                 self.refresh();
+                self.pause(&stop).await;
             }
             self.refresh_revoked();
             tokio::select! {
@@ -379,6 +388,17 @@ impl Servers {
                 changed = state_watches.changed() => if changed.is_err() { return },
                 _ = tick.tick() => self.refresh(),
             }
+        }
+    }
+
+    /// Lets further changes collect, so that they go into one plan.
+    async fn pause(&self, stop: &CancellationToken) {
+        let agents = AGENTS_MAX - self.session_slots.available_permits();
+        let pairs = agents * self.machine.read(|state| state.services().len());
+        let pause = PAUSE_PER_PAIR * u32::try_from(pairs).unwrap_or(u32::MAX);
+        if pause >= PAUSE_MIN {
+            stop.run_until_cancelled(tokio::time::sleep(pause.min(PAUSE_MAX)))
+                .await;
         }
     }
 
@@ -454,7 +474,9 @@ impl Servers {
         let leaving = self.leaving(&state);
         let changed = {
             let last = self.version.borrow();
-            last.version != version || *last.draining != left || *last.leaving != leaving
+            last.generation != state.generation()
+                || *last.draining != left
+                || *last.leaving != leaving
         };
         if !changed {
             return;
@@ -483,7 +505,7 @@ impl Servers {
             if last.version != version {
                 last.since = self.clock.now();
             }
-            last.version = version;
+            (last.version, last.generation) = (version, state.generation());
             last.current = state.current().cloned();
             last.by_tunnel = Arc::new(by_tunnel);
             last.draining = Arc::new(left);

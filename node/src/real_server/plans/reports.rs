@@ -26,6 +26,7 @@ const COUNTERS_MAX: usize = 32;
 #[derive(Clone, Debug)]
 pub(super) struct InForce {
     pub(super) version: ConfigNumber,
+    pub(super) generation: u64,
     pub(super) since: Instant,
     /// The configuration, taken from the same state as `draining` so that the two are consistent.
     pub(super) current: Option<Current>,
@@ -209,6 +210,7 @@ mod tests {
         ] {
             let in_force = InForce {
                 version: ConfigNumber(5),
+                generation: 0,
                 since: at(since),
                 current: None,
                 by_tunnel: Arc::default(),

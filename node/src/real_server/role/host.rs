@@ -1,5 +1,6 @@
 //! Reads the host's network state and checks a plan against it before anything is changed.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -79,22 +80,30 @@ impl HostNetwork {
         if vips.len() > VIPS_MAX {
             return Err(ServerRoleError::TooManyVips(vips.len()));
         }
+        let mut links_with = BTreeMap::<IpAddr, Vec<u32>>::new();
+        for found in &self.network.addresses {
+            links_with
+                .entry(found.address)
+                .or_default()
+                .push(found.link);
+        }
+        if let Some(vip) = vips.iter().find(|vip| vip.is_ipv6() && can_be_vip(**vip)) {
+            self.check_ipv6(*vip)?;
+        }
         let mut missing = Vec::new();
         for &vip in vips {
             if !can_be_vip(vip) {
                 return Err(ServerRoleError::NotUnicast(vip));
             }
-            self.check_ipv6(vip)?;
-            let addresses = self.network.addresses.iter();
-            let mut standing = addresses.filter(|found| found.address == vip).peekable();
-            if standing.peek().is_none() && !missing.contains(&vip) {
+            let standing = links_with.entry(vip).or_insert_with(|| {
                 missing.push(vip);
-            }
-            if let Some(elsewhere) = standing.find(|found| found.link != self.loopback.index) {
+                Vec::new()
+            });
+            if let Some(&elsewhere) = standing.iter().find(|link| **link != self.loopback.index) {
                 let mut links = self.network.links.iter();
-                let link = links.find(|link| link.index == elsewhere.link);
+                let link = links.find(|link| link.index == elsewhere);
                 let interface =
-                    link.map_or_else(|| elsewhere.link.to_string(), |link| link.name.clone());
+                    link.map_or_else(|| elsewhere.to_string(), |link| link.name.clone());
                 return Err(ServerRoleError::VipIsHostAddress { vip, interface });
             }
         }

@@ -70,7 +70,7 @@ pub(super) enum LoadedJournal {
 const VERSION: u32 = 1;
 const NAME: &str = "server-role.json";
 /// The maximum size of the journal file. A journal with `VIPS_MAX` addresses and 1000 interfaces
-/// takes 150 kB.
+/// takes 500 kB.
 const BYTES_MAX: u64 = 1 << 20;
 /// The number of attempts to take the lock, which add up to one second. One `nft` run holds it for
 /// about 10 ms.

@@ -34,6 +34,7 @@ mod tunnel;
 mod undo;
 mod watch;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -250,17 +251,16 @@ impl ServerRole {
             host.mss(&next)?;
         }
         self.tunnel.update(&next, &host)?;
+        let wanted = BTreeSet::from_iter(vips);
         let (kept, removed): (Vec<_>, Vec<_>) = self
             .journal
             .addresses
             .iter()
             .copied()
-            .partition(|address| vips.contains(address));
-        for vip in &added {
-            if !self.journal.addresses.contains(vip) {
-                self.journal.addresses.push(*vip);
-            }
-        }
+            .partition(|address| wanted.contains(address));
+        self.journal.addresses.extend(&added);
+        self.journal.addresses.sort_unstable();
+        self.journal.addresses.dedup();
         self.journal_file.store(&self.journal).await?;
         self.plan = next;
         if let TunnelEndpoint::Process(decapsulation) = &self.tunnel {
@@ -280,13 +280,13 @@ impl ServerRole {
                 .map_err(refused(format!("take the VIP {vip} off lo")))?;
         }
         let mut addresses = kept;
-        addresses.extend(added);
+        addresses.extend(&added);
         addresses.sort_unstable();
         addresses.dedup();
         self.journal.addresses = addresses;
         self.journal_file.store(&self.journal).await?;
         self.update_hairpin_routes().await;
-        info!(vips = ?self.plan.vips, "VIPs of the server role changed");
+        info!(?added, ?removed, "VIPs of the server role changed");
         Ok(())
     }
 

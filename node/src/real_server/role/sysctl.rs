@@ -82,8 +82,11 @@ pub(super) fn plan(plan: &Plan, added: &[IpAddr]) -> Result<Vec<Setting>, Server
     if method == Method::Nat {
         return Ok(settings);
     }
-    let mut vips = plan.vips.iter();
-    let by_scope = vips.all(|vip| vip.is_ipv6() || added.contains(vip))
+    let (mut vips, is_added) = (
+        plan.vips.iter(),
+        std::collections::BTreeSet::from_iter(added),
+    );
+    let by_scope = vips.all(|vip| vip.is_ipv6() || is_added.contains(vip))
         && can_hide_by_scope(&read_all(SysctlKey::ArpIgnore)?);
     for name in ["all", interface] {
         for key in [SysctlKey::ArpIgnore, SysctlKey::ArpAnnounce] {

@@ -11,7 +11,9 @@ use std::net::IpAddr;
 
 use conf::{Announce, Replication};
 
-use crate::ids::VirtualServiceId;
+use crate::SharedList;
+use crate::health::Rotation;
+use crate::ids::{ServerId, VirtualServiceId};
 use crate::state::{ServiceEntry, State};
 pub use message::Notification;
 pub use session::{Session, SessionConfig, SessionError, SessionState};
@@ -41,18 +43,34 @@ impl Addresses {
         if found.is_empty() || state.servers().values().all(|it| it.source.is_none()) {
             return found;
         }
-        let offered = state.services().keys().flat_map(|service| {
-            let servers = state.offering(*service).into_iter();
-            servers.map(|server| (*service, server))
-        });
-        for (service, server) in offered.chain(state.in_use()) {
-            if let Some(service) = state.services().get(&service)
-                && (found.balanced.contains(&service.vip) || found.floating.contains(&service.vip))
-            {
-                let server = state.servers().get(&server);
-                found.sources.extend(server.and_then(|it| it.source));
-            }
-        }
+        let is_routed = |id: &VirtualServiceId| {
+            let vip = state.services().get(id).map(|service| service.vip);
+            vip.is_some_and(|vip| found.balanced.contains(&vip) || found.floating.contains(&vip))
+        };
+        let groups = state
+            .server_groups()
+            .iter()
+            .filter(|it| it.services.iter().any(is_routed));
+        let mut servers: BTreeSet<ServerId> = groups.flat_map(|it| &it.servers).copied().collect();
+        let outbound = state
+            .services()
+            .iter()
+            .filter(|(id, it)| it.is_outbound() && is_routed(id));
+        servers.extend(outbound.flat_map(|(id, _)| state.offering(*id)));
+        let recorded = state
+            .connections()
+            .counts()
+            .keys()
+            .filter(|(id, _)| is_routed(id));
+        servers.extend(recorded.map(|(_, server)| *server));
+        let homes = state.homes_in_use().filter(|(id, _)| is_routed(id));
+        servers.extend(
+            SharedList::distinct(homes.map(|(_, set)| set))
+                .flatten()
+                .map(|it| it.server),
+        );
+        let servers = servers.iter().filter_map(|id| state.servers().get(id));
+        found.sources = servers.filter_map(|server| server.source).collect();
         found
     }
 
@@ -72,35 +90,34 @@ impl Addresses {
     /// rotation, or that may still have connections.
     #[must_use]
     pub fn with_server(&self, state: &State) -> BTreeSet<IpAddr> {
-        let mut served = BTreeSet::new();
-        for (id, service) in state.services() {
-            if self.balanced.contains(&service.vip)
-                && !served.contains(&service.vip)
-                && needs_route(state, *id, service)
-            {
-                served.insert(service.vip);
-            }
-        }
-        served
+        let services = state.rotations().take_while(|_| !self.balanced.is_empty());
+        let served = services.filter(|(id, service, rotation)| {
+            self.balanced.contains(&service.vip) && needs_route(state, *id, service, rotation)
+        });
+        served.map(|(_, service, _)| service.vip).collect()
     }
 }
 
-fn needs_route(state: &State, id: VirtualServiceId, service: &ServiceEntry) -> bool {
-    let healthy = state.serving(id);
+fn needs_route(
+    state: &State,
+    id: VirtualServiceId,
+    service: &ServiceEntry,
+    rotation: &Rotation,
+) -> bool {
+    let healthy = &rotation.serving;
     // The state cannot tell whether such a service has connections.
     let is_unreplicated = || {
-        let mut services = state
-            .current()
-            .into_iter()
-            .flat_map(|it| &it.config.services);
-        services.any(|it| it.name == service.name && it.replication == Replication::None)
+        state
+            .settings(id)
+            .is_some_and(|it| it.replication == Replication::None)
     };
-    let mut in_use = state.in_use();
     !healthy.is_empty()
         && (service.is_outbound()
-            || !state.share(id).is_empty()
+            || !rotation.share.is_empty()
             || is_unreplicated()
-            || in_use.any(|(used, server)| used == id && healthy.contains(&server)))
+            || state
+                .servers_used_by(id)
+                .any(|server| healthy.binary_search(&server).is_ok()))
 }
 
 /// Returns each VIP of the current version, with its `announce=` and whether it is floating.

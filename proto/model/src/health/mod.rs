@@ -11,6 +11,7 @@ pub mod judge;
 mod overrides;
 mod pending;
 pub mod role_votes;
+mod rotation;
 mod scripts;
 mod targets;
 mod verdicts;
@@ -21,8 +22,9 @@ use std::net::IpAddr;
 
 pub use events::{ClusterEvent, EVENTS_MAX, EventKind, Events, TEXT_BYTES_MAX};
 pub use overrides::{AdminState, Mode, Override, OverrideKey};
+pub use rotation::Rotation;
 pub use scripts::{Begun, RUNS_MAX, ScriptRun, ScriptStep};
-pub use targets::{Check, CheckSpec};
+pub use targets::{Check, CheckPlan, CheckSpec};
 pub use verdicts::HealthVerdict;
 pub use writers::Role;
 pub(crate) use writers::{RoleEntry, Standing};

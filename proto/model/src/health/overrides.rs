@@ -95,6 +95,9 @@ impl State {
     /// Returns the effective mode of a server's service, and the weight if an operator has set one.
     #[must_use]
     pub fn admin_state(&self, server: &str, service: &str) -> (Mode, Option<u16>) {
+        if self.health.overrides.is_empty() {
+            return (Mode::Enabled, None);
+        }
         let lookup = |service: &str| {
             self.health.overrides.get(&OverrideKey {
                 server: server.to_owned(),

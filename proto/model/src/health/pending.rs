@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{CheckTarget, HOST};
 use crate::ids::ServerId;
-use crate::state::{ServiceEntry, State};
+use crate::state::State;
 
 /// Each server's service names and [`HOST`], each with whether it is pending.
 pub(crate) type Offered = BTreeMap<ServerId, BTreeMap<String, bool>>;
@@ -21,14 +21,6 @@ impl State {
     fn pending_of(&self, server: ServerId) -> impl Iterator<Item = &CheckTarget> {
         let from_first = self.pending().range(CheckTarget::new(server, HOST)..);
         from_first.take_while(move |target| target.server == server)
-    }
-
-    /// Returns true if a check that applies to the virtual service is pending on `server`.
-    pub(super) fn is_pending(&self, server: ServerId, service: &ServiceEntry) -> bool {
-        self.pending_of(server).any(|target| {
-            let is_here = target.vip.is_none_or(|vip| vip == service.vip);
-            target.service == HOST || (target.service == service.name && is_here)
-        })
     }
 
     /// Returns the offers of the current version, for [`mark_pending`](Self::mark_pending).

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::{CheckTarget, HOST};
 use crate::ids::ServerId;
-use crate::state::State;
+use crate::offers::Offers;
+use crate::state::{Current, State};
 use conf::{Agent, AgentOptions, CheckTls, ForwardingMethod, Program, Protocol, ServerPool};
 
 /// The kind of check for a target.
@@ -76,7 +78,45 @@ impl CheckSpec {
     }
 }
 
+/// Everything from which the check targets follow. Two plans compare equal only if their targets
+/// are, and comparing them is much cheaper than listing those.
+#[derive(Clone, Debug)]
+pub struct CheckPlan {
+    current: Option<Current>,
+    offers: Arc<Offers>,
+}
+
+impl CheckPlan {
+    pub(crate) fn new(current: Option<&Current>, offers: &Arc<Offers>) -> Self {
+        Self {
+            current: current.cloned(),
+            offers: Arc::clone(offers),
+        }
+    }
+}
+
+impl PartialEq for CheckPlan {
+    fn eq(&self, other: &Self) -> bool {
+        let (Some(ours), Some(theirs)) = (&self.current, &other.current) else {
+            return self.current.is_none() && other.current.is_none();
+        };
+        let (one, two) = (&ours.config, &theirs.config);
+        // Only a version changes the rest of the configuration, and the resolved names.
+        ours.number == theirs.number
+            && one.services == two.services
+            && one.servers == two.servers
+            && one.server_pools == two.server_pools
+            && self.offers.has_targets_of(&other.offers)
+    }
+}
+
 impl State {
+    /// Returns the inputs of [`targets`](Self::targets).
+    #[must_use]
+    pub fn check_plan(&self) -> CheckPlan {
+        CheckPlan::new(self.current(), &self.offers)
+    }
+
     /// Returns all check targets with their parameters.
     #[must_use]
     pub fn targets(&self) -> BTreeMap<CheckTarget, CheckSpec> {

@@ -1,18 +1,36 @@
 //! Applies health verdicts, and combines them with the admin states to decide which servers get new
 //! connections.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::{CheckTarget, EventKind, Events, HOST, Health, Mode, Outage, bounded};
 use crate::command::{Refusal, Response};
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
-use crate::state::{ServiceEntry, State};
+use crate::state::State;
 use conf::OnDown;
 
-/// Returns true if the target's result applies at this virtual service's VIP.
-fn is_at(target: &CheckTarget, service: &ServiceEntry) -> bool {
-    target.vip.is_none_or(|vip| vip == service.vip)
+/// A virtual service as its checks and admin states see it.
+#[derive(Clone, Copy)]
+struct CheckedService<'a> {
+    name: &'a str,
+    vip: IpAddr,
+}
+
+impl CheckedService<'_> {
+    /// Returns true if `targets` has one of `server` whose result applies to this service.
+    fn is_among(self, targets: &BTreeSet<CheckTarget>, server: ServerId) -> bool {
+        let mut target = CheckTarget::new(server, HOST);
+        // The target of the server itself sorts first.
+        match targets.range(&target..).next() {
+            Some(first) if *first == target => return true,
+            Some(first) if first.server == server => {}
+            Some(_) | None => return false,
+        }
+        self.name.clone_into(&mut target.service);
+        let vip = Some(self.vip);
+        targets.contains(&target) || targets.contains(&CheckTarget { vip, ..target })
+    }
 }
 
 /// The active ATM's decision that a target is up or down.
@@ -44,13 +62,15 @@ impl State {
 
     /// Returns the failing check targets of `service` on `server`.
     fn failures(&self, server: ServerId, service: &str) -> impl Iterator<Item = &CheckTarget> {
-        let down = self.failures_of_server(server);
-        down.filter(move |down| down.service == service)
+        let from_first = self.down.range(CheckTarget::new(server, service)..);
+        from_first.take_while(move |down| down.server == server && down.service == service)
     }
 
-    fn failures_of_server(&self, server: ServerId) -> impl Iterator<Item = &CheckTarget> {
-        let from_first = self.down.range(CheckTarget::new(server, HOST)..);
-        from_first.take_while(move |down| down.server == server)
+    fn checked_service(&self, service: VirtualServiceId) -> Option<CheckedService<'_>> {
+        Some(CheckedService {
+            vip: self.services.get(&service)?.vip,
+            name: self.offered_as(service),
+        })
     }
 
     /// Returns true if the server is up and the service passes its checks at one or more VIPs.
@@ -73,10 +93,8 @@ impl State {
     }
 
     /// Returns true if a server passes the checks that apply to a virtual service.
-    fn serves(&self, server: ServerId, service: &ServiceEntry) -> bool {
-        !self.failures_of_server(server).any(|down| {
-            down.service == HOST || (down.service == service.name && is_at(down, service))
-        })
+    fn serves(&self, server: ServerId, service: CheckedService<'_>) -> bool {
+        !service.is_among(&self.down, server)
     }
 
     /// Returns the servers that get new connections of a virtual service, with their weights, in
@@ -84,10 +102,11 @@ impl State {
     ///
     /// A new server that awaits its first verdict is left out, unless no other can take clients.
     pub fn share(&self, service: VirtualServiceId) -> Vec<(ServerId, u16)> {
-        let Some(entry) = self.services.get(&service) else {
+        let Some(entry) = self.checked_service(service) else {
             return Vec::new();
         };
-        let checked = self.share_among(service, entry, |server| !self.is_pending(server, entry));
+        let is_checked = |server| !entry.is_among(self.pending(), server);
+        let checked = self.share_among(service, entry, is_checked);
         if checked.iter().any(|(_, weight)| *weight > 0) {
             return checked;
         }
@@ -97,7 +116,7 @@ impl State {
     fn share_among(
         &self,
         service: VirtualServiceId,
-        entry: &ServiceEntry,
+        entry: CheckedService<'_>,
         is_eligible: impl Fn(ServerId) -> bool,
     ) -> Vec<(ServerId, u16)> {
         let mut share: Vec<_> = self
@@ -106,7 +125,7 @@ impl State {
             .filter(|(server, _)| is_eligible(*server))
             .filter_map(|(server, weight)| self.effective_weight(server, entry, weight))
             .collect();
-        if self.is_single_writer(&entry.name) {
+        if self.is_single_writer(entry.name) {
             let writer = self.writer(service);
             share.retain(|(server, _)| Some(*server) == writer);
         }
@@ -129,9 +148,8 @@ impl State {
         if entry.is_outbound() {
             return self.outbound_from(entry.vip);
         }
-        let offered = self.offered(service).into_iter().map(|(server, _)| server);
-        let servers: BTreeSet<ServerId> = offered.chain(self.fallback(service)).collect();
-        servers.into_iter().collect()
+        self.server_group(service)
+            .map_or_else(Vec::new, |group| group.servers.to_vec())
     }
 
     /// Returns the servers whose outbound connections are translated to this VIP (SNAT), sorted.
@@ -153,8 +171,7 @@ impl State {
     /// sorted. These are the healthy ones, but only the writer if the service has a single one.
     pub fn serving(&self, service: VirtualServiceId) -> Vec<ServerId> {
         let mut servers = self.healthy_servers(service);
-        let entry = self.services.get(&service);
-        if entry.is_some_and(|entry| self.is_single_writer(&entry.name)) {
+        if self.is_single_writer(self.offered_as(service)) {
             let writer = self.writer(service);
             servers.retain(|server| Some(*server) == writer);
         }
@@ -165,7 +182,7 @@ impl State {
     /// sorted.
     pub fn healthy_servers(&self, service: VirtualServiceId) -> Vec<ServerId> {
         let mut servers = self.offering(service);
-        let entry = self.services.get(&service);
+        let entry = self.checked_service(service);
         servers.retain(|server| entry.is_some_and(|entry| self.serves(*server, entry)));
         servers
     }
@@ -179,7 +196,7 @@ impl State {
 
     /// Returns the servers that are down, if the service has `on-down=reset`.
     fn reset_on_down(&self, service: VirtualServiceId) -> Vec<ServerId> {
-        let (Some(entry), Some(current)) = (self.services.get(&service), &self.current) else {
+        let (Some(entry), Some(current)) = (self.checked_service(service), &self.current) else {
             return Vec::new();
         };
         let config = &current.config;
@@ -190,11 +207,8 @@ impl State {
         if !resets {
             return Vec::new();
         }
-        let down = self.down.iter();
-        let down = down.filter(|down| {
-            down.service == HOST || down.service == entry.name && is_at(down, entry)
-        });
-        let servers: BTreeSet<ServerId> = down.map(|down| down.server).collect();
+        let mut servers: BTreeSet<ServerId> = self.down.iter().map(|down| down.server).collect();
+        servers.retain(|server| !self.serves(*server, entry));
         servers.into_iter().collect()
     }
 
@@ -208,14 +222,14 @@ impl State {
     fn effective_weight(
         &self,
         server: ServerId,
-        service: &ServiceEntry,
+        service: CheckedService<'_>,
         weight: u16,
     ) -> Option<(ServerId, u16)> {
         if !self.serves(server, service) {
             return None;
         }
         let name = self.servers.get(&server)?.name.as_str();
-        let (mode, override_weight) = self.admin_state(name, &service.name);
+        let (mode, override_weight) = self.admin_state(name, service.name);
         match mode {
             Mode::Enabled => Some((server, override_weight.unwrap_or(weight))),
             Mode::Draining { sticky: true } => Some((server, 0)),
@@ -225,8 +239,8 @@ impl State {
 
     /// Returns the services that a server offers, or is the fallback for, on any virtual host.
     pub fn services_of(&self, server: ServerId) -> BTreeSet<String> {
-        let offers = self.offers.of_server(server).into_iter();
-        offers.flat_map(|it| it.vips.keys().cloned()).collect()
+        let groups = self.offers.groups_of(server);
+        groups.map(|group| group.name.clone()).collect()
     }
 
     /// Applies health verdicts, and skips those for targets that are not checked. Fails if that
@@ -325,9 +339,13 @@ impl State {
 
     /// Marks a failing service as down at newly configured VIPs too, until a check passes there.
     pub(crate) fn keep_down(&mut self, failing: Vec<((ServerId, String), Outage)>) {
-        for ((server, service), outage) in failing {
-            let targets = self.targets_of(server).into_keys();
-            for target in targets.filter(|target| target.service == service) {
+        let failing = BTreeMap::from_iter(failing);
+        let servers: BTreeSet<ServerId> = failing.keys().map(|(server, _)| *server).collect();
+        for server in servers {
+            for target in self.targets_of(server).into_keys() {
+                let Some(outage) = failing.get(&(server, target.service.clone())) else {
+                    continue;
+                };
                 if self.set_down(target.clone(), true) {
                     self.health.outages.insert(target, outage.clone());
                 }
@@ -338,7 +356,13 @@ impl State {
     /// Removes the verdicts for targets that the new configuration no longer checks.
     pub(crate) fn drop_stale_verdicts(&mut self) {
         let mut stale = self.down.clone();
-        stale.retain(|target| !self.targets_of(target.server).contains_key(target));
+        let mut by_server = BTreeMap::new();
+        stale.retain(|target| {
+            let targets = by_server.entry(target.server);
+            !targets
+                .or_insert_with(|| self.targets_of(target.server))
+                .contains_key(target)
+        });
         for target in stale {
             self.set_down(target, false);
         }

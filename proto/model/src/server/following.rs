@@ -1,7 +1,7 @@
 //! Selects the plan that a server follows, among the plans that the ATMs send it.
 //!
-//! Invariants: within one cluster, the server never returns to an older configuration version, nor
-//! to an earlier (larger) plan for the same version. It switches to another cluster only if more of
+//! Invariants: within one cluster, the server never returns to an older configuration, nor to an
+//! earlier (larger) plan for the same one. It switches to another cluster only if more of
 //! the connected ATMs belong to that cluster than to the current one.
 
 use std::cmp::Reverse;
@@ -20,6 +20,9 @@ pub struct NodePlan {
     pub group: Vec<u8>,
     /// The configuration version, or 0 if the plan comes from a local file.
     pub version: ConfigNumber,
+    /// Rises with every change of the configuration, even within one version.
+    #[serde(default)]
+    pub generation: u64,
     /// The host's server setup, or `None` if it is not a server in this version. VIPs and the
     /// tunnel are dropped from it as connections from earlier versions drain.
     pub part: Option<ServerPart>,
@@ -29,15 +32,19 @@ pub struct NodePlan {
 }
 
 impl NodePlan {
-    /// Returns a key that sorts a cluster's plans from oldest to newest. Within one version the
+    /// Returns a key that sorts a cluster's plans from oldest to newest. Within one generation the
     /// smaller plan is newer, because [draining](super::draining) requirements only shrink.
-    fn rank(&self) -> (ConfigNumber, Reverse<usize>) {
+    fn rank(&self) -> (ConfigNumber, u64, Reverse<usize>) {
         let asks = self.part.as_ref().map_or(0, |part| {
             1 + 2 * part.vips.len()
                 + usize::from(part.method == Method::Tunnel)
                 + part.ports.count()
         });
-        (self.version, Reverse(asks + self.atms.len()))
+        (
+            self.version,
+            self.generation,
+            Reverse(asks + self.atms.len()),
+        )
     }
 }
 
@@ -118,6 +125,7 @@ mod tests {
         NodePlan {
             group: vec![group],
             version: ConfigNumber(version),
+            generation: version,
             part: None,
             atms: vec![],
         }

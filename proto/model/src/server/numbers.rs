@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Maximum number of VIPs on one server. Each VIP adds a comparison per packet, and a line to the
-/// server agent's journal, which is always rewritten in full.
-pub const VIPS_MAX: usize = 1024;
+/// Maximum number of VIPs on one server. It leaves room for removed VIPs that still have
+/// connections. Each adds a line to the server agent's journal, which is always rewritten in full.
+pub const VIPS_MAX: usize = 2 * conf::VIRTUAL_ADDRESSES_MAX;
 
 /// Name of the device that delivers decapsulated packets, whether atmd or the kernel decapsulates
 /// them.

@@ -7,7 +7,9 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::{Method, Names, Resolved, ServicePorts};
+use crate::ids::{ServerId, VirtualServiceId};
 use crate::state::State;
+use crate::{PerList, SharedList};
 use conf::{Config, ForwardingMethod, HostAddr, Protocol, Server, VirtualHost};
 
 /// The setup that a configuration requires of a server.
@@ -72,6 +74,18 @@ impl ServerPart {
             .flat_map(VirtualHost::virtual_addresses)
             .filter_map(|host| file.address(&host))
             .collect();
+        let mut ports = service_ports(file.config, &with_vips);
+        for host in &file.config.virtual_hosts {
+            for pooled in host.services.iter().filter(|it| pools.contains(&it.pool)) {
+                ports.add(pooled.service.protocol, &pooled.service.ports);
+                let all = host
+                    .virtual_addresses()
+                    .filter_map(|vip| file.address(&vip));
+                vips.extend(
+                    all.filter(|vip| method == Method::Tunnel || same_version(*vip, address)),
+                );
+            }
+        }
         vips.sort_unstable();
         vips.dedup();
         let nat = file.config.nat.as_ref();
@@ -80,7 +94,7 @@ impl ServerPart {
             name: name.to_owned(),
             address,
             vips,
-            ports: service_ports(file.config, &with_vips),
+            ports,
             method,
             // With full NAT, replies are addressed to the ATM and need no gateway.
             nat_gateway: nat_gateway.filter(|_| {
@@ -111,11 +125,7 @@ pub struct Draining {
 #[must_use]
 pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
     let mut draining: BTreeMap<IpAddr, Draining> = BTreeMap::new();
-    let services = state.services().keys();
-    let offering: BTreeMap<_, _> = services.map(|id| (*id, state.offering(*id))).collect();
-    for (service, server) in state.in_use() {
-        let servers = offering.get(&service);
-        let is_offered = servers.is_some_and(|servers| servers.binary_search(&server).is_ok());
+    for (service, server) in no_longer_offered(state) {
         let (Some(service), Some(server)) =
             (state.services().get(&service), state.servers().get(&server))
         else {
@@ -123,7 +133,7 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
         };
         // NAT and outbound connections use the server's own address, so they need no VIP there.
         let by_own_address = server.method == ForwardingMethod::Nat || service.is_outbound();
-        if is_offered || by_own_address {
+        if by_own_address {
             continue;
         }
         let draining = draining.entry(server.address).or_default();
@@ -139,10 +149,8 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
     // Keep the former ports of a service whatever the counts say. They do not tell ports apart, and
     // they leave out unreplicated connections.
     for (id, service) in state.services() {
-        let servers = offering
-            .get(id)
-            .filter(|_| !service.former_ports.is_empty());
-        let servers = servers.into_iter().flatten();
+        let servers = (!service.former_ports.is_empty()).then(|| state.offering(*id));
+        let servers = servers.iter().flatten();
         for server in servers.filter_map(|id| state.servers().get(id)) {
             if server.method != ForwardingMethod::Nat {
                 let ports = &mut draining.entry(server.address).or_default().ports;
@@ -151,6 +159,29 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
         }
     }
     draining
+}
+
+/// Returns the pairs of [`State::in_use`] whose server is not in the service's group.
+fn no_longer_offered(state: &State) -> Vec<(VirtualServiceId, ServerId)> {
+    let none = SharedList::default();
+    let offering =
+        |id: VirtualServiceId| state.server_group(id).map_or(&none, |group| &group.servers);
+    let recorded = state.connections().counts().keys().copied();
+    let mut pairs: Vec<_> = recorded
+        .filter(|(id, server)| offering(*id).binary_search(server).is_err())
+        .collect();
+    let mut by_set = PerList::<_, PerList<_, Vec<ServerId>>>::default();
+    for (id, set) in state.homes_in_use() {
+        let offering = offering(id);
+        let gone = by_set.get(set, PerList::default).get(offering, || {
+            let servers = set.iter().map(|it| it.server);
+            servers
+                .filter(|it| offering.binary_search(it).is_err())
+                .collect()
+        });
+        pairs.extend(gone.iter().map(|server| (id, *server)));
+    }
+    pairs
 }
 
 impl ServerPart {
@@ -209,7 +240,8 @@ fn pools_served_by<'a>(config: &'a Config, servers: &[&str]) -> BTreeSet<&'a Str
         pool.servers.iter().any(|added| {
             let mut offers = added.offers.iter();
             servers.contains(&added.server.as_str())
-                || offers.any(|offer| falls_back.contains(&offer.service.as_str()))
+                || (!falls_back.is_empty()
+                    && offers.any(|offer| falls_back.contains(&offer.service.as_str())))
         })
     });
     pools.map(|pool| &pool.name).collect()

@@ -21,7 +21,7 @@ impl ServicePorts {
             Protocol::Tcp => &mut self.tcp,
             Protocol::Udp => &mut self.udp,
         };
-        *known = known.with(ports);
+        known.add(ports);
     }
 
     /// Returns the number of ports in both sets.

@@ -1,5 +1,7 @@
 //! Converts the server sets of virtual services to and from their protobuf form.
 
+use std::collections::BTreeMap;
+
 use super::{MalformedRecord, Stored, forms, from_forms, narrow};
 use crate::homes::{HomeServer, Homes};
 use crate::ids::{ServerId, VirtualServiceId};
@@ -24,26 +26,61 @@ impl Stored for HomeServer {
     }
 }
 
-pub(super) fn homes((service, homes): (&VirtualServiceId, &Homes)) -> store::Homes {
-    store::Homes {
-        service: service.0.into(),
-        current: forms(&homes.current),
-        next: forms(&homes.next),
-        version: homes.version,
-        has_orphans: homes.has_orphans,
-        is_hashed: homes.is_hashed,
-    }
+/// Stores each pair of sets only once, because thousands of services may have the same.
+pub(super) fn homes(all: &BTreeMap<VirtualServiceId, Homes>) -> Vec<store::Homes> {
+    let mut first_with = BTreeMap::new();
+    let stored = all.iter().map(|(service, homes)| {
+        let first = *first_with
+            .entry((&homes.current, &homes.next))
+            .or_insert(service);
+        let (current, next, same_sets_as) = match first == service {
+            true => (
+                forms(homes.current.as_slice()),
+                forms(homes.next.as_slice()),
+                0,
+            ),
+            false => (Vec::new(), Vec::new(), first.0.into()),
+        };
+        store::Homes {
+            service: service.0.into(),
+            current,
+            next,
+            same_sets_as,
+            version: homes.version,
+            has_orphans: homes.has_orphans,
+            is_hashed: homes.is_hashed,
+        }
+    });
+    stored.collect()
 }
 
-pub(super) fn homes_from(form: store::Homes) -> Result<(VirtualServiceId, Homes), MalformedRecord> {
-    let homes = Homes {
-        current: from_forms(form.current)?,
-        next: from_forms(form.next)?,
-        version: form.version,
-        has_orphans: form.has_orphans,
-        is_hashed: form.is_hashed,
-    };
-    Ok((service_id(form.service)?, homes))
+pub(super) fn homes_from(
+    stored: Vec<store::Homes>,
+) -> Result<BTreeMap<VirtualServiceId, Homes>, MalformedRecord> {
+    let mut all = BTreeMap::<_, Homes>::new();
+    for form in stored {
+        let (current, next) = match form.same_sets_as {
+            0 => (
+                from_forms::<HomeServer>(form.current)?.into(),
+                from_forms::<HomeServer>(form.next)?.into(),
+            ),
+            first => {
+                let first = all
+                    .get(&service_id(first)?)
+                    .ok_or(MalformedRecord::Field("same_sets_as"))?;
+                (first.current.clone(), first.next.clone())
+            }
+        };
+        let homes = Homes {
+            current,
+            next,
+            version: form.version,
+            has_orphans: form.has_orphans,
+            is_hashed: form.is_hashed,
+        };
+        all.insert(service_id(form.service)?, homes);
+    }
+    Ok(all)
 }
 
 pub(super) fn current_homes(service: VirtualServiceId, set: &[HomeServer]) -> store::CurrentHomes {

@@ -78,7 +78,8 @@ impl Stored for State {
                 .collect(),
             servers: self.servers.iter().map(server).collect(),
             services: self.services.iter().map(service).collect(),
-            homes: self.homes.services.iter().map(homes).collect(),
+            homes: homes(&self.homes.services),
+            amendments: self.amendments,
             homes_version: self.homes.last_version,
             down: self.down.iter().map(Stored::to_form).collect(),
             pending: pending.iter().map(Stored::to_form).collect(),
@@ -132,9 +133,10 @@ impl Stored for State {
                 .map(|disabled| (disabled.name, disabled.by))
                 .collect(),
             servers: all(form.servers, server_from)?,
-            services: all(form.services, service_from)?,
+            services: Arc::new(all(form.services, service_from)?),
+            amendments: form.amendments,
             homes: HomeTable {
-                services: all(form.homes, homes_from)?,
+                services: homes_from(form.homes)?,
                 last_version: form.homes_version,
             },
             down: from_forms::<CheckTarget>(form.down)?.into_iter().collect(),
@@ -359,6 +361,7 @@ fn service((id, entry): (&VirtualServiceId, &ServiceEntry)) -> store::Service {
         protocol: entry.protocol.to_number(),
         ports: port_ranges(&entry.ports),
         former_ports: port_ranges(&entry.former_ports),
+        server_port: entry.server_port.map(u32::from),
         name: entry.name.clone(),
         virtual_host: entry.virtual_host.clone(),
         configured: entry.configured,
@@ -371,6 +374,10 @@ fn service_from(form: store::Service) -> Result<(VirtualServiceId, ServiceEntry)
         protocol: Named::from_number(form.protocol)?,
         ports: ports(form.ports)?,
         former_ports: ports(form.former_ports)?,
+        server_port: form
+            .server_port
+            .map(|port| narrow(port, "server_port"))
+            .transpose()?,
         name: form.name,
         virtual_host: form.virtual_host,
         configured: form.configured,

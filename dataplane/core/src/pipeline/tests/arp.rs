@@ -216,7 +216,9 @@ fn a_new_vip_is_announced_by_the_active_one() {
     table.vips.push(Ipv4Addr::new(10, 1, 0, 101).into());
     rig.forwarder.install(table, rig.now);
     rig.sleep(Duration::ZERO);
-    assert_eq!(rig.sent().len(), 4);
+    assert_eq!(rig.sent().len(), 2, "the old VIP is not announced");
+    rig.sleep(Duration::from_millis(600));
+    assert_eq!(rig.sent().len(), 6, "the rest of the burst");
 }
 
 #[test]

@@ -47,7 +47,7 @@ impl Target {
         service.offering.push(ServerId(1));
         service.serving.push(ServerId(1));
         if drained {
-            service.share = vec![(ServerId(1), 1)];
+            service.share = vec![(ServerId(1), 1)].into();
         }
         self.rig.forwarder.install(table, self.rig.now);
     }

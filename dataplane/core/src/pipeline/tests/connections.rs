@@ -454,7 +454,7 @@ fn a_udp_client_leaves_a_server_that_is_out_of_rotation() {
         table.services[0].protocol = Protocol::Udp;
         table.services[0].ports = UDP.into();
         table.services[0].replication = Replication::Async;
-        table.services[0].share = vec![(ServerId(server), 1)];
+        table.services[0].share = vec![(ServerId(server), 1)].into();
         rig.forwarder.install(table, rig.now);
     };
     install(&mut rig, 3, 0);
@@ -486,7 +486,7 @@ fn datagrams_of_a_per_packet_service_take_turns_and_no_place() {
     table.servers[1].method = ForwardingMethod::Tunnel;
     let service = &mut table.services[0];
     (service.protocol, service.per_packet) = (Protocol::Udp, true);
-    service.share = vec![(ServerId(0), 1), (ServerId(1), 1)];
+    service.share = vec![(ServerId(0), 1), (ServerId(1), 1)].into();
     rig.forwarder.install(table, rig.now);
     let request = Packet::udp((CLIENT, 1), (VIP, QUORUM), &[1; 64]);
     let mut servers = vec![];
@@ -564,10 +564,10 @@ fn a_new_connection_from_old_ports_is_shared_out_if_its_server_takes_no_more() {
         let mut table = table();
         table.servers[1].method = ForwardingMethod::Tunnel;
         let service = &mut table.services[0];
-        service.share = vec![(ServerId(1), 1)];
+        service.share = vec![(ServerId(1), 1)].into();
         let old = weight.map(|weight| (ServerId(0), weight));
         service.share.extend(old);
-        service.serving = vec![ServerId(0), ServerId(1)];
+        service.serving = vec![ServerId(0), ServerId(1)].into();
         if !serves {
             service.serving.remove(0);
         }
@@ -604,7 +604,7 @@ fn a_server_that_leaves_the_configuration_keeps_its_connections() {
     let mut rig = Rig::connected();
     let mut table = table();
     table.applied_index = 2;
-    table.services[0].share = vec![];
+    table.services[0].share = vec![].into();
     rig.forwarder.install(table, rig.now);
     assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"x")), Verdict::Transmit);
     assert_eq!(

@@ -16,7 +16,7 @@ const CHANGES: [Change; 17] = [
     ("nothing", |_| {}, &[]),
     (
         "a weight",
-        |it| service(it, 1).share = vec![(ServerId(0), 7)],
+        |it| service(it, 1).share = vec![(ServerId(0), 7)].into(),
         &[],
     ),
     (
@@ -31,7 +31,7 @@ const CHANGES: [Change; 17] = [
     ),
     (
         "it is reset",
-        |it| service(it, 1).reset = vec![ServerId(0)],
+        |it| service(it, 1).reset = vec![ServerId(0)].into(),
         &[0],
     ),
     (

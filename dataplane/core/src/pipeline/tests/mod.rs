@@ -120,6 +120,7 @@ fn table() -> ForwardingTable {
         protocol: Protocol::Tcp,
         ports: Ports::from(port),
         former_ports: Default::default(),
+        server_port: None,
         outbound: false,
         per_packet: false,
         homes: Default::default(),
@@ -130,7 +131,7 @@ fn table() -> ForwardingTable {
             .iter()
             .map(|&(server, weight)| (ServerId(server), weight))
             .collect(),
-        reset: vec![],
+        reset: vec![].into(),
         max_per_client: None,
         allow: Vec::new(),
         passive_checks: false,

@@ -69,7 +69,7 @@ impl Variant {
             });
         }
         for (port, servers) in [(WEB, 20..22), (API, 20..21)] {
-            let servers: Vec<_> = servers.map(ServerId).collect();
+            let servers: model::SharedList<_> = servers.map(ServerId).collect();
             let service = VirtualService {
                 id: VirtualServiceId(port),
                 vip: self.vip,

@@ -26,21 +26,22 @@ fn table() -> ForwardingTable {
             protocol,
             ports: Ports::from_iter([1024..=5_299, 5_301..=65_535]),
             former_ports: Default::default(),
+            server_port: None,
             outbound: true,
             per_packet: false,
             homes: Default::default(),
             scheduler: Scheduler::Wrr,
             replication: Replication::Quorum,
             silent: false,
-            share: vec![],
-            reset: vec![],
+            share: vec![].into(),
+            reset: vec![].into(),
             max_per_client: None,
             allow: Vec::new(),
             passive_checks: false,
             slow_start: None,
             // SNAT works with any forwarding method.
-            offering: vec![ServerId(0)],
-            serving: vec![],
+            offering: vec![ServerId(0)].into(),
+            serving: vec![].into(),
         });
     }
     table

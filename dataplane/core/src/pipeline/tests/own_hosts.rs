@@ -18,7 +18,7 @@ fn a_server_that_uses_its_own_service_gets_another_server_if_there_is_one() {
     ] {
         let mut table = table();
         table.services[2].scheduler = scheduler;
-        table.services[2].share = vec![(ServerId(0), 5), (ServerId(1), 1)];
+        table.services[2].share = vec![(ServerId(0), 5), (ServerId(1), 1)].into();
         rig.forwarder.install(table, rig.now);
         for port in round * 100..round * 100 + 8 {
             for (own, other) in [(0, 1), (1, 0)] {

@@ -153,7 +153,7 @@ fn the_fewest_connections_per_weight_win() {
     let mut rig = Rig::active();
     let mut table = table();
     table.services[1].scheduler = Scheduler::Wlc;
-    table.services[1].share = vec![(ServerId(0), 2), (ServerId(1), 1)];
+    table.services[1].share = vec![(ServerId(0), 2), (ServerId(1), 1)].into();
     rig.forwarder.install(table, rig.now);
     // Commit four connections of this service on the second server, and two of another on the
     // first.
@@ -179,7 +179,7 @@ fn new_connections_are_shared_out_by_weight() {
     let mut rig = Rig::active();
     let mut table = table();
     table.servers[1].method = ForwardingMethod::Tunnel;
-    table.services[1].share = vec![(ServerId(0), 2), (ServerId(1), 1)];
+    table.services[1].share = vec![(ServerId(0), 2), (ServerId(1), 1)].into();
     rig.forwarder.install(table, rig.now);
     for port in 1..=6 {
         assert_eq!(rig.packet(&tcp(port, ASYNC, SYN, b"")), Verdict::Transmit);

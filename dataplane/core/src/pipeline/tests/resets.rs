@@ -14,7 +14,7 @@ fn down(mut table: ForwardingTable, service: usize, server: u16) -> ForwardingTa
         .share
         .retain(|(other, _)| *other != ServerId(server));
     service.serving.retain(|other| *other != ServerId(server));
-    service.reset = vec![ServerId(server)];
+    service.reset = vec![ServerId(server)].into();
     table
 }
 
@@ -85,7 +85,7 @@ fn in_ipv6_as_well() {
 fn the_connection_ends_and_the_next_one_meets_another_server() {
     let mut rig = Rig::connected();
     let mut table = down(table(), 0, 0);
-    table.services[0].share = vec![(ServerId(1), 1)];
+    table.services[0].share = vec![(ServerId(1), 1)].into();
     rig.forwarder.install(table, rig.now);
     assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"x")), Verdict::Reset);
     assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);

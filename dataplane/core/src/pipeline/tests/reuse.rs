@@ -160,8 +160,8 @@ fn an_evicted_connection_is_back_if_its_epoch_ends_before_its_close() {
     for is_committed in [false, true] {
         let mut rig = Rig::connected();
         let mut moved = table();
-        moved.services[0].share = vec![(ServerId(1), 1)];
-        moved.services[0].serving = vec![ServerId(1)];
+        moved.services[0].share = vec![(ServerId(1), 1)].into();
+        moved.services[0].serving = vec![ServerId(1)].into();
         rig.forwarder.install(moved, rig.now);
         rig.sleep(Duration::from_secs(1));
         assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);

@@ -18,7 +18,7 @@ fn install(rig: &mut Rig, scheduler: Scheduler, servers: &[u16]) {
     let service = &mut table.services[2];
     service.scheduler = scheduler;
     service.slow_start = Some(RAMP);
-    service.offering = vec![ServerId(0), ServerId(1)];
+    service.offering = vec![ServerId(0), ServerId(1)].into();
     service.serving = servers.iter().copied().map(ServerId).collect();
     service.share = servers.iter().map(|id| (ServerId(*id), 1)).collect();
     rig.forwarder.install(table, rig.now);

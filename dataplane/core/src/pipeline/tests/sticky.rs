@@ -197,7 +197,7 @@ fn only_a_server_that_is_down_loses_its_clients() {
     let other = ServerId(3 - server.0);
     let weights = |mine: Option<u16>| {
         let (_, mut table) = compiled(CONFIG, 3);
-        table.services[0].share = vec![(other, 1)];
+        table.services[0].share = vec![(other, 1)].into();
         table.services[0]
             .share
             .extend(mine.map(|weight| (server, weight)));

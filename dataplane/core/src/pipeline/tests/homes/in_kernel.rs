@@ -248,7 +248,7 @@ fn special_sources_and_services_stay_in_user_space() {
         |it| it.allow = vec!["198.51.100.0/24".parse().unwrap()],
         |it| it.silent = true,
         |it| it.max_per_client = Some(1000),
-        |it| (it.share, it.reset) = (vec![], vec![ServerId(0), ServerId(1)]),
+        |it| (it.share, it.reset) = (vec![].into(), vec![ServerId(0), ServerId(1)].into()),
     ];
     for change in changes {
         rig.forwarder.install(settled(DSR), rig.now);

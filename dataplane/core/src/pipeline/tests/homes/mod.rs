@@ -26,7 +26,7 @@ const FEWER: &[u16] = &[1, 2];
 const SECOND: Duration = Duration::from_secs(1);
 const TCP_SILENCE: Duration = Duration::from_mins(124);
 
-fn set(servers: &[u16]) -> Vec<HomeServer> {
+fn set(servers: &[u16]) -> model::SharedList<HomeServer> {
     let home = |id: &u16| HomeServer {
         server: ServerId(*id),
         weight: 1,
@@ -55,7 +55,7 @@ fn with_orphans(homes: Homes) -> Homes {
 /// Returns a table whose two services have these homes, and use the servers of the `next` set.
 fn table_with(scheduler: Scheduler, homes: &Homes) -> ForwardingTable {
     let mut table = table();
-    let all: Vec<ServerId> = ALL.iter().copied().map(ServerId).collect();
+    let all: model::SharedList<ServerId> = ALL.iter().copied().map(ServerId).collect();
     let streams = VirtualService {
         scheduler,
         share: homes.next.iter().map(|it| (it.server, 1)).collect(),

@@ -143,7 +143,7 @@ fn beyond_the_quota_a_segment_for_a_dead_home_fares_like_a_recorded_one() {
     for reset in [vec![], vec![ServerId(0)]] {
         let mut table = table_with(Scheduler::Auto, &with_orphans(homes(ALL, FEWER, 2)));
         table.services[0].serving.remove(0);
-        table.services[0].reset = reset;
+        table.services[0].reset = reset.into();
         let mut rig = Rig::serving(table);
         for port in ports(1, 1).take(1000) {
             rig.forward(&segment(port, ACK, 1));
@@ -176,7 +176,7 @@ fn a_backup_relays_the_replies_of_homes_with_their_fragments() {
     table.applied_index = 3;
     table.snat_servers = vec![ServerId(1)];
     for service in &mut table.services {
-        service.offering = vec![ServerId(1)];
+        service.offering = vec![ServerId(1)].into();
     }
     let mut rig = relay::backup();
     rig.forwarder.install(table, rig.now);

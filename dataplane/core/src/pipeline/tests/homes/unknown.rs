@@ -62,7 +62,7 @@ fn forged_segments_get_entries_only_within_the_quota() {
 #[test]
 fn an_orphan_on_a_server_that_is_down_is_reset() {
     let mut table = table_with(Scheduler::Auto, &with_orphans(homes(ALL, FEWER, 2)));
-    table.services[0].reset = vec![ServerId(0)];
+    table.services[0].reset = vec![ServerId(0)].into();
     let mut rig = Rig::serving(table);
     assert_eq!(rig.packet(&segment(port(0, 1), ACK, 1)), Verdict::Reset);
 }

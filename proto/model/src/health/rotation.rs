@@ -1,0 +1,54 @@
+//! Works out which servers get connections, once for all services that share them (ADR-0042).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crate::SharedList;
+use crate::ids::{ServerId, VirtualServiceId};
+use crate::state::{ServiceEntry, State};
+
+/// The servers of a virtual service. Each field has the result of the [`State`] method of its name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rotation {
+    pub share: SharedList<(ServerId, u16)>,
+    pub offering: SharedList<ServerId>,
+    pub healthy_servers: SharedList<ServerId>,
+    pub serving: SharedList<ServerId>,
+    pub reset: SharedList<ServerId>,
+}
+
+impl State {
+    /// Returns every virtual service with its servers, sorted by ID. The services of one
+    /// [`ServerGroup`](crate::ServerGroup) get clones of the same lists, except at a VIP where a
+    /// check fails or is pending.
+    pub fn rotations(&self) -> impl Iterator<Item = (VirtualServiceId, &ServiceEntry, Rotation)> {
+        let targets = self.down.iter().chain(self.pending());
+        let special: BTreeSet<IpAddr> = targets.filter_map(|target| target.vip).collect();
+        let mut known = BTreeMap::new();
+        self.services.iter().map(move |(id, entry)| {
+            let Some(group) = self.offers.position(*id) else {
+                return (*id, entry, self.rotation(*id));
+            };
+            let rotation = known.entry((group, special.get(&entry.vip).copied()));
+            let rotation = rotation.or_insert_with(|| self.rotation(*id));
+            (*id, entry, rotation.clone())
+        })
+    }
+
+    fn rotation(&self, id: VirtualServiceId) -> Rotation {
+        let healthy_servers = SharedList::from(self.healthy_servers(id));
+        Rotation {
+            share: self.share(id).into(),
+            offering: match self.server_group(id) {
+                Some(group) => group.servers.clone(),
+                None => self.offering(id).into(),
+            },
+            serving: match self.is_single_writer(self.offered_as(id)) {
+                true => self.serving(id).into(),
+                false => healthy_servers.clone(),
+            },
+            healthy_servers,
+            reset: self.reset(id).into(),
+        }
+    }
+}
