@@ -29,9 +29,12 @@ impl Announce {
 }
 
 impl Config {
-    /// Returns true if some VIP has `announce=bgp`.
+    /// Returns true if some VIP or part has `announce=bgp`.
     #[must_use]
     pub fn uses_bgp(&self) -> bool {
+        if self.parts.iter().any(|part| part.announce == Announce::Bgp) {
+            return true;
+        }
         self.virtual_hosts.iter().any(|host| {
             let mut vips = host.addresses.iter();
             vips.any(|vip| host.announce_of(*vip) == Announce::Bgp)

@@ -126,6 +126,14 @@ pub const TRACKS_TOTAL_MAX: usize = 64;
 /// Default value for `interval=` on a `Track` line, as in keepalived.
 pub const TRACK_INTERVAL_DEFAULT: Duration = Duration::from_secs(1);
 
+/// Maximum number of `Part` blocks. The ranges of all of them are compared with each other.
+pub const PARTS_MAX: usize = 32;
+/// Maximum number of `Addresses` lines in a part, and of `ServerNetwork` lines.
+pub const PART_LINES_MAX: usize = 32;
+/// Maximum sum of `NumServices` over all parts, and of `NumServers`. With two IP versions, each
+/// object takes two of the 65,535 IDs, and the file must have room too.
+pub const PART_OBJECTS_MAX: u32 = 10_000;
+
 /// Maximum number of `Route` lines, and of `Rule` lines. A failover must add all of them.
 pub const ROUTES_MAX: usize = 1024;
 /// Maximum length in bytes of the value of `args=`, and of the path of a tracked URL.

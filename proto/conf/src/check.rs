@@ -8,6 +8,7 @@
 mod blocks;
 mod nat;
 mod options;
+mod part;
 mod pools;
 mod routes;
 mod track;
@@ -164,6 +165,7 @@ fn empty() -> Config {
         server_pools: Vec::new(),
         atm_pool: AtmPool::named(""),
         virtual_hosts: Vec::new(),
+        parts: Vec::new(),
     }
 }
 
@@ -179,6 +181,7 @@ enum NameKind {
     Service,
     Server,
     ServerPool,
+    Part,
 }
 
 impl NameKind {
@@ -188,6 +191,7 @@ impl NameKind {
             Self::Service => "service",
             Self::Server => "server",
             Self::ServerPool => "server pool",
+            Self::Part => "part",
         }
     }
 }
@@ -220,6 +224,7 @@ impl<'a> Checker<'a> {
                 BlockKind::ServerPool => self.server_pool(block),
                 BlockKind::AtmPool => self.atm_pool(block),
                 BlockKind::VirtualHost => self.virtual_host(block),
+                BlockKind::Part => self.part(block),
             }
         }
         for host in &mut self.draft.virtual_hosts {

@@ -9,6 +9,7 @@ pub(super) enum BlockKind {
     ServerPool,
     AtmPool,
     VirtualHost,
+    Part,
 }
 
 /// A keyword that neither opens nor closes a block.
@@ -45,6 +46,8 @@ pub(super) enum Directive {
     Rule,
     AddAtmPool,
     AddServerPool,
+    Addresses,
+    ServerNetwork,
 }
 
 /// The meaning of the first word of a line.
@@ -56,7 +59,7 @@ pub(super) enum Keyword {
 }
 
 impl BlockKind {
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const ALL: [Self; 8] = [
         Self::Nat,
         Self::UserCheck,
         Self::Services,
@@ -64,6 +67,7 @@ impl BlockKind {
         Self::ServerPool,
         Self::AtmPool,
         Self::VirtualHost,
+        Self::Part,
     ];
 
     pub(super) const fn begin(self) -> &'static str {
@@ -75,6 +79,7 @@ impl BlockKind {
             Self::ServerPool => "ServerPool",
             Self::AtmPool => "AtmPool",
             Self::VirtualHost => "VirtualHost",
+            Self::Part => "Part",
         }
     }
 
@@ -87,6 +92,7 @@ impl BlockKind {
             Self::ServerPool => "EndServerPool",
             Self::AtmPool => "EndAtmPool",
             Self::VirtualHost => "EndVirtualHost",
+            Self::Part => "EndPart",
         }
     }
 
@@ -100,12 +106,13 @@ impl BlockKind {
             Self::ServerPool => "ServerPool <name> [rise=<n>] [fall=<n>]",
             Self::AtmPool => "AtmPool [<name>]",
             Self::VirtualHost => "VirtualHost <name-or-ip>[/<length>] [floating] [reject=silent]",
+            Self::Part => "Part <name> [key=value ...]",
         }
     }
 }
 
 impl Directive {
-    pub(super) const ALL: [Self; 31] = [
+    pub(super) const ALL: [Self; 33] = [
         Self::NetworkMask,
         Self::Notify,
         Self::Subnet,
@@ -137,6 +144,8 @@ impl Directive {
         Self::Rule,
         Self::AddAtmPool,
         Self::AddServerPool,
+        Self::Addresses,
+        Self::ServerNetwork,
     ];
 
     /// Returns the directive's syntax, starting with its keyword.
@@ -183,6 +192,8 @@ impl Directive {
             Self::Rule => "Rule [from <network>] [to <network>] [<word> <value> ...] table <n>",
             Self::AddAtmPool => "AddAtmPool <pool>",
             Self::AddServerPool => "AddServerPool <pool>",
+            Self::Addresses => "Addresses <first>-<last>|<network>|<ip> [dev <interface>]",
+            Self::ServerNetwork => "ServerNetwork <network> [source=<address>] [noping]",
         }
     }
 
@@ -217,12 +228,23 @@ impl Directive {
             Self::Address | Self::Route | Self::Rule | Self::AddAtmPool | Self::AddServerPool => {
                 Some(BlockKind::VirtualHost)
             }
+            Self::Addresses | Self::ServerNetwork => Some(BlockKind::Part),
         }
     }
 
     /// Returns true if the directive may appear in `block`, or at the top level for `None`.
     pub(super) fn fits(self, block: Option<BlockKind>) -> bool {
+        let is_for_parts = matches!(
+            self,
+            Self::NumServers
+                | Self::NumServices
+                | Self::CheckServerFrequency
+                | Self::CheckServerTimeout
+                | Self::CheckPortFrequency
+                | Self::CheckPortTimeout
+        );
         self.home() == block
+            || (is_for_parts && block == Some(BlockKind::Part))
             || (matches!(self, Self::Track | Self::Notify) && block == Some(BlockKind::VirtualHost))
     }
 
@@ -243,6 +265,8 @@ impl Directive {
                 | Self::Route
                 | Self::Rule
                 | Self::AddServerPool
+                | Self::Addresses
+                | Self::ServerNetwork
                 | Self::Notify
         )
     }
@@ -330,6 +354,8 @@ pub(super) const TRACK_KINDS: &[(&str, &[&str])] = &[
 pub(super) const VIRTUAL_HOST_OPTIONS: &[&str] =
     &["floating", "reject=", "announce=", "active=", "prefer="];
 pub(super) const ADDRESS_OPTIONS: &[&str] = &["announce="];
+pub(super) const PART_OPTIONS: &[&str] = &["announce=", "active=", "rise=", "fall="];
+pub(super) const SERVER_NETWORK_OPTIONS: &[&str] = &["source=", "noping"];
 
 #[cfg(test)]
 mod tests {

@@ -44,9 +44,9 @@ impl Config {
     /// Returns true if ATMs other than the active one may have to forward.
     #[must_use]
     pub fn needs_node_leases(&self) -> bool {
-        self.virtual_hosts
-            .iter()
-            .any(VirtualHost::has_own_placement)
+        let mut hosts = self.virtual_hosts.iter();
+        self.parts.iter().any(|part| part.active == Active::All)
+            || hosts.any(VirtualHost::has_own_placement)
     }
 
     /// Returns each tracked check once: those of `AtmPool`, then those of the virtual hosts.

@@ -66,6 +66,12 @@ pub enum ConfigPath {
     /// The pool name on an `AddServerPool` line. Holds the virtual host index and the index into
     /// its `server_pools`.
     AddServerPool(usize, usize),
+    /// A part's name, by its index in `parts`.
+    Part(usize),
+    /// An `Addresses` line. Holds the part index and the index into its `addresses`.
+    Addresses(usize, usize),
+    /// A `ServerNetwork` line. Holds the part index and the index into its `server_networks`.
+    ServerNetwork(usize, usize),
 }
 
 type Span = Range<usize>;
@@ -83,6 +89,14 @@ pub struct SourceMap {
     pub(super) atms: Vec<Span>,
     pub(super) tie_breaker: Span,
     pub(super) virtual_hosts: Vec<VirtualHostSpans>,
+    pub(super) parts: Vec<PartSpans>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct PartSpans {
+    pub(super) name: Span,
+    pub(super) addresses: Vec<Span>,
+    pub(super) server_networks: Vec<Span>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -166,6 +180,9 @@ impl SourceMap {
             ConfigPath::Rule(host, i) => self.virtual_hosts.get(host)?.rules.get(i),
             ConfigPath::AddAtmPool(i) => Some(&self.virtual_hosts.get(i)?.atm_pool),
             ConfigPath::AddServerPool(host, i) => self.virtual_hosts.get(host)?.server_pools.get(i),
+            ConfigPath::Part(i) => Some(&self.parts.get(i)?.name),
+            ConfigPath::Addresses(part, i) => self.parts.get(part)?.addresses.get(i),
+            ConfigPath::ServerNetwork(part, i) => self.parts.get(part)?.server_networks.get(i),
         }
     }
 }

@@ -7,6 +7,7 @@ use super::announce::Announce;
 use super::bounds::RISE_FALL_DEFAULT;
 use super::lex::LINE_BYTES_MAX;
 use super::nat::Outbound;
+use super::part::Part;
 use super::placement::Active;
 use super::text::quote_arguments;
 use super::track::{TieBreaker, Track, TrackedCheck};
@@ -76,7 +77,36 @@ fn write_config(text: &mut String, config: &Config) -> fmt::Result {
     config
         .virtual_hosts
         .iter()
-        .try_for_each(|host| write_virtual_host(text, host))
+        .try_for_each(|host| write_virtual_host(text, host))?;
+    config
+        .parts
+        .iter()
+        .try_for_each(|part| write_part(text, part))
+}
+
+fn write_part(text: &mut String, part: &Part) -> fmt::Result {
+    let (announce, active) = (part.announce.as_str(), part.active.as_str());
+    let name = &part.name;
+    write!(text, "\nPart {name} announce={announce} active={active}")?;
+    write_thresholds(text, &part.checks)?;
+    for range in &part.addresses {
+        write!(text, "  Addresses {range}")?;
+        if let Some(device) = &range.device {
+            write!(text, " dev {device}")?;
+        }
+        writeln!(text)?;
+    }
+    for line in &part.server_networks {
+        write!(text, "  ServerNetwork {}", line.network)?;
+        if let Some(source) = line.source {
+            write!(text, " source={source}")?;
+        }
+        writeln!(text, "{}", if line.noping { " noping" } else { "" })?;
+    }
+    writeln!(text, "  NumServices {}", part.num_services)?;
+    writeln!(text, "  NumServers {}", part.num_servers)?;
+    write_check_times(text, &part.checks)?;
+    writeln!(text, "EndPart")
 }
 
 fn write_notify(text: &mut String, line: &Notify) -> fmt::Result {
@@ -253,12 +283,7 @@ fn write_server(text: &mut String, server: &Server) -> fmt::Result {
 
 fn write_server_pool(text: &mut String, pool: &ServerPool) -> fmt::Result {
     write!(text, "ServerPool {}", pool.name)?;
-    for (option, count) in [("rise", pool.rise), ("fall", pool.fall)] {
-        if count != RISE_FALL_DEFAULT {
-            write!(text, " {option}={count}")?;
-        }
-    }
-    writeln!(text)?;
+    write_thresholds(text, pool)?;
     for added in &pool.servers {
         let mut line = String::new();
         for offer in &added.offers {
@@ -275,6 +300,21 @@ fn write_server_pool(text: &mut String, pool: &ServerPool) -> fmt::Result {
         }
         writeln!(text, "{line}")?;
     }
+    write_check_times(text, pool)?;
+    writeln!(text, "EndServerPool\n")
+}
+
+/// Ends the opening line of a block with `rise=` and `fall=`.
+fn write_thresholds(text: &mut String, pool: &ServerPool) -> fmt::Result {
+    for (option, count) in [("rise", pool.rise), ("fall", pool.fall)] {
+        if count != RISE_FALL_DEFAULT {
+            write!(text, " {option}={count}")?;
+        }
+    }
+    writeln!(text)
+}
+
+fn write_check_times(text: &mut String, pool: &ServerPool) -> fmt::Result {
     writeln!(
         text,
         "  CheckServerFrequency {}",
@@ -294,8 +334,7 @@ fn write_server_pool(text: &mut String, pool: &ServerPool) -> fmt::Result {
         text,
         "  CheckPortTimeout {}",
         print_duration(pool.check_port_timeout)
-    )?;
-    writeln!(text, "EndServerPool\n")
+    )
 }
 
 fn write_atm_pool(text: &mut String, config: &Config) -> fmt::Result {

@@ -11,7 +11,9 @@ use super::per_packet;
 use super::places::ConfigPath;
 use super::server_port;
 use super::single_writer;
-use super::types::{AddServer, Agent, CheckTls, Config, ForwardingMethod, Protocol, Service};
+use super::types::{
+    AddServer, Agent, CheckTls, Config, ForwardingMethod, HostAddr, Protocol, Service,
+};
 
 type FindingSink<'r> = dyn FnMut(Finding<ConfigPath>) + 'r;
 
@@ -220,7 +222,12 @@ fn server_pools(config: &Config, names: &DeclaredNames<'_>, report: &mut Finding
         }
     }
     for (i, server) in config.servers.iter().enumerate() {
-        if !added.contains(server.name.as_str()) {
+        // The line may only be there to make the host's atmd a server agent for a part.
+        let is_for_part = config.parts.iter().any(|part| match &server.host {
+            HostAddr::Address(address) => part.network_of(*address).is_some(),
+            HostAddr::Name(_) => true,
+        });
+        if !added.contains(server.name.as_str()) && !is_for_part {
             report(
                 Finding::warning(
                     Code::ServerNotInPool,
@@ -320,7 +327,7 @@ fn virtual_hosts(config: &Config, names: &DeclaredNames<'_>, report: &mut Findin
             );
         }
     }
-    if config.virtual_hosts.is_empty() {
+    if config.virtual_hosts.is_empty() && config.parts.is_empty() {
         report(
             Finding::warning(
                 Code::NoVirtualHost,

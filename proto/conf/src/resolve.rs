@@ -4,6 +4,7 @@
 mod floating;
 mod nat;
 mod on_atms;
+mod parts;
 mod placement;
 mod sources;
 mod view;
@@ -76,6 +77,7 @@ pub(super) fn check_addresses(config: &Config, hosts: &Hosts, report: &mut Probl
     sources::check(&view, report);
     on_atms::check(&view, report);
     floating::check(&view, report);
+    parts::check(&view, report);
     if virtual_addresses(&view, report) {
         overlaps(&view, report);
         for (h, _) in config.virtual_hosts.iter().enumerate() {

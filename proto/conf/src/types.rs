@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::announce::Announce;
 use super::bounds;
 use super::nat::Nat;
+use super::part::Part;
 use super::placement::Active;
 use super::pooled::PooledService;
 use super::ports::Ports;
@@ -34,6 +35,8 @@ pub struct Config {
     pub atm_pool: AtmPool,
     /// The `VirtualHost` blocks, in file order.
     pub virtual_hosts: Vec<VirtualHost>,
+    /// The `Part` blocks, in file order.
+    pub parts: Vec<Part>,
 }
 
 impl Config {

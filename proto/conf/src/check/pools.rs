@@ -20,6 +20,7 @@ use super::super::places::{AddServerSpans, PoolSpans};
 use super::super::track::TieBreaker;
 use super::super::types::{AddAtm, AddServer, AtmPool, HostAddr, Offer, ServerPool};
 use super::super::values::{self, print_duration};
+use super::options::LineOptions;
 use super::{Checker, NameKind, Singles};
 
 /// Accumulates the `AddServer` lines of a server pool.
@@ -38,25 +39,7 @@ impl<'a> Checker<'a> {
         let options = block.arguments.get(1..).unwrap_or_default();
         let options = self.options("ServerPool", POOL_OPTIONS, options);
         let singles = self.singles(&block.statements);
-        let mut pool = ServerPool::named(name.map_or("", |word| word.text));
-        let server = [
-            Directive::CheckServerTimeout,
-            Directive::CheckServerFrequency,
-        ];
-        let port = [Directive::CheckPortTimeout, Directive::CheckPortFrequency];
-        // The quick defaults suit only each other, so a pool that sets any time gets none of them.
-        if server
-            .iter()
-            .chain(&port)
-            .any(|time| singles.contains_key(time))
-        {
-            [pool.check_server_timeout, pool.check_server_frequency] =
-                self.check_times(&singles, server);
-            [pool.check_port_timeout, pool.check_port_frequency] = self.check_times(&singles, port);
-            pool.fall = RISE_FALL_DEFAULT;
-        }
-        pool.rise = self.rise_or_fall("rise=", &options).unwrap_or(pool.rise);
-        pool.fall = self.rise_or_fall("fall=", &options).unwrap_or(pool.fall);
+        let pool = self.check_settings(name.map_or("", |word| word.text), &singles, &options);
         let mut builder = PoolBuilder {
             pool,
             places: PoolSpans {
@@ -79,6 +62,35 @@ impl<'a> Checker<'a> {
             self.places.server_pools.push(places);
             self.draft.server_pools.push(pool);
         }
+    }
+
+    /// Parses the times and thresholds of health checks, into a pool without servers.
+    pub(super) fn check_settings(
+        &mut self,
+        name: &str,
+        singles: &Singles<'_, 'a>,
+        options: &LineOptions<'a>,
+    ) -> ServerPool {
+        let mut pool = ServerPool::named(name);
+        let server = [
+            Directive::CheckServerTimeout,
+            Directive::CheckServerFrequency,
+        ];
+        let port = [Directive::CheckPortTimeout, Directive::CheckPortFrequency];
+        // The quick defaults suit only each other, so a pool that sets any time gets none of them.
+        if server
+            .iter()
+            .chain(&port)
+            .any(|time| singles.contains_key(time))
+        {
+            [pool.check_server_timeout, pool.check_server_frequency] =
+                self.check_times(singles, server);
+            [pool.check_port_timeout, pool.check_port_frequency] = self.check_times(singles, port);
+            pool.fall = RISE_FALL_DEFAULT;
+        }
+        pool.rise = self.rise_or_fall("rise=", options).unwrap_or(pool.rise);
+        pool.fall = self.rise_or_fall("fall=", options).unwrap_or(pool.fall);
+        pool
     }
 
     /// Parses the timeout and the interval of a health check, and warns if the timeout is longer.

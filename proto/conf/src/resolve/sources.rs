@@ -57,7 +57,9 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
 
 /// Maps each address to the server, ATM or virtual host that uses it. If an address is shared,
 /// virtual hosts take precedence over ATMs, and ATMs over servers.
-fn owners<'c>(view: &ResolvedView<'c>) -> BTreeMap<HostKey<'c>, (ConfigPath, &'static str)> {
+pub(super) fn owners<'c>(
+    view: &ResolvedView<'c>,
+) -> BTreeMap<HostKey<'c>, (ConfigPath, &'static str)> {
     let servers = view.servers.iter().enumerate();
     let servers = servers.filter_map(|(i, place)| {
         let subject = ConfigPath::ServerHost(i);

@@ -314,6 +314,7 @@ prop_compose! {
             user_checks: user_checks.collect(),
             servers,
             virtual_hosts,
+            parts: Vec::new(),
             services,
             server_pools,
             atm_pool,

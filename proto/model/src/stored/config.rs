@@ -27,6 +27,7 @@ impl Stored for Config {
             server_pools,
             atm_pool,
             virtual_hosts,
+            parts,
         } = self;
         store::Config {
             network_mask: network_mask.map(|mask| mask.0.into()),
@@ -38,6 +39,7 @@ impl Stored for Config {
             server_pools: forms(server_pools),
             atm_pool: Some(atm_pool.to_form()),
             virtual_hosts: forms(virtual_hosts),
+            parts: forms(parts),
         }
     }
 
@@ -56,6 +58,7 @@ impl Stored for Config {
             server_pools: from_forms(form.server_pools)?,
             atm_pool: required(form.atm_pool, "atm_pool")?,
             virtual_hosts: from_forms(form.virtual_hosts)?,
+            parts: from_forms(form.parts)?,
         })
     }
 }

@@ -4,6 +4,7 @@ mod addresses;
 mod bounds;
 mod cases;
 mod floating;
+mod parts;
 mod placement;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,6 +60,7 @@ fn cases() -> impl Iterator<Item = &'static Case> {
         bounds::CASES,
         addresses::CASES,
         floating::CASES,
+        parts::CASES,
         placement::CASES,
     ];
     groups.into_iter().flatten()
