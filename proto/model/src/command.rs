@@ -17,6 +17,7 @@ use crate::joining::{JoinToken, TOKENS_MAX};
 use crate::level::{Level, UnknownLevel};
 use crate::merge::Merge;
 use crate::node_leases::LeaseChange;
+use crate::parts::PartChange;
 use crate::revoked::{REVOKED_MAX, RevokedKey};
 use crate::state::{ConfigVersion, MemberEntry};
 use crate::stored::{MalformedRecord, Stored};
@@ -77,6 +78,8 @@ pub enum Control {
         /// Unix time in milliseconds, from the proposer's wall clock.
         at_ms: u64,
     },
+    /// Changes the objects of a part, and creates no version (ADR-0041).
+    ChangePart(Box<PartChange>),
     /// Wraps a command with an expected revision (an event number). The command is refused if an
     /// operator has changed anything since that event.
     AtRevision(u64, Box<Self>),
@@ -241,6 +244,10 @@ pub enum Response {
     None,
     /// The configuration was applied, and has this version number.
     Applied(ConfigNumber),
+    /// A part was changed, and has this version now.
+    PartChanged(u64),
+    /// A part was already as the change asked, and keeps this version.
+    PartUnchanged(u64),
     /// A new epoch has begun.
     EpochBegun {
         epoch: Epoch,
@@ -300,6 +307,16 @@ pub enum Refusal {
     /// An operator has changed something since the expected revision.
     #[error("revision {current} is current, not {expected}: read the status again")]
     OtherRevision { expected: u64, current: u64 },
+    #[error("the configuration has no part {0}")]
+    UnknownPart(String),
+    #[error("the part has version {current}, not {expected}: read it again")]
+    OtherPartVersion { expected: u64, current: u64 },
+    /// A change of a part has a malformed object, or a result that its block does not allow.
+    #[error("{0}")]
+    BadPart(String),
+    /// A version does not allow an object that a part has.
+    #[error("with this version, {0}; remove that first: see `atmctl part --help`")]
+    PartInUse(String),
     #[error("the configuration has no ATM {0}")]
     UnknownAtm(String),
     /// A witness can never become active, so it cannot be enabled or disabled.

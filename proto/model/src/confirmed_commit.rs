@@ -46,7 +46,7 @@ impl State {
             let current = self.current()?;
             let before = (
                 self.versions.get(&current.number)?.clone(),
-                Arc::clone(&current.config),
+                Arc::clone(&current.file),
             );
             Some(ConfirmedCommit {
                 until_ms,

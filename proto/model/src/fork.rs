@@ -196,6 +196,7 @@ fn is_local(control: &Control) -> bool {
         Control::ApplyConfig { .. }
         | Control::TryConfig { .. }
         | Control::EndConfirmedCommit { .. }
+        | Control::ChangePart(_)
         | Control::Register { .. }
         | Control::SetAtmState { .. }
         | Control::AddToken { .. }

@@ -35,6 +35,8 @@ pub enum Violation {
     Holding(IpAddr),
     /// The current configuration version is not the newest one in the history.
     CurrentNotNewest,
+    /// A part has no block in the current version.
+    PartWithoutBlock(String),
 }
 
 impl State {
@@ -91,6 +93,12 @@ impl State {
         {
             found.push(Violation::CurrentNotNewest);
         }
+        let without_block = self
+            .parts
+            .by_name
+            .keys()
+            .filter(|it| self.part(it).is_none());
+        found.extend(without_block.cloned().map(Violation::PartWithoutBlock));
         self.check_leases(&mut found);
         found
     }

@@ -31,6 +31,7 @@ pub mod merge;
 pub mod node_leases;
 mod numbering;
 mod offers;
+pub mod parts;
 pub mod placement;
 pub mod planted;
 pub mod preemption;

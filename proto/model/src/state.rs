@@ -23,7 +23,9 @@ use crate::level::Level;
 use crate::node_leases::LeaseTable;
 use crate::numbering::{keeps_number, renumber};
 use crate::offers::Offers;
+use crate::parts::Parts;
 use crate::revoked::RevokedKey;
+use crate::server::Resolved;
 use crate::source_ports::SourcePorts;
 use crate::sticky::{StickyKey, StickyRule, StickyRules, StickyTable};
 use crate::version::{wanted_servers, wanted_services};
@@ -62,6 +64,7 @@ pub struct State {
     pub(crate) blocks: BTreeMap<Prefix, Block>,
     pub(crate) revoked: BTreeMap<String, RevokedKey>,
     pub(crate) tokens: BTreeMap<String, JoinToken>,
+    pub(crate) parts: Parts,
     pub(crate) connections: ConnectionTable,
     /// The five-tuples that full NAT uses. This index is derived from `connections` and is not
     /// stored in snapshots.
@@ -135,6 +138,10 @@ impl fmt::Display for Ineligibility {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Current {
     pub number: ConfigNumber,
+    /// The operator's file.
+    pub file: Arc<Config>,
+    /// The configuration in effect: the file with the objects of the parts. It is derived, and not
+    /// stored in snapshots.
     pub config: Arc<Config>,
     /// The resolved addresses of the host names in the configuration.
     pub hosts: Arc<BTreeMap<String, IpAddr>>,
@@ -252,6 +259,7 @@ impl State {
                 confirmed_by,
                 at_ms,
             }) => self.end_confirmed_commit(version, confirmed_by, at_ms),
+            Command::Control(Control::ChangePart(change)) => self.change_part(&change),
             Command::Control(Control::AtRevision(expected, change)) => self
                 .check_revision(expected)
                 .map(|()| self.apply(Command::Control(*change))),
@@ -324,7 +332,10 @@ impl State {
                 Ok(Response::Noted(true))
             }
         };
-        if matches!(response, Ok(Response::Applied(_) | Response::Changed(true))) {
+        if matches!(
+            response,
+            Ok(Response::Applied(_) | Response::PartChanged(_) | Response::Changed(true))
+        ) {
             self.choose_writers();
             self.update_homes();
         }
@@ -386,6 +397,7 @@ impl State {
             blocks: self.blocks.clone(),
             revoked: BTreeMap::new(),
             tokens: BTreeMap::new(),
+            parts: Parts::default(),
             source_ports: Default::default(),
             sticky: StickyTable::default(),
             sticky_rules: self.sticky_rules.clone(),
@@ -507,14 +519,20 @@ impl State {
                 current: number,
             });
         }
+        self.check_parts(Resolved {
+            config: &config,
+            hosts: &version.hosts,
+        })?;
         let current = Current {
             number: ConfigNumber(number.0 + 1),
-            config,
+            config: self.parts.effective(&config),
+            file: config,
             hosts: Arc::new(version.hosts.clone()),
         };
         let number = current.number;
         self.set_current(current, Some(version))?;
         self.confirmed_commit = None;
+        self.drop_stale_parts();
         Ok(Response::Applied(number))
     }
 

@@ -174,6 +174,7 @@ impl Stored for Control {
             Self::RevokeToken { id, by, at_ms } => {
                 Change::RevokeToken(store::RevokeToken { id, by, at_ms })
             }
+            Self::ChangePart(change) => Change::ChangePart(change.to_form()),
             Self::Merge(merge) => Change::Merge(merge.to_form()),
             Self::Note { at_ms, kind, text } => Change::Note(store::Note {
                 at_ms,
@@ -316,6 +317,7 @@ impl Stored for Control {
             Change::RevokeToken(store::RevokeToken { id, by, at_ms }) => {
                 Self::RevokeToken { id, by, at_ms }
             }
+            Change::ChangePart(change) => Self::ChangePart(Box::new(Stored::from_form(change)?)),
             Change::Merge(merge) => Self::Merge(Box::new(Stored::from_form(merge)?)),
             Change::Note(note) => Self::Note {
                 at_ms: note.at_ms,

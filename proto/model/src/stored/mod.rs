@@ -6,6 +6,7 @@ mod config;
 mod floating;
 mod homes;
 mod node_leases;
+mod parts;
 mod state;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -11,6 +11,7 @@ use super::command::{
     block_from, revoked_from, stored_block, stored_revoked, stored_token, token_from,
 };
 use super::homes::{current_homes, current_homes_from, homes, homes_from};
+use super::parts::{parts, parts_from};
 use super::{
     MalformedRecord, Named, Stored, address, forms, from_forms, nanos, narrow, port_ranges, ports,
     required, to_bytes,
@@ -26,6 +27,7 @@ use crate::level::Level;
 use crate::merge::Merge;
 use crate::node_leases::LeaseTable;
 use crate::offers::Offers;
+use crate::parts::Parts;
 use crate::state::{
     ConfigVersion, Current, IfaceEntry, MemberEntry, Ownership, ServerEntry, ServiceEntry, State,
 };
@@ -54,10 +56,7 @@ impl Stored for State {
                     version: Some(version.to_form()),
                 })
                 .collect(),
-            config: self
-                .current
-                .as_ref()
-                .map(|current| current.config.to_form()),
+            config: self.current.as_ref().map(|current| current.file.to_form()),
             ownership: self.ownership.as_ref().map(Stored::to_form),
             members: members
                 .map(|(node, member)| store::NumberedMember {
@@ -93,6 +92,8 @@ impl Stored for State {
             blocks: self.blocks.iter().map(stored_block).collect(),
             revoked: self.revoked.iter().map(stored_revoked).collect(),
             tokens: self.tokens.iter().map(stored_token).collect(),
+            parts: parts(&self.parts.by_name),
+            last_part_version: self.parts.last_version,
         }
     }
 
@@ -102,13 +103,21 @@ impl Stored for State {
             Ok((ConfigNumber(numbered.number), version))
         });
         let versions: BTreeMap<_, _> = versions.collect::<Result<_, MalformedRecord>>()?;
+        let parts = Parts {
+            by_name: parts_from(form.parts)?,
+            last_version: form.last_part_version,
+        };
         let current = match (versions.last_key_value(), form.config) {
             (None, None) => None,
-            (Some((number, version)), Some(config)) => Some(Current {
-                number: *number,
-                config: Arc::new(Config::from_form(config)?),
-                hosts: Arc::new(version.hosts.clone()),
-            }),
+            (Some((number, version)), Some(config)) => {
+                let file = Arc::new(Config::from_form(config)?);
+                Some(Current {
+                    number: *number,
+                    config: parts.effective(&file),
+                    file,
+                    hosts: Arc::new(version.hosts.clone()),
+                })
+            }
             (Some(_), None) | (None, Some(_)) => return Err(MalformedRecord::Field("config")),
         };
         let members = form.members.into_iter().map(|numbered| {
@@ -154,6 +163,7 @@ impl Stored for State {
             blocks: all(form.blocks, block_from)?,
             revoked: all(form.revoked, revoked_from)?,
             tokens: all(form.tokens, token_from)?,
+            parts,
             ..Self::default()
         };
         state.offers = Arc::new(Offers::compile(&state));

@@ -1,0 +1,130 @@
+//! Derives the configuration that is in effect from the operator's file and the parts.
+//!
+//! The name of each object begins with that of its part and a slash, which no name in a file has.
+
+use std::sync::Arc;
+
+use conf::{
+    Agent, Config, ForwardingMethod, HostAddr, PooledService, Server, Service, SharedPool,
+    VirtualHost,
+};
+
+use super::{PartHost, PartPool, PartService, Parts};
+
+/// Splits the name of a virtual host, a service or a server into that of its part and the rest.
+/// Returns `None` for a name from the operator's file.
+#[must_use]
+pub fn owner_of(name: &str) -> Option<(&str, &str)> {
+    name.split_once('/')
+}
+
+impl Parts {
+    /// Returns `file` with the objects of the parts, which must fit it.
+    pub(crate) fn effective(&self, file: &Arc<Config>) -> Arc<Config> {
+        if self.by_name.is_empty() {
+            return Arc::clone(file);
+        }
+        let (mut config, mut pools) = (Config::clone(file), Vec::new());
+        for (name, part) in &self.by_name {
+            let Some(block) = file.part(name) else {
+                continue;
+            };
+            for (name, pool) in &part.pools {
+                pools.push(add_servers(&mut config.servers, block, name, pool));
+            }
+            let hosts = part.hosts.iter();
+            let hosts = hosts.map(|(name, host)| virtual_host(file, block, name, host));
+            config.virtual_hosts.extend(hosts);
+        }
+        config.share_pools(pools);
+        // The shared pools are checked as their `Part` blocks say.
+        for pool in &mut config.server_pools {
+            if let Some(block) = owner_of(&pool.name).and_then(|(part, _)| file.part(part)) {
+                let checks = &block.checks;
+                pool.check_server_frequency = checks.check_server_frequency;
+                pool.check_server_timeout = checks.check_server_timeout;
+                pool.check_port_frequency = checks.check_port_frequency;
+                pool.check_port_timeout = checks.check_port_timeout;
+                (pool.rise, pool.fall) = (checks.rise, checks.fall);
+            }
+        }
+        Arc::new(config)
+    }
+}
+
+/// Adds a `Server` line for each address at which the pool's servers get packets.
+fn add_servers(
+    lines: &mut Vec<Server>,
+    block: &conf::Part,
+    name: &str,
+    servers: &PartPool,
+) -> SharedPool {
+    let (pool, mut members) = (format!("{}/{name}", block.name), Vec::new());
+    for (name, server) in servers {
+        let method = server.method;
+        // A tunnel carries both IP versions.
+        let used = if method == ForwardingMethod::Tunnel {
+            1
+        } else {
+            2
+        };
+        let addresses = server.addresses.iter().take(used);
+        for (address, suffix) in addresses.zip(["", "/2"]) {
+            let (name, network) = (format!("{pool}/{name}{suffix}"), block.network_of(*address));
+            let source = network.and_then(|network| network.source);
+            let weight = if server.is_drained { 0 } else { server.weight };
+            members.push((name.clone(), weight));
+            lines.push(Server {
+                name,
+                host: HostAddr::Address(*address),
+                method,
+                source: source.filter(|_| method == ForwardingMethod::Nat),
+                port: None,
+                noping: network.is_some_and(|network| network.noping),
+            });
+        }
+    }
+    SharedPool {
+        name: pool,
+        members,
+    }
+}
+
+fn virtual_host(file: &Config, block: &conf::Part, name: &str, host: &PartHost) -> VirtualHost {
+    let name = format!("{}/{name}", block.name);
+    let devices = host.addresses.iter();
+    let devices = devices.filter_map(|vip| Some((*vip, block.range_of(*vip)?.device.clone()?)));
+    let services = host.services.iter().map(|own| {
+        let pool = format!("{}/{}", block.name, own.pool);
+        PooledService::new(service(&name, own), &pool, own.server_port)
+    });
+    VirtualHost {
+        is_floating: false,
+        announce: block.announce,
+        active: block.active,
+        addresses: host.addresses.clone(),
+        devices: devices.collect(),
+        services: services.collect(),
+        ..VirtualHost::floating(HostAddr::Name(name.clone()), &file.atm_pool.name)
+    }
+}
+
+fn service(host: &str, own: &PartService) -> Service {
+    let name = format!("{host}/{}", own.name);
+    let mut service = Service {
+        scheduler: own.scheduler,
+        sticky: own.persist.is_some(),
+        persist: own.persist,
+        allow: own.allow.clone(),
+        ..Service::new(&name, own.protocol, own.port.into())
+    };
+    if let Some(check) = &own.check {
+        service.agent = match check.http_path {
+            Some(_) => Agent::Http,
+            None => Agent::Connect,
+        };
+        service.check_port = check.port;
+        service.agent_options.path.clone_from(&check.http_path);
+    }
+    service
+}
