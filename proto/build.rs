@@ -24,6 +24,15 @@ const NODE_LEASE_FIELDS: [&str; 12] = [
     "TracedFrame.atm",
 ];
 
+/// The fields that only a cluster with parts sets. Other clusters omit them from JSON.
+const PART_FIELDS: [&str; 5] = [
+    "GetConfigResponse.parts",
+    "GetStatusResponse.parts",
+    "ServerStatus.part",
+    "VirtualHostStatus.owner",
+    "VirtualHostStatus.part",
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=atm");
     let files = protox::compile(
@@ -72,7 +81,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let unspecified = format!(".{}.{}", kind.full_name(), kind.default_value().name());
         builder = builder.field_attribute(unspecified, r#"#[serde(rename = "unknown")]"#);
     }
-    for field in NODE_LEASE_FIELDS {
+    for field in NODE_LEASE_FIELDS.into_iter().chain(PART_FIELDS) {
         builder = builder.field_attribute(
             format!("{ADMIN}.{field}"),
             r#"#[serde(skip_serializing_if = "crate::json::is_default")]"#,

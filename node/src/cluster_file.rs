@@ -170,15 +170,19 @@ impl ClusterFile {
         self.resolved().atms()
     }
 
-    /// Returns the first IPv4 address of a VIP or a server. If there is one, every ATM but a
-    /// witness needs an IPv4 address too.
+    /// Returns the first IPv4 address of a VIP, a server or a part. If there is one, every ATM but
+    /// a witness needs an IPv4 address too.
     pub(crate) fn first_ipv4(&self) -> Option<IpAddr> {
         let hosts = self.config.virtual_hosts.iter();
         let vips = hosts.flat_map(|host| host.virtual_addresses());
         let vips = vips.filter_map(|vip| self.address(&vip));
         let servers = self.config.servers.iter();
         let servers = servers.filter_map(|server| self.address(&server.host));
-        vips.chain(servers).find(IpAddr::is_ipv4)
+        let delegated = self.config.parts.iter().flat_map(|part| {
+            let networks = part.server_networks.iter().map(|it| it.network.address());
+            part.addresses.iter().map(|it| it.first).chain(networks)
+        });
+        vips.chain(servers).chain(delegated).find(IpAddr::is_ipv4)
     }
 
     /// Returns true if the named ATM is a witness.

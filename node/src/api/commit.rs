@@ -114,15 +114,20 @@ pub(super) fn check_comment<'a>(field: &str, text: &'a str) -> Result<&'a str, S
 /// Converts a refusal, or an unexpected response of the state machine, to a gRPC status.
 pub(super) fn refusal_status(outcome: Outcome) -> Status {
     match outcome {
-        Outcome::Refused(refusal @ (Refusal::UnknownServer(_) | Refusal::UnknownAtm(_))) => {
-            Status::not_found(refusal.to_string())
-        }
         Outcome::Refused(
-            refusal @ (Refusal::OtherVersion { .. } | Refusal::OtherRevision { .. }),
+            refusal
+            @ (Refusal::UnknownServer(_) | Refusal::UnknownAtm(_) | Refusal::UnknownPart(_)),
+        ) => Status::not_found(refusal.to_string()),
+        Outcome::Refused(
+            refusal @ (Refusal::OtherVersion { .. }
+            | Refusal::OtherRevision { .. }
+            | Refusal::OtherPartVersion { .. }),
         ) => Status::aborted(refusal.to_string()),
         Outcome::Refused(refusal) => Status::failed_precondition(refusal.to_string()),
         Outcome::None
         | Outcome::Applied(_)
+        | Outcome::PartChanged(_)
+        | Outcome::PartUnchanged(_)
         | Outcome::EpochBegun { .. }
         | Outcome::EpochEnded
         | Outcome::Registered

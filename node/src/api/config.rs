@@ -13,7 +13,7 @@ use proto::admin::v1;
 use tonic::Status;
 
 use super::commit::{author, commit, refusal_status, require_group};
-use super::{convert, errors};
+use super::{convert, errors, parts};
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::peer::peers::Peers;
@@ -50,6 +50,8 @@ pub(super) async fn apply_config(
         | ClusterFileError::Local { .. } => Status::failed_precondition(error.to_string()),
     })?;
     check_ipv4(node, &file)?;
+    node.read(|state| state.check_parts(file.resolved()))
+        .map_err(|refusal| refusal_status(Outcome::Refused(refusal)))?;
     let mut warnings: Vec<_> = found.iter().map(convert::warning).collect();
     if Timing::from_pool(&file.config.atm_pool) != node.timing {
         let message =
@@ -323,6 +325,10 @@ pub(super) fn show_config(
         hosts: hosts.collect(),
         versions,
         history: state.versions().iter().map(applied).collect(),
+        parts: match number == state.config_number() {
+            true => parts::summaries(&state),
+            false => Vec::new(),
+        },
     })
 }
 

@@ -255,8 +255,11 @@ pub(super) fn virtual_hosts(
         let services = mine()
             .filter_map(|(id, _)| statuses.get(id).cloned())
             .collect();
+        let (part, owner) = super::parts::owners(state, &name);
         v1::VirtualHostStatus {
             name,
+            part,
+            owner,
             addresses,
             services,
             floating,
@@ -421,6 +424,7 @@ pub(super) fn servers(
             name: entry.name.clone(),
             address: entry.address.to_string(),
             port: entry.port.map_or(0, u32::from),
+            part: super::parts::part_of(&entry.name),
             method: method(entry.method).into(),
             services,
             down: finding(state, health, *id, HOST),

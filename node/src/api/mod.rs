@@ -23,6 +23,7 @@ mod keys;
 mod limits;
 mod lists;
 mod members;
+mod parts;
 
 mod relay;
 mod reload;

@@ -291,7 +291,7 @@ impl Reloader {
         let current = current.filter(|_| node.has_caught_up())?;
         let mut tracked = self.tracked.lock().await;
         tracked.in_force.take_if(|(it, _)| *it != current.number);
-        let in_force = || (current.number, digest_of(&current.config));
+        let in_force = || (current.number, digest_of(&current.file));
         let (number, digest) = *tracked.in_force.get_or_insert_with(in_force);
         let mut unapplied = None;
         let compared = read.map(|(file, baseline)| {

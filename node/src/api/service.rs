@@ -18,7 +18,7 @@ use super::relay::{self, Client, Leadership, READ_TIMEOUT};
 use super::trace::Decisions;
 use super::{
     Api, Reloader, admin_state, atms, clients, commit, config, confirmed_commit, counters, errors,
-    events, explain, keys, lists, report, shared_lists, tokens, trace,
+    events, explain, keys, lists, parts, report, shared_lists, tokens, trace,
 };
 use crate::cluster::rpc::access::{self, Sessions};
 use crate::host::ConnectionInfo;
@@ -205,6 +205,27 @@ impl admin_service_server::AdminService for AdminService {
         let audit = Audit::begin(&request);
         let here = |message| confirmed_commit::confirm_config(&api.node, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
+    }
+
+    async fn get_part(
+        &self,
+        request: Request<v1::GetPartRequest>,
+    ) -> Result<Response<v1::GetPartResponse>, Status> {
+        let node = &self.api()?.node;
+        let there = |mut client: Client, request| async move { client.get_part(request).await };
+        let here = |message| parts::get_part(node, message);
+        relay::at_leader(node, request, there, here).await
+    }
+
+    async fn change_part(
+        &self,
+        request: Request<v1::ChangePartRequest>,
+    ) -> Result<Response<v1::ChangePartResponse>, Status> {
+        let node = &self.api()?.node;
+        let there = |mut client: Client, request| async move { client.change_part(request).await };
+        let audit = Audit::begin_as(&request, &parts::Summary(request.get_ref()));
+        let here = |message| parts::change_part(node, message);
+        audit.end(relay::at_leader(node, request, there, here).await)
     }
 
     async fn get_traffic(

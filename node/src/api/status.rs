@@ -345,6 +345,7 @@ impl StatusSources {
             conflicts: conflicts.into_iter().map(convert::conflict).collect(),
             format_level: state.level().0.into(),
             blocked: clients::blocked(&state),
+            parts: super::parts::summaries(&state),
             membership_change,
             tie_breaker: tie_breaker.map(|own| v1::TieBreakerStatus {
                 address: own.address.map(|it| it.to_string()).unwrap_or_default(),

@@ -55,7 +55,7 @@ pub(super) async fn create_token(
         }
         let current = node.read(|state| state.current().cloned());
         let current = current.ok_or_else(no_version)?;
-        let found = last_member(&current.config, &request.pool);
+        let found = last_member(&current.file, &request.pool);
         found.map_err(|why| errors::invalid_field("pool", &why))?;
     }
     let id = getrandom::u32().map_err(|error| Status::internal(error.to_string()))?;
@@ -162,7 +162,7 @@ pub(super) async fn admit_host(
             let version = state.versions().get(&current.number)?;
             Some((
                 current.number,
-                ClusterFile::in_force(version, &current.config),
+                ClusterFile::in_force(version, &current.file),
             ))
         })
         .ok_or_else(no_version)?;

@@ -86,7 +86,7 @@ async fn save_version(node: &Node, host: &dyn Host, directory: PathBuf) -> bool 
         let (current, (_, version)) = (state.current()?, state.versions().last_key_value()?);
         let applied = Control::ApplyConfig {
             version: version.clone(),
-            config: Arc::clone(&current.config),
+            config: Arc::clone(&current.file),
             expected: None,
         };
         Some((applied, version.source.clone()))

@@ -67,11 +67,17 @@ fn choose(links: &[EthernetLink], file: &ClusterFile, part: &Part) -> Result<Vec
             chosen.push(device.map_or_else(|| required(vip), Ok)?);
         }
     }
+    for range in config.parts.iter().flat_map(|part| &part.addresses) {
+        let device = range.device.clone();
+        chosen.push(device.map_or_else(|| required(range.first), Ok)?);
+    }
     // These may also be behind a router.
     let servers = config.servers.iter();
     let servers = servers.flat_map(|server| [file.address(&server.host), server.source]);
     let gateways = config.nat.iter().flat_map(Nat::gateways);
-    for address in servers.flatten().chain(gateways) {
+    let networks = config.parts.iter().flat_map(|part| &part.server_networks);
+    let networks = networks.flat_map(|line| [Some(line.network.address()), line.source]);
+    for address in servers.chain(networks).flatten().chain(gateways) {
         chosen.extend(on_network(links, address)?);
     }
     match config.atm_pool.tie_breaker {

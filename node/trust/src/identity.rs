@@ -10,6 +10,8 @@ pub enum Role {
     Peer,
     /// A server behind the ATMs.
     Server,
+    /// A program that may read and change the part of the configuration that has its name.
+    Part,
     /// Has read-only access.
     Viewer,
     /// May run commands that affect traffic, such as draining a server.
@@ -19,9 +21,10 @@ pub enum Role {
 }
 
 impl Role {
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::Peer,
         Self::Server,
+        Self::Part,
         Self::Viewer,
         Self::Operator,
         Self::Admin,
@@ -40,7 +43,7 @@ pub struct Identity {
 /// An error from parsing an [`Identity`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadIdentity {
-    #[error("{0:?} is not a role: use peer, server, viewer, operator or admin")]
+    #[error("{0:?} is not a role: use peer, server, part, viewer, operator or admin")]
     Role(String),
     /// The name is empty, too long, or contains an invalid character.
     #[error("{0:?} is not a valid name: 1 to 253 letters, digits and .-_:@")]
@@ -101,6 +104,7 @@ impl fmt::Display for Role {
         f.pad(match self {
             Self::Peer => "peer",
             Self::Server => "server",
+            Self::Part => "part",
             Self::Viewer => "viewer",
             Self::Operator => "operator",
             Self::Admin => "admin",

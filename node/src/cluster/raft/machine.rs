@@ -462,14 +462,16 @@ impl Delivery {
             // A registration may change a member's interface addresses, which are part of the
             // forwarding table.
             Response::Registered if state.current().is_none() => Self::Nothing,
-            Response::Registered | Response::Applied(_) | Response::Changed(true) => {
-                Self::Table(Box::new(state.for_forwarding()))
-            }
+            Response::Registered
+            | Response::Applied(_)
+            | Response::PartChanged(_)
+            | Response::Changed(true) => Self::Table(Box::new(state.for_forwarding())),
             Response::Connections { accepted, .. } if !accepted.is_empty() => {
                 Self::Connections(accepted.clone())
             }
             Response::None
             | Response::Changed(false)
+            | Response::PartUnchanged(_)
             | Response::Noted(_)
             | Response::Connections { .. }
             | Response::Refused(_) => Self::Nothing,

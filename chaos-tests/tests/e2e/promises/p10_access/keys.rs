@@ -116,6 +116,7 @@ fn every_call_is_made_with_every_kind_of_key() {
     for role in [
         Role::Viewer,
         Role::Server,
+        Role::Part,
         Role::Operator,
         Role::Admin,
         Role::Peer,
@@ -464,7 +465,10 @@ fn calls() -> Vec<(String, &'static [Role])> {
                 }
                 (_, "ReloadConfig") => &PEOPLE[2..],
                 (_, "AdmitHost" | "CreateToken" | "ListTokens" | "RevokeToken") => &PEOPLE[2..],
-                (_, "OpenConsole") => PEOPLE,
+                (_, "GetPart" | "OpenConsole") => {
+                    &[Role::Part, Role::Viewer, Role::Operator, Role::Admin]
+                }
+                (_, "ChangePart") => &[Role::Part, Role::Admin],
                 _ if rest.contains("= NO_SIDE_EFFECTS") => PEOPLE,
                 _ => &PEOPLE[1..],
             };

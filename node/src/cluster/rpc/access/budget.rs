@@ -39,7 +39,9 @@ impl CallLimits {
             Some(Role::Peer) => (3 * MESSAGE_MAX, MESSAGE_MAX),
             // A server agent needs one call, and a joining ATM needs a few.
             Some(Role::Server) | None => (1 << 20, NODE_MESSAGE_MAX),
-            Some(_) if path.ends_with("/ApplyConfig") => (16 << 20, 4 << 20),
+            Some(_) if path.ends_with("/ApplyConfig") || path.ends_with("/ChangePart") => {
+                (16 << 20, 4 << 20)
+            }
             // A host may list 256 addresses.
             Some(_) if path.ends_with("/AdmitHost") => (16 << 20, 16 << 10),
             // Keep requests small, because error messages quote the invalid input.
@@ -58,7 +60,7 @@ impl CallLimits {
         let more = match path.rsplit('/').next() {
             Some("Trace") => 6 << 20,
             Some("ListConnections" | "ListStickyClients") => 4 << 20,
-            Some("ListEvents" | "GetTraffic" | "GetReport") => 1 << 20,
+            Some("ListEvents" | "GetTraffic" | "GetReport" | "GetPart") => 1 << 20,
             _ => 0,
         };
         Self {

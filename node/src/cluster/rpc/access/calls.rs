@@ -15,6 +15,7 @@ const CALLS: [(&str, Role, &[&str]); 9] = [
             "GetConfig",
             "GetCounters",
             "GetDigest",
+            "GetPart",
             "GetStatus",
             "GetTraffic",
             "ListConnections",
@@ -41,6 +42,7 @@ const CALLS: [(&str, Role, &[&str]); 9] = [
         &[
             "AdmitHost",
             "ApplyConfig",
+            "ChangePart",
             "ConfirmConfig",
             "CreateToken",
             "ForgetAtm",
@@ -79,6 +81,16 @@ const CALLS: [(&str, Role, &[&str]); 9] = [
     ("atm.join.v1.JoinService", Role::Server, &["RenewServerKey"]),
     ("atm.join.v1.JoinService", Role::Peer, &["RenewAtmKey"]),
 ];
+
+/// The methods of the Admin service that the key of a part may call. Their handlers confine the
+/// caller to that part.
+const PART_CALLS: [&str; 3] = ["ChangePart", "GetPart", "OpenConsole"];
+
+/// Returns true if the key of a part may call `/SERVICE/METHOD`.
+pub(super) fn is_open_to_parts(path: &str) -> bool {
+    let method = path.strip_prefix("/atm.admin.v1.AdminService/");
+    method.is_some_and(|method| PART_CALLS.contains(&method))
+}
 
 /// Returns the minimum role for `/SERVICE/METHOD`, or `None` if the method does not exist.
 pub(super) fn needed(path: &str) -> Option<Role> {
@@ -131,7 +143,8 @@ mod tests {
     #[test]
     fn the_documentation_has_the_table() {
         let documented = include_str!("../../../../../docs/API.md");
-        for (service, role, methods) in CALLS {
+        let of_parts = ("atm.admin.v1.AdminService", Role::Part, &PART_CALLS[..]);
+        for (service, role, methods) in CALLS.into_iter().chain([of_parts]) {
             if service != "atm.admin.v1.AdminService" {
                 continue;
             }

@@ -37,7 +37,7 @@ use crate::cluster_file::ClusterFile;
 use crate::host::{ApiThread, Caller, ConnectionInfo, Keyring};
 pub(crate) use budget::Budgets;
 use budget::{CallLimits, Charge};
-use calls::{JOIN, needed};
+use calls::{JOIN, is_open_to_parts, needed};
 use relayed_key::RELAYED_KEY;
 pub(crate) use sessions::{Sessions, Tls};
 
@@ -238,7 +238,7 @@ impl Access {
                     return Err(Status::unauthenticated(why));
                 }
                 let is_allowed = if is_for_people && !is_relayed {
-                    who.role >= needed
+                    who.role >= needed || (who.role == Role::Part && is_open_to_parts(path))
                 } else if is_for_people {
                     // Check membership too, because the key of a removed ATM never expires.
                     let mut members = self.state_machine.members().into_values();
@@ -249,7 +249,7 @@ impl Access {
                 // The key may have been revoked while this ATM was down. An ATM that serves alone
                 // has nobody to learn that from, and must stay operable.
                 let is_stale = || !self.local.is_registered() && !self.state_machine.is_forked();
-                if is_allowed && who.role >= Role::Viewer && is_stale() {
+                if is_allowed && who.role >= Role::Part && is_stale() {
                     return Err(self.not_caught_up());
                 }
                 if is_allowed {
@@ -317,7 +317,7 @@ impl Access {
             }
             // An ATM's host may also be a server, listed under a different address.
             Role::Server => self.is_server(address) || self.is_atm(address, ""),
-            Role::Viewer | Role::Operator | Role::Admin => {
+            Role::Part | Role::Viewer | Role::Operator | Role::Admin => {
                 is_relayed && self.is_atm(address, &self.name)
             }
         };
@@ -346,7 +346,7 @@ impl Access {
             Role::Server => format!(
                 "{address} is not a server in this configuration: add its `Server` line, or {trust}"
             ),
-            Role::Viewer | Role::Operator | Role::Admin => format!(
+            Role::Part | Role::Viewer | Role::Operator | Role::Admin => format!(
                 "{address} may not administer this cluster: run atmctl on an ATM or with `--key`, or {trust}"
             ),
         }

@@ -1,0 +1,203 @@
+//! Reads and changes the parts of the configuration that programs own (ADR-0041).
+
+mod objects;
+
+use std::fmt;
+
+use model::command::{Control, Refusal, Response as Outcome};
+use model::parts::{PartState, owner_of};
+use model::state::State;
+use proto::admin::v1;
+use tonic::Status;
+use trust::Role;
+
+use super::commit::{author, await_linearizable, commit, refusal_status};
+use super::errors;
+use crate::cluster::Node;
+use crate::cluster::rpc::access;
+use crate::host::Caller;
+
+const LATE: &str = "no quorum committed the change in time; it may still be committed";
+
+/// The number of objects of each kind that a line of the audit log names.
+const AUDITED_NAMES_MAX: usize = 8;
+
+pub(super) async fn get_part(
+    node: &Node,
+    request: v1::GetPartRequest,
+) -> Result<v1::GetPartResponse, Status> {
+    let name = choose_part(request.part, access::original_caller().as_ref())?;
+    await_linearizable(node).await?;
+    let found = node.read(|state| {
+        let (block, part) = state.part(&name)?;
+        Some((summary(state, block, &part), part))
+    });
+    let (summary, part) = found.ok_or_else(|| refused(Refusal::UnknownPart(name)))?;
+    Ok(v1::GetPartResponse {
+        summary: Some(summary),
+        virtual_hosts: part.hosts.iter().map(objects::host_to).collect(),
+        pools: part.pools.iter().map(objects::pool_to).collect(),
+    })
+}
+
+pub(super) async fn change_part(
+    node: &Node,
+    mut request: v1::ChangePartRequest,
+) -> Result<v1::ChangePartResponse, Status> {
+    request.part = choose_part(request.part, access::original_caller().as_ref())?;
+    let (by, is_dry_run) = (author(node, &request.comment)?, request.dry_run);
+    let change = objects::change_from(request, by, node.unix_ms())?;
+    // A program that repeats itself, or that is refused, must not fill the log.
+    await_linearizable(node).await?;
+    let preview = node.read(|state| state.preview_part(&change));
+    let (version, alters) = preview.map_err(refused)?;
+    let (version, index, unchanged) = if alters && !is_dry_run {
+        let (outcome, index) = commit(node, Control::ChangePart(Box::new(change)), LATE).await?;
+        let (Outcome::PartChanged(version) | Outcome::PartUnchanged(version)) = outcome else {
+            return Err(refusal_status(outcome));
+        };
+        (version, index, outcome == Outcome::PartUnchanged(version))
+    } else {
+        (version, 0, !alters)
+    };
+    Ok(v1::ChangePartResponse {
+        version,
+        index,
+        unchanged,
+    })
+}
+
+/// Returns the name of the part that a request is for. The key of a part can name no other.
+fn choose_part(given: String, caller: Option<&Caller>) -> Result<String, Status> {
+    if let Some(Caller::Certified(who, ..)) = caller
+        && who.role == Role::Part
+    {
+        if given.is_empty() || given == who.name() {
+            return Ok(who.name().to_owned());
+        }
+        let why = format!("the key of {who} is valid for no other part");
+        return Err(Status::permission_denied(why));
+    }
+    if given.is_empty() || given.len() > conf::NAME_BYTES_MAX {
+        return Err(errors::invalid_field("part", "the name on a Part line"));
+    }
+    Ok(given)
+}
+
+fn refused(refusal: Refusal) -> Status {
+    refusal_status(Outcome::Refused(refusal))
+}
+
+/// Describes each part of the current version, in file order.
+pub(super) fn summaries(state: &State) -> Vec<v1::PartSummary> {
+    let blocks = state.current().into_iter().flat_map(|it| &it.file.parts);
+    let parts = blocks.filter_map(|block| state.part(&block.name));
+    parts
+        .map(|(block, part)| summary(state, block, &part))
+        .collect()
+}
+
+fn summary(state: &State, block: &conf::Part, part: &PartState) -> v1::PartSummary {
+    let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+    let ranges = block.addresses.iter().map(|range| v1::AddressRange {
+        first: range.first.to_string(),
+        last: range.last.to_string(),
+    });
+    let networks = block.server_networks.iter().map(|line| v1::ServerNetwork {
+        network: format!("{}/{}", line.network.address(), line.network.length()),
+        allows_nat: block.active == conf::Active::One
+            && state.current().is_some_and(|it| it.file.allows_nat(line)),
+    });
+    v1::PartSummary {
+        name: block.name.clone(),
+        version: part.version,
+        changed_by: part.by.clone(),
+        changed_at_unix_ms: part.at_ms,
+        addresses: ranges.collect(),
+        server_networks: networks.collect(),
+        announce: block.announce.as_str().to_owned(),
+        active: block.active.as_str().to_owned(),
+        virtual_hosts: count(part.hosts.len()),
+        services: count(part.services().count()),
+        services_max: block.num_services,
+        servers: count(part.server_count()),
+        servers_max: block.num_servers,
+    }
+}
+
+/// Returns the name of the part that owns a server, or an empty string for one of the file.
+pub(super) fn part_of(server: &str) -> String {
+    owner_of(server).unwrap_or_default().0.to_owned()
+}
+
+/// Returns the part that owns a virtual host, and the owner that its program has noted. Both are
+/// empty for a virtual host of the file.
+pub(super) fn owners(state: &State, virtual_host: &str) -> (String, String) {
+    let owners = owner_of(virtual_host).and_then(|(name, host)| {
+        let (_, part) = state.part(name)?;
+        Some((name.to_owned(), part.hosts.get(host)?.owner.clone()))
+    });
+    owners.unwrap_or_default()
+}
+
+/// A change as the audit log shows it: the names of its objects, without their settings.
+pub(super) struct Summary<'r>(pub(super) &'r v1::ChangePartRequest);
+
+impl fmt::Debug for Summary<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let request = self.0;
+        let mut line = f.debug_struct("ChangePartRequest");
+        line.field("part", &request.part);
+        for (flag, is_set) in [("dry_run", request.dry_run), ("replace", request.replace)] {
+            if is_set {
+                line.field(flag, &true);
+            }
+        }
+        let deleted = request.delete_servers.iter();
+        let servers = request.put_servers.iter().flat_map(|pool| &pool.servers);
+        let (hosts, pools) = (request.put_virtual_hosts.iter(), request.put_pools.iter());
+        let lists: [(&str, Vec<&String>); 6] = [
+            (
+                "delete_virtual_hosts",
+                request.delete_virtual_hosts.iter().collect(),
+            ),
+            ("delete_pools", request.delete_pools.iter().collect()),
+            ("delete_servers", deleted.map(|it| &it.server).collect()),
+            ("put_virtual_hosts", hosts.map(|it| &it.name).collect()),
+            ("put_pools", pools.map(|it| &it.name).collect()),
+            ("put_servers", servers.map(|it| &it.name).collect()),
+        ];
+        for (field, mut names) in lists {
+            let count = names.len();
+            names.truncate(AUDITED_NAMES_MAX);
+            if count > names.len() {
+                line.field(field, &format_args!("{names:?} of {count}"));
+            } else if count > 0 {
+                line.field(field, &names);
+            }
+        }
+        line.field("comment", &request.comment).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+    use crate::cluster::rpc::access::relayed_key;
+
+    #[test]
+    fn the_key_of_a_part_names_only_that_part() {
+        let choose = |given: &str, key: &str| {
+            let caller = relayed_key::decode(format!("{key} 10.1.0.200 1f3 5 99").as_bytes());
+            choose_part(given.to_owned(), caller.as_ref()).map_err(|status| status.code())
+        };
+        assert_eq!(choose("", "part web"), Ok("web".to_owned()));
+        assert_eq!(choose("web", "part web"), Ok("web".to_owned()));
+        assert_eq!(choose("mail", "part web"), Err(Code::PermissionDenied));
+        assert_eq!(choose("Web", "part web"), Err(Code::PermissionDenied));
+        assert_eq!(choose("mail", "admin web"), Ok("mail".to_owned()));
+        assert_eq!(choose("", "admin web"), Err(Code::InvalidArgument));
+    }
+}
