@@ -16,6 +16,7 @@ use dataplane_replay::OwnAddress;
 use model::{BadPrefix, Prefix};
 use trust::Role;
 
+use crate::commands::parts::PartCommand;
 use crate::commands::setup::{InitArgs, JoinArgs, TokenCommand};
 use crate::endpoint::Endpoint;
 pub(crate) use changes::{NewServer, VersionOptions};
@@ -143,6 +144,9 @@ pub(crate) enum CliCommand {
     /// Check, show, edit, apply and roll back configurations
     #[command(subcommand)]
     Config(ConfigCommand),
+    /// List, show, clear and restore the parts of the configuration that programs own
+    #[command(subcommand)]
+    Part(PartCommand),
     /// Show the packet counters of the contacted ATM
     Counters(CountersArgs),
     /// Show the verdict on each frame, live, until Ctrl-C
@@ -520,11 +524,11 @@ pub(crate) enum PkiCommand {
         #[arg(default_value = "cluster.key", value_hint = ValueHint::FilePath)]
         file: PathBuf,
     },
-    /// Issue a key and certificate for a server or a user
+    /// Issue a key and certificate for a server, a part or a user
     Issue {
-        /// The owner's name; for a server, the name in its Server line
+        /// The owner's name; for a server or a part, the name in its Server or Part line
         name: String,
-        /// The owner's role: peer, server, viewer, operator or admin
+        /// The owner's role: peer, server, part, viewer, operator or admin
         #[arg(long)]
         role: Role,
         /// Validity in days

@@ -332,6 +332,10 @@ async fn show(
                 printable(&shown.applied_by),
                 list(&shown.versions),
             ));
+            for part in &shown.parts {
+                let owned = super::parts::describe(part);
+                output::log(format_args!("{}", printable(&owned)));
+            }
             let mut text = shown.source.clone();
             if resolved {
                 text.push_str(&addresses(&shown));

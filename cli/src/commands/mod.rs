@@ -15,6 +15,7 @@ mod explain;
 mod failover;
 mod import;
 mod local;
+pub(crate) mod parts;
 mod pki;
 mod report;
 mod server;
@@ -55,6 +56,7 @@ pub(crate) async fn run(args: &Cli) -> Result<(), CliError> {
         CliCommand::Server(command) => server::run(global, command).await,
         CliCommand::Client(command) => clients::run(global, command).await,
         CliCommand::Config(command) => config::run(global, command).await,
+        CliCommand::Part(command) => parts::run(global, command).await,
         CliCommand::Counters(filter) => counters::run(global, filter).await,
         CliCommand::Trace(arguments) => trace::run(global, arguments).await,
         CliCommand::Console { token } => console::run(global, *token).await,

@@ -130,7 +130,7 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), CliE
             let who = issued.identity?;
             // An ATM's certificate is accepted even after it expires, and a server may have renewed
             // its own. So their revocations must never expire.
-            let until = until.ok().filter(|_| who.role >= Role::Viewer);
+            let until = until.ok().filter(|_| who.role >= Role::Part);
             let until = until.unwrap_or_default().as_millis();
             Some(v1::RevokeKeyRequest {
                 expected_revision: 0,

@@ -11,7 +11,7 @@ use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::conflict::Claimant;
 
 use super::events::format_time;
-use super::{clients, shares};
+use super::{clients, parts, shares};
 use crate::args::{Format, Global, StatusArgs};
 use crate::client;
 use crate::error::CliError;
@@ -134,6 +134,7 @@ fn sections(
         page.append(shares::addresses(status, unfolded));
         page.append(shares::table(&status.shares));
         page.append(atms(status, verbose));
+        page.append(parts::table(&status.parts));
         page.append(tracked(status));
         page.append(bgp_sessions(status));
         page.append(interfaces(status, unfolded));

@@ -313,6 +313,20 @@ impl AdminService for Service {
         Err(Status::unimplemented("only atmd calls this"))
     }
 
+    async fn get_part(
+        &self,
+        _: Request<v1::GetPartRequest>,
+    ) -> Result<Response<v1::GetPartResponse>, Status> {
+        Err(Status::unimplemented("a lab tests this"))
+    }
+
+    async fn change_part(
+        &self,
+        _: Request<v1::ChangePartRequest>,
+    ) -> Result<Response<v1::ChangePartResponse>, Status> {
+        Err(Status::unimplemented("a lab tests this"))
+    }
+
     async fn confirm_config(
         &self,
         _: Request<v1::ConfirmConfigRequest>,
