@@ -11,6 +11,7 @@ mod json_api;
 mod large_cluster;
 mod lost_directory;
 mod monitoring;
+mod parts;
 mod reload;
 mod restart;
 mod sandbox;

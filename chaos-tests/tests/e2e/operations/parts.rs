@@ -1,0 +1,238 @@
+//! Parts of the configuration that programs own, and the example program (ADR-0041).
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use chaos_tests::cluster::{
+    Cluster, SETTLE_MAX, pair_configuration, steady_configuration, wait_until,
+};
+use chaos_tests::lab::{LINES_PORT, Lab, Signal, program, ready};
+use chaos_tests::nemesis::Fault;
+use serde_json::{Value, json};
+use trust::{Authority, Identity, Role};
+
+const PARTS: &str = "
+Part web
+  Addresses 10.1.0.128/28
+  ServerNetwork 10.1.0.0/24 source=10.1.0.250
+EndPart
+Part mail
+  Addresses 10.1.0.160/28
+  ServerNetwork 10.1.0.0/24
+EndPart
+";
+const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 0, 128));
+const EXAMPLE: &str = include_str!("../../../../docs/examples/discover.py");
+
+/// A cluster with keys and two parts. The directory of atm1 has the key of `web`, and the example.
+struct Site {
+    cluster: Cluster,
+    /// The configuration without the parts.
+    plain: String,
+}
+
+impl Site {
+    fn start(atms: usize) -> Option<Self> {
+        let authority = ready().then(Authority::create)?.unwrap();
+        let (plain, lab) = match atms {
+            2 => (pair_configuration(2).unwrap(), Lab::builder().gateway()),
+            _ => (steady_configuration(atms, 2).unwrap(), Lab::builder()),
+        };
+        let lab = lab.conf(format!("{plain}{PARTS}"));
+        let cluster = Cluster::start_prepared(lab, |lab| lab.give_keys(&authority)).unwrap();
+        let dir = cluster.lab().host("atm1").unwrap().dir();
+        let (who, valid) = (Identity::new(Role::Part, "web"), Duration::from_hours(1));
+        let key = dir.join("web.key");
+        authority.issue_to(&key, &who.unwrap(), valid).unwrap();
+        std::fs::write(dir.join("discover.py"), EXAMPLE).unwrap();
+        Some(Self { cluster, plain })
+    }
+
+    /// Repeats a script in the directory of atm1 until it prints `text`, and returns that output.
+    #[track_caller]
+    fn expect(&self, script: &str, text: &str) -> String {
+        let host = self.cluster.lab().host("atm1").unwrap();
+        let (atmctl, dir) = (program("atmctl").unwrap(), host.dir());
+        let [programs, dir] = [atmctl.parent().unwrap(), &dir].map(|path| path.display());
+        let script = format!("exec 2>&1; cd {dir}; export PATH={programs}:$PATH\n{script}\ntrue");
+        let poll = || match host.capture_stdout(["sh", "-c", &script]).unwrap() {
+            output if output.contains(text) => Ok(output),
+            output => Err(output),
+        };
+        wait_until(text, SETTLE_MAX, poll).unwrap()
+    }
+
+    /// Waits until the client can connect to a port of the part's VIP.
+    fn await_service(&self, port: u16) {
+        let connect = || {
+            let opened = self.cluster.connect(VIP, port, Duration::from_secs(1));
+            opened.map_err(|error| error.to_string())
+        };
+        wait_until("the part's service", SETTLE_MAX, connect).unwrap();
+    }
+}
+
+/// Returns a command that calls a method with the key of `web`, at the ATM with this number.
+fn curl(atm: u8, method: &str, request: &Value) -> String {
+    let url = format!("https://10.1.0.{atm}:910/api/v1/{method}");
+    format!("curl -sS -m 30 --cert web.key --cacert web.key {url} --json '{request}'")
+}
+
+/// Returns a command that runs the example once.
+fn discover(servers: &str) -> String {
+    format!(
+        "python3 discover.py --once --key web.key --atm 10.1.0.1:9 --atm 10.1.0.1:910 --vip {VIP} \
+         --port {LINES_PORT} --method tunnel {servers} && echo done"
+    )
+}
+
+/// Returns a change that serves `lines` by NAT: at its own port for `allow`, and at port 80.
+fn shop(allow: &str) -> Value {
+    let server = json!({ "name": "one", "addresses": ["10.1.0.11"], "method": "nat" });
+    let service = json!({
+        "name": "lines", "protocol": "tcp", "port": LINES_PORT, "pool": "nodes", "allow": [allow],
+    });
+    let translated = json!({
+        "name": "http", "protocol": "tcp", "port": 80, "pool": "nodes", "server_port": LINES_PORT,
+        "check": { "kind": "connect" },
+    });
+    let services = [service, translated];
+    json!({
+        "put_pools": [{ "name": "nodes", "servers": [server] }],
+        "put_virtual_hosts": [{ "name": "shop", "addresses": [VIP], "services": services }],
+    })
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_example_program_keeps_a_service_through_changes_and_restarts() {
+    let Some(site) = Site::start(3) else { return };
+    let cluster = &site.cluster;
+    site.expect(&discover("10.1.0.11"), "done");
+    site.await_service(LINES_PORT);
+    let lines = cluster.lines_to(VIP, 5).unwrap();
+    site.expect(&discover("10.1.0.12"), "done");
+    site.expect(&discover("10.9.0.1"), "in no ServerNetwork");
+    site.expect(
+        &format!("{} || echo failed", discover("nowhere.invalid")),
+        "failed",
+    );
+    site.expect("atmctl status --all", "web/10.1.0.128/10.1.0.12");
+    site.expect("atmctl config show", "the part web owns 1 virtual host");
+    site.expect("grep 'web (part) at' atmd.log", "put_pools");
+    site.await_service(LINES_PORT);
+
+    let injected = cluster.fail_over(Fault::KILL).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    cluster.heal(&injected).unwrap();
+    let saved = site.expect("atmctl -o json part show web | tee web.json", "10.1.0.12");
+    for atm in cluster.atms() {
+        let host = cluster.lab().host(&atm).unwrap();
+        host.signal(Signal::KILL).unwrap();
+    }
+    for atm in cluster.atms() {
+        cluster.lab().inject(Fault::RESTART, &atm).unwrap();
+    }
+    site.expect("atmctl -o json part show web", &saved);
+    site.await_service(LINES_PORT);
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+
+    site.expect("atmctl part clear web", "the part web");
+    site.expect("atmctl part list | grep ^web", " 0/100 ");
+    site.expect("atmctl part restore web.json", "the part web");
+    site.await_service(LINES_PORT);
+    assert_eq!(cluster.active().unwrap().1.config_version, 1);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_key_is_confined_to_its_part_and_a_version_cannot_take_the_part_away() {
+    let Some(site) = Site::start(3) else { return };
+    // At least two of the ATMs relay the calls.
+    for atm in 1..=3 {
+        site.expect(
+            &curl(atm, "ChangePart", &shop("10.1.0.0/24")),
+            r#""unchanged""#,
+        );
+        site.expect(&curl(atm, "GetPart", &json!({})), r#""name":"shop""#);
+        for method in ["GetPart", "ChangePart"] {
+            let other = curl(atm, method, &json!({ "part": "mail" }));
+            site.expect(&other, "valid for no other part");
+        }
+        site.expect(&curl(atm, "GetConfig", &json!({})), "may not do that");
+    }
+    let token = "atmctl --key web.key --endpoint 10.1.0.1 console --token";
+    let bearer = |method| {
+        format!(
+            "curl -sS --cacert web.key -H \"Authorization: Bearer $({token})\" \
+             https://10.1.0.1:910/api/v1/{method}"
+        )
+    };
+    site.expect(&bearer("GetPart"), r#""name":"shop""#);
+    site.expect(&bearer("GetStatus"), "may not do that");
+
+    let refused = site.cluster.apply("atm1", &site.plain, &["--dry-run"]);
+    let refused = refused.unwrap();
+    assert!(refused.stderr.contains("in part web"), "{refused:?}");
+    site.expect("atmctl pki revoke web.key", "revoked");
+    site.expect(&curl(2, "GetPart", &json!({})), "is revoked");
+    site.await_service(80);
+    site.expect("atmctl part clear web", "the part web");
+    site.cluster.put_in_force(&site.plain).unwrap();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn narrower_ranges_keep_open_connections_and_admit_no_new_one() {
+    let Some(site) = Site::start(3) else { return };
+    let cluster = &site.cluster;
+    site.expect(
+        &curl(1, "ChangePart", &shop("10.1.0.200")),
+        r#""unchanged""#,
+    );
+    site.await_service(LINES_PORT);
+    let lines = cluster.lines_to(VIP, 5).unwrap();
+    site.expect(
+        &curl(1, "ChangePart", &shop("192.0.2.0/24")),
+        r#""unchanged""#,
+    );
+    let injected = cluster.fail_over(Fault::KILL).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    site.await_service(80);
+    assert!(
+        cluster
+            .connect(VIP, LINES_PORT, Duration::from_secs(2))
+            .is_err()
+    );
+    let (active, _) = cluster.active().unwrap();
+    assert!(cluster.counter(&active, "client-not-allowed").unwrap() > 0);
+    cluster.heal(&injected).unwrap();
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn an_atm_that_serves_alone_keeps_a_part_and_refuses_to_change_it() {
+    let Some(site) = Site::start(2) else { return };
+    let cluster = &site.cluster;
+    site.expect(
+        &curl(1, "ChangePart", &shop("10.1.0.200")),
+        r#""unchanged""#,
+    );
+    site.await_service(LINES_PORT);
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    cluster.lab().inject(Fault::KILL, "atm2").unwrap();
+    site.expect("atmctl status", "(alone)");
+    site.await_service(LINES_PORT);
+    let lines = cluster.lines_to(VIP, 5).unwrap();
+    let wider = curl(1, "ChangePart", &shop("10.1.0.0/24"));
+    site.expect(&wider, "FAILED_PRECONDITION");
+    cluster.lab().inject(Fault::RESTART, "atm2").unwrap();
+    site.expect(&wider, r#""unchanged""#);
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
