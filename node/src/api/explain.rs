@@ -400,10 +400,11 @@ impl FrameCounts {
         now: &[ServiceCount],
     ) -> Self {
         let is_meant = |row: &&ServiceCount| {
-            let entry = |id: VirtualServiceId| state.services().get(&id);
-            let service_entry = row.labels.service.and_then(entry);
-            row.labels.server == Some(server)
-                && service_entry.is_some_and(|entry| entry.name == service)
+            let name = row
+                .labels
+                .service
+                .map(|id: VirtualServiceId| state.offered_as(id));
+            row.labels.server == Some(server) && name == Some(service)
         };
         let forwarded = |rows: &[ServiceCount]| -> u64 {
             let rows = rows.iter().filter(is_meant);

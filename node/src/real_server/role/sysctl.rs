@@ -4,6 +4,7 @@
 //! receiving interface, never uses a VIP on `lo` as their source, and has no IPv6 reverse path
 //! filter. Only the tunnel device gets IPv6 settings, and they disappear with it.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -82,10 +83,7 @@ pub(super) fn plan(plan: &Plan, added: &[IpAddr]) -> Result<Vec<Setting>, Server
     if method == Method::Nat {
         return Ok(settings);
     }
-    let (mut vips, is_added) = (
-        plan.vips.iter(),
-        std::collections::BTreeSet::from_iter(added),
-    );
+    let (mut vips, is_added) = (plan.vips.iter(), BTreeSet::from_iter(added));
     let by_scope = vips.all(|vip| vip.is_ipv6() || is_added.contains(vip))
         && can_hide_by_scope(&read_all(SysctlKey::ArpIgnore)?);
     for name in ["all", interface] {
