@@ -13,6 +13,7 @@ pub mod lab;
 pub mod lines;
 pub mod nemesis;
 pub mod observer;
+pub mod room;
 pub mod run;
 pub mod services;
 pub mod svg;

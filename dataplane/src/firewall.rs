@@ -417,4 +417,27 @@ mod tests {
             ]
         );
     }
+
+    #[test]
+    fn nat_servers_with_the_same_many_ports_share_a_rule() {
+        let ports: Ports = (0..1000)
+            .map(|at| 30_000 + 2 * at..=30_000 + 2 * at)
+            .collect();
+        let servers = (1..=100).map(|last| NatServer {
+            address: [10, 0, 0, last].into(),
+            protocol: Protocol::Tcp,
+            ports: ports.clone(),
+            checked_from: None,
+        });
+        let spec = FirewallSpec {
+            nat_servers: servers.collect(),
+            ..FirewallSpec::default()
+        };
+        let text = spec.nat_ruleset("e0");
+        assert_eq!(text.matches("31998").count(), 2);
+        assert!(
+            text.contains("10.0.0.100 } tcp sport { 30000,30002,"),
+            "{text}"
+        );
+    }
 }

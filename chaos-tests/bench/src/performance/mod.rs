@@ -11,6 +11,7 @@ mod ipvs;
 mod load;
 mod page;
 mod ports;
+mod room;
 mod scaling;
 pub(crate) mod sockets;
 
@@ -101,6 +102,8 @@ enum Part {
     Calls,
     /// The calls of the Admin service with 1,000 servers and 256 VIPs
     Api,
+    /// Changes of a part with 20, 200 and 2,000 VIPs on 100 nodes
+    Room,
     /// Memory while millions of connections come and go (one round)
     Churn,
     /// Elections during ten minutes of overload (one round)
@@ -135,6 +138,7 @@ impl Part {
             Self::Million => conntrack::measure_million(samples),
             Self::Calls => conntrack::measure_calls(samples),
             Self::Api => api::measure(samples),
+            Self::Room => room::measure(samples),
             Self::Churn => conntrack::measure_churn(samples),
             Self::Saturation => load::measure_saturation(samples),
         }

@@ -14,6 +14,7 @@ mod monitoring;
 mod parts;
 mod reload;
 mod restart;
+mod room;
 mod sandbox;
 mod server_agents;
 mod tie_breaker;

@@ -215,4 +215,16 @@ mod tests {
         assert!(selector.disconnect(atm(1)));
         assert_eq!(followed(&selector), (2, 1));
     }
+
+    #[test]
+    fn a_later_generation_of_the_same_version_wins() {
+        let later = NodePlan {
+            generation: 5,
+            ..plan(1, 2)
+        };
+        let mut selector = PlanSelector::new(plan(1, 2));
+        assert!(selector.receive([10, 0, 0, 1].into(), later.clone()));
+        assert!(!selector.receive([10, 0, 0, 1].into(), plan(1, 2)));
+        assert_eq!(*selector.current(), later);
+    }
 }

@@ -6,6 +6,7 @@ mod homes;
 mod lease_simulation;
 mod node_lease_simulation;
 mod node_leases;
+mod room;
 mod state_properties;
 mod stored_bytes;
 mod writers;

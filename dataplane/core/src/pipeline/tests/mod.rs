@@ -38,6 +38,7 @@ mod resets;
 mod reuse;
 mod rewriting;
 mod rivals;
+mod room;
 mod routed;
 mod routes;
 mod shared;

@@ -298,3 +298,21 @@ fn a_backup_expects_early_replies_from_the_servers_ports() {
         assert_eq!([PORTS[0], PORTS[1], WEB].map(serves), [true, true, false]);
     }
 }
+
+#[test]
+fn a_service_may_name_the_port_of_its_servers() {
+    for variant in variants() {
+        let mut table = variant.table();
+        table
+            .servers
+            .iter_mut()
+            .for_each(|server| server.port = None);
+        let service = table.services.last_mut().unwrap();
+        service.server_port = Some(PORTS[0]);
+        let mut rig = Rig::active6();
+        rig.forwarder.install(table, rig.now);
+        let connection = variant.open(&mut rig, 1, API);
+        rig.now = rig.now + Duration::from_secs(2);
+        variant.exchange(&mut rig, connection);
+    }
+}

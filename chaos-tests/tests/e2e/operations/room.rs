@@ -1,0 +1,67 @@
+//! A part with 2,000 VIPs on 100 nodes (ADR-0042).
+
+use chaos_tests::cluster::{OPEN_MAX, SETTLE_MAX};
+use chaos_tests::lab::{heavy_load_lock, ready};
+use chaos_tests::nemesis::Fault;
+use chaos_tests::room::{NODES, OWN_CHECK_EVERY, Room};
+
+const VIPS: u16 = 2000;
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn two_thousand_vips_change_and_fail_over_beside_open_connections() {
+    if !ready() {
+        return;
+    }
+    let _lock = heavy_load_lock();
+    let mut room = Room::start().unwrap();
+    room.grow_to(VIPS).unwrap();
+    room.wait_for_nodes(NODES).unwrap();
+    let cluster = &room.cluster;
+    // The nodes of these connections are only addresses of a host that stays.
+    let clients = [0, VIPS - 1].map(|vip| cluster.lines_to(Room::vip(vip), 10).unwrap());
+    cluster.wait_for_records(&room.active, 20).unwrap();
+
+    let count = |name| cluster.counter(&room.active, name).unwrap();
+    let read = || ["offloaded", "transmit", "gratuitous-arp"].map(count);
+    let before = read();
+    for step in 0..20 {
+        room.add_or_delete(step).unwrap();
+    }
+    room.drain(2, true).unwrap();
+    room.wait_for_nodes(NODES - 1).unwrap();
+    room.drain(2, false).unwrap();
+    let after = read();
+    let [offloaded, sent, announced] = [0, 1, 2].map(|at| after[at] - before[at]);
+    let has_fast_path = before[0] > 0;
+    assert!(
+        !has_fast_path || offloaded * 100 >= sent * 99,
+        "{offloaded} of {sent}"
+    );
+    // A burst for all VIPs has 16,000 frames. The periodic announcement has 4,000.
+    assert!(announced < 16_000, "{announced} announcements");
+
+    let added = room.add_or_delete(0).unwrap();
+    drop(cluster.lines_to(added, 10).unwrap());
+
+    let before = room.wait_for_nodes(NODES).unwrap();
+    let checks = usize::from(1 + VIPS / OWN_CHECK_EVERY);
+    let mut nodes = before
+        .servers
+        .iter()
+        .filter(|it| it.name.starts_with("k8s/"));
+    assert!(nodes.all(|node| node.services.len() == checks));
+    room.set_last_node(false).unwrap();
+    let after = room.wait_for_nodes(NODES - 1).unwrap();
+    // The ping and each check have one verdict. A busy machine may add a few.
+    assert!(after.revision - before.revision < 100, "{after:?}");
+    room.set_last_node(true).unwrap();
+
+    let injected = cluster.fail_over(Fault::KILL).unwrap();
+    cluster.heal(&injected).unwrap();
+    for client in clients {
+        cluster.wait_until_all_flow(&client, SETTLE_MAX).unwrap();
+        let report = client.finish(OPEN_MAX);
+        assert!(report.is_unbroken(), "{report:?}");
+    }
+}
