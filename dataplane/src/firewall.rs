@@ -36,6 +36,9 @@ const DIRECT_MAX: u32 = 65_535;
 /// more share a rule if their ports are the same, as those of a Kubernetes cluster are.
 const OWN_RANGES_MAX: usize = 16;
 
+/// The fewest consecutive addresses that are written as a range.
+const RANGE_MIN: usize = 8;
+
 /// The traffic to hide from the kernel. The lists may be unordered and contain duplicates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FirewallSpec {
@@ -250,10 +253,26 @@ fn has(ip: &str, address: IpAddr) -> bool {
     address.is_ipv4() == (ip == "ip")
 }
 
-/// Formats the addresses of one IP version as a set, if there are any.
+/// Formats the addresses of one IP version as a set, if there are any. Long runs become ranges,
+/// because the time of nft grows with the elements, and a part's VIPs are mostly consecutive.
 fn addresses(ip: &str, all: &[IpAddr]) -> Option<String> {
     let all = all.iter().copied().filter(|address| has(ip, *address));
-    set(all, IpAddr::to_string)
+    let all = Vec::from_iter(all.collect::<BTreeSet<IpAddr>>());
+    let number = |address: &IpAddr| match address {
+        IpAddr::V4(v4) => u128::from(v4.to_bits()),
+        IpAddr::V6(v6) => v6.to_bits(),
+    };
+    let mut elements = Vec::new();
+    for run in all.chunk_by(|one, next| number(next) - number(one) == 1) {
+        match run {
+            [first, .., last] if run.len() >= RANGE_MIN => elements.push((*first, *last)),
+            _ => elements.extend(run.iter().map(|address| (*address, *address))),
+        }
+    }
+    set(elements.into_iter(), |(first, last)| match first == last {
+        true => first.to_string(),
+        false => format!("{first}-{last}"),
+    })
 }
 
 /// Returns the family and name of the table that hides the VIPs on an interface.
@@ -322,6 +341,21 @@ mod tests {
             "{text}"
         );
         assert_eq!(rules(&FirewallSpec::default()), [""; 0]);
+    }
+
+    #[test]
+    fn consecutive_addresses_become_a_range() {
+        let vips = (1..=200)
+            .filter(|last| *last != 3)
+            .map(|last| IpAddr::from([10, 0, 0, last]));
+        let spec = FirewallSpec {
+            vips: vips.collect(),
+            ..FirewallSpec::default()
+        };
+        assert_eq!(
+            rules(&spec),
+            ["ip daddr { 10.0.0.1, 10.0.0.2, 10.0.0.4-10.0.0.200 }"]
+        );
     }
 
     #[test]

@@ -416,7 +416,7 @@ impl Dataplane {
         let sizes = self.install(&mut inputs).await;
         // Health and admin state changes also recompile the table, but are logged elsewhere.
         let before = std::mem::replace(&mut inputs.logged, (version, sizes));
-        // The changes of parts have their own events, and may come ten times a second.
+        // The changes of parts are in the audit log, and may come ten times a second.
         if let (version, Some(table)) = inputs.logged
             && inputs.logged != before
             && (version != before.0 || before.1.is_none() || !is_amended)
