@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use conf::{
     ALLOWED_NETWORKS_MAX, Active, ForwardingMethod, HostAddr, Nat, PERSIST_MAX, PERSIST_MIN,
-    VIRTUAL_ADDRESSES_MAX,
+    SHARED_CHECKS_MAX, VIRTUAL_ADDRESSES_MAX,
 };
 
 use super::{PartChange, PartHost, PartPool, PartService, PartState, Parts};
@@ -17,8 +17,6 @@ const NAME_BYTES_MAX: usize = 128;
 const TEXT_BYTES_MAX: usize = 256;
 /// Maximum number of `allow` networks in a part, so that the whole part fits into one response.
 const NETWORKS_MAX: usize = 65_536;
-/// Maximum number of health checks for all parts together. Every ATM runs each of them.
-const SHARED_CHECKS_MAX: usize = 65_536;
 
 type Checked = Result<(), String>;
 

@@ -97,6 +97,24 @@ fn in_use() -> State {
     state
 }
 
+/// Returns a change with every field set, and a state with a part, for the pinned bytes.
+pub(crate) fn stored_examples() -> (Control, State) {
+    let put_servers = put_server("drained", "10.1.0.12", ForwardingMethod::Tunnel).put_servers;
+    let change = PartChange {
+        expected: Some(2),
+        replaces: true,
+        delete_hosts: vec!["old".to_owned()],
+        delete_pools: vec!["spare".to_owned()],
+        delete_servers: vec![("nodes".to_owned(), "a".to_owned())],
+        put_pools: put_servers.clone(),
+        put_servers,
+        by: "web (part)".to_owned(),
+        at_ms: 9,
+        ..put_host("shop", "10.1.0.128")
+    };
+    (Control::ChangePart(Box::new(change)), in_use())
+}
+
 /// Asserts that a command is refused with a message that has `text`, and changes nothing.
 #[track_caller]
 fn assert_refused(state: &mut State, control: Control, text: &str) {

@@ -348,6 +348,12 @@ fn the_first_level_is_written_and_read_as_ever() {
         line(&mut written, "lease", &bytes);
     }
     line(&mut written, "leases", &state.encode());
+    let (change, state) = crate::parts::tests::stored_examples();
+    let change = Command::Control(change);
+    let bytes = change.encode(Level::FIRST);
+    assert_eq!(Command::decode(&bytes).unwrap(), change);
+    line(&mut written, "change-part", &bytes);
+    line(&mut written, "parts", &state.encode());
 
     compare(Level::FIRST, &written);
 }
