@@ -1,0 +1,96 @@
+//! `atm-kubernetes` serves Kubernetes Services of type LoadBalancer with a cluster of ATMs.
+//!
+//! `plan` makes every decision and does no IO. `controller` carries the decisions out, through
+//! `atm` and `kubernetes`. The process stores nothing (ADR-0043).
+
+mod atm;
+mod controller;
+mod kubernetes;
+mod plan;
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Parser;
+use tokio::signal::unix::{SignalKind, signal};
+use tracing::{error, info};
+
+use crate::atm::Atm;
+use crate::controller::Controller;
+use crate::kubernetes::Kubernetes;
+use crate::plan::Settings;
+
+/// Serves Kubernetes Services of type LoadBalancer with a cluster of ATMs.
+///
+/// Finds the API server as kubectl does, or else by the service account of its pod.
+#[derive(Parser)]
+#[command(version)]
+struct Args {
+    /// The ATMs, separated by commas. The default port is 7410
+    #[arg(
+        long,
+        env = "ATM_ENDPOINTS",
+        required = true,
+        value_name = "HOST[:PORT]"
+    )]
+    #[arg(value_delimiter = ',', value_parser = atm::parse_endpoint)]
+    endpoints: Vec<String>,
+    /// The key of the part, from `atmctl pki issue --role part NAME`
+    #[arg(long, env = "ATM_KEY", value_name = "FILE")]
+    key: PathBuf,
+    /// Serve the Services with this loadBalancerClass
+    #[arg(long, env = "ATM_CLASS", default_value = plan::CLASS)]
+    class: String,
+    /// Also serve the Services without a loadBalancerClass
+    #[arg(long, env = "ATM_DEFAULT_CLASS")]
+    default_class: bool,
+    /// The port at which kube-proxy answers /healthz on each node
+    #[arg(
+        long,
+        env = "ATM_NODE_CHECK_PORT",
+        default_value_t = 10256,
+        value_name = "PORT"
+    )]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    node_check_port: u16,
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    let args = Args::parse();
+    tracing_subscriber::fmt()
+        .with_writer(std::io::stderr)
+        .with_target(false)
+        .init();
+    match run(args).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            error!(%error, "cannot start");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn run(args: Args) -> Result<(), Box<dyn Error>> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let atm = Atm::new(args.endpoints, args.key)?;
+    let kubernetes = Kubernetes::new(kube::Client::try_default().await?);
+    let settings = Settings {
+        class: args.class,
+        default_class: args.default_class,
+        node_check_port: args.node_check_port,
+    };
+    info!(version = env!("CARGO_PKG_VERSION"), ?settings, "starting");
+    let (cache, watches) = kubernetes.watch();
+    // Each write is atomic, so the controller may stop between any two.
+    tokio::select! {
+        () = watches => return Err("a watch has ended".into()),
+        () = Controller::new(atm, kubernetes.clone(), settings).run(cache) => {}
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+    info!("stopping; the ATMs keep forwarding");
+    Ok(())
+}

@@ -1,0 +1,195 @@
+use serde_json::json;
+
+use super::{NONE, World};
+use crate::plan::{Claims, services};
+
+fn with_shop() -> World {
+    let mut world = World::new();
+    world.create("shop", json!({}));
+    assert_eq!(world.settle(), ["shop Assigned"]);
+    world
+}
+
+#[test]
+fn only_our_class_is_served_unless_we_are_the_default() {
+    let mut world = World::new();
+    world.create("other", json!({"loadBalancerClass": "example.org/other"}));
+    world.create("plain", json!({"loadBalancerClass": null}));
+    assert_eq!(world.run_round(&mut Vec::new()), 0);
+    world.settings.default_class = true;
+    assert_eq!(world.settle(), ["plain Assigned"]);
+}
+
+#[test]
+fn ports_and_options_become_services() {
+    let mut world = World::new();
+    let spec = json!({
+        "ports": [
+            {"port": 53, "nodePort": 30053},
+            {"port": 53, "nodePort": 30054, "protocol": "UDP"},
+            {"port": 9, "nodePort": 30009, "protocol": "SCTP"},
+        ],
+        "sessionAffinity": "ClientIP",
+        "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 60}},
+        "loadBalancerSourceRanges": [" 192.0.2.7/24", "10.0.0.1/32"],
+        "externalTrafficPolicy": "Local",
+        "healthCheckNodePort": 32000,
+    });
+    world.create("dns", spec);
+    assert_eq!(world.settle(), ["dns Unsupported", "dns Assigned"]);
+    let expected = |protocol: &str, server_port| {
+        json!({
+            "name": format!("{protocol}-53"), "protocol": protocol, "port": 53, "pool": "nodes",
+            "server_port": server_port, "scheduler": "", "sticky_seconds": 60,
+            "allow": ["10.0.0.1/32", "192.0.2.0/24"],
+            "check": {"kind": "http", "port": 32000, "path": "/healthz"},
+        })
+    };
+    assert_eq!(
+        json!(world.ports("dns")),
+        json!([expected("tcp", 30053), expected("udp", 30054)])
+    );
+    assert_eq!(world.condition("dns")["status"], "True");
+
+    // The ATMs spell a single address without its prefix length.
+    world.part.hosts.get_mut("dns.default").unwrap().services[0].allow[0] = "10.0.0.1".into();
+    assert_eq!(world.run_round(&mut Vec::new()), 0);
+}
+
+#[test]
+fn the_policy_cluster_checks_kube_proxy() {
+    assert_eq!(
+        with_shop().ports("shop")[0].check.as_ref().unwrap().port,
+        10256
+    );
+}
+
+#[test]
+fn an_invalid_source_range_is_not_dropped() {
+    let mut world = with_shop();
+    world.annotate(
+        "shop",
+        "service.beta.kubernetes.io/load-balancer-source-ranges",
+        "10.0.0/8",
+    );
+    world.settle();
+    assert_eq!(world.ports("shop")[0].allow, ["10.0.0/8"]);
+}
+
+#[test]
+fn each_unsupported_thing_gets_one_event() {
+    let mut world = with_shop();
+    world.annotate("shop", "metallb.io/allow-shared-ip", "key");
+    assert_eq!(world.settle(), ["shop Unsupported"]);
+    world.annotate("shop", "atm.internal/adresses", "10.1.0.110");
+    assert_eq!(world.settle(), ["shop Unsupported"]);
+    world.part.is_all_active = true;
+    world.edit("shop", json!({"spec": {"sessionAffinity": "ClientIP"}}));
+    assert_eq!(world.settle(), ["shop Unsupported"]);
+    assert_eq!(world.ports("shop")[0].sticky_seconds, 0);
+    world.create("sctp", json!({"ports": [{"port": 9, "protocol": "SCTP"}]}));
+    assert_eq!(world.settle(), ["sctp Unsupported"]);
+    assert_eq!(world.addresses("sctp"), NONE);
+}
+
+#[test]
+fn deletion_frees_the_address_and_removes_only_our_finalizer() {
+    let mut world = with_shop();
+    let finalizers = |world: &World| world.services["shop"]["metadata"]["finalizers"].clone();
+    assert_eq!(finalizers(&world), json!(["atm.internal/k8s"]));
+    world.edit(
+        "shop",
+        json!({"metadata": {"finalizers": ["atm.internal/k8s", "example.org/a"]}}),
+    );
+    world.delete("shop");
+    assert_eq!(world.settle(), ["shop Released"]);
+    assert_eq!(world.addresses("shop"), NONE);
+    assert_eq!(finalizers(&world), json!(["example.org/a"]));
+}
+
+#[test]
+fn another_type_frees_the_address_and_leaves_no_trace() {
+    let mut world = with_shop();
+    world.edit(
+        "shop",
+        json!({"spec": {"type": "NodePort", "loadBalancerClass": null}}),
+    );
+    assert_eq!(world.settle(), ["shop Released"]);
+    assert_eq!(world.addresses("shop"), NONE);
+    assert!(world.condition("shop").is_null());
+    assert_eq!(world.services["shop"]["metadata"]["finalizers"], json!([]));
+}
+
+#[test]
+fn a_service_that_vanished_or_came_back_in_another_class_loses_its_virtual_host() {
+    let mut world = with_shop();
+    world.create("mail", json!({}));
+    world.settle();
+    world.services.remove("shop");
+    world.create("mail", json!({"loadBalancerClass": "example.org/other"}));
+    world.settle();
+    assert!(world.part.hosts.is_empty());
+    assert!(world.services["mail"]["status"].is_null());
+}
+
+#[test]
+fn a_controller_with_the_wrong_class_deletes_nothing() {
+    let mut world = with_shop();
+    world.settings.class = "example.org/typo".to_owned();
+    assert_eq!(world.run_round(&mut Vec::new()), 0);
+}
+
+#[test]
+fn an_empty_list_or_another_cluster_deletes_nothing() {
+    let mut world = with_shop();
+    world.services.clear();
+    world.nodes.clear();
+    assert_eq!(world.run_round(&mut Vec::new()), 0);
+    world.create("kubernetes", json!({"type": "ClusterIP"}));
+    world.add_node("node9", "tunnel", &["10.1.0.19"]);
+    assert_eq!(world.run_round(&mut Vec::new()), 0);
+
+    // A rebuilt cluster gets its addresses back by name.
+    world.create("mail", json!({}));
+    world.create("shop", json!({}));
+    world.settle();
+    assert_eq!(world.addresses("shop"), ["10.1.0.100"]);
+    assert_eq!(world.pool()[0], ["node9"]);
+}
+
+#[test]
+fn fields_of_other_writers_cause_no_write() {
+    let mut world = with_shop();
+    let ingress = json!([{"ip": "10.1.0.100", "ports": [{"port": 80, "protocol": "TCP"}]}]);
+    let other = json!({
+        "type": "Other", "status": "True", "reason": "A", "message": "",
+        "lastTransitionTime": world.now(),
+    });
+    let conditions = json!([world.condition("shop"), other]);
+    let status = json!({"loadBalancer": {"ingress": ingress}, "conditions": conditions});
+    world.edit("shop", json!({"status": status}));
+    assert_eq!(world.run_round(&mut Vec::new()), 0);
+}
+
+#[test]
+fn a_refusal_is_reported_once_and_keeps_the_address() {
+    let mut world = with_shop();
+    let refuse = |world: &World| {
+        let snapshot = world.snapshot();
+        let claims = Claims::new(&snapshot, &world.settings);
+        services::refused(
+            &snapshot.services[1],
+            "too many",
+            &world.context(&claims, ""),
+        )
+    };
+    let step = refuse(&world);
+    assert_eq!(
+        step.notes[0].message,
+        "the ATMs refused the change: too many"
+    );
+    world.edit("shop", step.patch.unwrap());
+    assert_eq!(world.addresses("shop"), ["10.1.0.100"]);
+    assert_eq!(world.condition("shop")["status"], "False");
+    assert!(refuse(&world).is_empty());
+}
