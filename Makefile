@@ -18,6 +18,13 @@ PACKAGES = $(or $(CARGO_TARGET_DIR),target)/packages
 CAPTURES = $(abspath $(or $(CARGO_TARGET_DIR),target))/captures
 # The packages that chaos-tests/guest/run needs.
 QEMU = qemu-system-x86_64:qemu-system-x86 busybox:busybox-static depmod:kmod
+# atm-kubernetes is a workspace of its own, and has its own build directory.
+CONTROLLER_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/kubernetes
+CONTROLLER_CARGO = cd cli/kubernetes && CARGO_TARGET_DIR=$(CONTROLLER_DIR) cargo
+# Its tests run these versions of Kubernetes and etcd, from conda-forge.
+KUBERNETES_VERSION = 1.34.3
+ETCD_VERSION = 3.4.16
+KUBERNETES_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/kubernetes-$(KUBERNETES_VERSION)
 SEED ?= 1
 SEEDS ?= 100
 
@@ -25,7 +32,8 @@ SEEDS ?= 100
   check clang contracts databases deb deb-tools demo deny dns fresh ftp gate instructions \
   ipvs-fixtures lint mail-packages peers planted proxy release-api routing rpm rpm-tools sim test \
   test-ansible test-capture test-clients test-console test-full test-guest test-import test-monitoring \
-  test-notify test-offload-off test-package test-pnet test-setup test-slow tools
+  test-notify test-offload-off test-package test-pnet test-setup test-slow tools \
+  kubernetes-image lint-kubernetes test-kubernetes
 
 # Takes PROGRAM:PACKAGE pairs. As root, installs the packages of the missing programs; otherwise,
 # names them.
@@ -73,7 +81,8 @@ test: tools dns ftp mail-packages build
 	$(CARGO_TEST) --tests -- $(ONLY)
 
 # Everything, also after a part has failed. It needs root.
-FULL = test test-slow test-capture test-offload-off test-pnet bugs instructions test-guest acceptance
+FULL = test test-slow test-capture test-offload-off test-pnet bugs instructions test-guest acceptance \
+  test-kubernetes
 test-full:
 	@failed=; for part in $(FULL); do $(MAKE) $$part || failed="$$failed $$part"; done; \
 	  [ -z "$$failed" ] || { echo "failed:$$failed"; exit 1; }
@@ -129,7 +138,7 @@ deny:
 	  cargo install --locked --debug --root $(DENY_DIR) cargo-deny@$(DENY_VERSION)
 	@what="bans licenses sources"; \
 	  if timeout 60 $(DENY) fetch db 2>/dev/null; then what="$$what advisories"; else echo "left out: security advisories (cannot fetch the database)"; fi; \
-	  $(DENY) check $$what
+	  $(DENY) check $$what && $(DENY) --manifest-path cli/kubernetes/Cargo.toml check --config deny.toml $$what
 
 # Lints the .proto files, and checks that the public API is compatible with the last release.
 contracts: buf
@@ -216,6 +225,28 @@ test-clients: tools $(if $(ATM_PROGRAMS),,build)
 test-import: tools $(if $(ATM_PROGRAMS),,build)
 	$(call install,/usr/bin/python3:python3)
 	/usr/bin/python3 chaos-tests/acceptance/test_import.py -v
+
+# atm-kubernetes, with a real etcd, API server, kube-proxy and kubelet. ONLY=cordon selects tests.
+test-kubernetes: lint-kubernetes tools $(if $(ATM_PROGRAMS),,build)
+	$(CONTROLLER_CARGO) test --locked
+	$(CONTROLLER_CARGO) build --locked
+	$(call install,containerd:containerd runc:runc /usr/lib/cni/ptp:containernetworking-plugins \
+	  busybox:busybox-static podman:podman openssl:openssl /usr/bin/python3:python3)
+	@test -x $(KUBERNETES_DIR)/bin/kube-apiserver || micromamba create -qy -p $(KUBERNETES_DIR) \
+	  -c conda-forge kubernetes=$(KUBERNETES_VERSION) etcd=$(ETCD_VERSION) || \
+	  { echo "micromamba is needed, to install Kubernetes and etcd from conda-forge"; exit 69; }
+	PATH="$(KUBERNETES_DIR)/bin:$$PATH" /usr/bin/python3 -m unittest discover -v \
+	  -s chaos-tests/acceptance -p 'test_kubernetes*.py' $(if $(ONLY),-k $(ONLY))
+
+lint-kubernetes:
+	$(CONTROLLER_CARGO) fmt --check
+	$(CONTROLLER_CARGO) clippy --locked --all-targets -- -D warnings
+
+# The container image of atm-kubernetes, in podman's storage. IMAGE=NAME:TAG names it.
+kubernetes-image:
+	$(call install,podman:podman)
+	$(CONTROLLER_CARGO) build --locked --release
+	packaging/kubernetes/build-image $(CONTROLLER_DIR)/release/atm-kubernetes $(or $(IMAGE),atm-kubernetes)
 
 # Everything that CI runs for a change.
 gate:

@@ -44,6 +44,11 @@ jobs:
           rustup component add clippy rustfmt
           apt-get update -qq
           apt-get install -y -qq --no-install-recommends npm
+      - name: Install the linters of atm-kubernetes
+        if: matrix.targets == 'test-full'
+        run: rustup component add clippy rustfmt
+      - uses: mamba-org/setup-micromamba@v2
+        if: matrix.targets == 'test-full'
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.targets }}

@@ -1,0 +1,479 @@
+"""atm-kubernetes with a real API server and kube-proxy. Run with `make test-kubernetes`.
+
+The controller has only the rights of packaging/kubernetes/rbac.yaml. There is no kubelet, so the
+tests write the Nodes and the EndpointSlices. node1 has atmd, and node2 is reached by NAT.
+"""
+
+import signal
+import socket
+import statistics
+import time
+import unittest
+
+from kubernetes_lab import ACCOUNT, CLIENT, PATIENCE, Cluster, ask, wait
+from lab import CommandFailed
+
+SERVICES = "/api/v1/namespaces/default/services"
+SLICES = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
+CLASS = "atm.internal/load-balancer"
+EXCLUDE = "node.kubernetes.io/exclude-from-external-load-balancers"
+ADDRESSES = [f"10.1.0.{host}" for host in range(128, 136)]
+NAT_SOURCE = "10.1.0.50"
+BOTH = {"pod1", "pod2"}
+
+
+def port(number, protocol="TCP", **more):
+    name = f"{protocol.lower()}-{number}"
+    return {"name": name, "port": number, "protocol": protocol, "targetPort": 8080, **more}
+
+
+def service(name, annotations=None, **spec):
+    spec = {"type": "LoadBalancer", "loadBalancerClass": CLASS, "ports": [port(80)], **spec}
+    metadata = {"name": name, "annotations": annotations}
+    return {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}
+
+
+def local(name, **spec):
+    """With this policy, the pod that answers shows which node the ATM has chosen."""
+    return service(name, externalTrafficPolicy="Local", **spec)
+
+
+def slices(of, pods=(1, 2)):
+    name = of["metadata"]["name"]
+    return [{
+        "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": family,
+        "metadata": {"name": f"{name}-{family.lower()}",
+                     "labels": {"kubernetes.io/service-name": name}},
+        "ports": [{"name": p["name"], "protocol": p["protocol"], "port": 8080}
+                  for p in of["spec"]["ports"]],
+        "endpoints": [{"addresses": [form % pod], "nodeName": f"node{pod}"} for pod in pods],
+    } for family, form in (("IPv4", "10.244.%d.5"), ("IPv6", "fd00:244:%d::5"))]
+
+
+class Services(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        lab = cls.lab = cls.enterClassContext(Cluster())
+        cls.api = lab.kubernetes
+        lab.register_node(1, **{"atm.internal/method": "tunnel"})
+        lab.register_node(2)
+        for number in 1, 2:
+            lab.route_pods(number)
+            lab.add_pod(number)
+            lab.start_proxy(number)
+        lab.ip("client", "address add 10.1.0.201/24 dev eth0")
+
+    def setUp(self):
+        self.controller = self.start_controller()
+        self.wait_for_nodes(node1="enabled", node2="enabled")
+
+    def tearDown(self):
+        self.start_controller()
+        self.api.call("DELETE", f"{SLICES}?labelSelector=kubernetes.io/service-name!=kubernetes")
+        self.api.call("DELETE", f"{SERVICES}?fieldSelector=metadata.name!=kubernetes")
+        for name in "node1", "node2":
+            self.patch_node(name, metadata={"labels": {EXCLUDE: None}},
+                            spec={"unschedulable": None})
+        wait("no Service", lambda: len(self.api.get(SERVICES)["items"]) == 1)
+        wait("no virtual host", lambda: not self.hosts())
+
+    def start_controller(self, *options):
+        controller = self.lab.start_controller(*options)
+        self.addCleanup(self.lab.stop, controller)
+        return controller
+
+    def restart_controller(self):
+        self.lab.stop(self.controller)
+        self.controller = self.start_controller()
+
+    def create(self, wanted, pods=(1, 2)):
+        """Applies a Service, and returns its first address once that reaches all the pods."""
+        self.api.apply(wanted, *slices(wanted, pods))
+        address = self.wait_for_address(wanted["metadata"]["name"])
+        self.wait_for_pods(address, {f"pod{pod}" for pod in pods})
+        return address
+
+    def read(self, name):
+        return self.api.get(f"{SERVICES}/{name}")
+
+    def patch(self, name, **patch):
+        self.api.call("PATCH", f"{SERVICES}/{name}", patch)
+
+    def patch_node(self, name, **patch):
+        self.api.call("PATCH", f"/api/v1/nodes/{name}", patch)
+
+    def addresses(self, name):
+        return [it["ip"] for it in self.read(name)["status"]["loadBalancer"].get("ingress", [])]
+
+    def wait_for_address(self, name):
+        return wait(f"the address of {name}", lambda: self.addresses(name))[0]
+
+    def hosts(self):
+        hosts = self.lab.part()["virtual_hosts"]
+        return {host["name"].removesuffix(".default"): host["addresses"] for host in hosts}
+
+    def version(self):
+        return self.lab.part()["summary"]["version"]
+
+    def events(self, uid, reason):
+        events = self.api.get(f"/api/v1/events?fieldSelector=involvedObject.uid={uid}")["items"]
+        return [event["message"] for event in events if event["reason"] == reason]
+
+    def wait_for_event(self, name, reason, text="", kind=SERVICES):
+        uid = self.api.get(f"{kind}/{name}")["metadata"]["uid"]
+        wait(f"{reason}: {text}", lambda: any(text in it for it in self.events(uid, reason)))
+
+    def wait_for_nodes(self, **states):
+        def read():
+            servers = {it["name"]: it["servers"] for it in self.lab.part()["pools"]}["nodes"]
+            return {it["name"]: "drained" if it["drained"] else "enabled" for it in servers}
+
+        wait(f"the nodes {states}", lambda: read() == states)
+
+    def wait_for_pods(self, address, pods, *where, **how):
+        """Waits until 20 new connections in a row succeed, and reach exactly these pods."""
+        wait(f"{pods} at {address}",
+             lambda: {self.lab.ask(address, *where, **how)[0] for _ in range(20)} == pods)
+
+    def wait_for_silence(self, address):
+        def is_silent():
+            try:
+                return not self.lab.ask(address, timeout=2)
+            except OSError:
+                return True
+
+        wait(f"no reply from {address}", is_silent)
+
+    def wait_until_reconciled(self):
+        """Returns when a controller has looked at all objects that exist now."""
+        self.api.call("POST", SERVICES, service("marker", ports=[port(9, "SCTP")]))
+        self.wait_for_event("marker", "Unsupported")
+        self.api.call("DELETE", f"{SERVICES}/marker")
+
+    def open_connections(self, address):
+        """Returns connections to both pods, each with its first reply."""
+        opened = {}
+        while len(opened) < 10 or {pod for pod, _ in opened.values()} != BOTH:
+            self.assertLess(len(opened), 100)
+            connection = self.enterContext(self.lab.connect(address, timeout=PATIENCE))
+            opened[connection] = ask(connection)
+        return opened
+
+    def assert_alive(self, opened):
+        self.assertEqual({connection: ask(connection) for connection in opened}, opened)
+
+    def test_kubectl_apply_leads_to_a_reply(self):
+        for make in service, local:
+            times = []
+            for address in ADDRESSES[:4] if make is service else ADDRESSES[4:]:
+                wanted = make("s" + address.replace(".", "-"))
+                self.api.apply(*slices(wanted))
+                # kube-proxy delays a change that follows others within a second.
+                time.sleep(2)
+                start = time.monotonic()
+                self.api.apply(wanted)
+                while time.monotonic() < start + PATIENCE:
+                    try:
+                        # An ARP request that comes too early is repeated only after 1 s.
+                        if self.addresses(wanted["metadata"]["name"]):
+                            self.lab.ask(address, timeout=0.3)
+                            break
+                    except OSError:
+                        pass
+                    time.sleep(0.02)
+                else:
+                    self.fail(f"no reply from {address}")
+                times.append(time.monotonic() - start)
+            print(f"\nfrom kubectl apply to the first reply ({make.__name__}):",
+                  *(f"{it:.2f}" for it in times), f"s, median {statistics.median(times):.2f} s")
+
+    def test_connections_survive_a_crash_a_restart_and_a_drain(self):
+        address = self.create(local("shop"))
+        opened = self.open_connections(address)
+        self.assertEqual(set(opened.values()), {("pod1", CLIENT), ("pod2", NAT_SOURCE)})
+
+        crashed = self.lab.active()
+        self.lab.stop(self.lab.daemons[crashed])
+        try:
+            self.assert_alive(opened)
+            # The controller goes on with the ATMs that are left.
+            self.create(service("mail"))
+        finally:
+            self.lab.start_atmd(crashed)
+            self.lab.wait_until_redundant()
+
+        version = self.version()
+        self.restart_controller()
+        self.wait_until_reconciled()
+        self.assert_alive(opened)
+        self.assertEqual((self.addresses("shop"), self.version()), ([address], version))
+
+        for node, other in ("node1", "pod2"), ("node2", "pod1"):
+            self.api.kubectl("cordon", node)
+            self.wait_for_pods(address, {other})
+            self.assert_alive(opened)
+            self.api.kubectl("uncordon", node)
+            self.wait_for_pods(address, BOTH)
+
+    def test_an_excluded_or_deleted_node_is_drained(self):
+        """kubernetes-sigs/cloud-provider-azure#401: a label that was added later had no effect."""
+        address = self.create(local("shop"))
+        opened = self.open_connections(address)
+        self.patch_node("node1", metadata={"labels": {EXCLUDE: ""}})
+        self.wait_for_pods(address, {"pod2"})
+        self.assert_alive(opened)
+        self.patch_node("node1", metadata={"labels": {EXCLUDE: None}})
+
+        self.patch_node("node2", metadata={"finalizers": ["example.org/wait"]})
+        self.api.call("DELETE", "/api/v1/nodes/node2")
+        try:
+            self.wait_for_nodes(node1="enabled", node2="drained")
+            self.assert_alive(opened)
+        finally:
+            self.patch_node("node2", metadata={"finalizers": None})
+        try:
+            self.wait_for_nodes(node1="enabled")
+            self.assert_alive(opened)
+        finally:
+            self.lab.stop(self.lab.proxies[2])
+            self.lab.register_node(2)
+            self.lab.start_proxy(2)
+
+    def test_cordoning_causes_no_outage(self):
+        """kubernetes#65013 and #44997: all nodes, or those with the pods, were cut off."""
+        wanted = local("shop")
+        address = self.create(wanted, pods=[1])
+        self.api.kubectl("cordon", "node1")
+        self.wait_for_event("node1", "NotDrained", "default/shop", kind="/api/v1/nodes")
+        self.wait_for_pods(address, {"pod1"})
+        self.api.apply(*slices(wanted))
+        self.wait_for_nodes(node1="drained", node2="enabled")
+        self.api.kubectl("cordon", "node2")
+        self.wait_for_event("node2", "NotDrained", kind="/api/v1/nodes")
+        self.wait_for_pods(address, BOTH)
+
+    def test_the_policy_local_follows_the_pods_without_a_change_of_the_part(self):
+        wanted = local("shop")
+        address, version = self.create(wanted), self.version()
+        for pod in 1, 2:
+            self.api.apply(*slices(wanted, [pod]))
+            self.wait_for_pods(address, {f"pod{pod}"}, timeout=0.9)
+        self.assertEqual(self.version(), version)
+
+    def test_deletion_frees_the_address(self):
+        """kube-vip#936 and cilium#30078: it stayed in use. kube-vip#368: no new one was shown."""
+        wanted = service("shop", ports=[port(80, nodePort=30080)], clusterIP="10.96.0.80")
+        address = self.create(wanted)
+        created = self.read("shop")
+        self.assertEqual(created["metadata"]["finalizers"], ["atm.internal/k8s"])
+        self.wait_for_event("shop", "Assigned", address)
+
+        self.lab.stop(self.controller)
+        self.api.kubectl("delete", "service", "shop", "--wait=false")
+        self.assertEqual(self.addresses("shop"), [address])
+        self.start_controller()
+        self.api.kubectl("wait", "--for=delete", "service/shop", f"--timeout={PATIENCE}s")
+        self.assertEqual(self.hosts(), {})
+        self.wait_for_silence(address)
+
+        # The cluster IP and the NodePort are free as well.
+        wanted["spec"]["loadBalancerIP"] = ADDRESSES[5]
+        self.assertEqual(self.create(wanted), ADDRESSES[5])
+        self.assertEqual(self.create(service("mail")), address)
+
+    def test_another_type_or_a_removed_finalizer_frees_the_address(self):
+        """metallb#190: a Service stayed reachable after it had become a NodePort."""
+        address = self.create(service("shop"))
+        self.create(service("mail"))
+        self.lab.stop(self.controller)
+        self.patch("shop", spec={"type": "NodePort", "loadBalancerClass": None})
+        self.patch("mail", metadata={"finalizers": None})
+        self.api.call("DELETE", f"{SERVICES}/mail")
+        self.start_controller()
+        wait("no virtual host", lambda: not self.hosts())
+        self.wait_for_event("shop", "Released", address)
+        self.assertNotIn("finalizers", self.read("shop")["metadata"])
+        self.wait_for_silence(address)
+
+    def test_a_requested_address_is_honoured(self):
+        """kube-vip#574: a change of loadBalancerIP had no effect."""
+        self.assertEqual(self.create(service("shop", loadBalancerIP=ADDRESSES[3])), ADDRESSES[3])
+        self.api.apply(service("thief", loadBalancerIP=ADDRESSES[3]))
+        self.wait_for_event("thief", "NoAddress", "belongs to another Service")
+        self.patch("shop", spec={"loadBalancerIP": "10.1.0.1"})
+        self.wait_for_event("shop", "NoAddress", "outside the ranges")
+        self.assertEqual(self.hosts(), {"shop": [ADDRESSES[3]]})
+        self.patch("shop", spec={"loadBalancerIP": ADDRESSES[4]})
+        self.wait_for_pods(ADDRESSES[4], BOTH)
+        self.assertEqual(self.wait_for_address("thief"), ADDRESSES[3])
+
+    def test_tcp_and_udp_on_several_ports_and_both_ip_versions(self):
+        """cilium#25530: the address of a dual-stack Service was allocated again and again."""
+        ports = [port(80), port(53), port(53, "UDP")]
+        requested = [ADDRESSES[2], "fd00:10:1::12a"]
+        self.create(local("dns", ports=ports, ipFamilyPolicy="RequireDualStack",
+                          annotations={"atm.internal/addresses": ",".join(requested)}))
+        self.assertEqual(self.addresses("dns"), requested)
+        before = self.version(), self.read("dns")
+        for address in requested:
+            for where in (80,), (53,), (53, socket.SOCK_DGRAM):
+                self.wait_for_pods(address, BOTH, *where)
+        self.wait_until_reconciled()
+        self.assertEqual((self.version(), self.read("dns")), before)
+
+    def test_session_affinity_keeps_a_client_on_its_node(self):
+        address = self.create(local("shop"))
+        self.patch("shop", spec={"sessionAffinity": "ClientIP"})
+        wait("one pod", lambda: len({self.lab.ask(address) for _ in range(30)}) == 1)
+
+    def test_source_ranges_keep_other_clients_out(self):
+        # kube-proxy does not filter at a NodePort, so only the ATM can do it for node2.
+        self.api.kubectl("cordon", "node1")
+        address = self.create(local("shop"), pods=[2])
+        self.patch("shop", spec={"loadBalancerSourceRanges": ["10.1.0.201/32", "192.0.2.0/24"]})
+        self.wait_for_silence(address)
+        self.wait_for_pods(address, {"pod2"}, source="10.1.0.201")
+        self.assertRaises(OSError, self.lab.ask, address, timeout=2)
+
+    def test_a_port_without_a_node_port_uses_only_tunnels(self):
+        wanted = local("shop", allocateLoadBalancerNodePorts=False)
+        self.api.apply(wanted, *slices(wanted))
+        self.wait_for_pods(self.wait_for_address("shop"), {"pod1"}, timeout=0.9)
+
+    def test_unsupported_and_refused_things_get_an_event_and_hold_up_nothing(self):
+        self.api.apply(service("large", ports=[port(number) for number in range(1, 102)]))
+        self.wait_for_event("large", "Refused", "NumServices")
+        annotations = {"metallb.io/allow-shared-ip": "key"}
+        self.create(service("shop", annotations, ports=[port(80), port(9, "SCTP")]))
+        self.wait_for_event("shop", "Unsupported", "9/SCTP")
+        self.wait_for_event("shop", "Unsupported", "allow-shared-ip")
+        self.restart_controller()
+        self.wait_until_reconciled()
+        self.assertEqual(len(self.events(self.read("shop")["metadata"]["uid"], "Unsupported")), 2)
+        self.assertEqual(len(self.events(self.read("large")["metadata"]["uid"], "Refused")), 1)
+
+    def test_a_node_that_the_atms_refuse_holds_up_no_other(self):
+        # An ATM cannot be reached by NAT.
+        status = {"addresses": [{"type": "InternalIP", "address": "10.1.0.1"}]}
+        self.api.call("POST", "/api/v1/nodes", {"metadata": {"name": "atm1"}, "status": status})
+        self.addCleanup(self.api.call, "DELETE", "/api/v1/nodes/atm1")
+        self.wait_for_event("atm1", "Refused", kind="/api/v1/nodes")
+        self.api.kubectl("cordon", "node2")
+        self.wait_for_nodes(node1="enabled", node2="drained")
+
+    def test_other_classes_and_other_writers_are_left_alone(self):
+        """metallb#2177: two controllers kept rewriting the status."""
+        self.api.apply(service("other", loadBalancerClass="example.org/other"),
+                       service("plain", loadBalancerClass=None))
+        address = self.create(service("shop"))
+        ingress = [{"ip": address, "ports": [{"port": 80, "protocol": "TCP"}]}]
+        self.patch("shop/status", status={"loadBalancer": {"ingress": ingress}})
+        before = self.api.get(SERVICES)["items"]
+        self.wait_until_reconciled()
+        self.assertEqual(self.api.get(SERVICES)["items"], before)
+        self.lab.stop(self.controller)
+        self.start_controller("--default-class")
+        self.wait_for_address("plain")
+        self.assertEqual(self.hosts().keys(), {"shop", "plain"})
+
+    def test_a_restart_with_waiting_services_changes_no_address(self):
+        """metallb#1774, #2443 and #2723: a waiting Service got the address of a running one."""
+        self.api.apply(service("a-first", type="ClusterIP", loadBalancerClass=None))
+        self.api.apply(*(service(f"s{number}") for number in range(8)))
+        wait("eight addresses", lambda: len(self.hosts()) == 8)
+        hosts = self.hosts()
+        self.patch("a-first", spec={"type": "LoadBalancer", "loadBalancerClass": CLASS})
+        self.wait_for_event("a-first", "NoAddress", "no free IPv4 address")
+        self.restart_controller()
+        self.wait_until_reconciled()
+        self.assertEqual(self.hosts(), hosts)
+        self.api.kubectl("delete", "service", "s3")
+        hosts["a-first"] = hosts.pop("s3")
+        self.wait_for_address("a-first")
+        self.assertEqual({name: self.addresses(name) for name in hosts}, hosts)
+
+    def test_two_controllers_do_no_harm(self):
+        """metallb#725: both gave out addresses."""
+        second, names = self.start_controller(), [f"s{number}" for number in range(8)]
+        self.api.apply(*map(service, names))
+        self.assertCountEqual(map(self.wait_for_address, names), ADDRESSES)
+        self.assertEqual({name: self.addresses(name) for name in names}, self.hosts())
+        for name in names:
+            self.wait_for_event(name, "Assigned")
+            self.assertEqual(len(self.events(self.read(name)["metadata"]["uid"], "Assigned")), 1)
+
+        # The second one sleeps through changes, and wakes up with an outdated cache.
+        second.send_signal(signal.SIGSTOP)
+        self.api.kubectl("delete", "service", "s0")
+        self.api.kubectl("cordon", "node2")
+        self.api.apply(service("new"))
+        self.wait_for_address("new")
+        self.wait_for_nodes(node1="enabled", node2="drained")
+        version = self.version()
+        self.lab.stop(self.controller)
+        second.send_signal(signal.SIGCONT)
+        self.wait_until_reconciled()
+        self.assertEqual(self.version(), version)
+
+    def test_a_dead_or_empty_api_server_changes_nothing(self):
+        address = self.create(local("shop"))
+        opened, version = self.open_connections(address), self.version()
+        log = self.api.dir / "atm-kubernetes-gateway.log"
+
+        def wait_for_log(text):
+            """Restarts the controller, and waits for a line in its log."""
+            start = len(log.read_text())
+            self.restart_controller()
+            wait(text, lambda: text in log.read_text()[start:])
+
+        self.api.stop_server()
+        # kube-proxy would follow the empty API server.
+        for proxy in self.lab.proxies.values():
+            proxy.send_signal(signal.SIGSTOP)
+        try:
+            wait_for_log("cannot watch")
+            self.api.start_server(prefix="/empty")
+            wait_for_log("Unauthorized")
+            self.lab.install_rbac()
+            wait_for_log("watching Services")
+            self.wait_until_reconciled()
+            self.assert_alive(opened)
+            self.assertEqual(self.version(), version)
+        finally:
+            self.api.stop_server()
+            self.api.start_server()
+            self.lab.install_rbac()
+            for number, proxy in self.lab.proxies.items():
+                self.lab.stop(proxy)
+                self.lab.start_proxy(number)
+        self.restart_controller()
+
+        # A running controller outlasts the API server, and new connections need neither.
+        self.wait_until_reconciled()
+        self.api.stop_server()
+        try:
+            self.wait_for_pods(address, BOTH)
+        finally:
+            self.api.start_server()
+        self.wait_until_reconciled()
+        self.assert_alive(opened)
+        self.assertEqual(self.version(), version)
+
+    def test_the_controller_uses_all_its_rights_and_cannot_change_a_spec(self):
+        self.create(service("shop"))
+        self.wait_for_event("shop", "Assigned")
+        rules = self.api.get("/apis/rbac.authorization.k8s.io/v1/clusterroles/atm-kubernetes")
+        granted = {(resource, verb) for rule in rules["rules"]
+                   for resource in rule["resources"] for verb in rule["verbs"]}
+        used = {("/".join(filter(None, map(it["objectRef"].get, ("resource", "subresource")))),
+                 it["verb"]) for it in self.api.audit() if "objectRef" in it}
+        self.assertEqual(used, granted)
+        patch = {"spec": {"externalIPs": ["192.0.2.1"]}}
+        with self.assertRaisesRegex(CommandFailed, "forbidden"):
+            self.api.call("PATCH", f"{SERVICES}/shop", patch, user=ACCOUNT)
+        self.api.call("PATCH", f"{SERVICES}/shop/status", patch, user=ACCOUNT)
+        self.assertNotIn("externalIPs", self.read("shop")["spec"])
+
+
+if __name__ == "__main__":
+    unittest.main()

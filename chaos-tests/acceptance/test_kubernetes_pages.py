@@ -1,0 +1,127 @@
+"""The how-to pages about Kubernetes. Run with `make test-kubernetes`."""
+
+import contextlib
+import glob
+import os
+import shutil
+import subprocess
+import time
+import unittest
+
+from kubernetes_lab import (CLIENT, CONTROLLER, MANIFESTS, PAGE, PATIENCE, Cluster, ControlPlane,
+                            wait)
+from lab import ROOT, Lab, read_blocks, run
+
+IMAGE = "registry.example.org/atm-kubernetes:0.1.0"
+BUSYBOX = "lab.invalid/busybox:1"
+
+# It prints the address that each connection comes from.
+POD = {
+    "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "shop", "labels": {"app": "shop"}},
+    "spec": {"containers": [{"name": "shop", "image": BUSYBOX, "command": [
+        "/busybox", "sh", "-ec", "/busybox mkdir -p /www/cgi-bin; cd /www; "
+        "printf '#!/busybox sh\\necho; echo $REMOTE_ADDR\\n' >cgi-bin/index.cgi; "
+        "/busybox chmod +x cgi-bin/index.cgi; exec /busybox httpd -f -p 0.0.0.0:8080"]}]},
+}
+
+
+class RealPods(unittest.TestCase):
+    """A real kubelet runs the shipped image and manifests, and a web server."""
+
+    def test_the_page_leads_to_a_reply_from_a_pod(self):
+        self.addCleanup(remove_control_groups)
+        lab = self.enterContext(Cluster())
+        api = lab.kubernetes
+        self.save_images(api.dir)
+        lab.route_pods(1)
+        self.start_kubelet(lab)
+        options = "--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0"
+        api.start("gateway", "kube-scheduler", *options)
+        api.start("gateway", "kube-controller-manager", *options, "--root-ca-file=ca.crt",
+                  "--controllers=deployment,replicaset,endpointslice,serviceaccount,"
+                  "root-ca-cert-publisher")
+        wait("the node", lambda: api.get("/api/v1/nodes/node1")["status"]["addresses"])
+        lab.start_proxy(1)
+
+        def play(block):
+            return lab.run("client", "sh", "-ec", block, cwd=api.dir, env=api.environment(),
+                           timeout=2 * PATIENCE).stdout
+
+        (api.dir / "packaging").symlink_to(ROOT / "packaging")
+        play(read_blocks(PAGE, "Run atmd on the nodes")[-1])
+        play(read_blocks(PAGE, "Start the controller")[-1])
+        wait("the pod's creation", lambda: api.apply(POD) or True)
+        manifest, commands, *_ = read_blocks(PAGE, "Create a Service")
+        (api.dir / "shop.yaml").write_text(manifest)
+        self.assertIn("10.1.0.128", play(commands))
+        reply = wait("a reply", lambda: play("curl -sSf -m 5 http://10.1.0.128/"))
+        self.assertEqual(reply.strip(), CLIENT)
+        api.kubectl("delete", "service", "shop")
+        self.assertEqual(lab.part()["virtual_hosts"], [])
+
+    def save_images(self, into):
+        # The images stay out of the machine's own storage.
+        (into / "storage.conf").write_text(
+            f'[storage]\ndriver = "vfs"\ngraphroot = "{into}/images"\nrunroot = "{into}/run"\n')
+        options = {"env": {**os.environ, "CONTAINERS_STORAGE_CONF": f"{into}/storage.conf"},
+                   "timeout": 2 * PATIENCE}
+        run(MANIFESTS / "build-image", CONTROLLER, IMAGE, **options)
+        (into / "busybox").mkdir()
+        shutil.copy(shutil.which("busybox"), into / "busybox")
+        (into / "busybox/Containerfile").write_text(
+            'FROM scratch\nCOPY busybox /\nENTRYPOINT ["/busybox", "sleep", "3600"]\n')
+        run("podman", "build", "--tag", BUSYBOX, into / "busybox", **options)
+        for name, image in ("controller", IMAGE), ("busybox", BUSYBOX):
+            run("podman", "save", "--output", into / f"{name}.tar", image, **options)
+
+    def start_kubelet(self, lab):
+        # `lab exec` would hide the control groups.
+        api = lab.kubernetes
+        with open(api.dir / "kubelet.log", "w") as log, lab.inside("serv1"):
+            kubelet = subprocess.Popen(
+                ["unshare", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child",
+                 ROOT / "chaos-tests/acceptance/kubelet.sh", "node1", "10.1.0.11", "10.244.1.0/24"],
+                cwd=api.dir, env=api.environment(), stdout=log, stderr=log, start_new_session=True)
+        self.addCleanup(lab.stop, kubelet)
+
+
+def remove_control_groups():
+    """Removes the empty groups that containerd has left. One with a process cannot be removed."""
+    time.sleep(1)
+    for parent in glob.glob("/sys/fs/cgroup/*/k8s.io") + glob.glob("/sys/fs/cgroup/k8s.io"):
+        for group, _, _ in os.walk(parent, topdown=False):
+            with contextlib.suppress(OSError):
+                os.rmdir(group)
+
+
+class ApiServers(unittest.TestCase):
+    """Real API servers on two of the three hosts, as while a cluster is being set up."""
+
+    def check(self, heading):
+        conf, *_ = read_blocks("how-to/kubernetes-api-server.md", heading)
+        steady = conf.replace("EndAtmPool", "HeartBeatDelay 1\nEndAtmPool")
+        lab = self.enterContext(Lab(steady, "--gateway"))
+        api = ControlPlane(lab, "10.1.0.80")
+
+        def wait_for_replies(host):
+            ask = "get", "--raw=/readyz", "--request-timeout=10s"
+            wait(f"replies on {host}", lambda: all(api.kubectl(*ask, host=host) for _ in range(6)))
+
+        # kubeadm uses the address on the first host, and on each one that joins.
+        api.start_server("atm1")
+        for host in "atm1", "atm2", "client":
+            wait_for_replies(host)
+        api.start_server("atm2")
+        api.stop_server("atm1")
+        for host in "atm1", "atm2", "client":
+            wait_for_replies(host)
+
+    def test_a_floating_address(self):
+        self.check("A floating address")
+
+    def test_a_balanced_address(self):
+        self.check("A balanced address")
+
+
+if __name__ == "__main__":
+    unittest.main()
