@@ -237,7 +237,7 @@ impl ServiceHomes {
     }
 
     /// Returns whether the log has yet to say that the service opens connections without a record.
-    pub(crate) const fn needs_mark(&self) -> bool {
+    pub(crate) fn needs_mark(&self) -> bool {
         matches!(self.scheduler, Scheduler::Auto)
             && self.is_held()
             && self.activity.has_hashed
@@ -247,7 +247,7 @@ impl ServiceHomes {
 
     /// Returns whether the service may have opened connections without a record. One that has
     /// always been quiet has not, and so goes on taking turns after a crash.
-    pub(crate) const fn has_hashed(&self) -> bool {
+    pub(crate) fn has_hashed(&self) -> bool {
         !self.agreed.next.is_empty()
             && (matches!(self.scheduler, Scheduler::Maglev)
                 || self.agreed.is_hashed
