@@ -25,12 +25,13 @@ const NODE_LEASE_FIELDS: [&str; 12] = [
 ];
 
 /// The fields that only a cluster with parts sets. Other clusters omit them from JSON.
-const PART_FIELDS: [&str; 5] = [
+const PART_FIELDS: [&str; 6] = [
     "GetConfigResponse.parts",
     "GetStatusResponse.parts",
     "ServerStatus.part",
     "VirtualHostStatus.owner",
     "VirtualHostStatus.part",
+    "VirtualServiceStatus.offered_as",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

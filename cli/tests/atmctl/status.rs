@@ -128,6 +128,7 @@ fn example() -> v1::GetStatusResponse {
                     servers_configured: 1,
                     only_server: "serv1".into(),
                     single_writer: false,
+                    offered_as: String::new(),
                     members: vec![v1::Member {
                         server: "serv1".into(),
                         up: true,

@@ -306,6 +306,10 @@ fn virtual_service(
         homes: homes(state, id),
         auto_mode: String::new(),
         members: Vec::new(),
+        offered_as: match state.offered_as(id) {
+            shared if shared != entry.name => shared.to_owned(),
+            _ => String::new(),
+        },
         only_server: only_server.map_or_else(String::new, |server| server.name.clone()),
         name: entry.name.clone(),
         protocol: protocol(entry.protocol).into(),

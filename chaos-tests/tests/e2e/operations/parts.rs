@@ -117,7 +117,10 @@ fn the_example_program_keeps_a_service_through_changes_and_restarts() {
         &format!("{} || echo failed", discover("nowhere.invalid")),
         "failed",
     );
-    site.expect("atmctl status --all", "web/10.1.0.128/10.1.0.12");
+    site.expect(
+        "atmctl status --all | grep web/10.1.0.128/10.1.0.12",
+        " up ",
+    );
     site.expect("atmctl config show", "the part web owns 1 virtual host");
     site.expect("grep 'web (part) at' atmd.log", "put_pools");
     site.await_service(LINES_PORT);

@@ -227,10 +227,14 @@ fn service(
     rates: &Rates<'_>,
 ) -> Node {
     let rates = rates.get(&(service.vip.clone(), service.name.as_str()));
+    let offered_as = match service.offered_as.as_str() {
+        "" => service.name.as_str(),
+        shared => shared,
+    };
     let members = service.members.iter().filter_map(|member| {
         let rate = rates.and_then(|rates| rates.get(member.server.as_str()));
         let known = servers.get(member.server.as_str())?;
-        Some(server(member, known, &service.name, rate.copied()))
+        Some(server(member, known, offered_as, rate.copied()))
     });
     let children: Vec<Node> = members.collect();
     let configured = service.servers_configured;

@@ -156,7 +156,8 @@ function serviceRows(service) {
 /** Adds the condition of a server at one virtual service. */
 function judgeMember(service, member) {
   const server = cluster().serverNamed.get(member.server);
-  const offer = server?.services.find(({ name }) => name === service.name);
+  const offeredAs = service.offered_as ?? service.name;
+  const offer = server?.services.find(({ name }) => name === offeredAs);
   let judged = condition("removed", "plain");
   if (offer && !member.removed) {
     // The check may fail at another VIP only, and the weight differs between pools.
