@@ -21,7 +21,7 @@ PAGE = "how-to/kubernetes-services.md"
 ACCOUNT = "system:serviceaccount:atm-system:atm-kubernetes"
 GATEWAY = "10.1.0.252"
 CLIENT = "10.1.0.200"
-PATIENCE = 180
+PATIENCE = int(os.environ.get("ATM_PATIENCE", 180))  # Seconds.
 
 # `atmctl join` would add the Server line.
 ATMS = """
