@@ -160,6 +160,8 @@ struct HealthTask {
     generation: Option<u64>,
     /// The inputs of the checks, and the generation since which they have been the same.
     plan: Option<(CheckPlan, u64)>,
+    /// The version of the operator's file, and the first generation in which it was seen.
+    version: Option<(ConfigNumber, u64)>,
     /// The sequence number of the latest cluster event. Used to detect changes to the script runs,
     /// since each change adds an event.
     events: u64,
@@ -204,6 +206,7 @@ pub(crate) async fn run(
         is_isolated: false,
         generation: None,
         plan: None,
+        version: None,
         events: 0,
         scripts_are_due: false,
         judging: None,
@@ -272,31 +275,34 @@ async fn wait(future: &mut Option<BoxFuture<'static, ()>>) {
 impl HealthTask {
     /// Starts and stops checks to match the current configuration.
     fn follow_config(&mut self) {
-        let (generation, plan) = self
-            .node
-            .read(|state| (state.generation(), state.check_plan()));
-        self.generation = Some(generation);
-        if self.plan.as_ref().is_some_and(|(known, _)| *known == plan) {
-            return;
-        }
-        self.plan = Some((plan, generation));
-        let name = &self.node.local.name;
-        let targets = self.node.read(|state| {
-            // A witness checks nothing, and may not even have a route to the servers.
-            let is_witness = state.ineligibility(name) == Some(Ineligibility::Witness);
-            if is_witness {
-                BTreeMap::new()
-            } else {
-                state.targets()
+        let changed = self.node.read(|state| {
+            let (generation, plan) = (state.generation(), state.check_plan());
+            self.generation = Some(generation);
+            if self.plan.as_ref().is_some_and(|(known, _)| *known == plan) {
+                return None;
             }
+            self.plan = Some((plan, generation));
+            // Parts have no roles, and their frequent changes must not keep voiding the votes.
+            let number = state.config_number();
+            if self.version.is_none_or(|(known, _)| known != number) {
+                self.version = Some((number, generation));
+                self.role_votes = RoleVotes::new(self.node.clock.now());
+            }
+            // A witness checks nothing, and may not even have a route to the servers.
+            let targets = match state.ineligibility(&self.node.local.name) {
+                Some(Ineligibility::Witness) => BTreeMap::new(),
+                Some(_) | None => state.targets(),
+            };
+            Some((targets, state.pending().clone()))
         });
-        let pending = self.node.read(|state| state.pending().clone());
+        let Some((targets, pending)) = changed else {
+            return;
+        };
         self.prober.follow(&targets, &pending);
         let fresh = targets.into_iter();
         self.fresh_for = fresh
             .map(|(target, spec)| (target, spec.fresh_for()))
             .collect();
-        self.role_votes = RoleVotes::new(self.node.clock.now());
         self.report.request();
         self.judgement.request();
     }
@@ -582,11 +588,13 @@ impl HealthTask {
         self.scripts.receive(arrived.from, arrived.scripts);
         self.scripts_are_due = true;
         // Server IDs may differ between configurations, so ignore the results of other checks.
-        let since = self.plan.as_ref().map(|(_, since)| *since);
-        if (since..=self.generation).contains(&Some(arrived.version.0)) {
+        let is_since = |since| (since..=self.generation).contains(&Some(arrived.version.0));
+        if is_since(self.plan.as_ref().map(|(_, since)| *since)) {
             let is_checked = |report: &CheckReport| self.fresh_for.contains_key(&report.target);
             arrived.reports.retain(is_checked);
             judge.receive(arrived.from, arrived.reports, self.node.clock.now());
+        }
+        if is_since(self.version.map(|(_, since)| since)) {
             let mut roles = arrived.roles;
             roles.retain(|report| self.fresh_for.contains_key(&report.target));
             self.role_votes
