@@ -252,7 +252,12 @@ impl State {
         at_ms: u64,
     ) -> Result<Response, Refusal> {
         self.current_ownership(epoch)?;
-        verdicts.retain(|it| self.targets_of(it.target.server).contains_key(&it.target));
+        let mut by_server = BTreeMap::new();
+        verdicts.retain(|HealthVerdict { target, .. }| {
+            let targets = by_server.entry(target.server);
+            let targets = targets.or_insert_with(|| self.targets_of(target.server));
+            targets.contains_key(target)
+        });
         if verdicts.is_empty() {
             return Err(Refusal::Unknown);
         }
@@ -272,7 +277,10 @@ impl State {
             reason,
         } = verdict;
         let (server, service) = (target.server, target.service.clone());
-        let services = self.services_of(server);
+        let services = match service.as_str() {
+            HOST => self.services_of(server),
+            _ => BTreeSet::from([service.clone()]),
+        };
         let health = |state: &Self| -> Vec<(String, bool)> {
             let healthy = |name: &String| state.is_healthy(server, name);
             let all = services.iter();
