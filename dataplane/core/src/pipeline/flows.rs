@@ -76,7 +76,15 @@ impl FlowTracker {
                 && service
                     .is_ok_and(|it| it.homes.unknown_until().is_some() || it.homes.is_shared())
         };
+        // A removed service has no server for a datagram, so its successor takes the flow.
+        let goes_on = |flow: &Flow| {
+            let service = table.service_of(flow.service());
+            protocol == Protocol::Tcp
+                || now.is_err()
+                || service.is_ok_and(|it| !it.offering.is_empty())
+        };
         former()
+            .filter(goes_on)
             .find(is_known)
             .or_else(|| now.into_iter().chain(former()).find(may_be_unknown))
             .map_or(now, Ok)

@@ -80,6 +80,32 @@ fn an_orphan_of_a_removed_service_goes_on() {
     );
 }
 
+/// A Kubernetes Service that is deleted and applied again has the same VIP and another NodePort.
+#[test]
+fn a_udp_flow_of_a_removed_service_goes_to_the_new_one_at_its_port() {
+    let mut table = table_with(Scheduler::Wrr, &homes(ALL, ALL, 1));
+    table.services[1].homes = Homes::default();
+    let mut rig = Rig::serving(table.clone());
+    let open = |rig: &mut Rig| {
+        assert_eq!(rig.packet(&datagram(1)), Verdict::Held);
+        let service = rig.out.opened[0].0.service;
+        rig.record();
+        rig.forward(&datagram(1));
+        service
+    };
+    assert_eq!(open(&mut rig), DATAGRAMS);
+    let new = VirtualService {
+        id: VirtualServiceId(99),
+        ..table.services[1].clone()
+    };
+    let old = &mut table.services[1];
+    old.former_ports = std::mem::take(&mut old.ports);
+    (old.share, old.offering, old.serving) = Default::default();
+    table.services.push(new);
+    rig.forwarder.install(table, rig.now);
+    assert_eq!(open(&mut rig), VirtualServiceId(99));
+}
+
 #[test]
 fn a_datagram_goes_to_its_old_home_while_that_is_healthy() {
     let mut rig = successor();
