@@ -217,9 +217,16 @@ fn check_pool(
             }
             let is_here = |host: &HostAddr| file.address(host) == Some(address);
             let is_atm = config.atm_pool.atms.iter().any(|atm| is_here(&atm.host));
+            let lines = config.servers.iter().filter(|line| is_here(&line.host));
+            let methods: Vec<_> = lines.map(|line| line.method).collect();
             // Without a line, its atmd would not take the packets, but the checks would pass.
-            if is_atm && !config.servers.iter().any(|line| is_here(&line.host)) {
+            if is_atm && methods.is_empty() {
                 return wrong("which is an ATM without a Server line");
+            }
+            // Its atmd would set the host up anew, and meanwhile drop the operator's VIPs.
+            let needs_setup = server.method != ForwardingMethod::Nat || network.source.is_none();
+            if needs_setup && !methods.is_empty() && !methods.contains(&server.method) {
+                return wrong("whose Server line has another forwarding method");
             }
             if server.method != ForwardingMethod::Nat {
                 continue;

@@ -203,6 +203,20 @@ fn a_part_cannot_reach_beyond_its_block() {
 }
 
 #[test]
+fn a_part_cannot_change_the_method_of_the_operators_server() {
+    let mut state = in_use();
+    let line = "Servers\nServer own 10.1.0.12 direct\nEndServers\n";
+    apply(&mut state, version(&(FILE.to_owned() + line)));
+    let put = |method| Control::ChangePart(Box::new(put_server("x", "10.1.0.12", method)));
+    let by_tunnel = put(ForwardingMethod::Tunnel);
+    assert_refused(&mut state, by_tunnel, "another forwarding method");
+    for method in [ForwardingMethod::Direct, ForwardingMethod::Nat] {
+        let response = apply(&mut state, put(method));
+        assert!(matches!(response, Response::PartChanged(_)), "{response:?}");
+    }
+}
+
+#[test]
 fn a_repeated_change_keeps_the_version() {
     let mut state = in_use();
     let repeated = change(&mut state, put_host("shop", "10.1.0.128,fd00::80"));
