@@ -20,6 +20,10 @@ use crate::server::Resolved;
 use crate::state::{Current, State};
 pub use effective::owner_of;
 
+/// Limit on a part's removed services and servers that still have connections. They share the
+/// 65,535 IDs with the operator's file.
+pub(crate) const REMOVED_MAX: usize = 4096;
+
 /// The objects of all parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Parts {
@@ -201,6 +205,22 @@ impl State {
         }
     }
 
+    /// Fails if `change` puts an object while too many removed ones of its part keep their IDs.
+    fn check_removed(&self, change: &PartChange) -> Result<(), String> {
+        let services = self.services.values().map(|it| (&it.name, it.configured));
+        let servers = self.servers.values().map(|it| (&it.name, it.configured));
+        let is_own = |name| owner_of(name).is_some_and(|(part, _)| part == change.part);
+        let all = services.chain(servers);
+        let removed = all.filter(|(name, configured)| !configured && is_own(name));
+        let puts = change.put_hosts.len() + change.put_pools.len() + change.put_servers.len();
+        if puts > 0 && removed.count() >= REMOVED_MAX {
+            return Err(format!(
+                "{REMOVED_MAX} removed services and servers still have connections; try again later"
+            ));
+        }
+        Ok(())
+    }
+
     /// Returns the part's present version, and the parts after `change` if it alters them.
     fn parts_after(&self, change: &PartChange) -> Result<(u64, Option<Parts>), Refusal> {
         let name = &change.part;
@@ -218,6 +238,7 @@ impl State {
         if (&after.hosts, &after.pools) == (&before.hosts, &before.pools) {
             return Ok((before.version, None));
         }
+        self.check_removed(change).map_err(Refusal::BadPart)?;
         parts.by_name.insert(name.clone(), Arc::new(after));
         let file = Resolved {
             config: &current.file,

@@ -226,3 +226,25 @@ fn another_server_port_makes_another_service() {
     let services: Vec<_> = services.map(|it| (it.server_port, it.configured)).collect();
     assert_eq!(services, [(Some(30_000), false), (Some(31_000), true)]);
 }
+
+#[test]
+fn the_removed_services_of_a_part_cannot_use_up_the_ids() {
+    let mut state = cluster(SERVICES);
+    // Each new port makes new services, and the old ones stay until their homes have settled.
+    let refusal = (1..10).find_map(|round| {
+        let mut hosts: Vec<_> = (0..SERVICES).map(host).collect();
+        for (_, host) in &mut hosts {
+            Arc::make_mut(host).services[0].server_port = Some(round);
+        }
+        let change = PartChange {
+            part: state.parts.by_name.keys().next()?.clone(),
+            ..put(hosts)
+        };
+        state.change_part(&change).err().or_else(|| {
+            state.update_homes();
+            None
+        })
+    });
+    assert!(refusal.unwrap().to_string().contains("removed services"));
+    assert_eq!(state.services().len(), 4 * usize::from(SERVICES));
+}
