@@ -258,6 +258,8 @@ class Services(unittest.TestCase):
         for pod in 1, 2:
             self.api.apply(*slices(wanted, [pod]))
             self.wait_for_pods(address, {f"pod{pod}"}, timeout=0.9)
+            # A node without a pod is no fault.
+            wait("no problem", lambda: self.lab.atmctl("atm1", "status", "--check"))
         self.assertEqual(self.version(), version)
 
     def test_deletion_frees_the_address(self):

@@ -252,6 +252,7 @@ fn virtual_host(number: u16) -> v1::PartVirtualHost {
             kind: "http".to_owned(),
             port: (CHECK_PORT + own_check).into(),
             path: "/name".to_owned(),
+            selective: own_check != 0,
         }),
         ..Default::default()
     };

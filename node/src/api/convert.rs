@@ -291,9 +291,13 @@ fn virtual_service(
     servers_up: usize,
 ) -> v1::VirtualServiceStatus {
     let settings = state.settings(id);
-    let configured = state
-        .server_group(id)
-        .map_or(0, |group| group.weights.len());
+    let configured = state.server_group(id).map_or(0, |group| {
+        let is_selected = |it: &&(ServerId, u16)| !state.is_unselected(it.0, &group.name);
+        match group.is_selective {
+            true => group.weights.iter().filter(is_selected).count(),
+            false => group.weights.len(),
+        }
+    });
     let own = loads.range((id, ServerId(0))..=(id, ServerId(u16::MAX)));
     let (connections, idle_connections) = sum(own);
     let only_server = match accepting {
@@ -389,6 +393,12 @@ pub(super) fn servers(
                 continue;
             }
             let (connections, idle_connections) = (usage.load.live.into(), usage.load.idle.into());
+            // Such a server is listed like a removed one: only while it has connections.
+            let is_unselected = state.is_unselected(*id, name);
+            if is_unselected && (connections, idle_connections) == (0, 0) {
+                continue;
+            }
+            let checked = if is_unselected { HOST } else { name };
             let place = *places.entry(name).or_insert(services.len());
             if let Some(known) = services.get_mut(place) {
                 known.connections += connections;
@@ -410,11 +420,11 @@ pub(super) fn servers(
                 role: role.into(),
                 traffic: None,
                 name: name.to_owned(),
-                healthy: state.is_healthy(*id, name),
+                healthy: state.is_healthy(*id, checked),
                 weight: set_weight.unwrap_or(configured).into(),
                 connections,
                 idle_connections,
-                down: finding(state, health, *id, name),
+                down: finding(state, health, *id, checked),
                 admin_state: admin_state(state, &entry.name, name),
                 mode: mode.as_str().into(),
                 weight_configured: configured.into(),

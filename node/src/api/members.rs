@@ -91,11 +91,12 @@ fn members<'s>(
     let used = own.filter(|(_, load)| load.live > 0 || load.idle > 0);
     weights.extend(used.map(|((_, server), _)| (*server, None)));
     weights.extend(state.fallback(id).map(|server| (server, Some(1))));
+    let service = state.offered_as(id);
     let offered = state.offered(id).into_iter();
+    let offered = offered.filter(|(server, _)| !state.is_unselected(*server, service));
     weights.extend(offered.map(|(server, weight)| (server, Some(weight))));
     let healthy = BTreeSet::from_iter(state.healthy_servers(id));
     let accepting = BTreeSet::from_iter(convert::accepting(state, id));
-    let service = state.offered_as(id);
     weights.into_iter().filter_map(move |(server, configured)| {
         let name = state.servers().get(&server)?.name.as_str();
         if !is_wanted(name) {

@@ -24,6 +24,8 @@ pub struct PooledService {
     /// The name under which the pool offers and checks the service, such as
     /// `nodes:http:10256/healthz`.
     pub offered_as: String,
+    /// Set if only the servers that have the service pass the check, so that a failure is no fault.
+    pub is_selective: bool,
 }
 
 /// The servers that pooled services use.
@@ -50,6 +52,7 @@ impl PooledService {
             pool: pool.to_owned(),
             server_port,
             service,
+            is_selective: false,
         }
     }
 

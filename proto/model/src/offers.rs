@@ -41,6 +41,8 @@ pub struct ServerGroup {
     pub(crate) is_checked_at_vips: bool,
     /// True if the services are [`conf::PooledService`]s.
     pub(crate) is_pooled: bool,
+    /// True if the check of each of the services is selective.
+    pub is_selective: bool,
 }
 
 /// The position of a virtual service's settings in the configuration.
@@ -131,7 +133,14 @@ impl Offers {
             let fallback = fallback.and_then(|name| ids.get(name).copied());
             let all: BTreeSet<ServerId> = weights.iter().map(|it| it.0).chain(fallback).collect();
             let entries = members.iter().filter_map(|id| services.get(id));
+            let is_selective = members.iter().all(|id| match offers.settings.get(id) {
+                Some(Settings::Pooled { host, service }) => {
+                    config.virtual_hosts[*host].services[*service].is_selective
+                }
+                Some(Settings::Named(_)) | None => false,
+            });
             offers.add_group(ServerGroup {
+                is_selective,
                 name: key.name.to_owned(),
                 weights,
                 fallback,
@@ -260,16 +269,27 @@ impl Offers {
         positions.map(|at| &self.groups[*at])
     }
 
+    /// Returns the groups in which a server offers a service.
+    fn groups_named(&self, server: ServerId, service: &str) -> impl Iterator<Item = &ServerGroup> {
+        let positions = self.of_server(server).map_or(&[][..], |it| &it.groups);
+        let first = positions.partition_point(|at| self.groups[*at].name.as_str() < service);
+        let groups = positions[first..].iter().map(|at| &self.groups[*at]);
+        groups.take_while(move |group| group.name == service)
+    }
+
+    /// Returns true if the server's check of a service only tells whether it has that service.
+    pub(crate) fn is_selective(&self, server: ServerId, service: &str) -> bool {
+        let mut groups = self.groups_named(server, service).peekable();
+        groups.peek().is_some() && groups.all(|group| group.is_selective)
+    }
+
     /// Returns the VIPs at which a server offers a service, sorted.
     pub(crate) fn vips(
         &self,
         server: ServerId,
         service: &str,
     ) -> impl ExactSizeIterator<Item = IpAddr> {
-        let positions = self.of_server(server).map_or(&[][..], |it| &it.groups);
-        let first = positions.partition_point(|at| self.groups[*at].name.as_str() < service);
-        let groups = positions[first..].iter().map(|at| &self.groups[*at]);
-        let groups = groups.take_while(|group| group.name == service);
+        let groups = self.groups_named(server, service);
         BTreeSet::from_iter(groups.flat_map(|group| &group.vips).copied()).into_iter()
     }
 

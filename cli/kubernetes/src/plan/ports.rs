@@ -43,6 +43,7 @@ pub(super) fn translate(
         kind: "http".to_owned(),
         port: local_port.map_or(context.settings.node_check_port.into(), i32::unsigned_abs),
         path: "/healthz".to_owned(),
+        selective: local_port.is_some(),
     };
     let mut services = Vec::new();
     for port in spec.ports.iter().flatten() {

@@ -100,8 +100,11 @@ fn check_from(check: v1::PartCheck) -> Result<PartCheck, String> {
         (false, true) => None,
         (false, false) => return Err("only an http check has a path".to_owned()),
     };
-    let port = optional_port(check.port)?;
-    Ok(PartCheck { port, http_path })
+    Ok(PartCheck {
+        port: optional_port(check.port)?,
+        http_path,
+        is_selective: check.selective,
+    })
 }
 
 fn pool_from(pool: v1::PartPool) -> Result<Arc<PartPool>, String> {
@@ -182,6 +185,7 @@ fn service_to(service: &PartService) -> v1::PartService {
                 .to_owned(),
             port: check.port.unwrap_or(0).into(),
             path: check.http_path.clone().unwrap_or_default(),
+            selective: check.is_selective,
         }),
     }
 }
@@ -217,7 +221,7 @@ mod tests {
                 "services": [{
                     "name": "http", "protocol": "tcp", "port": 80, "pool": "p", "server_port": 8080,
                     "scheduler": "wlc", "sticky_seconds": 9, "allow": ["10.0.0.0/8", "fd00::7"],
-                    "check": { "kind": "http", "port": 81, "path": "/ok" },
+                    "check": { "kind": "http", "port": 81, "path": "/ok", "selective": true },
                 }],
             }],
             "put_pools": [{

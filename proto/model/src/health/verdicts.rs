@@ -79,6 +79,11 @@ impl State {
         !self.fails(server, HOST) && !self.fails(server, service)
     }
 
+    /// Returns true if the server fails a selective check, and so does not have that service now.
+    pub fn is_unselected(&self, server: ServerId, service: &str) -> bool {
+        self.offers.is_selective(server, service) && self.fails(server, service)
+    }
+
     /// Returns true if `service` fails its checks at every checked address. Pass [`HOST`] to query
     /// the server itself.
     pub(crate) fn fails(&self, server: ServerId, service: &str) -> bool {
@@ -306,7 +311,9 @@ impl State {
             }
             _ => reason.clone(),
         };
-        self.health.events.add(at_ms, kind, check_target, text);
+        if !self.offers.is_selective(server, &service) {
+            self.health.events.add(at_ms, kind, check_target, text);
+        }
         if !healthy {
             let since_ms = at_ms;
             self.health

@@ -96,7 +96,10 @@ fn virtual_host(file: &Config, block: &conf::Part, name: &str, host: &PartHost) 
     let devices = devices.filter_map(|vip| Some((*vip, block.range_of(*vip)?.device.clone()?)));
     let services = host.services.iter().map(|own| {
         let pool = format!("{}/{}", block.name, own.pool);
-        PooledService::new(service(&name, own), &pool, own.server_port)
+        PooledService {
+            is_selective: own.check.as_ref().is_some_and(|check| check.is_selective),
+            ..PooledService::new(service(&name, own), &pool, own.server_port)
+        }
     });
     VirtualHost {
         is_floating: false,

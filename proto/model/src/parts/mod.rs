@@ -81,6 +81,8 @@ pub struct PartCheck {
     pub port: Option<u16>,
     /// The path to GET. Without one, the check only connects.
     pub http_path: Option<String>,
+    /// Set if only the servers that have the service pass, so that a failure is no fault.
+    pub is_selective: bool,
 }
 
 /// The servers of a pool, by name.

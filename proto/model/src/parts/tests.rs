@@ -57,6 +57,7 @@ fn put_host(name: &str, vips: &str) -> PartChange {
         check: Some(PartCheck {
             port: Some(10256),
             http_path: Some("/healthz".to_owned()),
+            is_selective: true,
         }),
     };
     let host = PartHost {

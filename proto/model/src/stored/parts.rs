@@ -133,6 +133,7 @@ impl Stored for PartService {
             check: self.check.as_ref().map(|check| store::PartCheck {
                 port: check.port.map(Into::into),
                 http_path: check.http_path.clone(),
+                is_selective: check.is_selective,
             }),
         }
     }
@@ -140,8 +141,11 @@ impl Stored for PartService {
     fn from_form(form: store::PartService) -> Result<Self, MalformedRecord> {
         let port = |port: Option<u32>| port.map(|port| narrow(port, "port")).transpose();
         let check = form.check.map(|check| {
-            let http_path = check.http_path;
-            port(check.port).map(|port| PartCheck { port, http_path })
+            port(check.port).map(|port| PartCheck {
+                port,
+                http_path: check.http_path,
+                is_selective: check.is_selective,
+            })
         });
         Ok(Self {
             name: form.name,

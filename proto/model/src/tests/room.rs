@@ -48,6 +48,7 @@ fn host(number: u16) -> (String, Arc<PartHost>) {
         check: Some(PartCheck {
             port: Some(if number % 1000 == 999 { number } else { 10_256 }),
             http_path: Some("/healthz".to_owned()),
+            is_selective: false,
         }),
     };
     let host = PartHost {

@@ -42,7 +42,7 @@ fn ports_and_options_become_services() {
             "name": format!("{protocol}-53"), "protocol": protocol, "port": 53, "pool": "nodes",
             "server_port": server_port, "scheduler": "", "sticky_seconds": 60,
             "allow": ["10.0.0.1/32", "192.0.2.0/24"],
-            "check": {"kind": "http", "port": 32000, "path": "/healthz"},
+            "check": {"kind": "http", "port": 32000, "path": "/healthz", "selective": true},
         })
     };
     assert_eq!(
