@@ -170,7 +170,8 @@ impl Offers {
         }
     }
 
-    /// Finds the settings of each service, and returns the configured ones by their group.
+    /// Finds the settings of each configured service, and returns them by their group. The removed
+    /// ones are left out, because they come and go while the configuration stays.
     fn add_services<'a>(
         &mut self,
         config: &'a Config,
@@ -183,7 +184,7 @@ impl Offers {
             hosts.entry(host.host.to_string()).or_default().push(at);
         }
         let mut members = BTreeMap::<_, Vec<_>>::new();
-        for (id, entry) in services {
+        for (id, entry) in services.iter().filter(|(_, entry)| entry.configured) {
             let named = positions.get(entry.name.as_str());
             self.settings
                 .extend(named.map(|at| (*id, Settings::Named(*at))));
@@ -202,7 +203,7 @@ impl Offers {
                 Some(several) => several.iter().find(has_service).or(several.last()),
                 None => None,
             };
-            let Some(&host) = host.filter(|_| entry.configured) else {
+            let Some(&host) = host else {
                 continue;
             };
             let own = &config.virtual_hosts[host];
@@ -329,7 +330,11 @@ impl State {
     /// with its name, if there still is one.
     pub fn settings(&self, service: VirtualServiceId) -> Option<&Service> {
         let config = &self.current()?.config;
-        match *self.offers.settings.get(&service)? {
+        let Some(settings) = self.offers.settings.get(&service) else {
+            let name = &self.services.get(&service)?.name;
+            return config.services.iter().find(|it| it.name == *name);
+        };
+        match *settings {
             Settings::Named(at) => config.services.get(at),
             Settings::Pooled { host, service } => {
                 let pooled = config.virtual_hosts.get(host)?.services.get(service);
