@@ -159,8 +159,9 @@ fn check_part(name: &str, part: &PartState, file: Resolved<'_>) -> Checked {
         (part.server_count(), "servers", servers_max, "NumServers"),
         (networks, "allowed networks", NETWORKS_MAX, "the limit"),
     ] {
+        // A text without the count stays the same, so a program can tell a repeated refusal.
         require(count <= limit, || {
-            format!("there are {count} {what}, and {setting} is {limit}")
+            format!("there are too many {what}: {setting} is {limit}")
         })?;
     }
     check_hosts(block, part)?;
