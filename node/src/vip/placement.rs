@@ -14,6 +14,7 @@ use model::health::EventKind;
 use model::ids::Epoch;
 use model::placement::{Candidate, Placement, PoolOrder, Reason, Report};
 use model::state::State;
+use openraft::async_runtime::WatchReceiver;
 use proto::peer::v1;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -80,7 +81,9 @@ pub(crate) async fn run(node: Arc<Node>) {
 
 /// Lets this stopping ATM's addresses and traffic move to the others, and gives up its lease.
 pub(crate) async fn leave(node: &Node) {
-    if !node.read(State::has_node_leases) {
+    // After Raft has failed, this ATM would never see its addresses move or its lease close.
+    let has_raft = node.raft.metrics().borrow_watched().running_state.is_ok();
+    if !has_raft || !node.read(State::has_node_leases) {
         return;
     }
     if node.is_forwarding() && !await_vacated(node, &node.local.name).await {
