@@ -4,6 +4,7 @@
 //! Except for damaged files, the daemons must run with
 //! [`crate::injectors::Injectors::for_disk_faults`], or injection fails.
 
+use std::fs;
 use std::time::Duration;
 
 use rand::prelude::*;
@@ -11,10 +12,10 @@ use rand_pcg::Pcg64;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::ClusterError;
+use crate::cluster::{ClusterError, wait_until};
 use crate::injectors::{Class, Disk, Effect, Mode, disk_page};
 
-use crate::lab::ATMD;
+use crate::lab::{ATMD, Condition, Lab};
 
 use super::damage::Damage;
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
@@ -116,7 +117,13 @@ impl Inject for DiskFault {
             ) {
                 // The daemon may exit. Other faults must not restart it while the disk is still
                 // bad.
-                undo.push(move |nemesis| bring_up(nemesis, &name, ATMD, id));
+                let before = fatal_errors(nemesis.lab(), host)?;
+                undo.push(move |nemesis| {
+                    if fatal_errors(nemesis.lab(), &name)? > before {
+                        await_exit(nemesis.lab(), &name)?;
+                    }
+                    bring_up(nemesis, &name, ATMD, id)
+                });
                 keep_down(nemesis, host, id);
             }
             if let Self::Full { left_kib } = self {
@@ -135,6 +142,22 @@ impl Inject for DiskFault {
         }
         Ok(())
     }
+}
+
+/// Counts the times that the daemon on `host` has decided to exit with an error.
+fn fatal_errors(lab: &Lab, host: &str) -> Result<usize, ClusterError> {
+    let log = fs::read(lab.host(host)?.log(ATMD)).unwrap_or_default();
+    Ok(String::from_utf8_lossy(&log).matches("fatal error").count())
+}
+
+/// Waits for a daemon that has failed. It runs on while its routes drain.
+fn await_exit(lab: &Lab, host: &str) -> Result<(), ClusterError> {
+    wait_until("the exit of atmd", Duration::from_secs(15), || {
+        match lab.condition(host, ATMD) {
+            Ok(Condition::Running) => Err(format!("it still runs on {host}")),
+            Ok(Condition::Dead | Condition::Stopped) | Err(_) => Ok(()),
+        }
+    })
 }
 
 fn fill(nemesis: &Nemesis<'_>, host: &str, left: u64, undo: &mut Undo) -> Result<(), ClusterError> {
