@@ -255,6 +255,10 @@ impl Access {
                 if is_allowed {
                     return Ok(None);
                 }
+                // Right after a start, this ATM may not know the members yet.
+                if is_relayed && who.role == Role::Peer && is_stale() {
+                    return Err(self.not_caught_up());
+                }
                 let why = format!("{who} at {address} may not do that: it takes the role {needed}");
                 return Err(Status::permission_denied(self.refuse(*address, why)));
             }
