@@ -50,8 +50,11 @@ pub(super) async fn apply_config(
         | ClusterFileError::Local { .. } => Status::failed_precondition(error.to_string()),
     })?;
     check_ipv4(node, &file)?;
-    node.read(|state| state.check_parts(file.resolved()))
-        .map_err(|refusal| refusal_status(Outcome::Refused(refusal)))?;
+    node.read(|state| {
+        state.check_parts(file.resolved())?;
+        state.check_part_agents(file.resolved())
+    })
+    .map_err(|refusal| refusal_status(Outcome::Refused(refusal)))?;
     let mut warnings: Vec<_> = found.iter().map(convert::warning).collect();
     if Timing::from_pool(&file.config.atm_pool) != node.timing {
         let message =

@@ -184,6 +184,19 @@ impl State {
         rules::check_all(&self.parts, file).map_err(Refusal::PartInUse)
     }
 
+    /// Fails if a new version of the file drops the `Server` line from which a part's server gets
+    /// its VIPs. This only guards the operator's requests, so that a revert still always succeeds.
+    pub fn check_part_agents(&self, file: Resolved<'_>) -> Result<(), Refusal> {
+        let Some(current) = &self.current else {
+            return Ok(());
+        };
+        let before = Resolved {
+            config: &current.file,
+            hosts: &current.hosts,
+        };
+        rules::check_agents(&self.parts, before, file).map_err(Refusal::PartInUse)
+    }
+
     pub(crate) fn change_part(&mut self, change: &PartChange) -> Result<Response, Refusal> {
         let (version, next) = self.parts_after(change)?;
         let (Some(parts), Some(current)) = (next, &self.current) else {

@@ -132,6 +132,26 @@ pub(super) fn check_all(parts: &Parts, file: Resolved<'_>) -> Checked {
     check_totals(parts, file)
 }
 
+/// Checks that each `tunnel` or `direct` server with a line in `before` also has one in `after`.
+/// Its checks go to its own address, so they would pass although it has lost the VIPs.
+pub(super) fn check_agents(parts: &Parts, before: Resolved<'_>, after: Resolved<'_>) -> Checked {
+    let [before, after] = [before, after].map(|file| {
+        let lines = file.config.servers.iter();
+        BTreeSet::from_iter(lines.filter_map(|line| file.address(&line.host)))
+    });
+    let dropped = &before - &after;
+    for (part, objects) in &parts.by_name {
+        for (name, server) in objects.pools.values().flat_map(|pool| pool.iter()) {
+            let loses_line = server.addresses.iter().any(|it| dropped.contains(it));
+            require(
+                server.method == ForwardingMethod::Nat || !loses_line,
+                || format!("in part {part}, server {name} needs its Server line to get the VIPs"),
+            )?;
+        }
+    }
+    Ok(())
+}
+
 /// Checks the parts against a file, given that only the part `name` has changed.
 pub(super) fn check_change(parts: &Parts, name: &str, file: Resolved<'_>) -> Checked {
     let part = parts.by_name.get(name);

@@ -218,6 +218,25 @@ fn a_part_cannot_change_the_method_of_the_operators_server() {
 }
 
 #[test]
+fn a_request_cannot_drop_the_line_that_gives_a_server_its_vips() {
+    let mut state = in_use();
+    let without = state.current().unwrap().clone();
+    let without = Resolved {
+        config: &without.file,
+        hosts: &without.hosts,
+    };
+    let line = "Servers\nServer own 10.1.0.12 direct\nEndServers\n";
+    apply(&mut state, version(&(FILE.to_owned() + line)));
+    for (method, is_refused) in [
+        (ForwardingMethod::Direct, true),
+        (ForwardingMethod::Nat, false),
+    ] {
+        change(&mut state, put_server("x", "10.1.0.12", method));
+        assert_eq!(state.check_part_agents(without).is_err(), is_refused);
+    }
+}
+
+#[test]
 fn a_repeated_change_keeps_the_version() {
     let mut state = in_use();
     let repeated = change(&mut state, put_host("shop", "10.1.0.128,fd00::80"));
