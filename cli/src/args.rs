@@ -223,7 +223,7 @@ pub(crate) enum WaitCondition {
 /// The `--comment` option of commands that change the cluster.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Comment {
-    /// The reason for the change, recorded in the event log
+    /// The reason for the change, which is recorded with it
     #[arg(long = "comment", value_name = "TEXT")]
     text: Option<String>,
 }

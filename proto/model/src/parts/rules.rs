@@ -206,7 +206,7 @@ fn check_hosts(block: &conf::Part, part: &PartState) -> Checked {
         }
         for PartService { pool, persist, .. } in &host.services {
             require(part.pools.contains_key(pool), || {
-                format!("virtual host {name} uses the pool {pool}, which does not exist")
+                format!("virtual host {name} uses the pool {pool}, which the part would not have")
             })?;
             require(persist.is_none() || block.active == Active::One, || {
                 format!("virtual host {name} has a sticky service, which active=all rules out")

@@ -188,7 +188,7 @@ fn a_part_cannot_reach_beyond_its_block() {
                 delete_pools,
                 ..nothing()
             },
-            "does not exist",
+            "would not have",
         ),
         (
             PartChange {
