@@ -209,7 +209,7 @@ fn report(
     }
 }
 
-/// It names the part, so that the controllers of several parts can share a cluster.
+/// The name has the part in it, so the controllers of several parts can share a cluster.
 fn finalizer(part: &Part) -> String {
     format!("{PREFIX}{}", part.name)
 }
