@@ -222,6 +222,8 @@ pub(crate) struct Pool {
     pub(crate) out: Rc<Cell<Option<usize>>>,
     /// Whether an ATM is alone. It reports the version that it uses, which the group may not have.
     pub(crate) may_be_stale: Rc<Cell<bool>>,
+    /// Whether the faults have ended.
+    pub(crate) is_healed: Rc<Cell<bool>>,
 }
 
 impl Pool {
@@ -280,11 +282,13 @@ pub(crate) fn text(pool: &Pool, value: u64) -> String {
         // Two ATMs would get the default gateway.
         text.push_str("  TieBreaker none\n");
     }
-    // Each new version changes the preferences, so the addresses keep moving.
+    // Each new version changes the preferences, so the addresses keep moving. That ends with the
+    // faults, because a connection at its home is recorded only after a second on one ATM.
+    let round = if pool.is_healed.get() { 0 } else { value / 4 };
     let prefer = |shift: u64| {
         let is_meant = |atm: &usize| ![pool.out.get(), pool.witness()].contains(&Some(*atm));
         let atms: Vec<usize> = (0..pool.atms).filter(is_meant).collect();
-        let turn = usize::try_from(value / 4 + shift).unwrap_or(0);
+        let turn = usize::try_from(round + shift).unwrap_or(0);
         format!(" prefer={}", atm(atms[turn % atms.len()]))
     };
     let (options, floating) = match pool.cluster {

@@ -282,6 +282,7 @@ impl<'a> World<'a> {
             has_witness: has_witness && count > 2,
             out: Rc::default(),
             may_be_stale: Rc::default(),
+            is_healed: Rc::default(),
         };
         let mut atms = Vec::new();
         for index in 0..count {
@@ -409,6 +410,7 @@ impl<'a> World<'a> {
             }
             if self.now_ms == healed_at {
                 self.heal();
+                self.pool.is_healed.set(true);
                 answered_at_heal = self.history.borrow().len();
             }
             if self.now_ms >= healed_at + HEALING_MS.0 && self.now_ms.is_multiple_of(100) {
