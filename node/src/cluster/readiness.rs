@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use model::planted::{self, Bug};
 use proto::peer::v1::TrackedCheck;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -156,6 +157,12 @@ impl Readiness {
 
     /// Marks a requirement as unmet for the given reason, or as met if `why` is `None`.
     pub(crate) fn set_fault(&self, need: Need, why: Option<String>) {
+        if planted::is(Bug::FaultNeverCleared)
+            && why.is_none()
+            && matches!(need, Need::Link | Need::Disk | Need::Tracked)
+        {
+            return;
+        }
         let mut state = self.lock();
         let before = match &why {
             Some(why) => state.faults.insert(need, why.clone()),

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use model::planted::{self, Bug};
 use model::preemption::{self, Preemption};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::MissedTickBehavior;
@@ -70,12 +71,22 @@ impl SelfCheck {
                     Ok(()) = tracked.changed() => {}
                 }
                 if let Some((_, why)) = self.node.local.readiness.failure()
+                    && !planted::is(Bug::FaultKeepsRole)
                     && self.node.is_active()
                     && let Some(to) = self.fit_successors().await.into_iter().next()
                     // The fault may have ended while the others were asked.
                     && self.node.local.readiness.failure().is_some()
                 {
                     self.switchover(to, &why).await;
+                    tokio::time::sleep(PAUSE).await;
+                }
+                if planted::is(Bug::SwitchoverForPeerFault)
+                    && self.node.is_active()
+                    && let fit = self.fit_successors().await
+                    && fit.len() < self.node.peers.now().len()
+                    && let Some(to) = fit.into_iter().next()
+                {
+                    self.switchover(to, "another ATM is unfit").await;
                     tokio::time::sleep(PAUSE).await;
                 }
             }

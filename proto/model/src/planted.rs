@@ -1,6 +1,6 @@
 //! Deliberate bugs for mutation tests.
 //!
-//! A safety test is only useful if it fails when the property is broken. Each [`Bug`] disables one
+//! A test is only useful if it fails when the property is broken. Each [`Bug`] disables one
 //! rule of the design, and `make bugs` checks that a test detects it.
 //!
 //! Without the cargo feature `planted`, [`is`] is a constant `false` and the bugs are compiled out.
@@ -118,10 +118,20 @@ pub enum Bug {
     SharedSettleEarly,
     /// An ATM forwards by a record without becoming one of its users.
     ForwardWithoutJoin,
+    /// The active ATM keeps its role although its self-check fails and another ATM is fit.
+    FaultKeepsRole,
+    /// The active ATM switches over whenever another ATM is unfit or does not reply.
+    SwitchoverForPeerFault,
+    /// The status is OK whatever problems there are.
+    StatusAlwaysOk,
+    /// A fault of a link, the disk or a tracked check is still reported after it has ended.
+    FaultNeverCleared,
+    /// The status does not count an unreachable ATM as a problem.
+    UnreachableIgnored,
 }
 
 impl Bug {
-    pub const ALL: [Self; 51] = [
+    pub const ALL: [Self; 56] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -173,6 +183,11 @@ impl Bug {
         Self::WishUnfenced,
         Self::SharedSettleEarly,
         Self::ForwardWithoutJoin,
+        Self::FaultKeepsRole,
+        Self::SwitchoverForPeerFault,
+        Self::StatusAlwaysOk,
+        Self::FaultNeverCleared,
+        Self::UnreachableIgnored,
     ];
 
     /// Returns the name that `--bug` and the environment variable `ATM_PLANTED` accept.
@@ -230,6 +245,11 @@ impl Bug {
             Self::WishUnfenced => "wish-unfenced",
             Self::SharedSettleEarly => "shared-settle-early",
             Self::ForwardWithoutJoin => "forward-without-join",
+            Self::FaultKeepsRole => "fault-keeps-role",
+            Self::SwitchoverForPeerFault => "switchover-for-peer-fault",
+            Self::StatusAlwaysOk => "status-always-ok",
+            Self::FaultNeverCleared => "fault-never-cleared",
+            Self::UnreachableIgnored => "unreachable-ignored",
         }
     }
 }

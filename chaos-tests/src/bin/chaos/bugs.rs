@@ -107,7 +107,12 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::AnyUserCloses
         | Bug::WishUnfenced
         | Bug::SharedSettleEarly
-        | Bug::ForwardWithoutJoin => return None,
+        | Bug::ForwardWithoutJoin
+        | Bug::FaultKeepsRole
+        | Bug::SwitchoverForPeerFault
+        | Bug::StatusAlwaysOk
+        | Bug::FaultNeverCleared
+        | Bug::UnreachableIgnored => return None,
         Bug::LogNotSynced => (3, "power"),
         Bug::NoTieBreaker
         | Bug::RenewalAfterLapse

@@ -11,6 +11,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use model::planted::{self, Bug};
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::problem::Kind;
@@ -58,6 +59,11 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
         }
     }
     let mut problems: Vec<Problem> = problems.0.into_values().collect();
+    problems.retain(|problem| {
+        let is_unreachable = problem.kind() == Kind::AtmUnreachable;
+        !(planted::is(Bug::StatusAlwaysOk)
+            || is_unreachable && planted::is(Bug::UnreachableIgnored))
+    });
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.level()));
     let worst = problems.iter().map(Problem::level).max();
     Assessment {
