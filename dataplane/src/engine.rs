@@ -10,7 +10,7 @@ mod homes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ use crate::port::{self, PortKind, ReceiveCounters, Receiver, ResolvedInterface};
 use crate::stats::{Count, Stats};
 use crate::trace::{TraceError, TraceSender, Traces};
 use crate::tx_queue::TxQueue;
-use crate::wake;
+use crate::wake::{self, Waker};
 pub(crate) use homes::Reports;
 
 /// Limits the requests per batch, so that a busy node cannot delay frames.
@@ -146,7 +146,7 @@ pub(crate) struct Engine {
     /// A snapshot of the connection table that is still being installed. Further requests wait
     /// until the installation is complete.
     pub(crate) replacement: Option<Replacement>,
-    pub(crate) waker: Arc<OwnedFd>,
+    pub(crate) waker: Arc<Waker>,
     pub(crate) stats: Arc<Stats>,
     pub(crate) traces: Traces,
     /// Publishes the frames that concern the tie-breaker, at most once per batch.
@@ -361,9 +361,7 @@ impl Engine {
     fn probe_links(&mut self, now: Instant) {
         for (iface, port) in (0..).map(IfaceId).zip(&mut self.ports) {
             let (at, dropped_before) = port.probed;
-            // An external port has no real network that would reply to a probe.
-            if now < at + PROBE_INTERVAL || port.receiver.as_ref().and_then(Receiver::fd).is_none()
-            {
+            if now < at + PROBE_INTERVAL || !port.has_neighbours() {
                 continue;
             }
             let dropped = port.counters(0).missed.kernel_dropped;
@@ -398,22 +396,19 @@ impl Engine {
 
     /// Returns whether [`wait`](Self::wait) would return at once even without a frame.
     pub(crate) fn is_due(&self) -> bool {
-        let due = self.forwarder.poll_timeout();
-        wake::drain(&self.waker)
-            || self.has_control()
-            || due.is_some_and(|due| due <= self.clock.now())
+        wake::drain(&self.waker) || self.has_control() || self.next_timer().is_zero()
     }
 
     fn has_control(&self) -> bool {
         self.replacement.is_some() || !self.control.is_empty()
     }
 
-    /// Sleeps until a frame or a report arrives, the waker fires, or a timer is due.
-    fn wait(&mut self) {
+    /// Returns the time until the next timer, at most [`WAIT_MAX`].
+    pub(crate) fn next_timer(&self) -> Duration {
         let closed = self.ports.iter().filter(|port| port.receiver.is_none());
         let opening = closed.map(|port| port.opener.next).min();
-        let open = self.ports.iter().filter(|port| port.receiver.is_some());
-        let probe = open.map(|port| port.probed.0 + PROBE_INTERVAL).min();
+        let probed = self.ports.iter().filter(|port| port.has_neighbours());
+        let probe = probed.map(|port| port.probed.0 + PROBE_INTERVAL).min();
         let due = [
             self.forwarder.poll_timeout(),
             opening,
@@ -424,8 +419,12 @@ impl Engine {
         ];
         let due = due.into_iter().flatten().min();
         let now = self.clock.now();
-        let timeout = due.map_or(WAIT_MAX, |due| due.saturating_since(now).min(WAIT_MAX));
-        let timeout = timespec(timeout);
+        due.map_or(WAIT_MAX, |due| due.saturating_since(now).min(WAIT_MAX))
+    }
+
+    /// Sleeps until a frame or a report arrives, the waker fires, or a timer is due.
+    fn wait(&mut self) {
+        let timeout = timespec(self.next_timer());
         if let Some(kernel) = self.offload.fast_path() {
             kernel.request_wake_up(self.reports.due.is_none());
         }
@@ -670,6 +669,10 @@ enum Reopen {
 }
 
 impl OpenPort {
+    fn has_neighbours(&self) -> bool {
+        self.receiver.as_ref().is_some_and(Receiver::has_neighbours)
+    }
+
     fn counters(&mut self, sent: u64) -> IfaceCounters {
         let now = self.receiver.as_mut().map(Receiver::counters);
         IfaceCounters {

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use dataplane_core::{
     DatagramKey, Forwarder, ForwardingTable, HashSeed, Heard, Hop, IfaceId, Interface, Limits,
@@ -33,7 +33,7 @@ use crate::port::{self, InterfaceError, Port, PortKind};
 use crate::stats::Stats;
 use crate::trace::{self, Trace, TraceError, TraceFilter, Traces};
 use crate::tx_queue::TxQueue;
-use crate::wake;
+use crate::wake::{self, Waker};
 
 /// The capacity of the request queue. The engine handles up to 64 requests per batch, so a full
 /// queue is a few milliseconds of work. The node waits while the queue is full.
@@ -117,7 +117,7 @@ pub struct Handle {
 
 #[derive(Debug)]
 struct HandleState {
-    waker: Arc<OwnedFd>,
+    waker: Arc<Waker>,
     stats: Arc<Stats>,
     interfaces: Vec<Interface>,
     offload: Arc<KernelOffload>,
@@ -210,6 +210,17 @@ impl Stepper {
     /// Returns whether a request or a timer is pending. The caller must check its ports for frames.
     pub fn is_due(&self) -> bool {
         self.arrived.is_some() || self.engine.is_due()
+    }
+
+    /// Returns the time until the next timer is due.
+    pub fn next_timer(&self) -> Duration {
+        self.engine.next_timer()
+    }
+
+    /// Completes at the next request or change of the lease, and sometimes earlier. Cancel-safe.
+    pub fn woken(&self) -> impl Future<Output = ()> + Send + use<> {
+        let waker = Arc::clone(&self.engine.waker);
+        async move { waker.task.notified().await }
     }
 
     /// Starts a batch with the frames that have arrived. Later frames wait for the next batch.

@@ -3,7 +3,6 @@
 //!
 //! Invariant: a reader never sees a deadline paired with the wrong epoch. Readers never block.
 
-use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -12,6 +11,8 @@ use dataplane_core::Lease;
 use model::Instant;
 use model::ids::Epoch;
 use tokio::sync::watch;
+
+use crate::wake::{self, Waker};
 
 /// The deadline that means "no lease".
 const NONE: u64 = 0;
@@ -47,7 +48,7 @@ pub struct LeaseCell {
     /// Serializes writers, and records whether the current epoch was revoked.
     writer: Mutex<IsRevoked>,
     /// Wakes the engine, so that a newly active ATM announces its VIPs at once.
-    waker: OnceLock<Arc<OwnedFd>>,
+    waker: OnceLock<Arc<Waker>>,
     /// The egress gate, which gets a copy of every deadline.
     gate: OnceLock<Arc<Kernel>>,
     changes: watch::Sender<()>,
@@ -175,14 +176,14 @@ impl LeaseCell {
 
     /// Registers the eventfd that wakes the engine after a grant. Returns `false` if another engine
     /// is already registered.
-    pub(crate) fn attach(&self, waker: Arc<OwnedFd>) -> bool {
+    pub(crate) fn attach(&self, waker: Arc<Waker>) -> bool {
         self.waker.set(waker).is_ok()
     }
 
     fn wake(&self) {
         self.changes.send_replace(());
         if let Some(waker) = self.waker.get() {
-            crate::wake::notify(waker);
+            wake::notify(waker);
         }
     }
 }

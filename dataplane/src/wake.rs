@@ -1,25 +1,40 @@
-//! The eventfd that wakes the engine.
+//! Wakes the engine, whether it is a thread or a task.
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::{Result, read, write};
+use tokio::sync::Notify;
 
-pub(crate) fn waker() -> Result<Arc<OwnedFd>> {
-    Ok(Arc::new(eventfd(
-        0,
-        EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK,
-    )?))
+/// An eventfd for an engine thread to poll, and its counterpart for a task that steps an engine.
+#[derive(Debug)]
+pub(crate) struct Waker {
+    fd: OwnedFd,
+    pub(crate) task: Notify,
+}
+
+impl AsFd for Waker {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+}
+
+pub(crate) fn waker() -> Result<Arc<Waker>> {
+    Ok(Arc::new(Waker {
+        fd: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
+        task: Notify::new(),
+    }))
 }
 
 /// Wakes the engine from its current or next sleep. Write errors are ignored, because they mean
 /// that a wake-up is already pending.
-pub(crate) fn notify(waker: &impl AsFd) {
+pub(crate) fn notify(waker: &Waker) {
     let _full = write(waker, &1_u64.to_ne_bytes());
+    waker.task.notify_one();
 }
 
-/// Clears pending wake-ups, and returns whether there were any.
-pub(crate) fn drain(waker: &impl AsFd) -> bool {
+/// Clears the eventfd, and returns whether a wake-up was pending.
+pub(crate) fn drain(waker: &Waker) -> bool {
     read(waker, &mut [0_u8; 8]).is_ok()
 }

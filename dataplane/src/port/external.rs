@@ -14,6 +14,11 @@ pub trait Port: Send + Sync {
     fn receive(&self) -> Option<(Vec<u8>, Duration)>;
 
     fn send(&self, frame: &[u8]);
+
+    /// Returns whether other hosts reply to ARP on this port. Only then does the engine probe them.
+    fn has_neighbours(&self) -> bool {
+        false
+    }
 }
 
 pub(crate) struct ExternalReceiver {
@@ -32,6 +37,10 @@ pub(crate) fn open(port: &Arc<dyn Port>) -> (ExternalReceiver, ExternalSender) {
 }
 
 impl ExternalReceiver {
+    pub(crate) fn has_neighbours(&self) -> bool {
+        self.port.has_neighbours()
+    }
+
     pub(crate) fn fill(&mut self) -> usize {
         self.batch.clear();
         let arrived = std::iter::from_fn(|| self.port.receive());

@@ -183,6 +183,14 @@ impl Receiver {
         }
     }
 
+    /// Returns whether the port is on a network whose hosts would reply to a probe.
+    pub(crate) fn has_neighbours(&self) -> bool {
+        match self {
+            Self::Ring(_) | Self::Pnet(_) => true,
+            Self::External(port) => port.has_neighbours(),
+        }
+    }
+
     /// Returns the descriptor to poll for input, or `None` for an external port. If polling reports
     /// an error, fetch it with [`pending_error`].
     pub(crate) fn fd(&self) -> Option<BorrowedFd<'_>> {

@@ -6,7 +6,6 @@
 
 mod filter;
 
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -17,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
 pub use self::filter::TraceFilter;
-use crate::wake;
+use crate::wake::{self, Waker};
 
 /// The maximum number of concurrent traces. Each trace adds a filter check for every frame.
 pub const TRACES_MAX: usize = 4;
@@ -98,12 +97,12 @@ pub struct Trace {
     /// The next decision, held back until the reader has been told about the lost decisions before
     /// it.
     next: Option<Decision>,
-    waker: Arc<OwnedFd>,
+    waker: Arc<Waker>,
 }
 
 /// Creates the engine's side and the reader's side of a trace. `waker` is the eventfd that wakes
 /// the engine.
-pub(crate) fn new(filter: TraceFilter, waker: Arc<OwnedFd>) -> (TraceSender, Trace) {
+pub(crate) fn new(filter: TraceFilter, waker: Arc<Waker>) -> (TraceSender, Trace) {
     let (sender, receiver) = mpsc::channel(DECISIONS_MAX);
     let missed = Arc::new(AtomicU64::new(0));
     let new = TraceSender {
