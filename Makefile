@@ -25,6 +25,10 @@ CONTROLLER_CARGO = cd cli/kubernetes && CARGO_TARGET_DIR=$(CONTROLLER_DIR) cargo
 KUBERNETES_VERSION = 1.34.3
 ETCD_VERSION = 3.4.16
 KUBERNETES_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/kubernetes-$(KUBERNETES_VERSION)
+# Each test's time and each failure's output go here.
+RESULTS = $(or $(CARGO_TARGET_DIR),target)/test-results
+# The benchmarks have targets of their own. They enable no further feature of any dependency.
+CRATES = --workspace --exclude bench
 SEED ?= 1
 SEEDS ?= 100
 
@@ -33,7 +37,8 @@ SEEDS ?= 100
   ipvs-fixtures lint mail-packages peers planted proxy release-api routing rpm rpm-tools sim test \
   test-ansible test-capture test-clients test-console test-full test-guest test-import test-monitoring \
   test-notify test-offload-off test-package test-pnet test-setup test-slow tools \
-  kubernetes-image lint-kubernetes test-kubernetes
+  kubernetes-image lint-kubernetes test-kubernetes \
+  build-bench python test-bench test-scripts
 
 # Takes PROGRAM:PACKAGE pairs. As root, installs the packages of the missing programs; otherwise,
 # names them.
@@ -57,55 +62,79 @@ endef
 # Cargo enables other features of the dependencies as soon as it builds a test. Naming the smallest
 # test program here selects those features, so that `make test` reuses all of this build.
 demo: tools mail-packages
-	cargo build --workspace --bin atmd --bin atmctl --bin atm-agent --bin lab --test translate
+	cargo build $(CRATES) --bin atmd --bin atmctl --bin atm-agent --bin lab --test translate
 	$(LAB) demo --dir target/demo $(if $(KEEP),--keep) $(DEMO)
 
 build:
-	cargo build --workspace --lib --bins --tests
+	cargo build $(CRATES) --lib --bins --tests
 
-# Most end-to-end tests wait for heartbeats and timeouts, so several of them share a CPU.
-TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
-CARGO_TEST = RUST_TEST_THREADS=$(TEST_THREADS) .ci/run-tests cargo test --workspace --no-fail-fast
+build-bench:
+	cargo build --workspace --bin bench --test translate
+
+# Takes cargo's options that select test programs, and the options of .ci/run-tests.
+TEST_PROGRAMS = cargo test $(CRATES) --no-run --message-format json-render-diagnostics
+RUN_TESTS = .ci/run-tests --results $(RESULTS) $(if $(RESUME),--resume)
+run_tests = $(TEST_PROGRAMS) $(1) | $(RUN_TESTS) $(if $(TEST_THREADS),--jobs $(TEST_THREADS)) $(2)
 
 # A change must not fail by the luck of a draw. test-capture, a part of test-full, draws new cases.
 check test: export PROPTEST_RNG_SEED ?= 1
 
 # Run this before each commit. It needs no root.
-check:
+check: python
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets -- -D warnings
-	$(CARGO_TEST) --lib --bins --test atmctl --test atmd --test agents --test translate
+	$(call run_tests,--lib --bins --test atmctl --test atmd --test agents --test translate)
 
-# All tests but the slow ones. ONLY=p01 runs those with "p01" in their name.
-test: tools dns ftp mail-packages build
-	$(CARGO_TEST) --tests -- $(ONLY)
+# All tests but the slow ones. ONLY=p01 runs those with "p01" in their name. RENEW=yes records the
+# times by which later runs are scheduled.
+test: tools dns ftp mail-packages python build
+	$(call run_tests,--tests,$(ONLY))
+	$(if $(RENEW),$(if $(ONLY),$(error RENEW needs all tests),cp $(RESULTS)/times .ci/test-times))
 
-# Everything, also after a part has failed. It needs root.
-FULL = test test-slow test-capture test-offload-off test-pnet bugs instructions test-guest acceptance \
-  test-kubernetes
-test-full:
-	@failed=; for part in $(FULL); do $(MAKE) $$part || failed="$$failed $$part"; done; \
-	  [ -z "$$failed" ] || { echo "failed:$$failed"; exit 1; }
+# Everything that has not yet passed for this source tree, also after a part has failed. It needs
+# root. PARTS='bugs matrix' runs only these parts.
+ACCEPTANCE = test-import test-clients test-notify test-console test-monitoring test-package \
+  test-setup test-ansible
+PARTS = test test-scripts test-bench test-capture instructions bugs test-offload-off test-pnet \
+  test-slow matrix test-guest $(ACCEPTANCE) test-kubernetes
+# A variable such as ONLY would let a fraction of a part count as the whole.
+REFUSED = $(sort $(if $(ONLY),ONLY) $(foreach name,$(filter-out PARTS CARGO_%,$(.VARIABLES)), \
+  $(if $(findstring command line,$(origin $(name))),$(name))))
+test-full: python
+	$(if $(REFUSED),$(error test-full runs whole parts; leave out $(REFUSED)))
+	$(call install,git:git)
+	.ci/run-full --results $(or $(CARGO_TARGET_DIR),target)/test-full $(PARTS)
+
+# The tests of the scripts in .ci.
+test-scripts: python
+	$(call install,git:git)
+	python3 .ci/test_scripts.py
+
+# The unit tests of the benchmarks. `translate` is there for the same reason as in `demo`.
+test-bench: CRATES = --workspace
+test-bench: python
+	$(call run_tests,--bin bench --test translate)
 
 # Slow tests load the machine or use short heartbeats, so they run one at a time. Functions named
 # child_* are processes that other tests start.
 test-slow: TEST_THREADS = 1
-test-slow: tools databases dns ftp mail-packages proxy routing build
-	$(CARGO_TEST) --tests -- --ignored --skip child_ $(ONLY)
+test-slow: tools databases dns ftp mail-packages proxy routing python build
+	$(call run_tests,--tests,--ignored $(ONLY))
 
-# tshark checks every frame that the tests of the forwarding core emit.
+# tshark checks every frame that the tests of the forwarding core emit. A test program writes one
+# capture, so cargo runs these tests, in one process.
 test-capture:
 	$(call install,tshark:tshark)
-	ATM_PCAP_DIR=$(CAPTURES) $(CARGO_TEST) --lib
+	ATM_PCAP_DIR=$(CAPTURES) cargo test $(CRATES) --no-fail-fast --lib
 	dataplane/core/judge-capture $(CAPTURES)/dataplane-core.pcapng
 
 # The promises and the forwarding scenarios again, with every packet in user space.
-test-offload-off: tools dns ftp build
-	ATM_OFFLOAD=off $(CARGO_TEST) --test e2e -- promises:: forwarding::
+test-offload-off: tools dns ftp python build
+	export ATM_OFFLOAD=off; $(call run_tests,--test e2e,promises:: forwarding::)
 
 # The promises and the forwarding scenarios again, on the pnet port.
-test-pnet: tools dns ftp build
-	ATM_PORT=pnet $(CARGO_TEST) --test e2e -- promises:: forwarding::
+test-pnet: tools dns ftp python build
+	export ATM_PORT=pnet; $(call run_tests,--test e2e,promises:: forwarding::)
 
 # Runs the daemon on a simulated network, disk and clock, for SEEDS seeds from SEED on.
 sim: build
@@ -189,8 +218,7 @@ test-ansible: tools deb-tools $(if $(ATM_PROGRAMS),,build)
 	/usr/bin/python3 chaos-tests/acceptance/test_ansible.py -v
 
 # Tests that need root and large third-party programs.
-acceptance: test-import test-clients test-notify test-console test-monitoring test-package \
-  test-setup test-ansible
+acceptance: $(ACCEPTANCE)
 
 # The console in Chromium. Screenshots go to target/console.
 test-console: tools routing $(if $(ATM_PROGRAMS),,build)
@@ -270,11 +298,11 @@ bench-engine:
 
 # Measures failover beside keepalived, conntrackd and ucarp. An interrupted run continues where it
 # stopped. BENCH='--trials 5' measures less.
-bench-failover: tools peers build
+bench-failover: tools peers build build-bench
 	$(or $(CARGO_TARGET_DIR),target)/debug/bench failover --write docs $(BENCH)
 
 # Measures lost connections behind ECMP beside nftables, and how long a route outlives its ATM.
-bench-ecmp: tools routing build
+bench-ecmp: tools routing build build-bench
 	$(or $(CARGO_TARGET_DIR),target)/debug/bench ecmp --write docs/FAILOVER.md $(BENCH)
 
 # Records again what Debian's IPVS does with the frames of tests/e2e/forwarding/ipvs.rs.
@@ -290,8 +318,10 @@ GUEST_TESTS ?= dataplane:: foreign_traffic:: interface_kinds:: operations::resta
   the_printed_commands_open_the_kernels_tunnel an_atm_becomes_a_server_as_well
 test-guest: tools mail-packages build
 	$(call install,$(QEMU) exportfs:nfs-kernel-server)
-	e2e=$$(cargo test --workspace --no-run --test e2e 2>&1 | sed -n 's/.*Executable.*(\(.*\))/\1/p' | grep .) && \
-	  chaos-tests/guest/run "modprobe -a nfsd nfsv4; $$e2e --include-ignored --skip child_ --test-threads 1 $(GUEST_TESTS)"
+	mkdir -p $(RESULTS)
+	$(TEST_PROGRAMS) --test e2e >$(RESULTS)/programs.json
+	chaos-tests/guest/run 'modprobe -a nfsd nfsv4; /usr/bin/python3 $(RUN_TESTS) --jobs 1 \
+	  --include-ignored $(GUEST_TESTS) <$(RESULTS)/programs.json' $(RESULTS)
 
 # Injects random faults for ten minutes, then checks the history. TIME=8h SEED=4711 runs others.
 # ROUTED=1 lets all ATMs forward behind a router with ECMP.
@@ -315,6 +345,10 @@ bugs-e2e: tools build planted
 # never replaces atmd.
 planted:
 	cargo build --workspace --bin sim --example atmd-planted --features node/planted,sim/planted
+
+# The test runner is a Python program.
+python:
+	$(call install,python3:python3)
 
 # The lab and the daemon need ip and nft, and the script of `atmctl server setup` needs sysctl.
 # Tests use ethtool to turn off the offloads of a veth.

@@ -1,0 +1,202 @@
+"""Tests the scripts of this directory, with stand-ins for test programs, make targets and Rust."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import unittest
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+DEADLINE_SECONDS = 60
+
+# Speaks libtest's command line. Each test is a shell script in tests/, and is slow by its name.
+TEST_PROGRAM = """#!/bin/sh
+if [ "$1" = --list ]; then
+  shift; slow=
+  [ "${1-}" != --ignored ] || { slow='slow\\|child_'; shift; }
+  ls tests | grep "$slow" | grep "${1-}" | sed 's/$/: test/'
+else
+  echo "$2" >>started
+  . "tests/$2"
+  echo "test result: ok. 1 passed; 0 failed"
+fi
+"""
+# Hangs until the file `go` exists.
+HANG = "echo $$ >pid; mv pid hanging; until [ -e go ]; do sleep 0.02; done"
+
+
+class Scratch(unittest.TestCase):
+    def setUp(self):
+        scratch = tempfile.TemporaryDirectory()
+        self.addCleanup(scratch.cleanup)
+        self.dir = Path(scratch.name).resolve()
+
+    def write(self, name, text):
+        path = self.dir / name
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(text)
+        path.chmod(0o755)
+
+    def start(self, script, *arguments, stdin=subprocess.DEVNULL):
+        # The make that runs these tests must not pass its options on.
+        env = {name: value for name, value in os.environ.items() if not name.startswith("MAKE")}
+        return subprocess.Popen(
+            [sys.executable, HERE / script, "--results", "results", *arguments],
+            cwd=self.dir, env=env, text=True,
+            stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        )
+
+    def finish(self, process, status):
+        output, _ = process.communicate(timeout=DEADLINE_SECONDS)
+        self.assertEqual(process.returncode, status, output)
+        return output
+
+    def wait_until(self, what, condition):
+        deadline = time.monotonic() + DEADLINE_SECONDS
+        while not condition():
+            self.assertLess(time.monotonic(), deadline, what)
+            time.sleep(0.01)
+
+    def interrupt_when_hanging(self, process):
+        hanging = self.dir / "hanging"
+        self.wait_until("a test hangs", hanging.exists)
+        process.send_signal(signal.SIGTERM)
+        output = self.finish(process, 130)
+        self.assertFalse(Path("/proc", hanging.read_text().strip(), "cwd").exists())
+        return output
+
+    def take_started(self):
+        started = self.dir / "started"
+        names = started.read_text().split()
+        started.write_text("")
+        return names
+
+
+class RunTests(Scratch):
+    def run_tests(self, tests, *arguments, times="", built=True):
+        for name, script in tests.items():
+            self.write(f"tests/{name}", script)
+        self.write("program", TEST_PROGRAM)
+        self.write("times", times)
+        artifact = {
+            "reason": "compiler-artifact",
+            "executable": str(self.dir / "program"),
+            "manifest_path": str(self.dir / "Cargo.toml"),
+            "profile": {"test": True},
+            "target": {"name": "unit", "kind": ["lib"]},
+        }
+        messages = [artifact, {"reason": "build-finished", "success": built}]
+        self.write("messages", "\n".join(map(json.dumps, messages)))
+        with open(self.dir / "messages") as stdin:
+            return self.start("run-tests", "--times", "times", *arguments, stdin=stdin)
+
+    def test_totals_count_passes_failures_and_skips(self):
+        tests = {
+            "good": "",
+            "bad": "echo clue; echo \"thread 'bad' panicked at x.rs:1:\"; echo why; exit 101",
+            "lacking": "echo 'skipped: no namespaces' >&2",
+            "slow": "",
+            "child_process": "",
+        }
+        output = self.finish(self.run_tests(tests), 1)
+        self.assertIn("FAILED unit bad\nthread 'bad' panicked at x.rs:1:\nwhy\n", output)
+        self.assertIn("1 skipped here: no namespaces", output)
+        self.assertTrue(output.endswith("total: 2 passed, 1 failed, 2 skipped\n"), output)
+        self.assertIn("clue", (self.dir / re.search("output: (.*)", output)[1]).read_text())
+        self.assertCountEqual(self.take_started(), ["good", "bad", "lacking"])
+        self.finish(self.run_tests({}, "--ignored"), 0)
+        self.assertEqual(self.take_started(), ["slow"])
+        self.finish(self.run_tests({}, "goo"), 0)
+        self.assertEqual(self.take_started(), ["good"])
+
+    def test_a_run_that_proves_nothing_fails(self):
+        self.assertIn("build failed", self.finish(self.run_tests({"good": ""}, built=False), 1))
+        self.assertIn("no test matches typo", self.finish(self.run_tests({}, "typo"), 1))
+        self.assertIn("FAILED unit quits", self.finish(self.run_tests({"quits": "exit 0"}), 1))
+
+    def test_a_test_that_hangs_is_killed(self):
+        output = self.finish(self.run_tests({"hangs": HANG}, "--timeout", "0.1"), 1)
+        self.assertIn("killed after 0.1 s", output)
+
+    def test_the_slowest_test_starts_first(self):
+        tests = {"a": "", "b": "", "c": ""}
+        self.finish(self.run_tests(tests, "--jobs", "1", times="2 1 unit b\n9 1 unit c\n"), 0)
+        self.assertEqual(self.take_started(), ["c", "b", "a"])
+
+    def test_waiting_tests_overlap_and_busy_ones_do_not(self):
+        meet = "touch {}; until [ -e {} ]; do sleep 0.02; done"
+        tests = {"idle1": meet.format(1, 2), "idle2": meet.format(2, 1)}
+        times = "9 0 unit idle1\n9 0 unit idle2\n"
+        self.finish(self.run_tests(tests, "--timeout", "30", times=times), 0)
+        alone = "mkdir lock || exit 1; sleep 0.2; rmdir lock"
+        busy = 0.6 * len(os.sched_getaffinity(0))
+        times = f"1 {busy} unit busy1\n1 {busy} unit busy2\n"
+        self.finish(self.run_tests({"busy1": alone, "busy2": alone}, "busy", times=times), 0)
+
+    def test_a_resumed_run_repeats_only_what_has_not_passed(self):
+        tests = {"a": "echo 'skipped: no root'", "b": "[ -e go ] || exit 1", "c": HANG, "d": ""}
+        self.interrupt_when_hanging(self.run_tests(tests, "--resume", "--jobs", "1"))
+        self.assertEqual(self.take_started(), ["a", "b", "c"])
+        self.write("go", "")
+        output = self.finish(self.run_tests({}, "--resume", "--jobs", "1"), 0)
+        self.assertEqual(self.take_started(), ["b", "c", "d"])
+        self.assertIn("total: 4 passed, 0 failed, 1 skipped", output)
+        self.assertEqual(len(list(self.dir.glob("results/*-unit-b.log"))), 1)
+
+
+class RunFull(Scratch):
+    def setUp(self):
+        super().setUp()
+        subprocess.run(["git", "init", "--quiet", self.dir], check=True)
+        self.write(".gitignore", "results\nstarted\npid\nhanging\ngo\n")
+        recipes = {
+            "good": "echo 'total: 3 passed'; [ $(RESUME) = yes ]",
+            "bad": "[ -e go ] || { echo clue; exit 1; }",
+            "hangs": HANG.replace("$", "$$"),
+            "edits": "echo more >>source",
+        }
+        rules = (f"{name}:\n\t@echo $@ >>started; {recipe}\n" for name, recipe in recipes.items())
+        self.write("Makefile", "".join(rules))
+
+    def read_results(self, output):
+        parts = json.loads(Path(re.search("as JSON: (.*)", output)[1]).read_text())["parts"]
+        return {part["name"]: part["result"] for part in parts}
+
+    def test_a_second_run_continues_the_first(self):
+        parts = ["bad", "good", "hangs"]
+        output = self.interrupt_when_hanging(self.start("run-full", *parts))
+        self.assertEqual(self.take_started(), parts)
+        expected = {"bad": "failed", "good": "passed", "hangs": "interrupted"}
+        self.assertEqual(self.read_results(output), expected)
+        log = Path(re.search(r"bad +failed +\d+:\d\d  (.*)", output)[1])
+        self.write("go", "")
+        output = self.finish(self.start("run-full", *parts), 0)
+        self.assertEqual(self.take_started(), ["bad", "hangs"])
+        self.assertRegex(output, r"good +passed +\d+:\d\d  3 passed")
+        self.assertRegex(output, r"all +3 of 3")
+        self.assertIn("clue", log.read_text())
+
+    def test_a_failed_part_fails_the_run(self):
+        self.finish(self.start("run-full", "bad", "good"), 1)
+
+    def test_a_pass_counts_for_one_tree_only(self):
+        for source, expected in [("1", ["good"]), ("1", []), ("2", ["good"]), ("1", [])]:
+            self.write("source", source)
+            self.finish(self.start("run-full", "good"), 0)
+            self.assertEqual(self.take_started(), expected)
+
+    def test_a_pass_is_forgotten_if_the_tree_changed_meanwhile(self):
+        for _ in range(2):
+            self.write("source", "")
+            output = self.finish(self.start("run-full", "edits", "good"), 0)
+            self.assertIn("the tree had changed", output)
+            self.assertEqual(self.take_started(), ["edits", "good"])
+
+
+if __name__ == "__main__":
+    unittest.main()
