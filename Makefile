@@ -38,7 +38,7 @@ SEEDS ?= 100
   test-ansible test-capture test-clients test-console test-full test-guest test-import test-monitoring \
   test-notify test-offload-off test-package test-pnet test-setup test-slow tools \
   kubernetes-image lint-kubernetes test-kubernetes \
-  build-bench python test-bench test-scripts
+  build-bench linters python rust test-bench test-scripts
 
 # Takes PROGRAM:PACKAGE pairs. As root, installs the packages of the missing programs; otherwise,
 # names them.
@@ -61,14 +61,14 @@ endef
 #
 # Cargo enables other features of the dependencies as soon as it builds a test. Naming the smallest
 # test program here selects those features, so that `make test` reuses all of this build.
-demo: tools mail-packages
+demo: rust tools mail-packages
 	cargo build $(CRATES) --bin atmd --bin atmctl --bin atm-agent --bin lab --test translate
 	$(LAB) demo --dir target/demo $(if $(KEEP),--keep) $(DEMO)
 
-build:
+build: rust
 	cargo build $(CRATES) --lib --bins --tests
 
-build-bench:
+build-bench: rust
 	cargo build --workspace --bin bench --test translate
 
 # Takes cargo's options that select test programs, and the options of .ci/run-tests.
@@ -80,7 +80,7 @@ run_tests = $(TEST_PROGRAMS) $(1) | $(RUN_TESTS) $(if $(TEST_THREADS),--jobs $(T
 check test: export PROPTEST_RNG_SEED ?= 1
 
 # Run this before each commit. It needs no root.
-check: python
+check: linters python
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets -- -D warnings
 	$(call run_tests,--lib --bins --test atmctl --test atmd --test agents --test translate)
@@ -112,7 +112,7 @@ test-scripts: python
 
 # The unit tests of the benchmarks. `translate` is there for the same reason as in `demo`.
 test-bench: CRATES = --workspace
-test-bench: python
+test-bench: rust python
 	$(call run_tests,--bin bench --test translate)
 
 # Slow tests load the machine or use short heartbeats, so they run one at a time. Functions named
@@ -123,7 +123,7 @@ test-slow: tools databases dns ftp mail-packages proxy routing python build
 
 # tshark checks every frame that the tests of the forwarding core emit. A test program writes one
 # capture, so cargo runs these tests, in one process.
-test-capture:
+test-capture: rust
 	$(call install,tshark:tshark)
 	ATM_PCAP_DIR=$(CAPTURES) cargo test $(CRATES) --no-fail-fast --lib
 	dataplane/core/judge-capture $(CAPTURES)/dataplane-core.pcapng
@@ -141,7 +141,7 @@ sim: build
 	$(SIM) run --seed $(SEED) --seeds $(SEEDS)
 
 # Static checks of everything: Rust, its documentation, BPF, the API and the dependencies.
-lint: bpf-check contracts deny
+lint: linters bpf-check contracts deny
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
@@ -162,7 +162,7 @@ clang:
 	$(call install,clang-14:clang-14 llvm-objcopy-14:llvm-14)
 
 # Checks licences and sources of the dependencies, and security advisories if they can be fetched.
-deny:
+deny: rust
 	@test -x $(DENY) || micromamba create -qy -p $(DENY_DIR) -c conda-forge cargo-deny=$(DENY_VERSION) 2>/dev/null || \
 	  cargo install --locked --debug --root $(DENY_DIR) cargo-deny@$(DENY_VERSION)
 	@what="bans licenses sources"; \
@@ -185,11 +185,11 @@ buf:
 
 # Counts the instructions of each forwarding decision, and compares them with the recorded counts.
 # RENEW=yes records them again.
-instructions:
+instructions: rust
 	$(call install,valgrind:valgrind)
 	cargo bench -p dataplane-core --features testing --bench decide -- --instructions $(if $(RENEW),--renew)
 
-deb rpm: %: %-tools
+deb rpm: %: rust %-tools
 	cargo build --release --locked --workspace --bin atmd --bin atmctl --bin atm-agent
 	packaging/build $@ $(or $(CARGO_TARGET_DIR),target)/release $(PACKAGES)
 
@@ -266,12 +266,12 @@ test-kubernetes: lint-kubernetes tools $(if $(ATM_PROGRAMS),,build)
 	PATH="$(KUBERNETES_DIR)/bin:$$PATH" /usr/bin/python3 -m unittest discover -v \
 	  -s chaos-tests/acceptance -p 'test_kubernetes*.py' $(if $(ONLY),-k $(ONLY))
 
-lint-kubernetes:
+lint-kubernetes: linters
 	$(CONTROLLER_CARGO) fmt --check
 	$(CONTROLLER_CARGO) clippy --locked --all-targets -- -D warnings
 
 # The container image of atm-kubernetes, in podman's storage. IMAGE=NAME:TAG names it.
-kubernetes-image:
+kubernetes-image: rust
 	$(call install,podman:podman)
 	$(CONTROLLER_CARGO) build --locked --release
 	packaging/kubernetes/build-image $(CONTROLLER_DIR)/release/atm-kubernetes $(or $(IMAGE),atm-kubernetes)
@@ -287,13 +287,13 @@ fresh:
 
 # Measures a cluster beside routing, nftables, HAProxy and IPVS. BENCH='bulk --rounds 3' measures
 # one part and only prints it. With `--write docs/PERFORMANCE.md`, it replaces that part's section.
-bench: tools clang routing
+bench: rust tools clang routing
 	$(call install,haproxy:haproxy curl:curl ipvsadm:ipvsadm $(QEMU))
 	cargo build --release --workspace --bin atmd --bin atmctl --bin bench --example atmd-loaded
 	$(or $(CARGO_TARGET_DIR),target)/release/bench performance $(or $(BENCH),--write docs/PERFORMANCE.md)
 
 # The time of one forwarding decision. JSON=decide.json also writes the table as JSON.
-bench-engine:
+bench-engine: rust
 	cargo bench -p dataplane-core --features testing --bench decide -- $(if $(JSON),--json $(abspath $(JSON)))
 
 # Measures failover beside keepalived, conntrackd and ucarp. An interrupted run continues where it
@@ -343,8 +343,16 @@ bugs-e2e: tools build planted
 
 # Builds the simulator and the daemon with the planted bugs. The daemon is a cargo example, so it
 # never replaces atmd.
-planted:
+planted: rust
 	cargo build --workspace --bin sim --example atmd-planted --features node/planted,sim/planted
+
+# Installs Rust, or prints the command that does. A dependency has parts in C.
+rust:
+	@.ci/need-rust
+	$(call install,cc:build-essential)
+
+linters: rust
+	$(call install,cargo-fmt:rustfmt-web cargo-clippy:rust-web-clippy)
 
 # The test runner is a Python program.
 python:

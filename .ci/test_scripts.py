@@ -198,5 +198,19 @@ class RunFull(Scratch):
             self.assertEqual(self.take_started(), ["edits", "good"])
 
 
+class NeedRust(Scratch):
+    def need_rust(self, version):
+        for program in ["cargo", "rustc", "rustup"]:
+            self.write(program, f"#!/bin/sh\necho {program} {version}\n")
+        env = {"PATH": f"{self.dir}:{os.environ['PATH']}"}
+        return subprocess.run([HERE / "need-rust"], env=env, capture_output=True, text=True)
+
+    def test_versions_are_compared_as_numbers(self):
+        self.assertEqual(self.need_rust("1.1000.0").returncode, 0)
+        old = self.need_rust("1.63.0")
+        self.assertEqual(old.returncode, 69)
+        self.assertRegex(old.stderr, r"has 1.63.0. Run:\n    rustup toolchain install 1\.\d+ ")
+
+
 if __name__ == "__main__":
     unittest.main()
