@@ -29,7 +29,7 @@ pub use host::realtime::runtime;
 pub use host::{
     BgpStream, Caller, Change, ConnectionInfo, EthernetLink, Host, HostFirewall, HostFloating,
     IfaceView, Keyring, Linux, Listener, LogContents, LogDisk, LogLimits, Pings, Routes,
-    RpcConnection, StaticNetwork, View,
+    RpcConnection, Run, StaticNetwork, View,
 };
 pub use rules::{BadRule, Rule, Rules};
 pub use settings::{DEFAULT_PATH, Settings, SettingsError};

@@ -428,6 +428,7 @@ fn table(scenario: &Scenario, connections_max: usize) -> ForwardingTable {
         servers: servers.collect(),
         connections_max,
         connection_timeout: Duration::from_secs(3600),
+        longest_silence: None,
         send_arp_delay: Duration::from_secs(20),
         roles: None,
     }

@@ -437,7 +437,7 @@ impl Startup {
             timing,
             is_portless: file.has_witness(&self.shared.name),
             clock: host.clock(),
-            programs: Programs::new(&self.shared.settings),
+            programs: Programs::on_host(Arc::clone(host), &self.shared.settings),
             stop: self.stop.clone(),
         };
         Ok((Arc::new(node), pause))

@@ -473,6 +473,7 @@ impl Dataplane {
         let named = self.named_ifaces(&last.state, &mut inputs.unknown_interfaces);
         table.vip_ifaces.extend(named);
         table.atms.extend(&own);
+        table.longest_silence = self.host.longest_silence();
         let ifaces: BTreeMap<IpAddr, IfaceId> = table.vip_ifaces.iter().copied().collect();
         // A VIP keeps its interface if its network disappears briefly.
         let before: BTreeMap<IpAddr, IfaceId> = inputs.announced.drain(..).collect();

@@ -34,6 +34,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agents::program::{self, ProgramExit};
 use dataplane::network::{Network, default_routers};
 use dataplane::{
     Clock, EngineConfig, FirewallSpec, FloatingReport, FloatingSpec, Handle, LeaseCell, MacAddr,
@@ -58,7 +59,8 @@ pub(crate) use keyring::{KeyringError, NO_KEYS};
 pub use linux::Linux;
 pub use log_disk::{Change, LogContents, LogDisk};
 pub(crate) use processes::ProcessState;
-pub(crate) use programs::{Programs, Run};
+pub(crate) use programs::Programs;
+pub use programs::Run;
 pub use routing::{IfaceView, View};
 pub use static_network::StaticNetwork;
 
@@ -182,6 +184,21 @@ pub trait Host: Send + Sync {
 
     /// Returns a replacement for ICMP echo requests, on a host without raw sockets.
     fn pings(&self) -> Option<Pings> {
+        None
+    }
+
+    /// Runs a program of the configuration, which atmd.toml allows. Dropping the future kills it.
+    fn run_program(&self, run: Run) -> BoxFuture<'static, ProgramExit> {
+        Box::pin(async move {
+            program::run_with(Path::new(&run.path), &run.rights, run.call, &run.limits).await
+        })
+    }
+
+    /// Returns a replacement for the hours for which a connection may be silent, so that a short
+    /// simulation sees the homes settle after a crash. See [`ForwardingTable::longest_silence`].
+    ///
+    /// [`ForwardingTable::longest_silence`]: dataplane_core::ForwardingTable::longest_silence
+    fn longest_silence(&self) -> Option<Duration> {
         None
     }
 

@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use agents::Login;
-use agents::program::{self, Call, Privileges, ProgramExit, ProgramLimits};
+use agents::program::{Call, Privileges, ProgramExit, ProgramLimits};
 use conf::{Config, Program, TrackedCheck, is_built_in_program};
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 
-use super::helper;
 use super::processes::{self, ProcessState};
+use super::{Host, Linux, helper};
 use crate::settings::Settings;
 
 /// The limit on a program's arguments, in bytes. It is well above what `args=` allows.
@@ -27,16 +27,17 @@ const INPUT_BYTES_MAX: usize = 65_536;
 
 /// One run of a program that the configuration names.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Run {
-    pub(crate) path: String,
-    pub(crate) rights: Privileges,
-    pub(crate) call: Call,
-    pub(crate) limits: ProgramLimits,
+pub struct Run {
+    pub path: String,
+    pub rights: Privileges,
+    pub call: Call,
+    pub limits: ProgramLimits,
 }
 
 /// Runs the programs and reads the login files that the configuration names.
 #[derive(Clone)]
 pub(crate) struct Programs {
+    host: Arc<dyn Host>,
     programs: Arc<[PathBuf]>,
     logins: Arc<[PathBuf]>,
     /// False if every program runs as the daemon's own user, and so can read its keys.
@@ -44,8 +45,14 @@ pub(crate) struct Programs {
 }
 
 impl Programs {
+    /// Returns the programs of this machine.
     pub(crate) fn new(settings: &Settings) -> Self {
+        Self::on_host(Arc::new(Linux), settings)
+    }
+
+    pub(crate) fn on_host(host: Arc<dyn Host>, settings: &Settings) -> Self {
         Self {
+            host,
             programs: settings.programs.as_slice().into(),
             logins: settings.logins.as_slice().into(),
             can_change_user: geteuid().is_root() || helper::connection().is_some(),
@@ -58,9 +65,7 @@ impl Programs {
             return helper.run(run).await;
         }
         match self.rights_for(&run) {
-            Ok(rights) => {
-                program::run_with(Path::new(&run.path), &rights, run.call, &run.limits).await
-            }
+            Ok(rights) => self.host.run_program(Run { rights, ..run }).await,
             Err(why) => ProgramExit::NotStarted(refused(why)),
         }
     }

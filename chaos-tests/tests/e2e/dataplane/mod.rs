@@ -202,6 +202,7 @@ fn table(method: ForwardingMethod) -> ForwardingTable {
         }],
         connections_max: 10_000,
         connection_timeout: Duration::from_secs(30),
+        longest_silence: None,
         send_arp_delay: Duration::from_secs(20),
         roles: None,
     }

@@ -172,6 +172,7 @@ impl ForwardingTable {
             servers,
             connections_max: pool.num_connections as usize,
             connection_timeout: pool.connection_timeout,
+            longest_silence: None,
             send_arp_delay: pool.send_arp_delay,
         }
     }

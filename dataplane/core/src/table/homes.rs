@@ -119,7 +119,7 @@ impl ServiceHomes {
             longest_silence: if is_removed {
                 connection_timeout
             } else {
-                connection_timeout.max(idle_max(service.protocol))
+                connection_timeout.max(table.longest_silence.unwrap_or(idle_max(service.protocol)))
             },
             activity,
             settling: old

@@ -121,6 +121,9 @@ pub struct ForwardingTable {
     /// The idle time for which an established connection is guaranteed to be kept
     /// (`ConnectionTimeout`).
     pub connection_timeout: Duration,
+    /// The time for which the homes wait for a silent connection, unless `connection_timeout` is
+    /// longer. `None` is the protocol's limit: 2 h 4 min for TCP, and 5 min for UDP.
+    pub longest_silence: Option<Duration>,
     /// The interval of gratuitous ARP and neighbour advertisements after the initial burst
     /// (`SendArpDelay`).
     pub send_arp_delay: Duration,

@@ -177,6 +177,7 @@ fn table() -> ForwardingTable {
         ],
         connections_max: 100,
         connection_timeout: TIMEOUT,
+        longest_silence: None,
         send_arp_delay: Duration::from_secs(20),
         roles: None,
     }
