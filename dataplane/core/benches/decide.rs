@@ -409,6 +409,7 @@ fn table(scenario: &Scenario, connections_max: usize) -> ForwardingTable {
             protocol: Protocol::Tcp,
             ports: PORT.into(),
             former_ports: Default::default(),
+            former_allow: Vec::new(),
             server_port: None,
             outbound: false,
             per_packet: false,

@@ -8,6 +8,7 @@
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 pub mod address_groups;
+mod allow;
 pub mod bgp;
 pub mod blocks;
 mod changes;

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::Prefix;
+use crate::allow::intersect;
 use crate::blocks::{BLOCKS_MAX, Block};
 use crate::command::{Command, Control, Refusal, Response};
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
@@ -110,7 +111,7 @@ impl Merger {
             epoch,
             version: self.version,
             servers: self.servers.differing(&state.servers, &group.servers),
-            services: self.services.differing(&state.services, &group.services),
+            services: self.differing_services(state, group),
             homes: self.homes(state, group),
             homes_version: state.homes.last_version,
             judged: judged.filter(|it| group.pending().contains(it)).collect(),
@@ -229,6 +230,22 @@ impl Merger {
         (keys.chain(gone).collect(), clients.collect())
     }
 
+    /// Returns the services for a [`Merge`]. The group may lack any of their ports, so each carries
+    /// the `allow=` of all.
+    fn differing_services(
+        &self,
+        fork: &State,
+        group: &State,
+    ) -> BTreeMap<VirtualServiceId, ServiceEntry> {
+        let mut services = self.services.differing(&fork.services, &group.services);
+        for (id, entry) in &mut services {
+            if let Some(own) = self.services.in_fork(*id) {
+                entry.former_allow = fork.allowed_on(own, &entry.ports.with(&entry.former_ports));
+            }
+        }
+        services
+    }
+
     /// Looks up a connection in the fork. The key and the result have the group's IDs.
     fn record(&self, fork: &State, key: ConnectionKey) -> Option<(Binding, Users)> {
         let service = self.services.in_fork(key.service)?;
@@ -340,9 +357,13 @@ impl State {
         }
         for (id, mut entry) in merge.services {
             entry.retire();
-            let had = entry.ports.with(&entry.former_ports);
+            let (had, allowed) = (entry.removed_ports(), entry.former_allow.clone());
             let known = Arc::make_mut(&mut self.services).entry(id).or_insert(entry);
-            known.former_ports = known.former_ports.with(&had).without(&known.ports);
+            let former_ports = known.former_ports.with(&had).without(&known.ports);
+            if former_ports != known.former_ports {
+                known.former_allow = intersect(&known.former_allow, &allowed);
+            }
+            known.former_ports = former_ports;
         }
         for target in merge.judged.iter().chain(merge.outages.keys()) {
             self.health.pending.remove(target);

@@ -209,6 +209,9 @@ pub struct ServiceEntry {
     pub ports: Ports,
     /// Ports that were removed from the service but may still have live connections.
     pub former_ports: Ports,
+    /// The clients that were allowed on all [removed ports](Self::removed_ports), at most
+    /// [`conf::ALLOWED_NETWORKS_MAX`] networks. Empty allows all.
+    pub former_allow: Vec<Prefix>,
     /// The port on which `nat` servers without a `port=` listen, if it is not the service's.
     pub server_port: Option<u16>,
     /// The service's name in the configuration.
@@ -224,6 +227,15 @@ impl ServiceEntry {
     /// outside host is recorded as the client.
     pub const fn is_outbound(&self) -> bool {
         self.virtual_host.is_empty()
+    }
+
+    /// Returns the ports that the configuration no longer gives to this service.
+    pub fn removed_ports(&self) -> Ports {
+        if self.configured {
+            self.former_ports.clone()
+        } else {
+            self.ports.with(&self.former_ports)
+        }
     }
 
     /// Returns true if `port` is a current or former port of the service.
@@ -549,9 +561,12 @@ impl State {
                 in_use.contains(&id)
             })?
         };
-        let services = renumber(&self.services, wanted_services(&current), |id| {
+        let mut services = renumber(&self.services, wanted_services(&current), |id| {
             self.is_service_in_use(id)
         })?;
+        for (id, entry) in &mut services {
+            entry.former_allow = self.allowed_on(*id, &entry.removed_ports());
+        }
         let offers = Arc::new(Offers::new(&current.config, &servers, &services));
         let kept = servers.keys().copied();
         let kept: BTreeSet<ServerId> = kept

@@ -175,6 +175,7 @@ fn table(method: ForwardingMethod) -> ForwardingTable {
             protocol: Protocol::Tcp,
             ports: PORT.into(),
             former_ports: Default::default(),
+            former_allow: Vec::new(),
             server_port: None,
             outbound: false,
             per_packet: false,

@@ -162,7 +162,9 @@ impl Forwarder {
     #[inline(never)]
     pub(super) fn check_allowed(&self, flow: Flow, is_syn: bool) -> Result<(), DropReason> {
         let service = self.routing.table.service_of(flow.service())?;
-        if service.allow.is_empty() || service.allow.contains(flow.client()) {
+        let lists = [&service.allow, &service.former_allow];
+        let [is_allowed, was_allowed] = lists.map(|it| it.is_empty() || it.contains(flow.client()));
+        if is_allowed && (was_allowed || service.ports.contains(flow.vip_port())) {
             return Ok(());
         }
         let continues = !is_syn && !service.per_packet;

@@ -40,17 +40,18 @@ impl ForwardingTable {
                 silent_vips.insert(entry.vip);
             }
             let settings = state.settings(id);
-            let (ports, former_ports) = if entry.configured {
-                (entry.ports.clone(), entry.former_ports.clone())
-            } else {
-                (Ports::default(), entry.ports.with(&entry.former_ports))
+            // The settings of a removed service are at best those of another with its name.
+            let (ports, allow) = match settings {
+                _ if !entry.configured => (Ports::default(), Vec::new()),
+                Some(service) => (entry.ports.clone(), service.allow.clone()),
+                None => (entry.ports.clone(), Vec::new()),
             };
             services.push(VirtualService {
                 id,
                 vip: entry.vip,
                 protocol: entry.protocol,
                 ports,
-                former_ports,
+                former_ports: entry.removed_ports(),
                 server_port: entry.server_port,
                 outbound: entry.is_outbound(),
                 per_packet: settings.is_some_and(|service| service.per_packet),
@@ -62,7 +63,8 @@ impl ForwardingTable {
                     .unwrap_or_default(),
                 silent: silent_host || settings.is_some_and(|service| service.silent),
                 max_per_client: settings.and_then(|service| service.max_per_client),
-                allow: settings.map_or_else(Vec::new, |service| service.allow.clone()),
+                allow,
+                former_allow: entry.former_allow.clone(),
                 slow_start: settings.and_then(|service| service.slow_start),
                 passive_checks: entry.protocol == Protocol::Tcp
                     && settings.is_some_and(|service| service.passive_checks),

@@ -264,6 +264,8 @@ pub struct VirtualService {
     pub max_per_client: Option<u32>,
     /// The clients that may open connections (`allow=`). Empty allows all.
     pub allow: Vec<Prefix>,
+    /// A further limit on the clients of `former_ports`. Empty allows all.
+    pub former_allow: Vec<Prefix>,
     /// The time in which a server that returns to `share` reaches its full weight, if any.
     pub slow_start: Option<Duration>,
     /// Set if servers are ejected when handshakes do not complete. Only TCP has handshakes.

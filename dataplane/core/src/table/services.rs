@@ -101,6 +101,8 @@ pub(crate) struct CompiledService {
     pub(crate) max_per_client: Option<u32>,
     /// The clients that may open connections. Empty allows all.
     pub(crate) allow: NetworkSet,
+    /// A further limit on the clients of ports that are not in `ports`. Empty allows all.
+    pub(crate) former_allow: NetworkSet,
     pub(super) picker: Picker,
     pub(crate) homes: ServiceHomes,
     pub(super) slow_start: SlowStart,
@@ -204,6 +206,7 @@ impl ServiceTable {
                         || (service.outbound && table.silent_vips.contains(&service.vip)),
                     max_per_client: service.max_per_client,
                     allow: NetworkSet::new(service.allow.clone()),
+                    former_allow: NetworkSet::new(service.former_allow.clone()),
                     picker,
                     homes: ServiceHomes::new(
                         service,
@@ -283,7 +286,9 @@ impl ServiceTable {
         Self {
             reply_sources: ReplySources::new(&table),
             has_shared: services.iter().any(|service| service.homes.is_shared()),
-            restricts_clients: services.iter().any(|service| !service.allow.is_empty()),
+            restricts_clients: services
+                .iter()
+                .any(|it| !it.allow.is_empty() || !it.former_allow.is_empty()),
             mixed: with_services.filter(|vip| floating.contains(vip)).collect(),
             floating,
             applied_index: table.applied_index,

@@ -371,6 +371,7 @@ fn service((id, entry): (&VirtualServiceId, &ServiceEntry)) -> store::Service {
         protocol: entry.protocol.to_number(),
         ports: port_ranges(&entry.ports),
         former_ports: port_ranges(&entry.former_ports),
+        former_allow: forms(&entry.former_allow),
         server_port: entry.server_port.map(u32::from),
         name: entry.name.clone(),
         virtual_host: entry.virtual_host.clone(),
@@ -384,6 +385,7 @@ fn service_from(form: store::Service) -> Result<(VirtualServiceId, ServiceEntry)
         protocol: Named::from_number(form.protocol)?,
         ports: ports(form.ports)?,
         former_ports: ports(form.former_ports)?,
+        former_allow: from_forms(form.former_allow)?,
         server_port: form
             .server_port
             .map(|port| narrow(port, "server_port"))

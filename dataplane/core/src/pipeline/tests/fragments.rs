@@ -24,6 +24,7 @@ fn rig() -> Rig {
             protocol: Protocol::Udp,
             ports: Ports::from(port),
             former_ports: Default::default(),
+            former_allow: Vec::new(),
             server_port: None,
             outbound: false,
             per_packet: false,

@@ -32,6 +32,7 @@ pub(super) fn table6() -> ForwardingTable {
         protocol,
         ports: Ports::from(port),
         former_ports: Default::default(),
+        former_allow: Vec::new(),
         server_port: None,
         outbound: false,
         per_packet: false,

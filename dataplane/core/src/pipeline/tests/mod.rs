@@ -121,6 +121,7 @@ fn table() -> ForwardingTable {
         protocol: Protocol::Tcp,
         ports: Ports::from(port),
         former_ports: Default::default(),
+        former_allow: Vec::new(),
         server_port: None,
         outbound: false,
         per_packet: false,

@@ -26,6 +26,7 @@ fn table() -> ForwardingTable {
             protocol,
             ports: Ports::from_iter([1024..=5_299, 5_301..=65_535]),
             former_ports: Default::default(),
+            former_allow: Vec::new(),
             server_port: None,
             outbound: true,
             per_packet: false,

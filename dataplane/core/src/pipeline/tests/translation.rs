@@ -299,6 +299,7 @@ fn ipv6_by_nat() {
         protocol: Protocol::Tcp,
         ports: 80.into(),
         former_ports: Default::default(),
+        former_allow: Vec::new(),
         server_port: None,
         outbound: false,
         per_packet: false,

@@ -47,6 +47,41 @@ fn a_shared_address_admits_only_the_allowed_clients() {
 }
 
 #[test]
+fn removed_services_and_ports_still_admit_only_the_allowed_clients() {
+    const RESTRICTED: &str = "auto allow=198.51.100.0/24";
+    let open = configuration("auto", [1, 1, 0]);
+    let port = format!("tcp:{QUORUM} ");
+    let without_service = open.replace(&port, "tcp:9 ");
+    let without_vip = open.replace(&format!("Host {VIP}\n"), "Host 10.1.0.102\n");
+    let two_ports =
+        configuration(RESTRICTED, [1, 1, 0]).replace(&port, &format!("tcp:9,{QUORUM} "));
+    for versions in [
+        vec![&without_service],
+        vec![&without_vip],
+        vec![&two_ports, &without_service],
+        vec![&two_ports, &without_service, &without_vip],
+    ] {
+        let mut cluster = Cluster::new(RESTRICTED);
+        for &text in &versions {
+            cluster.control(Control::apply_text(text, BTreeMap::new(), None, "atm").unwrap());
+            cluster.run();
+        }
+        let refused = Verdict::Drop(DropReason::ClientNotAllowed);
+        assert_eq!(
+            cluster.receive(1, &segment(1, ACK)),
+            refused,
+            "{versions:?}"
+        );
+        let allowed = Packet::tcp(([198, 51, 100, 7].into(), 1), (VIP, QUORUM), ACK, b"");
+        let verdict = cluster.receive(1, &allowed);
+        assert!(
+            matches!(verdict, Verdict::Held | Verdict::Transmit),
+            "{verdict:?}"
+        );
+    }
+}
+
+#[test]
 fn in_a_watched_slot_old_connections_stay_and_new_ones_move() {
     let (mut cluster, old) = changed();
     let new = cluster.ports(0, 2)[1];
