@@ -17,6 +17,7 @@ mod journal;
 mod keyring;
 mod linux;
 pub(crate) mod listener;
+pub(crate) mod lock;
 mod log_disk;
 mod processes;
 mod programs;

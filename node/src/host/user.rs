@@ -3,7 +3,7 @@
 
 use std::convert::Infallible;
 use std::ffi::OsString;
-use std::fs::{self, File, TryLockError};
+use std::fs;
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use nix::unistd::User;
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
-use super::{capabilities, helper};
+use super::{capabilities, helper, lock};
 use crate::settings::Settings;
 
 /// The user that the package creates for the daemon.
@@ -161,13 +161,8 @@ fn give_directory(path: &Path, user: &User) -> Result<(), UserError> {
             path.to_owned(),
         ));
     }
-    for lock in LOCKS
-        .iter()
-        .flat_map(|lock| File::open(directory.join(lock)))
-    {
-        if let Err(TryLockError::WouldBlock) = lock.try_lock() {
-            return Err(failed(io::Error::other("another atmd is using it")));
-        }
+    if LOCKS.iter().any(|it| lock::is_in_use(&directory.join(it))) {
+        return Err(failed(io::Error::other("another atmd is using it")));
     }
     give_tree(&directory, user).map_err(failed)
 }
@@ -190,6 +185,7 @@ fn is_roots_alone(found: &fs::Metadata) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
     use std::io::Write as _;
     use std::os::unix::fs::symlink;
 

@@ -24,6 +24,8 @@ use crate::error::CliError;
 
 const DIRECTORY: &str = "/etc/clusterserver";
 const SETTINGS: &str = "/etc/clusterserver/atmd.toml";
+/// The lock of `init` and `join`. Any user who could read it could also hold it (flock(2)).
+const LOCK: &str = "/run/atmctl-setup.lock";
 
 /// The file in the data directory that says whether the ATM is a member, or founds a group.
 const IDENTITY: &str = "identity.toml";
@@ -81,8 +83,10 @@ impl Host {
         }
         // The daemon inherits the mask. A stricter one would keep the group `atm` from its socket.
         umask(Mode::from_raw_mode(0o022));
-        let lock = fs::create_dir_all(DIRECTORY).and_then(|()| File::open(DIRECTORY));
-        let lock = lock.map_err(unwritable(Path::new(DIRECTORY)))?;
+        fs::create_dir_all(DIRECTORY).map_err(unwritable(Path::new(DIRECTORY)))?;
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(false).mode(0o600);
+        let lock = options.open(LOCK).map_err(unwritable(Path::new(LOCK)))?;
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
             let why = "another `atmctl init` or `atmctl join` is running on this host";
             return Err(CliError::Setup(why.to_owned()));

@@ -1,7 +1,7 @@
 //! The data directory. This module records its owner, locks it against other processes, and sets
 //! the files of a former member aside.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -11,6 +11,8 @@ use model::level::{Level, UnknownLevel};
 use prost::bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
+
+use crate::host::lock::{create_private, try_lock};
 
 /// An open data directory, locked by this process until it is dropped.
 #[derive(Debug)]
@@ -472,14 +474,10 @@ fn lock(directory: &Path) -> Result<File, DataDirError> {
         path: path.to_owned(),
         source,
     };
-    fs::create_dir_all(directory).map_err(|source| io_error(directory, source))?;
+    create_private(directory).map_err(|source| io_error(directory, source))?;
     let path = directory.join("lock");
-    let lock = File::create(&path).map_err(|source| io_error(&path, source))?;
-    match lock.try_lock() {
-        Ok(()) => Ok(lock),
-        Err(TryLockError::WouldBlock) => Err(DataDirError::Busy(directory.to_owned())),
-        Err(TryLockError::Error(source)) => Err(io_error(&path, source)),
-    }
+    let lock = try_lock(&path).map_err(|source| io_error(&path, source))?;
+    lock.ok_or_else(|| DataDirError::Busy(directory.to_owned()))
 }
 
 /// Reads `identity.toml`, or returns `None` if it does not exist.

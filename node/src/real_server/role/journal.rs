@@ -10,11 +10,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
 use super::ServerRoleError;
 use super::sysctl::Setting;
+use crate::host::lock::{create_private, try_lock};
 
 /// The changes that must be undone to restore the host.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -118,19 +118,13 @@ impl JournalFile {
     /// lock, because an `nft` child of a killed process may still hold it.
     pub(super) async fn lock(state_dir: &Path) -> Result<Self, ServerRoleError> {
         let path = state_dir.join("server-role.lock");
-        fs::create_dir_all(state_dir).map_err(at(state_dir))?;
-        let lock = File::create(&path).map_err(at(&path))?;
+        create_private(state_dir).map_err(at(state_dir))?;
         for _ in 0..LOCK_TRIES {
-            match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-                Ok(()) => {
-                    return Ok(Self {
-                        path: state_dir.join(NAME),
-                        lock,
-                    });
-                }
-                Err(rustix::io::Errno::WOULDBLOCK) => tokio::time::sleep(LOCK_PAUSE).await,
-                Err(errno) => return Err(at(&path)(errno.into())),
+            if let Some(lock) = try_lock(&path).map_err(at(&path))? {
+                let path = state_dir.join(NAME);
+                return Ok(Self { path, lock });
             }
+            tokio::time::sleep(LOCK_PAUSE).await;
         }
         Err(ServerRoleError::Busy(path))
     }
