@@ -1,7 +1,7 @@
 //! Tries out what an election needs and an idle backup does not use: its connections to the other
 //! backups, and its disk (ADR-0027).
 //!
-//! The results are only reported. They never cause or prevent a failover.
+//! The results never cause a failover, and only [`Survey::take_beacon_senders`] can prevent one.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -37,6 +37,7 @@ struct Results {
     rounds: [Round; 2],
     disk_fault: Option<String>,
     hears_tie_breaker: bool,
+    beacon_senders: Option<Vec<u64>>,
 }
 
 #[derive(Debug, Default)]
@@ -70,6 +71,11 @@ impl Survey {
         self.results().hears_tie_breaker
     }
 
+    /// Returns, once for each round, the node IDs of the members whose tie-breaker answers them.
+    pub(crate) fn take_beacon_senders(&self) -> Option<Vec<u64>> {
+        self.results().beacon_senders.take()
+    }
+
     fn record(&self, round: Round) {
         let [older, newer] = &mut self.results().rounds;
         *older = std::mem::replace(newer, round);
@@ -90,8 +96,10 @@ async fn ask_peers(node: &Node) {
         let applied = node.state_machine.read_at(|_, applied| applied);
         let responses = node.peers.hello(&node.local, HelloPurpose::Query).await;
         let responses = responses.into_iter().filter_map(|(_, reply)| reply.ok());
-        let members = responses.filter(|reply| reply.group == node.group);
-        let reached = members.map(|reply| reply.node).collect();
+        let members: Vec<_> = responses.filter(|it| it.group == node.group).collect();
+        let reached = members.iter().map(|reply| reply.node).collect();
+        let senders = members.iter().filter(|reply| reply.hears_tie_breaker);
+        node.local.survey.results().beacon_senders = Some(senders.map(|it| it.node).collect());
         node.local.survey.record(Round { reached, applied });
         let hears_tie_breaker = node.tie_breaker().is_some_and(|it| it.answers);
         node.local.survey.results().hears_tie_breaker = hears_tie_breaker;

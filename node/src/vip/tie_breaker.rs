@@ -3,6 +3,7 @@
 //!
 //! Invariant: the loop that renews the lease waits for no disk, no firewall and no other ATM.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,7 +17,7 @@ use model::failover::Timeline;
 use model::ids::{Epoch, NodeId};
 use model::state::State;
 use model::tie_breaker::{
-    BEACON_VALIDITY, Change, Observation, Role, Step, Task, TieBreakerRules, next_epoch,
+    BEACON_VALIDITY, Change, Hearing, Observation, Role, Step, Task, TieBreakerRules, next_epoch,
 };
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
@@ -35,6 +36,9 @@ const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
 /// The state is forked if no entry has been applied for this long, although some are waiting. That
 /// happens if either disk of a pair hangs.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The pause after the unheard members could not be saved.
+const SAVE_RETRY: Duration = Duration::from_secs(10);
 
 /// The task that lets this ATM serve without a quorum.
 #[derive(Clone)]
@@ -58,6 +62,8 @@ struct Survey {
     has_link: bool,
     /// True if a router separates this ATM from another, which then cannot hear its beacons.
     is_apart: bool,
+    /// True if this ATM would not hear another that serves (rule 12).
+    is_deaf: bool,
     is_stalled: bool,
 }
 
@@ -89,11 +95,14 @@ impl TieBreakerDriver {
         if self.node.is_portless {
             return;
         }
-        let first = self.survey(Survey::default()).await;
+        let mut hearing = Hearing::new(identity::unheard(&self.data_dir));
+        let (verdicts, to_save) = watch::channel(hearing.unheard().clone());
+        let first = self.survey(Survey::default(), &mut hearing).await;
         let (sender, surveys) = watch::channel(first);
         tokio::select! {
             () = self.node.stop.cancelled() => {}
-            () = self.keep_surveying(sender) => {}
+            () = self.keep_surveying(sender, hearing, verdicts) => {}
+            () = self.keep_saving(to_save) => {}
             () = self.drive(surveys) => {}
         }
     }
@@ -186,6 +195,8 @@ impl TieBreakerDriver {
         Observation {
             tie_breaker: survey.hop.map(|hop| hop.address),
             has_peer: survey.has_peer,
+            is_deaf: survey.is_deaf,
+            can_be_outvoted: self.members().len() > 2,
             has_link: survey.has_link,
             // After a start, only the fork shows whether this ATM is still disabled.
             is_eligible: !(node.local.stops.is_own() || (is_barred && node.has_caught_up())),
@@ -195,6 +206,14 @@ impl TieBreakerDriver {
             is_busy,
             longest_lease,
         }
+    }
+
+    /// Returns the node IDs of all members, sorted.
+    fn members(&self) -> Vec<u64> {
+        let metrics = self.node.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let members = metrics.membership_config.nodes();
+        members.map(|(id, _)| *id).collect()
     }
 
     fn is_log_applied(&self) -> bool {
@@ -210,12 +229,20 @@ impl TieBreakerDriver {
         (applied, metrics.last_log_index)
     }
 
-    async fn keep_surveying(&self, surveys: watch::Sender<Survey>) {
+    async fn keep_surveying(
+        &self,
+        surveys: watch::Sender<Survey>,
+        mut hearing: Hearing,
+        verdicts: watch::Sender<BTreeSet<NodeId>>,
+    ) {
         let mut progress = (None, self.node.clock.now());
         loop {
             tokio::time::sleep(SURVEY_INTERVAL).await;
             let before = *surveys.borrow();
-            let mut survey = self.survey(before).await;
+            let mut survey = self.survey(before, &mut hearing).await;
+            if *verdicts.borrow() != *hearing.unheard() {
+                verdicts.send_replace(hearing.unheard().clone());
+            }
             let ((applied, last), now) = (self.log_positions(), self.node.clock.now());
             if applied >= last || applied != progress.0 {
                 progress = (applied, now);
@@ -232,7 +259,43 @@ impl TieBreakerDriver {
         }
     }
 
-    async fn survey(&self, before: Survey) -> Survey {
+    /// Saves the unheard members, because both ATMs may restart while they cannot reach each other.
+    async fn keep_saving(&self, mut verdicts: watch::Receiver<BTreeSet<NodeId>>) {
+        while verdicts.changed().await.is_ok() {
+            let (directory, members) =
+                (self.data_dir.clone(), verdicts.borrow_and_update().clone());
+            let save = move || identity::save_unheard(&directory, &members);
+            if let Err(error) = host::blocking(&*self.host, save).await.flatten() {
+                warn!(%error, "cannot save which ATMs are not heard");
+                tokio::time::sleep(SAVE_RETRY).await;
+                verdicts.mark_changed();
+            }
+        }
+    }
+
+    /// Adds the latest reports and beacons to `hearing`. Returns true if any beacon has arrived
+    /// since the start.
+    fn listen(&self, hearing: &mut Hearing) -> bool {
+        let (node, members) = (&self.node, self.members());
+        if let Some(senders) = node.local.survey.take_beacon_senders() {
+            let answers = node.tie_breaker().is_some_and(|it| it.answers);
+            let senders = senders.into_iter().map(NodeId);
+            hearing.record_round(senders.filter(|id| answers && *id != node.id));
+        }
+        let (heard, now) = (self.dataplane.engine().heard(), node.clock.now());
+        let beacons = &heard.borrow().beacons;
+        hearing.clear(|id| {
+            // Just after the start, Raft has not published its members yet.
+            let has_left = !members.is_empty() && !members.contains(&id.0);
+            has_left
+                || beacons
+                    .get(&id)
+                    .is_some_and(|(_, at)| now < *at + BEACON_VALIDITY)
+        });
+        beacons.keys().any(|id| *id != node.id)
+    }
+
+    async fn survey(&self, before: Survey, hearing: &mut Hearing) -> Survey {
         let node = &self.node;
         let is_current = node.has_caught_up();
         let read = |state: &State| {
@@ -271,8 +334,12 @@ impl TieBreakerDriver {
             Some(_) | None => None,
         };
         let has_link = self.dataplane.without_link().await.is_empty();
-        // Without BGP, the VIPs already require one Ethernet. Without a link, no route is known.
-        let is_apart = uses_bgp
+        // Without BGP, the ATMs may share an Ethernet across subnets, so a beacon refutes the routes.
+        // An ATM that has not caught up may not know the addresses of the others' interfaces.
+        let has_heard = self.listen(hearing);
+        let goes_by_routes = uses_bgp || (node.local.is_registered() && !has_heard);
+        // Without a link, no route is known.
+        let is_apart = goes_by_routes
             && if has_link {
                 self.is_apart().await
             } else {
@@ -281,7 +348,8 @@ impl TieBreakerDriver {
         Survey {
             is_configured: true,
             is_apart,
-            hop: hop.or(last).filter(|_| !is_apart),
+            is_deaf: is_apart || !hearing.unheard().is_empty(),
+            hop: hop.or(last).filter(|_| !(is_apart && uses_bgp)),
             has_peer: !is_current || self.has_peer(),
             has_link,
             is_stalled: false,
@@ -370,12 +438,7 @@ impl TieBreakerDriver {
         let Some((latest, term)) = found else {
             return Ok(None);
         };
-        let members: Vec<u64> = {
-            let metrics = node.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let members = metrics.membership_config.nodes();
-            members.map(|(id, _)| *id).collect()
-        };
+        let members = self.members();
         let Some(position) = members.iter().position(|id| *id == node.id.0) else {
             return Ok(None);
         };
@@ -450,12 +513,19 @@ impl TieBreakerDriver {
             heard_active: active.map(|(beacon, _)| beacon.node),
         });
         self.node.tie_breaker.send_replace(status);
-        let apart = survey.is_apart.then(|| {
-            "the ATMs share no Ethernet, so none serves without a majority: add a witness, or set \
-             `TieBreaker none`"
-                .to_owned()
+        let deaf = survey.is_deaf.then(|| {
+            let name = &self.node.local.name;
+            let why = if survey.is_apart {
+                "the ATMs share no Ethernet"
+            } else {
+                "the broadcasts of another ATM do not arrive"
+            };
+            format!(
+                "{why}, so {name} does not take over without a majority: add a witness, or let ARP \
+                 broadcasts pass between the ATMs"
+            )
         });
-        self.node.local.note("beacons", apart);
+        self.node.local.note("beacons", deaf);
         // An older claim is that of the ATM that this one replaces.
         let is_current = |at: Instant| now < at + self.node.timing.lease;
         let claim = heard.claim;

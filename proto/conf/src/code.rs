@@ -119,6 +119,8 @@ codes! {
     TwoAtms = "two-atms",
     /// The tie-breaker is the default gateway, and a `Route` line sets the default route.
     TieBreakerRoute = "tie-breaker-route",
+    /// The cluster relies on a tie-breaker, but its ATMs seem to be on different networks.
+    TieBreakerApart = "tie-breaker-apart",
     /// A virtual host that is not floating has a `Route` or `Rule` line.
     NotFloating = "not-floating",
     /// The `NAT` block lacks the `Gateway` that is required by an `Outbound` line or by a `nat`

@@ -7,6 +7,7 @@
 //! Invariant: a lease begins only after a whole lease wait in which the tie-breaker replied and no
 //! other ATM was heard to serve. A reply never extends a lease that has expired.
 
+mod hearing;
 mod requests;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,7 @@ use crate::Instant;
 use crate::ids::{Epoch, NodeId};
 use crate::lease::{LeaseRules, lease_wait};
 use crate::planted::{self, Bug};
+pub use hearing::Hearing;
 use requests::Requests;
 
 /// The interval between requests while nothing depends on them.
@@ -82,6 +84,10 @@ pub struct Observation {
     pub tie_breaker: Option<IpAddr>,
     /// Whether a tie-breaker is configured, and another member could take over by it.
     pub has_peer: bool,
+    /// Whether another member's beacons are known not to arrive (rule 12).
+    pub is_deaf: bool,
+    /// Whether the other members could form a majority without this ATM.
+    pub can_be_outvoted: bool,
     /// Whether all interfaces have a carrier.
     pub has_link: bool,
     /// Whether this ATM may become active.
@@ -343,13 +349,15 @@ impl TieBreakerRules {
     /// Starts and stops the renewals of a lease (rules 2, 3 and 10).
     fn follow_lease(&mut self, lease: &mut LeaseRules, now: Instant) {
         let needs_renewals = self.seen.is_forked || self.renewals_due(lease, now) <= now;
+        // The other ATM of a pair takes over only if it hears this one. A majority does not ask.
+        let is_unsafe = self.seen.is_deaf && self.seen.can_be_outvoted;
         match lease.lone_lease() {
             Some(held) if held.until <= now && !planted::is(Bug::RenewalAfterLapse) => {
                 lease.stop_renewing();
                 self.change = Some(Change::Lapsed);
             }
             Some(_) if !needs_renewals => lease.stop_renewing(),
-            None if needs_renewals && self.seen.tie_breaker.is_some() => {
+            None if needs_renewals && self.seen.tie_breaker.is_some() && !is_unsafe => {
                 if lease.continue_alone(now) {
                     self.requests.hurry();
                 }
@@ -516,7 +524,7 @@ impl TieBreakerRules {
 
     /// Returns true if this ATM could take over, and has not heard of an active ATM for a while.
     fn is_listening(&self, lease: &LeaseRules, now: Instant) -> bool {
-        self.seen.is_eligible
+        self.may_serve()
             && lease.lone_lease().is_none()
             && self.last_heard(lease, now) + self.silence() <= now
     }
@@ -539,8 +547,13 @@ impl TieBreakerRules {
         renewals.chain([self.leader_heard]).max()
     }
 
+    /// Returns true if this ATM may take over. Silence proves nothing to a deaf one (rule 12).
+    const fn may_serve(&self) -> bool {
+        self.seen.is_eligible && !self.seen.is_deaf
+    }
+
     const fn is_ready(&self) -> bool {
-        self.seen.is_eligible && !self.seen.has_fault && self.requests.was_answered()
+        self.may_serve() && !self.seen.has_fault && self.requests.was_answered()
     }
 
     fn wait(&self) -> Duration {

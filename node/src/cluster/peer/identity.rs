@@ -1,12 +1,13 @@
 //! The data directory. This module records its owner, locks it against other processes, and sets
 //! the files of a former member aside.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use model::ids::Epoch;
+use model::ids::{Epoch, NodeId};
 use model::level::{Level, UnknownLevel};
 use prost::bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -460,11 +461,32 @@ pub(crate) fn lone_epoch(directory: &Path) -> io::Result<Epoch> {
 
 /// Saves an epoch for [`lone_epoch`]. It is on the disk when this returns.
 pub(crate) fn save_lone_epoch(directory: &Path, epoch: Epoch) -> io::Result<()> {
-    let beside = directory.join(format!("{LONE_EPOCH}.new"));
+    save(directory, LONE_EPOCH, &format!("{epoch}\n"))
+}
+
+/// The file with the node IDs of the members whose beacons do not arrive (ADR-0031).
+const UNHEARD: &str = "unheard";
+
+/// Reads the members whose beacons did not arrive in the last run. A damaged file names none.
+pub(crate) fn unheard(directory: &Path) -> BTreeSet<NodeId> {
+    let bytes = fs::read(directory.join(UNHEARD)).unwrap_or_default();
+    let text = String::from_utf8_lossy(verified(&bytes).unwrap_or_default());
+    text.lines().flat_map(str::parse).map(NodeId).collect()
+}
+
+/// Saves the members for [`unheard`].
+pub(crate) fn save_unheard(directory: &Path, members: &BTreeSet<NodeId>) -> io::Result<()> {
+    let lines: Vec<String> = members.iter().map(|id| format!("{}\n", id.0)).collect();
+    save(directory, UNHEARD, &lines.concat())
+}
+
+/// Replaces the file `name` atomically and durably, with a checksum.
+fn save(directory: &Path, name: &str, text: &str) -> io::Result<()> {
+    let beside = directory.join(format!("{name}.new"));
     let mut file = File::create(&beside)?;
-    file.write_all(&with_checksum(format!("{epoch}\n").as_bytes()))?;
+    file.write_all(&with_checksum(text.as_bytes()))?;
     file.sync_data()?;
-    fs::rename(beside, directory.join(LONE_EPOCH))?;
+    fs::rename(beside, directory.join(name))?;
     File::open(directory)?.sync_all()
 }
 
@@ -619,6 +641,16 @@ mod tests {
             open(dir.path(), "atm1"),
             Err(DataDirError::Unreadable { .. })
         ));
+    }
+
+    #[test]
+    fn unheard_members_are_remembered() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(unheard(dir.path()), BTreeSet::new());
+        for members in [[NodeId(2), NodeId(13)].into(), BTreeSet::new()] {
+            save_unheard(dir.path(), &members).unwrap();
+            assert_eq!(unheard(dir.path()), members);
+        }
     }
 
     #[test]

@@ -1,12 +1,14 @@
 //! Checks the tie-breaker, and the prefix lengths, routes and rules of all floating addresses.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use super::super::bounds::ROUTES_MAX;
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::nat::Nat;
 use super::super::places::ConfigPath;
+use super::super::prefix::Prefix;
 use super::super::routes::MAIN_TABLE;
 use super::super::track::TieBreaker;
 use super::ProblemSink;
@@ -14,6 +16,7 @@ use super::view::{HostKey, ResolvedView};
 
 pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     tie_breaker(view, report);
+    atms_apart(view, report);
     prefix_lengths(view, report);
     let hosts = || view.config.virtual_hosts.iter().enumerate();
     // The kernel identifies a route by these three.
@@ -109,6 +112,48 @@ fn tie_breaker(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
                 ),
         );
     }
+}
+
+/// Warns if ATMs that rely on a tie-breaker seem unable to hear each other's broadcasts. Only the
+/// running ATMs can tell for certain.
+fn atms_apart(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
+    let pool = &view.config.atm_pool;
+    if pool.tie_breaker == TieBreaker::None {
+        return;
+    }
+    let atms = pool.atms.iter().zip(&view.atms).enumerate();
+    let mut atms = atms
+        .filter(|(_, (atm, _))| !atm.witness)
+        .filter_map(|(i, (_, host))| Some((i, (*host)?.address()?)));
+    let Some((first, reference)) = atms.next() else {
+        return;
+    };
+    let network = likely_network(view, reference);
+    let is_outside = |it: IpAddr| it.is_ipv4() == reference.is_ipv4() && !network.contains(it);
+    if let Some((i, address)) = atms.find(|(_, address)| is_outside(*address)) {
+        let message = format!("the ATMs {reference} and {address} seem to share no Ethernet");
+        report(
+            Finding::warning(Code::TieBreakerApart, ConfigPath::Atm(i), message)
+                .label("an ATM that does not hear the other's broadcasts never takes over alone")
+                .related(
+                    ConfigPath::Atm(first),
+                    format!("its network is taken to be {network}"),
+                )
+                .help("add a witness; `atmctl status` shows whether the ATMs hear each other"),
+        );
+    }
+}
+
+/// Returns the network of an ATM by `NetworkMask`, or by the prefix length of a virtual address.
+/// Without either, it is the largest that an Ethernet is likely to have.
+fn likely_network(view: &ResolvedView<'_>, atm: IpAddr) -> Prefix {
+    let mask = view.config.network_mask.filter(|_| atm.is_ipv4());
+    let hosts = view.config.virtual_hosts.iter();
+    let vips = hosts.flat_map(|host| &host.prefix_lengths);
+    let mut networks = vips.map(|(vip, length)| Prefix::new(*vip, *length));
+    mask.map(|mask| Prefix::new(atm, mask.0))
+        .or_else(|| networks.find(|network| network.contains(atm)))
+        .unwrap_or_else(|| Prefix::new(atm, if atm.is_ipv4() { 16 } else { 64 }))
 }
 
 /// Warns if the default gateway, which is the tie-breaker, may be known only to the active ATM.

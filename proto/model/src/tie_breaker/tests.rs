@@ -194,6 +194,20 @@ fn the_backup_takes_over_one_lease_wait_after_a_crash() {
 }
 
 #[test]
+fn a_deaf_backup_never_takes_over_and_a_majority_ends_a_deaf_lease() {
+    for (can_be_outvoted, epoch) in [(false, Some(1)), (true, None)] {
+        let mut pair = Pair::active(&[A, B]);
+        for atm in &mut pair.atms {
+            (atm.hears_beacons, atm.seen.is_deaf) = (false, true);
+            atm.seen.can_be_outvoted = can_be_outvoted;
+        }
+        pair.is_connected = false;
+        pair.run(300);
+        pair.keeps(20_000, [epoch, None]);
+    }
+}
+
+#[test]
 fn a_blocked_peer_port_changes_nothing() {
     let mut pair = Pair::active(&[A, B]);
     pair.is_connected = false;

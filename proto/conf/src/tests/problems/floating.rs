@@ -32,6 +32,14 @@ macro_rules! at_top {
 
 pub(super) const CASES: &[Case] = &[
     ("AddAtm 10.1.0.2 witness", "AddAtm 10.1.0.2", &[]),
+    (
+        "AddAtm 10.1.0.2 witness",
+        "AddAtm 10.1.9.2",
+        &[
+            (Code::OutsideNetwork, "10.1.9.2"),
+            (Code::TieBreakerApart, "10.1.9.2"),
+        ],
+    ),
     ("AtmPool ATMs", "AtmPool", &[]),
     (
         "AtmPool ATMs",
@@ -130,5 +138,22 @@ fn routes_and_rules_are_bounded() {
         );
         let excess = format!("{source}{line} 1\nEndVirtualHost");
         assert_eq!(codes(&check("excess", &excess)), [Code::TooManyLines]);
+    }
+}
+
+#[test]
+fn a_pair_is_apart_by_the_prefix_of_a_vip_or_else_by_16_bits() {
+    for (second, vip, is_apart) in [
+        ("10.2.0.2", "203.0.113.88", true),
+        ("10.1.9.2", "203.0.113.88", false),
+        ("10.1.9.2", "10.1.0.100/24", true),
+        ("10.2.0.2", "10.1.0.100/8", false),
+    ] {
+        let text = format!(
+            "AtmPool\nAddAtm 10.1.0.1\nAddAtm {second}\nEndAtmPool\nVirtualHost {vip}\nEndVirtualHost\n"
+        );
+        let found = check("pair", &text).diagnostics;
+        let warns = found.iter().any(|it| it.code == Code::TieBreakerApart);
+        assert_eq!(warns, is_apart, "{text}");
     }
 }

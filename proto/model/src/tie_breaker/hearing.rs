@@ -1,0 +1,80 @@
+//! Finds the members whose beacons do not reach this ATM (rule 12).
+//!
+//! Invariant: only a beacon, or the member's removal, clears a member. A partition does not, because
+//! that is when the verdict is needed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::ids::NodeId;
+
+/// A member is unheard after this many rounds in a row. The reports of one or two may be older than
+/// its crash.
+const ROUNDS: u8 = 3;
+
+/// The evidence on whether this ATM hears the other members.
+#[derive(Clone, Debug, Default)]
+pub struct Hearing {
+    /// The number of rounds in a row in which a member has sent beacons in vain.
+    misses: BTreeMap<NodeId, u8>,
+    unheard: BTreeSet<NodeId>,
+}
+
+impl Hearing {
+    /// Continues from the [`unheard`](Self::unheard) members of the last run.
+    pub const fn new(unheard: BTreeSet<NodeId>) -> Self {
+        Self {
+            misses: BTreeMap::new(),
+            unheard,
+        }
+    }
+
+    /// Records a round of queries. `senders` have reported that their tie-breaker answers them, so
+    /// their beacons have left. Pass none unless this ATM's own tie-breaker answers, too.
+    pub fn record_round(&mut self, senders: impl IntoIterator<Item = NodeId>) {
+        let before = std::mem::take(&mut self.misses);
+        for id in senders {
+            let misses = before.get(&id).map_or(1, |it| it.saturating_add(1));
+            self.misses.insert(id, misses);
+            self.unheard.extend((misses >= ROUNDS).then_some(id));
+        }
+    }
+
+    /// Forgets the members for which `is_cleared` is true. Call this after each round, too.
+    pub fn clear(&mut self, is_cleared: impl Fn(NodeId) -> bool) {
+        self.misses.retain(|id, _| !is_cleared(*id));
+        self.unheard.retain(|id| !is_cleared(*id));
+    }
+
+    /// Returns the members that could serve without this ATM noticing.
+    pub const fn unheard(&self) -> &BTreeSet<NodeId> {
+        &self.unheard
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PEER: NodeId = NodeId(2);
+
+    #[test]
+    fn a_member_is_unheard_from_three_rounds_in_a_row_until_its_next_beacon() {
+        let mut hearing = Hearing::default();
+        for (sends, is_heard, is_unheard) in [
+            (true, false, false),
+            (true, false, false),
+            (false, false, false),
+            (true, false, false),
+            (true, true, false),
+            (true, false, false),
+            (true, false, false),
+            (true, false, true),
+            (false, false, true),
+            (false, true, false),
+        ] {
+            hearing.record_round(sends.then_some(PEER));
+            hearing.clear(|_| is_heard);
+            assert_eq!(hearing.unheard().contains(&PEER), is_unheard, "{hearing:?}");
+        }
+    }
+}
