@@ -1,11 +1,12 @@
-//! A server never advertises an IPv6 VIP on the network.
+//! A server never advertises a VIP on the network.
 
 use std::net::{IpAddr, UdpSocket};
 
 use chaos_tests::cluster::SETTLE_MAX;
+use node::real_server::role::{Method, Plan, start};
 
 use super::encapsulator::{Checksums, Encapsulator};
-use super::hosts::{CLIENT6, Hosts, SERVER, SERVER6, VIP6};
+use super::hosts::{CLIENT, CLIENT6, Hosts, SERVER, SERVER6, VIP, VIP6};
 use super::tunnel::until;
 use super::{plan, start_or_skip};
 
@@ -21,6 +22,59 @@ fn asked(lab: &Hosts, address: IpAddr) -> String {
 
 fn neighbour(lab: &Hosts, address: IpAddr) -> String {
     lab.run("client", &format!("ip -6 neigh show {address} dev eth0"))
+}
+
+#[test]
+fn no_sysctl_makes_the_server_name_a_vip_in_arp() {
+    let Some(lab) = Hosts::start() else { return };
+    lab.run("client", &format!("ip route del {VIP}"));
+    let entry = |address| lab.run("client", &format!("ip neigh show {address} dev eth0"));
+    let direct = || Plan {
+        method: Method::Direct,
+        vips: vec![VIP],
+        ..plan(&lab)
+    };
+    // The server reads requests in order, so its reply for itself comes after any for the VIP.
+    let assert_no_reply = || {
+        lab.run("client", "ip neigh flush dev eth0");
+        lab.on("client", || {
+            let socket = UdpSocket::bind((CLIENT, 0)).unwrap();
+            socket.send_to(b"?", (VIP, 9)).unwrap();
+            socket.send_to(b"?", (SERVER, 9)).unwrap();
+        });
+        until(|| entry(SERVER).contains("lladdr"), || entry(SERVER));
+        assert!(!entry(VIP).contains("lladdr"), "{}", entry(VIP));
+    };
+    lab.on_server(async || {
+        // Nothing polls `keep`, so nothing repairs these settings.
+        let role = start(direct()).await.unwrap();
+        lab.sysctl("serv1", "ipv4/conf/all/route_localnet", "1");
+        assert_no_reply();
+        for key in [
+            "all/arp_ignore",
+            "eth0/arp_ignore",
+            "all/arp_announce",
+            "eth0/arp_announce",
+        ] {
+            lab.sysctl("serv1", &format!("ipv4/conf/{key}"), "0");
+        }
+        assert_no_reply();
+
+        // A packet from the VIP makes the server ask for the client, which must still work.
+        lab.server("ip neigh flush dev eth0");
+        let socket = UdpSocket::bind((VIP, 0)).unwrap();
+        socket.send_to(b"?", (CLIENT, 9)).unwrap();
+        let client = || lab.server(&format!("ip neigh show {CLIENT} dev eth0"));
+        until(|| client().contains("lladdr"), client);
+        assert!(!entry(VIP).contains("lladdr"), "{}", entry(VIP));
+        role.stop().await.unwrap();
+
+        // Without the table, the sysctls must allow for `route_localnet`.
+        let role = start(direct()).await.unwrap();
+        lab.server("nft flush ruleset");
+        assert_no_reply();
+        role.stop().await.unwrap();
+    });
 }
 
 #[test]

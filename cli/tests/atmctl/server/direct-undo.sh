@@ -3,6 +3,10 @@
 
 # Remove the VIPs first.
 ip addr del 10.1.0.150/32 dev lo 2> /dev/null || true
+nft -f - << 'END' || true
+table arp atm_arp
+delete table arp atm_arp
+END
 
 # Restore the saved sysctls, skipping interfaces that no longer exist.
 [ ! -e /run/atm-server.sysctl ] || { sysctl -q -e -p /run/atm-server.sysctl && rm /run/atm-server.sysctl; }

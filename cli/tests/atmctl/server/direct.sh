@@ -15,6 +15,22 @@ for dev in all eth0; do
   case $(sysctl -n net/ipv4/conf/$dev/arp_ignore) in 1|2|8) ;; *) sysctl -w net/ipv4/conf/$dev/arp_ignore=1 ;; esac
   [ $(sysctl -n net/ipv4/conf/$dev/arp_announce) -ge 2 ] || sysctl -w net/ipv4/conf/$dev/arp_announce=2
 done
+# Other programs may change these sysctls, so filter ARP too, if this host can.
+nft -f - << 'END' || true
+table arp atm_arp
+delete table arp atm_arp
+table arp atm_arp {
+  set vips {
+    type ipv4_addr
+    elements = { 10.1.0.150 }
+  }
+  chain out {
+    type filter hook output priority 0; policy accept;
+    arp saddr ip @vips arp operation request arp saddr ip set 0.0.0.0 accept
+    arp saddr ip @vips drop
+  }
+}
+END
 
 # Add the VIPs last.
 ip link set lo up

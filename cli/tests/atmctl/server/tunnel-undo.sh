@@ -4,6 +4,10 @@
 # Remove the VIPs first.
 ip addr del 10.1.0.100/32 dev lo 2> /dev/null || true
 ip addr del 2001:db8::100/128 dev lo 2> /dev/null || true
+nft -f - << 'END' || true
+table arp atm_arp
+delete table arp atm_arp
+END
 
 # Remove the tunnel.
 ip link del atmtun0 2> /dev/null || true

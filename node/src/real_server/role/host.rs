@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use dataplane::network::{self, Link, Network};
-use model::server::nft::{Devices, ServerRules, TABLE, TunnelFilter, ruleset};
+use model::server::nft::{Devices, ServerRules, TABLE, TunnelFilter, arp_ruleset, ruleset};
 use model::server::{Mss, can_be_vip};
 
 use super::error::refused;
@@ -159,6 +159,15 @@ impl HostNetwork {
             }),
         };
         Ok(table.put(ruleset(&rules)).await?)
+    }
+
+    /// Keeps `vips` out of ARP. The kernel of an ATM must answer for the floating addresses that it
+    /// holds, so those are left to their fence (ADR-0030).
+    pub(super) async fn filter_arp(&self, table: &NftTable, vips: &[IpAddr]) {
+        let is_floating = |vip: &IpAddr| self.network.floating.iter().any(|it| it.address == *vip);
+        let hidden: Vec<IpAddr> = vips.iter().copied().filter(|it| !is_floating(it)).collect();
+        // The sysctls suffice on a host that nobody else changes.
+        let _logged_and_retried = table.put(arp_ruleset(&hidden)).await;
     }
 
     /// Fails if a tunnel device or the nftables table already exists.

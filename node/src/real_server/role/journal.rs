@@ -37,6 +37,9 @@ pub(super) struct Journal {
     pub(super) raised_loopback: bool,
     /// Whether the nftables table was created.
     pub(super) table: bool,
+    /// Whether the table that filters ARP was created. Older journals lack this field.
+    #[serde(default)]
+    pub(super) arp_table: bool,
     /// Whether the hairpin routes were installed. Older journals lack this field.
     #[serde(default, rename = "detour")]
     pub(super) hairpin_routes: bool,
@@ -90,6 +93,7 @@ impl Journal {
             tunnel_6in4: false,
             raised_loopback: false,
             table: false,
+            arp_table: false,
             hairpin_routes: false,
         })
     }

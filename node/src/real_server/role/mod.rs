@@ -6,10 +6,11 @@
 //! to fit the tunnel. A host that only uses `nat` needs no changes, because its packets arrive at
 //! its own address.
 //!
-//! IPv4 needs the sysctls `arp_ignore` and `arp_announce`, plus `rp_filter` for the tunnel. IPv6
-//! needs no host-wide settings, because Linux runs neighbour discovery only with the addresses of
-//! the interface concerned. The tunnel device itself gets no IPv6 addresses and no duplicate
-//! address detection.
+//! An nftables table keeps the IPv4 VIPs out of ARP. The sysctls `arp_ignore` and `arp_announce` do
+//! the same, because other programs may reset either. The tunnel also needs `rp_filter`. IPv6 needs
+//! no host-wide settings, because Linux runs neighbour discovery only with the addresses of the
+//! interface concerned. The tunnel device itself gets no IPv6 addresses and no duplicate address
+//! detection.
 //!
 //! Hairpin routes send the host's own packets for a VIP to the active ATM, bypassing the local
 //! routing table (ADR-0017).
@@ -51,7 +52,7 @@ use crate::host::hairpin_routes::KeptHairpinRoutes;
 use error::refused;
 use host::HostNetwork;
 use journal::{Journal, JournalFile, LoadedJournal};
-use model::server::nft::TABLE;
+use model::server::nft::{ARP_TABLE, TABLE};
 use packet::Filter;
 use tunnel::TunnelEndpoint;
 
@@ -105,8 +106,15 @@ pub struct ServerRole {
     tunnel: TunnelEndpoint,
     /// The address of this host for which the tunnel was set up, if it had one.
     local: Option<IpAddr>,
-    table: NftTable,
+    tables: Tables,
     hairpin_routes: KeptHairpinRoutes,
+}
+
+/// The role's nftables tables.
+#[derive(Debug)]
+struct Tables {
+    tunnel: NftTable,
+    arp: NftTable,
 }
 
 const LOOPBACK: &str = "lo";
@@ -125,15 +133,15 @@ pub(crate) async fn check(interface: &str, vips: &[IpAddr]) -> Result<(), Server
 pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
     check_capabilities(plan.method)?;
     let journal_file = JournalFile::lock(&plan.state_dir).await?;
-    let table = table(&journal_file)?;
-    for done in undo_previous_run(&journal_file, &table).await? {
+    let tables = tables(&journal_file)?;
+    for done in undo_previous_run(&journal_file, &tables).await? {
         info!(done, "undid a change left by a previous run");
     }
     let host = HostNetwork::read(&plan.interface).await?;
-    host.check_unoccupied(plan.method, &table).await?;
+    host.check_unoccupied(plan.method, &tables.tunnel).await?;
     let journal = planned(&plan, &host, &journal_file)?;
     journal_file.store(&journal).await?;
-    match change(&plan, &host, &journal, &table).await {
+    match change(&plan, &host, &journal, &tables).await {
         Ok(tunnel) => {
             if let Some(gateway) = plan.nat_gateway {
                 nat::check_default_route(gateway).await;
@@ -148,7 +156,7 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
                 journal_file,
                 journal,
                 tunnel,
-                table,
+                tables,
             };
             role.update_hairpin_routes().await;
             let Plan {
@@ -162,7 +170,7 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
         }
         Err(error) => {
             // Return the original error. Anything that cannot be undone remains in the journal.
-            if let Err(second) = undo_journal(&journal_file, &journal, &table).await {
+            if let Err(second) = undo_journal(&journal_file, &journal, &tables).await {
                 warn!(%second, "the server role could not be undone completely");
             }
             Err(error)
@@ -187,6 +195,7 @@ fn planned(
     journal.tunnel = tunnelled;
     journal.tunnel_6in4 = tunnelled && plan.address.is_ipv4() && plan.has_ipv6();
     journal.table = tunnelled;
+    journal.arp_table = true;
     journal.hairpin_routes = true;
     journal.raised_loopback = !host.loopback.up;
     if tunnelled {
@@ -206,7 +215,7 @@ pub async fn clean_up(state_dir: &Path) -> Result<Vec<String>, ServerRoleError> 
         return Ok(Vec::new());
     }
     let journal_file = JournalFile::lock(state_dir).await?;
-    undo_previous_run(&journal_file, &table(&journal_file)?).await
+    undo_previous_run(&journal_file, &tables(&journal_file)?).await
 }
 
 impl ServerRole {
@@ -269,9 +278,11 @@ impl ServerRole {
                 .await?;
         }
         if self.journal.table {
-            host.install_rules(&self.table, &self.plan, self.tunnel.in_kernel())
+            host.install_rules(&self.tables.tunnel, &self.plan, self.tunnel.in_kernel())
                 .await?;
         }
+        let old_and_new = [&self.plan.vips[..], &removed].concat();
+        host.filter_arp(&self.tables.arp, &old_and_new).await;
         for vip in &added {
             host.add_vip(*vip).await?;
         }
@@ -279,6 +290,7 @@ impl ServerRole {
             network::remove_vip(host.loopback.index, *vip)
                 .map_err(refused(format!("take the VIP {vip} off lo")))?;
         }
+        host.filter_arp(&self.tables.arp, &self.plan.vips).await;
         let mut addresses = kept;
         addresses.extend(&added);
         addresses.sort_unstable();
@@ -296,7 +308,8 @@ impl ServerRole {
     pub async fn keep(&self) -> String {
         tokio::select! {
             gone = watch::watch(self) => gone,
-            () = self.table.keep() => "the packet filter".to_owned(),
+            () = self.tables.tunnel.keep() => "the packet filter".to_owned(),
+            () = self.tables.arp.keep() => "the ARP filter".to_owned(),
             () = self.hairpin_routes.keep() => "the hairpin routes".to_owned(),
         }
     }
@@ -320,7 +333,7 @@ impl ServerRole {
             journal_file,
             journal,
             tunnel,
-            table,
+            tables,
             hairpin_routes,
             ..
         } = self;
@@ -334,7 +347,7 @@ impl ServerRole {
             .map_err(|error| ServerRoleError::Decapsulator {
                 source: std::io::Error::other(error),
             })?;
-        undo_journal(&journal_file, &journal, &table).await?;
+        undo_journal(&journal_file, &journal, &tables).await?;
         info!("out of the server role");
         Ok(())
     }
@@ -376,17 +389,20 @@ async fn change(
     plan: &Plan,
     host: &HostNetwork,
     journal: &Journal,
-    table: &NftTable,
+    tables: &Tables,
 ) -> Result<TunnelEndpoint, ServerRoleError> {
     for setting in &journal.sysctls {
         sysctl::apply(setting)?;
+    }
+    if journal.arp_table {
+        host.filter_arp(&tables.arp, &plan.vips).await;
     }
     if journal.raised_loopback {
         network::set_up(LOOPBACK).map_err(refused(format!("set the link {LOOPBACK} up")))?;
     }
     let tunnel = match plan.method {
         Method::Direct | Method::Nat => TunnelEndpoint::None,
-        Method::Tunnel => tunnel::open(plan, host, table).await?,
+        Method::Tunnel => tunnel::open(plan, host, &tables.tunnel).await?,
     };
     for vip in &journal.addresses {
         host.add_vip(*vip).await?;
@@ -394,10 +410,13 @@ async fn change(
     Ok(tunnel)
 }
 
-/// Returns the role's nftables table. Every `nft` child inherits the journal lock, so a cleanup
+/// Returns the role's nftables tables. Every `nft` child inherits the journal lock, so a cleanup
 /// cannot race with an `nft` that outlived a killed process.
-fn table(journal_file: &JournalFile) -> Result<NftTable, ServerRoleError> {
-    Ok(NftTable::new(TABLE, Some(journal_file.share()?)))
+fn tables(journal_file: &JournalFile) -> Result<Tables, ServerRoleError> {
+    Ok(Tables {
+        tunnel: NftTable::new(TABLE, Some(journal_file.share()?)),
+        arp: NftTable::new(ARP_TABLE, Some(journal_file.share()?)),
+    })
 }
 
 /// Checks the required capabilities up front, so that the setup does not fail halfway.
@@ -420,11 +439,11 @@ fn check_capabilities(method: Method) -> Result<(), ServerRoleError> {
 
 async fn undo_previous_run(
     journal_file: &JournalFile,
-    table: &NftTable,
+    tables: &Tables,
 ) -> Result<Vec<String>, ServerRoleError> {
     match journal_file.load()? {
         LoadedJournal::Nothing => Ok(Vec::new()),
-        LoadedJournal::Changes(journal) => undo_journal(journal_file, &journal, table).await,
+        LoadedJournal::Changes(journal) => undo_journal(journal_file, &journal, tables).await,
         LoadedJournal::Elsewhere => {
             journal_file.remove().await?;
             Ok(vec![format!(
@@ -438,9 +457,9 @@ async fn undo_previous_run(
 async fn undo_journal(
     journal_file: &JournalFile,
     journal: &Journal,
-    table: &NftTable,
+    tables: &Tables,
 ) -> Result<Vec<String>, ServerRoleError> {
-    let undone = undo::undo(journal, table).await;
+    let undone = undo::undo(journal, tables).await;
     if !undone.failures.is_empty() {
         let path = journal_file.path().to_path_buf();
         return Err(ServerRoleError::Incomplete {

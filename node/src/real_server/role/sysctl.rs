@@ -14,7 +14,7 @@ use model::server::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Method, Plan, ServerRoleError, TUNNEL_DEVICE};
+use super::{LOOPBACK, Method, Plan, ServerRoleError, TUNNEL_DEVICE};
 
 /// A change to one sysctl.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -44,6 +44,8 @@ pub(super) enum SysctlKey {
     /// Accepts packets with a local source address. The active ATM may schedule a server's own
     /// connection back to that server.
     AcceptLocal,
+    /// Makes ARP treat host scope as link scope. kube-proxy sets it, and the role only reads it.
+    RouteLocalnet,
 }
 
 impl SysctlKey {
@@ -53,6 +55,7 @@ impl SysctlKey {
             Self::ArpAnnounce => "arp_announce",
             Self::RpFilter => "rp_filter",
             Self::AcceptLocal => "accept_local",
+            Self::RouteLocalnet => "route_localnet",
         }
     }
 }
@@ -85,6 +88,8 @@ pub(super) fn plan(plan: &Plan, added: &[IpAddr]) -> Result<Vec<Setting>, Server
     }
     let (mut vips, is_added) = (plan.vips.iter(), BTreeSet::from_iter(added));
     let by_scope = vips.all(|vip| vip.is_ipv6() || is_added.contains(vip))
+        && read("all", SysctlKey::RouteLocalnet)? == 0
+        && read(LOOPBACK, SysctlKey::RouteLocalnet)? == 0
         && can_hide_by_scope(&read_all(SysctlKey::ArpIgnore)?);
     for name in ["all", interface] {
         for key in [SysctlKey::ArpIgnore, SysctlKey::ArpAnnounce] {
@@ -135,7 +140,7 @@ fn raised(interface: &str, key: SysctlKey, before: i32, by_scope: bool) -> Optio
         SysctlKey::ArpAnnounce => ARP_ANNOUNCE,
         SysctlKey::AcceptLocal if before != 0 => return None,
         SysctlKey::AcceptLocal => 1,
-        SysctlKey::RpFilter => return None,
+        SysctlKey::RpFilter | SysctlKey::RouteLocalnet => return None,
     };
     Some(Setting {
         interface: interface.to_owned(),

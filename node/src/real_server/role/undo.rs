@@ -1,12 +1,12 @@
 //! Undoes the changes in a journal, even if only some of them were made.
 
 use dataplane::network::{self, HairpinRoutes};
-use model::server::nft::TABLE;
+use model::server::nft::{ARP_TABLE, TABLE};
 
 use super::error::refused;
 use super::host::network;
 use super::journal::Journal;
-use super::{LOOPBACK, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, sysctl};
+use super::{LOOPBACK, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, Tables, sysctl};
 use crate::host::filter::NftTable;
 
 /// The result of an undo: one message per change that was undone, and one per failure.
@@ -16,10 +16,10 @@ pub(super) struct Undone {
     pub(super) failures: Vec<String>,
 }
 
-/// Removes the addresses, the tunnel and the nftables table, and then restores the sysctls. This
+/// Removes the addresses, the tunnel and the nftables tables, and then restores the sysctls. This
 /// order ensures that the host never answers ARP for a VIP. Missing items are ignored, and a
 /// failure does not stop the remaining steps.
-pub(super) async fn undo(journal: &Journal, table: &NftTable) -> Undone {
+pub(super) async fn undo(journal: &Journal, tables: &Tables) -> Undone {
     let mut undone = Undone::default();
     undone.links(journal).await;
     if journal.hairpin_routes {
@@ -35,8 +35,13 @@ pub(super) async fn undo(journal: &Journal, table: &NftTable) -> Undone {
         let removed = NftTable::new(guests, None).remove().await.unwrap_or(false);
         undone.note(Ok(removed), || format!("nft table {guests} removed"));
     }
+    if journal.arp_table {
+        // The role also runs on a host that cannot have this table.
+        let removed = tables.arp.remove().await.unwrap_or(false);
+        undone.note(Ok(removed), || format!("nft table {ARP_TABLE} removed"));
+    }
     if journal.table {
-        undone.note(table.remove().await.map_err(Into::into), || {
+        undone.note(tables.tunnel.remove().await.map_err(Into::into), || {
             format!("nft table {TABLE} removed")
         });
     }

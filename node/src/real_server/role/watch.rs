@@ -81,6 +81,7 @@ fn discard(changes: Option<&UnixDatagram>) {
 /// requires restarting the role, if any.
 async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
     let host = HostNetwork::read(&role.plan.interface).await?;
+    host.filter_arp(&role.tables.arp, &role.plan.vips).await;
     if role.journal.table && host.mss(&role.plan).is_err() {
         // The restart fails, and so reports the problem to the ATMs.
         return Ok(Some(format!("the MTU of {}", role.plan.interface)));
@@ -126,7 +127,7 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
     }
     if role.journal.table {
         // The MSS in the rules follows the interface's MTU. Unchanged rules are not written again.
-        host.install_rules(&role.table, &role.plan, role.tunnel.in_kernel())
+        host.install_rules(&role.tables.tunnel, &role.plan, role.tunnel.in_kernel())
             .await?;
     }
     Ok(None)

@@ -1,5 +1,5 @@
-//! Generates a server's nftables table, which clamps the advertised TCP MSS, filters the packets of
-//! the tunnel, and keeps replies out of it.
+//! Generates a server's nftables tables. One keeps the VIPs out of ARP. The other clamps the
+//! advertised TCP MSS, filters the packets of the tunnel, and keeps replies out of it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,8 +8,11 @@ use conf::Ports;
 
 use super::{Mss, ROUTING_MARK, ServicePorts, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, TUNNEL_LOCAL};
 
-/// Family and name of the server's table. No other nftables table is modified.
+/// Family and name of the table of a server that uses `tunnel`.
 pub const TABLE: &str = "inet atm_server";
+
+/// Family and name of the table that [`arp_ruleset`] creates.
+pub const ARP_TABLE: &str = "arp atm_arp";
 
 /// The parameters of the server's nftables table.
 #[derive(Clone, Debug)]
@@ -99,6 +102,23 @@ pub fn ruleset(rules: &ServerRules<'_>) -> String {
         text += "  }\n";
     }
     text + &port_filter(rules.ports) + &reply_router() + "}\n"
+}
+
+/// Returns an nft script that replaces the [`ARP_TABLE`] atomically. The kernel then names none of
+/// the IPv4 `vips` as the sender of an ARP packet, whatever its sysctls are.
+///
+/// A request cannot be dropped, because the server would never find its router. Without a sender it
+/// is a probe (RFC 5227 §1.1), which is answered but changes no cache.
+#[must_use]
+pub fn arp_ruleset(vips: &[IpAddr]) -> String {
+    let v4: Vec<IpAddr> = vips.iter().copied().filter(IpAddr::is_ipv4).collect();
+    format!(
+        "table {ARP_TABLE}\ndelete table {ARP_TABLE}\ntable {ARP_TABLE} {{\n{}  chain out {{\n    \
+         type filter hook output priority 0; policy accept;\n    \
+         arp saddr ip @vips arp operation request arp saddr ip set 0.0.0.0 accept\n    \
+         arp saddr ip @vips drop\n  }}\n}}\n",
+        set("vips", "ipv4_addr", &v4)
+    )
 }
 
 /// Returns the chain that steers the ATMs' packets for a VIP to our IPv4 tunnel devices, which

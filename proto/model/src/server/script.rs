@@ -62,6 +62,8 @@ impl SetupScript<'_> {
         text += &self.gateway();
         text += &self.save();
         text += &self.suppress_arp();
+        text += "# Other programs may change these sysctls, so filter ARP too, if this host can.\n";
+        text += &optional_nft_heredoc(&nft::arp_ruleset(&self.part.vips));
         if let Some(ruleset) = &ruleset {
             text += REVERSE_PATH;
             text += &self.tunnel(ruleset);
@@ -99,6 +101,8 @@ impl SetupScript<'_> {
                 "ip addr del {vip}/{length} dev lo 2> /dev/null || true"
             );
         }
+        let table = nft::ARP_TABLE;
+        text += &optional_nft_heredoc(&format!("table {table}\ndelete table {table}\n"));
         if tunnelled {
             text += "\n# Remove the tunnel.\n";
             for (device, _) in self.devices() {
@@ -278,6 +282,10 @@ fn nft_heredoc(transaction: &str) -> String {
     format!("nft -f - << 'END'\n{transaction}END\n")
 }
 
+fn optional_nft_heredoc(transaction: &str) -> String {
+    format!("nft -f - << 'END' || true\n{transaction}END\n")
+}
+
 /// Returns true if `interface` fits IFNAMSIZ (including the NUL byte) and needs no shell quoting.
 fn is_plain(interface: &str) -> bool {
     let word = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:@".contains(&byte);
@@ -372,7 +380,11 @@ mod tests {
             setup_direct.commands().unwrap(),
             setup_direct.undo().unwrap(),
         ] {
-            assert!(!text.contains("atmtun") && !text.contains("nft"), "{text}");
+            assert!(
+                !text.contains("atmtun") && !text.contains(nft::TABLE),
+                "{text}"
+            );
+            assert!(text.contains(nft::ARP_TABLE), "{text}");
             assert!(!text.contains("rp_filter"), "{text}");
         }
         let nat = ServerPart {
