@@ -17,10 +17,10 @@ Recommends: ca-certificates dbus
 Suggests: curl jq
 
 %description
-ATM does the work of keepalived, IPVS and conntrackd in one daemon. It keeps
-a virtual IP address reachable, and forwards TCP and UDP to servers by tunnel,
-direct routing or NAT. If the active load balancer fails, another takes over,
-and open connections go on.
+ATM does the work of keepalived and IPVS in one daemon. It keeps a virtual IP
+address reachable, and forwards TCP and UDP to servers by tunnel, direct
+routing or NAT. If the active load balancer fails, another takes over, and the
+balanced connections go on without conntrackd.
 
 %files -f %{work}/files
 
