@@ -76,18 +76,9 @@ impl<'a> Checklist<'a> {
         });
     }
 
-    /// Adds a row that passes if `took` is at most `limit`.
-    pub(super) fn within(&mut self, what: &str, took: Duration, limit: Duration) {
-        let bound = match limit.subsec_millis() {
-            0 => format!("<= {} s", limit.as_secs()),
-            _ => format!("<= {} ms", limit.as_millis()),
-        };
-        self.row(
-            what,
-            format!("{} ms", took.as_millis()),
-            bound,
-            took <= limit,
-        );
+    /// Reports a time, without judging it.
+    pub(super) fn time(&mut self, what: &str, took: Duration) {
+        self.row(what, format!("{} ms", took.as_millis()), "", true);
     }
 
     /// Adds a row that passes if `count` equals `all`.

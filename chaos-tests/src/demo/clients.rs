@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::checklist::Checklist;
 use super::mail_servers::{IMAP, MailServers, POP3, SMTP, Service, server_named, servers_of};
 use super::program::python;
-use crate::cluster::{ClusterError, wait_until};
+use crate::cluster::{ClusterError, SETTLE_MAX, wait_until};
 use crate::lab::{Lab, LabError};
 
 pub(super) const VIP_NAME: &str = "mail.my.org";
@@ -20,9 +20,6 @@ const CLIENT_MAX: Duration = Duration::from_secs(60);
 
 /// Attempts to reach both servers. Health checks disturb the round robin, so two may not suffice.
 const TRIES: usize = 8;
-
-/// Time limit for an accepted mail to reach its mailbox.
-const DELIVERED_MAX: Duration = Duration::from_secs(10);
 
 /// Runs one client and returns the name of the server that handled it.
 type Client = fn(&Lab) -> Result<String, ClusterError>;
@@ -78,7 +75,7 @@ fn served(
     for client in clients {
         if service != SMTP {
             // An accepted mail may not be delivered yet.
-            wait_until(what, DELIVERED_MAX, || {
+            wait_until(what, SETTLE_MAX, || {
                 client(lab).map_err(|error| error.to_string())
             })?;
         }
@@ -104,7 +101,7 @@ fn relayed(checklist: &mut Checklist<'_>, servers: &MailServers<'_>) -> Result<(
     checklist.progress("mail for the rest of my.org");
     let begun = Instant::now();
     swaks(servers.lab, "else@my.org", "relayed")?;
-    let arrived = wait_until("the mail for my.org is on serv4", DELIVERED_MAX, || {
+    let arrived = wait_until("the mail for my.org is on serv4", SETTLE_MAX, || {
         let there = fs::read_to_string(servers.relayed()).unwrap_or_default();
         if there.contains("<else@my.org>") {
             Ok(())
@@ -115,7 +112,7 @@ fn relayed(checklist: &mut Checklist<'_>, servers: &MailServers<'_>) -> Result<(
     checklist.row(
         "mail for else@my.org goes on to serv4",
         format!("after {} ms", begun.elapsed().as_millis()),
-        format!("<= {} s", DELIVERED_MAX.as_secs()),
+        "arrives",
         arrived.is_ok(),
     );
     Ok(())

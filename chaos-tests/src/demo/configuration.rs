@@ -1,8 +1,6 @@
 //! The demo's configuration: the tutorial's, with shorter intervals and a service for numbered
 //! lines.
 
-use std::time::Duration;
-
 /// The file that the tutorial explains.
 const EXAMPLE: &str = include_str!("../../../docs/examples/mail-cluster.conf");
 
@@ -22,9 +20,6 @@ const CHANGES: [(&str, &str); 9] = [
     // postfix and dovecot start dozens of processes, and the ATMs share the processors with them.
     ("HeartBeatDelay 1", "HeartBeatDelay 100ms"),
 ];
-
-/// Time for a health check to detect a failure: CheckPortFrequency plus CheckPortTimeout.
-pub(super) const CHECKED_MAX: Duration = Duration::from_millis(1500);
 
 /// Returns the configuration. With `combined`, each ATM is also a server.
 pub(super) fn configuration(combined: bool) -> String {
@@ -54,11 +49,6 @@ mod tests {
         let four = ["atm1", "atm2", "atm3", "client"];
         for (combined, expected) in [(false, &seven[..]), (true, &four[..])] {
             let config = read_configuration("t", &configuration(combined)).unwrap();
-            let pool = &config.server_pools[0];
-            assert_eq!(
-                pool.check_port_frequency + pool.check_port_timeout,
-                CHECKED_MAX
-            );
             assert_eq!(config.services.last().unwrap().ports, LINES_PORT.into());
             let plan = Plan::new(&config, true).unwrap();
             let names: Vec<_> = plan.hosts.iter().map(|host| host.name.as_str()).collect();

@@ -1,8 +1,8 @@
 //! The demo runs the tutorial's mail cluster with real clients, plus 100 connections with numbered
 //! lines, while the nemesis fails servers and ATMs. The observer checks for split brain throughout.
 //!
-//! Every line of the final tables is a measurement, and the demo succeeds only if all pass. If the
-//! mail daemons are not available, it reports that and runs the rest.
+//! The demo succeeds only if all checks in the final tables pass. Times are not checks, so that a
+//! busy machine passes, too. If the mail daemons are not available, it says so and runs the rest.
 
 mod atms_fail;
 mod checklist;
@@ -42,7 +42,7 @@ use crate::lines::{ChurnReport, Report};
 use crate::run::Interrupt;
 use checklist::Checklist;
 use idle::{SESSIONS, Sessions};
-use senders::{SENDERS, Senders};
+use senders::{MAILS_MIN, SENDERS, Senders};
 use traffic::Traffic;
 
 /// Result of the latest run, in the demo's directory.
@@ -60,12 +60,9 @@ const NOTICE: Duration = Duration::from_millis(50);
 /// Time limit for running services to pass their health checks.
 const ROTATION_MAX: Duration = Duration::from_secs(180);
 
-/// Fewest mails for a meaningful result: ten per client.
-const MAILS_MIN: usize = 200;
-
 const LEGEND: &str = "\
 Three ATMs share one virtual address, the VIP. The active ATM forwards connections to the servers.
-Each line shows a measurement, its limit, and whether it passed.
+A check shows its limit and whether it held. Times depend on the machine, and are only reported.
 ";
 
 /// Options of `lab demo`.
@@ -82,7 +79,7 @@ pub struct DemoArgs {
     #[arg(long)]
     pub keep: bool,
     /// How atmd reads and writes frames
-    #[arg(long, value_enum, default_value_t = PortKind::Ring)]
+    #[arg(long, value_enum, default_value_t = PortKind::Pnet)]
     pub port: PortKind,
     /// Format of the result; with json, progress goes to standard error
     #[arg(long, value_enum, default_value_t = Output::Table)]
@@ -192,7 +189,10 @@ pub fn play(args: &DemoArgs, dir: &Path, screen: &mut Screen) -> Result<Outcome,
     let begun = Instant::now();
     // Flush a recent build's writes now. They could stall an ATM's disk and cause a switchover.
     rustix::fs::sync();
-    screen.step("three ATMs, three servers and a client, each a network namespace");
+    screen.step(&format!(
+        "three ATMs on the {} port, three servers and a client",
+        args.port
+    ));
     let mail_left_out = mail_lacks();
     let builder = builder(args.combined).port(args.port).dir(dir);
     let cluster = Cluster::start_with(builder)?;

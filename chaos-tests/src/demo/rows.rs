@@ -7,7 +7,7 @@ use serde::Serialize;
 /// Longest cell, in characters. Failed checks are printed in full below the tables.
 const CELL_MAX: usize = 48;
 
-/// One check: a measurement and its bound.
+/// A check, which is a measurement with a bound, or a time, which is only reported.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Row {
     #[serde(rename = "act")]
@@ -16,8 +16,15 @@ pub struct Row {
     pub case: String,
     pub what: String,
     pub measured: String,
+    /// Empty for a time. Times depend on the machine and its load, so they never fail the demo.
     pub bound: String,
     pub ok: bool,
+}
+
+impl Row {
+    fn is_check(&self) -> bool {
+        !self.bound.is_empty()
+    }
 }
 
 /// Formats one table per section, then the failed checks and a summary line.
@@ -38,10 +45,11 @@ pub(super) fn tables(rows: &[Row]) -> String {
         );
     }
     let failed = rows.iter().filter(|row| !row.ok).count();
+    let checks = rows.iter().filter(|row| row.is_check()).count();
     text += &match failed {
-        // A run without rows proved nothing.
-        0 if !rows.is_empty() => format!("all {} checks held", rows.len()),
-        _ => format!("{failed} of {} checks FAILED", rows.len()),
+        // A run without checks proved nothing.
+        0 if checks > 0 => format!("all {checks} checks held"),
+        _ => format!("{failed} of {checks} checks FAILED"),
     };
     text
 }
@@ -61,9 +69,11 @@ fn table(rows: &[Row]) -> Vec<Vec<String>> {
                 row.measured.chars().take(CELL_MAX).collect()
             })
         }));
-        line.push(distinct(of_it.iter().map(|row| row.bound.as_str())).join(" / "));
-        let held = of_it.iter().all(|row| row.ok);
-        line.push(if held { "ok" } else { "FAILED" }.to_owned());
+        if of_it.iter().any(|row| row.is_check()) {
+            line.push(distinct(of_it.iter().map(|row| row.bound.as_str())).join(" / "));
+            let held = of_it.iter().all(|row| row.ok);
+            line.push(if held { "ok" } else { "FAILED" }.to_owned());
+        }
         lines.push(line);
     }
     lines

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::clients::VIP_NAME;
 use super::mails::{Found, Mails, Sent, judge};
 use super::program::{Program, python};
-use crate::cluster::{ClusterError, wait_until};
+use crate::cluster::{ClusterError, SETTLE_MAX, wait_until};
 use crate::lab::{Lab, LabError};
 
 const SENDERS_PY: &str = include_str!("../../mail/senders.py");
@@ -23,8 +23,8 @@ const ANSWER_SECONDS: &str = "5";
 /// Time limit for the clients to exit. It exceeds the time to give up on a mail.
 const FINISH_MAX: Duration = Duration::from_secs(90);
 
-/// Time limit for mail to flow again: a failover plus the clients' timeout on an old connection.
-pub(super) const FLOW_MAX: Duration = Duration::from_secs(20);
+/// Fewest mails for a meaningful result: ten per client.
+pub(super) const MAILS_MIN: usize = 200;
 
 /// Time limit for delivering the queue that a power cut left behind.
 const DELIVERED_MAX: Duration = Duration::from_secs(60);
@@ -48,25 +48,31 @@ impl<'a> Senders<'a> {
 
     /// Waits until [`SENDERS`] more mails are accepted, and returns how long that took.
     pub(super) fn flow(&self) -> Result<Duration, ClusterError> {
-        let accepted = || {
-            let sent = self.program.events()?;
-            Ok::<_, ClusterError>(sent.iter().filter(|sent| sent.server.is_some()).count())
-        };
-        let (begun, before) = (Instant::now(), accepted()?);
-        wait_until("mail is accepted", FLOW_MAX, || {
-            std::thread::sleep(POLL_INTERVAL);
-            match accepted().map(|now| now - before) {
-                Ok(more) if more >= SENDERS => Ok(()),
-                Ok(more) => Err(format!("{more} mails")),
-                Err(error) => Err(error.to_string()),
-            }
-        })?;
+        let begun = Instant::now();
+        self.wait_until_accepted(self.accepted()? + SENDERS)?;
         Ok(begun.elapsed())
     }
 
-    /// Stops the clients and looks for their mails in the mailboxes. `killed` names the hosts whose
-    /// postfix was killed.
+    fn accepted(&self) -> Result<usize, ClusterError> {
+        let sent = self.program.events()?;
+        Ok(sent.iter().filter(|sent| sent.server.is_some()).count())
+    }
+
+    fn wait_until_accepted(&self, wanted: usize) -> Result<(), ClusterError> {
+        wait_until("mail is accepted", SETTLE_MAX, || {
+            std::thread::sleep(POLL_INTERVAL);
+            match self.accepted() {
+                Ok(count) if count >= wanted => Ok(()),
+                Ok(count) => Err(format!("{count} of {wanted} mails")),
+                Err(error) => Err(error.to_string()),
+            }
+        })
+    }
+
+    /// Stops the clients after at least [`MAILS_MIN`] mails, and looks for these in the mailboxes.
+    /// `killed` names the hosts whose postfix was killed.
     pub(super) fn finish(self, killed: &[&str]) -> Result<Mails, ClusterError> {
+        self.wait_until_accepted(MAILS_MIN)?;
         let sent = self.program.finish(FINISH_MAX)?;
         let by = Instant::now() + DELIVERED_MAX;
         loop {

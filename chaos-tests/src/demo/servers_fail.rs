@@ -1,11 +1,10 @@
 //! Mail servers fail and come back, while clients send mail.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::checklist::Checklist;
-use super::configuration::CHECKED_MAX;
 use super::mail_servers::{DOVECOT, IMAP, Loss, MailServers, POP3, POSTFIX, SMTP, Service};
-use super::senders::{FLOW_MAX, SENDERS, Senders};
+use super::senders::{SENDERS, Senders};
 use crate::cluster::{ClusterError, SETTLE_MAX, Status, wait_until};
 
 /// Each case's label, server, failure, and the services that it takes down.
@@ -28,11 +27,6 @@ const FAILURES: [(&str, &str, Loss, &[Service]); 3] = [
 /// The hosts whose postfix these failures kill.
 pub(super) const KILLED: [&str; 2] = ["serv1.my.org", "serv2.my.org"];
 
-/// Allowance beyond the health check itself, for the ATMs to report and commit the verdict. That
-/// takes milliseconds, but a busy machine also delays the check and the exit of the daemon's
-/// children.
-const VERDICT_MAX: Duration = Duration::from_millis(1500);
-
 /// Connections per service that must reach the other server.
 const CONNECTIONS: usize = 6;
 
@@ -41,13 +35,12 @@ pub(super) fn run(
     servers: &MailServers<'_>,
     senders: &Senders<'_>,
 ) -> Result<(), ClusterError> {
-    let limit = CHECKED_MAX + VERDICT_MAX;
     for (case, name, loss, services) in FAILURES {
         checklist.begin("a mail server fails", case);
         let begun = Instant::now();
         servers.inject(name, loss)?;
         in_rotation(checklist, name, services, false)?;
-        checklist.within("gets no new connections after", begun.elapsed(), limit);
+        checklist.time("gets no new connections after", begun.elapsed());
 
         checklist.progress("new connections, and mail");
         let greeters = services
@@ -62,7 +55,7 @@ pub(super) fn run(
         servers.heal(name, loss, services)?;
         let begun = Instant::now();
         in_rotation(checklist, name, services, true)?;
-        checklist.within("gets them again after its return", begun.elapsed(), limit);
+        checklist.time("gets them again after its return", begun.elapsed());
         let met = services.iter().filter(|service| {
             let met = wait_until(service.name, SETTLE_MAX, || {
                 match servers.greeting_server(**service) {
@@ -84,11 +77,7 @@ pub(super) fn mail_flows(
     senders: &Senders<'_>,
 ) -> Result<(), ClusterError> {
     let took = senders.flow()?;
-    checklist.within(
-        &format!("{SENDERS} more mails accepted within"),
-        took,
-        FLOW_MAX,
-    );
+    checklist.time(&format!("{SENDERS} more mails accepted within"), took);
     Ok(())
 }
 

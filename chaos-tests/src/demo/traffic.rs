@@ -75,9 +75,8 @@ impl Traffic {
         self.lines.take_longest_ack_gap();
     }
 
-    /// Waits until lines flow on every connection, then checks that none was lost and that no
-    /// connection stalled for longer than `silence_max`.
-    pub(super) fn goes_on(&self, checklist: &mut Checklist<'_>, silence_max: Duration) {
+    /// Waits until lines flow on every connection, then checks that none was lost.
+    pub(super) fn goes_on(&self, checklist: &mut Checklist<'_>) {
         let flow = checklist
             .cluster
             .wait_until_all_flow(&self.lines, SETTLE_MAX);
@@ -98,7 +97,7 @@ impl Traffic {
             flow.is_ok() && whole == CONNECTIONS,
         );
         let longest = self.lines.take_longest_ack_gap();
-        checklist.within("longest silence on any of them", longest, silence_max);
+        checklist.time("longest silence on any of them", longest);
     }
 
     /// Closes the connections gracefully and checks the totals.

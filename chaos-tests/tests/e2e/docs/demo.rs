@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use chaos_tests::demo::{DemoArgs, Output, Screen, play};
-use chaos_tests::lab::{Identity, Record, Signal, ready, registered, skipped};
+use chaos_tests::lab::{Identity, PortKind, Record, Signal, ready, registered, skipped};
 
 /// Time allowed after the signal to kill the processes and remove the namespaces. A machine's end
 /// syncs the file system, which other tests keep busy.
@@ -22,6 +22,7 @@ fn three_computers_that_are_atm_and_server_at_once_lose_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let args = DemoArgs {
         combined: true,
+        port: PortKind::Pnet,
         ..DemoArgs::default()
     };
     let mut screen = Screen::new(Output::Json);
