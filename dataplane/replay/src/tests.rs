@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use dataplane_core::IfaceId;
 use dataplane_wire::summary::Summary;
+use proptest::collection::vec;
+use proptest::prelude::*;
 
 use crate::{Capture, CaptureWriter, Replay, Resolution, Setup};
 
@@ -79,7 +81,7 @@ fn capture(frames: &[(u64, &[u8])]) -> Vec<u8> {
 
 #[test]
 fn no_file_makes_it_panic() {
-    bolero::check!().for_each(|bytes: &[u8]| {
+    fuzzing::bytes!(inputs: 500, |bytes: &[u8]| {
         run(bytes);
         let classic = [0xd4, 0xc3, 0xb2, 0xa1, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0];
         run(&[&classic[..], &[0, 0, 4, 0, 1, 0, 0, 0], bytes].concat());
@@ -94,27 +96,26 @@ fn no_file_makes_it_panic() {
 
 #[test]
 fn no_frames_make_it_panic() {
-    bolero::check!()
-        .with_type::<Vec<(u32, Vec<u8>)>>()
-        .for_each(|frames| {
-            let head = |ethertype: [u8; 2]| {
-                let link = [2, 0, 10, 0, 0, 1, 2, 0, 192, 0, 2, 7];
-                [&link[..], &ethertype].concat()
-            };
-            let frames: Vec<_> = frames
-                .iter()
-                .map(|(time, bytes)| {
-                    let ethertype = [[8, 0], [8, 6], [0x86, 0xdd]][bytes.len() % 3];
-                    (u64::from(*time), [head(ethertype), bytes.clone()].concat())
-                })
-                .collect();
-            let all: Vec<_> = frames
-                .iter()
-                .map(|(time, frame)| (*time, &frame[..]))
-                .collect();
-            let (verdicts, _) = run(&capture(&all));
-            assert_eq!(verdicts.values().sum::<u64>(), all.len() as u64);
-        });
+    let frame = (any::<u32>(), vec(any::<u8>(), 0..=64));
+    proptest!(|(frames in vec(frame, 0..=64))| {
+        let head = |ethertype: [u8; 2]| {
+            let link = [2, 0, 10, 0, 0, 1, 2, 0, 192, 0, 2, 7];
+            [&link[..], &ethertype].concat()
+        };
+        let frames: Vec<_> = frames
+            .iter()
+            .map(|(time, bytes)| {
+                let ethertype = [[8, 0], [8, 6], [0x86, 0xdd]][bytes.len() % 3];
+                (u64::from(*time), [head(ethertype), bytes.clone()].concat())
+            })
+            .collect();
+        let all: Vec<_> = frames
+            .iter()
+            .map(|(time, frame)| (*time, &frame[..]))
+            .collect();
+        let (verdicts, _) = run(&capture(&all));
+        assert_eq!(verdicts.values().sum::<u64>(), all.len() as u64);
+    });
 }
 
 #[test]

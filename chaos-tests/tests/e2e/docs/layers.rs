@@ -10,6 +10,7 @@ use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package};
 const ALLOWED: &[(&str, &[&str])] = &[
     ("faulty-disk", &[]),
     ("faulty-clock", &[]),
+    ("fuzzing", &[]),
     ("bench", &["chaos-tests", "trust"]),
     ("agents", &[]),
     ("trust", &[]),

@@ -287,34 +287,34 @@ fn check_weights(cases: u32) {
     });
 }
 
-fn check_shares(iterations: usize) {
-    bolero::check!()
-        .with_type::<(Vec<(u16, u16)>, Vec<(u16, u16)>, Vec<(u32, u16, u32)>)>()
-        .with_iterations(iterations)
-        .for_each(|(before, after, clients)| {
-            // The replicated state never lists a server twice, but the scheduler must cope if it
-            // did.
-            let from_shares = |share: &[(u16, u16)]| -> Vec<(ServerId, u16)> {
-                share.iter().map(|&(id, w)| (ServerId(id), w)).collect()
-            };
-            let (before, after) = (from_shares(before), from_shares(after));
-            for kind in ALL {
-                let mut first = Picker::new(kind, &before, None, &mut LookupTables::default());
-                let _ = first.pick(Ipv4Addr::LOCALHOST.into(), 0, |_| 0);
-                let mut tables = LookupTables::from_pickers(std::iter::once(&first));
-                let mut picker = Picker::new(kind, &after, Some(&first), &mut tables);
-                for &(client, port, load) in clients {
-                    let pick = picker.pick(Ipv4Addr::from_bits(client).into(), port, |server| {
-                        load.wrapping_mul(u32::from(server.0))
-                    });
-                    match pick {
-                        Ok(server) => assert!(after.iter().any(|&(id, w)| id == server && w > 0)),
-                        Err(reason) => {
-                            assert_eq!(reason, DropReason::NoServer);
-                            assert!(after.iter().all(|&(_, weight)| weight == 0));
-                        }
+fn check_shares(cases: u32) {
+    let number = || prop_oneof![0u16..4, any::<u16>()];
+    let shares = || proptest::collection::vec((number(), number()), 0..=64);
+    let clients = proptest::collection::vec(any::<(u32, u16, u32)>(), 0..=64);
+    let config = ProptestConfig::with_cases(cases);
+    proptest!(config, |(before in shares(), after in shares(), clients in clients)| {
+        // The replicated state never lists a server twice, but the scheduler must cope if it did.
+        let from_shares = |share: &[(u16, u16)]| -> Vec<(ServerId, u16)> {
+            share.iter().map(|&(id, w)| (ServerId(id), w)).collect()
+        };
+        let (before, after) = (from_shares(&before), from_shares(&after));
+        for kind in ALL {
+            let mut first = Picker::new(kind, &before, None, &mut LookupTables::default());
+            let _ = first.pick(Ipv4Addr::LOCALHOST.into(), 0, |_| 0);
+            let mut tables = LookupTables::from_pickers(std::iter::once(&first));
+            let mut picker = Picker::new(kind, &after, Some(&first), &mut tables);
+            for &(client, port, load) in &clients {
+                let pick = picker.pick(Ipv4Addr::from_bits(client).into(), port, |server| {
+                    load.wrapping_mul(u32::from(server.0))
+                });
+                match pick {
+                    Ok(server) => assert!(after.iter().any(|&(id, w)| id == server && w > 0)),
+                    Err(reason) => {
+                        assert_eq!(reason, DropReason::NoServer);
+                        assert!(after.iter().all(|&(_, weight)| weight == 0));
                     }
                 }
             }
-        });
+        }
+    });
 }

@@ -14,7 +14,7 @@ use crate::fragments::part::{FragmentInfo, FragmentKind};
 
 #[test]
 fn arp_never_panics_and_is_written_as_it_was_read() {
-    bolero::check!().for_each(|bytes: &[u8]| {
+    fuzzing::bytes!(|bytes: &[u8]| {
         // Random bytes are rarely ARP, so also try them after valid fixed fields.
         let likely = [&[0, 1, 8, 0, 6, 4, 0, 1][..], bytes].concat();
         for packet in [bytes, &likely] {
@@ -29,7 +29,7 @@ fn arp_never_panics_and_is_written_as_it_was_read() {
 
 #[test]
 fn neighbour_discovery_never_panics_and_proves_its_checksum() {
-    bolero::check!().for_each(|bytes: &[u8]| {
+    fuzzing::bytes!(|bytes: &[u8]| {
         let kind = if bytes.len().is_multiple_of(2) {
             135
         } else {
@@ -57,7 +57,7 @@ fn neighbour_discovery_never_panics_and_proves_its_checksum() {
 
 #[test]
 fn tcp_never_panics_and_its_header_lies_in_the_segment() {
-    bolero::check!().for_each(|bytes: &[u8]| match Tcp::parse(bytes) {
+    fuzzing::bytes!(|bytes: &[u8]| match Tcp::parse(bytes) {
         Ok(tcp) => {
             assert!((tcp::MIN_HEADER_LEN..=tcp::MAX_HEADER_LEN).contains(&tcp.header_len));
             assert!(tcp.header_len <= bytes.len());
@@ -73,7 +73,7 @@ fn tcp_never_panics_and_its_header_lies_in_the_segment() {
 
 #[test]
 fn udp_never_panics_and_its_length_fits() {
-    bolero::check!().for_each(|bytes: &[u8]| {
+    fuzzing::bytes!(|bytes: &[u8]| {
         let (whole, first) = (Udp::parse(bytes, true), Udp::parse(bytes, false));
         assert_eq!(first.is_ok(), bytes.len() >= udp::HEADER_LEN);
         if whole.is_ok() {
@@ -88,7 +88,7 @@ fn udp_never_panics_and_its_length_fits() {
 #[test]
 fn ip_icmp_and_fragments_never_panic_and_stay_in_their_packet() {
     let (v4, v6) = (std::net::Ipv4Addr::LOCALHOST, std::net::Ipv6Addr::LOCALHOST);
-    bolero::check!().for_each(|bytes: &[u8]| {
+    fuzzing::bytes!(|bytes: &[u8]| {
         let rest = bytes.get(1..).unwrap_or_default();
         let fragment = u16::from_be_bytes([0, bytes.first().copied().unwrap_or(0)]) << 6;
         let inside = crate::testing::Packet::new(v4, v4, 1, bytes.to_vec())

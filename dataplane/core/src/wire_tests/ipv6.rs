@@ -98,7 +98,7 @@ fn each_fault_has_its_own_error() {
 
 #[test]
 fn no_bytes_panic() {
-    bolero::check!().for_each(|bytes: &[u8]| {
+    fuzzing::bytes!(|bytes: &[u8]| {
         if let Ok(packet) = Ipv6::parse(bytes) {
             assert!(packet.header().len() >= HEADER_LEN);
             assert_eq!(

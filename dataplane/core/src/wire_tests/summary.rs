@@ -148,7 +148,7 @@ fn what_the_line_is_made_of_and_between_whom_it_is() {
 
 #[test]
 fn no_bytes_make_it_panic() {
-    bolero::check!().for_each(|frame: &[u8]| {
+    fuzzing::bytes!(|frame: &[u8]| {
         assert!(!Summary::from_frame(frame).text.is_empty());
         let _any = ends(frame);
         for (ethertype, packet) in [([8, 0], 0x45), ([0x86, 0xdd], 0x60), ([8, 6], 0)] {

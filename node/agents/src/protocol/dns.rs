@@ -268,7 +268,7 @@ mod tests {
     #[test]
     fn no_bytes_are_too_strange() {
         let query = Query::new("localhost").unwrap();
-        bolero::check!().for_each(|bytes: &[u8]| {
+        fuzzing::bytes!(|bytes: &[u8]| {
             let _any = query.classify(bytes);
             let ours = [&query.id.to_be_bytes(), bytes].concat();
             let _any = query.classify(&ours);

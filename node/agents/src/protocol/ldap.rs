@@ -318,7 +318,7 @@ mod tests {
 
     #[test]
     fn no_bytes_are_too_strange() {
-        bolero::check!().for_each(|bytes: &[u8]| {
+        fuzzing::bytes!(|bytes: &[u8]| {
             if let Some(message) = message(bytes) {
                 assert!(message.content.len() < bytes.len());
                 let _any = outcome(message.content);

@@ -443,7 +443,7 @@ proptest! {
 /// A coverage-guided fuzzer can drive this test. Without one, the input is random.
 #[test]
 fn arbitrary_bytes_do_not_panic() {
-    bolero::check!().for_each(|bytes: &[u8]| {
+    fuzzing::bytes!(inputs: 100, |bytes: &[u8]| {
         sound(bytes);
         let at = bytes.first().map_or(0, |first| usize::from(*first) * 7);
         sound(&mutated(&[(at, bytes.len(), bytes.to_vec())]));

@@ -324,7 +324,7 @@ fn receive(rig: &mut Rig, input: &Input, state: &mut RunState) -> (usize, bool) 
 #[test]
 fn no_sequence_of_frames_panics_multiplies_or_breaks_a_checksum() {
     let all = inputs();
-    bolero::check!().with_max_len(512).for_each(|bytes: &[u8]| {
+    fuzzing::bytes!(inputs: 500, len_max: 512, |bytes: &[u8]| {
         run(&all, bytes);
     });
 }

@@ -411,7 +411,7 @@ fn the_planted_fault_is_found() {
 
 #[test]
 fn no_bytes_panic() {
-    bolero::check!().for_each(|bytes: &[u8]| {
+    fuzzing::bytes!(inputs: 500, |bytes: &[u8]| {
         let mut rig = Rig::active();
         rig.out.damaged = true;
         rig.established(1);

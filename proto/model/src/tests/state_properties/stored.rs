@@ -69,7 +69,7 @@ fn read_command(bytes: &[u8]) {
 
 #[test]
 fn arbitrary_bytes_are_no_snapshot_that_hurts() {
-    bolero::check!().for_each(|bytes: &[u8]| {
+    fuzzing::bytes!(|bytes: &[u8]| {
         read_snapshot(bytes);
         // Add a valid level and length, so that the bytes reach the protobuf decoder.
         let mut framed = vec![Level::FIRST.0];
@@ -81,7 +81,7 @@ fn arbitrary_bytes_are_no_snapshot_that_hurts() {
 
 #[test]
 fn arbitrary_bytes_are_no_command_that_hurts() {
-    bolero::check!().for_each(|bytes: &[u8]| {
+    fuzzing::bytes!(|bytes: &[u8]| {
         read_command(bytes);
         for kind in [1, 2] {
             read_command(&[&[Level::FIRST.0, kind], bytes].concat());
