@@ -63,7 +63,7 @@ impl Hosts {
         let hosts = Self(lab.unwrap());
         for host in machines::hosts(&hosts.0) {
             machines::start_machine(&hosts.0, &host, Vec::new(), "").unwrap();
-            hosts.run(&host, &machines::install_command());
+            hosts.run(&host, &machines::install_command(&hosts.0));
         }
         Some(hosts)
     }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::process::Command;
 
 use chaos_tests::demo::builder;
 use chaos_tests::lab::{Lab, LabError, MachineSpec, program};
@@ -102,14 +103,32 @@ pub(crate) fn find_configuration(blocks: &[Block]) -> &str {
 
 /// Stands in for apt, so that no release build is needed: the package's own scripts install the
 /// programs of this build. `acceptance/test_package.py` installs the real package.
-pub(crate) fn install_command() -> String {
-    let atmd = program("atmd").unwrap();
-    let programs = atmd.parent().unwrap().display();
+pub(crate) fn install_command(lab: &Lab) -> String {
+    let programs = stripped_programs(lab);
+    let programs = programs.display();
     // Under a real systemd, postinst restarts the daemon itself.
     format!(
         "{PACKAGING}/install '{programs}' /\n{PACKAGING}/debian/postinst configure\n\
          systemctl try-restart atmd"
     )
+}
+
+/// Returns a directory with the package's programs, stripped as in the package. Each machine gets
+/// a copy, and with debug information these would not fit into the memory of `guest/run`.
+fn stripped_programs(lab: &Lab) -> PathBuf {
+    let dir = lab.dir().join("programs");
+    if !dir.exists() {
+        fs::create_dir(&dir).unwrap();
+        for name in ["atmd", "atmctl", "atm-agent"] {
+            let mut strip = Command::new("strip");
+            strip
+                .arg(program(name).unwrap())
+                .arg("-o")
+                .arg(dir.join(name));
+            assert!(strip.status().unwrap().success(), "{strip:?}");
+        }
+    }
+    dir
 }
 
 /// Starts one machine. `network` holds shell commands that adjust its network first.

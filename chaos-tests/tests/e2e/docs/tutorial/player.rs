@@ -183,7 +183,7 @@ impl<'a> Player<'a> {
         }
         if block.has("package") {
             assert!(text.contains(INSTALL), "line {}: no {INSTALL}", block.line);
-            text = text.replace(INSTALL, &install_command());
+            text = text.replace(INSTALL, &install_command(self.lab));
         }
         let exit: i32 = block
             .tags
