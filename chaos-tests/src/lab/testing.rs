@@ -4,10 +4,10 @@
 use std::env;
 use std::ffi::OsString;
 use std::fmt::Display;
+use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 
 use super::privileges::{Privileges, available, left_out, user_namespace_command};
@@ -42,9 +42,14 @@ pub fn ready() -> bool {
 
 /// Waits until no other test holds this lock. Take it in a test whose workload needs most of a CPU:
 /// several of them at once would overload the machine, and their clients would time out.
-pub fn heavy_load_lock() -> MutexGuard<'static, ()> {
-    static LOCK: Mutex<()> = Mutex::new(());
-    LOCK.lock().unwrap_or_else(PoisonError::into_inner)
+///
+/// Tests run in separate processes, so this locks the file of the test program. Call [`ready`]
+/// first, because the process that it may start needs the lock.
+pub fn heavy_load_lock() -> File {
+    let program = env::current_exe().and_then(File::open);
+    let program = program.expect("a test can read its own program");
+    program.lock().expect("the file system supports flock");
+    program
 }
 
 /// Makes an executable file with this content, which can be run at once.

@@ -270,6 +270,9 @@ fn connections_survive_a_version_that_the_lone_atm_never_had() {
 #[ignore = "slow: make test-full"]
 fn a_large_table_is_merged_while_new_connections_come() {
     const FLOWS: u64 = 250_000;
+    if !ready() {
+        return;
+    }
     let _lock = heavy_load_lock();
     let Some(pair) = Pair::start_with(|text| {
         let text = text.replace(

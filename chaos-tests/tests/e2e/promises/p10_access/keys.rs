@@ -368,6 +368,9 @@ fn a_cluster_gets_a_new_authority_and_outlives_the_key_of_its_server() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn floods_stop_neither_clients_nor_a_failover() {
+    if !ready() {
+        return;
+    }
     let _lock = heavy_load_lock();
     let Some((cluster, authority)) = start() else {
         return;
