@@ -51,5 +51,16 @@ fn nothing_open_is_lost_by_full_nat() {
 
 #[test]
 fn nothing_open_is_lost_in_a_mixed_pool() {
-    survives(|row| row.servers[0] != row.servers[1]);
+    survives(is_main_mixed_pool);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn nothing_open_is_lost_in_the_other_mixed_pools() {
+    survives(|row| row.servers[0] != row.servers[1] && !is_main_mixed_pool(row));
+}
+
+/// Selects two rows that between them have every method, both IP versions and both paths.
+fn is_main_mixed_pool(row: &Scenario) -> bool {
+    row.servers.len() == 4 && row.has_ipv6() == (row.path == Path::TwoNetworks)
 }

@@ -68,6 +68,7 @@ fn connections_between_two_networks_survive_the_loss_of_the_active_atm() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn connections_between_two_networks_survive_a_switchover() {
     single_owner_on_both_sides(2, Fault::SWITCHOVER);
 }

@@ -110,6 +110,7 @@ fn the_catch_up_barrier_holds_when_the_active_atm_is_stopped() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn the_catch_up_barrier_holds_when_the_active_atm_is_cut_off_from_the_others() {
     barrier_holds_under(Fault::CUT_PEERS);
 }
