@@ -78,6 +78,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "sim",
         &[
+            "agents",
             "dataplane",
             "dataplane-core",
             "conf",
