@@ -140,6 +140,11 @@ test-pnet: tools dns ftp python build
 sim: build
 	$(SIM) run --seed $(SEED) --seeds $(SEEDS)
 
+# The same with an optimised simulator, whose build pays off after some hundred seeds.
+.PHONY: sim-long
+sim-long: rust
+	cargo run --profile sim -p sim -- run --seed $(SEED) --seeds $(SEEDS)
+
 # Static checks of everything: Rust, its documentation, BPF, the API and the dependencies.
 lint: linters bpf-check contracts deny
 	cargo fmt --all --check

@@ -46,6 +46,20 @@ pub(crate) const FLOATING_ADDRESS: &str = "floating-address";
 pub(crate) const NO_GAP: &str = "no-gap";
 /// No ATM goes alone although one could, or one does although another host has the VIP.
 pub(crate) const TAKEOVER: &str = "takeover";
+/// An ATM promotes before another has demoted, or with an old fencing token (ADR-0030).
+pub(crate) const NOTIFY: &str = "notify";
+/// A sticky client gets another server, although nothing has happened to its own.
+pub(crate) const STICKY: &str = "sticky";
+/// Clients of an address fail, although an ATM could serve it (P11).
+pub(crate) const SERVED: &str = "served";
+/// An address keeps moving under one lasting fault (P11).
+pub(crate) const STABLE: &str = "stable";
+/// The status is OK while clients fail (P13).
+pub(crate) const STATUS_TRUE: &str = "status-true";
+/// The status is not OK again soon after a fault has ended (P13).
+pub(crate) const STATUS_RECOVERS: &str = "status-recovers";
+/// The status is OK, but the crash of an ATM is an outage (P13).
+pub(crate) const SURVIVES_CRASH: &str = "survives-crash";
 /// Code on a simulated host panicked.
 pub(crate) const PANIC: &str = "panic";
 /// turmoil returned an error.

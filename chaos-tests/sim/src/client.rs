@@ -1,5 +1,6 @@
 //! A client of the admin API, for simulated operators.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use proto::admin::v1;
@@ -9,7 +10,7 @@ use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 use tonic_types::StatusExt;
 
-use crate::machine::connect;
+use crate::machine::{OPERATORS_PORT, connect};
 
 /// The error of a failed call.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,13 +35,16 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Creates a client for `address` (`host:port`). A call that exceeds `deadline` fails with
+    /// Creates a client for the ATM at `address`. A call that exceeds `deadline` fails with
     /// [`CallError::Unknown`].
-    pub(crate) fn new(address: &str, deadline: Duration) -> Option<Self> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-        let channel = connect(&endpoint);
+    pub(crate) fn new(address: IpAddr, deadline: Duration) -> Self {
+        let endpoint = Endpoint::from_shared(format!("http://{address}:{OPERATORS_PORT}"));
+        let channel = connect(
+            &endpoint.expect("an IPv4 address and a port are a URI"),
+            None,
+        );
         let admin = AdminServiceClient::new(channel);
-        Some(Self { admin, deadline })
+        Self { admin, deadline }
     }
 
     /// Applies a configuration and returns its version. If `expected` is set, the call succeeds
@@ -55,11 +59,9 @@ impl Client {
             expected_version: expected.unwrap_or(0),
             ..Default::default()
         };
-        match tokio::time::timeout(self.deadline, self.admin.apply_config(request)).await {
-            Err(_) => Err(CallError::Unknown("timed out".into())),
-            Ok(Err(status)) => Err(classify(&status)),
-            Ok(Ok(reply)) => Ok(reply.into_inner().version),
-        }
+        Ok(within(self.deadline, self.admin.apply_config(request))
+            .await?
+            .version)
     }
 
     /// Reads the current configuration.
@@ -68,17 +70,29 @@ impl Client {
             version: 0,
             local: false,
         };
-        match tokio::time::timeout(self.deadline, self.admin.get_config(request)).await {
-            Err(_) => Err(CallError::Unknown("timed out".into())),
-            Ok(Err(status)) => Err(classify(&status)),
-            Ok(Ok(reply)) => {
-                let reply = reply.into_inner();
-                Ok(ConfigRead {
-                    version: reply.version,
-                    source: reply.source,
-                })
-            }
-        }
+        let reply = within(self.deadline, self.admin.get_config(request)).await?;
+        Ok(ConfigRead {
+            version: reply.version,
+            source: reply.source,
+        })
+    }
+
+    pub(crate) async fn change_part(
+        &mut self,
+        request: v1::ChangePartRequest,
+    ) -> Result<(), CallError> {
+        within(self.deadline, self.admin.change_part(request))
+            .await
+            .map(drop)
+    }
+
+    /// Returns the cluster's judgement of itself, as `atmctl status` shows it.
+    pub(crate) async fn assessment(&mut self) -> Result<v1::Assessment, CallError> {
+        let status = self.admin.get_status(v1::GetStatusRequest::default());
+        Ok(within(self.deadline, status)
+            .await?
+            .assessment
+            .unwrap_or_default())
     }
 
     /// Drains a server, or enables it again.
@@ -93,11 +107,9 @@ impl Client {
             action: action.into(),
             ..Default::default()
         };
-        match tokio::time::timeout(self.deadline, self.admin.set_server_state(request)).await {
-            Err(_) => Err(CallError::Unknown("timed out".into())),
-            Ok(Err(status)) => Err(classify(&status)),
-            Ok(Ok(_)) => Ok(()),
-        }
+        within(self.deadline, self.admin.set_server_state(request))
+            .await
+            .map(drop)
     }
 
     /// Requests a switchover to the ATM `to`. An empty name lets the active ATM choose.
@@ -106,11 +118,20 @@ impl Client {
             to: to.into(),
             ..Default::default()
         };
-        match tokio::time::timeout(self.deadline, self.admin.failover(request)).await {
-            Err(_) => Err(CallError::Unknown("timed out".into())),
-            Ok(Err(status)) => Err(classify(&status)),
-            Ok(Ok(_)) => Ok(()),
-        }
+        within(self.deadline, self.admin.failover(request))
+            .await
+            .map(drop)
+    }
+}
+
+async fn within<T>(
+    deadline: Duration,
+    call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+) -> Result<T, CallError> {
+    match tokio::time::timeout(deadline, call).await {
+        Err(_) => Err(CallError::Unknown("timed out".into())),
+        Ok(Err(status)) => Err(classify(&status)),
+        Ok(Ok(reply)) => Ok(reply.into_inner()),
     }
 }
 

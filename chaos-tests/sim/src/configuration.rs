@@ -1,169 +1,46 @@
 //! The addresses and the clusterserver.conf of the simulated cluster.
+//!
+//! Each ATM has two interfaces. Clients, the router and most servers are on the first, in
+//! 10.0.0.0/24. The `nat` servers are on the second, in 172.16.0.0/24.
 
-use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr};
-use std::rc::Rc;
 
 use dataplane_core::MacAddr;
-use model::planted::Bug;
-use serde::Serialize;
+use proto::admin::v1;
 
-/// The address of the only virtual service, on the first interface's network.
-pub(crate) const VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 100);
-/// The default gateway of the NAT servers, on the second interface's network.
+use crate::shape::{Method, Placement, Scheduler, Shape, VirtualHost};
+
+/// The default gateway of the NAT servers.
 pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 16, 0, 1);
-/// The floating address, on the first interface's network.
-pub(crate) const FLOATING: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 101);
-/// The tie-breaker, on the first interface's network.
 pub(crate) const TIE_BREAKER: (MacAddr, Ipv4Addr) =
     (MacAddr([2, 0, 0, 0, 3, 1]), Ipv4Addr::new(10, 0, 0, 254));
+/// The MAC address behind which all clients are.
+pub(crate) const ROUTER_MAC: MacAddr = MacAddr([2, 0, 0, 0, 2, 1]);
 pub(crate) const HEARTBEAT_MS: u64 = 100;
-/// The `ConnectionTimeout` of some runs behind ECMP. An ATM that has seen only the SYN of a
-/// connection then leaves its record during the run.
+/// The `ConnectionTimeout` and the longest silence with `timeout=short`.
 pub(crate) const SHORT_TIMEOUT_MS: u64 = 2000;
+/// The port of the first virtual host's service. The others follow.
 pub(crate) const PORT: u16 = 7000;
-/// The number of real servers. No fault concerns the first, so the service always has one.
-pub(crate) const SERVERS: u8 = 4;
-/// The server that is behind NAT, on the private network.
-const NAT_SERVER: u8 = 2;
-/// The server that is not configured until a fault adds it.
-const SPARE_SERVER: u8 = 3;
+/// The number of servers in a pool. No fault concerns the first, so a service always has one. The
+/// last is not configured until a fault adds it.
+pub(crate) const POOL_SERVERS: u8 = 4;
+/// The number of servers: a pool each by `direct`, `tunnel` and `nat`.
+pub(crate) const SERVERS: u8 = 3 * POOL_SERVERS;
+/// The number of client addresses in each of [`client`] and [`prober`].
+const CLIENTS: u16 = 8;
+/// The index of the address that a fault adds to the first virtual host. No client uses it.
+const SPARE_VIP: usize = 9;
+pub(crate) const TRACK_PROGRAM: &str = "/etc/clusterserver/programs/ready";
+const NOTIFY_PROGRAM: &str = "/etc/clusterserver/programs/role";
 
-/// The largest supported number of ATMs.
-pub(crate) const ATMS_MAX: usize = 9;
-
-/// The kind of cluster. All but the first hear each other's ARP frames.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Cluster {
-    /// Three or five ATMs, under faults of Raft's network and disks
-    #[default]
-    Quorum,
-    /// Three or five ATMs with a floating address
-    Floating,
-    /// Two ATMs with a tie-breaker
-    Pair,
-    /// Three or five ATMs with a tie-breaker
-    TieBreaker,
-    /// Three or five ATMs that all forward, behind a router with ECMP
-    Ecmp,
-    /// Three or five ATMs, of which the VIP and a floating address prefer different ones
-    Holders,
-}
-
-impl Cluster {
-    /// Returns the kind of cluster in which `bug` can show.
-    pub(crate) fn exposing(bug: Bug) -> Self {
-        let of_pairs = [
-            Bug::NoTieBreaker,
-            Bug::RenewalAfterLapse,
-            Bug::RenewalsIgnored,
-            Bug::NoAddressProbe,
-            Bug::NoYield,
-            Bug::LoneVoterIgnored,
-            Bug::EpochReused,
-            Bug::SoleVoterUnchecked,
-            Bug::ForkWithoutTail,
-            Bug::MergeSkipped,
-        ];
-        let of_holders = [
-            Bug::NodeLeaseNoWait,
-            Bug::GrantAfterRevoke,
-            Bug::MoveWithoutBarrier,
-        ];
-        if of_holders.contains(&bug) {
-            Self::Holders
-        } else if concerns_shared_vips(bug) {
-            Self::Ecmp
-        } else if bug == Bug::AddressKept {
-            Self::Floating
-        } else if of_pairs.contains(&bug) {
-            Self::Pair
-        } else {
-            Self::Quorum
-        }
+/// Returns an ATM's address on an interface.
+pub(crate) fn atm(index: usize, iface: usize) -> Ipv4Addr {
+    match iface {
+        0 => Ipv4Addr::new(10, 0, 0, number(index, 1)),
+        _ => Ipv4Addr::new(172, 16, 0, number(index, 240)),
     }
-
-    pub(crate) const fn has_node_leases(self) -> bool {
-        matches!(self, Self::Ecmp | Self::Holders)
-    }
-
-    pub(crate) const fn has_tie_breaker(self) -> bool {
-        matches!(self, Self::Pair | Self::TieBreaker)
-    }
-}
-
-/// The scheduler of the service. With any but the first, servers come and go, and clients open
-/// connections in bursts, leave them idle, and reuse their ports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Scheduler {
-    /// Every connection waits for its record
-    Wrr,
-    /// Connections go to their homes while the service is busy or the log is slow
-    Auto,
-    /// Connections go to their homes whenever they can
-    Maglev,
-}
-
-impl Scheduler {
-    /// Returns the scheduler for a seed, or one with which `target` can show.
-    pub(crate) fn choose(seed: u64, target: Option<Bug>) -> Self {
-        // These bugs concern records, and `wrr` makes one for every connection.
-        let of_records = [Bug::AnyUserCloses, Bug::ForwardWithoutJoin];
-        let needs_homes =
-            |bug| concerns_homes(bug) || (concerns_shared_vips(bug) && !of_records.contains(&bug));
-        match (target.map(needs_homes), seed % 3) {
-            (Some(false), _) | (None, 0) => Self::Wrr,
-            (Some(true) | None, 2) => Self::Auto,
-            (Some(true) | None, _) => Self::Maglev,
-        }
-    }
-
-    pub(crate) fn has_homes(self) -> bool {
-        self != Self::Wrr
-    }
-}
-
-/// Returns whether `bug` breaks a rule of ADR-0032.
-fn concerns_homes(bug: Bug) -> bool {
-    let of_homes = [
-        Bug::HomeIgnoresNext,
-        Bug::HomeDespiteRecord,
-        Bug::UnknownPacketRefused,
-        Bug::SettleBeforeRecords,
-        Bug::SettleWithoutWait,
-        Bug::SettleAnyVersion,
-        Bug::OrphansForgotten,
-        Bug::HomeServerDropped,
-        Bug::HomeBeforeEntry,
-        Bug::LastingNotRecorded,
-    ];
-    of_homes.contains(&bug)
-}
-
-/// Returns whether `bug` breaks a rule of ADR-0037.
-fn concerns_shared_vips(bug: Bug) -> bool {
-    let of_shared_vips = [
-        Bug::KnownAtOnce,
-        Bug::WatchedGoesHome,
-        Bug::LastRecordWins,
-        Bug::AnyUserCloses,
-        Bug::WishUnfenced,
-        Bug::SharedSettleEarly,
-        Bug::ForwardWithoutJoin,
-    ];
-    of_shared_vips.contains(&bug)
-}
-
-/// Returns an ATM's address on the client network.
-pub(crate) fn atm(index: usize) -> IpAddr {
-    Ipv4Addr::new(10, 0, 0, number(index, 1)).into()
-}
-
-/// Returns an ATM's address on the private network.
-pub(crate) fn atm_inside(index: usize) -> Ipv4Addr {
-    Ipv4Addr::new(172, 16, 0, number(index, 240))
 }
 
 /// Returns an ATM's MAC address, which is the same on both interfaces.
@@ -171,15 +48,50 @@ pub(crate) fn atm_mac(index: usize) -> MacAddr {
     MacAddr([2, 0, 0, 0, 0, number(index, 1)])
 }
 
+/// Returns the index of the ATM that has this MAC address.
+pub(crate) fn atm_of(mac: MacAddr) -> Option<usize> {
+    let [2, 0, 0, 0, 0, number] = mac.0 else {
+        return None;
+    };
+    usize::from(number).checked_sub(1)
+}
+
 pub(crate) fn operator(index: usize) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, number(index, 200)).into()
 }
 
+/// Returns the address of a virtual host.
+pub(crate) fn vip(host: usize) -> Ipv4Addr {
+    Ipv4Addr::new(10, 0, 0, number(host, 100))
+}
+
+pub(crate) fn port(host: usize) -> u16 {
+    PORT + u16::from(number(host, 0))
+}
+
+/// Returns true for an address that only an ATM with a lease may use.
+pub(crate) fn is_virtual(address: Ipv4Addr) -> bool {
+    address == GATEWAY || (vip(0)..=vip(SPARE_VIP)).contains(&address)
+}
+
+/// Returns the address of the client that opens the connection with this serial number.
+pub(crate) fn client(serial: u16) -> Ipv4Addr {
+    Ipv4Addr::new(10, 9, 0, number((serial % CLIENTS).into(), 1))
+}
+
+/// Returns the address from which the probe with this serial number comes.
+pub(crate) fn prober(serial: u16) -> Ipv4Addr {
+    Ipv4Addr::new(10, 9, 1, number((serial % CLIENTS).into(), 1))
+}
+
+pub(crate) fn is_prober(address: Ipv4Addr) -> bool {
+    (prober(0)..=prober(CLIENTS - 1)).contains(&address)
+}
+
 pub(crate) fn server(index: u8) -> Ipv4Addr {
-    if index == NAT_SERVER {
-        Ipv4Addr::new(172, 16, 0, 50 + index)
-    } else {
-        Ipv4Addr::new(10, 0, 0, 50 + index)
+    match server_iface(index) {
+        0 => Ipv4Addr::new(10, 0, 0, 50 + index),
+        _ => Ipv4Addr::new(172, 16, 0, 50 + index),
     }
 }
 
@@ -187,132 +99,251 @@ pub(crate) fn server_mac(index: u8) -> MacAddr {
     MacAddr([2, 0, 0, 0, 1, index])
 }
 
-/// Returns whether a server accepts packets with this destination address.
-pub(crate) fn is_served(address: Ipv4Addr) -> bool {
-    address == VIP || address == server(NAT_SERVER)
+pub(crate) const fn server_method(index: u8) -> Method {
+    match index / POOL_SERVERS {
+        0 => Method::Direct,
+        1 => Method::Tunnel,
+        _ => Method::Nat,
+    }
 }
 
-/// Resolves `address` on the network of `iface`. A host's kernel answers ARP even if its daemon is
-/// down.
-pub(crate) fn neighbour(iface: usize, address: Ipv4Addr) -> Option<MacAddr> {
-    let servers = (0..SERVERS).map(|index| (server(index), server_mac(index)));
-    let atms = (0..ATMS_MAX).map(|index| match (iface, atm(index)) {
-        (0, IpAddr::V4(outside)) => (outside, atm_mac(index)),
-        _ => (atm_inside(index), atm_mac(index)),
-    });
-    let is_here = (address.octets()[0] == 10) == (iface == 0);
-    let mut all = servers.chain(atms).filter(|_| is_here);
-    all.find(|(known, _)| *known == address).map(|(_, mac)| mac)
+pub(crate) fn server_iface(index: u8) -> usize {
+    usize::from(server_method(index) == Method::Nat)
 }
 
-/// The contents of the configuration. Clones share the cells.
+/// Returns the servers of a virtual host, including the spare one.
+pub(crate) fn servers_of(host: &VirtualHost) -> impl Iterator<Item = u8> + use<> {
+    let method = host.method;
+    let count = if host.is_floating { 0 } else { POOL_SERVERS };
+    (0..count).map(move |slot| match method {
+        Method::Direct => slot,
+        Method::Tunnel => POOL_SERVERS + slot,
+        Method::Nat => 2 * POOL_SERVERS + slot,
+        Method::Mixed => slot % 3 * POOL_SERVERS + slot,
+    })
+}
+
+/// Returns the address by which ATMs and operators call an ATM. It is also the ATM's name.
+pub(crate) fn peer(shape: &Shape, index: usize) -> IpAddr {
+    atm(index, shape.peer_iface).into()
+}
+
+/// The configuration that operators apply. The simulation changes it during a run.
 #[derive(Clone)]
 pub(crate) struct Pool {
-    pub(crate) cluster: Cluster,
-    pub(crate) scheduler: Scheduler,
-    /// Whether `ConnectionTimeout` is [`SHORT_TIMEOUT_MS`] instead of an hour.
-    pub(crate) has_short_timeout: bool,
-    /// A bit for each server that new versions omit, or for the spare server if they have it.
-    pub(crate) toggled: Rc<Cell<u8>>,
-    /// The total number of ATMs.
-    pub(crate) atms: usize,
-    /// Whether the last ATM is a witness.
-    pub(crate) has_witness: bool,
-    /// The ATM that new configuration versions omit, if any.
-    pub(crate) out: Rc<Cell<Option<usize>>>,
-    /// Whether an ATM is alone. It reports the version that it uses, which the group may not have.
-    pub(crate) may_be_stale: Rc<Cell<bool>>,
-    /// Whether the faults have ended.
-    pub(crate) is_healed: Rc<Cell<bool>>,
+    pub(crate) shape: Shape,
+    /// The servers that are omitted, and the spare ones that are not.
+    pub(crate) toggled: BTreeSet<u8>,
+    pub(crate) has_spare_vip: bool,
+    /// The ATM that is omitted, if any.
+    pub(crate) out: Option<usize>,
+    /// Whether new versions change `prefer=`, so that the addresses keep moving.
+    pub(crate) rotates: bool,
 }
 
 impl Pool {
-    pub(crate) fn witness(&self) -> Option<usize> {
-        self.has_witness.then(|| self.atms - 1)
+    pub(crate) const fn new(shape: Shape) -> Self {
+        Self {
+            shape,
+            toggled: BTreeSet::new(),
+            has_spare_vip: false,
+            out: None,
+            rotates: false,
+        }
     }
-}
 
-/// Returns a clusterserver.conf. Its first line stores `value`, so that the configuration can be
-/// tested as a register.
-pub(crate) fn text(pool: &Pool, value: u64) -> String {
-    let (scheduler, ping) = match pool.scheduler {
-        Scheduler::Wrr => (" scheduler=wrr", " noping"),
-        Scheduler::Auto => ("", ""),
-        Scheduler::Maglev => (" scheduler=maglev", ""),
-    };
-    let mut text = format!(
-        "# value {value}\nServices\n  Service lines tcp:{PORT} none{scheduler}\nEndServices\n\
-         Servers\n"
-    );
-    let has_nat = pool.cluster != Cluster::Ecmp;
-    let omitted = pool.toggled.get() ^ (1 << SPARE_SERVER);
-    let servers = || (0..SERVERS).filter(move |index| omitted & (1 << index) == 0);
-    for index in servers() {
-        let method = if index == NAT_SERVER && has_nat {
-            "nat"
-        } else {
-            "direct"
+    /// Returns a clusterserver.conf. Its first line stores `value`, so that the configuration can
+    /// be tested as a register.
+    pub(crate) fn text(&self, value: u64) -> String {
+        let shape = &self.shape;
+        let hosts = || shape.hosts.iter().enumerate();
+        let balanced = || hosts().filter(|(_, host)| !host.is_floating && !host.is_in_part);
+        let mut text = format!("# value {value}\n");
+        if shape.has_programs {
+            let _ = writeln!(text, "Notify {NOTIFY_PROGRAM}");
+        }
+        text.push_str("Services\n");
+        for (index, host) in balanced() {
+            let protocol = if host.is_udp { "udp" } else { "tcp" };
+            let sticky = if host.is_sticky { " sticky" } else { "" };
+            let (port, scheduler) = (port(index), self.scheduler());
+            let options = format!("scheduler={scheduler}{sticky}");
+            let _ = writeln!(
+                text,
+                "  Service lines{index} {protocol}:{port} none {options}"
+            );
+        }
+        text.push_str("EndServices\nServers\n");
+        let servers = balanced().flat_map(|(_, host)| self.servers(host));
+        for index in BTreeSet::from_iter(servers) {
+            let (address, method) = (server(index), server_method(index));
+            let (method, ping) = (format!("{method:?}").to_lowercase(), self.ping());
+            let _ = writeln!(text, "  Server serv{index} {address} {method}{ping}");
+        }
+        text.push_str("EndServers\n");
+        if self.has_gateway() {
+            let _ = writeln!(text, "NAT\n  Gateway {GATEWAY}\nEndNAT");
+        }
+        for (index, host) in balanced() {
+            let _ = writeln!(text, "ServerPool Pool{index}\n{CHECKS}");
+            for server in self.servers(host) {
+                let _ = writeln!(text, "  AddServer serv{server} lines{index}/1");
+            }
+            text.push_str("EndServerPool\n");
+        }
+        self.write_atm_pool(&mut text);
+        for (index, host) in hosts() {
+            self.write_virtual_host(&mut text, index, host, value);
+        }
+        text
+    }
+
+    /// Returns the request that gives the part its objects, if there is a part.
+    pub(crate) fn part(&self) -> Option<v1::ChangePartRequest> {
+        let index = self.shape.hosts.iter().position(|host| host.is_in_part)?;
+        let servers = self.servers(&self.shape.hosts[index]);
+        let servers = servers.map(|index| v1::PartServer {
+            name: format!("serv{index}"),
+            addresses: vec![server(index).to_string()],
+            method: "tunnel".to_owned(),
+            ..Default::default()
+        });
+        let service = v1::PartService {
+            name: "lines".to_owned(),
+            protocol: "tcp".to_owned(),
+            port: port(index).into(),
+            pool: "pool".to_owned(),
+            scheduler: self.scheduler().replace("auto", ""),
+            ..Default::default()
+        };
+        Some(v1::ChangePartRequest {
+            part: "sim".to_owned(),
+            replace: true,
+            put_virtual_hosts: vec![v1::PartVirtualHost {
+                name: "host".to_owned(),
+                addresses: vec![vip(index).to_string()],
+                services: vec![service],
+                ..Default::default()
+            }],
+            put_pools: vec![v1::PartPool {
+                name: "pool".to_owned(),
+                servers: servers.collect(),
+            }],
+            ..Default::default()
+        })
+    }
+
+    pub(crate) fn has_gateway(&self) -> bool {
+        self.shape.redraws || self.shape.hosts.iter().any(|host| host.uses(Method::Nat))
+    }
+
+    fn write_atm_pool(&self, text: &mut String) {
+        let shape = &self.shape;
+        text.push_str("AtmPool ATMs\n");
+        for index in (0..shape.atms).filter(|index| self.out != Some(*index)) {
+            let is_witness = shape.witness() == Some(index);
+            let witness = if is_witness { " witness" } else { "" };
+            let _ = writeln!(text, "  AddAtm {}{witness}", peer(shape, index));
+        }
+        let _ = match shape.has_tie_breaker {
+            true => writeln!(text, "  TieBreaker {}", TIE_BREAKER.1),
+            false => writeln!(text, "  TieBreaker none"),
+        };
+        if shape.has_programs {
+            let _ = writeln!(text, "  Track program {TRACK_PROGRAM} {TRACK_TIMES}");
+        }
+        let timeout = match shape.has_short_timeout {
+            true => SHORT_TIMEOUT_MS / 1000,
+            false => 3600,
         };
         let _ = writeln!(
             text,
-            "  Server serv{index} {} {method}{ping}",
-            server(index)
+            "  HeartBeatDelay {HEARTBEAT_MS}ms\n  MaxLostHeartbeats 3\n  NumConnections 20000\n  \
+             ConnectionTimeout {timeout}\nEndAtmPool"
         );
     }
-    text.push_str("EndServers\n");
-    if has_nat {
-        let _ = writeln!(text, "NAT\n  Gateway {GATEWAY}\nEndNAT");
-    }
-    text.push_str("ServerPool Pool\n  CheckServerFrequency 200ms\n  CheckServerTimeout 100ms\n");
-    for index in servers() {
-        let _ = writeln!(text, "  AddServer serv{index} lines/1");
-    }
-    text.push_str("EndServerPool\nAtmPool ATMs\n");
-    for index in (0..pool.atms).filter(|index| pool.out.get() != Some(*index)) {
-        let witness = if pool.witness() == Some(index) {
-            " witness"
-        } else {
-            ""
+
+    fn write_virtual_host(&self, text: &mut String, index: usize, host: &VirtualHost, value: u64) {
+        let options = match host.placement {
+            Placement::Default | Placement::Track => String::new(),
+            Placement::Bgp => " announce=bgp".to_owned(),
+            Placement::All => " announce=bgp active=all".to_owned(),
+            Placement::Prefer => format!(" prefer={}", self.preferred(index, value)),
         };
-        let _ = writeln!(text, "  AddAtm {}{witness}", atm(index));
-    }
-    if pool.cluster.has_tie_breaker() {
-        let _ = writeln!(text, "  TieBreaker {}", TIE_BREAKER.1);
-    } else if pool.out.get().is_some() {
-        // Two ATMs would get the default gateway.
-        text.push_str("  TieBreaker none\n");
-    }
-    // Each new version changes the preferences, so the addresses keep moving. That ends with the
-    // faults, because a connection at its home is recorded only after a second on one ATM.
-    let round = if pool.is_healed.get() { 0 } else { value / 4 };
-    let prefer = |shift: u64| {
-        let is_meant = |atm: &usize| ![pool.out.get(), pool.witness()].contains(&Some(*atm));
-        let atms: Vec<usize> = (0..pool.atms).filter(is_meant).collect();
-        let turn = usize::try_from(round + shift).unwrap_or(0);
-        format!(" prefer={}", atm(atms[turn % atms.len()]))
-    };
-    let (options, floating) = match pool.cluster {
-        Cluster::Quorum => (String::new(), None),
-        Cluster::Floating | Cluster::Pair | Cluster::TieBreaker => {
-            (String::new(), Some(String::new()))
+        let address = vip(index);
+        if host.is_in_part {
+            let _ = writeln!(
+                text,
+                "Part sim{options}\n  Addresses {address}\n  ServerNetwork 10.0.0.32/27{}\n\
+                 {CHECKS}\nEndPart",
+                self.ping()
+            );
+            return;
         }
-        Cluster::Ecmp => (" announce=bgp active=all".to_owned(), None),
-        Cluster::Holders => (prefer(0), Some(prefer(1))),
-    };
-    let timeout = match pool.has_short_timeout {
-        true => SHORT_TIMEOUT_MS / 1000,
-        false => 3600,
-    };
-    let _ = write!(
-        text,
-        "  HeartBeatDelay {HEARTBEAT_MS}ms\n  MaxLostHeartbeats 3\n  NumConnections 20000\n  \
-         ConnectionTimeout {timeout}\nEndAtmPool\n\
-         VirtualHost sim{options}\n  Address {VIP}\n  AddAtmPool ATMs\n  AddServerPool Pool\nEndVirtualHost\n"
-    );
-    if let Some(options) = floating {
-        let _ = writeln!(text, "VirtualHost {FLOATING}/24{options}\nEndVirtualHost");
+        let _ = writeln!(
+            text,
+            "VirtualHost host{index}{options}\n  Address {address}"
+        );
+        if index == 0 && self.has_spare_vip {
+            let _ = writeln!(text, "  Address {}", vip(SPARE_VIP));
+        }
+        if !host.is_floating {
+            let _ = writeln!(text, "  AddServerPool Pool{index}");
+        }
+        if host.placement == Placement::Track {
+            let _ = writeln!(
+                text,
+                "  Track program {TRACK_PROGRAM} args=own {TRACK_TIMES}"
+            );
+        }
+        // A line that a new draw removes would never run its demotion.
+        if self.shape.has_programs && !self.shape.redraws && host.placement != Placement::All {
+            let _ = writeln!(text, "  Notify {NOTIFY_PROGRAM}");
+        }
+        text.push_str("EndVirtualHost\n");
     }
-    text
+
+    /// Returns the ATM that a virtual host prefers in the version with `value`.
+    fn preferred(&self, host: usize, value: u64) -> IpAddr {
+        let round = if self.rotates { value / 4 } else { 0 };
+        let is_meant = |atm: &usize| ![self.out, self.shape.witness()].contains(&Some(*atm));
+        let atms: Vec<usize> = (0..self.shape.atms).filter(is_meant).collect();
+        let turn = (usize::try_from(round).unwrap_or(0) + host).checked_rem(atms.len());
+        peer(&self.shape, turn.map_or(0, |turn| atms[turn]))
+    }
+
+    /// Returns the configured servers of a virtual host.
+    fn servers(&self, host: &VirtualHost) -> impl Iterator<Item = u8> {
+        let is_spare = |index: u8| index % POOL_SERVERS == POOL_SERVERS - 1;
+        servers_of(host).filter(move |index| is_spare(*index) == self.toggled.contains(index))
+    }
+
+    const fn scheduler(&self) -> &'static str {
+        match self.shape.scheduler {
+            Scheduler::Wrr => "wrr",
+            Scheduler::Auto => "auto",
+            Scheduler::Maglev => "maglev",
+        }
+    }
+
+    const fn ping(&self) -> &'static str {
+        if self.shape.has_pings { "" } else { " noping" }
+    }
+}
+
+const CHECKS: &str = "  CheckServerFrequency 200ms\n  CheckServerTimeout 100ms";
+const TRACK_TIMES: &str = "interval=200ms timeout=200ms";
+
+/// Returns the first error that `conf` finds in a clusterserver.conf.
+pub(crate) fn check(text: &str) -> Result<(), String> {
+    let checked = conf::check("clusterserver.conf", text);
+    let diagnostics = match &checked.config {
+        Some(config) => config.check_resolved(&BTreeMap::new()),
+        None => checked.diagnostics,
+    };
+    let mut diagnostics = diagnostics.into_iter();
+    let error = diagnostics.find(|it| it.severity == conf::Severity::Error);
+    error.map_or(Ok(()), |error| Err(error.message))
 }
 
 /// Extracts the register value from a clusterserver.conf.

@@ -2,11 +2,8 @@
 //! across all failovers.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 
-use dataplane_core::MacAddr;
-
-use crate::configuration::{self, SERVERS};
+use crate::configuration;
 use crate::frames::{ACK, Endpoint, FIN, SYN, Segment};
 
 /// The interval between retransmissions of an unanswered SYN.
@@ -28,6 +25,10 @@ const SEQUENCE_STEP: u32 = 1 << 24;
 /// The client's side of a connection.
 #[derive(Clone, Copy, Debug, Default)]
 struct Connection {
+    /// The index of the virtual host.
+    host: usize,
+    /// Whether the client completes its handshake at once.
+    acks_at_once: bool,
     /// The server that received the SYN. The connection is acknowledged once this is set.
     server: Option<u8>,
     /// The sequence number of the SYN. It is 0 for the first connection from a port.
@@ -49,6 +50,7 @@ impl Connection {
     fn segment(&self, client: Endpoint, flags: u8) -> Segment {
         Segment {
             client,
+            host: self.host,
             flags,
             sequence: self.sequence + u32::from(flags != SYN),
         }
@@ -59,6 +61,7 @@ impl Connection {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Acknowledged {
     pub(crate) client: Endpoint,
+    pub(crate) host: usize,
     pub(crate) server: u8,
     pub(crate) opened_ms: u64,
     /// The time of the last packet that reached the server after the SYN, or 0.
@@ -69,8 +72,6 @@ pub(crate) struct Acknowledged {
 
 #[derive(Default)]
 pub(crate) struct Connections {
-    /// Whether every client completes its handshake at once. Otherwise only idle ones do.
-    acks_at_once: bool,
     all: BTreeMap<Endpoint, Connection>,
     next: u16,
     /// The clients that were acknowledged since [`Self::take_new`].
@@ -80,19 +81,15 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    pub(crate) fn new(acks_at_once: bool) -> Self {
-        Self {
-            acks_at_once,
-            ..Self::default()
-        }
-    }
-
     /// Adds a connection whose first SYN is due at once. After its handshake, it sends nothing for
-    /// `idle_ms`.
-    pub(crate) fn open(&mut self, now_ms: u64, idle_ms: u64) {
-        let client = Ipv4Addr::new(10, 9, 0, 1);
+    /// `idle_ms`. Behind ECMP, the ACK may reach an ATM that has not heard of the SYN yet, so there
+    /// it follows at once.
+    pub(crate) fn open(&mut self, host: usize, is_shared: bool, now_ms: u64, idle_ms: u64) {
         self.next += 1;
+        let client = configuration::client(self.next);
         let connection = Connection {
+            host,
+            acks_at_once: is_shared || idle_ms > 0,
             opened_ms: now_ms,
             next_ms: now_ms,
             idle_ms,
@@ -104,11 +101,13 @@ impl Connections {
     /// Closes every `one_in`th acknowledged connection, and returns the FINs. Each client then
     /// connects again from the same port.
     pub(crate) fn reconnect(&mut self, now_ms: u64, one_in: usize) -> Vec<Segment> {
-        let all = self.all.iter_mut().rev();
+        let all = self.all.iter_mut();
         let chosen = all.filter(|(_, connection)| connection.server.is_some());
         let close = |(client, connection): (&Endpoint, &mut Connection)| {
             let fin = connection.segment(*client, FIN | ACK);
             *connection = Connection {
+                host: connection.host,
+                acks_at_once: connection.acks_at_once,
                 sequence: connection.sequence + SEQUENCE_STEP,
                 opened_ms: now_ms + RECONNECT_MS,
                 next_ms: now_ms + RECONNECT_MS,
@@ -149,22 +148,16 @@ impl Connections {
         packets
     }
 
-    /// Records that a client's packet was sent to the MAC address `to`. Fails if that is no server,
-    /// or the client is unknown. `only_at` is the sender, if no other ATM learns its connections.
+    /// Records that a client's packet has reached `server`. Fails if the client is unknown.
+    /// `only_at` is the sender, if no other ATM learns its connections.
     pub(crate) fn arrived(
         &mut self,
         now_ms: u64,
-        to: MacAddr,
+        server: u8,
         segment: Segment,
         only_at: Option<usize>,
     ) -> Result<(), String> {
         let client = segment.client;
-        let Some(server) = (0..SERVERS).find(|index| configuration::server_mac(*index) == to)
-        else {
-            return Err(format!(
-                "a packet of {client:?} went to {to}, which is not a server"
-            ));
-        };
         let Some(connection) = self.all.get_mut(&client) else {
             return Err(format!("a packet of the unknown client {client:?}"));
         };
@@ -176,7 +169,7 @@ impl Connections {
             None if segment.flags == SYN => {
                 (connection.server, connection.only_at) = (Some(server), only_at);
                 self.new.push(client);
-                if connection.idle_ms > 0 || self.acks_at_once {
+                if connection.acks_at_once {
                     connection.next_ms = now_ms;
                 }
             }
@@ -268,6 +261,7 @@ impl Connections {
 fn acknowledged(client: Endpoint, connection: &Connection) -> Option<Acknowledged> {
     Some(Acknowledged {
         client,
+        host: connection.host,
         server: connection.server?,
         opened_ms: connection.opened_ms,
         forwarded_ms: connection.forwarded_ms,

@@ -4,7 +4,8 @@ use std::net::Ipv4Addr;
 
 use dataplane_core::MacAddr;
 
-use crate::configuration::{self, FLOATING, GATEWAY, PORT, VIP};
+use crate::configuration::{self, PORT, ROUTER_MAC};
+use crate::shape::Method;
 
 /// TCP flags (RFC 9293 section 3.1).
 pub(crate) const FIN: u8 = 0x01;
@@ -12,60 +13,95 @@ pub(crate) const SYN: u8 = 0x02;
 const RST: u8 = 0x04;
 pub(crate) const ACK: u8 = 0x10;
 
-/// A client's address and port.
+/// IP protocol numbers.
+const IPIP: u8 = 4;
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+
+/// An address and a port.
 pub(crate) type Endpoint = (Ipv4Addr, u16);
 
-/// A client's TCP segment.
+/// A client's TCP segment, or a UDP datagram that has the flags and the sequence number as data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Segment {
     pub(crate) client: Endpoint,
+    /// The index of the virtual host.
+    pub(crate) host: usize,
     pub(crate) flags: u8,
     pub(crate) sequence: u32,
 }
 
 /// The kind of a frame that an ATM has sent.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FrameKind {
     /// An ARP request from the ATM's own address, or a probe from no address.
     ArpRequest {
         target: Ipv4Addr,
         sender: (MacAddr, Ipv4Addr),
     },
-    /// Gratuitous ARP for the VIP or the gateway address.
+    /// Gratuitous ARP for a VIP or the gateway address.
     ArpClaim { address: Ipv4Addr },
     /// An ARP reply for the ATM's own address, which carries a message to other ATMs.
     Beacon,
-    /// A client's packet, forwarded to a server.
-    Forwarded { to: MacAddr, segment: Segment },
+    /// A client's packet, in the form that the method of its server requires.
+    Forwarded { server: u8, segment: Segment },
+    /// A client's packet that no server would accept.
+    Misdirected { to: MacAddr, segment: Segment },
+    /// The reply of a `nat` server, translated for the client.
+    Reply { client: Endpoint },
     /// The RST that tells a client that its connection is unknown.
     Reset { client: Endpoint },
-    /// A client's packet, relayed to another ATM.
-    Relayed { to: MacAddr },
+    /// A packet that is relayed to another ATM.
+    Relayed { atm: usize },
     /// Any other frame. Only the lease holder may send these.
     Other,
 }
 
-/// Builds a frame with a client's TCP packet for the VIP, addressed to the MAC address `to`.
-pub(crate) fn to_vip(to: MacAddr, packet: Segment) -> Vec<u8> {
-    let client = packet.client;
+/// Builds a frame with a client's packet for its VIP, addressed to the MAC address `to`.
+pub(crate) fn to_vip(to: MacAddr, segment: Segment, is_udp: bool) -> Vec<u8> {
+    let host = segment.host;
+    let vip = (configuration::vip(host), configuration::port(host));
+    build([to, ROUTER_MAC], [segment.client, vip], segment, is_udp)
+}
+
+/// Builds a `nat` server's reply to the first packet of a connection.
+pub(crate) fn from_server(to: MacAddr, server: u8, first: Segment, is_udp: bool) -> Vec<u8> {
+    let own = (
+        configuration::server(server),
+        configuration::port(first.host),
+    );
+    let (macs, flags) = ([to, configuration::server_mac(server)], SYN | ACK);
+    build(
+        macs,
+        [own, first.client],
+        Segment { flags, ..first },
+        is_udp,
+    )
+}
+
+/// Builds a frame with 20 bytes of TCP or UDP. Both have the flags at the same place.
+fn build(macs: [MacAddr; 2], [from, to]: [Endpoint; 2], data: Segment, is_udp: bool) -> Vec<u8> {
     let mut segment = vec![0; 20];
-    segment[0..2].copy_from_slice(&client.1.to_be_bytes());
-    segment[2..4].copy_from_slice(&PORT.to_be_bytes());
-    segment[4..8].copy_from_slice(&packet.sequence.to_be_bytes());
-    segment[12] = 5 << 4;
-    segment[13] = packet.flags;
-    let mut pseudo = [client.0.octets(), VIP.octets()].concat();
-    pseudo.extend([0, 6, 0, 20]);
-    pseudo.extend(&segment);
-    let checksum = !sum(&pseudo);
-    segment[16..18].copy_from_slice(&checksum.to_be_bytes());
-    let mut header = vec![0x45, 0, 0, 40, 0, 1, 0x40, 0, 61, 6, 0, 0];
-    header.extend(client.0.octets());
-    header.extend(VIP.octets());
+    segment[0..2].copy_from_slice(&from.1.to_be_bytes());
+    segment[2..4].copy_from_slice(&to.1.to_be_bytes());
+    (segment[12], segment[13]) = (5 << 4, data.flags);
+    let (protocol, checksum_at) = if is_udp {
+        segment[5] = 20;
+        segment[8..12].copy_from_slice(&data.sequence.to_be_bytes());
+        (UDP, 6)
+    } else {
+        segment[4..8].copy_from_slice(&data.sequence.to_be_bytes());
+        segment[11] = u8::from(data.flags == SYN | ACK);
+        (TCP, 16)
+    };
+    let addresses = [from.0.octets(), to.0.octets()].concat();
+    let checksum = !sum(&[&addresses[..], &[0, protocol, 0, 20], &segment].concat());
+    segment[checksum_at..checksum_at + 2].copy_from_slice(&checksum.to_be_bytes());
+    let mut header = vec![0x45, 0, 0, 40, 0, 1, 0x40, 0, 61, protocol, 0, 0];
+    header.extend(addresses);
     let checksum = !sum(&header);
     header[10..12].copy_from_slice(&checksum.to_be_bytes());
-    let link = [&to.0[..], &[2, 0, 0, 0, 2, 1], &[8, 0]].concat();
-    [link, header, segment].concat()
+    [&macs[0].0[..], &macs[1].0, &[8, 0], &header, &segment].concat()
 }
 
 /// Builds an ARP reply (RFC 826).
@@ -82,9 +118,11 @@ pub(crate) fn arp_reply(sender: (MacAddr, Ipv4Addr), target: (MacAddr, Ipv4Addr)
     .concat()
 }
 
-/// Returns the index of the ATM that has this MAC address.
-pub(crate) fn atm_of(mac: MacAddr) -> Option<usize> {
-    (0..configuration::ATMS_MAX).find(|index| configuration::atm_mac(*index) == mac)
+/// Builds a broadcast ARP request.
+pub(crate) fn arp_request(sender: (MacAddr, Ipv4Addr), target: Ipv4Addr) -> Vec<u8> {
+    let mut frame = arp_reply(sender, (MacAddr::BROADCAST, target));
+    frame[21] = 1;
+    frame
 }
 
 /// Returns true if `frame` is an ARP packet that reaches the host with the MAC address `mac`.
@@ -94,51 +132,75 @@ pub(crate) fn is_arp_for(frame: &[u8], mac: MacAddr) -> bool {
 }
 
 pub(crate) fn classify(frame: &[u8]) -> FrameKind {
-    let ip_at = |at: usize| -> Option<Ipv4Addr> {
-        let octets: [u8; 4] = frame.get(at..at + 4)?.try_into().ok()?;
-        Some(octets.into())
+    let kind = match bytes(frame, 12) {
+        Some([8, 6]) => classify_arp(&frame[14..]),
+        Some([8, 0]) => bytes(frame, 0).and_then(|to| classify_ip(MacAddr(to), &frame[14..])),
+        _ => None,
     };
-    let mac_at = |at: usize| -> Option<MacAddr> {
-        let octets: [u8; 6] = frame.get(at..at + 6)?.try_into().ok()?;
-        Some(MacAddr(octets))
-    };
-    match frame.get(12..14) {
-        Some([8, 6]) => match (frame.get(20..22), mac_at(22), ip_at(28), ip_at(38)) {
-            (_, _, Some(address @ (VIP | GATEWAY)), Some(target)) if target == address => {
-                FrameKind::ArpClaim { address }
-            }
-            (_, _, Some(VIP | GATEWAY | FLOATING), _) => FrameKind::Other,
-            (Some([0, 2]), ..) => FrameKind::Beacon,
-            (Some([0, 1]), Some(mac), Some(sender), Some(target)) => FrameKind::ArpRequest {
-                target,
-                sender: (mac, sender),
-            },
-            _ => FrameKind::Other,
-        },
-        Some([8, 0]) => match (mac_at(0), ip_at(26), ip_at(30), frame.get(34..48)) {
-            (Some(to), Some(_), Some(VIP), Some(_)) if atm_of(to).is_some() => {
-                FrameKind::Relayed { to }
-            }
-            (Some(to), Some(client), Some(destination), Some(tcp))
-                if frame.get(23) == Some(&6) && configuration::is_served(destination) =>
-            {
-                let segment = Segment {
-                    client: (client, u16::from_be_bytes([tcp[0], tcp[1]])),
-                    flags: tcp[13],
-                    sequence: u32::from_be_bytes([tcp[4], tcp[5], tcp[6], tcp[7]]),
-                };
-                FrameKind::Forwarded { to, segment }
-            }
-            (_, Some(VIP), Some(client), Some(tcp))
-                if frame.get(23) == Some(&6) && tcp[13] == RST =>
-            {
-                let client = (client, u16::from_be_bytes([tcp[2], tcp[3]]));
-                FrameKind::Reset { client }
-            }
-            _ => FrameKind::Other,
-        },
-        _ => FrameKind::Other,
+    kind.unwrap_or(FrameKind::Other)
+}
+
+fn classify_arp(arp: &[u8]) -> Option<FrameKind> {
+    let (sender, target) = (address(arp, 14)?, address(arp, 24)?);
+    if configuration::is_virtual(sender) {
+        return (sender == target).then_some(FrameKind::ArpClaim { address: sender });
     }
+    let sender = (MacAddr(bytes(arp, 8)?), sender);
+    match bytes(arp, 6)? {
+        [0, 1] => Some(FrameKind::ArpRequest { target, sender }),
+        [0, 2] => Some(FrameKind::Beacon),
+        _ => None,
+    }
+}
+
+fn classify_ip(to: MacAddr, outer: &[u8]) -> Option<FrameKind> {
+    if let Some(atm) = configuration::atm_of(to) {
+        return Some(FrameKind::Relayed { atm });
+    }
+    let is_tunnelled = *outer.get(9)? == IPIP;
+    let ip = outer.get(20 * usize::from(is_tunnelled)..)?;
+    let (source, destination, data) = (address(ip, 12)?, address(ip, 16)?, ip.get(20..40)?);
+    let sequence_at = match ip[9] {
+        TCP => 4,
+        UDP => 8,
+        _ => return None,
+    };
+    let (from_port, to_port) = (bytes(data, 0)?, bytes(data, 2)?);
+    let (from_port, to_port) = (u16::from_be_bytes(from_port), u16::from_be_bytes(to_port));
+    if configuration::is_virtual(source) {
+        let client = (destination, to_port);
+        let reply = (data[13] == SYN | ACK).then_some(FrameKind::Reply { client });
+        return reply.or((data[13] == RST).then_some(FrameKind::Reset { client }));
+    }
+    let segment = Segment {
+        client: (source, from_port),
+        host: to_port.checked_sub(PORT)?.into(),
+        flags: data[13],
+        sequence: u32::from_be_bytes(bytes(data, sequence_at)?),
+    };
+    let (vip, outer_destination) = (configuration::vip(segment.host), address(outer, 16)?);
+    let accepts = |server: &u8| {
+        let own = configuration::server(*server);
+        let wanted = match configuration::server_method(*server) {
+            Method::Tunnel => (true, own, vip),
+            Method::Nat => (false, own, own),
+            Method::Direct | Method::Mixed => (false, vip, vip),
+        };
+        let found = (is_tunnelled, outer_destination, destination);
+        configuration::server_mac(*server) == to && found == wanted
+    };
+    Some(match (0..configuration::SERVERS).find(accepts) {
+        Some(server) => FrameKind::Forwarded { server, segment },
+        None => FrameKind::Misdirected { to, segment },
+    })
+}
+
+fn bytes<const N: usize>(packet: &[u8], at: usize) -> Option<[u8; N]> {
+    packet.get(at..)?.first_chunk().copied()
+}
+
+fn address(packet: &[u8], at: usize) -> Option<Ipv4Addr> {
+    bytes::<4>(packet, at).map(Ipv4Addr::from)
 }
 
 /// Computes the one's complement sum (RFC 1071 section 4.1) of an even number of bytes.

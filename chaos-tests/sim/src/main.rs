@@ -2,9 +2,8 @@
 //!
 //! The real `node` library (Raft, gRPC, log store, lease, replication, API) runs in one thread on a
 //! simulated network, disk and clock. One seed determines the cluster, its workload and its faults.
-//!
-//! Each seed runs in its own process, because only the first run in a process is reproducible.
 
+mod bugs;
 mod checker;
 mod client;
 mod configuration;
@@ -13,55 +12,64 @@ mod entropy;
 mod fault;
 mod frames;
 mod machine;
+mod matrix;
 mod operators;
+mod processes;
 mod run;
+mod shape;
 
 use std::error::Error;
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
-use std::time::Instant;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use clap::{Parser, ValueEnum};
+use clap::Parser;
 use model::planted::Bug;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::checker::{PANIC, Violation};
-use crate::configuration::{Cluster, Scheduler};
-use crate::fault::Schedule;
-use crate::run::Plan;
-
-/// The bugs that other tests must detect. Simulated connections never time out, are never short and
-/// never fill the table. Simulated hosts run no programs, and the fence is part of the kernel that
-/// the simulator replaces.
-const TESTED_ELSEWHERE: [Bug; 6] = [
-    Bug::ExpiryByLocalClock,
-    Bug::ShortRecorded,
-    Bug::OverflowRefused,
-    Bug::UntrackedForgotten,
-    Bug::PromotedBeforeDemotion,
-    Bug::NoFence,
-];
+use crate::fault::{Kind, Schedule};
+use crate::run::{Faults, Plan, Victim};
 
 /// Run a cluster on a simulated network, disk and clock.
 #[derive(Parser)]
 #[command(name = "sim")]
-enum Args {
+struct Args {
+    /// Number of seeds that run at the same time [default: the number of CPUs]
+    #[arg(long, global = true)]
+    jobs: Option<NonZeroUsize>,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(clap::Subcommand)]
+enum Command {
     /// Run seeds until one violates a promise. Exits with 1 if one does.
     Run {
         /// Number of consecutive seeds to run
         #[arg(long, default_value_t = 1)]
         seeds: u64,
+        /// Run the remaining seeds after one has failed
+        #[arg(long)]
+        keep_going: bool,
         #[command(flatten)]
         options: Options,
-        /// Plant this bug, and favour the faults that expose it
+        /// Plant this bug
         #[arg(long)]
         bug: Option<Bug>,
-        /// Repeat the run of `--bug` without planting the bug
-        #[arg(long, requires = "bug", conflicts_with = "seeds")]
-        control: bool,
         /// Print the seed's fault schedule as JSON and exit
-        #[arg(long)]
+        #[arg(long, conflicts_with = "stays")]
         print_schedule: bool,
+    },
+    /// Let each fault stay in each named shape. Exits with 1 unless exactly the known checks fail.
+    Matrix {
+        /// Run only this shape; may be repeated
+        #[arg(long = "shape", value_name = "NAME")]
+        shapes: Vec<String>,
+        /// Run only this fault; may be repeated
+        #[arg(long = "stays", value_name = "FAULT", hide_possible_values = true)]
+        kinds: Vec<Kind>,
     },
     /// Plant each bug and run seeds until a checker detects it. Exits with 1 if a bug survives.
     Bugs {
@@ -76,22 +84,32 @@ enum Args {
     },
 }
 
-#[derive(clap::Args)]
+#[derive(Clone, Default, clap::Args)]
 struct Options {
     /// First seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Kind of cluster [default: quorum, or the one that exposes the bug]
-    #[arg(long, value_enum)]
-    cluster: Option<Cluster>,
-    /// Scheduler of the service [default: by the seed, or one that exposes the bug]
-    #[arg(long, value_enum)]
-    scheduler: Option<Scheduler>,
+    /// Pin features, as in `pair,method=nat,udp=yes`. The seed draws the others, and the summary
+    /// lists all. The named shapes are simple, pair, two-networks, two-owners, tunnel, nat,
+    /// holders, bgp and ecmp
+    #[arg(
+        long,
+        value_name = "PINS",
+        default_value = "",
+        hide_default_value = true
+    )]
+    shape: String,
     /// Length of the fault phase, in milliseconds of simulated time
     #[arg(long, default_value_t = 20_000)]
     ms: u64,
+    /// Liveness mode: inject only this fault, let it stay, and judge what clients get
+    #[arg(long, value_name = "FAULT")]
+    stays: Option<Kind>,
+    /// The ATM that has the fault of `--stays`
+    #[arg(long, default_value_t, requires = "stays")]
+    on: Victim,
     /// Read the faults from this file, in the format of `--print-schedule`
-    #[arg(long)]
+    #[arg(long, conflicts_with = "stays")]
     schedule: Option<PathBuf>,
     /// Print faults, leases, restarts and the ATMs' logs to stderr
     #[arg(long)]
@@ -99,48 +117,48 @@ struct Options {
 }
 
 impl Options {
-    fn plan(&self, bug: Option<Bug>) -> Result<Plan> {
-        let cluster = self.cluster.or(bug.map(Cluster::exposing));
-        Ok(Plan {
-            seed: self.seed,
-            cluster: cluster.unwrap_or_default(),
-            scheduler: self.scheduler.unwrap_or(Scheduler::choose(self.seed, bug)),
-            faults_ms: self.ms,
-            target: bug,
-            schedule: self.schedule.as_deref().map(read_schedule).transpose()?,
-            verbose: self.verbose,
-        })
+    fn plan(&self) -> Result<Plan> {
+        let lasting = self.stays.map(|kind| (kind, self.on));
+        let mut plan = Plan::draw(self.seed, self.shape.parse()?, self.ms, lasting)?;
+        if let (Some(path), Faults::Passing { schedule, .. }) = (&self.schedule, &mut plan.faults) {
+            *schedule = read_schedule(path)?;
+        }
+        plan.verbose = self.verbose;
+        Ok(plan)
     }
 }
 
-type Result<T> = std::result::Result<T, Box<dyn Error>>;
+type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
 fn main() -> ExitCode {
-    let passed = match Args::parse() {
-        Args::Run {
+    let Args { jobs, command } = Args::parse();
+    let jobs = jobs.or(std::thread::available_parallelism().ok());
+    let jobs = jobs.map_or(1, NonZeroUsize::get);
+    let passed = match command {
+        Command::Run {
             options,
-            bug,
             print_schedule: true,
             ..
-        } => print_schedule(&options, bug),
-        Args::Run {
+        } => print_schedule(&options),
+        Command::Run {
             seeds: 1,
-            control,
             options,
             bug,
             ..
-        } => run_seed(&options, bug, control),
-        Args::Run {
+        } => run_seed(&options, bug),
+        Command::Run {
             seeds,
+            keep_going,
             options,
             bug,
             ..
-        } => run_seeds(&options, seeds, bug),
-        Args::Bugs {
+        } => run_seeds(&options, seeds, bug, keep_going, jobs),
+        Command::Matrix { shapes, kinds } => matrix::run(&shapes, &kinds, jobs),
+        Command::Bugs {
             bugs,
             seeds,
             options,
-        } => test_bugs(&options, seeds, bugs),
+        } => bugs::test(&options, seeds, bugs, jobs),
     };
     match passed {
         Ok(true) => ExitCode::SUCCESS,
@@ -152,18 +170,17 @@ fn main() -> ExitCode {
     }
 }
 
-fn print_schedule(options: &Options, bug: Option<Bug>) -> Result<bool> {
-    let schedule = options.plan(bug)?.schedule();
-    println!("{}", serde_json::to_string_pretty(&schedule)?);
+fn print_schedule(options: &Options) -> Result<bool> {
+    if let Faults::Passing { schedule, .. } = options.plan()?.faults {
+        println!("{}", serde_json::to_string_pretty(&schedule)?);
+    }
     Ok(true)
 }
 
 /// Runs one seed in this process and prints its summary as JSON. Returns whether it passed.
-fn run_seed(options: &Options, bug: Option<Bug>, control: bool) -> Result<bool> {
-    if let Some(bug) = bug.filter(|_| !control) {
-        plant(bug)?;
-    }
-    let plan = options.plan(bug)?;
+fn run_seed(options: &Options, bug: Option<Bug>) -> Result<bool> {
+    bug.map(plant).transpose()?;
+    let plan = options.plan()?;
     if plan.verbose {
         tracing_subscriber::fmt()
             .with_env_filter("info,openraft=error")
@@ -178,101 +195,34 @@ fn run_seed(options: &Options, bug: Option<Bug>, control: bool) -> Result<bool> 
     Ok(summary.violations.is_empty())
 }
 
-/// Runs seeds until one fails. Returns whether all passed.
-fn run_seeds(options: &Options, seeds: u64, bug: Option<Bug>) -> Result<bool> {
-    for seed in options.seed..options.seed.saturating_add(seeds) {
-        let mut command = seed_command(options, seed, bug)?;
-        if !command.status()?.success() {
-            let args: Vec<_> = command
-                .get_args()
-                .map(|arg| arg.to_string_lossy())
-                .collect();
-            eprintln!("to reproduce: sim {} --verbose", args.join(" "));
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-/// Prints one line per bug. Returns whether a checker detected each of them.
-fn test_bugs(options: &Options, seeds: u64, mut bugs: Vec<Bug>) -> Result<bool> {
-    if bugs.is_empty() {
-        bugs.extend(
-            Bug::ALL
-                .into_iter()
-                .filter(|bug| !TESTED_ELSEWHERE.contains(bug)),
-        );
-    }
-    let mut all_detected = true;
-    for bug in bugs {
-        let started = Instant::now();
-        let outcome = match first_violation(options, seeds, bug)? {
-            Some(violation) => format!("detected by {violation}"),
-            None => {
-                all_detected = false;
-                format!("SURVIVED {seeds} seeds")
-            }
+/// Runs seeds and prints their summaries as they end. Returns whether all passed.
+fn run_seeds(
+    options: &Options,
+    seeds: u64,
+    bug: Option<Bug>,
+    keeps_going: bool,
+    jobs: usize,
+) -> Result<bool> {
+    let has_failed = AtomicBool::new(false);
+    let seeds = options.seed..options.seed.saturating_add(seeds);
+    let seeds = seeds.take_while(|_| keeps_going || !has_failed.load(Ordering::Relaxed));
+    processes::in_parallel(jobs, seeds, |seed| {
+        let run = Options {
+            seed,
+            ..options.clone()
         };
-        println!(
-            "{bug:26} {:5.1} s  {outcome}",
-            started.elapsed().as_secs_f64()
-        );
-    }
-    Ok(all_detected)
-}
-
-/// Runs seeds with `bug` planted, and describes the first violation. Fails if that seed violates a
-/// promise without the bug, too.
-fn first_violation(options: &Options, seeds: u64, bug: Bug) -> Result<Option<String>> {
-    for seed in options.seed..options.seed.saturating_add(seeds) {
-        let output = seed_command(options, seed, Some(bug))?
-            .stderr(Stdio::inherit())
-            .output()?;
-        let summary: Value = serde_json::from_slice(&output.stdout)
-            .map_err(|_| format!("seed {seed} printed no summary ({})", output.status))?;
-        let violation = &summary["violations"][0];
-        if let Some(checker) = violation["checker"].as_str() {
-            let control = seed_command(options, seed, Some(bug))?
-                .arg("--control")
-                .output()?;
-            if !control.status.success() {
-                let ms = options.ms;
-                let command = format!("sim run --seed {seed} --ms {ms} --bug {bug} --control");
-                return Err(format!("a run fails without any planted bug: {command}").into());
-            }
-            let message = violation["message"].as_str().unwrap_or_default();
-            return Ok(Some(format!("seed {seed}: {checker}: {message}")));
+        let outcome = run.run_process(bug)?;
+        println!("{}", outcome.summary);
+        if !outcome.violations.is_empty() {
+            has_failed.store(true, Ordering::Relaxed);
+            eprintln!(
+                "to reproduce: sim {} --verbose",
+                run.arguments(bug).join(" ")
+            );
         }
-    }
-    Ok(None)
-}
-
-/// Returns the command that runs one seed in a new process.
-fn seed_command(options: &Options, seed: u64, bug: Option<Bug>) -> Result<Command> {
-    let mut command = Command::new(std::env::current_exe()?);
-    command.args([
-        "run",
-        "--seed",
-        &seed.to_string(),
-        "--ms",
-        &options.ms.to_string(),
-    ]);
-    if let Some(cluster) = options.cluster.and_then(|it| it.to_possible_value()) {
-        command.args(["--cluster", cluster.get_name()]);
-    }
-    if let Some(scheduler) = options.scheduler.and_then(|it| it.to_possible_value()) {
-        command.args(["--scheduler", scheduler.get_name()]);
-    }
-    if let Some(schedule) = &options.schedule {
-        command.arg("--schedule").arg(schedule);
-    }
-    if options.verbose {
-        command.arg("--verbose");
-    }
-    if let Some(bug) = bug {
-        command.args(["--bug", bug.name()]);
-    }
-    Ok(command)
+        Ok(())
+    })?;
+    Ok(!has_failed.into_inner())
 }
 
 #[cfg(feature = "planted")]

@@ -8,20 +8,23 @@
 //! - Each version has only one value.
 //! - A conditional write directly follows the version that it expected.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use proto::admin::v1::Assessment;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
+use tokio::sync::Notify;
 
 use crate::client::{CallError, Client};
 use crate::configuration::{self, Pool};
-use crate::machine::OPERATORS_PORT;
 
 /// The timeout of each call.
 const DEADLINE: Duration = Duration::from_secs(3);
+/// The number of calls after which an operator gives a change up.
+const ATTEMPTS_MAX: usize = 10;
 
 /// One call by an operator. Times are simulated time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,35 +48,117 @@ pub(crate) enum OperationKind {
     Read { version: u64, value: u64 },
 }
 
-/// The operations of all operators.
-pub(crate) type History = Rc<RefCell<Vec<Operation>>>;
+/// The state that the operators share with each other and with the simulation.
+pub(crate) struct Operators {
+    /// The configuration that the next write applies.
+    pub(crate) pool: RefCell<Pool>,
+    pub(crate) history: RefCell<Vec<Operation>>,
+    /// Whether an ATM is alone. It reports the version that it uses, which the group may not have.
+    pub(crate) may_be_stale: Cell<bool>,
+    /// The results of [`Request::Status`], each with the millisecond in which it arrived.
+    pub(crate) assessments: RefCell<Vec<(u64, Assessment)>>,
+    /// The requests that no operator has begun yet, each with the ATM to ask first.
+    requests: RefCell<Vec<(usize, Request)>>,
+    requested: Notify,
+}
+
+/// A task that the simulation gives an operator.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Request {
+    Drain(u8),
+    Enable(u8),
+    /// Applies the configuration that the [`Pool`] has by now.
+    Reconfigure,
+    /// Applies the part's objects that the [`Pool`] has by now.
+    ChangePart,
+    Switchover {
+        to: usize,
+    },
+    Status,
+}
+
+impl Operators {
+    pub(crate) fn new(pool: Pool) -> Self {
+        Self {
+            pool: RefCell::new(pool),
+            history: RefCell::default(),
+            may_be_stale: Cell::default(),
+            assessments: RefCell::default(),
+            requests: RefCell::default(),
+            requested: Notify::new(),
+        }
+    }
+
+    pub(crate) fn request(&self, first_atm: usize, request: Request) {
+        self.requests.borrow_mut().push((first_atm, request));
+        self.requested.notify_one();
+    }
+
+    /// Carries out the requests until the simulation ends. They may overtake each other.
+    pub(crate) async fn serve_requests(self: Rc<Self>) {
+        loop {
+            self.requested.notified().await;
+            for (atm, request) in self.requests.take() {
+                tokio::task::spawn_local(Rc::clone(&self).carry_out(atm, request));
+            }
+        }
+    }
+
+    /// Asks each ATM in turn until one makes a change. Other requests are made only once.
+    async fn carry_out(self: Rc<Self>, first_atm: usize, request: Request) {
+        for atm in (first_atm..).take(ATTEMPTS_MAX) {
+            let (mut client, pool) = (self.client(atm), self.pool.borrow().clone());
+            let outcome = match request {
+                Request::Drain(server) => client.drain(&format!("serv{server}"), true).await,
+                Request::Enable(server) => client.drain(&format!("serv{server}"), false).await,
+                Request::Reconfigure => client.apply(pool.text(0), None).await.map(drop),
+                Request::ChangePart => match pool.part() {
+                    Some(part) => client.change_part(part).await,
+                    None => Ok(()),
+                },
+                Request::Switchover { to } => {
+                    let to = configuration::peer(&pool.shape, to).to_string();
+                    // The checkers watch the effects.
+                    client.switchover(&to).await.or(Ok(()))
+                }
+                Request::Status => {
+                    let result = client.assessment().await.ok();
+                    let at_ms = u64::try_from(now().as_millis()).unwrap_or(u64::MAX);
+                    self.assessments
+                        .borrow_mut()
+                        .extend(result.map(|it| (at_ms, it)));
+                    Ok(())
+                }
+            };
+            if outcome.is_ok() {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    }
+
+    /// Connects to an ATM. They are counted round.
+    fn client(&self, atm: usize) -> Client {
+        let shape = &self.pool.borrow().shape;
+        Client::new(configuration::peer(shape, atm % shape.atms), DEADLINE)
+    }
+}
 
 /// Reads and writes the configuration at random ATMs until the simulation ends.
-pub(crate) async fn run_operator(
-    index: usize,
-    pool: Pool,
-    seed: u64,
-    pause_ms: u64,
-    history: History,
-) {
+pub(crate) async fn run_operator(shared: Rc<Operators>, index: usize, seed: u64, pause_ms: u64) {
     let mut rng = Pcg64::seed_from_u64(seed ^ (0x09e2 + index as u64));
+    let atms = shared.pool.borrow().shape.atms;
     let mut known = None;
     let mut count = 0_u64;
     loop {
         tokio::time::sleep(Duration::from_millis(rng.random_range(20..=pause_ms))).await;
-        let address = format!(
-            "{}:{OPERATORS_PORT}",
-            configuration::atm(rng.random_range(0..pool.atms))
-        );
-        let Some(mut client) = Client::new(&address, DEADLINE) else {
-            continue;
-        };
+        let mut client = shared.client(rng.random_range(0..atms));
         let started = now();
         let (kind, certain) = if rng.random_ratio(1, 2) {
             count += 1;
             let value = (index as u64 + 1) * 1_000_000 + count;
             let expected = known.filter(|_| rng.random_ratio(1, 2));
-            let text = configuration::text(&pool, value);
+            let text = shared.pool.borrow().text(value);
             let (version, certain) = match client.apply(text, expected).await {
                 Ok(version) => (Some(version), true),
                 Err(CallError::Refused(_)) => continue,
@@ -86,11 +171,11 @@ pub(crate) async fn run_operator(
             };
             (kind, certain)
         } else {
-            let was_stale = pool.may_be_stale.get();
+            let was_stale = shared.may_be_stale.get();
             let Ok(read) = client.read().await else {
                 continue;
             };
-            if was_stale || pool.may_be_stale.get() {
+            if was_stale || shared.may_be_stale.get() {
                 continue;
             }
             known = Some(read.version);
@@ -98,56 +183,12 @@ pub(crate) async fn run_operator(
             let version = read.version;
             (OperationKind::Read { version, value }, true)
         };
-        history.borrow_mut().push(Operation {
+        shared.history.borrow_mut().push(Operation {
             operator: index,
             started,
             ended: certain.then(now),
             kind,
         });
-    }
-}
-
-/// A change of the servers that a fault asks for.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum ServerChange {
-    Drain(u8),
-    Enable(u8),
-    /// Applies the configuration with the servers that the [`Pool`] has by now.
-    Reconfigure,
-}
-
-/// The changes that no operator has begun yet, each with the ATM to ask first.
-pub(crate) type ServerChanges = Rc<RefCell<Vec<(usize, ServerChange)>>>;
-
-/// Makes the requested changes until the simulation ends. They may overtake each other.
-pub(crate) async fn change_servers(pool: Pool, requested: ServerChanges) {
-    loop {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-        for (atm, change) in requested.take() {
-            tokio::task::spawn_local(change_server(pool.clone(), atm, change));
-        }
-    }
-}
-
-/// Asks each ATM in turn, twice at most, until one makes the change.
-async fn change_server(pool: Pool, first: usize, change: ServerChange) {
-    for atm in (first..).take(2 * pool.atms) {
-        let address = format!("{}:{OPERATORS_PORT}", configuration::atm(atm % pool.atms));
-        let Some(mut client) = Client::new(&address, DEADLINE) else {
-            continue;
-        };
-        let outcome = match change {
-            ServerChange::Drain(server) => client.drain(&format!("serv{server}"), true).await,
-            ServerChange::Enable(server) => client.drain(&format!("serv{server}"), false).await,
-            ServerChange::Reconfigure => {
-                let text = configuration::text(&pool, 0);
-                client.apply(text, None).await.map(drop)
-            }
-        };
-        if outcome.is_ok() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 

@@ -1,136 +1,160 @@
-//! Runs the simulator on a fixed set of seeds.
+//! Runs the simulator on fixed seeds.
 
-use std::process::Command;
+use std::process::{Command, Output};
 
-/// Runs one seed in its own process, asserts that it passes, and returns its summary.
-fn run_seed(cluster: &str, seed: u64, faults_ms: u64) -> serde_json::Value {
-    let mut program = Command::new(env!("CARGO_BIN_EXE_sim"));
-    let (seed, ms) = (seed.to_string(), faults_ms.to_string());
-    program.args(["run", "--cluster", cluster, "--ms", &ms, "--seed", &seed]);
-    let output = program.output();
-    let output = output.expect("it is built");
-    assert!(output.status.success(), "{output:?}");
-    serde_json::from_slice(&output.stdout).expect("a line of JSON")
-}
+use serde_json::Value;
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let first = run_seed("quorum", 3, 6000);
-    assert!(first["fingerprint"].is_u64(), "{first}");
-    assert_eq!(first, run_seed("quorum", 3, 6000));
-    assert_ne!(first, run_seed("quorum", 4, 6000));
+    let run = |seed| summaries(&format!("run --shape tunnel --ms 2000 --seed {seed}"));
+    let first = run(3);
+    assert!(first[0]["fingerprint"].is_u64(), "{first:?}");
+    assert_eq!(first, run(3));
+    assert_ne!(first[0]["fingerprint"], run(4)[0]["fingerprint"]);
 }
 
 #[test]
-fn promises_hold_in_a_few_seeds() {
-    check_seeds(6);
+fn promises_hold_for_a_pair() {
+    let shape = "pair,faults=crash+silent+isolate";
+    check(shape, 1, 6000, &[("ownerships", 2), ("alone_ms", 1)]);
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
-fn promises_hold_in_many_seeds() {
-    check_seeds(32);
+fn promises_hold_for_a_pair_with_node_leases() {
+    let shape = "two-owners,faults=crash+isolate+switchover";
+    check(shape, 1, 6000, &[("holders", 2), ("alone_ms", 1)]);
 }
 
-/// These seeds have `maglev` and the default scheduler, and no faults but those for homes.
+#[test]
+fn promises_hold_by_tunnel_with_programs() {
+    let shape = "tunnel,udp=yes,faults=switchover+failing-checks";
+    check(shape, 1, 6000, &[("ownerships", 2), ("promotions", 3)]);
+}
+
+#[test]
+fn promises_hold_by_nat_with_sticky_clients() {
+    let shape = "nat,sticky=yes,busy=yes,churn=no,faults=crash-active+transfer+slow-disk";
+    check(shape, 1, 6000, &[("ownerships", 2), ("connections", 100)]);
+}
+
+#[test]
+fn connections_and_leases_survive_crashes_behind_ecmp() {
+    let shape = "ecmp,part=all,scheduler=maglev,churn=yes,onset=early,pace=serial,faults=crash";
+    check(shape, 1, 6000, &[("at_home", 1), ("survived_crashes", 1)]);
+}
+
+#[test]
+fn promises_hold_while_the_mode_changes() {
+    let shape = "atms=3,tie-breaker=no,hosts=1,part=no,redraw=yes,churn=no,faults=redraw+isolate";
+    check(shape, 1, 6000, &[("mode_changes", 2)]);
+}
+
 #[test]
 fn connections_without_a_record_survive_two_crashes_while_servers_change() {
-    for seed in [7, 8] {
-        let summary = run_seed("quorum", seed, 10_000);
-        for (what, least) in [
-            ("at_home", 1),
-            ("orphans", 1),
-            ("settles", 1),
-            ("ownerships", 3),
-        ] {
-            assert!(summary[what].as_u64() >= Some(least), "{what}: {summary}");
-        }
-    }
-}
-
-#[test]
-fn promises_hold_for_a_few_pairs() {
-    check_hosts("pair", 3);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn promises_hold_for_many_pairs() {
-    check_hosts("pair", 100);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn promises_hold_for_larger_clusters_with_a_tie_breaker() {
-    check_hosts("tie-breaker", 32);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn promises_hold_for_floating_addresses_without_a_tie_breaker() {
-    check_hosts("floating", 16);
-}
-
-/// These seeds have no faults of ATMs but crashes, and each scheduler once.
-#[test]
-#[ignore = "slow: make test-full"]
-fn connections_and_leases_survive_crashes_behind_ecmp() {
-    let summaries = [9, 10, 11].map(|seed| run_seed("ecmp", seed, 8_000));
-    for what in ["at_home", "survived_crashes"] {
-        let counts = summaries.iter().filter_map(|it| it[what].as_u64());
-        assert!(counts.sum::<u64>() > 0, "{what}: {summaries:?}");
-    }
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn promises_hold_for_many_seeds_behind_ecmp() {
-    (1..=100).for_each(|seed| drop(run_seed("ecmp", seed, 12_000)));
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn promises_hold_while_addresses_move_between_holders() {
-    let summaries = (1..=50).map(|seed| run_seed("holders", seed, 12_000));
-    let holders: u64 = summaries.filter_map(|it| it["holders"].as_u64()).sum();
-    assert!(holders > 100, "only {holders} holdings");
+    let shape = "simple,atms=3,method=mixed,scheduler=maglev,timeout=short,pings=yes,churn=yes,\
+                 onset=late,faults=crash-twice";
+    let counts = [
+        ("orphans", 1),
+        ("settles_after_crashes", 1),
+        ("ownerships", 3),
+    ];
+    check(shape, 1, 10_000, &counts);
 }
 
 /// The schedule replaces a member and then crashes the leader. The leader restarts with the new
 /// member in its log but not in its applied state, and the two need each other for a majority.
 #[test]
 fn a_restarted_atm_accepts_a_member_that_only_its_log_lists() {
-    let schedule = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/unapplied_member.json");
-    let mut program = Command::new(env!("CARGO_BIN_EXE_sim"));
-    program.args(["run", "--scheduler", "wrr", "--seed", "22"]);
-    program.args(["--schedule", schedule]);
-    let output = program.output().expect("it is built");
-    assert!(output.status.success(), "{output:?}");
+    let shape = "simple,atms=3,scheduler=wrr,pings=no,busy=yes";
+    summaries(&format!(
+        "run --shape {shape} --seed 22 --schedule tests/unapplied_member.json"
+    ));
 }
 
-/// Runs the first `seeds` seeds for a kind of cluster. They must cause failovers, and an ATM must
-/// serve alone exactly if there is a tie-breaker.
-fn check_hosts(cluster: &str, seeds: u64) {
-    let summaries: Vec<_> = (1..=seeds)
-        .map(|it| run_seed(cluster, it, 12_000))
-        .collect();
-    let sum = |what: &str| -> u64 { summaries.iter().filter_map(|it| it[what].as_u64()).sum() };
-    assert!(sum("ownerships") > seeds, "{summaries:?}");
-    assert_eq!(sum("alone_ms") > 0, cluster != "floating", "{summaries:?}");
+#[test]
+fn clients_are_served_while_a_fault_stays() {
+    succeed("matrix --shape two-networks --stays silent-outside");
 }
 
-/// Runs the first `seeds` seeds, and checks that they caused failovers and carried traffic.
-fn check_seeds(seeds: u64) {
-    let (mut ownerships, mut connections) = (0, 0);
-    for seed in 1..=seeds {
-        let summary = run_seed("quorum", seed, 8_000);
-        let count = |what: &str| summary[what].as_u64().expect("a count");
-        ownerships += count("ownerships");
-        connections += count("connections");
+#[test]
+fn wrong_pins_are_refused_with_the_alternatives() {
+    for (shape, advice) in [
+        ("atms=4", "use 1, 2, 3, 5"),
+        ("colour=red", "colour is no feature"),
+        ("trio", "nor one of simple, pair"),
+        ("ecmp,method=nat", "allow no cluster"),
+        ("nat,faults=no-uplink", "no fault of this shape"),
+    ] {
+        let output = sim(&format!("run --shape {shape}"));
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.code() == Some(2) && error.contains(advice),
+            "{output:?}"
+        );
     }
-    assert!(
-        ownerships > 2 * seeds,
-        "only {ownerships} ownerships: the faults do nothing"
-    );
-    assert!(connections > 32 * seeds, "only {connections} connections");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn promises_hold_in_many_shapes() {
+    let counts = [
+        ("ownerships", 200),
+        ("alone_ms", 1),
+        ("holders", 100),
+        ("mode_changes", 10),
+    ];
+    check("", 100, 10_000, &counts);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn promises_hold_in_many_seeds_of_the_usual_shapes() {
+    for shape in ["pair", "two-owners", "nat", "holders", "ecmp"] {
+        check(
+            shape,
+            20,
+            10_000,
+            &[("ownerships", 30), ("connections", 600)],
+        );
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn only_the_known_checks_fail_while_a_fault_stays() {
+    succeed("matrix");
+}
+
+/// Runs the first `seeds` seeds of a shape with faults for `ms`. They must pass, and their sums
+/// must reach `counts`, which shows that the faults have had an effect.
+fn check(shape: &str, seeds: usize, ms: u64, counts: &[(&str, u64)]) {
+    let all = summaries(&format!("run --shape={shape} --seeds {seeds} --ms {ms}"));
+    assert_eq!(all.len(), seeds);
+    for (name, least) in counts {
+        let sum: u64 = all.iter().filter_map(|it| it[name].as_u64()).sum();
+        assert!(sum >= *least, "{name} is only {sum}: {all:?}");
+    }
+}
+
+fn summaries(arguments: &str) -> Vec<Value> {
+    let parse = |line| serde_json::from_str(line).expect("a line of JSON");
+    succeed(arguments).lines().map(parse).collect()
+}
+
+/// Runs the simulator, asserts that it succeeds, and returns its output.
+fn succeed(arguments: &str) -> String {
+    let output = sim(arguments);
+    let [text, errors] = [output.stdout, output.stderr].map(String::from_utf8);
+    let (text, errors) = (text.expect("it is text"), errors.expect("it is text"));
+    assert!(output.status.success(), "sim {arguments}\n{text}{errors}");
+    text
+}
+
+fn sim(arguments: &str) -> Output {
+    let mut program = Command::new(env!("CARGO_BIN_EXE_sim"));
+    program.current_dir(env!("CARGO_MANIFEST_DIR"));
+    program
+        .args(arguments.split(' '))
+        .output()
+        .expect("it is built")
 }

@@ -1,11 +1,14 @@
-//! The routing daemon of a simulated machine. It accepts one session, and notes whether that has
-//! announced a route.
+//! The routing daemon of a simulated machine. It accepts one session, and notes the routes that
+//! it announces.
 
+use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::net::Ipv4Addr;
+use std::sync::{Arc, Mutex};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+
+use super::lock;
 
 /// The types of messages (RFC 4271 §4.1).
 const OPEN: u8 = 1;
@@ -17,20 +20,19 @@ const HEADER_BYTES: usize = 19;
 /// The position of the BGP identifier in an OPEN message.
 const IDENTIFIER_AT: usize = HEADER_BYTES + 5;
 
-/// Starts a session, and returns the ATM's end of it. `has_route` follows the IPv4 routes of the
-/// session, of which there is at most one.
-pub(super) fn connect(has_route: Arc<AtomicBool>) -> DuplexStream {
+/// Starts a session, and returns the ATM's end of it. `routes` follows its IPv4 host routes.
+pub(super) fn connect(routes: Arc<Mutex<BTreeSet<Ipv4Addr>>>) -> DuplexStream {
     let (ours, theirs) = tokio::io::duplex(4096);
     tokio::spawn(async move {
-        let _closed = serve(ours, &has_route).await;
-        has_route.store(false, Ordering::Relaxed);
+        let _closed = serve(ours, &routes).await;
+        lock(&routes).clear();
     });
     theirs
 }
 
 /// Accepts the ATM's parameters by sending them back with another identifier, and replies to each
 /// KEEPALIVE with one of its own.
-async fn serve(mut stream: DuplexStream, has_route: &AtomicBool) -> io::Result<()> {
+async fn serve(mut stream: DuplexStream, routes: &Mutex<BTreeSet<Ipv4Addr>>) -> io::Result<()> {
     loop {
         let mut message = vec![0; HEADER_BYTES];
         stream.read_exact(&mut message).await?;
@@ -42,12 +44,24 @@ async fn serve(mut stream: DuplexStream, has_route: &AtomicBool) -> io::Result<(
                 stream.write_all(&message).await?;
             }
             KEEPALIVE => stream.write_all(&message).await?,
-            // The body begins with the length of the withdrawn routes.
             UPDATE => {
-                let withdraws = message[HEADER_BYTES..HEADER_BYTES + 2] != [0, 0];
-                has_route.store(!withdraws, Ordering::Relaxed);
+                let (withdrawn, rest) = split_field(&message[HEADER_BYTES..]);
+                let (_attributes, announced) = split_field(rest);
+                let mut routes = lock(routes);
+                routes.retain(|route| !addresses(withdrawn).any(|it| it == *route));
+                routes.extend(addresses(announced));
             }
             _ => return Ok(()),
         }
     }
+}
+
+/// Splits off a field that begins with two bytes of length (RFC 4271 §4.3).
+fn split_field(bytes: &[u8]) -> (&[u8], &[u8]) {
+    bytes[2..].split_at(u16::from_be_bytes([bytes[0], bytes[1]]).into())
+}
+
+fn addresses(host_routes: &[u8]) -> impl Iterator<Item = Ipv4Addr> {
+    let routes = host_routes.chunks_exact(5);
+    routes.map(|it| Ipv4Addr::new(it[1], it[2], it[3], it[4]))
 }

@@ -9,17 +9,18 @@ use futures_util::future::BoxFuture;
 use node::{Change, LogContents, LogDisk};
 use rand::prelude::*;
 use rand_pcg::Pcg64;
+use serde::{Deserialize, Serialize};
 
 /// The longest time that a healthy disk takes for a write.
 const SYNC_MAX: Duration = Duration::from_millis(3);
 
 /// A disk fault.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Fault {
     #[default]
     None,
-    /// Each write takes up to this long.
-    Slow(Duration),
+    /// Each write takes up to this many milliseconds.
+    Slow(u64),
     /// No write completes until the fault ends.
     Hung,
     /// Writes fail for lack of space.
@@ -109,7 +110,7 @@ impl DiskState {
     /// Returns the delays before and after the next write.
     fn delays(&mut self) -> (Duration, Duration) {
         let most = match self.fault {
-            Fault::Slow(most) => most,
+            Fault::Slow(most) => Duration::from_millis(most),
             Fault::None | Fault::Hung | Fault::Full | Fault::Error => SYNC_MAX,
         };
         let total = most.mul_f64(self.rng.random());

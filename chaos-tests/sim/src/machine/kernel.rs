@@ -1,6 +1,8 @@
-//! The kernel of a simulated machine: the carrier of its links, the floating address and its fence
-//! (ADR-0030).
+//! The kernel of a simulated machine: the carrier of its links, the floating addresses and their
+//! fence (ADR-0030).
 
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -11,7 +13,7 @@ use node::{HostFloating, Routes, View};
 use tokio::sync::watch;
 
 use super::clock::Clock;
-use super::lock;
+use super::{Conditions, IFACES, lock};
 
 /// The time after which the kernel removes an address that is not renewed.
 const LIFETIME: Duration = Duration::from_secs(6);
@@ -24,8 +26,7 @@ const REQUEST: Duration = Duration::from_millis(2);
 pub(crate) struct Kernel {
     clock: Clock,
     state: Arc<Mutex<KernelState>>,
-    has_carrier: watch::Sender<bool>,
-    is_paused: watch::Sender<bool>,
+    conditions: watch::Receiver<Conditions>,
 }
 
 #[derive(Default)]
@@ -34,39 +35,31 @@ struct KernelState {
     lease: Option<Arc<LeaseCell>>,
     /// The lease that the fence enforces, which is that of the process that attached it.
     fence: Option<Arc<LeaseCell>>,
-    /// The end of the floating address's lifetime, if the kernel has the address.
+    addresses: BTreeSet<IpAddr>,
+    /// The end of the lifetime of `addresses`, if there are any.
     address_until: Option<Instant>,
 }
 
 impl Kernel {
-    pub(super) fn new(clock: Clock) -> Self {
+    pub(super) fn new(clock: Clock, conditions: watch::Receiver<Conditions>) -> Self {
         Self {
             clock,
             state: Arc::default(),
-            has_carrier: watch::Sender::new(true),
-            is_paused: watch::Sender::new(false),
+            conditions,
         }
     }
 
-    /// Returns true if the kernel has the floating address at the true time `now`.
-    pub(crate) fn has_address(&self, now: Duration) -> bool {
-        lock(&self.state).address_until > Some(self.clock.at(now))
+    /// Returns true if the kernel has a floating address at the true time `now`.
+    pub(crate) fn has_address(&self, address: Ipv4Addr, now: Duration) -> bool {
+        let state = lock(&self.state);
+        state.address_until > Some(self.clock.at(now)) && state.addresses.contains(&address.into())
     }
 
-    /// Returns true if the kernel would send from the floating address, and reply to ARP for it.
-    pub(crate) fn uses_address(&self, now: Duration) -> bool {
+    /// Returns true if the kernel would send from a floating address, and reply to ARP for it.
+    pub(crate) fn uses_address(&self, address: Ipv4Addr, now: Duration) -> bool {
         let until = |fence: &LeaseCell| fence.read().map(|lease| lease.until);
         let until = lock(&self.state).fence.as_deref().map(until);
-        self.has_address(now) && until.is_none_or(|until| until > Some(self.clock.at(now)))
-    }
-
-    pub(crate) fn set_carrier(&self, has_carrier: bool) {
-        set(&self.has_carrier, has_carrier);
-    }
-
-    /// Holds back the requests of the ATM's process, or lets them pass again.
-    pub(crate) fn set_paused(&self, is_paused: bool) {
-        set(&self.is_paused, is_paused);
+        self.has_address(address, now) && until.is_none_or(|until| until > Some(self.clock.at(now)))
     }
 
     pub(super) fn set_lease(&self, lease: Arc<LeaseCell>) {
@@ -79,16 +72,16 @@ impl Kernel {
 
     /// Returns a monitor that reports `view` with the current carrier.
     pub(super) fn routes(&self, view: View) -> impl Routes + use<> {
-        let has_carrier = self.has_carrier.subscribe();
-        Links { view, has_carrier }
+        let conditions = self.conditions.clone();
+        Links { view, conditions }
     }
 
     /// Waits until a request of the process has reached the kernel.
     async fn request(&self) {
         tokio::time::sleep(REQUEST).await;
-        let mut is_paused = self.is_paused.subscribe();
-        // The sender lives as long as `self`.
-        let _never_closed = is_paused.wait_for(|is_paused| !is_paused).await;
+        let mut conditions = self.conditions.clone();
+        // The machine keeps the sender.
+        let _never_closed = conditions.wait_for(|it| !it.is_paused).await;
     }
 }
 
@@ -97,7 +90,9 @@ impl HostFloating for Kernel {
         Box::pin(async move {
             self.request().await;
             let mut state = lock(&self.state);
-            let is_held = spec.addresses.iter().any(|address| address.is_held);
+            let held = spec.addresses.iter().filter(|address| address.is_held);
+            state.addresses = held.map(|it| it.address).collect();
+            let is_held = !state.addresses.is_empty();
             state.fence = state.lease.clone().filter(|_| !spec.addresses.is_empty());
             state.address_until = is_held.then(|| self.clock.now() + LIFETIME);
             let absent = spec.addresses.iter().filter(|address| !address.is_held);
@@ -130,14 +125,14 @@ impl HostFloating for Kernel {
 /// Reports the changes of the carrier.
 struct Links {
     view: View,
-    has_carrier: watch::Receiver<bool>,
+    conditions: watch::Receiver<Conditions>,
 }
 
 impl Links {
     fn read(&mut self) -> View {
-        let running = *self.has_carrier.borrow_and_update();
-        for iface in &mut self.view.ifaces {
-            iface.running = running;
+        let lacking: [bool; IFACES] = self.conditions.borrow_and_update().lacks_carrier;
+        for (iface, lacks_carrier) in self.view.ifaces.iter_mut().zip(lacking) {
+            iface.running = !lacks_carrier;
         }
         self.view.clone()
     }
@@ -151,12 +146,8 @@ impl Routes for Links {
     fn next(&mut self) -> BoxFuture<'_, View> {
         Box::pin(async move {
             // The machine keeps the sender.
-            let _never_closed = self.has_carrier.changed().await;
+            let _never_closed = self.conditions.changed().await;
             self.read()
         })
     }
-}
-
-fn set(flag: &watch::Sender<bool>, value: bool) {
-    flag.send_if_modified(|known| std::mem::replace(known, value) != value);
 }

@@ -6,26 +6,28 @@ mod disk;
 mod kernel;
 mod net;
 mod port;
+mod programs;
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use agents::program::ProgramExit;
 use dataplane::network::RouteTable;
 use dataplane::{EngineConfig, Handle, LeaseCell, Port, StartError, SyncEvents};
 use dataplane_core::Interface;
 use futures_util::future::BoxFuture;
 use node::{
     App, AtmView, BgpStream, Host, HostFirewall, HostFloating, IfaceView, Keyring, Listener,
-    LogContents, LogDisk, LogLimits, Pings, Routes, Rules, Settings, StaticNetwork, View,
+    LogContents, LogDisk, LogLimits, Pings, Routes, Rules, Run, Settings, View,
 };
 use rand::prelude::*;
 use rand_pcg::Pcg64;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tonic::transport::{Channel, Endpoint};
 
 pub(crate) use clock::Clock;
@@ -33,15 +35,36 @@ pub(crate) use disk::{Disk, Fault as DiskFault};
 pub(crate) use kernel::Kernel;
 pub(crate) use net::connect;
 pub(crate) use port::SimPort;
+pub(crate) use programs::RoleChange;
 
-/// The polling interval of the packet engine. On a real host, each frame wakes the engine.
+/// The shortest time between two batches of the packet engine.
 const ENGINE_STEP: Duration = Duration::from_millis(1);
+
+/// The longest run of a `Notify` program that does not hang, in milliseconds.
+const NOTIFY_MS_MAX: u64 = 300;
 
 /// The TCP port that replaces the admin socket.
 pub(crate) const OPERATORS_PORT: u16 = 7411;
 
 /// The number of network interfaces of each machine.
 pub(crate) const IFACES: usize = 2;
+
+/// The effects of the current faults on one machine. The default is a healthy one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Conditions {
+    pub(crate) lacks_carrier: [bool; IFACES],
+    /// Whether the requests of the ATM's process to its kernel are held back.
+    pub(crate) is_paused: bool,
+    /// Whether the packet engine is stalled. Frames and control messages queue up meanwhile.
+    pub(crate) is_stalled: bool,
+    /// The servers that reply to no ping.
+    pub(crate) unpingable: Vec<IpAddr>,
+    /// Whether new connections to other ATMs get no reply.
+    pub(crate) cannot_connect: bool,
+    pub(crate) firewall_delay_ms: u64,
+    pub(crate) checks_fail: bool,
+    pub(crate) programs_hang: bool,
+}
 
 /// A simulated machine. Its disk, clock and ports survive restarts of the ATM.
 pub(crate) struct Machine {
@@ -54,10 +77,11 @@ pub(crate) struct Machine {
     directory: PathBuf,
     rng: Mutex<Pcg64>,
     atm: Mutex<Option<AtmView>>,
-    /// The servers that reply to no ping.
-    dead_servers: Arc<Mutex<Vec<IpAddr>>>,
-    /// Whether the routing daemon has a route from the ATM.
-    has_route: Arc<AtomicBool>,
+    conditions: watch::Sender<Conditions>,
+    /// The addresses for which the routing daemon has a route from the ATM.
+    routes: Arc<Mutex<BTreeSet<Ipv4Addr>>>,
+    role_changes: Arc<Mutex<Vec<RoleChange>>>,
+    longest_silence: Option<Duration>,
     /// Wakes the task that forces an election.
     pub(crate) election: Notify,
     /// Starts an orderly shutdown.
@@ -73,6 +97,7 @@ impl Machine {
         directory: PathBuf,
         interfaces: [Interface; IFACES],
         clock: Clock,
+        longest_silence: Option<Duration>,
         seed: u64,
     ) -> io::Result<Self> {
         std::fs::create_dir_all(&directory)?;
@@ -86,17 +111,20 @@ impl Machine {
             directory.join("cluster.key")
         );
         std::fs::write(directory.join("atmd.toml"), settings)?;
+        let conditions = watch::Sender::default();
         Ok(Self {
             name,
             clock,
             disk: Disk::new(seed ^ 0xd15c),
-            kernel: Kernel::new(clock),
+            kernel: Kernel::new(clock, conditions.subscribe()),
             ifaces: interfaces.map(|interface| (interface, SimPort::new(clock))),
             directory,
             rng: Mutex::new(Pcg64::seed_from_u64(seed)),
             atm: Mutex::default(),
-            dead_servers: Arc::default(),
-            has_route: Arc::default(),
+            conditions,
+            routes: Arc::default(),
+            role_changes: Arc::default(),
+            longest_silence,
             election: Notify::new(),
             terminate: Notify::new(),
         })
@@ -110,11 +138,12 @@ impl Machine {
         let app = App::start(settings, host).await;
         let app = app.map_err(|failure| failure.to_string())?;
         *lock(&self.atm) = app.atm();
-        tokio::select! {
+        let ended = tokio::select! {
             biased;
-            ended = app.run(self.terminate.notified()) => ended.map_err(|failure| failure.to_string()),
+            ended = app.run(self.terminate.notified()) => ended,
             never = self.force_elections() => match never {},
-        }
+        };
+        ended.map_err(|failure| failure.to_string())
     }
 
     async fn force_elections(&self) -> Infallible {
@@ -141,37 +170,39 @@ impl Machine {
     /// Discards what the end of the process loses.
     pub(crate) fn killed(&self) {
         *lock(&self.atm) = None;
-        self.has_route.store(false, Ordering::Relaxed);
+        lock(&self.routes).clear();
+        lock(&self.role_changes).clear();
         for (_, port) in &self.ifaces {
             port.clear();
         }
     }
 
-    pub(crate) fn has_route(&self) -> bool {
-        self.has_route.load(Ordering::Relaxed)
+    pub(crate) fn routes(&self) -> BTreeSet<Ipv4Addr> {
+        lock(&self.routes).clone()
     }
 
-    pub(crate) fn set_dead_servers(&self, servers: Vec<IpAddr>) {
-        *lock(&self.dead_servers) = servers;
+    /// Returns the steps of the `Notify` programs since the last call.
+    pub(crate) fn take_role_changes(&self) -> Vec<RoleChange> {
+        std::mem::take(&mut lock(&self.role_changes))
+    }
+
+    pub(crate) fn set_conditions(&self, conditions: Conditions) {
+        if *self.conditions.borrow() != conditions {
+            self.conditions.send_replace(conditions);
+        }
     }
 
     pub(crate) fn port(&self, iface: usize) -> &SimPort {
         &self.ifaces[iface].1
     }
 
-    /// Stalls or resumes the packet engine. Frames and control messages queue up during a stall.
-    pub(crate) fn stall(&self, stalled: bool) {
-        for (_, port) in &self.ifaces {
-            port.stall(stalled);
-        }
-    }
-
-    /// Returns the kernel's view, which has only the routes to the directly connected networks.
+    /// Returns the kernel's view. The default route is on the first link, as with proxy ARP.
     fn view(&self) -> View {
         let network = |(interface, _): &(Interface, SimPort)| {
             Some((IpAddr::V4(interface.address?), interface.prefix_len))
         };
-        let networks: Vec<_> = self.ifaces.iter().filter_map(network).collect();
+        let mut networks: Vec<_> = self.ifaces.iter().filter_map(network).collect();
+        networks[0] = (Ipv4Addr::UNSPECIFIED.into(), 0);
         View {
             ifaces: vec![IfaceView::default(); IFACES],
             routes: Arc::new(RouteTable::connected(&networks)),
@@ -205,7 +236,7 @@ impl Host for Machine {
     }
 
     fn connect(&self, endpoint: &Endpoint, _: Option<IpAddr>, _: &Keyring) -> Channel {
-        connect(endpoint)
+        connect(endpoint, Some(self.conditions.subscribe()))
     }
 
     fn listen<'a>(
@@ -223,13 +254,18 @@ impl Host for Machine {
         _: IpAddr,
         _: SocketAddr,
     ) -> BoxFuture<'static, io::Result<Box<dyn BgpStream>>> {
-        let stream: Box<dyn BgpStream> = Box::new(bgp::connect(Arc::clone(&self.has_route)));
+        let stream: Box<dyn BgpStream> = Box::new(bgp::connect(Arc::clone(&self.routes)));
         Box::pin(std::future::ready(Ok(stream)))
     }
 
     /// Listens on a TCP port, because simulated operators run on other hosts.
     fn listen_unix<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(net::listen_unix(([0, 0, 0, 0], OPERATORS_PORT).into()))
+    }
+
+    fn probe_disk(&self, _: &Path) -> BoxFuture<'static, io::Result<()>> {
+        let mut disk = self.disk.clone();
+        Box::pin(async move { disk.commit(Vec::new(), false).await })
     }
 
     /// Creates `directory` to mark that a log exists, as a real store does.
@@ -267,7 +303,7 @@ impl Host for Machine {
     }
 
     fn firewall(&self, _: &[String]) -> Box<dyn HostFirewall> {
-        Box::new(StaticNetwork(self.view()))
+        Box::new(programs::Firewall(self.conditions.subscribe()))
     }
 
     fn floating(&self, _: &[String], _: &Handle) -> Box<dyn HostFloating> {
@@ -275,12 +311,28 @@ impl Host for Machine {
     }
 
     fn pings(&self) -> Option<Pings> {
-        let dead = Arc::clone(&self.dead_servers);
-        Some(Arc::new(move |server| !lock(&dead).contains(&server)))
+        let conditions = self.conditions.subscribe();
+        let replies = move |server| !conditions.borrow().unpingable.contains(&server);
+        Some(Arc::new(replies))
     }
 
-    /// Steps the engine from a task. A stalled engine stops in the middle of a batch, after it has
-    /// received frames and before it processes them.
+    fn run_program(&self, run: Run) -> BoxFuture<'static, ProgramExit> {
+        let time = Duration::from_millis(self.random() % NOTIFY_MS_MAX);
+        let changes = Arc::clone(&self.role_changes);
+        Box::pin(programs::run(
+            run,
+            time,
+            self.conditions.subscribe(),
+            changes,
+        ))
+    }
+
+    fn longest_silence(&self) -> Option<Duration> {
+        self.longest_silence
+    }
+
+    /// Steps the engine from a task, which frames, requests and timers wake. A stalled engine stops
+    /// in the middle of a batch, after it has received frames and before it processes them.
     fn start_engine(
         &self,
         config: EngineConfig,
@@ -294,13 +346,22 @@ impl Host for Machine {
         });
         let (handle, events, mut stepper) =
             dataplane::start_stepped(config, &ifaces, self.clock(), lease)?;
+        let conditions = self.conditions.subscribe();
         tokio::spawn(async move {
-            let mut works = true;
-            while works {
-                if ports.iter().any(SimPort::stalled) {
+            loop {
+                if conditions.borrow().is_stalled {
                     stepper.receive();
-                } else if ports.iter().any(SimPort::has_frames) || stepper.is_due() {
-                    works = stepper.step();
+                } else if !ports.iter().any(SimPort::has_frames) && !stepper.is_due() {
+                    tokio::select! {
+                        biased;
+                        () = ports[0].arrival() => {}
+                        () = ports[1].arrival() => {}
+                        () = stepper.woken() => {}
+                        () = tokio::time::sleep(stepper.next_timer()) => {}
+                    }
+                    continue;
+                } else if !stepper.step() {
+                    return;
                 }
                 tokio::time::sleep(ENGINE_STEP).await;
             }

@@ -7,20 +7,33 @@ use futures_util::future::BoxFuture;
 use futures_util::stream;
 use hyper_util::rt::TokioIo;
 use node::{Caller, Listener, RpcConnection};
+use tokio::sync::watch;
 use tonic::transport::server::Router;
 use tonic::transport::{Channel, Endpoint, Uri};
-
 use turmoil::net::TcpListener;
 
-/// Returns a channel that connects on first use.
-pub(crate) fn connect(endpoint: &Endpoint) -> Channel {
-    endpoint.connect_with_connector_lazy(tower::service_fn(|uri: Uri| async move {
-        let address = uri
-            .authority()
-            .and_then(|authority| authority.as_str().parse::<SocketAddr>().ok())
-            .ok_or_else(|| io::Error::other("a simulated host has an address"))?;
-        let stream = turmoil::net::TcpStream::connect(address).await?;
-        Ok::<_, io::Error>(TokioIo::new(stream))
+use super::Conditions;
+
+/// Returns a channel that connects on first use. `conditions` are those of the calling machine.
+pub(crate) fn connect(
+    endpoint: &Endpoint,
+    conditions: Option<watch::Receiver<Conditions>>,
+) -> Channel {
+    endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
+        let is_blocked = conditions
+            .as_ref()
+            .is_some_and(|it| it.borrow().cannot_connect);
+        async move {
+            if is_blocked {
+                std::future::pending::<()>().await;
+            }
+            let address = uri
+                .authority()
+                .and_then(|authority| authority.as_str().parse::<SocketAddr>().ok())
+                .ok_or_else(|| io::Error::other("a simulated host has an address"))?;
+            let stream = turmoil::net::TcpStream::connect(address).await?;
+            Ok::<_, io::Error>(TokioIo::new(stream))
+        }
     }))
 }
 

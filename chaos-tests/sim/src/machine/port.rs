@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use dataplane::{Clock as _, Port};
 use model::Instant;
+use tokio::sync::Notify;
 
 use super::clock::Clock;
 
@@ -18,19 +19,22 @@ const FRAMES_MAX: usize = 4096;
 pub(crate) struct SimPort {
     clock: Clock,
     queues: Arc<Mutex<Queues>>,
+    arrived: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
 struct Queues {
     received: VecDeque<(Instant, Vec<u8>)>,
     sent: Vec<(Instant, Vec<u8>)>,
-    stalled: bool,
 }
 
 impl SimPort {
     pub(crate) fn new(clock: Clock) -> Self {
-        let queues = Arc::default();
-        Self { clock, queues }
+        Self {
+            clock,
+            queues: Arc::default(),
+            arrived: Arc::default(),
+        }
     }
 
     /// Queues a frame that arrived at `at`. Returns `false` and drops the frame if the queue is
@@ -40,6 +44,7 @@ impl SimPort {
         let room = queues.received.len() < FRAMES_MAX;
         if room {
             queues.received.push_back((at, frame));
+            self.arrived.notify_one();
         }
         room
     }
@@ -53,15 +58,12 @@ impl SimPort {
         std::mem::take(&mut self.queues().sent)
     }
 
-    pub(crate) fn stall(&self, stalled: bool) {
-        self.queues().stalled = stalled;
+    /// Completes when a frame has arrived, and sometimes earlier.
+    pub(super) async fn arrival(&self) {
+        self.arrived.notified().await;
     }
 
-    pub(crate) fn stalled(&self) -> bool {
-        self.queues().stalled
-    }
-
-    /// Empties both queues and ends any stall.
+    /// Empties both queues.
     pub(crate) fn clear(&self) {
         *self.queues() = Queues::default();
     }
@@ -80,5 +82,9 @@ impl Port for SimPort {
     fn send(&self, frame: &[u8]) {
         let at = self.clock.now();
         self.queues().sent.push((at, frame.to_vec()));
+    }
+
+    fn has_neighbours(&self) -> bool {
+        true
     }
 }

@@ -1,371 +1,349 @@
 //! Injects and heals faults.
+//!
+//! The network, the disks and the machines are derived from the faults that are in effect, so the
+//! end of one fault never repairs the damage of another.
 
-use std::net::IpAddr;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Atm, LATENCY, PendingHeal, World};
-use crate::configuration;
-use crate::fault::Fault;
-use crate::machine::{Disk, DiskFault, Machine};
-use crate::operators::ServerChange;
+use super::{LATENCY_MS, World};
+use crate::configuration::{self, SERVERS};
+use crate::fault::{Fault, LinkFault, Severity};
+use crate::machine::{Conditions, DiskFault};
+use crate::operators::Request;
+use crate::shape::Draws;
+
+/// The longest message latency on a lossy link, which is a retransmission timeout of TCP.
+const LOSSY_LATENCY_MS: u64 = 200;
+
+#[derive(Default)]
+pub(super) struct Nemesis {
+    /// The faults that are in effect, each with the time at which it ends.
+    in_effect: Vec<(u64, Fault)>,
+    /// The last time at which a fault of each severity was in effect.
+    last_ms: BTreeMap<Severity, u64>,
+    /// The time that the ATM stays down, for each crash that waits for an active one.
+    pending_crashes: Vec<u64>,
+    /// The state of the path between each two ATMs, as the simulated network has it.
+    paths: BTreeMap<(usize, usize), Path>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq)]
+struct Path {
+    /// For the direction from the lower index to the higher, and back.
+    is_cut: [bool; 2],
+    is_held: bool,
+}
 
 impl World<'_> {
-    pub(super) fn inject(&mut self, fault: Fault) {
+    pub(super) fn inject(&mut self, fault: Fault, for_ms: u64) {
         self.faults += 1;
         if self.plan.verbose {
-            eprintln!("{} ms: {fault:?}", self.now_ms);
+            eprintln!("{} ms: {fault:?} for {for_ms} ms", self.now_ms);
         }
         self.promises.note_fault(self.now_ms, fault);
-        self.node_leases.note_fault(self.now_ms, fault);
-        let after = match fault {
-            Fault::Rehash => {
-                self.node_leases.rehashes += 1;
-                return;
-            }
-            Fault::CutFromActive { backup, for_ms } => {
-                let (a, count) = (self.active().unwrap_or(0), self.atms.len());
-                let b = (a + 1 + backup % (count - 1)) % count;
-                return self.inject(Fault::Cut { a, b, for_ms });
-            }
-            Fault::Crash { atm, down_ms } => {
-                self.end(atm, down_ms, Machine::crashed);
-                return;
-            }
-            Fault::Kill { atm, down_ms } => {
-                self.end(atm, down_ms, Machine::killed);
-                return;
-            }
-            Fault::Stop { atm, down_ms } => {
+        self.nemesis.last_ms.insert(fault.severity(), self.now_ms);
+        self.outages.note_fault(self.now_ms, fault);
+        if !self.strike(fault, for_ms) {
+            self.nemesis.in_effect.push((self.now_ms + for_ms, fault));
+            self.request_change(fault, true);
+            self.apply_faults();
+        }
+    }
+
+    /// Carries out a fault that needs no repair. Returns false for any other.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "most faults are conditions")]
+    fn strike(&mut self, fault: Fault, for_ms: u64) -> bool {
+        match fault {
+            Fault::Crash { atm } => self.end(atm, for_ms, true),
+            Fault::Kill { atm } => self.end(atm, for_ms, false),
+            Fault::PowerCut => (0..self.atms.len()).for_each(|atm| self.end(atm, for_ms, true)),
+            Fault::CrashActive => self.nemesis.pending_crashes.push(for_ms),
+            Fault::Stop { atm } => {
                 let atm = &mut self.atms[atm];
                 if atm.machine.atm().is_some() {
-                    atm.stops_for = Some(down_ms);
+                    atm.stops_for = Some(for_ms);
                     atm.machine.terminate.notify_waiters();
                 }
-                return;
             }
-            Fault::PowerCut { down_ms } => {
-                for atm in 0..self.atms.len() {
-                    self.end(atm, down_ms, Machine::crashed);
+            Fault::CutFromActive { backup } => {
+                let (a, count) = (self.active().unwrap_or(0), self.atms.len());
+                let b = (a + 1 + backup % (count - 1)) % count;
+                self.inject(Fault::Cut { a, b }, for_ms);
+            }
+            Fault::Transfer { to } => {
+                for atm in self.atms.iter().filter_map(|atm| atm.machine.atm()) {
+                    atm.transfer_leadership(&self.atms[to].machine.name);
                 }
-                return;
             }
-            Fault::Cut { a, b, for_ms } => {
-                self.sim
-                    .partition(self.atms[a].address, self.atms[b].address);
-                for_ms
+            Fault::Election { atm } => self.atms[atm].machine.election.notify_waiters(),
+            Fault::Switchover { to } => {
+                let via = self.faults % self.atms.len();
+                self.operators.request(via, Request::Switchover { to });
             }
-            Fault::OneWay { from, to, for_ms } => {
-                self.sim
-                    .partition_oneway(self.atms[from].address, self.atms[to].address);
-                for_ms
-            }
-            Fault::Isolate { atm, for_ms }
-            | Fault::Split { atm, for_ms }
-            | Fault::LinkDown { atm, for_ms, .. } => {
-                for other in self.others(atm) {
-                    self.sim.partition(self.atms[atm].address, other);
-                }
-                for_ms
-            }
-            Fault::Pause { atm, for_ms } => {
-                for other in self.others(atm) {
-                    self.sim.hold(self.atms[atm].address, other);
-                }
-                self.atms[atm].machine.stall(true);
-                for_ms
-            }
-            Fault::TieBreakerDown { for_ms, .. }
-            | Fault::SlowTieBreaker { for_ms, .. }
-            | Fault::DeadServer { for_ms, .. }
-            | Fault::Spray { for_ms }
-            | Fault::ForeignOwner { for_ms } => for_ms,
-            Fault::CrashActive { down_ms } => {
-                self.pending_crashes.push(down_ms);
-                return;
-            }
-            Fault::Burst { count, idle_ms } => {
-                for _ in 0..count {
-                    self.connections.open(self.now_ms, idle_ms);
-                }
-                return;
-            }
+            Fault::Redraw { seed } => self.redraw(seed),
+            Fault::Burst { host, count } => (0..count).for_each(|_| self.connect(host, for_ms)),
             Fault::Reconnect { one_in } => {
                 for fin in self.connections.reconnect(self.now_ms, one_in) {
                     self.send(fin);
                 }
-                return;
             }
-            Fault::Drain { server, for_ms } => {
-                self.request(ServerChange::Drain(server));
-                for_ms
-            }
-            Fault::Reconfigure { server, for_ms } => {
-                self.toggle(server);
-                for_ms
-            }
-            Fault::Bridge { atm, for_ms } => {
-                let others = self.others(atm);
-                for (position, a) in others.iter().enumerate() {
-                    for b in &others[position + 1..] {
-                        self.sim.partition(*a, *b);
-                    }
-                }
-                for_ms
-            }
-            Fault::Hold { a, b, for_ms } => {
-                self.sim.hold(self.atms[a].address, self.atms[b].address);
-                for_ms
-            }
-            Fault::Latency { max_ms, for_ms } => {
-                self.sim
-                    .set_max_message_latency(Duration::from_millis(max_ms));
-                for_ms
-            }
-            Fault::Loss { permille, for_ms } => {
-                self.sim.set_fail_rate(permille as f64 / 1000.0);
-                for_ms
-            }
-            Fault::SlowDisk {
-                atm,
-                sync_ms,
-                for_ms,
-            } => {
-                let slow = DiskFault::Slow(Duration::from_millis(sync_ms));
-                self.disk(atm).set_fault(slow);
-                for_ms
-            }
-            Fault::HungDisks { atms, for_ms } => {
-                self.set_disk_faults(atms, DiskFault::Hung);
-                for_ms
-            }
-            Fault::FullDisk { atm, for_ms } => {
-                self.disk(atm).set_fault(DiskFault::Full);
-                for_ms
-            }
-            Fault::BrokenDisk { atm, for_ms } => {
-                self.disk(atm).set_fault(DiskFault::Error);
-                for_ms
-            }
-            Fault::StalledEngine { atm, for_ms } => {
-                self.atms[atm].machine.stall(true);
-                for_ms
-            }
-            Fault::Leaves { atm, for_ms } => {
-                self.pool.out.set(Some(atm));
-                for_ms
-            }
-            Fault::Transfer { to } => {
-                let to = &self.atms[to].machine.name;
-                for atm in self.atms.iter().filter_map(|atm| atm.machine.atm()) {
-                    atm.transfer_leadership(to);
-                }
-                return;
-            }
-            Fault::Election { atm } => {
-                self.atms[atm].machine.election.notify_waiters();
-                return;
-            }
-            Fault::Switchover { to } => {
-                self.requests.borrow_mut().push(to);
-                return;
-            }
-        };
-        self.pending_heals.push(PendingHeal {
-            at_ms: self.now_ms + after,
-            fault,
-        });
-        self.update_kernels();
+            Fault::Rehash => self.router.rehashes += 1,
+            _ => return false,
+        }
+        true
     }
 
-    /// Crashes the active ATM if a [`Fault::CrashActive`] waits for one.
-    pub(super) fn crash_active(&mut self) {
-        if let Some(atm) = self.active()
-            && let Some(down_ms) = self.pending_crashes.pop()
-        {
-            self.inject(Fault::Crash { atm, down_ms });
+    /// Asks an operator for the change with which `fault` begins or ends, if there is one.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "most faults need no operator"
+    )]
+    fn request_change(&mut self, fault: Fault, begins: bool) {
+        let mut pool = self.operators.pool.borrow_mut();
+        match fault {
+            Fault::Drain { server } if begins => {
+                self.changed_servers.insert(server);
+                self.request(Request::Drain(server));
+            }
+            Fault::Drain { server } => self.request(Request::Enable(server)),
+            Fault::Reconfigure { server } => {
+                self.changed_servers.insert(server);
+                if !pool.toggled.remove(&server) {
+                    pool.toggled.insert(server);
+                }
+                self.request(Request::Reconfigure);
+                self.request(Request::ChangePart);
+            }
+            Fault::SpareAddress => {
+                pool.has_spare_vip = begins;
+                self.request(Request::Reconfigure);
+            }
+            // The next write of an operator makes this change.
+            Fault::Leaves { atm } => pool.out = begins.then_some(atm),
+            _ => {}
         }
     }
 
-    fn request(&self, change: ServerChange) {
-        let atm = self.active().unwrap_or(0);
-        self.server_changes.borrow_mut().push((atm, change));
+    fn redraw(&mut self, seed: u64) {
+        // The present shape is allowed, so the draws can fail only by bad luck.
+        let Ok(shape) = self.shape.redraw(&mut Draws::new(seed, &self.plan.pins)) else {
+            return;
+        };
+        if self.plan.verbose {
+            eprintln!("{} ms: {:?}", self.now_ms, shape.hosts);
+        }
+        self.changed_servers.extend(0..SERVERS);
+        self.operators.pool.borrow_mut().shape = shape.clone();
+        self.shape = shape;
+        self.request(Request::Reconfigure);
     }
 
-    /// Removes a server from the configuration, or adds it.
-    fn toggle(&self, server: u8) {
-        let toggled = &self.pool.toggled;
-        toggled.set(toggled.get() ^ (1 << server));
-        self.request(ServerChange::Reconfigure);
+    /// Ends an ATM's process, and with `is_crash` its whole machine.
+    fn end(&mut self, index: usize, down_ms: u64, is_crash: bool) {
+        let atm = &mut self.atms[index];
+        if atm.starts_at.is_none() {
+            self.sim.crash(atm.address);
+            match is_crash {
+                true => atm.machine.crashed(),
+                false => atm.machine.killed(),
+            }
+            atm.is_off = is_crash;
+        }
+        (atm.stops_for, atm.starts_at) = (None, Some(self.now_ms + down_ms));
+    }
+
+    /// Returns the faults that are in effect.
+    pub(super) fn faults(&self) -> impl DoubleEndedIterator<Item = Fault> {
+        self.nemesis.in_effect.iter().map(|(_, fault)| *fault)
     }
 
     /// Returns true if a fault that is in effect satisfies `is_meant`.
     pub(super) fn suffers(&self, is_meant: impl Fn(Fault) -> bool) -> bool {
-        self.pending_heals.iter().any(|heal| is_meant(heal.fault))
+        self.faults().any(is_meant)
     }
 
-    pub(super) fn is_paused(&self, index: usize) -> bool {
-        self.suffers(|fault| matches!(fault, Fault::Pause { atm, .. } if atm == index))
+    pub(super) fn has(&self, fault: Fault) -> bool {
+        self.suffers(|it| it == fault)
     }
 
-    fn update_kernels(&self) {
-        let is_dead = |index: &u8| {
-            self.suffers(
-                |fault| matches!(fault, Fault::DeadServer { server, .. } if server == *index),
-            )
-        };
-        let dead = (0..configuration::SERVERS).filter(is_dead);
-        let dead: Vec<IpAddr> = dead.map(|it| configuration::server(it).into()).collect();
-        for (index, Atm { machine, .. }) in self.atms.iter().enumerate() {
-            machine.set_dead_servers(dead.clone());
-            let is_down = |fault: Fault| matches!(fault, Fault::LinkDown { atm, silent: false, .. } if atm == index);
-            machine.kernel.set_carrier(!self.suffers(is_down));
-            machine.kernel.set_paused(self.is_paused(index));
-        }
+    /// Returns true if no fault of `severity` or above has been in effect in the last `for_ms`.
+    pub(super) fn is_free_of(&self, severity: Severity, for_ms: u64) -> bool {
+        let mut times = self.nemesis.last_ms.range(severity..);
+        times.all(|(_, last_ms)| last_ms + for_ms < self.now_ms)
     }
 
-    /// Ends an ATM's process. `discard` drops what is lost with it.
-    fn end(&mut self, atm: usize, down_ms: u64, discard: fn(&Machine)) {
-        if self.atms[atm].starts_at.is_none() {
-            self.sim.crash(self.atms[atm].address);
-            discard(&self.atms[atm].machine);
-        }
-        self.atms[atm].stops_for = None;
-        self.atms[atm].starts_at = Some(self.now_ms + down_ms);
+    pub(super) fn is_stalled(&self, atm: usize) -> bool {
+        self.has(Fault::Pause { atm }) || self.has(Fault::StalledEngine { atm })
     }
 
-    fn others(&self, atm: usize) -> Vec<IpAddr> {
-        let all = self.atms.iter().enumerate();
-        all.filter(|(index, _)| *index != atm)
-            .map(|(_, other)| other.address)
-            .collect()
+    /// Returns true if an ATM has a process, and that gets CPU time.
+    pub(super) fn is_running(&self, atm: usize) -> bool {
+        self.atms[atm].machine.atm().is_some() && !self.is_stalled(atm)
     }
 
-    fn disk(&self, atm: usize) -> &Disk {
-        &self.atms[atm].machine.disk
-    }
-
-    fn set_disk_faults(&self, atms: u16, fault: DiskFault) {
-        for atm in (0..self.atms.len()).filter(|atm| atms & (1 << atm) != 0) {
-            self.disk(atm).set_fault(fault);
-        }
-    }
-
-    pub(super) fn heal_due(&mut self) {
+    /// Ends the faults and restarts the ATMs whose time has come.
+    pub(super) fn follow_faults(&mut self) {
         let now_ms = self.now_ms;
-        let (due, later) = self
-            .pending_heals
-            .drain(..)
-            .partition(|heal: &PendingHeal| heal.at_ms <= now_ms);
-        self.pending_heals = later;
-        for PendingHeal { fault, .. } in due {
-            self.promises.note_change(now_ms);
-            self.update_kernels();
-            match fault {
-                Fault::Cut { a, b, .. } => {
-                    self.sim.repair(self.atms[a].address, self.atms[b].address)
-                }
-                Fault::OneWay { from, to, .. } => {
-                    self.sim
-                        .repair(self.atms[from].address, self.atms[to].address);
-                }
-                Fault::Pause { atm, .. } => {
-                    for other in self.others(atm) {
-                        self.sim.release(self.atms[atm].address, other);
-                    }
-                    self.atms[atm].machine.stall(false);
-                }
-                Fault::Isolate { atm, .. }
-                | Fault::Split { atm, .. }
-                | Fault::LinkDown { atm, .. } => {
-                    for other in self.others(atm) {
-                        self.sim.repair(self.atms[atm].address, other);
-                    }
-                }
-                Fault::Bridge { atm, .. } => {
-                    let others = self.others(atm);
-                    for (position, a) in others.iter().enumerate() {
-                        for b in &others[position + 1..] {
-                            self.sim.repair(*a, *b);
-                        }
-                    }
-                }
-                Fault::Hold { a, b, .. } => {
-                    self.sim.release(self.atms[a].address, self.atms[b].address)
-                }
-                Fault::Latency { .. } => self.sim.set_max_message_latency(LATENCY),
-                Fault::Loss { .. } => self.sim.set_fail_rate(0.0),
-                Fault::SlowDisk { atm, .. }
-                | Fault::FullDisk { atm, .. }
-                | Fault::BrokenDisk { atm, .. } => {
-                    self.disk(atm).set_fault(DiskFault::None);
-                }
-                Fault::HungDisks { atms, .. } => self.set_disk_faults(atms, DiskFault::None),
-                Fault::Leaves { .. } => self.pool.out.set(None),
-                Fault::StalledEngine { atm, .. } => self.atms[atm].machine.stall(false),
-                Fault::Drain { server, .. } => self.request(ServerChange::Enable(server)),
-                Fault::Reconfigure { server, .. } => self.toggle(server),
-                Fault::Crash { .. }
-                | Fault::CrashActive { .. }
-                | Fault::CutFromActive { .. }
-                | Fault::Rehash
-                | Fault::Spray { .. }
-                | Fault::Burst { .. }
-                | Fault::Reconnect { .. }
-                | Fault::DeadServer { .. }
-                | Fault::Kill { .. }
-                | Fault::Stop { .. }
-                | Fault::TieBreakerDown { .. }
-                | Fault::SlowTieBreaker { .. }
-                | Fault::ForeignOwner { .. }
-                | Fault::PowerCut { .. }
-                | Fault::Transfer { .. }
-                | Fault::Election { .. }
-                | Fault::Switchover { .. } => {}
-            }
+        if let Some(atm) = self.active()
+            && let Some(down_ms) = self.nemesis.pending_crashes.pop()
+        {
+            self.inject(Fault::Crash { atm }, down_ms);
         }
-    }
-
-    pub(super) fn restart_due(&mut self) {
-        for index in 0..self.atms.len() {
-            if self.atms[index]
-                .starts_at
-                .is_some_and(|at| at <= self.now_ms)
-            {
-                self.atms[index].starts_at = None;
-                self.promises.note_change(self.now_ms);
+        for (_, fault) in &self.nemesis.in_effect {
+            self.nemesis.last_ms.insert(fault.severity(), now_ms);
+        }
+        let ended = self.nemesis.in_effect.extract_if(.., |it| it.0 <= now_ms);
+        for (_, fault) in Vec::from_iter(ended) {
+            self.promises.note_change(now_ms);
+            self.request_change(fault, false);
+            self.apply_faults();
+        }
+        for (index, atm) in self.atms.iter_mut().enumerate() {
+            if atm.starts_at.take_if(|at| *at <= now_ms).is_some() {
+                atm.is_off = false;
+                self.promises.note_change(now_ms);
                 if self.plan.verbose {
-                    eprintln!("{} ms: atm{} starts", self.now_ms, index + 1);
+                    eprintln!("{now_ms} ms: atm{} starts", index + 1);
                 }
                 // An ATM that restarts in the millisecond of its exit is never seen to be down.
                 self.connections
                     .abandon(|_, only_at| only_at == Some(index));
-                self.sim.bounce(self.atms[index].address);
+                self.sim.bounce(atm.address);
             }
         }
     }
 
-    /// Heals all faults and schedules an immediate restart of every crashed ATM.
+    /// Ends all faults, and restarts every ATM that is down.
     pub(super) fn heal(&mut self) {
-        for heal in &mut self.pending_heals {
-            heal.at_ms = 0;
-        }
-        self.heal_due();
-        self.pending_crashes.clear();
-        self.connections.wake(self.now_ms);
+        self.nemesis.pending_crashes.clear();
+        self.nemesis.in_effect.iter_mut().for_each(|it| it.0 = 0);
         for atm in &mut self.atms {
-            atm.machine.disk.set_fault(DiskFault::None);
-            atm.machine.stall(false);
             atm.stops_for = atm.stops_for.map(|_| 0);
-            if let Some(at) = &mut atm.starts_at {
-                *at = self.now_ms;
-            }
+            atm.starts_at = atm.starts_at.map(|_| self.now_ms);
         }
-        let addresses: Vec<_> = self.atms.iter().map(|atm| atm.address).collect();
-        for (position, a) in addresses.iter().enumerate() {
-            for b in &addresses[position + 1..] {
-                self.sim.release(*a, *b);
-                self.sim.repair(*a, *b);
-            }
+        // A connection at its home is recorded only after a second on one ATM.
+        self.operators.pool.borrow_mut().rotates = false;
+        self.connections.wake(self.now_ms);
+        self.follow_faults();
+        // Earlier changes may have been given up, or have overtaken each other.
+        self.request(Request::Reconfigure);
+        self.request(Request::ChangePart);
+    }
+
+    /// Makes the network, the disks and the machines match the faults that are in effect.
+    fn apply_faults(&mut self) {
+        let loss = self.largest(|fault| {
+            let Fault::Loss { permille } = fault else {
+                return None;
+            };
+            Some(permille)
+        });
+        self.sim.set_fail_rate(loss as f64 / 1000.0);
+        for a in 0..self.atms.len() {
+            let disk = self.faults().rev().find_map(|fault| {
+                let Fault::Disk { atms, fault } = fault else {
+                    return None;
+                };
+                (atms & (1 << a) != 0).then_some(fault)
+            });
+            let conditions = self.conditions(a);
+            let is_lost = |it: &u8| {
+                conditions
+                    .unpingable
+                    .contains(&configuration::server(*it).into())
+            };
+            self.changed_servers.extend((0..SERVERS).filter(is_lost));
+            let machine = &self.atms[a].machine;
+            machine.disk.set_fault(disk.unwrap_or(DiskFault::None));
+            machine.set_conditions(conditions);
+            (a + 1..self.atms.len()).for_each(|b| self.apply_path(a, b));
         }
+    }
+
+    fn conditions(&self, atm: usize) -> Conditions {
+        let is_unpingable = |&server: &u8| {
+            let iface = configuration::server_iface(server);
+            self.has(Fault::DeadServer { server }) || !self.has_link(atm, iface)
+        };
+        let unpingable = (0..SERVERS).filter(is_unpingable);
+        Conditions {
+            lacks_carrier: [0, 1].map(|it| self.has_link_fault(atm, it, &[LinkFault::NoCarrier])),
+            is_paused: self.has(Fault::Pause { atm }),
+            is_stalled: self.is_stalled(atm),
+            unpingable: unpingable
+                .map(|it| configuration::server(it).into())
+                .collect(),
+            cannot_connect: self.has(Fault::NoNewConnections),
+            firewall_delay_ms: self.largest(|fault| {
+                let Fault::SlowFirewall { atm: own, delay_ms } = fault else {
+                    return None;
+                };
+                (own == atm).then_some(delay_ms)
+            }),
+            checks_fail: self.has(Fault::FailingChecks { atm }),
+            programs_hang: self.has(Fault::HungPrograms { atm }),
+        }
+    }
+
+    /// Updates the path of the calls between two ATMs, of which `a` has the lower index.
+    fn apply_path(&mut self, a: usize, b: usize) {
+        let iface = self.shape.peer_iface;
+        let is_cut = |from, to| {
+            let cuts = |fault| {
+                let is_third = matches!(fault, Fault::Bridge { atm } if atm != a && atm != b);
+                let named = [
+                    Fault::Cut { a, b },
+                    Fault::Cut { a: b, b: a },
+                    Fault::OneWay { from, to },
+                    Fault::Isolate { atm: a },
+                    Fault::Isolate { atm: b },
+                ];
+                is_third || named.contains(&fault)
+            };
+            self.suffers(cuts) || !self.passes(from, to, iface)
+        };
+        let holds = [
+            Fault::Hold { a, b },
+            Fault::Hold { a: b, b: a },
+            Fault::Pause { atm: a },
+            Fault::Pause { atm: b },
+        ];
+        let path = Path {
+            is_cut: [is_cut(a, b), is_cut(b, a)],
+            is_held: self.suffers(|fault| holds.contains(&fault)),
+        };
+        let is_lossy = [a, b]
+            .iter()
+            .any(|atm| self.has_link_fault(*atm, iface, &[LinkFault::Lossy]));
+        let latency_ms = self.largest(|fault| {
+            let Fault::Latency { max_ms } = fault else {
+                return None;
+            };
+            Some(max_ms)
+        });
+        let latency_ms = latency_ms.max(if is_lossy {
+            LOSSY_LATENCY_MS
+        } else {
+            LATENCY_MS
+        });
+        let ends = [self.atms[a].address, self.atms[b].address];
+        self.sim
+            .set_link_max_message_latency(ends[0], ends[1], Duration::from_millis(latency_ms));
+        if self.nemesis.paths.insert((a, b), path).unwrap_or_default() == path {
+            return;
+        }
+        self.sim.release(ends[0], ends[1]);
+        for from in (0..2).filter(|from| path.is_cut[*from]) {
+            self.sim.partition_oneway(ends[from], ends[1 - from]);
+        }
+        if path.is_held && path.is_cut == [false; 2] {
+            self.sim.hold(ends[0], ends[1]);
+        }
+    }
+
+    /// Returns the largest amount that a fault in effect has, or 0.
+    pub(super) fn largest(&self, amount: impl Fn(Fault) -> Option<u64>) -> u64 {
+        self.faults().filter_map(amount).max().unwrap_or(0)
     }
 }

@@ -1,11 +1,12 @@
 //! Observes the cluster after every simulated millisecond, and decides whether it has recovered.
 
+use model::holdings::AddressRole;
 use model::state::State;
 use node::AtmView;
 
 use super::{Atm, RESTART_MS, World, mix};
 use crate::checker::{CATCH_UP_BARRIER, FENCING, Held};
-use crate::configuration::Cluster;
+use crate::configuration;
 
 /// State digests are compared at log indexes that are multiples of this.
 const DIGEST_EVERY: u64 = 8;
@@ -26,6 +27,12 @@ impl World<'_> {
             }
             atm.lease = view.as_ref().and_then(AtmView::lease);
             atm.forwarding = view.as_ref().and_then(AtmView::forwarding_lease);
+            for (host, role) in atm.roles.iter_mut().enumerate() {
+                let address = configuration::vip(host).into();
+                *role = view
+                    .as_ref()
+                    .map_or(AddressRole::None, |it| it.address_role(address));
+            }
             if let Some(lease) = atm.lease {
                 let until = atm.machine.clock.true_time(lease.until);
                 if until > now {
@@ -54,7 +61,7 @@ impl World<'_> {
                     );
                     self.checker.report(CATCH_UP_BARRIER, now, message);
                 }
-                if lease.is_some() && self.pool.witness() == Some(index) {
+                if lease.is_some() && self.shape.witness() == Some(index) {
                     let message = format!("atm{} is a witness and active", index + 1);
                     self.checker.report(FENCING, now, message);
                 }
@@ -85,20 +92,13 @@ impl World<'_> {
                 );
                 self.checker.check_digest(now, index, (applied, digest));
             }
-            if self.plan.cluster == Cluster::Holders {
-                self.follow_holding(index);
-            }
+            self.follow_holdings(index);
             self.deliver_sent(index, forwarded_by);
         }
         self.deliver_late_replies();
-        match self.plan.cluster {
-            Cluster::Quorum => self.checker.check_leases(now, &held, false),
-            Cluster::Ecmp | Cluster::Holders => {
-                self.checker.check_leases(now, &held, false);
-                self.check_node_leases();
-            }
-            Cluster::Floating | Cluster::Pair | Cluster::TieBreaker => self.check_hosts(&mut held),
-        }
+        self.check_hosts(&mut held);
+        self.check_addresses();
+        self.check_notify();
         self.check_packets(&held);
         if let [active] = held[..]
             && (begun || self.now_ms.is_multiple_of(25))
@@ -152,11 +152,9 @@ impl World<'_> {
     /// Checks that an ATM serves all connections, that all ATMs have caught up, and that no
     /// membership change is pending. One operation after the first `answered_before` must also have
     /// succeeded.
-    pub(super) fn recovered(&self, answered_before: usize) -> Result<(), String> {
-        self.serves_all(self.active().ok_or("no ATM is active")?)?;
-        if self.plan.cluster.has_node_leases() {
-            self.all_forward()?;
-        }
+    pub(super) fn recovered(&self, healed_ms: u64, answered_before: usize) -> Result<(), String> {
+        self.serves_all(self.active().ok_or("no ATM is active")?, healed_ms)?;
+        self.all_forward()?;
         let roles: Vec<_> = self.atms.iter().map(Atm::role).collect();
         let applied = || roles.iter().map(|role| role.map_or(0, |role| role.applied));
         if applied().min().unwrap_or(0) + 50 < applied().max().unwrap_or(0) {
@@ -167,10 +165,10 @@ impl World<'_> {
             return Err("a membership change is unfinished".into());
         }
         let is_whole = |atm: &Atm| !atm.is_alone() && atm.voters().len() == self.atms.len();
-        if self.plan.cluster.has_tie_breaker() && !self.atms.iter().all(is_whole) {
+        if self.shape.has_tie_breaker && !self.atms.iter().all(is_whole) {
             return Err("an ATM is still alone, or has no vote".into());
         }
-        let history = self.history.borrow();
+        let history = self.operators.history.borrow();
         let mut since = history.iter().skip(answered_before);
         if !since.any(|operation| operation.ended.is_some()) {
             return Err("no operator got a response after healing".into());

@@ -1,8 +1,8 @@
-//! Checks the promises for floating addresses and for ATMs with a tie-breaker.
+//! Checks the promises for ATMs with a tie-breaker (ADR-0031).
 //!
 //! These promises have conditions, and this module states them exactly:
-//! - Two ATMs serve only after a [`Fault::Split`], or if a sole voter whose tie-breaker has failed
-//!   is cut off. One stops within a heartbeat of hearing the other.
+//! - Two ATMs serve only if beacons are lost, or if a sole voter whose tie-breaker has failed is
+//!   cut off. One stops within a heartbeat of hearing the other.
 //! - A connection is lost only if a single ATM could know it, and that ATM's process has ended or
 //!   another has served since. In a larger cluster, an ATM that goes alone may also lack some.
 //! - Reads are linearizable unless an ATM is alone. Its version may be old, or not committed.
@@ -10,15 +10,17 @@
 //! - A fault of the backup never interrupts the active ATM of a pair.
 //! - A voter that runs and reaches the tie-breaker is enough for service, unless another host
 //!   answers for the VIP. Then no ATM goes alone.
+//!
+//! The last two do not hold under [gray](Severity::Gray) faults. The liveness mode judges those.
 
 use model::ids::Epoch;
 use model::state::State;
 
 use super::tables::record;
 use super::{Atm, World};
-use crate::checker::{FLOATING_ADDRESS, Held, NO_GAP, TAKEOVER};
-use crate::configuration::{self, Cluster, HEARTBEAT_MS};
-use crate::fault::Fault;
+use crate::checker::{Held, NO_GAP, TAKEOVER};
+use crate::configuration::{self, HEARTBEAT_MS};
+use crate::fault::{Fault, LinkFault, Severity};
 
 /// The time for which a fault of an ATM may still cost it the lease after that fault has ended.
 const AFTERMATH_MS: u64 = 1500;
@@ -32,8 +34,6 @@ const HEARING_MS: u64 = HEARTBEAT_MS + 15;
 const LEARNING_MS: u64 = 3 * HEARTBEAT_MS;
 /// The longest time from the probe for the VIPs to the start of a lease.
 const PROBING_MS: u64 = 3 * HEARTBEAT_MS;
-/// The time in which a running ATM must add or remove its floating address.
-const FOLLOWING_MS: u64 = 200;
 
 /// The history that the conditions depend on. All times are milliseconds of simulated time.
 pub(super) struct Promises {
@@ -56,8 +56,6 @@ struct AtmHistory {
     disturbed_until: u64,
     /// Whether the tie-breaker has failed, and the ATM may not know yet that it is back.
     doubts_tie_breaker: bool,
-    /// The last time at which the kernel's address matched the lease, or did not have to.
-    followed_at: u64,
     /// The newest epoch that the ATM has held or applied.
     stored: Epoch,
     /// The newest epoch that this process has had time to hear.
@@ -99,9 +97,9 @@ impl Promises {
 impl World<'_> {
     /// Checks the valid leases and everything that depends on them.
     pub(super) fn check_hosts(&mut self, held: &mut [Held]) {
-        if self.plan.cluster.has_tie_breaker() {
+        if self.shape.has_tie_breaker {
             self.follow_split(held);
-            self.pool
+            self.operators
                 .may_be_stale
                 .set(self.atms.iter().any(Atm::is_alone));
             self.follow_epochs(held);
@@ -115,7 +113,6 @@ impl World<'_> {
         self.checker.check_leases(self.now(), held, may_overlap);
         for atm in 0..self.atms.len() {
             let is_active = held.iter().any(|lease| lease.atm == atm);
-            self.check_floating(atm, is_active, held);
             self.check_gap(atm, is_active);
         }
     }
@@ -123,30 +120,43 @@ impl World<'_> {
     /// Returns true if no other ATM learns the connections that `atm` accepts.
     pub(super) fn has_no_backup(&self, atm: usize) -> bool {
         let atm = &self.atms[atm];
-        self.plan.cluster.has_tie_breaker() && (atm.is_alone() || atm.voters().len() < 2)
+        self.shape.has_tie_breaker && (atm.is_alone() || atm.voters().len() < 2)
     }
 
-    fn is_running(&self, atm: usize) -> bool {
-        self.atms[atm].machine.atm().is_some() && !self.is_paused(atm)
+    fn is_pair(&self) -> bool {
+        self.shape.has_tie_breaker && self.shape.atms == 2
     }
 
     fn follow_split(&mut self, held: &[Held]) {
         for atm in 0..self.atms.len() {
-            let has_failed = self.has_link(atm) && !self.reaches_tie_breaker(atm);
+            let has_failed =
+                self.has_link(atm, self.shape.peer_iface) && !self.reaches_tie_breaker(atm);
             let history = &mut self.promises.atms[atm];
             let is_settled = self.now_ms >= history.disturbed_until;
             history.doubts_tie_breaker = has_failed || (history.doubts_tie_breaker && !is_settled);
         }
         let is_unchecked = |&Held { atm, .. }: &Held| {
             self.promises.atms[atm].doubts_tie_breaker
-                && (!self.has_link(atm) || self.is_paused(atm))
+                && (!self.has_link(atm, self.shape.peer_iface) || self.is_stalled(atm))
                 && self.atms[atm].voters().len() < 2
         };
-        let is_split = self.suffers(|fault| matches!(fault, Fault::Split { .. }))
-            || held.iter().any(is_unchecked);
+        // In a pair, the acknowledgements of appends make up for a stalled engine's beacons.
+        let loses_beacons = |fault| {
+            matches!(
+                fault,
+                Fault::Split { .. }
+                    | Fault::Link {
+                        fault: LinkFault::Lossy,
+                        ..
+                    }
+            ) || !self.is_pair() && matches!(fault, Fault::StalledEngine { .. })
+        };
+        let is_split = self.suffers(loses_beacons) || held.iter().any(is_unchecked);
         let are_deaf = match held {
             [a, b, ..] => {
-                !self.are_connected(a.atm, b.atm) || self.is_paused(a.atm) || self.is_paused(b.atm)
+                !self.are_connected(a.atm, b.atm)
+                    || self.is_stalled(a.atm)
+                    || self.is_stalled(b.atm)
             }
             [] | [_] => false,
         };
@@ -158,8 +168,8 @@ impl World<'_> {
         };
     }
 
-    /// Updates which epochs each ATM has to know, and sets that for the holders that may have missed
-    /// one. Only a pair that is together knows all.
+    /// Updates which epochs each ATM has to know, and sets that for the holders that may have
+    /// missed one. Only a pair that is together knows all.
     fn follow_epochs(&mut self, held: &mut [Held]) {
         for atm in 0..self.atms.len() {
             let view = self.atms[atm].machine.atm();
@@ -170,7 +180,7 @@ impl World<'_> {
                 lease.atm != atm && are_running && self.are_connected(atm, lease.atm)
             };
             let audible = held.iter().find(is_heard).map(|lease| lease.epoch);
-            let knows_all = self.plan.cluster == Cluster::Pair && !self.has_no_backup(atm);
+            let knows_all = self.is_pair() && !self.has_no_backup(atm);
             let (history, now_ms) = (&mut self.promises.atms[atm], self.now_ms);
             let going_on = history.hearing.filter(|(epoch, _)| Some(*epoch) == audible);
             history.hearing = going_on.or(audible.map(|epoch| (epoch, now_ms)));
@@ -213,14 +223,14 @@ impl World<'_> {
                 self.connections
                     .abandon(|_, only_at| only_at.is_some_and(is_other));
             }
-            if may_lag && view.is_alone() && self.plan.cluster != Cluster::Pair {
+            if may_lag && view.is_alone() && !self.is_pair() {
                 view.state_in_use(|state| {
-                    let route = self.tables.router(state);
                     self.connections.abandon(|it, _| {
                         // The record of a reused port may be that of its earlier connection.
-                        let may_lack = it.reuses_port || record(state, it.client).is_none();
+                        let may_lack = it.reuses_port || record(state, it).is_none();
                         may_lack
-                            && route(it.client) != Some(configuration::server(it.server).into())
+                            && self.tables.route(state, it)
+                                != Some(configuration::server(it.server).into())
                     });
                 });
             }
@@ -249,39 +259,17 @@ impl World<'_> {
         let can_serve = |index: &usize| {
             let atm = &self.atms[*index];
             let is_fit = self.is_running(*index) && self.reaches_tie_breaker(*index);
-            let is_meant = self.pool.witness() != Some(*index) && atm.stops_for.is_none();
+            let is_meant = self.shape.witness() != Some(*index) && atm.stops_for.is_none();
             is_fit && is_meant && atm.voters().contains(&atm.machine.name)
         };
         if held.is_empty()
             && self.faults > 0
+            && self.is_free_of(Severity::Gray, TAKEOVER_MS)
             && self.now_ms >= self.promises.changed_at + TAKEOVER_MS
             && let Some(atm) = (0..self.atms.len()).find(can_serve)
         {
             let message = format!("no ATM is active, although atm{} could be", atm + 1);
             self.checker.report(TAKEOVER, self.now(), message);
-        }
-    }
-
-    /// Checks that the kernel of `atm` uses the floating address only while no other ATM is active,
-    /// and that it has the address exactly while `atm` is active.
-    fn check_floating(&mut self, atm: usize, is_active: bool, held: &[Held]) {
-        let (now, kernel) = (self.now(), &self.atms[atm].machine.kernel);
-        if let Some(other) = held.iter().find(|lease| lease.atm != atm)
-            && kernel.uses_address(now)
-            && !self.promises.may_overlap()
-        {
-            let message = format!("atm{} uses the floating address, and {other}", atm + 1);
-            self.checker.report(FLOATING_ADDRESS, now, message);
-        }
-        if kernel.has_address(now) == is_active || !self.is_running(atm) {
-            self.promises.atms[atm].followed_at = self.now_ms;
-        } else if self.now_ms > self.promises.atms[atm].followed_at + FOLLOWING_MS {
-            let state = match is_active {
-                true => "is active and lacks",
-                false => "has no lease and keeps",
-            };
-            let message = format!("atm{} {state} the floating address", atm + 1);
-            self.checker.report(FLOATING_ADDRESS, now, message);
         }
     }
 
@@ -291,7 +279,14 @@ impl World<'_> {
         let is_disturbed = !self.is_running(atm)
             || !self.reaches_tie_breaker(atm)
             || self.atms[atm].stops_for.is_some()
-            || self.promises.may_overlap();
+            || self.promises.may_overlap()
+            || !self.is_free_of(Severity::Gray, SWITCHOVER_MS);
+        let (is_pair, is_plain) = (
+            self.is_pair(),
+            !self.shape.redraws && !self.shape.needs_node_leases(),
+        );
+        // A route may come later than the lease.
+        let serves_all = is_plain && !self.shape.hosts.iter().any(|host| host.is_routed());
         let history = &mut self.promises.atms[atm];
         if is_disturbed {
             history.disturbed_until = history.disturbed_until.max(now_ms + AFTERMATH_MS);
@@ -301,13 +296,14 @@ impl World<'_> {
         let Some(since) = was_since.map(|since| since.max(history.disturbed_until)) else {
             return;
         };
-        if self.plan.cluster != Cluster::Pair || now_ms < since {
+        if !is_pair || now_ms < since {
             return;
         }
         if !is_active {
             let message = format!("atm{} lost its lease without a fault of its own", atm + 1);
             self.checker.report(NO_GAP, now, message);
-        } else if now_ms.is_multiple_of(50)
+        } else if serves_all
+            && now_ms.is_multiple_of(50)
             && let Some(message) = self.connections.unserved(since, now_ms)
         {
             self.checker.report(NO_GAP, now, message);

@@ -5,20 +5,20 @@
 //! over with that state.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use dataplane_core::HomeTable;
 use model::connections::ConnectionKey;
-use model::homes::HomeServer;
-use model::ids::ServerId;
+use model::holdings::AddressRole;
+use model::homes::{HomeServer, Homes};
+use model::ids::{ServerId, VirtualServiceId};
 use model::state::State;
 
-use super::{FORMING_MS, World};
-use crate::checker::{CONNECTIONS, Held, ROTATION};
-use crate::configuration::{self, Cluster, SERVERS};
+use super::World;
+use crate::checker::{CONNECTIONS, Held, ROTATION, STICKY};
+use crate::configuration::{self, SERVERS};
 use crate::connections::Acknowledged;
 use crate::fault::Fault;
-use crate::frames::Endpoint;
 
 /// The time by which the forwarding table of an engine that runs may lag behind the state.
 const TABLE_LAG_MS: u64 = 100;
@@ -34,46 +34,48 @@ pub(super) struct Tables {
     pub(super) orphans: u64,
     /// The number of times that the agreed server set has changed.
     pub(super) settles: u64,
-    current: Vec<HomeServer>,
+    /// The number of times that the homes have stopped waiting for the orphans of a crash.
+    pub(super) settles_after_crashes: u64,
+    /// The last homes of each virtual host.
+    agreed: BTreeMap<usize, Homes>,
+    /// The server of each sticky client's latest connection to a virtual host.
+    sticky: BTreeMap<(usize, Ipv4Addr), u8>,
     homes: BTreeMap<SetKey, HomeTable>,
     /// The last time at which each server may have taken new connections.
     took_ms: BTreeMap<u8, u64>,
 }
 
 impl Tables {
-    /// Returns a function that gives the address to which `state` sends a client's packets.
-    pub(super) fn router<'a>(
-        &mut self,
-        state: &'a State,
-    ) -> impl Fn(Endpoint) -> Option<IpAddr> + use<'a> {
-        let address = move |id: ServerId| state.servers().get(&id).map(|server| server.address);
-        let set = current_set(state);
-        let key = set
-            .iter()
-            .map(|it| (it.server, address(it.server), it.weight));
-        let table = self.homes.entry(key.collect());
-        let table = table.or_insert_with(|| HomeTable::new(state, set)).clone();
-        move |client: Endpoint| {
-            let home = || {
-                let server = table.server(client.0.into(), client.1)?;
-                let is_home = set.iter().any(|it| it.server == server && it.is_home);
-                is_home.then_some(server)
-            };
-            address(record(state, client).or_else(home)?)
-        }
+    /// Returns the address to which `state` sends the packets of a connection.
+    pub(super) fn route(&mut self, state: &State, connection: Acknowledged) -> Option<IpAddr> {
+        let address = |id: ServerId| state.servers().get(&id).map(|server| server.address);
+        let home = || {
+            let set: &[HomeServer] = homes(state, connection.host)?.current.as_slice();
+            let key = set
+                .iter()
+                .map(|it| (it.server, address(it.server), it.weight));
+            let table = self.homes.entry(key.collect());
+            let table = table.or_insert_with(|| HomeTable::new(state, set));
+            let server = table.server(connection.client.0.into(), connection.client.1)?;
+            let is_home = set.iter().any(|it| it.server == server && it.is_home);
+            is_home.then_some(server)
+        };
+        address(record(state, connection).or_else(home)?)
     }
 
-    /// Describes the first of `connections` that `state` would not send to its server.
+    /// Describes the first of `connections` that `state` would not send to its server. With node
+    /// leases, another ATM may have applied a record before the active one has, so none is found.
     fn find_lost(
         &mut self,
         state: &State,
-        mut connections: impl Iterator<Item = Acknowledged>,
+        connections: impl Iterator<Item = Acknowledged>,
     ) -> Option<String> {
-        let route = self.router(state);
-        connections.find_map(|Acknowledged { client, server, .. }| {
-            let address = route(client);
+        let mut connections = connections.take_while(|_| !state.has_node_leases());
+        connections.find_map(|connection| {
+            let Acknowledged { client, server, .. } = connection;
+            let address = self.route(state, connection);
             (address != Some(configuration::server(server).into())).then(|| {
-                let by = record(state, client).map_or("home", |_| "record");
+                let by = record(state, connection).map_or("home", |_| "record");
                 format!(
                     "the {by} of {client:?} is {address:?}, but serv{server} acknowledged the \
                      connection"
@@ -81,12 +83,21 @@ impl Tables {
             })
         })
     }
+
+    /// Counts the changes of a virtual host's homes.
+    fn follow_homes(&mut self, host: usize, homes: &Homes) {
+        if let Some(before) = self.agreed.insert(host, homes.clone()) {
+            self.settles += u64::from(before.current != homes.current);
+            self.settles_after_crashes += u64::from(before.has_orphans && !homes.has_orphans);
+        }
+    }
 }
 
 impl World<'_> {
     /// Checks the packets that were sent in the last millisecond. Call this after abandoning the
     /// connections that no promise covers.
     pub(super) fn check_packets(&mut self, held: &[Held]) {
+        self.abandon_unprotected();
         let (now, new) = (self.now(), self.connections.take_new());
         // Two owners may each choose a server for the same connection.
         if let Some(message) = self.connections.take_broken()
@@ -95,6 +106,7 @@ impl World<'_> {
             self.checker.report(CONNECTIONS, now, message);
         }
         self.check_rotation(&new);
+        self.check_sticky(&new);
         let ([active], false) = (held, new.is_empty()) else {
             return;
         };
@@ -103,9 +115,7 @@ impl World<'_> {
         };
         let lost = view.state_in_use(|state| {
             self.tables.at_home += unrecorded(state, new.iter().copied());
-            // With node leases, another ATM may have applied a record before the active one has.
-            let checked = new.iter().filter(|_| !self.plan.cluster.has_node_leases());
-            self.tables.find_lost(state, checked.copied())
+            self.tables.find_lost(state, new.iter().copied())
         });
         if let Some(message) = lost.flatten() {
             let message = format!("atm{} is active, and {message}", active.atm + 1);
@@ -113,9 +123,52 @@ impl World<'_> {
         }
     }
 
+    /// Abandons the UDP flows whose server may have been out of rotation, and with a short timeout
+    /// the connections that may have expired, even on a fast clock (ADR-0016).
+    fn abandon_unprotected(&mut self) {
+        let (shape, changed) = (&self.shape, &self.changed_servers);
+        let oldest_ms = self
+            .now_ms
+            .saturating_sub(configuration::SHORT_TIMEOUT_MS * 4 / 5);
+        let may_expire = shape.has_short_timeout && self.now_ms.is_multiple_of(100);
+        if may_expire || !changed.is_empty() && shape.hosts.iter().any(|host| host.is_udp) {
+            self.connections.abandon(|it, _| {
+                let may_move = shape.hosts[it.host].is_udp && changed.contains(&it.server);
+                may_move || may_expire && it.opened_ms.max(it.forwarded_ms) < oldest_ms
+            });
+        }
+    }
+
+    /// Checks that the `new` connections of sticky clients go to the servers of their last ones. An
+    /// ATM that serves alone may not know those.
+    fn check_sticky(&mut self, new: &[Acknowledged]) {
+        for &Acknowledged {
+            client,
+            host,
+            server,
+            ..
+        } in new
+        {
+            if self.shape.hosts[host].is_sticky
+                && !self.shape.has_tie_breaker
+                && let Some(last) = self.tables.sticky.insert((host, client.0), server)
+                && last != server
+                && self.changed_servers.is_disjoint(&[last, server].into())
+            {
+                let message = format!("{client:?} went to serv{server} after serv{last}");
+                self.checker.report(STICKY, self.now(), message);
+            }
+        }
+    }
+
     /// Checks that the server of each `new` connection was in rotation while its client connected.
     fn check_rotation(&mut self, new: &[Acknowledged]) {
-        let stalls = |fault| matches!(fault, Fault::StalledEngine { .. } | Fault::Pause { .. });
+        let stalls = |fault| {
+            matches!(
+                fault,
+                Fault::StalledEngine { .. } | Fault::Pause { .. } | Fault::SlowFirewall { .. }
+            )
+        };
         let mut taking: Vec<IpAddr> = Vec::new();
         let claimants = self.atms.iter().filter(|atm| atm.forwarding.is_some());
         for view in claimants.filter_map(|atm| atm.machine.atm()) {
@@ -126,7 +179,7 @@ impl World<'_> {
                 taking.extend(servers.map(|server| server.address));
             });
         }
-        // The table of a stalled engine can be arbitrarily old.
+        // A stalled engine or a slow firewall can make the table arbitrarily old.
         let is_stalled = self.suffers(stalls);
         for server in 0..SERVERS {
             if is_stalled || taking.contains(&configuration::server(server).into()) {
@@ -134,7 +187,12 @@ impl World<'_> {
             }
         }
         // A reused port keeps its server unless the ATM knows that the old connection is over.
-        for connection in new.iter().filter(|it| !it.reuses_port) {
+        // A sticky client may keep a drained server, and a UDP flow may be taken for an orphan.
+        let is_scheduled = |it: &&Acknowledged| {
+            let host = self.shape.hosts[it.host];
+            !(it.reuses_port || host.is_sticky || host.is_udp || self.shape.redraws)
+        };
+        for connection in new.iter().filter(is_scheduled) {
             let Acknowledged { client, server, .. } = *connection;
             let took_ms = self.tables.took_ms.get(&server).copied().unwrap_or(0);
             if took_ms + TABLE_LAG_MS < connection.opened_ms {
@@ -153,14 +211,14 @@ impl World<'_> {
             return;
         };
         let (tables, connections) = (&mut self.tables, &self.connections);
-        let is_checked = !self.plan.cluster.has_node_leases();
         let lost = view.state_in_use(|state| {
             if begins {
                 tables.orphans += unrecorded(state, connections.acknowledged());
             }
-            let before = std::mem::replace(&mut tables.current, current_set(state).to_vec());
-            tables.settles += u64::from(!before.is_empty() && before != tables.current);
-            tables.find_lost(state, connections.acknowledged().filter(|_| is_checked))
+            for host in 0..self.shape.hosts.len() {
+                homes(state, host).inspect(|homes| tables.follow_homes(host, homes));
+            }
+            tables.find_lost(state, connections.acknowledged())
         });
         if let Some(message) = lost.flatten() {
             let message = format!("atm{} is active, and {message}", active + 1);
@@ -170,8 +228,7 @@ impl World<'_> {
 
     /// Checks that each connection from before the faults were healed has reached its server since,
     /// and has a record by now, unless its VIP is shared.
-    pub(super) fn serves_all(&self, active: usize) -> Result<(), String> {
-        let healed_ms = FORMING_MS + self.plan.faults_ms;
+    pub(super) fn serves_all(&self, active: usize, healed_ms: u64) -> Result<(), String> {
         let view = self.atms[active].machine.atm().ok_or("no ATM is active")?;
         let all = self.connections.acknowledged();
         for connection in all.filter(|it| it.opened_ms < healed_ms) {
@@ -179,12 +236,9 @@ impl World<'_> {
             if connection.forwarded_ms < healed_ms {
                 return Err(format!("no packet of {client:?} reaches its server"));
             }
-            if self.plan.cluster != Cluster::Ecmp
-                && view
-                    .state_in_use(|state| record(state, client))
-                    .flatten()
-                    .is_none()
-            {
+            let role = self.atms[active].roles[connection.host];
+            let server = view.state_in_use(|state| record(state, connection));
+            if !matches!(role, AddressRole::Shared { .. }) && server.flatten().is_none() {
                 return Err(format!("the connection of {client:?} gets no record"));
             }
         }
@@ -192,24 +246,28 @@ impl World<'_> {
     }
 }
 
-/// Returns the server that the record of a client's connection names.
-pub(super) fn record(state: &State, (client, port): Endpoint) -> Option<ServerId> {
+/// Returns the server that the record of a connection names.
+pub(super) fn record(state: &State, connection: Acknowledged) -> Option<ServerId> {
     let key = ConnectionKey {
-        client: client.into(),
-        port,
-        service: *state.services().keys().next()?,
-        vip_port: configuration::PORT,
+        client: connection.client.0.into(),
+        port: connection.client.1,
+        service: service(state, connection.host)?,
+        vip_port: configuration::port(connection.host),
     };
     Some(state.connections().get(&key)?.server)
 }
 
 fn unrecorded(state: &State, connections: impl Iterator<Item = Acknowledged>) -> u64 {
-    let is_unrecorded = |it: Acknowledged| u64::from(record(state, it.client).is_none());
-    connections.map(is_unrecorded).sum()
+    connections
+        .map(|it| u64::from(record(state, it).is_none()))
+        .sum()
 }
 
-fn current_set(state: &State) -> &[HomeServer] {
-    let service = state.services().keys().next();
-    let homes = service.and_then(|service| state.homes(*service));
-    homes.map_or(&[], |homes| homes.current.as_slice())
+fn homes(state: &State, host: usize) -> Option<&Homes> {
+    state.homes(service(state, host)?)
+}
+
+fn service(state: &State, host: usize) -> Option<VirtualServiceId> {
+    let mut services = state.services().iter();
+    services.find_map(|(id, service)| (service.vip == configuration::vip(host)).then_some(*id))
 }

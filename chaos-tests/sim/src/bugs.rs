@@ -1,0 +1,151 @@
+//! Mutation tests: the runs in which each planted bug can show, and the search for one that does.
+
+use std::time::Instant;
+
+use model::planted::Bug;
+
+use crate::checker::{SERVED, STABLE, STATUS_RECOVERS, STATUS_TRUE, SURVIVES_CRASH};
+use crate::fault::Kind;
+use crate::processes::in_parallel;
+use crate::run::Victim;
+use crate::{Options, Result};
+
+/// The runs that expose a bug.
+enum Exposure {
+    /// Passing faults, with these lists of pins. Any checker may detect the bug.
+    Passing(&'static str, &'static str),
+    /// A lasting fault in a shape, and the check that must detect the bug.
+    Lasting(&'static str, Kind, Victim, &'static str),
+    /// None. Simulated connections never time out, are never short and never fill the table, and
+    /// the fence is part of the kernel that the simulator replaces.
+    Elsewhere,
+}
+
+/// The pins for the rules of Raft and the lease, of pairs, of homes, of node leases and of ECMP.
+const RAFT: &str = "simple,atms=3,method=mixed,scheduler=wrr,pings=no,churn=no,pace=overlapping";
+const PAIR: &str = "pair,programs=no,scheduler=wrr,pings=no,churn=no";
+const HOMES: &str = "simple,atms=3,method=mixed,pings=yes,churn=yes,pace=overlapping,\
+                     scheduler=maglev,onset=late,faults=crash-twice";
+const HOLDERS: &str = "holders,programs=no,scheduler=wrr,churn=no,busy=yes,pace=overlapping";
+const ECMP: &str = "ecmp,programs=no,pings=yes,churn=yes,onset=early,pace=overlapping,\
+                    scheduler=maglev,faults=crash+stalled-engine+hung-disk+hold+cut-from-active";
+
+const fn exposure(bug: Bug) -> Exposure {
+    use Exposure::{Elsewhere, Lasting, Passing};
+    match bug {
+        Bug::LeaseOff | Bug::GatewayAlone => Passing(RAFT, "faults=isolate"),
+        Bug::ClaimBeforeApply | Bug::ConnectionNotReplicated | Bug::SnapshotMissingAnEntry => {
+            Passing(RAFT, "busy=yes,faults=crash+isolate+slow-disk")
+        }
+        Bug::NoLeaseWait => Passing(RAFT, "faults=transfer+election"),
+        Bug::LateStamp => Passing(RAFT, "witness=no,busy=no,faults=election"),
+        Bug::LogNotSynced => Passing(RAFT, "busy=yes,faults=power-cut"),
+        Bug::StaleRead => Passing(RAFT, "busy=yes,faults=isolate+cut"),
+        Bug::StaleFramesAfterPause => Passing(RAFT, "busy=yes,faults=stalled-engine"),
+        Bug::PromotedTooEarly => Passing(RAFT, "busy=yes,faults=leaves+leaves+slow-disk+hung-disk"),
+        Bug::NumberReused => Passing(RAFT, "busy=yes,faults=leaves+leaves+cut"),
+        Bug::HalfDoneChange => Passing(
+            RAFT,
+            "busy=yes,faults=leaves+leaves+crash-active+transfer+slow-disk",
+        ),
+        // A witness that leads hands over, unless no other ATM is fit.
+        Bug::WitnessClaims => Passing(
+            RAFT,
+            "witness=yes,programs=yes,faults=transfer+failing-checks",
+        ),
+        Bug::PromotedBeforeDemotion => Passing(RAFT, "programs=yes,faults=switchover"),
+        Bug::NoTieBreaker | Bug::RenewalAfterLapse => Passing(PAIR, "faults=silent+silent+isolate"),
+        Bug::RenewalsIgnored => Passing(PAIR, "faults=isolate-and-silence"),
+        Bug::NoAddressProbe => Passing(PAIR, "faults=foreign-owner"),
+        Bug::NoYield => Passing(PAIR, "faults=split"),
+        Bug::LoneVoterIgnored => Passing(PAIR, "pace=serial,faults=pause+silent"),
+        Bug::EpochReused => Passing(PAIR, "faults=restart-alone"),
+        Bug::SoleVoterUnchecked => Passing(PAIR, "pace=serial,faults=stop-and-silence"),
+        Bug::ForkWithoutTail => Passing(PAIR, "busy=yes,pace=serial,faults=start-alone"),
+        Bug::MergeSkipped => Passing(PAIR, "busy=yes,faults=crash"),
+        Bug::AddressKept => Passing(PAIR, "atms=3,tie-breaker=no,faults=isolate"),
+        Bug::NodeLeaseNoWait | Bug::GrantAfterRevoke => Passing(HOLDERS, "faults=cut-from-active"),
+        Bug::MoveWithoutBarrier => Passing(HOLDERS, "faults=stalled-engine+hold"),
+        Bug::HomeIgnoresNext
+        | Bug::HomeDespiteRecord
+        | Bug::UnknownPacketRefused
+        | Bug::SettleBeforeRecords
+        | Bug::SettleWithoutWait
+        | Bug::OrphansForgotten
+        | Bug::HomeBeforeEntry
+        | Bug::LastingNotRecorded => Passing(HOMES, ""),
+        // These need a server whose connections have no records, so there must be few.
+        Bug::HomeServerDropped => Passing(HOMES, "busy=no,onset=early"),
+        Bug::SettleAnyVersion => Passing(HOMES, "busy=no,onset=early,faults=switchover"),
+        Bug::WishUnfenced => Passing(ECMP, "busy=yes,faults=stalled-engine+hung-disk+hold"),
+        Bug::KnownAtOnce | Bug::WatchedGoesHome | Bug::LastRecordWins | Bug::SharedSettleEarly => {
+            Passing(ECMP, "")
+        }
+        // These concern records, and `wrr` makes one for every connection.
+        Bug::AnyUserCloses => Passing(ECMP, "scheduler=wrr,timeout=short"),
+        Bug::ForwardWithoutJoin => Passing(ECMP, "scheduler=wrr,faults=cut-from-active"),
+        Bug::FaultKeepsRole => Lasting("nat", Kind::NoCarrierInside, Victim::Active, SERVED),
+        Bug::SwitchoverForPeerFault => Lasting("tunnel", Kind::Crash, Victim::Backup, STABLE),
+        Bug::StatusAlwaysOk => Lasting("tunnel", Kind::DeadServers, Victim::Active, STATUS_TRUE),
+        Bug::FaultNeverCleared => {
+            Lasting("tunnel", Kind::NoCarrier, Victim::Backup, STATUS_RECOVERS)
+        }
+        Bug::UnreachableIgnored => Lasting("tunnel", Kind::Crash, Victim::Backup, SURVIVES_CRASH),
+        Bug::ExpiryByLocalClock
+        | Bug::ShortRecorded
+        | Bug::OverflowRefused
+        | Bug::UntrackedForgotten
+        | Bug::NoFence => Elsewhere,
+    }
+}
+
+/// Prints one line for each of `bugs`, or for all if it is empty. Returns whether a checker
+/// detected each within `seeds` seeds. The pins of `options` override those of a bug.
+pub(crate) fn test(options: &Options, seeds: u64, mut bugs: Vec<Bug>, jobs: usize) -> Result<bool> {
+    if bugs.is_empty() {
+        bugs.extend(Bug::ALL);
+        bugs.retain(|bug| !matches!(exposure(*bug), Exposure::Elsewhere));
+    }
+    let outcomes = in_parallel(jobs, bugs.into_iter(), |bug| {
+        let started = Instant::now();
+        let found = detect(options, seeds, bug)?;
+        let outcome = found.clone().unwrap_or(format!("SURVIVED {seeds} seeds"));
+        println!(
+            "{bug:26} {:5.1} s  {outcome}",
+            started.elapsed().as_secs_f64()
+        );
+        Ok(found.is_some())
+    })?;
+    Ok(!outcomes.contains(&false))
+}
+
+/// Runs seeds with `bug` planted, and describes the first violation. Fails if that seed violates a
+/// promise without the bug, too.
+fn detect(options: &Options, seeds: u64, bug: Bug) -> Result<Option<String>> {
+    let (mut run, own) = (options.clone(), &options.shape);
+    let wanted = match exposure(bug) {
+        Exposure::Passing(base, more) => {
+            run.shape = format!("{base},{more},{own}");
+            None
+        }
+        Exposure::Lasting(shape, kind, victim, check) => {
+            run.shape = format!("{shape},{},{own}", crate::matrix::PINS);
+            (run.stays, run.on) = (Some(kind), victim);
+            Some(check)
+        }
+        Exposure::Elsewhere => return Err(format!("the simulator cannot detect {bug}").into()),
+    };
+    for seed in options.seed..options.seed.saturating_add(seeds) {
+        run.seed = seed;
+        let mut violations = run.run_process(Some(bug))?.violations.into_iter();
+        if let Some((check, message)) = violations.find(|it| wanted.is_none_or(|name| it.0 == name))
+        {
+            if !run.run_process(None)?.violations.is_empty() {
+                let command = run.arguments(None).join(" ");
+                return Err(format!("a run fails without any planted bug: sim {command}").into());
+            }
+            return Ok(Some(format!("detected by seed {seed}: {check}: {message}")));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,353 @@
+//! The kinds of fault that a run can draw, or keep for good. A kind may consist of several faults.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+
+use clap::ValueEnum;
+use rand::prelude::*;
+use rand_pcg::Pcg64;
+
+use super::{Fault, LinkFault, Step};
+use crate::configuration;
+use crate::machine::DiskFault;
+use crate::shape::{Method, Placement, Shape};
+
+/// A kind of fault. Those without a comment are one [`Fault`] of a similar name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub(crate) enum Kind {
+    Crash,
+    CrashActive,
+    /// The active ATM crashes just after a burst of connections, and then its successor.
+    CrashTwice,
+    /// All ATMs but one crash.
+    CrashOthers,
+    /// All ATMs but one crash, and that one restarts.
+    RestartAlone,
+    PowerCut,
+    /// After a power cut, one machine starts long before the others.
+    StartAlone,
+    Kill,
+    Stop,
+    /// An ATM returns from a planned stop, and finds the only voter silent.
+    StopAndSilence,
+    Pause,
+    StalledEngine,
+    Cut,
+    CutFromActive,
+    OneWay,
+    Isolate,
+    /// An ATM falls silent while its Peer port is blocked.
+    IsolateAndSilence,
+    Bridge,
+    Hold,
+    Latency,
+    Loss,
+    NoNewConnections,
+    /// Both interfaces lose their carrier.
+    NoCarrier,
+    NoCarrierOutside,
+    NoCarrierInside,
+    /// Both interfaces keep their carrier and pass nothing.
+    Silent,
+    SilentOutside,
+    SilentInside,
+    Deaf,
+    Mute,
+    Lossy,
+    Split,
+    NoTunnels,
+    NoUplink,
+    /// The tie-breaker replies to no ATM, or only to some.
+    DeadGateway,
+    SlowGateway,
+    LimitedArp,
+    CachedArp,
+    ForeignOwner,
+    SlowDisk,
+    HungDisk,
+    FullDisk,
+    BrokenDisk,
+    /// An address is added while each change of the firewall takes long.
+    SlowFirewall,
+    HungFirewall,
+    FailingChecks,
+    HungPrograms,
+    Transfer,
+    Election,
+    Switchover,
+    Leaves,
+    Redraw,
+    /// No server replies to pings.
+    DeadServers,
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.to_possible_value().ok_or(fmt::Error)?.get_name())
+    }
+}
+
+/// The parameters of the faults of one kind.
+pub(crate) struct Dice<'a> {
+    pub(crate) rng: &'a mut Pcg64,
+    pub(crate) shape: &'a Shape,
+    /// The ATM that has the fault.
+    pub(crate) atm: usize,
+    pub(crate) for_ms: u64,
+    /// Whether the fault stays. It then comes without other faults, and at its worst.
+    pub(crate) stays: bool,
+}
+
+impl Kind {
+    /// Returns true if this kind can happen in `shape`.
+    pub(crate) fn fits(self, shape: &Shape) -> bool {
+        use Kind::*;
+        let hosts = || shape.hosts.iter();
+        let of_peers = [
+            CrashOthers,
+            RestartAlone,
+            StartAlone,
+            StopAndSilence,
+            Cut,
+            CutFromActive,
+            OneWay,
+            Isolate,
+            IsolateAndSilence,
+            Hold,
+            NoNewConnections,
+            Split,
+            Transfer,
+            Election,
+            Switchover,
+        ];
+        let uses_inside = shape.peer_iface == 1 || hosts().any(|it| it.uses(Method::Nat));
+        let has_checks = shape.has_programs || hosts().any(|it| it.placement == Placement::Track);
+        let is_probed = shape.has_tie_breaker && !shape.redraws && !shape.hosts[0].is_routed();
+        let needs: [(&[Self], bool); 11] = [
+            (&of_peers, shape.atms > 1),
+            (&[Bridge], shape.atms > 2),
+            // The checkers do not know what a tie-breaker promises while the members change.
+            (&[Leaves], shape.atms > 2 && !shape.has_tie_breaker),
+            (&[NoCarrierInside, SilentInside], uses_inside),
+            (
+                &[DeadGateway, SlowGateway, LimitedArp],
+                shape.has_tie_breaker,
+            ),
+            (&[CachedArp, ForeignOwner], is_probed),
+            (&[NoTunnels], hosts().any(|it| it.uses(Method::Tunnel))),
+            (&[NoUplink], hosts().any(|it| it.is_routed())),
+            (&[FailingChecks, HungPrograms], has_checks),
+            (&[Redraw], shape.redraws),
+            (
+                &[DeadServers],
+                shape.has_pings && !shape.balanced().is_empty(),
+            ),
+        ];
+        needs
+            .iter()
+            .all(|(kinds, has)| *has || !kinds.contains(&self))
+    }
+
+    /// Returns true for a fault that is not the fault of one ATM.
+    pub(crate) const fn is_global(self) -> bool {
+        use Kind::*;
+        matches!(
+            self,
+            NoNewConnections | DeadGateway | LimitedArp | CachedArp | ForeignOwner | DeadServers
+        )
+    }
+
+    /// Returns the faults of this kind, which begin at time 0 or soon after.
+    pub(crate) fn steps(self, dice: &mut Dice<'_>) -> Vec<Step> {
+        let (atm, atms, for_ms) = (dice.atm, dice.shape.atms, dice.for_ms);
+        let other = (atm + dice.rng.random_range(1..atms.max(2))) % atms;
+        let others = (0..atms).filter(|other| *other != atm);
+        let crashes = others.map(|atm| Fault::Crash { atm }.lasting(for_ms));
+        let link = |iface, fault| Fault::Link { atm, iface, fault };
+        let disk = |fault| Fault::Disk {
+            atms: 1 << atm,
+            fault,
+        };
+        let fault = match self {
+            Self::Crash => Fault::Crash { atm },
+            Self::CrashActive => Fault::CrashActive,
+            Self::CrashTwice => return dice.crash_twice(),
+            Self::CrashOthers => return crashes.collect(),
+            Self::RestartAlone => {
+                let restart = Fault::Kill { atm }.lasting(1).after(for_ms / 4);
+                return crashes.chain([restart]).collect();
+            }
+            Self::PowerCut => return vec![Fault::PowerCut.lasting(for_ms.min(500))],
+            Self::StartAlone => return crashes.chain([Fault::Crash { atm }.lasting(20)]).collect(),
+            Self::Kill => Fault::Kill { atm },
+            Self::Stop => Fault::Stop { atm },
+            Self::StopAndSilence => {
+                let (down_ms, second) = (for_ms / 4, silence(other, 2));
+                let second = second.lasting(for_ms - down_ms).after(down_ms);
+                return vec![Fault::Stop { atm }.lasting(down_ms), second];
+            }
+            Self::Pause => Fault::Pause { atm },
+            Self::StalledEngine => Fault::StalledEngine { atm },
+            Self::Cut => Fault::Cut { a: atm, b: other },
+            Self::CutFromActive => Fault::CutFromActive { backup: atm },
+            Self::OneWay => Fault::OneWay {
+                from: atm,
+                to: other,
+            },
+            Self::Isolate => Fault::Isolate { atm },
+            Self::IsolateAndSilence => {
+                let second = silence(atm, dice.rng.random_range(0..4));
+                let second = second.lasting(dice.amount(1..=(for_ms / 2).clamp(1, 700)));
+                let first = Fault::Isolate { atm }.lasting(for_ms);
+                return vec![first, second.after(for_ms / 2)];
+            }
+            Self::Bridge => Fault::Bridge { atm },
+            Self::Hold => Fault::Hold { a: atm, b: other },
+            Self::Latency => Fault::Latency {
+                max_ms: dice.amount(10..=250),
+            },
+            Self::Loss => Fault::Loss {
+                permille: dice.amount(1..=30),
+            },
+            Self::NoNewConnections => Fault::NoNewConnections,
+            Self::NoCarrier => link(None, LinkFault::NoCarrier),
+            Self::NoCarrierOutside => link(Some(0), LinkFault::NoCarrier),
+            Self::NoCarrierInside => link(Some(1), LinkFault::NoCarrier),
+            Self::Silent => link(None, LinkFault::Silent),
+            Self::SilentOutside => link(Some(0), LinkFault::Silent),
+            Self::SilentInside => link(Some(1), LinkFault::Silent),
+            Self::Deaf => link(Some(0), LinkFault::Deaf),
+            Self::Mute => link(Some(0), LinkFault::Mute),
+            Self::Lossy => link(Some(0), LinkFault::Lossy),
+            Self::Split => Fault::Split { atm },
+            Self::NoTunnels => Fault::NoTunnels { atm },
+            Self::NoUplink => Fault::NoUplink { atm },
+            Self::DeadGateway => Fault::TieBreakerDown { atms: dice.atms() },
+            // ADR-0031 assumes that a reply takes less than half a heartbeat.
+            Self::SlowGateway => Fault::SlowTieBreaker {
+                delay_ms: dice.amount(2..=40),
+            },
+            Self::LimitedArp => Fault::LimitedArp {
+                interval_ms: dice.amount(60..=200),
+            },
+            Self::CachedArp => Fault::CachedArp,
+            Self::ForeignOwner => Fault::ForeignOwner,
+            Self::SlowDisk => disk(DiskFault::Slow(dice.amount(20..=900))),
+            Self::HungDisk if dice.stays || dice.rng.random() => disk(DiskFault::Hung),
+            Self::HungDisk => Fault::Disk {
+                atms: dice.atms(),
+                fault: DiskFault::Hung,
+            },
+            Self::FullDisk => disk(DiskFault::Full),
+            Self::BrokenDisk => disk(DiskFault::Error),
+            Self::SlowFirewall | Self::HungFirewall => {
+                let is_slow = self == Self::SlowFirewall;
+                let delay_ms = if is_slow {
+                    dice.amount(20..=900)
+                } else {
+                    for_ms
+                };
+                let faults = [Fault::SlowFirewall { atm, delay_ms }, Fault::SpareAddress];
+                return faults.map(|fault| fault.lasting(for_ms)).into();
+            }
+            Self::FailingChecks => Fault::FailingChecks { atm },
+            Self::HungPrograms => Fault::HungPrograms { atm },
+            Self::Transfer => Fault::Transfer { to: atm },
+            Self::Election => Fault::Election { atm },
+            Self::Switchover => Fault::Switchover { to: atm },
+            Self::Leaves => Fault::Leaves { atm },
+            Self::Redraw => Fault::Redraw {
+                seed: dice.rng.next_u32().into(),
+            },
+            Self::DeadServers => {
+                let servers = dice.shape.hosts.iter().flat_map(configuration::servers_of);
+                let dead = |server| Fault::DeadServer { server }.lasting(for_ms);
+                return servers.map(dead).collect();
+            }
+        };
+        let is_instant = [
+            Self::Transfer,
+            Self::Election,
+            Self::Switchover,
+            Self::Redraw,
+        ];
+        let mut steps = vec![fault.lasting(if is_instant.contains(&self) {
+            0
+        } else {
+            for_ms
+        })];
+        if !dice.stays && atms > 1 && dice.rng.random() {
+            for step in dice.companions(fault, other) {
+                steps.push(step.after(dice.rng.random_range(0..3)));
+            }
+        }
+        steps
+    }
+}
+
+impl Dice<'_> {
+    fn amount(&mut self, range: RangeInclusive<u64>) -> u64 {
+        match self.stays {
+            true => *range.end(),
+            false => self.rng.random_range(range),
+        }
+    }
+
+    /// Returns some of the ATMs, or all for a fault that stays.
+    fn atms(&mut self) -> u16 {
+        let all = (1 << self.shape.atms) - 1;
+        u16::try_from(self.amount(1..=all)).unwrap_or(u16::MAX)
+    }
+
+    fn crash_twice(&mut self) -> Vec<Step> {
+        let mut steps = Vec::from_iter(self.burst());
+        let mut at_ms = self.rng.random_range(2..900);
+        for _ in 0..2 {
+            let crash = Fault::CrashActive.lasting(self.rng.random_range(1..1000));
+            steps.push(crash.after(at_ms));
+            at_ms += self.rng.random_range(100..1500);
+        }
+        steps
+    }
+
+    /// Returns faults that make `fault` more dangerous when they follow at once.
+    fn companions(&mut self, fault: Fault, other: usize) -> Vec<Step> {
+        let (atm, atms, for_ms) = (self.atm, self.shape.atms, self.for_ms);
+        let mut steps = Vec::new();
+        if let Fault::Transfer { .. } | Fault::Election { .. } = fault {
+            // The old leader may miss the election. The winner then has to rely on the other voters
+            // for the age of the old lease.
+            let (from, to) = (atm, other);
+            steps.push(Fault::OneWay { from, to }.lasting(for_ms));
+        }
+        if let Fault::Election { .. } = fault {
+            // While a voter syncs its vote, it still acknowledges the old leader's heartbeats.
+            let (atms, fault) = (!(1 << atm | 1 << other), DiskFault::Slow(300));
+            steps.push(Fault::Disk { atms, fault }.lasting(25));
+        } else if let Fault::Disk {
+            fault: DiskFault::Hung,
+            ..
+        } = fault
+        {
+            // The votes of this election hang, while the old leader's heartbeats are acknowledged.
+            let atm = self.rng.random_range(0..atms);
+            steps.push(Fault::Election { atm }.lasting(0));
+        } else if let Fault::StalledEngine { .. } = fault {
+            // The lease expires while the engine is stalled in the middle of a batch.
+            steps.push(Fault::Isolate { atm }.lasting(for_ms));
+        } else if fault == Fault::ForeignOwner {
+            steps = Kind::CrashOthers.steps(self);
+        }
+        steps
+    }
+}
+
+/// Returns a fault that silences an ATM which keeps running. `way` is from 0 to 3.
+const fn silence(atm: usize, way: u8) -> Fault {
+    let (iface, fault) = match way {
+        ..=1 => return Fault::Pause { atm },
+        2 => (None, LinkFault::Silent),
+        3.. => (None, LinkFault::NoCarrier),
+    };
+    Fault::Link { atm, iface, fault }
+}

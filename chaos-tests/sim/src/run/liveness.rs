@@ -1,0 +1,353 @@
+//! The liveness mode: one fault stays, and the cluster is judged by what its clients get (P11) and
+//! by what its status says meanwhile (P13).
+//!
+//! A *probe* is a new connection that is tried once, through the router. It is served if the reply
+//! of a server gets back in time, or for a floating address that of an ATM's kernel.
+
+use std::fmt;
+use std::ops::Range;
+
+use clap::ValueEnum;
+use proto::admin::v1::Assessment;
+use proto::admin::v1::assessment::Level;
+use proto::admin::v1::problem::Kind as Problem;
+
+use super::{Violated, World};
+use crate::checker::{
+    LIVENESS, SERVED, STABLE, STATUS_RECOVERS, STATUS_TRUE, SURVIVES_CRASH, Violation,
+};
+use crate::configuration::{self, vip};
+use crate::fault::{Dice, Fault, Kind};
+use crate::frames::{Endpoint, SYN, Segment};
+use crate::operators::Request;
+use crate::shape::Shape;
+
+/// The interval between two probes of an address, and the time that each waits for its reply.
+const PROBE_MS: u64 = 100;
+const PATIENCE_MS: u64 = 1000;
+/// The interval between two requests for the status, which go to each ATM in turn.
+const STATUS_MS: u64 = 500;
+/// The time after the start of a fault from which clients must be served and the status be true.
+/// The slowest detector, that of a silent interface, takes 6 s.
+const FAULT_BOUND_MS: u64 = 8000;
+/// The same after a crash, which heartbeats detect.
+const CRASH_BOUND_MS: u64 = 2000;
+/// The time for which clients are then judged.
+const WINDOW_MS: u64 = 3000;
+/// The number of probes in that time that may fail, as those of one switchover do.
+const FAILURES_MAX: usize = 1;
+/// The most moves of an address under one fault: away from it, and to the preferred survivor.
+const MOVES_MAX: usize = 2;
+/// The time after a start or a repair within which the status must be OK.
+const RECOVERY_MS: u64 = 10_000;
+/// The length of a fault that lasts until it is healed.
+const FOR_GOOD_MS: u64 = 1_000_000;
+/// The port of the first probe.
+const FIRST_PORT: u16 = 20_000;
+
+/// The ATM that has the lasting fault.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub(crate) enum Victim {
+    #[default]
+    Active,
+    Backup,
+}
+
+impl fmt::Display for Victim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.to_possible_value().ok_or(fmt::Error)?.get_name())
+    }
+}
+
+impl Victim {
+    /// Returns true if `kind` can happen to this ATM of `shape`. A global fault counts as one of
+    /// the active ATM.
+    pub(crate) fn can_have(self, kind: Kind, shape: &Shape) -> bool {
+        kind.fits(shape) && (self == Self::Active || !kind.is_global() && candidates(shape) > 1)
+    }
+}
+
+/// Returns the number of ATMs that are no witnesses.
+fn candidates(shape: &Shape) -> usize {
+    shape.atms - usize::from(shape.has_witness)
+}
+
+#[derive(Default)]
+pub(super) struct Probes {
+    /// Unlike a violation of safety, these do not end the run.
+    pub(super) violations: Vec<Violation>,
+    /// All probes, in the order of their ports.
+    all: Vec<Probe>,
+    /// The number of probes whose time is up.
+    decided: usize,
+}
+
+struct Probe {
+    host: usize,
+    sent_ms: u64,
+    /// The ATMs among which the router has chosen.
+    next_hops: Vec<usize>,
+    is_served: bool,
+}
+
+impl World<'_> {
+    pub(super) fn run_lasting_fault(&mut self, kind: Kind, victim: Victim) -> Result<(), Violated> {
+        self.probes = Some(Probes::default());
+        if let Err((_, message)) = self.await_recovery()? {
+            return Err(self.fail(LIVENESS, format!("without any fault, {message}")));
+        }
+        let began_ms = self.now_ms;
+        self.inject_lasting(kind, victim);
+        let window = self.watch(FAULT_BOUND_MS)?;
+        // Without a majority or a tie-breaker, the design gives up service for P1.
+        let shape = &self.shape;
+        let has_successor = candidates(shape) > 1 && (shape.atms > 2 || shape.has_tie_breaker);
+        let can_serve = kind != Kind::DeadServers && (kind.is_global() || has_successor);
+        for host in 0..shape.hosts.len() {
+            if let Some(message) = self.describe_failures(host, &window) {
+                self.check_status_is_true(host, &window);
+                if can_serve {
+                    self.judge(SERVED, message);
+                }
+            }
+            self.check_moves(host, began_ms);
+        }
+        self.crash_each_while_ok(&window)?;
+        self.heal();
+        if let Err((checker, message)) = self.await_recovery()? {
+            self.judge(
+                checker,
+                format!("{RECOVERY_MS} ms after the repair, {message}"),
+            );
+        }
+        Ok(())
+    }
+
+    fn inject_lasting(&mut self, kind: Kind, victim: Victim) {
+        let active = self.active().unwrap_or(0);
+        let mut dice = Dice {
+            atm: (active + usize::from(victim == Victim::Backup)) % candidates(&self.shape),
+            rng: &mut self.rng,
+            shape: &self.shape,
+            for_ms: FOR_GOOD_MS,
+            stays: true,
+        };
+        for step in kind.steps(&mut dice) {
+            self.inject(step.fault, step.for_ms);
+        }
+    }
+
+    /// Runs for `bound_ms`, and then until the probes of a window are decided. Returns the window.
+    fn watch(&mut self, bound_ms: u64) -> Result<Range<u64>, Violated> {
+        let window = self.now_ms + bound_ms..self.now_ms + bound_ms + WINDOW_MS;
+        self.run_until(window.end + PATIENCE_MS)?;
+        Ok(window)
+    }
+
+    /// Crashes each ATM in turn, the active one first, for as long as the status is OK and clients
+    /// are served. Each restarts before the next crash.
+    fn crash_each_while_ok(&mut self, window: &Range<u64>) -> Result<(), Violated> {
+        let hosts = 0..self.shape.hosts.len();
+        if self.ok_times(window).is_empty()
+            || hosts
+                .clone()
+                .any(|it| self.describe_failures(it, window).is_some())
+        {
+            return Ok(());
+        }
+        let (first, atms) = (self.active().unwrap_or(0), self.atms.len());
+        for atm in (first..first + atms).map(|atm| atm % atms) {
+            if self.atms[atm].starts_at.is_some() {
+                continue;
+            }
+            self.inject(
+                Fault::Crash { atm },
+                CRASH_BOUND_MS + WINDOW_MS + PATIENCE_MS,
+            );
+            let window = self.watch(CRASH_BOUND_MS)?;
+            if let Some(message) = hosts
+                .clone()
+                .find_map(|it| self.describe_failures(it, &window))
+            {
+                let message = format!(
+                    "the status was OK, but after the crash of atm{}, {message}",
+                    atm + 1
+                );
+                self.judge(SURVIVES_CRASH, message);
+                break;
+            }
+            if self.await_recovery()?.is_err() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs until the status is OK and clients are served, for a second. After [`RECOVERY_MS`],
+    /// returns the check that fails, and why.
+    fn await_recovery(&mut self) -> Result<Result<(), (&'static str, String)>, Violated> {
+        let began_ms = self.now_ms;
+        self.run_until(began_ms + 1000)?;
+        loop {
+            self.run_until(self.now_ms + PROBE_MS)?;
+            let outcome =
+                self.check_recovery(self.now_ms - 1000 - PROBE_MS..self.now_ms - PROBE_MS);
+            if outcome.is_ok() || self.now_ms >= began_ms + RECOVERY_MS {
+                return Ok(outcome);
+            }
+        }
+    }
+
+    fn check_recovery(&self, window: Range<u64>) -> Result<(), (&'static str, String)> {
+        let all = self.operators.assessments.borrow();
+        let recent = Vec::from_iter(all.iter().filter(|(at_ms, _)| *at_ms >= window.start));
+        // A cluster that is too small is never OK.
+        let has_problem = |it: &Assessment| {
+            it.problems
+                .iter()
+                .any(|it| it.kind() != Problem::TooFewAtms)
+        };
+        if let Some((_, assessment)) = recent.iter().find(|(_, it)| has_problem(it)) {
+            return Err((
+                STATUS_RECOVERS,
+                format!("the status is: {}", assessment.summary),
+            ));
+        } else if recent.is_empty() {
+            return Err((STATUS_RECOVERS, "no ATM tells the status".to_owned()));
+        }
+        let mut hosts = 0..self.shape.hosts.len();
+        match hosts.find(|host| !self.failure_times(*host, &window).is_empty()) {
+            Some(host) => Err((SERVED, format!("clients of {} fail", vip(host)))),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the status was not OK between two failures of a virtual host's clients.
+    fn check_status_is_true(&mut self, host: usize, window: &Range<u64>) {
+        if let [first, .., last] = self.failure_times(host, window)[..]
+            && let Some(at_ms) = self.ok_times(&(first..last)).first()
+        {
+            let message = format!(
+                "the status is OK at {at_ms} ms, while clients of {} fail",
+                vip(host)
+            );
+            self.judge(STATUS_TRUE, message);
+        }
+    }
+
+    fn check_moves(&mut self, host: usize, since_ms: u64) {
+        let probes = self
+            .probes_of(host)
+            .filter(|it| it.sent_ms + PROBE_MS >= since_ms);
+        let hops = probes.map(|it| &it.next_hops).filter(|it| !it.is_empty());
+        let mut hops = Vec::from_iter(hops);
+        hops.dedup();
+        if hops.len() > MOVES_MAX + 1 {
+            let message = format!(
+                "{} moves between the ATMs {hops:?}, counted from 0",
+                vip(host)
+            );
+            self.judge(STABLE, message);
+        }
+    }
+
+    /// Describes the failures of a virtual host's clients in `window`, if there are too many.
+    fn describe_failures(&self, host: usize, window: &Range<u64>) -> Option<String> {
+        let (failed, all) = (self.failure_times(host, window).len(), WINDOW_MS / PROBE_MS);
+        let (address, from_ms) = (vip(host), window.start);
+        (failed > FAILURES_MAX)
+            .then(|| format!("{failed} of {all} clients of {address} fail from {from_ms} ms on"))
+    }
+
+    fn failure_times(&self, host: usize, window: &Range<u64>) -> Vec<u64> {
+        let failed = self
+            .probes_of(host)
+            .filter(|it| !it.is_served)
+            .map(|it| it.sent_ms);
+        failed.filter(|at_ms| window.contains(at_ms)).collect()
+    }
+
+    /// Returns the times in `window` at which an ATM has reported OK.
+    fn ok_times(&self, window: &Range<u64>) -> Vec<u64> {
+        let all = self.operators.assessments.borrow();
+        let ok = all
+            .iter()
+            .filter(|(at_ms, it)| window.contains(at_ms) && it.level() == Level::Ok);
+        ok.map(|(at_ms, _)| *at_ms).collect()
+    }
+
+    fn probes_of(&self, host: usize) -> impl Iterator<Item = &Probe> {
+        let all = self.probes.iter().flat_map(|probes| &probes.all);
+        all.filter(move |probe| probe.host == host)
+    }
+
+    fn judge(&mut self, checker: &'static str, message: String) {
+        if let Some(probes) = &mut self.probes {
+            let at_ms = self.now_ms;
+            probes.violations.push(Violation {
+                checker,
+                at_ms,
+                message,
+            });
+        }
+    }
+
+    /// Sends the probes and the request for the status that are due, in the liveness mode.
+    pub(super) fn send_probes(&mut self) {
+        let now_ms = self.now_ms;
+        let Some(mut probes) = self.probes.take_if(|_| now_ms.is_multiple_of(PROBE_MS)) else {
+            return;
+        };
+        while let Some(probe) = probes.all.get(probes.decided)
+            && probe.sent_ms + PATIENCE_MS <= now_ms
+        {
+            if !probe.is_served {
+                self.outages
+                    .note_failure(probe.host, probe.sent_ms, PROBE_MS);
+            }
+            probes.decided += 1;
+        }
+        for host in 0..self.shape.hosts.len() {
+            let serial = u16::try_from(probes.all.len()).unwrap_or(0);
+            let client = (configuration::prober(serial), FIRST_PORT + serial);
+            let segment = Segment {
+                client,
+                host,
+                flags: SYN,
+                sequence: 0,
+            };
+            let mut is_served = false;
+            match self.next_hop(segment) {
+                Some(atm) if self.shape.hosts[host].is_floating => {
+                    let kernel = &self.atms[atm].machine.kernel;
+                    is_served =
+                        kernel.uses_address(vip(host), self.now()) && self.makes_round_trip(atm);
+                }
+                Some(atm) => self.send_to(atm, segment),
+                None => {}
+            }
+            let next_hops = self.next_hops(host);
+            probes.all.push(Probe {
+                host,
+                sent_ms: now_ms,
+                next_hops,
+                is_served,
+            });
+        }
+        self.probes = Some(probes);
+        let atm = usize::try_from(now_ms / STATUS_MS).unwrap_or(0) % self.atms.len();
+        if now_ms.is_multiple_of(STATUS_MS) && !self.has(Fault::Pause { atm }) {
+            self.operators.request(atm, Request::Status);
+        }
+    }
+
+    /// Records that a reply has reached a client, unless its time is up.
+    pub(super) fn answer_probe(&mut self, (_, port): Endpoint) {
+        if let Some(probes) = &mut self.probes
+            && let Some(index) = port.checked_sub(FIRST_PORT).map(usize::from)
+            && let Some(probe) = probes.all.get_mut(index)
+        {
+            probe.is_served |= index >= probes.decided;
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Measures the outages of each address, and charges each to one fault.
+
+use std::net::Ipv4Addr;
+
+use serde::Serialize;
+
+use super::{FORMING_MS, World};
+use crate::configuration::vip;
+use crate::fault::{Fault, Severity};
+
+/// A period in which an address was not served, in milliseconds of simulated time.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(super) struct Outage {
+    address: Ipv4Addr,
+    at_ms: u64,
+    for_ms: u64,
+    /// The last fault of the cluster that began before the outage did.
+    fault: Option<Fault>,
+}
+
+#[derive(Default)]
+pub(super) struct Outages {
+    pub(super) all: Vec<Outage>,
+    faults: Vec<(u64, Fault)>,
+}
+
+impl Outages {
+    pub(super) fn note_fault(&mut self, now_ms: u64, fault: Fault) {
+        // The address comes with a fault of the firewall, and only serves to expose that.
+        if fault.severity() > Severity::Workload && fault != Fault::SpareAddress {
+            self.faults.push((now_ms, fault));
+        }
+    }
+
+    /// Records that a virtual host was not served from `at_ms` on, for `for_ms`.
+    pub(super) fn note_failure(&mut self, host: usize, at_ms: u64, for_ms: u64) {
+        let address = vip(host);
+        let mut faults = self.faults.iter();
+        let fault = faults
+            .rfind(|(began_ms, _)| *began_ms < at_ms + for_ms)
+            .map(|it| it.1);
+        match self.all.iter_mut().rfind(|it| it.address == address) {
+            Some(last) if last.at_ms + last.for_ms == at_ms => last.for_ms += for_ms,
+            Some(_) | None => self.all.push(Outage {
+                address,
+                at_ms,
+                for_ms,
+                fault,
+            }),
+        }
+    }
+}
+
+impl World<'_> {
+    /// Records the addresses for which no ATM has a lease and a role. In the liveness mode, the
+    /// clients' probes do that.
+    pub(super) fn measure_outages(&mut self) {
+        if self.probes.is_none() && self.now_ms >= FORMING_MS {
+            for host in 0..self.shape.hosts.len() {
+                if self.servers_of(host).next().is_none() {
+                    self.outages.note_failure(host, self.now_ms, 1);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The router between the clients and the ATMs. It learns addresses by ARP and by BGP.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use rand::prelude::*;
+use rand_pcg::Pcg64;
+
+use super::{World, mix};
+use crate::configuration;
+use crate::fault::Fault;
+use crate::frames::{self, Segment};
+
+/// The longest time for which the router keeps the route of an ATM, as with BFD at 3 x 100 ms.
+const LAG_MS_MAX: u64 = 300;
+/// The interval between the gateway's ARP requests.
+const ASKING_MS: u64 = 4000;
+
+pub(super) struct Router {
+    /// The number of times that the router has changed its hash.
+    pub(super) rehashes: u64,
+    lag_ms: u64,
+    /// The last time at which each address had a route to each ATM.
+    routed_ms: BTreeMap<(Ipv4Addr, usize), u64>,
+    /// The ATM that last announced each address. As in many routers, an entry lasts for hours. The
+    /// `nat` servers have the same one for their gateway.
+    arp_cache: BTreeMap<Ipv4Addr, usize>,
+}
+
+impl Router {
+    pub(super) fn new(rng: &mut Pcg64) -> Self {
+        Self {
+            rehashes: rng.next_u32().into(),
+            lag_ms: rng.random_range(0..LAG_MS_MAX),
+            routed_ms: BTreeMap::new(),
+            arp_cache: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn learn(&mut self, address: Ipv4Addr, atm: usize) {
+        self.arp_cache.insert(address, atm);
+    }
+
+    pub(super) fn neighbour(&self, address: Ipv4Addr) -> Option<usize> {
+        self.arp_cache.get(&address).copied()
+    }
+}
+
+impl World<'_> {
+    /// Lets the gateway ask for the first VIP now and then. The ATMs then know a neighbour that can
+    /// tell them whose link has failed, as they know a real host's default gateway.
+    pub(super) fn ask_for_vip(&mut self) {
+        if self.now_ms % ASKING_MS == ASKING_MS / 2 {
+            let request = frames::arp_request(configuration::TIE_BREAKER, configuration::vip(0));
+            (0..self.atms.len()).for_each(|atm| self.deliver(atm, 0, request.clone()));
+        }
+    }
+
+    /// Takes the routes from the ATMs' routing daemons.
+    pub(super) fn follow_routes(&mut self) {
+        for atm in 0..self.atms.len() {
+            if self.has_link(atm, 0) && !self.has(Fault::NoUplink { atm }) {
+                let routes = self.atms[atm].machine.routes().into_iter();
+                self.router
+                    .routed_ms
+                    .extend(routes.map(|it| ((it, atm), self.now_ms)));
+            }
+        }
+    }
+
+    /// Returns the ATMs to which the router sends the packets for a virtual host.
+    pub(super) fn next_hops(&self, host: usize) -> Vec<usize> {
+        let (router, address) = (&self.router, configuration::vip(host));
+        if !self.shape.hosts[host].is_routed() {
+            return Vec::from_iter(router.neighbour(address));
+        }
+        let is_routed = |atm: &usize| {
+            let routed_ms = router.routed_ms.get(&(address, *atm));
+            self.has(Fault::Spray) || routed_ms.is_some_and(|at| self.now_ms <= at + router.lag_ms)
+        };
+        (0..self.atms.len()).filter(is_routed).collect()
+    }
+
+    /// Returns the ATM to which the router sends `segment`, if it knows one.
+    pub(super) fn next_hop(&self, segment: Segment) -> Option<usize> {
+        let hops = self.next_hops(segment.host);
+        let mut hash = self.router.rehashes;
+        mix(&mut hash, u64::from(self.has(Fault::Spray)) * self.now_ms);
+        mix(&mut hash, segment.client.1.into());
+        mix(&mut hash, 0);
+        let index = (hash >> 24).checked_rem(hops.len() as u64)?;
+        hops.get(usize::try_from(index).ok()?).copied()
+    }
+
+    /// Sends a packet of a connection. Unless its address is routed, every ATM receives it, as on a
+    /// hub, so that each has the chance to forward it without the right to.
+    pub(super) fn send(&mut self, segment: Segment) {
+        let receivers = match self.shape.hosts[segment.host].is_routed() {
+            true => self.next_hop(segment).map_or(0..0, |atm| atm..atm + 1),
+            false => 0..self.atms.len(),
+        };
+        receivers.for_each(|atm| self.send_to(atm, segment));
+    }
+
+    pub(super) fn send_to(&mut self, atm: usize, segment: Segment) {
+        let is_udp = self.shape.hosts[segment.host].is_udp;
+        self.deliver(
+            atm,
+            0,
+            frames::to_vip(configuration::atm_mac(atm), segment, is_udp),
+        );
+    }
+}
