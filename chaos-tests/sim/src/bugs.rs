@@ -76,7 +76,8 @@ const fn exposure(bug: Bug) -> Exposure {
         | Bug::LastingNotRecorded => Passing(HOMES, ""),
         // These need a server whose connections have no records, so there must be few.
         Bug::HomeServerDropped => Passing(HOMES, "busy=no,onset=early"),
-        Bug::SettleAnyVersion => Passing(HOMES, "busy=no,onset=early,faults=switchover"),
+        // Any failover would leave orphans, and then no `Settle` follows.
+        Bug::SettleAnyVersion => Passing(HOMES, "busy=no,onset=early,faults=no-new-connections"),
         Bug::WishUnfenced => Passing(ECMP, "busy=yes,faults=stalled-engine+hung-disk+hold"),
         Bug::KnownAtOnce | Bug::WatchedGoesHome | Bug::LastRecordWins | Bug::SharedSettleEarly => {
             Passing(ECMP, "")
