@@ -14,6 +14,7 @@ pub mod control;
 mod disk;
 mod error;
 mod page;
+mod programs;
 mod raw_page;
 mod starvation;
 mod unsynced;
@@ -29,6 +30,7 @@ pub use control::{Class, Mode};
 pub use disk::{Disk, DiskKind, HOLDER, image_available};
 pub use error::InjectorError;
 pub use page::{Count, DiskPage, Effect};
+pub use programs::StandIn;
 pub use starvation::{Busy, set_idle};
 pub use unsynced::{Tail, lose_unsynced};
 

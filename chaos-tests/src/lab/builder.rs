@@ -13,7 +13,7 @@ use super::error::LabError;
 use super::handle::{Lab, Owned, tail};
 use super::netns;
 use super::network;
-use super::place::has_ipv6;
+use super::place::{Segment, has_ipv6};
 use super::plan::{Plan, Router, Surroundings, atmd_toml};
 use super::privileges::{Privileges, Unavailable, available, tool};
 use super::process::{Condition, Identity};
@@ -46,7 +46,7 @@ pub struct Builder {
     around: Surroundings,
     routing: Option<RoutingDaemon>,
     rogue: bool,
-    gateway: bool,
+    gateway: Option<Segment>,
     further: Vec<String>,
     names: Vec<(String, String)>,
     switch: Option<u64>,
@@ -66,7 +66,7 @@ impl Default for Builder {
             around: Surroundings::default(),
             routing: None,
             rogue: false,
-            gateway: false,
+            gateway: None,
             further: Vec::new(),
             names: Vec::new(),
             switch: None,
@@ -137,8 +137,14 @@ impl Builder {
 
     /// Adds the host `gateway` as the ATMs' default gateway, unless a router already is. It answers
     /// ARP and forwards nothing. The generated configuration makes it the tie-breaker.
-    pub fn gateway(mut self) -> Self {
-        self.gateway = true;
+    pub fn gateway(self) -> Self {
+        self.gateway_on(Segment::Cluster)
+    }
+
+    /// As [`Self::gateway`], on another segment: [`Segment::Peers`] in a lab with three networks,
+    /// or [`Segment::Uplink`], for which each ATM gets one more interface.
+    pub fn gateway_on(mut self, segment: Segment) -> Self {
+        self.gateway = Some(segment);
         self
     }
 
@@ -215,7 +221,7 @@ impl Builder {
             Some((file, text)) => (file.clone(), text.clone()),
             None => {
                 let mut text = default_configuration(self.atms, self.servers, self.around.ifaces)?;
-                if self.gateway {
+                if self.gateway.is_some() {
                     text = with_tie_breaker(&text)?;
                 }
                 if self.around.routed {
@@ -231,8 +237,8 @@ impl Builder {
         for name in &self.further {
             plan.add_further(name)?;
         }
-        if self.gateway {
-            plan.add_gateway()?;
+        if let Some(segment) = self.gateway {
+            plan.add_gateway(segment)?;
         }
         for (host, name) in &self.names {
             plan.add_name(host, name)?;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::error::LabError;
 use super::handle::Lab;
 use super::network::{self, bridge_port, bridge_ports, format_mac};
-use super::place::twin;
+use super::place::{Network, Segment, twin};
 use super::plan::PEER_PORT;
 use super::record::{HostRecord, Record};
 
@@ -149,6 +149,62 @@ impl Lab {
         )
     }
 
+    /// Makes the bridges drop the frames that fit one of the nft expressions `matches`, until
+    /// [`Self::unimpair`] is called for `name`.
+    pub(crate) fn drop_frames(&self, name: &str, matches: &[String]) -> Result<(), LabError> {
+        check_name(name)?;
+        if self.switch()?.is_some() {
+            return Err(LabError::NeedsBridge);
+        }
+        let rules: String = matches.iter().map(|it| format!("  {it} drop\n")).collect();
+        let table = format!(
+            "table bridge {TABLE}{name} {{\n chain forward {{\n  \
+             type filter hook forward priority 0; policy accept;\n{rules} }}\n}}\n"
+        );
+        network::nft(&self.record().switch(), &table)
+    }
+
+    /// Returns the names of the switch ports of `host`, beginning with that of `eth0`.
+    pub(crate) fn switch_ports(&self, host: &str) -> Result<Vec<String>, LabError> {
+        Ok(bridge_ports(self.record().host(host)?).collect())
+    }
+
+    /// Returns the name of the switch port of the interface with this number.
+    pub(crate) fn switch_port(&self, host: &str, interface: usize) -> Result<String, LabError> {
+        let port = self.switch_ports(host)?.into_iter().nth(interface);
+        port.ok_or_else(|| LabError::NoInterface {
+            host: host.to_owned(),
+            interface: format!("eth{interface}"),
+        })
+    }
+
+    /// Makes the bridge of the client's network answer ARP requests in place of `hosts`, or stop
+    /// doing so. It learns the VIPs by asking for them, and then from gratuitous ARP.
+    pub(crate) fn set_arp_cache(&self, hosts: &[String], is_on: bool) -> Result<(), LabError> {
+        let record = self.record();
+        let (bridge, mode) = (Segment::Cluster.bridge(), if is_on { "on" } else { "off" });
+        let mut script = format!("ip address flush dev {bridge}\nip neigh flush dev {bridge}\n");
+        if is_on {
+            let own = Network::containing(record.host("client")?.address).host(SWITCH_HOST);
+            // The entries must outlive their owner, as those of a fabric's control plane do.
+            let _ = writeln!(
+                script,
+                "ip address add {own}/24 dev {bridge}\n\
+                 echo 1 >/proc/sys/net/ipv4/conf/{bridge}/arp_accept\n\
+                 echo 600 >/proc/sys/net/ipv4/neigh/{bridge}/delay_first_probe_time"
+            );
+            for vip in &record.vips {
+                let _ = writeln!(script, "ip neigh replace {vip} dev {bridge} use");
+            }
+        }
+        for host in hosts {
+            for port in bridge_ports(record.host(host)?) {
+                let _ = writeln!(script, "bridge link set dev {port} neigh_suppress {mode}");
+            }
+        }
+        network::in_namespace(&record.switch(), "sh", &["-ec", &script]).map(drop)
+    }
+
     /// Removes the impairments called `name`, if there are any.
     pub fn unimpair(&self, name: &str) -> Result<(), LabError> {
         check_name(name)?;
@@ -202,6 +258,9 @@ impl Lab {
         Ok(bridge.map(ToOwned::to_owned).collect())
     }
 }
+
+/// Host part of the address of a switch that caches ARP.
+const SWITCH_HOST: u8 = 250;
 
 /// Prefix of the impairments' table names.
 const TABLE: &str = "i_";

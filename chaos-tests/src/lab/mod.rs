@@ -55,6 +55,7 @@ pub use place::{
     Network, PATH_MTU_MAX, PATH_MTU_MIN, PREFIX_LENGTH_V6, Place, Route, Segment, has_ipv6, twin,
     twin_of,
 };
+pub(crate) use plan::routed_address;
 pub use plan::{
     CLIENT_ROUTER_NAME, GATEWAY_NAME, HostPlan, PEER_PORT, PREFIX_LENGTH, Plan, ROGUE_NAME, Router,
     SERVER_ROUTER_NAME, Surroundings, atmd_toml,
@@ -67,7 +68,7 @@ pub use privileges::{
 pub use process::{Condition, Identity, Signal};
 pub use record::{HostRecord, PortKind, ProcessRecord, RECORD_FILE, REGISTRY, Record, registered};
 pub use routing::RoutingDaemon;
-pub use spawn::{ATMD, program};
+pub use spawn::{ATMD, VRRPD, program};
 pub use status::{HostStatus, ProcessStatus, Status};
 pub use teardown::end_stale_labs;
 pub use testing::{heavy_load_lock, ready, skipped, write_program};

@@ -33,6 +33,8 @@ pub enum Segment {
     Servers,
     /// The ATMs' own network for Raft.
     Peers,
+    /// The ATMs' own network to their default gateway.
+    Uplink,
     /// In a routed lab, the network of one host and of the router's interface with this number.
     Routed(usize),
 }
@@ -45,7 +47,8 @@ impl Segment {
             Self::Clients => 1,
             Self::Servers => 2,
             Self::Peers => 3,
-            Self::Routed(interface) => 4 + interface,
+            Self::Uplink => 4,
+            Self::Routed(interface) => 5 + interface,
         };
         format!("br{number}")
     }
@@ -121,7 +124,11 @@ impl Place {
     pub(crate) fn router_interface(&self) -> Option<String> {
         match self.segment {
             Segment::Routed(number) => Some(format!("eth{number}")),
-            Segment::Cluster | Segment::Clients | Segment::Servers | Segment::Peers => None,
+            Segment::Cluster
+            | Segment::Clients
+            | Segment::Servers
+            | Segment::Peers
+            | Segment::Uplink => None,
         }
     }
 

@@ -15,7 +15,7 @@ use conf::{Config, HostAddr};
 use super::error::PlanError;
 use super::place::{Network, PATH_MTU_MAX, PATH_MTU_MIN, Place, Route, Segment};
 use super::record::PortKind;
-pub(super) use addresses::routed_address;
+pub(crate) use addresses::routed_address;
 use addresses::{Addresses, DEFAULT_NETWORK, ipv4};
 
 /// Length of the network's prefix; one /24 holds every host the limits allow.
@@ -40,6 +40,9 @@ const FIRST_FURTHER: u8 = 31;
 
 /// Host part of the default gateway that leads nowhere.
 const DEFAULT_GATEWAY: u8 = 252;
+
+/// The network of [`Segment::Uplink`].
+const UPLINK: Network = Network([10, 9, 0]);
 
 /// Host part of the servers' router on the cluster's side.
 const SERVER_ROUTER: u8 = 253;
@@ -341,18 +344,27 @@ impl Plan {
         self.add_neighbour(ROGUE_NAME, ROGUE)
     }
 
-    /// Adds the host `gateway` as the ATMs' default gateway, unless a router already is.
-    pub(crate) fn add_gateway(&mut self) -> Result<(), PlanError> {
+    /// Adds the host `gateway` on `segment` as the ATMs' default gateway, unless a router already
+    /// is. For [`Segment::Uplink`], each ATM gets one more interface.
+    pub(crate) fn add_gateway(&mut self, segment: Segment) -> Result<(), PlanError> {
+        if segment == Segment::Uplink {
+            for (n, atm) in (FIRST_ATM..).zip(self.hosts.iter_mut().filter(|host| host.atm)) {
+                atm.place.others.push((segment, UPLINK.host(n)));
+            }
+        }
         let has_default = |atm: &HostPlan| atm.place.routes.iter().any(|it| it.to.is_none());
         let Some(atm) = self.hosts.first().filter(|atm| !has_default(atm)) else {
             return Ok(());
         };
         let mut others = atm.place.others.iter();
-        let outside = others.find(|(segment, _)| *segment == Segment::Cluster);
+        let outside = others.find(|(other, _)| *other == segment);
         let outside = outside.map_or(atm.address, |(_, address)| *address);
         let via = Network::containing(outside).host(DEFAULT_GATEWAY);
         let ipv6_only = atm.place.ipv6_only;
         self.add(GATEWAY_NAME.to_owned(), via, None, false)?;
+        if let Some(gateway) = self.hosts.last_mut() {
+            gateway.place.segment = segment;
+        }
         for host in &mut self.hosts {
             host.place.ipv6_only = ipv6_only;
             if host.atm {

@@ -162,6 +162,15 @@ impl Lab {
         netns::in_namespace(&require_router(&self.record())?.namespace, use_next_hash)?
     }
 
+    /// Makes the router of a routed lab shut down its BGP sessions with `host`, or allow them again.
+    pub(crate) fn set_sessions(&self, host: &str, is_allowed: bool) -> Result<(), LabError> {
+        let router = self.host(&require_router(&self.record())?.name)?;
+        let verb = if is_allowed { "enable" } else { "disable" };
+        let sessions = format!("\"{}_ipv*\"", self.host(host)?.name());
+        let command = ["birdc", "-s", BIRD_SOCKET, verb, &sessions];
+        router.capture_stdout(command).map(drop)
+    }
+
     /// Returns the hosts to which the router of a routed lab has a host route for `address`.
     pub fn next_hops(&self, address: IpAddr) -> Result<Vec<String>, LabError> {
         let record = self.record();

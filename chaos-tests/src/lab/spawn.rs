@@ -18,6 +18,9 @@ use super::record::Record;
 /// Name of the daemon's program, and of its process on a host.
 pub const ATMD: &str = "atmd";
 
+/// Name of the process of a peer product, such as keepalived, that runs in place of [`ATMD`].
+pub const VRRPD: &str = "vrrpd";
+
 /// Bind-mounts the lab's hosts file and the host's socket directory, then executes the program.
 /// `ip netns exec` provides the mount namespace.
 const HOST_SCRIPT: &str = "mkdir -p \"$2\" /run/atmd && mount --bind \"$1\" /etc/hosts && mount --bind \"$2\" /run/atmd && \

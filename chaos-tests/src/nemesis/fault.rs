@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::clock::ClockFault;
 use super::disk::DiskFault;
+use super::gray::GrayFault;
 use super::host::HostFault;
 use super::inject::{Bounds, Draw, Inject};
 use super::network::NetworkFault;
@@ -32,6 +33,7 @@ pub enum Fault {
     Process(ProcessFault),
     Network(NetworkFault),
     Host(HostFault),
+    Gray(GrayFault),
     Operation(OperationFault),
     Disk(DiskFault),
     Power(PowerFault),
@@ -97,6 +99,7 @@ impl Fault {
             Self::Process(fault) => (Family::Process, fault),
             Self::Network(fault) => (Family::Network, fault),
             Self::Host(fault) => (Family::Host, fault),
+            Self::Gray(fault) => (Family::Host, fault),
             Self::Operation(fault) => (Family::Operation, fault),
             Self::Disk(fault) => (Family::Disk, fault),
             Self::Power(fault) => (Family::Power, fault),

@@ -63,6 +63,9 @@ pub enum HostFault {
         announce_every_ms: u32,
         /// Whether it also answers ARP requests for the VIPs.
         answers: bool,
+        /// The one VIP that it claims, in place of all.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        only: Option<Ipv4Addr>,
     },
     /// Points the hosts' neighbour entries for the VIPs at another host's MAC address.
     StaleNeighbour {
@@ -194,14 +197,16 @@ impl Inject for HostFault {
             Self::Rogue {
                 announce_every_ms,
                 answers,
+                only,
             } => {
+                let vips = only.map_or_else(|| nemesis.lab().vips(), |vip| vec![vip]);
                 let every = Duration::from_millis(u64::from((*announce_every_ms).max(1)));
                 // Healing runs in reverse. The rogue must stop replying before the hosts flush
                 // their entries, because they send a new ARP request at once.
                 hosts.iter().try_for_each(|host| {
-                    announce_vips(nemesis, host, every, undo)?;
+                    announce_vips(nemesis, host, &vips, every, undo)?;
                     if *answers {
-                        answer_for_vips(nemesis, host, undo)?;
+                        answer_for_vips(nemesis, host, &vips, undo)?;
                     }
                     Ok(())
                 })
@@ -244,6 +249,7 @@ impl Draw for HostFault {
                 let fault = Self::Rogue {
                     announce_every_ms: rng.random_range(50..=1_000),
                     answers: rng.random_ratio(50, 100),
+                    only: None,
                 };
                 (Target::Host(ROGUE_NAME.to_owned()), fault)
             }
@@ -289,8 +295,13 @@ fn crash(host: &str, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), C
         .try_for_each(|name| take_down(nemesis, host, name, injection.id, Signal::KILL, undo))
 }
 
-/// Assigns the VIPs to `host`, which then answers ARP for them and discards their traffic.
-fn answer_for_vips(nemesis: &Nemesis<'_>, host: &str, undo: &mut Undo) -> Result<(), ClusterError> {
+/// Assigns `vips` to `host`, which then answers ARP for them and discards their traffic.
+fn answer_for_vips(
+    nemesis: &Nemesis<'_>,
+    host: &str,
+    vips: &[Ipv4Addr],
+    undo: &mut Undo,
+) -> Result<(), ClusterError> {
     let name = host.to_owned();
     undo.push(move |nemesis| {
         // Remove the addresses before the filter, or the host could send resets in between.
@@ -302,7 +313,7 @@ fn answer_for_vips(nemesis: &Nemesis<'_>, host: &str, undo: &mut Undo) -> Result
         shell(nemesis, &name, &script)
     });
     let mut script = String::from("set -e\n");
-    for vip in nemesis.lab().vips() {
+    for vip in vips {
         // The rogue is only a black hole. Its resets would break other hosts' connections.
         script += &format!(
             "nft 'table ip swallow {{ chain out {{ type filter hook output priority 0; ip saddr {vip} drop; }}; }}'\n\
@@ -332,10 +343,11 @@ fn announcer(port: RawPort, frames: Vec<Vec<u8>>, every: Duration) -> io::Result
     })
 }
 
-/// Announces the VIPs from `host`. Healing flushes the resulting neighbour entries.
+/// Announces `vips` from `host`. Healing flushes the resulting neighbour entries.
 fn announce_vips(
     nemesis: &Nemesis<'_>,
     host: &str,
+    vips: &[Ipv4Addr],
     every: Duration,
     undo: &mut Undo,
 ) -> Result<(), ClusterError> {
@@ -343,7 +355,7 @@ fn announce_vips(
     let host = lab.host(host)?;
     let port = RawPort::open(host.namespace(), "eth0")?;
     let claim = |vip: Ipv4Addr| [false, true].map(|reply| gratuitous_arp(host.mac(), vip, reply));
-    let frames = lab.vips().into_iter().flat_map(claim).collect();
+    let frames = vips.iter().copied().flat_map(claim).collect();
     let announcer = announcer(port, frames, every);
     let mut announcer = Some(announcer.map_err(ClusterError::io("start a thread"))?);
     undo.push(move |nemesis| {
@@ -386,7 +398,7 @@ fn forget_vips(nemesis: &Nemesis<'_>, host: &str) -> Result<(), ClusterError> {
 }
 
 /// Runs a short shell script on `host`.
-fn shell(nemesis: &Nemesis<'_>, host: &str, script: &str) -> Result<(), ClusterError> {
+pub(super) fn shell(nemesis: &Nemesis<'_>, host: &str, script: &str) -> Result<(), ClusterError> {
     const LIMIT: Duration = Duration::from_secs(20);
     let inside = nemesis.lab().host(host)?;
     let Output { status, stderr, .. } = inside.exec_within(LIMIT, ["sh", "-c", script])?;

@@ -7,7 +7,7 @@ use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ClusterError, wait_until};
-use crate::lab::{ATMD, Condition, LabError, Signal};
+use crate::lab::{ATMD, Condition, Lab, LabError, Signal, VRRPD};
 
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::schedule::FaultId;
@@ -20,7 +20,7 @@ const BACK_MAX: Duration = Duration::from_secs(20);
 /// How long a daemon may take to exit after SIGTERM, including its switchover.
 const END_MAX: Duration = Duration::from_secs(15);
 
-/// A fault of the `atmd` process.
+/// A fault of the `atmd` process. `Kill` and `Stop` also apply to a peer product in its place.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ProcessFault {
@@ -55,9 +55,10 @@ impl Inject for ProcessFault {
         let nemesis = injection.nemesis;
         let (hosts, id) = (injection.hosts(0), injection.id);
         match self {
-            Self::Kill => hosts
-                .iter()
-                .try_for_each(|host| take_down(nemesis, host, ATMD, id, Signal::KILL, undo)),
+            Self::Kill => hosts.iter().try_for_each(|host| {
+                let daemon = daemon_of(nemesis.lab(), host);
+                take_down(nemesis, host, daemon, id, Signal::KILL, undo)
+            }),
             Self::Terminate => hosts
                 .iter()
                 .try_for_each(|host| take_down(nemesis, host, ATMD, id, Signal::TERM, undo)),
@@ -113,6 +114,22 @@ impl Draw for ProcessFault {
     }
 }
 
+/// Returns the name of the process that holds the addresses on `host`.
+fn daemon_of(lab: &Lab, host: &str) -> &'static str {
+    lab.record().process(host, VRRPD).map_or(ATMD, |_| VRRPD)
+}
+
+/// Signals `atmd` on `host`, or all processes of the peer product that runs in its place.
+fn signal_daemon(lab: &Lab, host: &str, signal: Signal) -> Result<(), LabError> {
+    if daemon_of(lab, host) == ATMD {
+        return lab.signal(host, ATMD, signal);
+    }
+    for process in lab.processes_of(host)? {
+        process.signal(signal);
+    }
+    Ok(())
+}
+
 /// Returns the key under which faults hold `process` of `host` down.
 fn down(host: &str, process: &str) -> String {
     format!("down {host} {process}")
@@ -135,6 +152,10 @@ pub(super) fn take_down(
         let mut holds = nemesis.holds();
         holds.hold(&down(host, process), id);
         let sent = match signal {
+            // Stop all of its processes first, so that none can react to the death of another.
+            Signal::KILL if process == VRRPD => {
+                signal_daemon(lab, host, Signal::STOP).and_then(|()| lab.kill_all(host, process))
+            }
             Signal::KILL => lab.kill(host, process),
             gentle => lab.signal(host, process, gentle),
         };
@@ -210,7 +231,7 @@ fn stop(
     undo: &mut Undo,
 ) -> Result<(), ClusterError> {
     fn signal(nemesis: &Nemesis<'_>, host: &str, signal: Signal) -> Result<(), ClusterError> {
-        match nemesis.lab().signal(host, ATMD, signal) {
+        match signal_daemon(nemesis.lab(), host, signal) {
             // Another fault killed the daemon and will restart it.
             Ok(()) | Err(LabError::NotRunning { .. }) => Ok(()),
             Err(error) => Err(error.into()),

@@ -1,0 +1,153 @@
+//! Gray failures: a host keeps running, but something that it needs works only in part.
+//!
+//! They matter only if they last, so [trials](crate::trial) inject them and random schedules do
+//! not. They need a lab with bridges.
+
+use serde::{Deserialize, Serialize};
+
+use super::host::shell;
+use super::inject::{Impact, Inject, Injection, Undo};
+use crate::cluster::ClusterError;
+use crate::injectors::StandIn;
+use crate::lab::{PEER_PORT, format_mac};
+use crate::observer::PROBER_MAC;
+
+/// IP protocol number of VRRP (RFC 5798 §5.1.1.4), which stands for the Peer port of keepalived.
+const VRRP: u8 = 112;
+
+/// A partial fault of a host, or of the switch in front of it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
+pub enum GrayFault {
+    /// The switch port of one interface passes nothing, as in a wrong VLAN.
+    SilentPort {
+        /// 0 for `eth0`, and so on.
+        interface: usize,
+    },
+    /// One interface loses its carrier.
+    PortDown { interface: usize },
+    /// The host's firewall drops all packets to its Peer port, and VRRP. Its own calls work.
+    PeerPortClosed,
+    /// The host's firewall drops new connections to its Peer port, and VRRP. Open ones go on.
+    StatefulFirewall,
+    /// The network drops the host's IP-in-IP packets.
+    TunnelsDropped,
+    /// The switch answers ARP requests for the host's addresses from its cache, as EVPN fabrics do.
+    ArpCached,
+    /// The switch drops the host's ARP packets above a rate, as dynamic ARP inspection does.
+    ArpLimited { per_second: u16 },
+    /// The router shuts down its BGP sessions with the host. The link stays up.
+    UplinkSessionLost,
+    /// Each run of a program on the host hangs. The lab needs [`StandIn::install_all`].
+    Hang { program: StandIn },
+}
+
+impl Inject for GrayFault {
+    fn describe(&self) -> (&'static str, Impact) {
+        let name = match self {
+            Self::SilentPort { .. } => "silent-port",
+            Self::PortDown { .. } => "port-down",
+            Self::PeerPortClosed => "peer-port-closed",
+            Self::StatefulFirewall => "stateful-firewall",
+            Self::TunnelsDropped => "tunnels-dropped",
+            Self::ArpCached => "arp-cached",
+            Self::ArpLimited { .. } => "arp-limited",
+            Self::UplinkSessionLost => "uplink-session-lost",
+            Self::Hang { .. } => "hanging-program",
+        };
+        (name, Impact::Tolerated)
+    }
+
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError> {
+        let (lab, hosts) = (injection.nemesis.lab(), injection.hosts(0));
+        match *self {
+            Self::SilentPort { interface } => {
+                let mut matches = Vec::new();
+                for host in hosts {
+                    let port = lab.switch_port(host, interface)?;
+                    matches.extend([format!("iifname {port}"), format!("oifname {port}")]);
+                }
+                drop_in_switch(injection, &matches, undo)
+            }
+            Self::PortDown { interface } => hosts.iter().try_for_each(|host| {
+                let (name, interface) = (host.clone(), format!("eth{interface}"));
+                let healed = interface.clone();
+                undo.push(move |nemesis| Ok(nemesis.lab().set_carrier_of(&name, &healed, true)?));
+                Ok(lab.set_carrier_of(host, &interface, false)?)
+            }),
+            Self::PeerPortClosed => close_peer_port(injection, "", undo),
+            Self::StatefulFirewall => {
+                close_peer_port(injection, "tcp flags & (syn | ack) == syn", undo)
+            }
+            Self::TunnelsDropped => drop_from_hosts(injection, "meta l4proto { 4, 41 }", undo),
+            Self::ArpLimited { per_second } => {
+                // The replies to the observer's requests would use up the whole allowance.
+                let prober = format_mac(PROBER_MAC);
+                let limit = format!("limit rate over {per_second}/second");
+                let frames = format!("ether type arp ether daddr != {prober} {limit}");
+                drop_from_hosts(injection, &frames, undo)
+            }
+            Self::ArpCached => {
+                let suppressed = hosts.to_vec();
+                undo.push(move |nemesis| Ok(nemesis.lab().set_arp_cache(&suppressed, false)?));
+                Ok(lab.set_arp_cache(hosts, true)?)
+            }
+            Self::UplinkSessionLost => hosts.iter().try_for_each(|host| {
+                let name = host.clone();
+                undo.push(move |nemesis| Ok(nemesis.lab().set_sessions(&name, true)?));
+                Ok(lab.set_sessions(host, false)?)
+            }),
+            Self::Hang { program } => hosts.iter().try_for_each(|host| {
+                let name = host.clone();
+                undo.push(move |nemesis| Ok(program.set_hanging(nemesis.lab(), &name, false)?));
+                Ok(program.set_hanging(lab, host, true)?)
+            }),
+        }
+    }
+}
+
+/// Makes the switch drop the `frames` that each target sends, with one rule for each interface.
+fn drop_from_hosts(
+    injection: &Injection<'_>,
+    frames: &str,
+    undo: &mut Undo,
+) -> Result<(), ClusterError> {
+    let mut matches = Vec::new();
+    for host in injection.hosts(0) {
+        let ports = injection.nemesis.lab().switch_ports(host)?;
+        matches.extend(ports.iter().map(|port| format!("iifname {port} {frames}")));
+    }
+    drop_in_switch(injection, &matches, undo)
+}
+
+fn drop_in_switch(
+    injection: &Injection<'_>,
+    matches: &[String],
+    undo: &mut Undo,
+) -> Result<(), ClusterError> {
+    let name = injection.name.to_owned();
+    undo.push(move |nemesis| Ok(nemesis.lab().unimpair(&name)?));
+    Ok(injection
+        .nemesis
+        .lab()
+        .drop_frames(injection.name, matches)?)
+}
+
+/// Makes each target's firewall drop VRRP, and those `segments` that arrive for its Peer port.
+fn close_peer_port(
+    injection: &Injection<'_>,
+    segments: &str,
+    undo: &mut Undo,
+) -> Result<(), ClusterError> {
+    let table = format!("table inet site_{}", injection.name);
+    let add = format!(
+        "nft '{table} {{ chain in {{ type filter hook input priority 0; iif lo accept; \
+         tcp dport {PEER_PORT} {segments} drop; meta l4proto {VRRP} drop; }}; }}'"
+    );
+    for host in injection.hosts(0) {
+        let (name, delete) = (host.clone(), format!("nft '{table}; delete {table}'"));
+        undo.push(move |nemesis| shell(nemesis, &name, &delete));
+        shell(injection.nemesis, host, &add)?;
+    }
+    Ok(())
+}
