@@ -4,21 +4,25 @@
 //! A checker passes only on evidence. It reports when the history has no relevant events, and an
 //! incomplete capture makes its verdict invalid.
 
-mod availability;
 mod catch_up_barrier;
 mod connections;
 mod digests;
 mod epochs;
 mod leases;
-mod ok_means_ok;
+mod liveness;
+mod outages;
 mod single_owner;
+mod status;
 #[cfg(test)]
 mod testing;
 mod verdict;
 mod versions;
 
-pub use availability::{Distribution, outages};
-pub(crate) use availability::{fault_spans, silences};
+pub use outages::{
+    Distribution, Outage, STEADY_PROBES, Sample, answered_shares, failing_times, outages,
+    outages_by_fault,
+};
+pub(crate) use outages::{charged, client_stall_ns, fault_spans};
 pub(crate) use single_owner::check as check_single_owner;
 pub use verdict::{Checker, FINDINGS_MAX, Finding, Moment, Outcome, Verdict, Verdicts};
 
@@ -52,7 +56,11 @@ pub fn check_all(history: &History) -> Verdicts {
         digests::check(events),
         connections,
         versions,
-        availability::check(history),
-        ok_means_ok::check(history),
+        liveness::served(history),
+        liveness::stable(history),
+        liveness::recovery(history),
+        status::is_true(history),
+        status::recovers(history),
+        status::survives_crash(history),
     ])
 }

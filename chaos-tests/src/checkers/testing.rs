@@ -1,7 +1,12 @@
 //! Hand-written histories.
 
+use std::ops::Range;
+
 use super::{Checker, Outcome, check_all};
-use crate::history::{Event, HARNESS, Kind, Op};
+use crate::history::{Event, FaultStart, HARNESS, Kind, Lasting, Op, Probe};
+
+/// A millisecond, in nanoseconds.
+pub(super) const MS: u64 = 1_000_000;
 
 /// A builder for histories.
 #[derive(Clone, Default)]
@@ -27,6 +32,53 @@ impl History {
     pub(super) fn facts(self, ops: impl IntoIterator<Item = (u64, Op)>) -> Self {
         ops.into_iter()
             .fold(self, |history, (t_ns, op)| history.fact(t_ns, op))
+    }
+
+    /// Adds a probe every 50 ms of `ms`.
+    pub(super) fn probes(
+        self,
+        name: &str,
+        ms: Range<u64>,
+        is_answered: impl Fn(u64) -> bool,
+    ) -> Self {
+        ms.step_by(50).fold(self, |history, at| {
+            let probe = Op::Probe(Probe {
+                probe: name.to_owned(),
+                latency_ns: 0,
+            });
+            let kind = if is_answered(at) {
+                Kind::Ok
+            } else {
+                Kind::Fail
+            };
+            history.event(at * MS, HARNESS, kind, probe)
+        })
+    }
+
+    /// Adds a fault of atm1 during `ms`.
+    pub(super) fn fault(self, id: u64, name: &str, ms: Range<u64>) -> Self {
+        self.span(id, name, ms, None)
+    }
+
+    /// Adds a lasting fault of atm1 with a bound of ten seconds.
+    pub(super) fn lasting(self, id: u64, name: &str, ms: Range<u64>, excused: &[&str]) -> Self {
+        let lasting = Lasting {
+            bound_ns: 10_000 * MS,
+            excused: excused.iter().map(|&probe| probe.to_owned()).collect(),
+        };
+        self.span(id, name, ms, Some(lasting))
+    }
+
+    fn span(self, id: u64, name: &str, ms: Range<u64>, lasting: Option<Lasting>) -> Self {
+        let start = FaultStart {
+            id,
+            fault: name.to_owned(),
+            target: "atm1".to_owned(),
+            lasting,
+            ..FaultStart::default()
+        };
+        self.fact(ms.start * MS, Op::FaultStart(Box::new(start)))
+            .fact(ms.end * MS, Op::FaultStop { id })
     }
 
     pub(super) fn build(&self) -> crate::history::History {

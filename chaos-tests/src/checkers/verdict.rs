@@ -27,10 +27,18 @@ pub enum Checker {
     Connections,
     /// Versions of the configuration are one linear history, and no acknowledged one is lost (P7).
     Versions,
-    /// The service recovers after the faults. Outages are measured per fault.
-    Availability,
+    /// While one fault lasts, every address that some ATM could serve is served in time (P11).
+    Served,
+    /// While one fault lasts, no address keeps moving or failing (P11).
+    Stable,
+    /// Every address is served again after the last fault.
+    Recovery,
+    /// The status is not OK while clients fail (P13).
+    StatusTrue,
+    /// The status is OK again soon after a lasting fault.
+    StatusRecovers,
     /// A cluster that reports OK survives the loss of any one ATM (P13).
-    OkMeansOk,
+    SurvivesCrash,
 }
 
 impl Checker {
@@ -44,8 +52,12 @@ impl Checker {
             Self::Digests => "digests",
             Self::Connections => "connections",
             Self::Versions => "versions",
-            Self::Availability => "availability",
-            Self::OkMeansOk => "ok-means-ok",
+            Self::Served => "served",
+            Self::Stable => "stable",
+            Self::Recovery => "recovery",
+            Self::StatusTrue => "status-true",
+            Self::StatusRecovers => "status-recovers",
+            Self::SurvivesCrash => "survives-crash",
         }
     }
 }

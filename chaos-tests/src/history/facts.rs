@@ -158,4 +158,30 @@ pub struct FaultStart {
     pub target: String,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub with: BTreeMap<String, String>,
+    /// Present if the fault stays until clients have been served or the bound has passed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lasting: Option<Lasting>,
+}
+
+/// The demands on a cluster while one fault stays.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lasting {
+    /// The longest total outage that the fault may cause in one series of probes.
+    pub bound_ns: u64,
+    /// The series that no ATM could serve during the fault.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub excused: Vec<String>,
+}
+
+impl Lasting {
+    /// Returns whether the series `probe` may fail for as long as the fault lasts.
+    pub fn excuses(&self, probe: &str) -> bool {
+        self.excused.iter().any(|excused| excused == probe)
+    }
+
+    /// Returns the time after the fault within which all must be well again. A returning ATM has to
+    /// start and to catch up, so this is twice the bound.
+    pub const fn recovery_ns(&self) -> u64 {
+        2 * self.bound_ns
+    }
 }

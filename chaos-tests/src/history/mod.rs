@@ -16,7 +16,8 @@ mod recorder;
 
 pub use event::{Event, HARNESS, Kind};
 pub use facts::{
-    ActivePeriod, FaultStart, Flow, Lease, Link, Listing, Observation, Ownership, Probe, SplitBrain,
+    ActivePeriod, FaultStart, Flow, Lasting, Lease, Link, Listing, Observation, Ownership, Probe,
+    SplitBrain,
 };
 pub use file::{EVENTS_MAX, History, HistoryError, LINE_BYTES_MAX};
 pub(crate) use observed::facts;

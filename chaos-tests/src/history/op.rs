@@ -1,6 +1,6 @@
 //! The operations and facts that a history can contain.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +54,12 @@ pub enum Op {
     ActivePeriod(Box<ActivePeriod>),
     /// Fact: a split brain; see [`split_brains`](crate::observer::split_brains).
     SplitBrain(Box<SplitBrain>),
+    /// Fact: the router of a routed lab has a new route to a VIP.
+    Route {
+        address: IpAddr,
+        /// The hosts that are its next hops. Empty means that there is no route.
+        hops: Vec<String>,
+    },
     /// Fact: the completeness of the capture.
     Observation(Observation),
     /// Fact: an interval in which an ATM held the lease, from its own trace.

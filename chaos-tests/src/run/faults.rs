@@ -158,6 +158,7 @@ fn note(report: &Report, recorder: &Recorder, under_way: &UnderWay) {
                 fault: name.to_owned(),
                 target,
                 with: BTreeMap::from([("as".to_owned(), report.fault.to_string())]),
+                lasting: None,
             };
             recorder.fact_at(report.t_ns, Op::FaultStart(Box::new(start)));
         }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::RunError;
 use super::picture;
-use crate::checkers::{Distribution, Verdicts, check_all, outages};
+use crate::checkers::{Distribution, Verdicts, answered_shares, check_all, outages_by_fault};
 use crate::history::History;
 
 /// The history in a report folder.
@@ -33,7 +33,7 @@ pub struct Judgement {
     pub missing: Vec<String>,
     /// Outages by kind of fault.
     pub outages: BTreeMap<String, Distribution>,
-    /// The share of the time in which probes were answered.
+    /// The share of each series of probes that was answered.
     pub available: BTreeMap<String, f64>,
     /// Number of events in the history.
     pub events: usize,
@@ -65,12 +65,11 @@ fn judge_and_draw(
     shown: (Option<Duration>, Option<Duration>),
 ) -> Result<Judgement, RunError> {
     let history = History::read(&folder.join(HISTORY_FILE))?;
-    let outages = outages(&history);
     let judgement = Judgement {
         verdicts: check_all(&history),
         missing,
-        outages: outages.by_fault,
-        available: outages.share,
+        outages: outages_by_fault(&history),
+        available: answered_shares(&history),
         events: history.events.len(),
     };
     let (begin, end) = history.span().unwrap_or_default();
@@ -121,7 +120,11 @@ impl fmt::Display for Judgement {
             )?;
         }
         for (probe, share) in &self.available {
-            writeln!(f, "{probe}: answered {:.2} % of the time", share * 100.0)?;
+            writeln!(
+                f,
+                "{probe}: {:.2} % of the probes were answered",
+                share * 100.0
+            )?;
         }
         for missing in &self.missing {
             writeln!(f, "MISSING: {missing}")?;

@@ -152,7 +152,13 @@ fn start(options: &Options, schedule: &Schedule, families: &[Family]) -> Result<
     };
     let cluster =
         Cluster::start_prepared_with_injectors(builder, &daemon, &env, &injectors, prepare)?;
-    for host in cluster.lab().hosts().iter().filter(|host| !host.is_atm()) {
+    retransmit_often(cluster.lab())?;
+    Ok(cluster)
+}
+
+/// Applies [`TCP`] to all hosts but the ATMs.
+pub(crate) fn retransmit_often(lab: &Lab) -> Result<(), LabError> {
+    for host in lab.hosts().iter().filter(|host| !host.is_atm()) {
         host.in_netns(|| {
             for (path, value) in TCP {
                 // Older kernels lack this setting, so connections may stall for longer there.
@@ -160,7 +166,7 @@ fn start(options: &Options, schedule: &Schedule, families: &[Family]) -> Result<
             }
         })?;
     }
-    Ok(cluster)
+    Ok(())
 }
 
 /// Requires the healed cluster to work again.
@@ -179,7 +185,7 @@ fn demand(cluster: &Cluster, live: &mut Live) {
 }
 
 /// Returns the first line with `words` in each daemon's log, as evidence that it did `what`.
-fn logged(cluster: &Cluster, words: &str, what: &str) -> Result<Vec<String>, RunError> {
+pub(crate) fn logged(cluster: &Cluster, words: &str, what: &str) -> Result<Vec<String>, RunError> {
     let mut found = Vec::new();
     for host in cluster.lab().hosts() {
         let log = host.log(ATMD);

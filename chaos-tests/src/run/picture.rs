@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::checkers::{fault_spans, silences};
+use crate::checkers::{fault_spans, outages};
 use crate::history::{History, Op};
 use crate::svg::{Anchor, Svg};
 
@@ -116,15 +116,16 @@ fn rows(history: &History) -> Vec<(String, Vec<Bar>)> {
             None => faults.push(vec![bar]),
         }
     }
-    let silences = silences(history)
-        .into_iter()
-        .map(|(probe, from_ns, to_ns)| Bar {
-            from_ns,
-            to_ns,
-            label: format!("no answer to {probe}"),
+    let mut probes: BTreeMap<String, Vec<Bar>> = BTreeMap::new();
+    for outage in outages(history) {
+        probes.entry(outage.probe.clone()).or_default().push(Bar {
+            from_ns: outage.from_ns,
+            to_ns: outage.to_ns,
+            label: format!("{} fails", outage.probe),
             colour: SILENCE,
             thin: false,
         });
+    }
     let mut atms: BTreeMap<&str, Vec<Bar>> = BTreeMap::new();
     for event in &history.events {
         let (atm, bar) = if let Op::Lease(lease) = &event.op {
@@ -152,7 +153,7 @@ fn rows(history: &History) -> Vec<(String, Vec<Bar>)> {
     }
     let faults = faults.into_iter().map(|row| ("faults".to_owned(), row));
     let atms = atms.into_iter().map(|(atm, row)| (atm.to_owned(), row));
-    let outages = [("outages".to_owned(), silences.collect())];
+    let outages = probes.into_values().map(|row| ("outages".to_owned(), row));
     faults.chain(outages).chain(atms).collect()
 }
 

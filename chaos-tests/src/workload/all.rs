@@ -15,13 +15,13 @@ use rand_pcg::Pcg64;
 use super::client::{Atm, Task, run_inside, runtime};
 use super::connections::Connections;
 use super::leases::Leases;
-use super::members::{self, Digest};
+use super::members::{self, Assessments, Digest};
 use super::pace::Pace;
-use super::probe::{ProbeResult, Probes};
+use super::probe::{PROBE_TIMEOUT, ProbeOptions, ProbeResult, Probes, Transport};
 use super::versions::{self, Shared};
 use super::wire::WireMonitor;
 use crate::cluster::Cluster;
-use crate::history::{Kind, Op, Probe, Recorder};
+use crate::history::Recorder;
 use crate::lab::{LINES_PORT, LabError, in_namespace};
 use crate::worker::{Worker, lock};
 
@@ -29,6 +29,9 @@ use crate::worker::{Worker, lock};
 const CALL_MAX: Duration = Duration::from_secs(4);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Interval between the ARP requests that make every active ATM reveal itself.
+const ARP_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Options for the workloads.
 #[derive(Clone, Debug)]
@@ -81,6 +84,7 @@ pub struct Workloads {
     /// The client addresses of the connections that are open after [`Self::settle`].
     open: BTreeSet<SocketAddr>,
     probes: Option<Probes>,
+    assessments: Option<Assessments>,
     outages: Arc<Mutex<Outages>>,
     /// `None` in a routed lab. All ATMs forward there, and most connections never get a record.
     wire: Option<WireMonitor>,
@@ -110,7 +114,9 @@ impl Workloads {
             })
             .collect();
         let is_routed = lab.record().central_router().is_some();
-        let wire = (!is_routed).then(|| WireMonitor::start(lab)).transpose()?;
+        let wire =
+            (!is_routed).then(|| WireMonitor::start(lab, &lab.virtual_addresses(), ARP_INTERVAL));
+        let wire = wire.transpose()?;
 
         let client = lab.host("client")?.namespace().to_owned();
         let vip = lab.vips().first().copied();
@@ -122,10 +128,16 @@ impl Workloads {
             let outages = Arc::clone(&outages);
             move |result: ProbeResult| {
                 lock(&outages).take(&result);
-                record(&recorder, process, &result);
+                result.record("connect", process, &recorder);
             }
         };
-        let probes = Probes::start(&client, service, options.probe_interval, on_result)?;
+        let probes = ProbeOptions {
+            address: service,
+            transport: Transport::Tcp,
+            interval: options.probe_interval,
+            timeout: PROBE_TIMEOUT,
+        };
+        let probes = Probes::start(&client, probes, on_result)?;
         let connections = Connections::start(&client, service, recorder.clone(), rng.next_u64())
             .map_err(LabError::io("start the connections"))?;
 
@@ -144,6 +156,7 @@ impl Workloads {
             connections,
             open: BTreeSet::new(),
             probes: Some(probes),
+            assessments: Some(Assessments::start(lab, recorder, |_, _, _| ())?),
             outages,
             wire,
             leases,
@@ -180,6 +193,7 @@ impl Workloads {
         self.shared.stop.store(true, Ordering::SeqCst);
         self.clients.clear();
         self.probes = None;
+        self.assessments = None;
         self.open = self.connections.settle();
     }
 
@@ -321,21 +335,7 @@ fn tasks(shared: &Shared, host: &str, socket: &Path, paces: [Pace; 3]) -> Vec<Ta
         .into_iter()
         .filter_map(|pace| Some(versions::client(shared.clone(), atm()?, pace)));
     let digests = atm().map(|atm| members::digests(shared.clone(), host.to_owned(), atm));
-    let assessments = atm().map(|atm| members::assessments(shared.clone(), host.to_owned(), atm));
-    clients.chain(digests).chain(assessments).collect()
-}
-
-fn record(recorder: &Recorder, process: u64, result: &ProbeResult) {
-    let probe = Probe {
-        probe: "connect".to_owned(),
-        latency_ns: result.ended_ns.saturating_sub(result.begun_ns),
-    };
-    let kind = if result.answered {
-        Kind::Ok
-    } else {
-        Kind::Fail
-    };
-    recorder.record(result.ended_ns, process, kind, Op::Probe(probe));
+    clients.chain(digests).collect()
 }
 
 /// A live count of outages for the progress line. The checker computes its own.

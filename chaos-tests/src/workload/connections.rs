@@ -16,7 +16,7 @@ use rand_pcg::Pcg64;
 
 use crate::history::{Flow, Link, Op, Recorder};
 use crate::lab::enter;
-use crate::lines::{Client, ConnectionReport, Options};
+use crate::lines::{Client, ConnectionReport, Options, Report};
 use crate::worker::lock;
 
 /// Connect timeout. A SYN lost in a failover is retransmitted after 1, 3, 7 and 15 s.
@@ -76,15 +76,10 @@ impl Connections {
         seed: u64,
     ) -> io::Result<Self> {
         let (commands, taken) = channel();
-        let counts = Arc::new(Counts::default());
+        let maker = Maker::new(namespace, service, recorder);
+        let counts = Arc::clone(&maker.counts);
         let keeper = Keeper {
-            maker: Maker {
-                namespace: namespace.to_owned(),
-                service,
-                recorder,
-                groups: 0,
-                counts: Arc::clone(&counts),
-            },
+            maker,
             rng: Pcg64::seed_from_u64(seed),
             live: Vec::new(),
             ending: Vec::new(),
@@ -138,7 +133,7 @@ struct Keeper {
 
 impl Keeper {
     fn run(mut self, commands: &Receiver<Command>) {
-        let lasting = self.maker.open(LASTING, LINES_INTERVAL);
+        let lasting = self.maker.open(Options::new(LASTING, LINES_INTERVAL)).ok();
         let mut due = Instant::now();
         let mut opens = true;
         loop {
@@ -173,14 +168,14 @@ impl Keeper {
         }
         self.end_all();
         if let Some(group) = lasting {
-            group.end();
+            group.end(FINISH_MAX);
         }
     }
 
     fn begin(&mut self, count: usize, interval: Duration) {
         let life = self.rng.random_range(LIFE_MS);
         let until = Instant::now() + Duration::from_millis(life);
-        if let Some(group) = self.maker.open(count, interval) {
+        if let Ok(group) = self.maker.open(Options::new(count, interval)) {
             self.live.push((until, group));
         }
     }
@@ -207,7 +202,7 @@ impl Keeper {
     fn end(&mut self, group: Group) {
         let ending = thread::Builder::new().name("connections-end".to_owned());
         // If the spawn fails, the history lacks these closes and the checker reports it.
-        if let Ok(thread) = ending.spawn(move || group.end()) {
+        if let Ok(thread) = ending.spawn(move || drop(group.end(FINISH_MAX))) {
             self.ending.push(thread);
         }
     }
@@ -216,7 +211,7 @@ impl Keeper {
     fn rest(&mut self) {
         for (_, group) in &self.live {
             // Every connect succeeds or times out within this limit.
-            let _ = group.client.wait_open(OPEN_MAX);
+            group.wait_open();
         }
         for thread in self.ending.drain(..) {
             let _ = thread.join();
@@ -231,7 +226,8 @@ impl Keeper {
     }
 }
 
-struct Maker {
+/// Opens groups of connections to one service, and records their history.
+pub(crate) struct Maker {
     namespace: String,
     service: SocketAddr,
     recorder: Recorder,
@@ -240,11 +236,23 @@ struct Maker {
 }
 
 impl Maker {
-    fn open(&mut self, count: usize, interval: Duration) -> Option<Group> {
+    pub(crate) fn new(namespace: &str, service: SocketAddr, recorder: Recorder) -> Self {
+        Self {
+            namespace: namespace.to_owned(),
+            service,
+            recorder,
+            groups: 0,
+            counts: Arc::default(),
+        }
+    }
+
+    /// Begins to open a group of connections. The prefix of `options` is replaced.
+    pub(crate) fn open(&mut self, options: Options) -> io::Result<Group> {
         self.groups += 1;
+        let is_idle = options.interval == IDLE_INTERVAL;
         let options = Options {
             prefix: format!("g{}.", self.groups),
-            ..Options::new(count, interval)
+            ..options
         };
         let opened: Arc<Mutex<Vec<Opened>>> = Arc::default();
         let over = Arc::new(AtomicBool::new(false));
@@ -257,10 +265,10 @@ impl Maker {
             counts: Arc::clone(&self.counts),
             next: Cell::new(0),
         };
-        let client = Client::open(options, move || opener.open()).ok()?;
-        Some(Group {
+        let client = Client::open(options, move || opener.open())?;
+        Ok(Group {
             client,
-            is_idle: interval == IDLE_INTERVAL,
+            is_idle,
             opened,
             over,
             recorder: self.recorder.clone(),
@@ -331,7 +339,7 @@ impl Opener {
 }
 
 /// Connections that were opened together and end together.
-struct Group {
+pub(crate) struct Group {
     client: Client,
     is_idle: bool,
     opened: Arc<Mutex<Vec<Opened>>>,
@@ -341,11 +349,16 @@ struct Group {
 }
 
 impl Group {
-    /// Closes the connections gracefully and records their final state.
-    fn end(self) {
+    /// Waits until every connection is open or has failed. Returns whether all are open.
+    pub(crate) fn wait_open(&self) -> bool {
+        self.client.wait_open(OPEN_MAX)
+    }
+
+    /// Closes the connections gracefully within `limit`, and records and returns their final state.
+    pub(crate) fn end(self, limit: Duration) -> Report {
         self.over.store(true, Ordering::SeqCst);
         // Every connect succeeds or times out within this limit.
-        let _ = self.client.wait_open(OPEN_MAX);
+        self.wait_open();
         let opened = lock(&self.opened).clone();
         for one in &opened {
             let op = Op::ConnectionClose {
@@ -353,7 +366,7 @@ impl Group {
             };
             self.recorder.invoke(one.process, op);
         }
-        let report = self.client.finish(FINISH_MAX);
+        let report = self.client.finish(limit);
         for one in &opened {
             let reported = report.per_connection.iter().find(|reported| {
                 reported
@@ -371,6 +384,7 @@ impl Group {
             };
             self.recorder.ok(one.process, op);
         }
+        report
     }
 }
 

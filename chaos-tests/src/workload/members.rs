@@ -1,19 +1,25 @@
 //! Reads each ATM's digest, its connection table, and its assessment of the cluster.
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use proto::admin::v1::assessment::Level;
 
-use super::client::{Atm, NoAnswer, Task};
+use super::client::{Atm, NoAnswer, Task, runtime};
 use super::versions::Shared;
-use crate::history::{Link, Listing, Op};
+use crate::history::{Link, Listing, Op, Recorder};
+use crate::lab::{Host, Lab, LabError};
+use crate::worker::Worker;
 
 /// Interval between digests of one ATM. Each costs as much CPU as encoding the state.
 const DIGEST_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Interval between two requests for the status at one ATM.
 const ASSESSMENT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time that an ATM has for its status: as much as a monitoring system would give it.
+const ASSESSMENT_MAX: Duration = Duration::from_secs(3);
 
 /// The digest of one state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,19 +41,45 @@ pub(crate) fn digests(shared: Shared, host: String, atm: Atm) -> Task {
     })
 }
 
-/// Asks an ATM for the assessment of the cluster until it is stopped. No response counts as not OK.
-pub(crate) fn assessments(shared: Shared, host: String, atm: Atm) -> Task {
-    Box::pin(async move {
-        while !shared.stopped() {
-            tokio::time::sleep(ASSESSMENT_INTERVAL).await;
-            let (ok, summary) = match atm.assessment().await {
-                Ok(found) => (found.level() == Level::Ok, found.summary),
-                Err(error) => (false, error.why().to_owned()),
+/// Asks every ATM for the assessment of the cluster until it is dropped.
+pub(crate) struct Assessments {
+    _workers: Vec<Worker>,
+}
+
+impl Assessments {
+    /// Records each assessment, and passes its host, whether it is OK and its summary to
+    /// `on_result`. No response counts as not OK.
+    pub(crate) fn start(
+        lab: &Lab,
+        recorder: &Recorder,
+        on_result: impl Fn(&str, bool, &str) + Clone + Send + 'static,
+    ) -> Result<Self, LabError> {
+        let start = |host: Host<'_>| {
+            let (name, socket) = (host.name().to_owned(), host.admin_socket());
+            let (recorder, on_result) = (recorder.clone(), on_result.clone());
+            let runtime = runtime().map_err(LabError::io("start a runtime"))?;
+            let client = runtime.block_on(async { Atm::new(&socket, ASSESSMENT_MAX) });
+            let client = client.map_err(std::io::Error::other);
+            let client = client.map_err(LabError::io("use the admin socket"))?;
+            let ask = move |stop: &AtomicBool| {
+                while !stop.load(Ordering::Relaxed) {
+                    let (ok, summary) = match runtime.block_on(client.assessment()) {
+                        Ok(found) => (found.level() == Level::Ok, found.summary),
+                        Err(error) => (false, error.why().to_owned()),
+                    };
+                    on_result(&name, ok, &summary);
+                    let atm = name.clone();
+                    recorder.fact(Op::Assessment { atm, ok, summary });
+                    runtime.block_on(async { tokio::time::sleep(ASSESSMENT_INTERVAL).await });
+                }
             };
-            let atm = host.clone();
-            shared.recorder.fact(Op::Assessment { atm, ok, summary });
-        }
-    })
+            Worker::start_inside(host.namespace(), "assessments", ask)
+        };
+        let atms = lab.hosts().into_iter().filter(Host::is_atm);
+        Ok(Self {
+            _workers: atms.map(start).collect::<Result<_, _>>()?,
+        })
+    }
 }
 
 impl Digest {

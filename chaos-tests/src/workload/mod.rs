@@ -8,7 +8,8 @@
 //! - Wire captures the ATMs' frames, to detect split brain.
 //! - Leases reads each ATM's log, to test that leases never overlap and epochs increase.
 //! - Members reads the digest of each ATM's state, to test that equal indexes mean equal states.
-//!   It also records whether the cluster reports OK.
+//! - Assessments records whether each ATM reports OK.
+//! - Routes records the next hops of a router with BGP.
 //! - Probes connect every few milliseconds, to measure availability.
 //!
 //! No call is retried silently, every call has a deadline, and an unknown outcome is recorded as
@@ -21,9 +22,14 @@ mod leases;
 mod members;
 mod pace;
 mod probe;
+mod routes;
 mod versions;
 mod wire;
 
 pub use all::{Options, Progress, Workloads};
+pub(crate) use connections::{Group, Maker};
 pub(crate) use leases::LOG_FILTER;
-pub use probe::{PROBE_TIMEOUT, ProbeResult, Probes};
+pub(crate) use members::Assessments;
+pub use probe::{PING_TIMEOUT, PROBE_TIMEOUT, ProbeOptions, ProbeResult, Probes, Transport};
+pub(crate) use routes::Routes;
+pub(crate) use wire::WireMonitor;

@@ -1,30 +1,58 @@
-//! Measures availability by connecting through the VIP every few milliseconds. Each probe times out
-//! quickly, so the end of an outage shows at once and not at the next SYN retransmission.
+//! Measures availability by sending a request to a service every few milliseconds, each from a new
+//! socket. A probe times out quickly, so the end of an outage shows at once and not at the next
+//! retransmission.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::fs;
+use std::io;
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::event::{Timespec, epoll};
 use rustix::io::Errno;
-use rustix::net::{AddressFamily, SocketFlags, SocketType, connect, socket_with};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, connect, ipproto, socket_with};
+use rustix::net::{RecvFlags, SendFlags, recv, send};
 
 use crate::clock::monotonic_ns;
-use crate::lab::LabError;
+use crate::history::{Kind, Op, Probe as Sample, Recorder};
+use crate::lab::{LabError, in_namespace};
 use crate::worker::Worker;
 
 /// Probe timeout: longer than a healthy cluster holds a SYN, and shorter than the first
 /// retransmission.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The timeout of a ping, which waits for no record in the log.
+pub const PING_TIMEOUT: Duration = Duration::from_millis(100);
+
 /// A greeting that asks for no lines within the life of a probe.
 const HELLO: &[u8] = b"HELLO probe 60000\n";
 
 /// Prefix of the server's response.
 const WELCOME: &[u8] = b"WELCOME ";
+
+/// The protocol of a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transport {
+    /// Connects to a [`lines`](crate::lines) server, and waits for its welcome.
+    Tcp,
+    /// Sends a datagram, and accepts any reply.
+    Udp,
+    /// Sends an ICMP echo request. The port is ignored.
+    Ping,
+}
+
+/// The target and the pace of a series of probes.
+#[derive(Clone, Copy, Debug)]
+pub struct ProbeOptions {
+    pub address: SocketAddr,
+    pub transport: Transport,
+    pub interval: Duration,
+    /// A probe without an answer has failed after this time.
+    pub timeout: Duration,
+}
 
 /// The result of a finished probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,8 +62,19 @@ pub struct ProbeResult {
     pub begun_ns: u64,
     /// CLOCK_MONOTONIC at the response or the timeout.
     pub ended_ns: u64,
-    /// Whether the server's welcome came.
     pub answered: bool,
+}
+
+impl ProbeResult {
+    /// Records the probe as one of the series `name`.
+    pub(crate) fn record(&self, name: &str, process: u64, recorder: &Recorder) {
+        let sample = Sample {
+            probe: name.to_owned(),
+            latency_ns: self.ended_ns.saturating_sub(self.begun_ns),
+        };
+        let kind = if self.answered { Kind::Ok } else { Kind::Fail };
+        recorder.record(self.ended_ns, process, kind, Op::Probe(sample));
+    }
 }
 
 /// A running series of probes. It ends when it is dropped.
@@ -44,17 +83,19 @@ pub struct Probes {
 }
 
 impl Probes {
-    /// Probes `address` from `namespace` every `interval`, and passes each result to `on_result`.
+    /// Sends probes from `namespace`, and passes each result to `on_result`.
     pub fn start(
         namespace: &str,
-        address: SocketAddr,
-        interval: Duration,
+        options: ProbeOptions,
         on_result: impl FnMut(ProbeResult) + Send + 'static,
     ) -> Result<Self, LabError> {
+        if options.transport == Transport::Ping {
+            let allow = || fs::write("/proc/sys/net/ipv4/ping_group_range", "0 0");
+            in_namespace(namespace, allow)?.map_err(LabError::io("allow ping sockets"))?;
+        }
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC);
         let series = Series {
-            address,
-            interval,
+            options,
             epoll: epoll.map_err(|error| LabError::io("start the probes")(error.into()))?,
             under_way: BTreeMap::new(),
             on_result,
@@ -65,16 +106,15 @@ impl Probes {
 }
 
 struct Series<H> {
-    address: SocketAddr,
-    interval: Duration,
+    options: ProbeOptions,
     epoll: OwnedFd,
-    /// By number, hence by age. At most [`PROBE_TIMEOUT`] / interval.
+    /// By number, hence by age. At most timeout / interval.
     under_way: BTreeMap<u64, Probe>,
     on_result: H,
 }
 
 struct Probe {
-    stream: TcpStream,
+    socket: OwnedFd,
     begun: Instant,
     begun_ns: u64,
     greeted: bool,
@@ -93,7 +133,7 @@ impl<H: FnMut(ProbeResult)> Series<H> {
                 self.begin(number);
                 number += 1;
                 // Skip missed probes. Catching up would only measure this process's load.
-                due = (due + self.interval).max(now);
+                due = (due + self.options.interval).max(now);
             }
             let wait = due.saturating_duration_since(Instant::now());
             let timeout = Timespec::try_from(wait).ok();
@@ -110,19 +150,19 @@ impl<H: FnMut(ProbeResult)> Series<H> {
 
     fn begin(&mut self, number: u64) {
         let begun_ns = monotonic_ns();
-        match open(self.address) {
-            Ok(stream) => {
+        match open(&self.options) {
+            Ok(socket) => {
                 let key = epoll::EventData::new_u64(number);
                 let wanted = epoll::EventFlags::OUT | epoll::EventFlags::IN;
                 let probe = Probe {
-                    stream,
+                    socket,
                     begun: Instant::now(),
                     begun_ns,
                     greeted: false,
                     welcomed: 0,
                 };
                 // If this fails, the probe times out.
-                let _ = epoll::add(&self.epoll, &probe.stream, key, wanted);
+                let _ = epoll::add(&self.epoll, &probe.socket, key, wanted);
                 self.under_way.insert(number, probe);
             }
             // No route or no free port is also an outage.
@@ -139,9 +179,10 @@ impl<H: FnMut(ProbeResult)> Series<H> {
         let Some(probe) = self.under_way.get_mut(&number) else {
             return;
         };
-        let answered = match probe.advance(&self.epoll, number) {
+        let answered = match probe.advance(&self.epoll, number, &self.options) {
             Ok(false) => return,
             Ok(true) => true,
+            Err(error) if is_momentary(&error) => return,
             Err(_) => false,
         };
         self.end(number, answered);
@@ -149,7 +190,7 @@ impl<H: FnMut(ProbeResult)> Series<H> {
 
     fn give_up(&mut self) {
         while let Some((number, probe)) = self.under_way.first_key_value()
-            && probe.begun.elapsed() >= PROBE_TIMEOUT
+            && probe.begun.elapsed() >= self.options.timeout
         {
             let number = *number;
             self.end(number, false);
@@ -169,28 +210,28 @@ impl<H: FnMut(ProbeResult)> Series<H> {
 }
 
 impl Probe {
-    /// Makes progress without blocking. Returns whether the server's welcome has arrived.
-    fn advance(&mut self, epoll: &OwnedFd, number: u64) -> io::Result<bool> {
+    /// Makes progress without blocking. Returns whether the answer has arrived.
+    fn advance(
+        &mut self,
+        epoll: &OwnedFd,
+        number: u64,
+        options: &ProbeOptions,
+    ) -> io::Result<bool> {
         if !self.greeted {
-            if let Some(error) = self.stream.take_error()? {
-                return Err(error);
-            }
-            match self.stream.write(HELLO) {
-                // The first write on a connection always fits.
-                Ok(_) => self.greeted = true,
-                Err(error) if is_momentary(&error) => return Ok(false),
-                Err(error) => return Err(error),
-            }
+            // The first write on a socket always fits. It fails if the connection was refused.
+            send(&self.socket, request(options), SendFlags::NOSIGNAL)?;
+            self.greeted = true;
             let key = epoll::EventData::new_u64(number);
-            epoll::modify(epoll, &self.stream, key, epoll::EventFlags::IN)?;
+            epoll::modify(epoll, &self.socket, key, epoll::EventFlags::IN)?;
         }
         let mut buffer = [0; 64];
-        let length = match self.stream.read(&mut buffer) {
-            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(length) => length,
-            Err(error) if is_momentary(&error) => return Ok(false),
-            Err(error) => return Err(error),
-        };
+        let (length, _) = recv(&self.socket, &mut buffer, RecvFlags::empty())?;
+        if options.transport != Transport::Tcp {
+            return Ok(true);
+        }
+        if length == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
         for byte in buffer.iter().take(length) {
             match WELCOME.get(self.welcomed) {
                 Some(expected) if expected == byte => self.welcomed += 1,
@@ -202,11 +243,29 @@ impl Probe {
     }
 }
 
-fn open(address: SocketAddr) -> io::Result<TcpStream> {
+const fn request(options: &ProbeOptions) -> &'static [u8] {
+    // The kernel fills in the identifier and the checksum of an echo request (RFC 792, RFC 4443).
+    match (options.transport, options.address) {
+        (Transport::Tcp | Transport::Udp, _) => HELLO,
+        (Transport::Ping, SocketAddr::V4(_)) => &[8, 0, 0, 0, 0, 0, 0, 0],
+        (Transport::Ping, SocketAddr::V6(_)) => &[128, 0, 0, 0, 0, 0, 0, 0],
+    }
+}
+
+fn open(options: &ProbeOptions) -> io::Result<OwnedFd> {
+    let (family, icmp) = match options.address {
+        SocketAddr::V4(_) => (AddressFamily::INET, ipproto::ICMP),
+        SocketAddr::V6(_) => (AddressFamily::INET6, ipproto::ICMPV6),
+    };
+    let (kind, protocol) = match options.transport {
+        Transport::Tcp => (SocketType::STREAM, None),
+        Transport::Udp => (SocketType::DGRAM, None),
+        Transport::Ping => (SocketType::DGRAM, Some(icmp)),
+    };
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-    let socket = socket_with(AddressFamily::INET, SocketType::STREAM, flags, None)?;
-    match connect(&socket, &address) {
-        Ok(()) | Err(Errno::INPROGRESS) => Ok(TcpStream::from(socket)),
+    let socket = socket_with(family, kind, flags, protocol)?;
+    match connect(&socket, &options.address) {
+        Ok(()) | Err(Errno::INPROGRESS) => Ok(socket),
         Err(error) => Err(error.into()),
     }
 }

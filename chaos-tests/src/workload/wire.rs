@@ -1,22 +1,23 @@
 //! Captures the ATMs' frames for the whole run, while a prober makes every active ATM reply.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::clock::{monotonic_ns, realtime_ns};
 use crate::history::{Observation, Op, Recorder, facts};
-use crate::lab::{Lab, LabError};
-use crate::observer::{Detector, Event, Mac, Observer, Prober};
-
-/// Interval between ARP probes.
-const PROBE_INTERVAL: Duration = Duration::from_millis(10);
+use crate::lab::{Lab, LabError, twin_of};
+use crate::observer::{Detector, Event, Kind, Mac, Observer, Prober};
 
 /// Largest reordering between frames from different CPUs.
 const DISORDER_NS: u64 = 50_000_000;
 
 pub(crate) struct WireMonitor {
     observer: Observer,
-    _prober: Prober,
+    _probers: Vec<Prober>,
+    /// The addresses that several ATMs may send for.
+    ignored: Vec<IpAddr>,
+    is_routed: bool,
     buffer: ReorderBuffer,
     names: BTreeMap<Mac, String>,
 }
@@ -30,14 +31,25 @@ struct ReorderBuffer {
 }
 
 impl WireMonitor {
-    pub(crate) fn start(lab: &Lab) -> Result<Self, LabError> {
+    /// Watches `addresses`, which must have one owner each. On an Ethernet, it asks for each of them
+    /// every `interval`.
+    pub(crate) fn start(
+        lab: &Lab,
+        addresses: &[IpAddr],
+        interval: Duration,
+    ) -> Result<Self, LabError> {
         let observer = Observer::start(lab)?;
-        let vip = lab.vips().first().copied();
-        let vip = vip.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED);
+        let is_routed = lab.record().central_router().is_some();
+        let asked = addresses.iter().filter(|_| !is_routed);
+        let probers = asked.map(|address| Prober::start(lab, *address, interval));
+        let mut ignored = lab.virtual_addresses();
+        ignored.retain(|address| !addresses.contains(address));
         let atms = lab.hosts().into_iter().filter(|host| host.is_atm());
         Ok(Self {
             observer,
-            _prober: Prober::start(lab, vip, PROBE_INTERVAL)?,
+            _probers: probers.collect::<Result<_, _>>()?,
+            ignored,
+            is_routed,
             buffer: ReorderBuffer::default(),
             names: atms
                 .map(|host| (host.mac(), host.name().to_owned()))
@@ -47,13 +59,14 @@ impl WireMonitor {
 
     /// Processes the captured frames, which keeps memory bounded. Call this about once a second.
     pub(crate) fn follow(&mut self) {
-        self.buffer.take(self.observer.take(), DISORDER_NS);
+        let events = select(self.observer.take(), &self.ignored, self.is_routed);
+        self.buffer.take(events, DISORDER_NS);
     }
 
     /// Stops the capture and records its results.
     pub(crate) fn finish(self, recorder: &Recorder) {
         let (mut buffer, rest) = (self.buffer, self.observer.stop());
-        buffer.take(rest.events, 0);
+        buffer.take(select(rest.events, &self.ignored, self.is_routed), 0);
         recorder.fact(Op::Observation(Observation {
             frames: buffer.frames,
             overflow: rest.overflow,
@@ -65,6 +78,24 @@ impl WireMonitor {
             recorder.fact_at(t_ns, fact);
         }
     }
+}
+
+/// Removes the events of `ignored` addresses. An address that is routed has no announcement on the
+/// wire, so each of its packets counts as one, and two owners show as two that take turns.
+fn select(mut events: Vec<Event>, ignored: &[IpAddr], is_routed: bool) -> Vec<Event> {
+    let is_ignored = |event: &Event| {
+        ignored.iter().any(|address| match *address {
+            IpAddr::V4(address) => address == event.vip,
+            IpAddr::V6(address) => twin_of(address) == Some(event.vip),
+        })
+    };
+    events.retain(|event| !is_ignored(event));
+    for event in &mut events {
+        if is_routed && event.kind != Kind::Relayed {
+            event.kind = Kind::GratuitousArp;
+        }
+    }
+    events
 }
 
 impl ReorderBuffer {
@@ -87,7 +118,6 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
-    use crate::observer::Kind;
 
     #[test]
     fn frames_that_come_late_are_judged_in_the_order_of_their_times() {

@@ -29,9 +29,16 @@ fn survives(seed: u64, faults: &str) {
         let kept = report.keep();
         panic!("{schedule}\n{judgement}\nreport: {}", kept.display());
     }
-    // Ten seconds are too short for a kill after a calm.
+    // These need a lasting fault, or a kill after a calm, for which ten seconds are too short.
+    let without_evidence = [
+        Checker::Served,
+        Checker::Stable,
+        Checker::StatusTrue,
+        Checker::StatusRecovers,
+        Checker::SurvivesCrash,
+    ];
     let verdicts = judgement.verdicts.0.iter();
-    for verdict in verdicts.filter(|verdict| verdict.checker != Checker::OkMeansOk) {
+    for verdict in verdicts.filter(|verdict| !without_evidence.contains(&verdict.checker)) {
         // A failover depends on the seed, but some ATM is always active, so every checker has
         // evidence.
         assert_eq!(verdict.outcome, Outcome::Holds, "{verdict}");
