@@ -32,9 +32,9 @@ CRATES = --workspace --exclude bench
 SEED ?= 1
 SEEDS ?= 100
 
-.PHONY: acceptance bench bench-ecmp bench-engine bench-failover bpf bpf-check buf bugs bugs-e2e build chaos \
+.PHONY: acceptance bench bench-ecmp bench-engine bench-failover bird bpf bpf-check buf bugs bugs-e2e build chaos \
   check clang contracts databases deb deb-tools demo deny dns fresh ftp gate instructions \
-  ipvs-fixtures lint mail-packages peers planted proxy release-api routing rpm rpm-tools sim test \
+  ipvs-fixtures keepalived lint mail-packages matrix peers planted proxy release-api routing rpm rpm-tools sim test \
   test-ansible test-capture test-clients test-console test-full test-guest test-import test-monitoring \
   test-notify test-offload-off test-package test-pnet test-setup test-slow tools \
   kubernetes-image lint-kubernetes test-kubernetes \
@@ -87,7 +87,7 @@ check: linters python
 
 # All tests but the slow ones. ONLY=p01 runs those with "p01" in their name. RENEW=yes records the
 # times by which later runs are scheduled.
-test: tools dns ftp mail-packages python build
+test: tools bird dns ftp mail-packages python build
 	$(call run_tests,--tests,$(ONLY))
 	$(if $(RENEW),$(if $(ONLY),$(error RENEW needs all tests),cp $(RESULTS)/times .ci/test-times))
 
@@ -129,11 +129,11 @@ test-capture: rust
 	dataplane/core/judge-capture $(CAPTURES)/dataplane-core.pcapng
 
 # The promises and the forwarding scenarios again, with every packet in user space.
-test-offload-off: tools dns ftp python build
+test-offload-off: tools bird dns ftp python build
 	export ATM_OFFLOAD=off; $(call run_tests,--test e2e,promises:: forwarding::)
 
 # The promises and the forwarding scenarios again, on the pnet port.
-test-pnet: tools dns ftp python build
+test-pnet: tools bird dns ftp python build
 	export ATM_PORT=pnet; $(call run_tests,--test e2e,promises:: forwarding::)
 
 # Runs the daemon on a simulated network, disk and clock, for SEEDS seeds from SEED on.
@@ -329,9 +329,16 @@ test-guest: tools mail-packages build
 	  --include-ignored $(GUEST_TESTS) <$(RESULTS)/programs.json' $(RESULTS)
 
 # Injects random faults for ten minutes, then checks the history. TIME=8h SEED=4711 runs others.
-# ROUTED=1 lets all ATMs forward behind a router with ECMP.
-chaos: tools $(if $(ROUTED),routing) build
-	$(CHAOS) run --time $(or $(TIME),10m) $(if $(SEED),--seed $(SEED)) $(if $(ROUTED),--routed)
+# ROUTED=1 lets all ATMs forward behind a router with ECMP. CONF=FILE tests that configuration, with
+# one lasting fault at a time.
+chaos: tools bird build
+	$(CHAOS) run --time $(or $(TIME),10m) $(if $(SEED),--seed $(SEED)) $(if $(ROUTED),--routed) \
+	  $(if $(CONF),--conf $(CONF))
+
+# Lets each fault stay in each cluster shape, beside keepalived, and judges what clients get. An
+# interrupted run continues. MATRIX='--shape pair --fault lossy' runs less: see docs/FAILOVER.md.
+matrix: tools bird keepalived build
+	$(CHAOS) matrix --dir $(or $(CARGO_TARGET_DIR),target)/matrix $(MATRIX)
 
 # Mutation tests: each planted bug must make a unit test or the simulator fail. Needs no lab.
 # BUGS='--bug no-lease-wait' simulates only that one.
@@ -386,15 +393,20 @@ proxy:
 	$(call install,haproxy:haproxy ping:iputils-ping)
 
 # The routing daemons of `lab up --routed`.
-routing:
-	$(call install,bird:bird2 /usr/lib/frr/bgpd:frr)
+routing: bird
+	$(call install,/usr/lib/frr/bgpd:frr)
+
+bird:
+	$(call install,bird:bird2)
 
 # The mail daemons and clients of the demo and the tutorial.
 mail-packages:
 	$(call install,postfix:postfix /usr/lib/dovecot/imap:dovecot-imapd /usr/lib/dovecot/pop3:dovecot-pop3d swaks:swaks curl:curl \
 	  python3:python3 hostname:hostname)
 
-# The products that the failover benchmark compares with.
-peers:
-	$(call install,keepalived:keepalived ucarp:ucarp conntrackd:conntrackd conntrack:conntrack \
-	  haproxy:haproxy)
+# The products that the matrix and the failover benchmark compare with.
+keepalived:
+	$(call install,keepalived:keepalived conntrackd:conntrackd conntrack:conntrack)
+
+peers: keepalived
+	$(call install,ucarp:ucarp)

@@ -5,6 +5,10 @@
 mod bugs;
 #[path = "chaos/check.rs"]
 mod check;
+#[path = "chaos/lasting.rs"]
+mod lasting;
+#[path = "chaos/matrix.rs"]
+mod matrix;
 #[path = "chaos/output.rs"]
 mod output;
 #[path = "chaos/privileges.rs"]
@@ -28,15 +32,18 @@ struct Arguments {
 
 const EXIT_CODES: &str = "\
 Exit codes:
-   0  every promise was kept; for `bugs`: every bug was found
+   0  every promise was kept; for `bugs`: every bug was found; for `matrix`: ATM failed in
+      exactly the cells that are listed as known failures
    1  not so, or nothing could be judged
-   2  wrong usage
+   2  wrong usage, or a configuration that no lab can run
   69  this machine cannot build a lab";
 
 #[derive(Subcommand)]
 enum Command {
     /// Run real daemons in a lab, break them in every way, and judge what they did.
     Run(run::Args),
+    /// Let each fault stay in each cluster shape, beside keepalived, and judge what clients get.
+    Matrix(matrix::Args),
     /// Repeat the faults of an earlier run.
     Replay(replay::Args),
     /// Judge an earlier run again.
@@ -48,6 +55,7 @@ enum Command {
 fn main() -> ExitCode {
     match Arguments::parse().command {
         Command::Run(args) => run::main(&args),
+        Command::Matrix(args) => matrix::main(&args),
         Command::Replay(args) => replay::main(&args),
         Command::Check(args) => check::main(&args),
         Command::Bugs(args) => bugs::main(&args),

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use crate::cluster::ClusterError;
 use crate::history::{HistoryError, RecordError};
 use crate::lab::LabError;
+use crate::trial::ShapeError;
 
 /// An error that prevents a verdict.
 #[derive(Debug, thiserror::Error)]
@@ -18,6 +19,12 @@ pub enum RunError {
     History(#[from] HistoryError),
     #[error(transparent)]
     Recording(#[from] RecordError),
+    #[error(transparent)]
+    Shape(#[from] ShapeError),
+    #[error("the machine was too busy for the clients to judge: run fewer labs at a time")]
+    Overloaded,
+    #[error("interrupted")]
+    Interrupted,
     #[error("cannot {what} {}", path.display())]
     File {
         what: &'static str,
@@ -29,7 +36,7 @@ pub enum RunError {
 
 impl RunError {
     /// For `map_err`.
-    pub(super) fn file(
+    pub(crate) fn file(
         what: &'static str,
         path: impl Into<PathBuf>,
     ) -> impl FnOnce(io::Error) -> Self {

@@ -64,6 +64,15 @@ impl FromStr for Faults {
 }
 
 impl Faults {
+    /// Returns the families and faults as they were written. `mixed` has none.
+    pub fn names(&self) -> Vec<String> {
+        let name = |chosen: &Chosen| match chosen {
+            Chosen::Family(family) => format!("{family:?}").to_lowercase(),
+            Chosen::Named(name) => name.clone(),
+        };
+        self.0.iter().map(name).collect()
+    }
+
     /// Generates a schedule of these faults.
     pub fn schedule(
         &self,

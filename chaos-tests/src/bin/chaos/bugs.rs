@@ -6,12 +6,54 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use chaos_tests::checkers::Checker;
 use chaos_tests::lab::program;
+use chaos_tests::matrix::SHAPES;
 use chaos_tests::run::{self, Faults, Interrupt, Options};
+use chaos_tests::trial::{self, Deployment, On, Product, Row, Setup, Shape};
 use model::planted::Bug;
 
 /// Length of the fault phase of one run.
 const FAULT_TIME: Duration = Duration::from_secs(30);
+
+/// The bugs that a lasting fault exposes: the shape, the fault, its host, and the check that fails.
+const TRIALS: [(Bug, &str, &str, On, Checker); 5] = [
+    (
+        Bug::FaultKeepsRole,
+        "nat",
+        "silent-port-2",
+        On::Active,
+        Checker::Served,
+    ),
+    (
+        Bug::SwitchoverForPeerFault,
+        "tunnel",
+        "crash",
+        On::Backup,
+        Checker::Stable,
+    ),
+    (
+        Bug::StatusAlwaysOk,
+        "pair",
+        "crash",
+        On::Active,
+        Checker::StatusTrue,
+    ),
+    (
+        Bug::FaultNeverCleared,
+        "pair",
+        "hanging-script",
+        On::Backup,
+        Checker::StatusRecovers,
+    ),
+    (
+        Bug::UnreachableIgnored,
+        "tunnel",
+        "crash",
+        On::Backup,
+        Checker::SurvivesCrash,
+    ),
+];
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -43,6 +85,7 @@ fn test_bugs(args: &Args) -> Result<bool, Box<dyn Error>> {
     let mut bugs = args.bugs.clone();
     if bugs.is_empty() {
         bugs.extend(Bug::ALL.iter().filter(|bug| setting_for(**bug).is_some()));
+        bugs.extend(TRIALS.map(|trial| trial.0));
     }
     let mut all_detected = true;
     for bug in bugs {
@@ -67,17 +110,42 @@ fn first_violation(
     if !daemon.is_file() {
         return Err(format!("{} is missing; run `make planted`", daemon.display()).into());
     }
+    let environment = vec![("ATM_PLANTED".to_owned(), bug.name().to_owned())];
+    if let Some(&(_, shape, fault, on, checker)) = TRIALS.iter().find(|trial| trial.0 == bug) {
+        let (name, text) = SHAPES
+            .iter()
+            .find(|it| it.0 == shape)
+            .ok_or("no such shape")?;
+        // Without a tie-breaker, a crash in a pair is an outage that the status has to report.
+        let shape = Shape::read(
+            name,
+            &text.replace("\nAtmPool\n", "\nAtmPool\nTieBreaker none\n"),
+        )?;
+        let setup = Setup {
+            daemon: Some((daemon, environment)),
+            ..Setup::new(Product::Atm)
+        };
+        let (dir, options) = (
+            args.reports.join(bug.name()),
+            trial::Options::for_shape(&shape),
+        );
+        let row = Row::find(fault, on).ok_or("no such fault")?;
+        let deployment = Deployment::start(&shape, &setup, &dir)?;
+        let report = trial::run(&deployment, row, &options, &dir, interrupt)?;
+        let mut findings = report.failed.iter().zip(&report.findings);
+        let found = findings.find(|(check, _)| *check == checker.name());
+        return Ok(found.map(|(check, finding)| format!("{name} {row}: {check}: {finding}")));
+    }
     let (atms, faults) = setting_for(bug)
         .ok_or_else(|| format!("only the simulator can expose {bug}: run `sim bugs`"))?;
     let faults: Faults = faults.parse()?;
     for seed in 1..=args.seeds {
         let schedule = faults.schedule(seed, atms, false, FAULT_TIME)?;
-        let environment = vec![("ATM_PLANTED".to_owned(), bug.name().to_owned())];
         let options = Options {
             atms,
             routed: false,
             report: args.reports.join(format!("{bug}-{seed}")),
-            daemon: Some((daemon.clone(), environment)),
+            daemon: Some((daemon.clone(), environment.clone())),
         };
         let verdicts = run::run(&options, &schedule, interrupt)?.verdicts;
         if interrupt.is_wanted() {
@@ -95,7 +163,7 @@ fn first_violation(
 
 /// Returns the number of ATMs and the fault families that can expose `bug`. Other faults would only
 /// take time. Two ATMs have a tie-breaker and a floating address. Returns `None` for the bugs
-/// of node leases and shared addresses, whose races only the simulator hits.
+/// of node leases and shared addresses, whose races only the simulator hits, and for [`TRIALS`].
 const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
     Some(match bug {
         Bug::NodeLeaseNoWait

@@ -1,5 +1,6 @@
 //! Prints the result of a run.
 
+use std::error::Error;
 use std::process::ExitCode;
 
 use chaos_tests::lab::with_causes;
@@ -15,21 +16,30 @@ pub(crate) enum Output {
 /// Prints the result. Returns 0 if all checks passed, and 1 if one failed or the run could not be
 /// checked.
 pub(crate) fn end(outcome: Result<Judgement, RunError>, output: Output) -> ExitCode {
-    match outcome {
-        Ok(judgement) => {
-            match output {
-                Output::Table => print!("{judgement}"),
-                Output::Json => println!("{}", judgement.json()),
-            }
-            if judgement.passed() {
-                ExitCode::SUCCESS
-            } else {
-                ExitCode::FAILURE
-            }
+    let print = |judgement: Judgement| {
+        match output {
+            Output::Table => print!("{judgement}"),
+            Output::Json => println!("{}", judgement.json()),
         }
+        judgement.passed()
+    };
+    conclude(outcome.map(print).map_err(Box::from))
+}
+
+/// Returns 0 for `Ok(true)`, and otherwise 1. Prints an error.
+pub(crate) fn conclude(passed: Result<bool, Box<dyn Error>>) -> ExitCode {
+    match passed {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("error: {}", with_causes(&error));
+            eprintln!("error: {}", with_causes(&*error));
             ExitCode::FAILURE
         }
     }
+}
+
+/// Prints `error`, and returns the exit code for wrong usage.
+pub(crate) fn wrong_usage(error: &dyn Error) -> ExitCode {
+    eprintln!("error: {}", with_causes(error));
+    ExitCode::from(2)
 }

@@ -1,6 +1,6 @@
 //! `chaos run`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use chaos_tests::clock::realtime_ns;
 use chaos_tests::nemesis::Schedule;
 use chaos_tests::run::{Faults, Interrupt, Options, run};
 
+use super::lasting::{self, Series};
 use super::output::{self, Output};
 use super::privileges;
 
@@ -24,6 +25,10 @@ pub(crate) struct Args {
     /// resource, clock), separated by commas; or `mixed`
     #[arg(long, value_name = "FAULTS", default_value = "mixed")]
     faults: Faults,
+    /// Test this clusterserver.conf, with stand-ins for its servers. Faults then come one at a time,
+    /// and each stays while clients judge it; `chaos matrix --help` lists their names
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["atms", "routed"])]
+    conf: Option<PathBuf>,
     #[command(flatten)]
     setting: Setting,
 }
@@ -51,20 +56,42 @@ pub(crate) fn main(args: &Args) -> ExitCode {
     }
     let seed = args.seed.unwrap_or_else(realtime_ns);
     eprintln!("seed {seed}");
+    if let Some(file) = &args.conf {
+        return run_conf(args, file, seed);
+    }
     let atms = usize::from(args.setting.atms);
     match args
         .faults
         .schedule(seed, atms, args.setting.routed, args.time)
     {
         Ok(schedule) => args.setting.run(&schedule, "run"),
-        Err(error) => {
-            eprintln!("error: {error}");
-            ExitCode::from(2)
-        }
+        Err(error) => output::wrong_usage(&error),
     }
 }
 
+fn run_conf(args: &Args, file: &Path, seed: u64) -> ExitCode {
+    let shape = lasting::read_shape(file);
+    let chosen = shape.and_then(|shape| Ok((lasting::select_rows(&shape, &args.faults)?, shape)));
+    let (rows, shape) = match chosen {
+        Ok(chosen) => chosen,
+        Err(error) => return output::wrong_usage(&*error),
+    };
+    let series = Series {
+        shape: &shape,
+        rows,
+        seed,
+        time: args.time,
+        report: &args.setting.report("run", seed),
+    };
+    output::conclude(series.run(args.setting.output))
+}
+
 impl Setting {
+    fn report(&self, what: &str, seed: u64) -> PathBuf {
+        let usual = || PathBuf::from(format!("target/chaos/{what}-{seed}"));
+        self.report.clone().unwrap_or_else(usual)
+    }
+
     /// Runs `schedule` and checks the history. `what` is the prefix of the report's name.
     pub(crate) fn run(&self, schedule: &Schedule, what: &str) -> ExitCode {
         if self.routed && self.atms < 3 {
@@ -78,11 +105,10 @@ impl Setting {
                 return ExitCode::FAILURE;
             }
         };
-        let usual = || PathBuf::from(format!("target/chaos/{what}-{}", schedule.seed));
         let options = Options {
             atms: usize::from(self.atms),
             routed: self.routed,
-            report: self.report.clone().unwrap_or_else(usual),
+            report: self.report(what, schedule.seed),
             daemon: None,
         };
         eprintln!(
@@ -96,7 +122,7 @@ impl Setting {
 }
 
 /// Reads `30s`, `10m`, `8h`.
-fn time(text: &str) -> Result<Duration, String> {
+pub(crate) fn time(text: &str) -> Result<Duration, String> {
     /// One week.
     const SECONDS_MAX: u64 = 7 * 24 * 3600;
     let wrong = || format!("{text:?} is not a duration such as 30s, 10m or 8h");

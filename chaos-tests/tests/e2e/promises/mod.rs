@@ -22,6 +22,7 @@ mod p09_bad_input;
 mod p10_access;
 mod p11_clock_faults;
 mod p11_disk_faults;
+mod p11_every_shape;
 mod p11_everyday_faults;
 mod p12_health;
 mod p12_passive_checks;

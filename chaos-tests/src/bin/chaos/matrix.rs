@@ -1,0 +1,181 @@
+//! `chaos matrix`.
+
+use std::error::Error;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::thread;
+use std::time::Duration;
+
+use chaos_tests::lab::LabError;
+use chaos_tests::matrix::{self, Cell, Job, KNOWN_FAILURES, KnownFailures, Reuse, SHAPES, Totals};
+use chaos_tests::run::Interrupt;
+use chaos_tests::trial::{FAULTS, On, Product, Shape};
+use clap::builder::{PossibleValue, PossibleValuesParser};
+
+use super::output::{self, Output};
+use super::{lasting, privileges, run};
+
+/// The lines of FAILOVER.md between which the totals stand.
+const TOTALS: (&str, &str) = ("<!-- totals -->\n", "<!-- end of totals -->");
+
+/// Options of `chaos matrix`. Lists are separated by commas.
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Run only these shapes
+    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(SHAPES.map(|it| it.0)))]
+    shape: Vec<String>,
+    /// Run this clusterserver.conf in place of the shapes, with stand-ins for its servers
+    #[arg(long, value_name = "FILE", conflicts_with = "shape")]
+    conf: Option<PathBuf>,
+    /// Run only these faults
+    #[arg(long, value_delimiter = ',', value_parser = fault_names())]
+    fault: Vec<String>,
+    /// Run only the faults that hit these hosts
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    on: Vec<On>,
+    /// Run only these products
+    #[arg(long, value_delimiter = ',')]
+    product: Vec<Product>,
+    /// How long each fault stays at least [default: 20s, with default heartbeats]
+    #[arg(long, value_name = "TIME", value_parser = run::time)]
+    hold: Option<Duration>,
+    /// The number of labs at a time [default: three for each CPU]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=64))]
+    jobs: Option<u8>,
+    /// The saved cells that are not measured again
+    #[arg(long, value_name = "CELLS", default_value = "same")]
+    reuse: Reuse,
+    /// The directory of the saved cells, and of their logs and pictures
+    #[arg(long, value_name = "DIR", default_value = "target/matrix")]
+    dir: PathBuf,
+    /// Write matrix.svg into this directory, and the totals into its FAILOVER.md
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["shape", "conf", "fault", "on", "product"])]
+    write: Option<PathBuf>,
+    /// Output format
+    #[arg(long, value_enum, default_value_t = Output::Table)]
+    output: Output,
+}
+
+fn fault_names() -> PossibleValuesParser {
+    PossibleValuesParser::new(
+        FAULTS
+            .iter()
+            .map(|it| PossibleValue::new(it.name).help(it.about)),
+    )
+}
+
+pub(crate) fn main(args: &Args) -> ExitCode {
+    let shapes = match &args.conf {
+        Some(file) => lasting::read_shape(file).map(|shape| vec![shape]),
+        None => built_in_shapes(&args.shape),
+    };
+    let shapes = match shapes {
+        Ok(shapes) => shapes,
+        Err(error) => return output::wrong_usage(&*error),
+    };
+    let mut jobs = Job::all(&shapes);
+    jobs.retain(|job| {
+        let fault = job.row.kind.name.to_owned();
+        allows(&args.fault, &fault)
+            && allows(&args.on, &job.row.on)
+            && allows(&args.product, &job.product)
+    });
+    if jobs.is_empty() {
+        let why = "no cell has this shape, fault, host and product: leave out one of the options";
+        return output::wrong_usage(&*Box::<dyn Error>::from(why));
+    }
+    if let Err(code) = privileges::settle() {
+        return code;
+    }
+    output::conclude(measure(args, &jobs))
+}
+
+fn allows<T: PartialEq>(selection: &[T], item: &T) -> bool {
+    selection.is_empty() || selection.contains(item)
+}
+
+fn built_in_shapes(names: &[String]) -> Result<Vec<Shape>, Box<dyn Error>> {
+    let chosen = SHAPES.iter().filter(|it| allows(names, &it.0.to_owned()));
+    let shapes = chosen.map(|(name, text)| Shape::read(name, text));
+    Ok(shapes.collect::<Result<_, _>>()?)
+}
+
+/// Returns whether every cell was measured, and ATM failed exactly where it is known to.
+fn measure(args: &Args, jobs: &[Job<'_>]) -> Result<bool, Box<dyn Error>> {
+    if let Some(package) = jobs
+        .iter()
+        .find_map(|job| job.product.missing_package(job.shape))
+    {
+        return Err(LabError::MissingPackage(package).into());
+    }
+    let (list, text) = KNOWN_FAILURES;
+    let text = if args.conf.is_some() { "" } else { text };
+    let known = KnownFailures::parse(text).map_err(|why| format!("{list}: {why}"))?;
+    let cpus = thread::available_parallelism().map_or(1, usize::from);
+    let options = matrix::Options {
+        dir: args.dir.clone(),
+        jobs: args.jobs.map_or(3 * cpus, usize::from),
+        reuse: args.reuse,
+        hold: args.hold,
+    };
+    let outcome = matrix::run(jobs, &options, &Interrupt::listen()?)?;
+    let (cells, differences) = (&outcome.cells, known.differences(&outcome.cells));
+    write(&args.dir.join("matrix.svg"), &matrix::draw(cells))?;
+    match args.output {
+        Output::Table => print!(
+            "{}\n{}",
+            matrix::format_table(cells),
+            matrix::format_totals(cells)
+        ),
+        Output::Json => {
+            let [atm, atm_beside_keepalived, keepalived] = Totals::all(cells);
+            let json = serde_json::json!({
+                "cells": cells,
+                "totals": { "atm": atm, "atm_beside_keepalived": atm_beside_keepalived, "keepalived": keepalived },
+                "differences": differences,
+                "errors": outcome.errors,
+            });
+            println!("{json:#}");
+        }
+    }
+    if !differences.is_empty() && args.conf.is_none() {
+        eprintln!(
+            "\nerror: these results differ from {list}:\n{}",
+            differences.join("\n")
+        );
+    }
+    outcome
+        .errors
+        .iter()
+        .for_each(|error| eprintln!("error: {error}"));
+    if let Some(dir) = args.write.as_ref().filter(|_| outcome.errors.is_empty()) {
+        write_page(dir, cells)?;
+    }
+    Ok(differences.is_empty() && outcome.errors.is_empty())
+}
+
+fn write_page(dir: &Path, cells: &[Cell]) -> Result<(), String> {
+    let path = dir.join("FAILOVER.md");
+    let page = fs::read_to_string(&path).map_err(|why| format!("{}: {why}", path.display()))?;
+    let parts = page.split_once(TOTALS.0);
+    let parts = parts.and_then(|(head, rest)| Some((head, rest.split_once(TOTALS.1)?.1)));
+    let (head, tail) =
+        parts.ok_or_else(|| format!("{} lacks the lines {TOTALS:?}", path.display()))?;
+    write(
+        &path,
+        &[
+            head,
+            TOTALS.0,
+            &matrix::format_totals(cells),
+            TOTALS.1,
+            tail,
+        ]
+        .concat(),
+    )?;
+    write(&dir.join("matrix.svg"), &matrix::draw(cells))
+}
+
+fn write(path: &Path, text: &str) -> Result<(), String> {
+    fs::write(path, text).map_err(|why| format!("cannot write {}: {why}", path.display()))
+}

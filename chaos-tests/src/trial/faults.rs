@@ -1,0 +1,347 @@
+//! The faults that a trial can leave in place, and the shapes and hosts that each applies to.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::deployment::{Deployment, Product};
+use super::shape::Shape;
+use crate::cluster::ClusterError;
+use crate::injectors::StandIn;
+use crate::lab::{GATEWAY_NAME, ROGUE_NAME};
+use crate::nemesis::{DiskFault, Fault, GrayFault, HostFault, Target};
+
+/// The host that a fault hits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum On {
+    /// The active ATM.
+    Active,
+    /// The first backup that is no witness.
+    Backup,
+    /// All ATMs, or the network that they share.
+    All,
+}
+
+impl fmt::Display for On {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Active => "active",
+            Self::Backup => "backup",
+            Self::All => "all",
+        })
+    }
+}
+
+/// A fault under its name in the matrix.
+pub struct FaultKind {
+    pub name: &'static str,
+    /// A description in a few words.
+    pub about: &'static str,
+    make: fn(&Deployment) -> Fault,
+    on: &'static [On],
+    /// The host that [`On::All`] stands for, if it does not mean the ATMs.
+    host: Option<&'static str>,
+    fits: fn(&Shape) -> bool,
+    /// Whether it hits something that the peer products do not use.
+    is_atm_only: bool,
+    /// Whether no frame of its target reaches the clients.
+    pub(super) isolates: bool,
+    /// Whether it shows only when the host crashes.
+    pub(super) is_latent: bool,
+    /// Whether it shows only when the operator adds a VIP.
+    pub(super) needs_change: bool,
+}
+
+/// All faults, in the order of the matrix.
+pub static FAULTS: [FaultKind; 26] = [
+    kind("crash", "the host loses power", |_| Fault::CRASH).isolating(),
+    kind("kill", "the daemon gets SIGKILL, and stays dead", |_| {
+        Fault::KILL
+    }),
+    kind("stop", "the daemon gets SIGSTOP", |_| Fault::STOP),
+    kind("link-down", "all links lose their carrier", |_| {
+        Fault::LINK_DOWN
+    })
+    .isolating(),
+    kind(
+        "port-down",
+        "only the port towards the clients loses its carrier",
+        |deployment| {
+            Fault::Gray(GrayFault::PortDown {
+                interface: interface(deployment, 0),
+            })
+        },
+    )
+    .only_if(|shape| shape.networks() >= 2)
+    .isolating(),
+    kind(
+        "silent-port",
+        "the port towards the clients passes nothing",
+        silent_port::<0>,
+    )
+    .isolating(),
+    kind(
+        "silent-port-2",
+        "the port of the second network passes nothing",
+        silent_port::<1>,
+    )
+    .only_if(|shape| shape.networks() >= 2),
+    kind(
+        "silent-port-3",
+        "the port of the third network passes nothing",
+        silent_port::<2>,
+    )
+    .only_if(|shape| shape.networks() >= 3),
+    kind("lossy", "a third of the frames is lost", |_| {
+        Fault::Host(HostFault::Lossy)
+    }),
+    kind("send-only", "the host receives nothing", |_| {
+        Fault::Host(HostFault::Deaf)
+    }),
+    kind("receive-only", "the host's frames are lost", |_| {
+        Fault::Host(HostFault::Mute)
+    })
+    .isolating(),
+    kind("partition", "the other ATMs are unreachable", |_| {
+        Fault::CUT_PEERS
+    }),
+    kind(
+        "peer-port-closed",
+        "a firewall drops incoming calls and VRRP",
+        |_| Fault::Gray(GrayFault::PeerPortClosed),
+    ),
+    kind(
+        "stateful-firewall",
+        "a firewall lets only open calls through, and no VRRP",
+        |_| Fault::Gray(GrayFault::StatefulFirewall),
+    )
+    .on(&[On::Active, On::Backup, On::All]),
+    kind(
+        "tunnels-dropped",
+        "the network drops the host's tunnel packets",
+        |_| Fault::Gray(GrayFault::TunnelsDropped),
+    )
+    .only_if(Shape::has_tunnels)
+    .atm_only(),
+    kind("slow-disk", "each sync takes 1.5 s", |_| {
+        Fault::Disk(DiskFault::SlowSync {
+            ms: 1500,
+            jitter_ms: 0,
+        })
+    })
+    .atm_only(),
+    kind("full-disk", "no byte is free", |_| {
+        Fault::Disk(DiskFault::Full { left_kib: 0 })
+    })
+    .atm_only(),
+    kind("read-only-disk", "every write fails", |_| {
+        Fault::Disk(DiskFault::ReadOnly)
+    })
+    .atm_only(),
+    FaultKind {
+        needs_change: true,
+        ..kind(
+            "hanging-nft",
+            "nft hangs, and the operator adds a VIP",
+            |_| {
+                Fault::Gray(GrayFault::Hang {
+                    program: StandIn::Nft,
+                })
+            },
+        )
+        .atm_only()
+    },
+    kind(
+        "hanging-script",
+        "tracked checks and Notify programs hang",
+        |_| {
+            Fault::Gray(GrayFault::Hang {
+                program: StandIn::Script,
+            })
+        },
+    )
+    .only_if(Shape::has_scripts),
+    kind(
+        "uplink-session-lost",
+        "the router shuts down the BGP sessions",
+        |_| Fault::Gray(GrayFault::UplinkSessionLost),
+    )
+    .only_if(Shape::is_routed),
+    kind(
+        "arp-cached",
+        "the switch answers ARP for the host from its cache",
+        |_| Fault::Gray(GrayFault::ArpCached),
+    )
+    .latent()
+    .only_if(Shape::uses_arp),
+    kind(
+        "arp-limited",
+        "the switch passes five ARP packets a second",
+        |_| Fault::Gray(GrayFault::ArpLimited { per_second: 5 }),
+    )
+    .on(&[On::All])
+    .only_if(Shape::uses_arp),
+    kind(
+        "dead-switch",
+        "the switch of the gateway's own network stops",
+        dead_switch,
+    )
+    .on(&[On::All])
+    .only_if(Shape::has_gateway_network),
+    kind("dead-gateway", "the default gateway stops", |_| Fault::CUT)
+        .on_host(GATEWAY_NAME)
+        .only_if(Shape::has_gateway),
+    kind(
+        "foreign-host",
+        "another host takes one of the VIPs",
+        foreign_host,
+    )
+    .on_host(ROGUE_NAME)
+    .only_if(Shape::uses_arp),
+];
+
+const fn kind(
+    name: &'static str,
+    about: &'static str,
+    make: fn(&Deployment) -> Fault,
+) -> FaultKind {
+    FaultKind {
+        name,
+        about,
+        make,
+        on: &[On::Active, On::Backup],
+        host: None,
+        fits: |_| true,
+        is_atm_only: false,
+        isolates: false,
+        is_latent: false,
+        needs_change: false,
+    }
+}
+
+impl FaultKind {
+    pub(super) fn fault(&self, deployment: &Deployment) -> Fault {
+        (self.make)(deployment)
+    }
+
+    const fn on(self, on: &'static [On]) -> Self {
+        Self { on, ..self }
+    }
+
+    const fn on_host(self, host: &'static str) -> Self {
+        Self {
+            host: Some(host),
+            ..self.on(&[On::All])
+        }
+    }
+
+    const fn only_if(self, fits: fn(&Shape) -> bool) -> Self {
+        Self { fits, ..self }
+    }
+
+    const fn atm_only(self) -> Self {
+        Self {
+            is_atm_only: true,
+            ..self
+        }
+    }
+
+    const fn latent(self) -> Self {
+        Self {
+            is_latent: true,
+            ..self
+        }
+    }
+
+    const fn isolating(self) -> Self {
+        Self {
+            isolates: true,
+            ..self
+        }
+    }
+}
+
+fn silent_port<const NETWORK: usize>(deployment: &Deployment) -> Fault {
+    Fault::Gray(GrayFault::SilentPort {
+        interface: interface(deployment, NETWORK),
+    })
+}
+
+/// Returns the number of an ATM's interface on a network. The clients' network has the number 0.
+fn interface(deployment: &Deployment, network: usize) -> usize {
+    let found = deployment.interfaces().into_iter().nth(network);
+    found.map_or(network, |(number, _)| number)
+}
+
+fn dead_switch(deployment: &Deployment) -> Fault {
+    let segment = deployment.shape().gateway_segment();
+    let mut interfaces = deployment.interfaces().into_iter();
+    let found = interfaces.find(|(_, on)| Some(*on) == segment);
+    Fault::Gray(GrayFault::SilentPort {
+        interface: found.map_or(0, |(number, _)| number),
+    })
+}
+
+/// Returns a host that announces its address once, as at a boot, and then answers ARP for it.
+fn foreign_host(deployment: &Deployment) -> Fault {
+    Fault::Host(HostFault::Rogue {
+        announce_every_ms: u32::MAX,
+        answers: true,
+        only: deployment.shape().last_arp_address(),
+    })
+}
+
+/// A fault and the host that it hits: one row of the matrix.
+#[derive(Clone, Copy)]
+pub struct Row {
+    pub kind: &'static FaultKind,
+    pub on: On,
+}
+
+impl Row {
+    /// Returns all rows, in the order of the matrix.
+    pub fn all() -> impl Iterator<Item = Self> {
+        let rows = |kind: &'static FaultKind| kind.on.iter().map(move |&on| Self { kind, on });
+        FAULTS.iter().flat_map(rows)
+    }
+
+    /// Returns the row of the fault called `name`, or `None` if it cannot hit `on`.
+    pub fn find(name: &str, on: On) -> Option<Self> {
+        Self::all().find(|row| row.kind.name == name && row.on == on)
+    }
+
+    /// Returns whether `product` can have this fault in `shape`.
+    pub fn fits(self, shape: &Shape, product: Product) -> bool {
+        let is_used = product == Product::Atm || !self.kind.is_atm_only;
+        let has_target = self.on != On::Backup || shape.forwarders().len() > 1;
+        is_used && has_target && product.has(shape) && (self.kind.fits)(shape)
+    }
+
+    /// Returns the names of the services that no ATM could serve during the fault.
+    pub(super) fn excused(self, shape: &Shape) -> Vec<String> {
+        let is_disputed = self.kind.host == Some(ROGUE_NAME);
+        let disputed = shape.last_arp_address().filter(|_| is_disputed);
+        let has_no_successor = self.on == On::Active && shape.forwarders().len() == 1;
+        let endpoints = shape.endpoints().iter();
+        endpoints
+            .filter(|it| has_no_successor || disputed.is_some_and(|vip| it.address.ip() == vip))
+            .map(|endpoint| endpoint.name.clone())
+            .collect()
+    }
+
+    pub(super) fn target(self, deployment: &Deployment) -> Result<Target, ClusterError> {
+        Ok(match (self.on, self.kind.host) {
+            (On::All, None) => Target::AllAtms,
+            (On::All, Some(host)) => Target::Host(host.to_owned()),
+            (On::Active, _) => Target::Host(deployment.active()?),
+            (On::Backup, _) => Target::Host(deployment.backup()?),
+        })
+    }
+}
+
+impl fmt::Display for Row {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&format!("{} {}", self.kind.name, self.on))
+    }
+}

@@ -1,0 +1,233 @@
+//! A trial: one fault stays in a running deployment, and clients judge what they get.
+//!
+//! 1. Clients probe every service and open connections, until all is well.
+//! 2. The fault begins, and stays for longer than its bound.
+//! 3. While the status is OK, each ATM in turn crashes on top of the fault.
+//! 4. The fault ends, and the deployment has to recover.
+//!
+//! A trial only records a history. The [checkers](crate::checkers) judge it. `chaos run --conf`,
+//! the [matrix](crate::matrix) and the failover benchmark all consist of trials.
+
+mod clients;
+mod deployment;
+mod faults;
+mod renumber;
+mod report;
+mod shape;
+mod vrrp;
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+pub use deployment::{Deployment, Product, Setup};
+pub use faults::{FAULTS, FaultKind, On, Row};
+pub use report::{Report, Survival};
+pub use shape::{Endpoint, Shape, ShapeError};
+
+use crate::clock::monotonic_ns;
+use crate::history::{FaultStart, History, Lasting, Op, Recorder};
+use crate::nemesis::{Fault, Nemesis, Target, Undo};
+use crate::run::{HISTORY_FILE, Interrupt, RunError, judge, logged};
+use clients::Clients;
+use report::Judged;
+
+/// Time limit for a deployment to serve and report OK before the fault, on a busy machine.
+const READY_MAX: Duration = Duration::from_secs(90);
+
+/// Time beyond a limit for which a trial goes on, so that the history shows that it was exceeded.
+const MARGIN: Duration = Duration::from_secs(2);
+
+/// The pace and the limits of a trial.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// The longest total outage that one fault may cause.
+    pub bound: Duration,
+    /// The least time for which the fault stays. It stays longer while clients still fail.
+    pub hold: Duration,
+    /// The time from a healthy deployment to the fault.
+    pub delay: Duration,
+    /// Whether the ATMs crash on top of the fault while the status is OK.
+    pub crashes_on_top: bool,
+    /// The interval between two probes of a service, and between two ARP requests for an address.
+    pub interval: Duration,
+    /// Whether the probes are pings that fail after 100 ms, in place of requests to the service.
+    pub pings: bool,
+    /// The connections to each TCP service on which the client sends. The server sends on as many.
+    pub connections: usize,
+}
+
+impl Options {
+    /// Returns the options of the matrix. With default heartbeats, the bound is 10 s.
+    pub fn for_shape(shape: &Shape) -> Self {
+        let bound = Duration::from_secs(7) + 3 * shape.failure_detection();
+        Self {
+            bound,
+            hold: 2 * bound,
+            delay: Duration::ZERO,
+            crashes_on_top: true,
+            interval: Duration::from_millis(50),
+            pings: false,
+            connections: 3,
+        }
+    }
+}
+
+/// Runs one trial of `row`. Writes its history, its judgement and a picture into `dir`.
+///
+/// # Errors
+/// If the deployment does not serve to begin with, the fault cannot be injected or healed, or the
+/// trial is interrupted. A broken promise is no error: see [`Report::failed`].
+pub fn run(
+    deployment: &Deployment,
+    row: Row,
+    options: &Options,
+    dir: &Path,
+    interrupt: &Interrupt,
+) -> Result<Report, RunError> {
+    fs::create_dir_all(dir).map_err(RunError::file("create", dir))?;
+    let recorder = Recorder::create(&dir.join(HISTORY_FILE))?;
+    let mut clients = Clients::start(deployment, options, &recorder, interrupt)?;
+    let standing_warning = clients.require_service(READY_MAX)?;
+    clients.connect()?;
+    clients.wait(options.delay, |_| false)?;
+    let mut trial = Trial {
+        deployment,
+        options,
+        nemesis: deployment.nemesis(),
+        lasting: Lasting {
+            bound_ns: nanoseconds(options.bound),
+            excused: row.excused(deployment.shape()),
+        },
+        recorder: recorder.clone(),
+        clients,
+        faults: 0,
+    };
+    let seen = trial.play(row, standing_warning)?;
+    let connections = trial.clients.finish();
+    recorder.finish()?;
+    let panics = logged(deployment.cluster(), "panicked at", "panicked")?;
+    let judgement = judge(dir, panics)?;
+    let history = History::read(&dir.join(HISTORY_FILE))?;
+    let judged = match deployment.product() {
+        Product::Atm => Judged::Atm,
+        Product::Keepalived | Product::Ucarp => Judged::Peer {
+            is_isolated: row.kind.isolates,
+        },
+    };
+    Ok(Report::new(&history, &judgement, judged, seen, connections))
+}
+
+/// The observations of a trial that are not in its history.
+struct Seen {
+    standing_warning: Option<String>,
+    /// The status at the end of the fault's hold.
+    status: Option<String>,
+    has_recovered: bool,
+}
+
+struct Trial<'a> {
+    deployment: &'a Deployment,
+    options: &'a Options,
+    nemesis: Nemesis<'a>,
+    lasting: Lasting,
+    recorder: Recorder,
+    clients: Clients<'a>,
+    /// The number of faults so far.
+    faults: u64,
+}
+
+impl Trial<'_> {
+    fn play(&mut self, row: Row, standing_warning: Option<String>) -> Result<Seen, RunError> {
+        let fault = row.kind.fault(self.deployment);
+        let (id, undo) = self.begin(row.kind.name, row.target(self.deployment)?, fault)?;
+        if row.kind.needs_change {
+            self.deployment.change_configuration()?;
+        }
+        self.hold(self.options.hold)?;
+        let status = self.clients.status();
+        if self.options.crashes_on_top {
+            self.crash_on_top(row)?;
+        }
+        self.end(id, undo)?;
+        let limit = Duration::from_nanos(self.lasting.recovery_ns()) + MARGIN;
+        let is_as_before = |view: &clients::View| match standing_warning {
+            Some(_) => view.is_served(&[]),
+            None => view.is_healthy(),
+        };
+        let has_recovered = self.clients.wait(limit, is_as_before)?;
+        Ok(Seen {
+            standing_warning,
+            status,
+            has_recovered,
+        })
+    }
+
+    /// Crashes one ATM after the other, beginning with the active one, for as long as the cluster
+    /// returns to OK in between. A peer product has no status, so its master crashes if the fault
+    /// leaves every host able to serve.
+    fn crash_on_top(&mut self, row: Row) -> Result<(), RunError> {
+        let (excused, is_atm) = (
+            self.lasting.excused.clone(),
+            self.deployment.product() == Product::Atm,
+        );
+        let is_latent = row.on == On::All || row.kind.is_latent;
+        let is_ok = |view: &clients::View| {
+            view.is_served(&excused) && (view.has_ok_status() || !is_atm && is_latent)
+        };
+        if !self.clients.wait(Duration::ZERO, is_ok)? {
+            return Ok(());
+        }
+        let mut atms = self.deployment.cluster().atms();
+        let active = self.deployment.active()?;
+        atms.retain(|atm| is_atm || *atm == active);
+        atms.sort_by_key(|atm| *atm != active);
+        for atm in atms {
+            if !self.clients.wait(self.options.bound, is_ok)? {
+                break;
+            }
+            let (id, undo) = self.begin("crash", Target::Host(atm), Fault::CRASH)?;
+            self.hold(self.deployment.shape().failure_detection())?;
+            self.end(id, undo)?;
+        }
+        Ok(())
+    }
+
+    /// Waits for `time`, and then until clients are served or have failed for longer than the bound.
+    fn hold(&mut self, time: Duration) -> Result<(), RunError> {
+        self.clients.wait(time, |_| false)?;
+        let (excused, limit) = (&self.lasting.excused, self.options.bound + MARGIN);
+        let is_decided = |view: &clients::View| {
+            let since = view.failing_since(excused);
+            view.is_served(excused) || since.is_some_and(|since| Instant::now() > since + limit)
+        };
+        self.clients.wait(limit, is_decided).map(drop)
+    }
+
+    fn begin(&mut self, name: &str, target: Target, fault: Fault) -> Result<(u64, Undo), RunError> {
+        let at = monotonic_ns();
+        let (hosts, undo) = self.nemesis.inject(target, fault)?;
+        self.clients.forget();
+        self.faults += 1;
+        let start = FaultStart {
+            id: self.faults,
+            fault: name.to_owned(),
+            target: hosts.join(" "),
+            lasting: Some(self.lasting.clone()),
+            ..FaultStart::default()
+        };
+        self.recorder.fact_at(at, Op::FaultStart(Box::new(start)));
+        Ok((self.faults, undo))
+    }
+
+    fn end(&mut self, id: u64, mut undo: Undo) -> Result<(), RunError> {
+        self.recorder.fact(Op::FaultStop { id });
+        undo.run(&self.nemesis)?;
+        self.clients.forget();
+        Ok(())
+    }
+}
+
+fn nanoseconds(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+}

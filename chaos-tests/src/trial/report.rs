@@ -1,0 +1,176 @@
+//! Sums a trial up in a few figures.
+
+use serde::{Deserialize, Serialize};
+
+use super::Seen;
+use crate::checkers::{Checker, Outage, Outcome, charged, client_stall_ns, fault_spans, outages};
+use crate::history::{History, Op};
+use crate::lines;
+use crate::observer::SPLIT_BRAINS_MAX;
+use crate::run::Judgement;
+
+/// An outage or a split brain that is seen this close to the end of a fault has lasted to its end.
+const END_NS: u64 = 250_000_000;
+
+/// The result of one trial. Outages are those of the service that suffered most.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// CLOCK_MONOTONIC at the start of the fault.
+    pub fault_at_ns: u64,
+    /// The total outage while the fault lasted.
+    pub outage_ns: u64,
+    /// Whether clients still failed when the fault ended.
+    pub outage_to_the_end: bool,
+    /// The total outage after the fault had ended.
+    pub heal_outage_ns: u64,
+    /// The longest outage of a crash on top of the fault, or `None` if there was no such crash.
+    pub crash_outage_ns: Option<u64>,
+    /// The time from the first sign of a split brain to the last, or `None` if there was none.
+    pub split_brain_ns: Option<u64>,
+    pub split_brain_to_the_end: bool,
+    /// The connections on which the client sends, then those on which the server sends.
+    pub connections: [Survival; 2],
+    /// The status before the fault, if it was not OK. The status checks then prove nothing.
+    pub standing_warning: Option<String>,
+    /// The status of each ATM during the fault, or `None` for a product without one.
+    pub status: Option<String>,
+    /// Whether the deployment was healthy again after the fault.
+    pub has_recovered: bool,
+    /// False if the machine was so busy that the observer missed frames, or the client stalled for
+    /// more than a tenth of the bound.
+    pub is_valid: bool,
+    /// The names of the checkers that did not pass, and `panic` if a daemon panicked.
+    pub failed: Vec<String>,
+    /// The first finding of each of those.
+    pub findings: Vec<String>,
+}
+
+/// The fate of the connections that were open before the fault.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survival {
+    pub open: usize,
+    /// Connections that closed normally, with no line lost, repeated or reordered.
+    pub alive: usize,
+    /// The median of the surviving connections' longest stalls, including the line interval.
+    pub stall_ms: Option<u64>,
+}
+
+/// The product that is judged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Judged {
+    Atm,
+    /// A peer product's split brain counts only during the fault, and only if clients can see it.
+    /// The observer also gets the frames of an isolated host, which ATM promises not to send.
+    Peer {
+        is_isolated: bool,
+    },
+}
+
+impl Report {
+    pub(super) fn new(
+        history: &History,
+        judgement: &Judgement,
+        judged: Judged,
+        seen: Seen,
+        connections: Vec<[lines::Report; 2]>,
+    ) -> Self {
+        let mut report = Self {
+            connections: [0, 1].map(|side| Survival::new(connections.iter().map(|it| &it[side]))),
+            standing_warning: seen.standing_warning,
+            status: seen.status,
+            has_recovered: seen.has_recovered,
+            ..Self::default()
+        };
+        report.measure(history, judged);
+        let is_harmless = report.split_brain_ns.is_none() && judged != Judged::Atm;
+        for verdict in &judgement.verdicts.0 {
+            let finding = match &verdict.outcome {
+                Outcome::Holds | Outcome::NothingToCheck => continue,
+                Outcome::Violated if verdict.checker == Checker::SingleOwner && is_harmless => {
+                    continue;
+                }
+                Outcome::Violated => verdict.findings.first().map(|it| it.what.clone()),
+                Outcome::Invalid(why) => {
+                    report.is_valid = false;
+                    Some(format!("cannot be judged: {why}"))
+                }
+            };
+            report.failed.push(verdict.checker.name().to_owned());
+            report.findings.push(finding.unwrap_or_default());
+        }
+        if let Some(panic) = judgement.missing.first() {
+            report.failed.push("panic".to_owned());
+            report.findings.push(panic.clone());
+        }
+        report
+    }
+
+    /// Returns whether `checker` did not pass.
+    pub fn has_failed(&self, checker: Checker) -> bool {
+        self.failed.iter().any(|name| name == checker.name())
+    }
+
+    /// Returns the number of connections that did not survive.
+    pub fn lost_connections(&self) -> usize {
+        self.connections.iter().map(|it| it.open - it.alive).sum()
+    }
+
+    fn measure(&mut self, history: &History, judged: Judged) {
+        let (spans, outages) = (fault_spans(history), outages(history));
+        let Some((fault, crashes)) = spans.split_first() else {
+            return;
+        };
+        let is_demanded = |probe: &str| !fault.lasting.as_ref().is_some_and(|it| it.excuses(probe));
+        let worst = |id, time| {
+            let totals = charged(&outages, id, time).into_iter();
+            let demanded = totals.filter(|(probe, _)| is_demanded(probe));
+            demanded.map(|(_, ns)| ns).max().unwrap_or(0)
+        };
+        let end = fault.to_ns.saturating_sub(END_NS);
+        let lasts = |it: &Outage| it.fault == Some(fault.id) && it.from_ns < end && end < it.to_ns;
+        self.fault_at_ns = fault.from_ns;
+        self.outage_ns = worst(fault.id, (0, fault.to_ns));
+        self.outage_to_the_end = outages.iter().any(|it| is_demanded(&it.probe) && lasts(it));
+        self.heal_outage_ns = worst(fault.id, (fault.to_ns, u64::MAX));
+        self.crash_outage_ns = crashes.iter().map(|it| worst(it.id, (0, u64::MAX))).max();
+        let bound_ns = fault.lasting.as_ref().map(|lasting| lasting.bound_ns);
+        self.is_valid = Some(10 * client_stall_ns(history)) <= bound_ns;
+        // The checker needs a status, and a peer product has none with which it could have warned.
+        if judged != Judged::Atm && self.crash_outage_ns >= bound_ns {
+            self.failed.push(Checker::SurvivesCrash.name().to_owned());
+            self.findings
+                .push("a crash on top was an outage beyond the bound".to_owned());
+        }
+
+        let time = match judged {
+            Judged::Atm => 0..u64::MAX,
+            Judged::Peer { is_isolated: true } => 0..0,
+            Judged::Peer { .. } => {
+                fault.from_ns..crashes.first().map_or(fault.to_ns, |it| it.from_ns)
+            }
+        };
+        let events = history.events.iter();
+        let signs = events.filter(|event| matches!(event.op, Op::SplitBrain(_)));
+        let is_cut_off = signs.clone().count() == SPLIT_BRAINS_MAX;
+        let signs = signs.map(|event| event.t_ns).filter(|at| time.contains(at));
+        if let (Some(first), Some(last)) = (signs.clone().min(), signs.max()) {
+            self.split_brain_ns = Some(last - first);
+            self.split_brain_to_the_end = last >= end || is_cut_off;
+        }
+    }
+}
+
+impl Survival {
+    fn new<'a>(reports: impl Iterator<Item = &'a lines::Report> + Clone) -> Self {
+        let connections = reports.clone().flat_map(|report| &report.per_connection);
+        let alive =
+            connections.filter(|it| it.alive && it.lost + it.repeated + it.out_of_order == 0);
+        let mut stalls: Vec<u64> = alive.map(|it| it.longest_stall_ms).collect();
+        stalls.sort_unstable();
+        Self {
+            open: reports.map(|report| report.opened).sum(),
+            alive: stalls.len(),
+            stall_ms: stalls.get(stalls.len() / 2).copied(),
+        }
+    }
+}
