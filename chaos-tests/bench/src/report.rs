@@ -7,6 +7,9 @@ use serde::Serialize;
 /// The length of the longest bar, in characters.
 const BAR: u8 = 24;
 
+/// A millisecond, in nanoseconds.
+pub(crate) const MS: u64 = 1_000_000;
+
 // Colours from Okabe and Ito's palette, which is safe for colour-blind readers.
 pub(crate) const BLUE: &str = "#0072B2";
 pub(crate) const ORANGE: &str = "#D55E00";

@@ -116,7 +116,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 }
 
 /// Returns the section of `page` that this module writes, which is empty if there is none.
-pub(crate) fn section_of(page: &str) -> &str {
+fn section_of(page: &str) -> &str {
     let section = page.find(HEADING).map_or("", |at| &page[at..]);
     section.find("\n## ").map_or(section, |end| &section[..end])
 }

@@ -4,8 +4,7 @@ use chaos_tests::checkers::Distribution;
 use chaos_tests::svg::{Anchor, Svg};
 
 use super::contender::{CONTENDERS, Contender, Software};
-use super::trial::Trial;
-use super::{FAULTS, select};
+use super::{FAULTS, Trial, select};
 use crate::report::{BLUE, ORANGE};
 
 // Sizes in pixels.
@@ -52,10 +51,9 @@ pub(super) fn draw(trials: &[Trial]) -> String {
         svg.text((left_edge(panel), 48.0), Anchor::Start, "#555", what);
     }
     let mut y = 78.0;
-    for (fault, title, _) in &FAULTS {
+    for (fault, title) in &FAULTS {
         let rows = CONTENDERS
             .iter()
-            .filter(|it| !it.has_proxies)
             .map(|it| (it, select(trials, it.name, fault)));
         let rows: Vec<_> = rows.filter(|(_, own)| !own.is_empty()).collect();
         if rows.is_empty() {
@@ -86,10 +84,13 @@ fn draw_row(svg: &mut Svg, middle: f64, contender: &Contender, own: &[&Trial]) {
         fill,
         &contender.to_string(),
     );
-    let outages = own.iter().map(|trial| (trial.outage_ns, false));
-    let splits = own
-        .iter()
-        .map(|trial| (trial.split_brain_ns, trial.split_brain_to_the_end));
+    let outages = own.iter().map(|trial| (trial.report.outage_ns, false));
+    let splits = own.iter().map(|trial| {
+        (
+            trial.report.split_brain_ns.unwrap_or(0),
+            trial.report.split_brain_to_the_end,
+        )
+    });
     for (panel, values) in [outages.collect::<Vec<_>>(), splits.collect()]
         .iter()
         .enumerate()
@@ -114,7 +115,7 @@ fn draw_row(svg: &mut Svg, middle: f64, contender: &Contender, own: &[&Trial]) {
         }
     }
     // Most outages after healing are zero, and their rings would only hide other dots.
-    let healed = own.iter().filter_map(|trial| trial.heal_outage_ns).map(ms);
+    let healed = own.iter().map(|trial| trial.report.heal_outage_ns).map(ms);
     for ms in healed.filter(|ms| *ms >= LEAST_MS) {
         svg.dot((position(0, ms), middle), fill, "none");
     }

@@ -1,52 +1,51 @@
-//! Measures failover beside keepalived, conntrackd and ucarp, with the same faults and client.
+//! Measures failover beside keepalived, conntrackd and ucarp, with the trials of the matrix
+//! at a finer resolution.
 //!
 //! Each trial is saved when it ends, so an interrupted run continues where it stopped.
 
 mod chart;
 mod contender;
-mod pair;
-mod proxies;
 mod tables;
-mod trial;
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use chaos_tests::clock::realtime_ns;
-use chaos_tests::nemesis::Fault;
+use chaos_tests::clock::{monotonic_ns, realtime_ns};
+use chaos_tests::run::Interrupt;
+use chaos_tests::trial::{self, Deployment, On, Report, Row};
 use clap::builder::PossibleValuesParser;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
+use serde::{Deserialize, Serialize};
 
-use crate::prober::MS;
-use crate::{Result, ecmp, report};
-use contender::{CONTENDERS, Contender, Routers};
-use trial::Trial;
+use crate::report::MS;
+use crate::{Result, report};
+use contender::{CONTENDERS, Contender, Software};
 
-/// The faults of the active router: name on the command line, title of the table, and the fault.
-static FAULTS: [(&str, &str, Fault); 7] = [
-    ("crash", "Host crash (silent cut + kill -9)", Fault::CRASH),
-    ("link-down", "Link down", Fault::LINK_DOWN),
-    ("kill", "Kill -9 of the router's processes", Fault::KILL),
-    ("stop", "SIGSTOP, then SIGCONT", Fault::STOP),
-    (
-        "partition",
-        "Partition between the routers, then healed",
-        Fault::CUT_PEERS,
-    ),
-    (
-        "blocked",
-        "A firewall drops VRRP or the Peer port, then healed",
-        Fault::BLOCK_PEER_PORT,
-    ),
-    (
-        "gateway",
-        "The gateway does not answer, then healed",
-        Fault::CUT_GATEWAY,
-    ),
+/// The faults of the active router: the name in the matrix, and the title of the table.
+static FAULTS: [(&str, &str); 5] = [
+    ("crash", "Host crash (silent cut + kill -9)"),
+    ("link-down", "Link down"),
+    ("kill", "Kill -9 of the router's processes"),
+    ("stop", "SIGSTOP, then SIGCONT"),
+    ("partition", "Partition between the routers, then healed"),
 ];
+
+/// The lines of FAILOVER.md between which the results stand.
+const RESULTS: (&str, &str) = ("<!-- results -->\n", "<!-- end of results -->");
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Trial {
+    contender: String,
+    fault: String,
+    /// The number of invalid attempts before this one.
+    repeats: usize,
+    report: Report,
+    /// ATM only: time from the fault to election, commit, catch-up, lease and first announcement.
+    steps_ns: Option<[u64; 5]>,
+}
 
 /// An invalid trial is repeated, up to this many attempts in all.
 const ATTEMPTS_MAX: usize = 3;
@@ -65,7 +64,7 @@ pub(crate) struct Args {
     /// The directory of trials.jsonl; trials that are saved there are not repeated
     #[arg(long, value_name = "DIR", default_value = "target/bench-failover")]
     dir: PathBuf,
-    /// Write FAILOVER.md and failover.svg into this directory
+    /// Write failover.svg into this directory, and the tables into its FAILOVER.md
     #[arg(long, value_name = "DIR")]
     write: Option<PathBuf>,
 }
@@ -86,7 +85,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         .iter()
         .filter(|it| is_wanted(&args.contenders, it.name))
     {
-        match contender.missing_program() {
+        match contender
+            .setup()
+            .product
+            .missing_package(&contender.shape())
+        {
             Some(program) => skipped += &format!("Not measured: {contender} (no {program}).\n\n"),
             None => contenders.push(contender),
         }
@@ -100,13 +103,13 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         contenders.shuffle(&mut rng);
         for contender in &contenders {
             faults.shuffle(&mut rng);
-            let mut routers = None;
-            for (name, _, fault) in &faults {
-                if !contender.suffers(fault) || select(&trials, contender.name, name).len() > round
-                {
+            let mut running = None;
+            for (name, _) in &faults {
+                if select(&trials, contender.name, name).len() > round {
                     continue;
                 }
-                let Some(trial) = measure(&mut routers, contender, name, fault, &mut rng) else {
+                let Some(trial) = measure(&mut running, contender, name, &args.dir, &mut rng)
+                else {
                     failed += 1;
                     continue;
                 };
@@ -118,11 +121,16 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let tables = skipped + &tables::format_all(&trials);
     print!("\n{tables}");
     if let Some(dir) = &args.write {
-        let packages = ["keepalived", "conntrackd", "ucarp", "haproxy"];
-        let page = report::page(include_str!("page.md"), &packages, &tables);
+        let machine = report::machine(&["keepalived", "conntrackd", "ucarp"]);
         let path = dir.join("FAILOVER.md");
-        let before = fs::read_to_string(&path).unwrap_or_default();
-        fs::write(path, page.replace("{ecmp}", ecmp::section_of(&before)))?;
+        let page = fs::read_to_string(&path)?;
+        let lacks = || format!("{} lacks the lines {RESULTS:?}", path.display());
+        let (head, rest) = page.split_once(RESULTS.0).ok_or_else(lacks)?;
+        let (_, tail) = rest.split_once(RESULTS.1).ok_or_else(lacks)?;
+        let results = format!(
+            "Measured on {machine}.\n\n![Outage and split brain, one dot per trial](failover.svg)\n\n{tables}"
+        );
+        fs::write(path, [head, RESULTS.0, &results, RESULTS.1, tail].concat())?;
         fs::write(dir.join("failover.svg"), chart::draw(&trials))?;
     }
     match failed {
@@ -131,23 +139,35 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     }
 }
 
-/// Runs one trial. Reuses `routers` if the previous trial left them healthy.
+/// Runs one trial in `dir`. Reuses the `running` ATMs if the previous trial left them healthy. The
+/// other products may be left with stale addresses, so they get a new lab each time.
 fn measure(
-    routers: &mut Option<Routers>,
-    contender: &'static Contender,
+    running: &mut Option<Deployment>,
+    contender: &Contender,
     name: &str,
-    fault: &Fault,
+    dir: &Path,
     rng: &mut Pcg64,
 ) -> Option<Trial> {
+    let (row, dir) = (Row::find(name, On::Active)?, dir.join(contender.name));
     let mut attempt = |repeats| -> Result<Trial> {
-        let running = routers.take().map_or_else(|| contender.start(), Ok)?;
-        let delay = Duration::from_micros(rng.random_range(0..contender.heartbeat_ms * 1000));
-        let (trial, victim) = trial::run(&running, contender, (name, fault), delay)?;
-        match running.restore(&victim) {
-            Ok(()) => *routers = Some(running),
-            Err(error) => println!("{}: starting a new lab: {error}", contender.name),
+        let start = || Deployment::start(&contender.shape(), &contender.setup(), &dir);
+        let deployment = running.take().map_or_else(start, Ok)?;
+        let phase = Duration::from_micros(rng.random_range(0..contender.heartbeat_ms * 1000));
+        let options = contender.options(phase);
+        let report = trial::run(&deployment, row, &options, &dir, &Interrupt::default())?;
+        if !report.is_valid {
+            return Err("the machine was too busy".into());
         }
-        Ok(Trial { repeats, ..trial })
+        let is_atm = contender.software == Software::Atm;
+        let steps_ns = is_atm.then(|| failover_steps(&deployment, report.fault_at_ns));
+        *running = (is_atm && report.has_recovered).then_some(deployment);
+        Ok(Trial {
+            contender: contender.name.to_owned(),
+            fault: name.to_owned(),
+            repeats,
+            report,
+            steps_ns: steps_ns.flatten(),
+        })
     };
     for repeats in 0..ATTEMPTS_MAX {
         match attempt(repeats) {
@@ -155,7 +175,7 @@ fn measure(
                 println!(
                     "{} {name}: outage {} ms",
                     contender.name,
-                    trial.outage_ns / MS
+                    trial.report.outage_ns / MS
                 );
                 return Some(trial);
             }
@@ -163,6 +183,21 @@ fn measure(
         }
     }
     None
+}
+
+/// Returns the times from the fault, in CLOCK_MONOTONIC, to the steps of the latest failover.
+fn failover_steps(deployment: &Deployment, fault_at_ns: u64) -> Option<[u64; 5]> {
+    let (host, _) = deployment.cluster().active().ok()?;
+    let it = deployment.cluster().status(&host).ok()?.last_failover?;
+    let fault_at = realtime_ns() - monotonic_ns() + fault_at_ns;
+    let steps = [
+        it.elected_at_ns,
+        it.committed_at_ns,
+        it.table_at_ns,
+        it.claimed_at_ns,
+        it.first_arp_at_ns,
+    ];
+    Some(steps.map(|at| it.unix_ns(at).saturating_sub(fault_at)))
 }
 
 fn select<'a>(trials: &'a [Trial], contender: &str, fault: &str) -> Vec<&'a Trial> {
@@ -176,26 +211,31 @@ mod tests {
 
     use super::*;
 
-    fn run_trial(name: &str, fault: &Fault) -> Trial {
+    fn run_trial(name: &str, fault: &str) -> Report {
         let contender = CONTENDERS.iter().find(|it| it.name == name).unwrap();
-        measure(
+        let dir = std::env::temp_dir().join(format!("atm-bench-{}", std::process::id()));
+        let trial = measure(
             &mut None,
             contender,
-            "",
             fault,
+            &dir,
             &mut Pcg64::seed_from_u64(1),
-        )
-        .unwrap()
+        );
+        let _ = fs::remove_dir_all(dir.join(name));
+        trial.unwrap().report
     }
 
     #[test]
     #[ignore = "slow: make test-full"]
     fn a_crash_of_the_active_atm_causes_only_an_outage() {
         if ready() {
-            let trial = run_trial("atmd-100ms", &Fault::CRASH);
-            assert!(trial.recovered && trial.outage_ns > 20 * MS, "{trial:?}");
-            assert_eq!(trial.split_brain_ns, 0);
-            assert_eq!(trial.connections.unwrap().map(|it| it.alive), [50, 50]);
+            let trial = run_trial("atmd-100ms", "crash");
+            assert!(
+                trial.has_recovered && trial.outage_ns > 20 * MS,
+                "{trial:?}"
+            );
+            assert_eq!(trial.split_brain_ns, None);
+            assert_eq!(trial.connections.map(|it| it.alive), [50, 50]);
         }
     }
 
@@ -205,9 +245,9 @@ mod tests {
         if tool_path("keepalived").is_none() {
             skipped("keepalived is not installed");
         } else if ready() {
-            let trial = run_trial("keepalived-100ms", &Fault::KILL);
+            let trial = run_trial("keepalived-100ms", "kill");
             assert!(
-                trial.split_brain_ns > 0 && trial.split_brain_to_the_end,
+                trial.split_brain_ns.is_some() && trial.split_brain_to_the_end,
                 "{trial:?}"
             );
         }

@@ -3,19 +3,17 @@
 use chaos_tests::checkers::Distribution;
 
 use super::contender::{CONTENDERS, Contender};
-use super::trial::Trial;
-use super::{FAULTS, select};
-use crate::prober::MS;
-use crate::report::table;
+use super::{FAULTS, Trial, select};
+use crate::report::{MS, table};
 
 const COLUMNS: &str = "router | trials | outage | after healing | split brain: trials | ms at most \
     | alive, client sends | alive, server sends | stall";
 
 pub(super) fn format_all(trials: &[Trial]) -> String {
     let mut text = String::new();
-    for (fault, title, _) in &FAULTS {
+    for (fault, title) in &FAULTS {
         let (mut rows, mut steps) = (Vec::new(), String::new());
-        for contender in CONTENDERS.iter().filter(|it| !it.has_proxies) {
+        for contender in &CONTENDERS {
             let trials = select(trials, contender.name, fault);
             rows.extend(format_row(contender, &trials));
             steps.extend(format_steps(contender, &trials));
@@ -24,29 +22,9 @@ pub(super) fn format_all(trials: &[Trial]) -> String {
             text += &(table(&format!("### {title}"), COLUMNS, &rows) + &steps);
         }
     }
-    text += &format_proxies(trials);
     let repeats: usize = trials.iter().map(|trial| trial.repeats).sum();
     text += &format!("{repeats} attempts were invalid and were repeated.\n\n");
-    text + &table("## ATM's goals", "goal | measured |", &check_goals(trials))
-}
-
-/// Returns one table for the pairs with HAProxy, or nothing if they have no trials.
-fn format_proxies(trials: &[Trial]) -> String {
-    let mut rows = Vec::new();
-    for (fault, _, _) in &FAULTS {
-        for contender in CONTENDERS.iter().filter(|it| it.has_proxies) {
-            let row = format_row(contender, &select(trials, contender.name, fault));
-            rows.extend(row.map(|row| [vec![(*fault).to_owned()], row].concat()));
-        }
-    }
-    if rows.is_empty() {
-        return String::new();
-    }
-    table(
-        "### Two machines with HAProxy",
-        &format!("fault | {COLUMNS}"),
-        &rows,
-    )
+    text + &table("### ATM's goals", "goal | measured |", &check_goals(trials))
 }
 
 /// Returns `None` if there are no trials.
@@ -61,13 +39,17 @@ fn format_row(contender: &Contender, trials: &[&Trial]) -> Option<Vec<String>> {
         )
     };
     let or_dash = |cell: Option<String>| cell.unwrap_or("-".to_owned());
-    let outage = spread(|trial| Some(trial.outage_ns))?;
-    let split = count(|trial| trial.split_brain_ns > 0);
-    let longest = format_ms(trials.iter().map(|trial| trial.split_brain_ns).max()?);
-    let [client, server] = [0, 1].map(|side| {
-        let all = trials
+    let outage = spread(|trial| Some(trial.report.outage_ns))?;
+    let split = count(|trial| trial.report.split_brain_ns.is_some());
+    let longest = format_ms(
+        trials
             .iter()
-            .filter_map(|trial| Some(trial.connections?[side]));
+            .filter_map(|trial| trial.report.split_brain_ns)
+            .max()
+            .unwrap_or(0),
+    );
+    let [client, server] = [0, 1].map(|side| {
+        let all = trials.iter().map(|trial| trial.report.connections[side]);
         let alive: usize = all.clone().map(|it| it.alive).sum();
         // Rounds down, so that 100 % means all.
         let percent = (alive * 100).checked_div(all.clone().map(|it| it.open).sum());
@@ -80,13 +62,13 @@ fn format_row(contender: &Contender, trials: &[&Trial]) -> Option<Vec<String>> {
     Some(vec![
         contender.to_string(),
         trials.len().to_string(),
-        match count(|trial| !trial.recovered) {
+        match count(|trial| trial.report.outage_to_the_end) {
             0 => outage,
             lost => format!("{outage}, {lost} never recovered"),
         },
-        or_dash(spread(|trial| trial.heal_outage_ns)),
+        or_dash(spread(|trial| Some(trial.report.heal_outage_ns))),
         format!("{split} of {}", trials.len()),
-        match count(|trial| trial.split_brain_to_the_end) {
+        match count(|trial| trial.report.split_brain_to_the_end) {
             0 => longest,
             all if all == split => "to the end".to_owned(),
             some => format!("{longest}, {some} to the end"),
@@ -132,14 +114,14 @@ fn check_goals(trials: &[Trial]) -> Vec<Vec<String>> {
     if let count @ 1.. = ours.clone().count() {
         let split = ours
             .clone()
-            .filter(|trial| trial.split_brain_ns > 0)
+            .filter(|trial| trial.report.split_brain_ns.is_some())
             .count();
         add(
             "no split brain under any fault",
             format!("in {split} of {count} trials"),
             split == 0,
         );
-        let all = ours.filter_map(|trial| trial.connections).flatten();
+        let all = ours.flat_map(|trial| trial.report.connections);
         let (open, alive) = all.fold((0, 0), |sum, it| (sum.0 + it.open, sum.1 + it.alive));
         add(
             "all open connections survive",
@@ -150,7 +132,7 @@ fn check_goals(trials: &[Trial]) -> Vec<Vec<String>> {
     let crash_ms = |contender| {
         let outages = select(trials, contender, "crash")
             .into_iter()
-            .map(|it| it.outage_ns);
+            .map(|it| it.report.outage_ns);
         Some(Distribution::from_samples(outages)?.median_ns / MS)
     };
     if let (Some(ours), Some(theirs)) = (crash_ms("atmd-100ms"), crash_ms("keepalived-100ms")) {

@@ -21,16 +21,16 @@ use std::path::PathBuf;
 use std::time::Instant;
 use std::{fmt, fs};
 
-use chaos_tests::clock::realtime_ns;
+use chaos_tests::checkers::{STEADY_PROBES, failing_times};
 use chaos_tests::cluster::{OPEN_MAX, eventually};
 use chaos_tests::flood::Flood;
 use chaos_tests::lab::tool_path;
 use chaos_tests::nemesis::Fault;
+use chaos_tests::workload::{PING_TIMEOUT, ProbeOptions, ProbeResult, Probes, Transport};
 use clap::ValueEnum;
 use serde::Serialize;
 
 use crate::Result;
-use crate::prober::Prober;
 use crate::report::Samples;
 use crate::rig::{
     BRIDGE, DIRECT, HAPROXY, NAT, NFTABLES, REALTIME, ROUTING, Rig, Route, Setup, TUNNEL,
@@ -322,13 +322,32 @@ fn measure_trust(samples: &mut Samples) {
 
 /// Injects `fault` into the active ATM, and heals it after the failover.
 fn outage_ms(rig: &Rig, fault: Fault) -> f64 {
-    let prober = Prober::start(rig.lab(), DIRECT.address).unwrap();
-    let wait_for_replies = || eventually("replies", OPEN_MAX, || prober.is_steady()).unwrap();
+    let options = ProbeOptions {
+        address: (DIRECT.address, 0).into(),
+        transport: Transport::Ping,
+        interval: std::time::Duration::from_millis(1),
+        timeout: PING_TIMEOUT,
+    };
+    let (results, received) = std::sync::mpsc::channel();
+    let on_result = move |it: ProbeResult| _ = results.send((it.begun_ns, it.answered));
+    let client = rig.lab().host("client").unwrap();
+    let _probes = Probes::start(client.namespace(), options, on_result).unwrap();
+    // Enough replies in a row for all earlier pings to have timed out.
+    let mut samples = Vec::new();
+    let mut wait_for_replies = || {
+        let is_steady = || {
+            samples.extend(received.try_iter());
+            samples.iter().rev().take_while(|it| it.1).count() >= 5 * STEADY_PROBES
+        };
+        eventually("replies", OPEN_MAX, is_steady).unwrap();
+    };
     wait_for_replies();
-    let start = realtime_ns();
+    let start = chaos_tests::clock::monotonic_ns();
     let injected = rig.cluster.fail_over(fault).unwrap();
     wait_for_replies();
-    let outage = prober.longest_outage(start, realtime_ns());
     rig.cluster.heal(&injected).unwrap();
-    outage.ns as f64 / 1e6
+    samples.retain(|sample| sample.0 >= start);
+    samples.sort_unstable();
+    let outages = failing_times(&samples, &[]).into_iter();
+    outages.map(|(from, to)| to - from).max().unwrap_or(0) as f64 / 1e6
 }
