@@ -88,7 +88,8 @@ pub(super) fn is_true(history: &History) -> Verdict {
 pub(super) fn recovers(history: &History) -> Verdict {
     let (spans, reports) = (fault_spans(history), reports(history));
     let first = first_faults(&spans).first().map(|(span, _)| span.from_ns);
-    let is_judged = reports.iter().any(|it| it.ok && Some(it.t_ns) < first);
+    let before = reports.iter().rfind(|it| Some(it.t_ns) < first);
+    let is_judged = before.is_some_and(|report| report.ok);
     let Some((healed, deadline)) = recovery_time(&spans).filter(|_| is_judged) else {
         return Verdict::nothing(Checker::StatusRecovers);
     };
@@ -259,6 +260,6 @@ mod tests {
         let outcome = |warned| judged(Checker::StatusRecovers, &deaf(warned, 0..0)).0;
         assert_eq!(outcome(10..59), Outcome::Holds);
         assert_eq!(outcome(10..62), Outcome::Violated);
-        assert_eq!(outcome(0..70), Outcome::NothingToCheck);
+        assert_eq!(outcome(5..70), Outcome::NothingToCheck);
     }
 }
