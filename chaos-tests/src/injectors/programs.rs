@@ -4,7 +4,6 @@
 //! directory on every host.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -80,10 +79,8 @@ fn set_flag(lab: &Lab, host: &str, flag: &str, is_set: bool) -> Result<(), LabEr
     let path = dir.join(flag);
     let changed = match is_set {
         true => fs::create_dir_all(&dir).and_then(|()| fs::write(&path, "")),
-        false => fs::remove_file(&path).or_else(|error| match error.kind() {
-            ErrorKind::NotFound => Ok(()),
-            _ => Err(error),
-        }),
+        false if path.exists() => fs::remove_file(&path),
+        false => Ok(()),
     };
     changed.map_err(LabError::io(format!("change {}", path.display())))
 }

@@ -132,8 +132,8 @@ pub(super) fn start(lab: &Lab, daemon: RoutingDaemon) -> Result<(), LabError> {
     atms().try_for_each(|atm| daemon.spawn(lab, &atm.name, &daemon.configuration(atm, vips)))
 }
 
-/// Repeats a line that lists an example's network for each such network of `vips`. Returns any other
-/// line as it is.
+/// Repeats a line that lists an example's network for each such network of `vips`. Returns any
+/// other line as it is.
 fn for_networks(line: &str, vips: &[IpAddr]) -> BTreeSet<String> {
     if !line.contains(EXAMPLE_IPV4) && !line.contains(EXAMPLE_IPV6) {
         return BTreeSet::from([line.to_owned()]);

@@ -121,8 +121,8 @@ pub struct Deployment {
 
 /// A temporary directory for a lab. Dropping it moves the logs and the configurations elsewhere.
 ///
-/// The report's own directory does not suit: the path of a socket has at most 107 bytes, and daemons
-/// refuse programs in directories that other users can change.
+/// The report's own directory does not suit: the path of a socket has at most 107 bytes, and
+/// daemons refuse programs in directories that other users can change.
 struct LabDir {
     path: PathBuf,
     logs: PathBuf,

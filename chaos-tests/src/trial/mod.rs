@@ -193,7 +193,8 @@ impl Trial<'_> {
         Ok(())
     }
 
-    /// Waits for `time`, and then until clients are served or have failed for longer than the bound.
+    /// Waits for `time`, and then until clients are served or have failed for longer than the
+    /// bound.
     fn hold(&mut self, time: Duration) -> Result<(), RunError> {
         self.clients.wait(time, |_| false)?;
         let (excused, limit) = (&self.lasting.excused, self.options.bound + MARGIN);

@@ -82,7 +82,8 @@ fn vip_networks(config: &Config) -> Vec<Prefix> {
     networks
 }
 
-/// Returns the network of `address`, by its own prefix length, `NetworkMask`, or else the usual one.
+/// Returns the network of `address`, by its own prefix length, `NetworkMask`, or else the usual
+/// one.
 fn network(config: &Config, address: IpAddr, length: Option<u8>) -> Prefix {
     let (usual, of_host) = match address {
         IpAddr::V4(_) => (config.network_mask.map_or(PREFIX_LENGTH, |it| it.0), 32),

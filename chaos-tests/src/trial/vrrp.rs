@@ -215,8 +215,8 @@ impl Router<'_> {
             .to_owned()
     }
 
-    /// Returns the advertisement interval and the number of lost ones: keepalived's defaults, unless
-    /// the shape changes ATM's.
+    /// Returns the advertisement interval and the number of lost ones: keepalived's defaults,
+    /// unless the shape changes ATM's.
     fn timers(&self) -> (Duration, u32) {
         let timers = |pool: &AtmPool| (pool.heartbeat_delay, pool.max_lost_heartbeats);
         match timers(&self.shape.config().atm_pool) {

@@ -31,8 +31,8 @@ struct ReorderBuffer {
 }
 
 impl WireMonitor {
-    /// Watches `addresses`, which must have one owner each. On an Ethernet, it asks for each of them
-    /// every `interval`.
+    /// Watches `addresses`, which must have one owner each. On an Ethernet, it asks for each of
+    /// them every `interval`.
     pub(crate) fn start(
         lab: &Lab,
         addresses: &[IpAddr],

@@ -25,8 +25,8 @@ pub(crate) struct Args {
     /// resource, clock), separated by commas; or `mixed`
     #[arg(long, value_name = "FAULTS", default_value = "mixed")]
     faults: Faults,
-    /// Test this clusterserver.conf, with stand-ins for its servers. Faults then come one at a time,
-    /// and each stays while clients judge it; `chaos matrix --help` lists their names
+    /// Test this clusterserver.conf, with stand-ins for its servers. Faults then come one at a
+    /// time, and each stays while clients judge it; `chaos matrix --help` lists their names
     #[arg(long, value_name = "FILE", conflicts_with_all = ["atms", "routed"])]
     conf: Option<PathBuf>,
     #[command(flatten)]
