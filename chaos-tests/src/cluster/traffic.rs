@@ -5,6 +5,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
+use super::SETTLE_MAX;
 use super::error::ClusterError;
 use super::running::Cluster;
 use super::wait::wait_until;
@@ -39,13 +40,14 @@ impl Cluster {
             what: "open connections".to_owned(),
             source,
         })?;
-        if client.wait_open(OPEN_MAX) {
+        // They open one after another, so all of them together get more time than each.
+        if client.wait_open(SETTLE_MAX) {
             return Ok(client);
         }
         let report = client.snapshot();
         Err(ClusterError::Late {
             what: format!("{count} connections welcomed"),
-            limit: OPEN_MAX,
+            limit: SETTLE_MAX,
             last: format!("{} opened, {:?}", report.opened, report.open_failures),
         })
     }

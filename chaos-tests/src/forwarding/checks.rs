@@ -338,8 +338,8 @@ pub fn none_lost(rig: &Rig, fault: Fault) -> Result<Option<String>, String> {
     for flow in &mut flows {
         flow.exchange(SMALL_BYTES, SESSION_MAX)?;
     }
-    let mut sessions = Sessions::open(rig, SESSION_MAX)?;
-    sessions.exchange(SESSION_MAX)?;
+    let mut sessions = Sessions::open(rig, SETTLE_MAX)?;
+    sessions.exchange(SETTLE_MAX)?;
     let injected = cluster.fail_over(fault).map_err(text)?;
     for flow in &mut flows {
         flow.exchange(SMALL_BYTES, SETTLE_MAX)?;

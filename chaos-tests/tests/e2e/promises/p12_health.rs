@@ -325,14 +325,15 @@ fn admin_states_take_servers_out_of_rotation_and_survive_a_failover() {
 
 #[test]
 fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
-    const TIME: Duration = Duration::from_secs(10);
-    // The failover must end well within that time.
+    const TIME: Duration = Duration::from_secs(2);
     let Some(scene) = Scene::start_from(&steady_configuration(3, 3).unwrap()) else {
         return;
     };
     let lasting = scene.cluster.lines(2).unwrap();
-    let began = Instant::now();
-    scene.atmctl(&["client", "block", "10.1.0.200", "--for", "10s"]);
+    // A failover may take any time, so the client's block outlasts it. The other block shows that
+    // one which began before the failover still expires.
+    scene.atmctl(&["client", "block", "10.1.0.200", "--for", "1h"]);
+    scene.atmctl(&["client", "block", "10.1.0.201", "--for", "10s"]);
     let injected = scene.cluster.fail_over(Fault::KILL).unwrap();
     let (active, _) = scene.cluster.active().unwrap();
     let dropped = || {
@@ -344,6 +345,15 @@ fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
         scene.cluster.counter(&active, "client-blocked").unwrap() > 0
     };
     eventually("a packet is dropped", SETTLE_MAX, dropped).unwrap();
+    let expired = || {
+        scene
+            .events()
+            .iter()
+            .any(|event| event.kind == "clients-unblocked")
+    };
+    eventually("the other block expires", SETTLE_MAX, expired).unwrap();
+    let began = Instant::now();
+    scene.atmctl(&["client", "block", "10.1.0.200", "--for", "2s"]);
     scene
         .cluster
         .wait_until_all_flow(&lasting, SETTLE_MAX)
