@@ -1,4 +1,4 @@
-//! The availability matrix: a [trial](crate::trial) for each shape, fault and product.
+//! The availability matrix: a [trial] for each shape, fault and product.
 //!
 //! Every cell gets a lab of its own. Its result is saved when it ends, so an interrupted run
 //! continues where it stopped.
