@@ -117,10 +117,12 @@ fn first_violation(
             .find(|it| it.0 == shape)
             .ok_or("no such shape")?;
         // Without a tie-breaker, a crash in a pair is an outage that the status has to report.
-        let shape = Shape::read(
-            name,
-            &text.replace("\nAtmPool\n", "\nAtmPool\nTieBreaker none\n"),
-        )?;
+        let pool = if bug == Bug::StatusAlwaysOk {
+            "\nAtmPool\nTieBreaker none\n"
+        } else {
+            "\nAtmPool\n"
+        };
+        let shape = Shape::read(name, &text.replace("\nAtmPool\n", pool))?;
         let setup = Setup {
             daemon: Some((daemon, environment)),
             ..Setup::new(Product::Atm)
