@@ -162,7 +162,8 @@ impl Lab {
         netns::in_namespace(&require_router(&self.record())?.namespace, use_next_hash)?
     }
 
-    /// Makes the router of a routed lab shut down its BGP sessions with `host`, or allow them again.
+    /// Makes the router of a routed lab shut down its BGP sessions with `host`, or allow them
+    /// again.
     pub(crate) fn set_sessions(&self, host: &str, is_allowed: bool) -> Result<(), LabError> {
         let router = self.host(&require_router(&self.record())?.name)?;
         let verb = if is_allowed { "enable" } else { "disable" };

@@ -334,8 +334,9 @@ impl TieBreakerDriver {
             Some(_) | None => None,
         };
         let has_link = self.dataplane.without_link().await.is_empty();
-        // Without BGP, the ATMs may share an Ethernet across subnets, so a beacon refutes the routes.
-        // An ATM that has not caught up may not know the addresses of the others' interfaces.
+        // Without BGP, the ATMs may share an Ethernet across subnets, so a beacon refutes the
+        // routes. An ATM that has not caught up may not know the addresses of the others'
+        // interfaces.
         let has_heard = self.listen(hearing);
         let goes_by_routes = uses_bgp || (node.local.is_registered() && !has_heard);
         // Without a link, no route is known.

@@ -56,10 +56,12 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", default_value_t = 20)]
     trials: usize,
     /// The routers to measure, separated by commas [default: all]
-    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(CONTENDERS.iter().map(|it| it.name)))]
+    #[arg(long, value_delimiter = ',')]
+    #[arg(value_parser = PossibleValuesParser::new(CONTENDERS.iter().map(|it| it.name)))]
     contenders: Vec<String>,
     /// The faults to inject, separated by commas [default: all]
-    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(FAULTS.iter().map(|it| it.0)))]
+    #[arg(long, value_delimiter = ',')]
+    #[arg(value_parser = PossibleValuesParser::new(FAULTS.iter().map(|it| it.0)))]
     faults: Vec<String>,
     /// The directory of trials.jsonl; trials that are saved there are not repeated
     #[arg(long, value_name = "DIR", default_value = "target/bench-failover")]

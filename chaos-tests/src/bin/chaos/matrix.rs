@@ -23,7 +23,8 @@ const TOTALS: (&str, &str) = ("<!-- totals -->\n", "<!-- end of totals -->");
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Run only these shapes
-    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(SHAPES.map(|it| it.0)))]
+    #[arg(long, value_delimiter = ',')]
+    #[arg(value_parser = PossibleValuesParser::new(SHAPES.map(|it| it.0)))]
     shape: Vec<String>,
     /// Run this clusterserver.conf in place of the shapes, with stand-ins for its servers
     #[arg(long, value_name = "FILE", conflicts_with = "shape")]
@@ -50,7 +51,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DIR", default_value = "target/matrix")]
     dir: PathBuf,
     /// Write matrix.svg into this directory, and the totals into its FAILOVER.md
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["shape", "conf", "fault", "on", "product"])]
+    #[arg(long, value_name = "DIR")]
+    #[arg(conflicts_with_all = ["shape", "conf", "fault", "on", "product"])]
     write: Option<PathBuf>,
     /// Output format
     #[arg(long, value_enum, default_value_t = Output::Table)]
@@ -132,7 +134,11 @@ fn measure(args: &Args, jobs: &[Job<'_>]) -> Result<bool, Box<dyn Error>> {
             let [atm, atm_beside_keepalived, keepalived] = Totals::all(cells);
             let json = serde_json::json!({
                 "cells": cells,
-                "totals": { "atm": atm, "atm_beside_keepalived": atm_beside_keepalived, "keepalived": keepalived },
+                "totals": {
+                    "atm": atm,
+                    "atm_beside_keepalived": atm_beside_keepalived,
+                    "keepalived": keepalived,
+                },
                 "differences": differences,
                 "errors": outcome.errors,
             });

@@ -37,7 +37,8 @@ pub(crate) struct Args {
 #[derive(clap::Args)]
 pub(crate) struct Setting {
     /// Number of ATMs; two get a tie-breaker, and one fault at a time
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=7))]
     atms: u8,
     /// Let all ATMs forward, behind a router with ECMP and BFD; needs BIRD and three ATMs or more
     #[arg(long)]

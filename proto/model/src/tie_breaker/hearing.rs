@@ -1,7 +1,7 @@
 //! Finds the members whose beacons do not reach this ATM (rule 12).
 //!
-//! Invariant: only a beacon, or the member's removal, clears a member. A partition does not, because
-//! that is when the verdict is needed.
+//! Invariant: only a beacon, or the member's removal, clears a member. A partition does not,
+//! because that is when the verdict is needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
