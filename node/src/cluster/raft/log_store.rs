@@ -330,16 +330,19 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     /// Returns as many entries as fit in one message. The transport rejects messages larger than
     /// [`MESSAGE_MAX`](crate::cluster::rpc::channels::MESSAGE_MAX).
+    ///
+    /// Returns none if the entry at `start` has been purged. That can happen while openraft retries
+    /// a follower that failed, and it would send the later entries as if they began at `start`.
     async fn limited_get_log_entries(
         &mut self,
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        if start >= end {
+        let memory = self.memory();
+        if start >= end || !memory.entries.contains_key(&start) {
             return Ok(Vec::new());
         }
         let mut room = BATCH_BYTES_MAX;
-        let memory = self.memory();
         let entries = memory.entries.range(start..end).map(|(_, entry)| entry);
         let fitting = entries.enumerate().take_while(|(place, entry)| {
             let size = command_len(entry);
@@ -624,6 +627,16 @@ mod tests {
             Some((4, 8))
         );
         assert_eq!(store.busy_for(), Duration::ZERO);
+    }
+
+    #[tokio::test]
+    async fn a_batch_never_skips_purged_entries() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = open(dir.path()).unwrap();
+        append(&mut store, (0..4).map(|index| entry(1, index)).collect()).await;
+        store.purge(entry(1, 1).log_id()).await.unwrap();
+        assert_eq!(store.limited_get_log_entries(1, 4).await.unwrap().len(), 0);
+        assert_eq!(store.limited_get_log_entries(2, 4).await.unwrap().len(), 2);
     }
 
     #[tokio::test]
