@@ -11,7 +11,8 @@ use crate::history::{History, Lasting, Op};
 /// Most moves of an address for one fault: a failover, and another if the successor is unfit.
 const MOVES_MAX: usize = 2;
 
-/// Shorter outages do not count as flapping, because a pause of the test machine causes them, too.
+/// Shorter outages count neither as flapping nor as a failed recovery, because a pause of the test
+/// machine causes them, too.
 const FLAP_NS_MIN: u64 = 500_000_000;
 
 /// The time for recovery in a history without a lasting fault.
@@ -139,7 +140,7 @@ pub(super) fn recovery(history: &History) -> Verdict {
     };
     let mut findings = Findings::default();
     for outage in outages(history) {
-        if outage.length_between(healed, u64::MAX) > deadline - healed {
+        if outage.to_ns > deadline && outage.length_ns() >= FLAP_NS_MIN {
             let (probe, limit) = (&outage.probe, seconds(deadline - healed));
             findings.add(
                 format!("{probe} still failed {limit} after the last fault"),
@@ -235,5 +236,13 @@ mod tests {
         let until = |ms| outcome(Checker::Recovery, &trial(&[5_000..ms, 0..0]));
         assert_eq!(until(40_000), Outcome::Holds);
         assert_eq!(until(60_000), Outcome::Violated);
+    }
+
+    #[test]
+    fn a_service_that_comes_back_and_fails_again_has_not_recovered() {
+        let again = |time| outcome(Checker::Recovery, &trial(&[5_000..6_000, time]));
+        assert_eq!(again(32_000..36_000), Outcome::Holds);
+        assert_eq!(again(32_000..47_000), Outcome::Violated);
+        assert_eq!(again(55_000..60_000), Outcome::Violated);
     }
 }
