@@ -140,14 +140,15 @@ struct Trial<'a> {
 impl Trial<'_> {
     fn play(&mut self, row: Row, standing_warning: Option<String>) -> Result<Seen, RunError> {
         let fault = row.kind.fault(self.deployment);
-        let (id, undo) = self.begin(row.kind.name, row.target(self.deployment)?, fault)?;
+        let target = row.target(self.deployment)?;
+        let (id, undo) = self.begin(row.kind.name, target.clone(), fault)?;
         if row.kind.needs_change {
             self.deployment.change_configuration()?;
         }
         self.hold(self.options.hold)?;
         let status = self.clients.status();
         if self.options.crashes_on_top {
-            self.crash_on_top(row)?;
+            self.crash_on_top(row, &target)?;
         }
         self.end(id, undo)?;
         let limit = Duration::from_nanos(self.lasting.recovery_ns()) + MARGIN;
@@ -163,10 +164,10 @@ impl Trial<'_> {
         })
     }
 
-    /// Crashes one ATM after the other, beginning with the active one, for as long as the cluster
-    /// returns to OK in between. A peer product has no status, so its master crashes if the fault
-    /// leaves every host able to serve.
-    fn crash_on_top(&mut self, row: Row) -> Result<(), RunError> {
+    /// Crashes one ATM after the other, for as long as the cluster returns to OK in between. The
+    /// `faulty` one comes last: its loss is the least dangerous, and it may not start again. A peer
+    /// product has no status, so its master crashes if the fault leaves every host able to serve.
+    fn crash_on_top(&mut self, row: Row, faulty: &Target) -> Result<(), RunError> {
         let (excused, is_atm) = (
             self.lasting.excused.clone(),
             self.deployment.product() == Product::Atm,
@@ -181,7 +182,8 @@ impl Trial<'_> {
         let mut atms = self.deployment.cluster().atms();
         let active = self.deployment.active()?;
         atms.retain(|atm| is_atm || *atm == active);
-        atms.sort_by_key(|atm| *atm != active);
+        let is_faulty = |atm: &String| matches!(faulty, Target::Host(host) if host == atm);
+        atms.sort_by_key(|atm| (is_faulty(atm), *atm != active));
         for atm in atms {
             if !self.clients.wait(self.options.bound, is_ok)? {
                 break;
