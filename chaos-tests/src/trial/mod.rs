@@ -3,7 +3,7 @@
 //! 1. Clients probe every service and open connections, until all is well.
 //! 2. The fault begins, and stays for longer than its bound.
 //! 3. While the status is OK, each ATM in turn crashes on top of the fault.
-//! 4. The fault ends, and the deployment has to recover.
+//! 4. The fault ends, and the deployment has to recover, including any failback.
 //!
 //! A trial only records a history. The [checkers](crate::checkers) judge it. `chaos run --conf`,
 //! the [matrix](crate::matrix) and the failover benchmark all consist of trials.
@@ -156,7 +156,11 @@ impl Trial<'_> {
             Some(_) => view.is_served(&[]),
             None => view.is_healthy(),
         };
-        let has_recovered = self.clients.wait(limit, is_as_before)?;
+        let mut has_recovered = self.clients.wait(limit, is_as_before)?;
+        if has_recovered && let Some(delay) = self.deployment.shape().failback_delay() {
+            self.clients.wait(delay + MARGIN, |_| false)?;
+            has_recovered = self.clients.wait(limit, is_as_before)?;
+        }
         Ok(Seen {
             standing_warning,
             status,

@@ -23,6 +23,9 @@ use crate::lab::{
 /// Most services that are probed. Each takes a thread and twenty connections a second.
 const ENDPOINTS_MAX: usize = 8;
 
+/// The longest delay of `Preempt` for which each trial waits.
+const FAILBACK_DELAY_MAX: Duration = Duration::from_secs(60);
+
 /// The comment that names an ATM on which the tracked checks of virtual hosts fail.
 const FAILING_NOTE: &str = "lab-tracks-fail-on";
 
@@ -134,6 +137,16 @@ impl Shape {
     /// Returns the time without heartbeats after which an ATM counts as dead.
     pub fn failure_detection(&self) -> Duration {
         self.config.atm_pool.heartbeat_delay * self.config.atm_pool.max_lost_heartbeats
+    }
+
+    /// Returns the time after which a recovered ATM gets its addresses back, or `None` if they stay
+    /// where they are or that takes too long for a trial.
+    pub(super) fn failback_delay(&self) -> Option<Duration> {
+        let mut hosts = self.config.virtual_hosts.iter();
+        let has_preference = hosts.any(|host| !host.prefer.is_empty());
+        let preempt = self.config.atm_pool.preempt;
+        let delay = preempt.or(has_preference.then_some(Duration::ZERO));
+        delay.filter(|delay| *delay <= FAILBACK_DELAY_MAX)
     }
 
     pub fn is_routed(&self) -> bool {
@@ -322,6 +335,10 @@ fn use_stand_ins(config: &mut Config) -> Vec<String> {
         "Route and Rule lines are left out",
     );
     note(!config.parts.is_empty(), "Part blocks are left out");
+    note(
+        config.atm_pool.preempt > Some(FAILBACK_DELAY_MAX),
+        "the failback is not tested, because Preempt waits for more than a minute",
+    );
     let has_standby = config.services.iter().any(Service::is_single_writer);
     note(
         has_standby,
@@ -505,6 +522,19 @@ EndVirtualHost
         ] {
             assert!(!text.contains(gone), "{gone} in {text}");
         }
+    }
+
+    #[test]
+    fn a_failback_is_awaited_or_named_as_untested() {
+        let with =
+            |line| Shape::read("farm", &FARM.replace("Track process postfix", line)).unwrap();
+        assert_eq!(with("").failback_delay(), None);
+        assert_eq!(
+            with("Preempt 30").failback_delay(),
+            Some(Duration::from_secs(30))
+        );
+        assert_eq!(with("Preempt 600").failback_delay(), None);
+        assert!(with("Preempt 600").notes().concat().contains("failback"));
     }
 
     #[test]
