@@ -14,7 +14,7 @@ mod outages;
 mod single_owner;
 mod status;
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 mod verdict;
 mod versions;
 
@@ -22,7 +22,7 @@ pub use outages::{
     Distribution, Outage, STEADY_PROBES, Sample, answered_shares, failing_times, outages,
     outages_by_fault,
 };
-pub(crate) use outages::{charged, client_stall_ns, fault_spans};
+pub(crate) use outages::{charged, client_stall_ns, fault_spans, series};
 pub(crate) use single_owner::check as check_single_owner;
 pub use verdict::{Checker, FINDINGS_MAX, Finding, Moment, Outcome, Verdict, Verdicts};
 

@@ -6,16 +6,16 @@ use super::{Checker, Outcome, check_all};
 use crate::history::{Event, FaultStart, HARNESS, Kind, Lasting, Op, Probe};
 
 /// A millisecond, in nanoseconds.
-pub(super) const MS: u64 = 1_000_000;
+pub(crate) const MS: u64 = 1_000_000;
 
 /// A builder for histories.
 #[derive(Clone, Default)]
-pub(super) struct History {
+pub(crate) struct History {
     events: Vec<Event>,
 }
 
 impl History {
-    pub(super) fn event(mut self, t_ns: u64, process: u64, kind: Kind, op: Op) -> Self {
+    pub(crate) fn event(mut self, t_ns: u64, process: u64, kind: Kind, op: Op) -> Self {
         self.events.push(Event {
             t_ns,
             process,
@@ -25,17 +25,17 @@ impl History {
         self
     }
 
-    pub(super) fn fact(self, t_ns: u64, op: Op) -> Self {
+    pub(crate) fn fact(self, t_ns: u64, op: Op) -> Self {
         self.event(t_ns, HARNESS, Kind::Info, op)
     }
 
-    pub(super) fn facts(self, ops: impl IntoIterator<Item = (u64, Op)>) -> Self {
+    pub(crate) fn facts(self, ops: impl IntoIterator<Item = (u64, Op)>) -> Self {
         ops.into_iter()
             .fold(self, |history, (t_ns, op)| history.fact(t_ns, op))
     }
 
     /// Adds a probe every 50 ms of `ms`.
-    pub(super) fn probes(
+    pub(crate) fn probes(
         self,
         name: &str,
         ms: Range<u64>,
@@ -56,12 +56,12 @@ impl History {
     }
 
     /// Adds a fault of atm1 during `ms`.
-    pub(super) fn fault(self, id: u64, name: &str, ms: Range<u64>) -> Self {
+    pub(crate) fn fault(self, id: u64, name: &str, ms: Range<u64>) -> Self {
         self.span(id, name, ms, None)
     }
 
     /// Adds a lasting fault of atm1 with a bound of ten seconds.
-    pub(super) fn lasting(self, id: u64, name: &str, ms: Range<u64>, excused: &[&str]) -> Self {
+    pub(crate) fn lasting(self, id: u64, name: &str, ms: Range<u64>, excused: &[&str]) -> Self {
         let lasting = Lasting {
             bound_ns: 10_000 * MS,
             excused: excused.iter().map(|&probe| probe.to_owned()).collect(),
@@ -81,7 +81,7 @@ impl History {
             .fact(ms.end * MS, Op::FaultStop { id })
     }
 
-    pub(super) fn build(&self) -> crate::history::History {
+    pub(crate) fn build(&self) -> crate::history::History {
         crate::history::History {
             events: self.events.clone(),
         }
@@ -89,7 +89,7 @@ impl History {
 }
 
 /// Returns the outcome and the findings of `checker` for `history`.
-pub(super) fn judged(checker: Checker, history: &History) -> (Outcome, Vec<String>) {
+pub(crate) fn judged(checker: Checker, history: &History) -> (Outcome, Vec<String>) {
     let verdicts = check_all(&history.build());
     let verdict = verdicts.by_checker(checker).unwrap().clone();
     let findings = verdict.findings.into_iter().map(|finding| finding.what);

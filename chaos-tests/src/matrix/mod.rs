@@ -144,6 +144,9 @@ impl fmt::Display for Cell {
         if let Some(ns) = report.crash_outage_ns {
             write!(f, ", {} s for a crash on top", table::seconds(ns))?;
         }
+        if report.is_excused {
+            write!(f, "; {}", table::EXCUSED.1)?;
+        }
         if report.standing_warning.is_some() {
             f.write_str("; the status was not OK before the fault")?;
         }

@@ -1,7 +1,7 @@
 //! Draws the matrix as SVG. A cell's tooltip has its findings.
 
 use super::Cell;
-use super::table::{Grid, MARKS, OUT, label, seconds};
+use super::table::{EXCUSED, Grid, MARKS, OUT, label, seconds};
 use crate::checkers::Checker;
 use crate::svg::{Anchor, Svg};
 use crate::trial::Report;
@@ -89,10 +89,12 @@ pub fn draw(cells: &[Cell]) -> String {
             meaning,
         );
     }
-    for (at, (_, mark, meaning)) in MARKS.into_iter().enumerate() {
+    let marks = MARKS.map(|(_, mark, meaning)| (mark.to_string(), meaning));
+    let marks = marks.into_iter().chain([(EXCUSED.0.to_owned(), EXCUSED.1)]);
+    for (at, (mark, meaning)) in marks.enumerate() {
         let x = LABELS + if at < 4 { 440.0 } else { 760.0 };
         let y = top_of(legend + at % 4) + 13.0;
-        svg.text((x, y), Anchor::Middle, "#000", &mark.to_string());
+        svg.text((x, y), Anchor::Middle, "#000", &mark);
         svg.text((x + 14.0, y), Anchor::Start, "#000", meaning);
     }
     svg.finish(x.max(LABELS + 980.0), top_of(legend + 5))

@@ -30,6 +30,9 @@ pub(super) const MARKS: [(Checker, char, &str); 7] = [
 /// Stands for an outage beyond the bound.
 pub(super) const OUT: &str = "out";
 
+/// The legend for an outage in parentheses.
+pub(super) const EXCUSED: (&str, &str) = ("( )", "no ATM could have prevented this outage");
+
 /// The cells of a run, arranged in rows and columns.
 pub(super) struct Grid<'a> {
     cells: &'a [Cell],
@@ -71,6 +74,7 @@ impl<'a> Grid<'a> {
 pub(super) fn label(report: &Report) -> String {
     let outage = match report.has_failed(Checker::Served) {
         true => OUT.to_owned(),
+        false if report.is_excused => format!("({})", seconds(report.outage_ns)),
         false => seconds(report.outage_ns),
     };
     let marks = MARKS.iter().filter(|mark| report.has_failed(mark.0));
@@ -112,6 +116,7 @@ pub fn format_table(cells: &[Cell]) -> String {
         let _ = writeln!(text, "{}", line.trim_end());
     }
     let _ = writeln!(text, "\n{OUT}: clients failed for longer than the bound");
+    let _ = writeln!(text, "{}: {}", EXCUSED.0, EXCUSED.1);
     text.extend(MARKS.map(|(_, mark, meaning)| format!("{mark}: {meaning}\n")));
     text
 }

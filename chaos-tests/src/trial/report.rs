@@ -3,7 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::Seen;
-use crate::checkers::{Checker, Outage, Outcome, charged, client_stall_ns, fault_spans, outages};
+use crate::checkers::{
+    Checker, Outage, Outcome, charged, client_stall_ns, fault_spans, outages, series,
+};
 use crate::history::{History, Op};
 use crate::lines;
 use crate::observer::SPLIT_BRAINS_MAX;
@@ -19,6 +21,8 @@ pub struct Report {
     pub fault_at_ns: u64,
     /// The total outage while the fault lasted.
     pub outage_ns: u64,
+    /// Whether no ATM could have served any address, so that the outage fails no check.
+    pub is_excused: bool,
     /// Whether clients still failed when the fault ended.
     pub outage_to_the_end: bool,
     /// The total outage after the fault had ended.
@@ -120,23 +124,25 @@ impl Report {
         let Some((fault, crashes)) = spans.split_first() else {
             return;
         };
-        let is_demanded = |probe: &str| !fault.lasting.as_ref().is_some_and(|it| it.excuses(probe));
+        let is_excused = |probe: &str| fault.lasting.as_ref().is_some_and(|it| it.excuses(probe));
+        self.is_excused = series(history).into_keys().all(is_excused);
+        let is_shown = |probe: &str| self.is_excused || !is_excused(probe);
         let worst = |id, time| {
             let totals = charged(&outages, id, time).into_iter();
-            let demanded = totals.filter(|(probe, _)| is_demanded(probe));
-            demanded.map(|(_, ns)| ns).max().unwrap_or(0)
+            let shown = totals.filter(|(probe, _)| is_shown(probe));
+            shown.map(|(_, ns)| ns).max().unwrap_or(0)
         };
         let end = fault.to_ns.saturating_sub(END_NS);
         let lasts = |it: &Outage| it.fault == Some(fault.id) && it.from_ns < end && end < it.to_ns;
         self.fault_at_ns = fault.from_ns;
         self.outage_ns = worst(fault.id, (0, fault.to_ns));
-        self.outage_to_the_end = outages.iter().any(|it| is_demanded(&it.probe) && lasts(it));
+        self.outage_to_the_end = outages.iter().any(|it| is_shown(&it.probe) && lasts(it));
         self.heal_outage_ns = worst(fault.id, (fault.to_ns, u64::MAX));
         self.crash_outage_ns = crashes.iter().map(|it| worst(it.id, (0, u64::MAX))).max();
         let bound_ns = fault.lasting.as_ref().map(|lasting| lasting.bound_ns);
         self.is_valid = Some(10 * client_stall_ns(history)) <= bound_ns;
         // The checker needs a status, and a peer product has none with which it could have warned.
-        if judged != Judged::Atm && self.crash_outage_ns >= bound_ns {
+        if judged != Judged::Atm && !self.is_excused && self.crash_outage_ns >= bound_ns {
             self.failed.push(Checker::SurvivesCrash.name().to_owned());
             self.findings
                 .push("a crash on top was an outage beyond the bound".to_owned());
@@ -172,5 +178,21 @@ impl Survival {
             alive: stalls.len(),
             stall_ms: stalls.get(stalls.len() / 2).copied(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::checkers::testing::{self, MS};
+
+    #[test]
+    fn an_outage_that_no_atm_could_prevent_shows_with_its_length() {
+        let history = testing::History::default()
+            .probes("web", 0..30_000, |ms| !(5_000..25_000).contains(&ms))
+            .lasting(1, "crash", 5_000..25_000, &["web"]);
+        let mut report = Report::default();
+        report.measure(&history.build(), Judged::Atm);
+        assert_eq!((report.is_excused, report.outage_ns), (true, 20_000 * MS));
     }
 }
