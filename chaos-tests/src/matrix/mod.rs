@@ -5,27 +5,26 @@
 
 mod known;
 mod picture;
+mod store;
 mod table;
 
 use std::fmt;
-use std::fs::{self, File, OpenOptions};
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::thread;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 pub use known::{KNOWN_FAILURES, KnownFailures};
 pub use picture::draw;
 pub use table::{Totals, format_table, format_totals};
 
-use crate::lab::{ATMD, program, with_causes};
+use crate::lab::with_causes;
 use crate::run::{Interrupt, RunError};
 use crate::trial::{self, Deployment, On, Product, Report, Row, Setup, Shape, ShapeError};
 use crate::worker::lock;
+use store::Store;
 
 /// The name and the file of each shape, in the order of the matrix.
 pub const SHAPES: [(&str, &str); 9] = [
@@ -48,9 +47,6 @@ pub const SHAPES: [(&str, &str); 9] = [
     ("bgp", include_str!("../../matrix/bgp.conf")),
     ("ecmp", include_str!("../../matrix/ecmp.conf")),
 ];
-
-/// The file of the saved cells, one JSON object on each line.
-const CELLS_FILE: &str = "cells.jsonl";
 
 /// Returns the shape called `name`, or `None` if [`SHAPES`] has no such file.
 pub fn shape(name: &str) -> Option<Result<Shape, ShapeError>> {
@@ -87,6 +83,18 @@ impl<'a> Job<'a> {
     fn is(&self, cell: &Cell) -> bool {
         (cell.shape.as_str(), cell.product) == (self.shape.name(), self.product)
             && cell.is_in(self.row)
+    }
+
+    /// Returns the directory of the cell's history and logs.
+    fn dir(&self, base: &Path) -> PathBuf {
+        let name = format!("{}-{}-{}", self.row.kind.name, self.row.on, self.product);
+        base.join(self.shape.name()).join(name)
+    }
+}
+
+impl fmt::Display for Job<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", self.shape.name(), self.row, self.product)
     }
 }
 
@@ -162,7 +170,7 @@ impl fmt::Display for Cell {
 pub enum Reuse {
     /// Those of the same programs, shape and options.
     Same,
-    /// Also those of other builds.
+    /// Also those of other builds of the programs.
     Any,
     None,
 }
@@ -175,6 +183,8 @@ pub struct Options {
     /// The number of labs at a time, at least 1.
     pub jobs: usize,
     pub reuse: Reuse,
+    /// The expected failures of [`SHAPES`], or `None` for an operator's own file.
+    pub known: Option<KnownFailures>,
     /// The time for which each fault stays, in place of [`trial::Options::hold`].
     pub hold: Option<Duration>,
 }
@@ -189,76 +199,82 @@ pub struct Outcome {
 }
 
 /// Measures `jobs`, unless they are saved. Shows each result on standard error.
+///
+/// # Errors
+/// If the directory cannot be written, another run uses it, or this one is interrupted.
 pub fn run(
     jobs: &[Job<'_>],
     options: &Options,
     interrupt: &Interrupt,
 ) -> Result<Outcome, RunError> {
-    fs::create_dir_all(&options.dir).map_err(RunError::file("create", &options.dir))?;
-    let path = options.dir.join(CELLS_FILE);
-    let file = OpenOptions::new().create(true).append(true).open(&path);
-    let file = file.map_err(RunError::file("open", &path))?;
-    let saved = fs::read_to_string(&path).map_err(RunError::file("read", &path))?;
-    // An interruption may have left an incomplete line.
-    let saved: Vec<Cell> = saved.lines().flat_map(serde_json::from_str).collect();
-    let programs = identify_programs()?;
-    let build = |job: &Job<'_>| fingerprint(&(&programs, job.shape, options.hold));
-
+    let store = Store::open(options)?;
     let (mut outcome, mut missing) = (Outcome::default(), Vec::new());
-    for job in jobs {
-        let latest = saved.iter().rfind(|cell| job.is(cell));
-        match (latest, options.reuse) {
-            (Some(cell), Reuse::Any) => outcome.cells.push(cell.clone()),
-            (Some(cell), Reuse::Same) if cell.build == build(job) => {
-                outcome.cells.push(cell.clone())
-            }
-            _ => missing.push(*job),
+    for &job in jobs {
+        match store.reusable(job) {
+            Some(cell) => outcome.cells.push(cell.clone()),
+            None => missing.push(job),
         }
     }
-    let (saved, dir) = (outcome.cells.len(), options.dir.display());
-    eprintln!(
-        "{} cells, of which {saved} are saved; logs and pictures go to {dir}",
-        jobs.len()
-    );
+    let (count, saved, dir) = (jobs.len(), outcome.cells.len(), options.dir.display());
+    eprintln!("cells: {count}, saved: {saved}; logs and pictures go to {dir}");
 
-    let (queue, shared) = (Mutex::new(missing.into_iter()), Mutex::new((outcome, file)));
-    let next = || lock(&queue).next().filter(|_| !interrupt.is_wanted());
-    let work = || {
-        while let Some(job) = next() {
-            let report = measure(job, options, interrupt);
-            let (outcome, file) = &mut *lock(&shared);
-            let cell =
-                report.and_then(|report| save(Cell::new(job, build(&job), report), file, &path));
-            let number = outcome.cells.len() + outcome.errors.len() + 1;
-            match cell {
-                Ok(cell) => {
-                    eprintln!("[{number}/{}] {cell}", jobs.len());
-                    outcome.cells.push(cell);
-                }
-                Err(RunError::Interrupted) => {}
-                Err(error) => {
-                    let (shape, why) = (job.shape.name(), with_causes(&error));
-                    let error = format!("{shape} {} {}: not measured: {why}", job.row, job.product);
-                    eprintln!("[{number}/{}] {error}", jobs.len());
-                    outcome.errors.push(error);
-                }
+    let measure = |job| measure(job, options, interrupt).and_then(|it| store.save(job, it));
+    schedule(missing, options.jobs, interrupt, measure, |job, cell| {
+        let number = outcome.cells.len() + outcome.errors.len() + 1;
+        match cell {
+            Ok(cell) => {
+                eprintln!("[{number}/{count}] {cell}");
+                outcome.cells.push(cell);
+            }
+            Err(RunError::Interrupted) => {}
+            Err(error) => {
+                let error = format!("{job}: not measured: {}", with_causes(&error));
+                eprintln!("[{number}/{count}] {error}");
+                outcome.errors.push(error);
             }
         }
-    };
-    thread::scope(|scope| (0..options.jobs).for_each(|_| drop(scope.spawn(work))));
+    });
     if interrupt.is_wanted() {
         return Err(RunError::Interrupted);
     }
-    let mut outcome = std::mem::take(&mut lock(&shared).0);
     outcome
         .cells
         .sort_by_key(|cell| jobs.iter().position(|job| job.is(cell)));
     Ok(outcome)
 }
 
+/// Measures `jobs` with `labs` at a time, and passes each result to `report`. The jobs for which
+/// the machine was too busy follow at the end with half as many labs, down to one.
+fn schedule<J: Copy + Send + fmt::Display, T>(
+    mut jobs: Vec<J>,
+    mut labs: usize,
+    interrupt: &Interrupt,
+    measure: impl Fn(J) -> Result<T, RunError> + Sync,
+    report: impl FnMut(J, Result<T, RunError>) + Send,
+) {
+    let report = Mutex::new(report);
+    while labs > 0 && !jobs.is_empty() {
+        let (queue, postponed) = (Mutex::new(jobs.into_iter()), Mutex::new(Vec::new()));
+        let next = || lock(&queue).next().filter(|_| !interrupt.is_wanted());
+        let work = || {
+            while let Some(job) = next() {
+                match measure(job) {
+                    Err(RunError::Overloaded) if labs > 1 => {
+                        eprintln!("{job}: postponed, because the machine was too busy");
+                        lock(&postponed).push(job);
+                    }
+                    result => lock(&report)(job, result),
+                }
+            }
+        };
+        thread::scope(|scope| (0..labs).for_each(|_| drop(scope.spawn(work))));
+        jobs = std::mem::take(&mut lock(&postponed));
+        labs /= 2;
+    }
+}
+
 fn measure(job: Job<'_>, options: &Options, interrupt: &Interrupt) -> Result<Report, RunError> {
-    let name = format!("{}-{}-{}", job.row.kind.name, job.row.on, job.product);
-    let dir = options.dir.join(job.shape.name()).join(name);
+    let dir = job.dir(&options.dir);
     let usual = trial::Options::for_shape(job.shape);
     let trial_options = trial::Options {
         hold: options.hold.unwrap_or(usual.hold),
@@ -266,38 +282,12 @@ fn measure(job: Job<'_>, options: &Options, interrupt: &Interrupt) -> Result<Rep
     };
     let deployment = Deployment::start(job.shape, &Setup::new(job.product), &dir)?;
     let report = trial::run(&deployment, job.row, &trial_options, &dir, interrupt)?;
-    report
-        .is_valid
-        .then_some(report)
-        .ok_or(RunError::Overloaded)
-}
-
-fn save(cell: Cell, file: &mut File, path: &Path) -> Result<Cell, RunError> {
-    let line = serde_json::to_string(&cell).map_err(std::io::Error::other);
-    // The line feed comes first, in case the last line is incomplete.
-    let written = line.and_then(|line| file.write_all(format!("\n{line}").as_bytes()));
-    written.map_err(RunError::file("write", path))?;
-    Ok(cell)
-}
-
-/// Returns the size and the time of modification of `atmd` and of this program.
-fn identify_programs() -> Result<Vec<(u64, Duration)>, RunError> {
-    let own = std::env::current_exe().map_err(RunError::file("find", "this program"))?;
-    let identify = |path: PathBuf| {
-        let facts = fs::metadata(&path).and_then(|it| Ok((it.len(), it.modified()?)));
-        let (length, time) = facts.map_err(RunError::file("read", path))?;
-        Ok((length, time.duration_since(UNIX_EPOCH).unwrap_or_default()))
-    };
-    [program(ATMD)?, own].into_iter().map(identify).collect()
-}
-
-fn fingerprint(inputs: &impl fmt::Debug) -> String {
-    let digest = Sha256::digest(format!("{inputs:?}"));
-    digest
-        .iter()
-        .take(8)
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+    let must_be_ok = options.known.is_some() && job.shape.failing_host().is_none();
+    match report.standing_warning {
+        _ if !report.is_valid => Err(RunError::Overloaded),
+        Some(status) if must_be_ok => Err(RunError::NeverOk(status)),
+        _ => Ok(report),
+    }
 }
 
 #[cfg(test)]
@@ -338,43 +328,20 @@ mod tests {
     }
 
     #[test]
-    fn a_saved_cell_is_reused_only_for_the_same_build() {
-        if program(ATMD).is_err() {
-            return crate::lab::skipped("atmd is not built");
-        }
-        let (dir, shapes) = (tempfile::tempdir().unwrap(), all_shapes());
-        let job = Job::all(&shapes)[0];
-        let options = |reuse| Options {
-            dir: dir.path().to_owned(),
-            // No lab starts, so the outcome has only what was saved.
-            jobs: 0,
-            reuse,
-            hold: None,
+    fn only_a_cell_that_could_not_be_judged_is_tried_again_with_fewer_labs() {
+        let (attempts, mut results) = (Mutex::new([0; 3]), Vec::new());
+        let measure = |job: usize| {
+            let mut attempts = lock(&attempts);
+            attempts[job] += 1;
+            match (job, attempts[job]) {
+                (0, 2) => Ok(()),
+                (0 | 1, _) => Err(RunError::Overloaded),
+                _ => Err(RunError::NeverOk(String::new())),
+            }
         };
-        let reused = |reuse| {
-            run(&[job], &options(reuse), &Interrupt::default())
-                .unwrap()
-                .cells
-                .len()
-        };
-        let path = dir.path().join(CELLS_FILE);
-        fs::write(&path, "{\"shape\":\"torn").unwrap();
-        let mut file = OpenOptions::new().append(true).open(&path).unwrap();
-        save(
-            Cell::new(job, "older".to_owned(), Report::default()),
-            &mut file,
-            &path,
-        )
-        .unwrap();
-        assert_eq!(
-            [Reuse::Same, Reuse::Any, Reuse::None].map(reused),
-            [0, 1, 0]
-        );
-        let build = fingerprint(&(&identify_programs().unwrap(), job.shape, None::<Duration>));
-        save(Cell::new(job, build, Report::default()), &mut file, &path).unwrap();
-        assert_eq!(
-            [Reuse::Same, Reuse::Any, Reuse::None].map(reused),
-            [1, 1, 0]
-        );
+        let report = |job, result: Result<(), _>| results.push((job, result.is_ok()));
+        schedule(vec![0, 1, 2], 6, &Interrupt::default(), measure, report);
+        assert_eq!(results, [(2, false), (0, true), (1, false)]);
+        assert_eq!(*lock(&attempts), [2, 3, 1]);
     }
 }

@@ -23,6 +23,10 @@ pub enum RunError {
     Shape(#[from] ShapeError),
     #[error("the machine was too busy for the clients to judge: run fewer labs at a time")]
     Overloaded,
+    #[error("the status cannot be judged, because it was not OK before the fault: {0}")]
+    NeverOk(String),
+    #[error("another run uses {}: wait for it, or choose another directory", .0.display())]
+    InUse(PathBuf),
     #[error("interrupted")]
     Interrupted,
     #[error("cannot {what} {}", path.display())]

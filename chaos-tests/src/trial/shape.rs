@@ -196,7 +196,7 @@ impl Shape {
     }
 
     /// Returns the host of the ATM on which the tracked checks fail.
-    pub(super) fn failing_host(&self) -> Option<String> {
+    pub(crate) fn failing_host(&self) -> Option<String> {
         let failing = HostAddr::Address(self.failing_atm?);
         let mut atms = self.config.atm_pool.atms.iter();
         let at = atms.position(|atm| atm.host == failing)?;

@@ -119,6 +119,7 @@ fn measure(args: &Args, jobs: &[Job<'_>]) -> Result<bool, Box<dyn Error>> {
         dir: args.dir.clone(),
         jobs: args.jobs.map_or(3 * cpus, usize::from),
         reuse: args.reuse,
+        known: args.conf.is_none().then(|| known.clone()),
         hold: args.hold,
     };
     let outcome = matrix::run(jobs, &options, &Interrupt::listen()?)?;
