@@ -71,6 +71,24 @@ impl Topology {
     }
 }
 
+/// Returns a note for each group of networks that become one network in a lab.
+pub(super) fn merged_networks(config: &Config) -> Vec<String> {
+    let atms = config.atm_pool.atms.iter();
+    let atms = atms.filter_map(|atm| Some(network(config, literal(&atm.host)?, None)));
+    let are_several = |networks: &[Prefix]| {
+        let differ =
+            |a: &Prefix, b: &Prefix| a.address().is_ipv4() == b.address().is_ipv4() && a != b;
+        networks
+            .iter()
+            .any(|a| networks.iter().any(|b| differ(a, b)))
+    };
+    [("VIPs", vip_networks(config)), ("ATMs", atms.collect())]
+        .into_iter()
+        .filter(|(_, networks)| !config.uses_bgp() && are_several(networks))
+        .map(|(what, _)| format!("all {what} share one network, so theirs do not fail one by one"))
+        .collect()
+}
+
 /// Returns the network of each VIP that is written as an address.
 fn vip_networks(config: &Config) -> Vec<Prefix> {
     let mut networks = Vec::new();
@@ -115,6 +133,18 @@ impl Numbering {
         let mut all = self.0.iter();
         let found = all.find(|(old, _)| old.to_string().eq_ignore_ascii_case(name));
         found.map(|(_, new)| *new)
+    }
+
+    /// Returns a note on the hosts and addresses that have changed, if any.
+    pub(super) fn describe(&self) -> Option<String> {
+        let changed = self
+            .0
+            .iter()
+            .filter(|(old, new)| literal(old) != Some(**new));
+        let pairs: Vec<_> = changed
+            .map(|(old, new)| format!("{old} is {new}"))
+            .collect();
+        (!pairs.is_empty()).then(|| format!("in the lab, {}", pairs.join(", ")))
     }
 
     /// Gives `host` the address `new` or its IPv6 twin, unless it has an address already.

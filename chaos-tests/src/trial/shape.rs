@@ -13,7 +13,7 @@ use conf::{
     Replication, Server, Service, TrackedCheck, VirtualHost,
 };
 
-use super::renumber::{ADDRESSES_MAX, Numbering, SPARE, Topology, renumber};
+use super::renumber::{ADDRESSES_MAX, Numbering, SPARE, Topology, merged_networks, renumber};
 use crate::injectors::StandIn;
 use crate::lab::{
     Builder, LINES_PORT, Lab, PlanError, RoutingDaemon, SERVERS_MAX, Segment, note,
@@ -82,7 +82,9 @@ impl Shape {
         check_size(name, &config)?;
         let topology = Topology::new(&config);
         let mut notes = use_stand_ins(&mut config);
+        notes.extend(merged_networks(&config));
         let numbering = renumber(&mut config, topology);
+        notes.extend(numbering.describe());
         let endpoints = endpoints(&config, &numbering);
         if endpoints.is_empty() {
             return Err(ShapeError::NoService(name.to_owned()));
@@ -119,7 +121,7 @@ impl Shape {
         &self.name
     }
 
-    /// Returns a sentence for each part of the file that the lab does not test.
+    /// Returns a sentence for each part of the file that the lab changes or does not test.
     pub fn notes(&self) -> &[String] {
         &self.notes
     }
@@ -344,9 +346,24 @@ fn use_stand_ins(config: &mut Config) -> Vec<String> {
         has_standby,
         "standby= is left out, so every server gets connections",
     );
+    let any_service = |applies: fn(&Service) -> bool| config.services.iter().any(applies);
     note(
-        !config.programs().is_empty(),
-        "every program is replaced by one that succeeds",
+        any_service(|it| !matches!(it.agent, Agent::None | Agent::Connect)),
+        "health checks only connect to the service",
+    );
+    note(
+        any_service(|it| !it.allow.is_empty() || it.max_per_client.is_some()),
+        "allow= and max-per-client= are left out",
+    );
+    note(
+        any_service(|it| it.ports != it.ports.first().into()),
+        "clients use one port of each service",
+    );
+    let mut hosts = config.virtual_hosts.iter();
+    let has_tracks = hosts.any(|it| !it.tracks.is_empty()) || !config.atm_pool.tracks.is_empty();
+    note(
+        has_tracks || !config.programs().is_empty(),
+        "every tracked check and program is replaced by one that succeeds",
     );
 
     let checked_at_vips = config
@@ -521,6 +538,28 @@ EndVirtualHost
             "postfix",
         ] {
             assert!(!text.contains(gone), "{gone} in {text}");
+        }
+    }
+
+    #[test]
+    fn all_that_the_lab_changes_is_named() {
+        let notes = |text: &str| Shape::read("farm", text).unwrap().notes().join("\n");
+        assert!(!notes(FARM).contains("share one network"));
+        let text = FARM.replace("172.31.8.5", "172.31.8.5\n AddAtm 10.9.9.9 witness");
+        let text = text
+            .replace("udp:53", "udp:53,5353")
+            .replace("TieBreaker", "#");
+        let notes = notes(&(text + "VirtualHost 203.0.113.7\nEndVirtualHost\n"));
+        for expected in [
+            "all VIPs share",
+            "all ATMs share",
+            "only connect",
+            "allow=",
+            "one port",
+            "tracked check",
+            "198.51.100.25 is 10.1.0.100",
+        ] {
+            assert!(notes.contains(expected), "{expected} in {notes}");
         }
     }
 
