@@ -29,7 +29,6 @@ KUBERNETES_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/kubernetes-$(KUBERN
 RESULTS = $(or $(CARGO_TARGET_DIR),target)/test-results
 # The benchmarks have targets of their own. They enable no further feature of any dependency.
 CRATES = --workspace --exclude bench
-SEED ?= 1
 SEEDS ?= 100
 
 .PHONY: acceptance bench bench-ecmp bench-engine bench-failover bird bpf bpf-check buf bugs bugs-e2e build chaos \
@@ -138,12 +137,12 @@ test-pnet: tools bird dns ftp python build
 
 # Runs the daemon on a simulated network, disk and clock, for SEEDS seeds from SEED on.
 sim: build
-	$(SIM) run --seed $(SEED) --seeds $(SEEDS)
+	$(SIM) run --seed $(or $(SEED),1) --seeds $(SEEDS)
 
 # The same with an optimised simulator, whose build pays off after some hundred seeds.
 .PHONY: sim-long
 sim-long: rust
-	cargo run --profile sim -p sim -- run --seed $(SEED) --seeds $(SEEDS)
+	cargo run --profile sim -p sim -- run --seed $(or $(SEED),1) --seeds $(SEEDS)
 
 # Static checks of everything: Rust, its documentation, BPF, the API and the dependencies.
 lint: linters bpf-check contracts deny

@@ -123,7 +123,8 @@ impl Cell {
         }
     }
 
-    fn is_in(&self, row: Row) -> bool {
+    /// Returns whether the cell has the fault and the host of `row`.
+    pub fn is_in(&self, row: Row) -> bool {
         (self.fault.as_str(), self.on) == (row.kind.name, row.on)
     }
 }

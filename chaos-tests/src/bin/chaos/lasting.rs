@@ -58,6 +58,7 @@ impl Series<'_> {
     /// Runs the rows in random order, each once before any is repeated. The cluster is rebuilt only
     /// if it has not recovered. Returns whether every check of every trial passed.
     pub(crate) fn run(self, output: Output) -> Result<bool, Box<dyn Error>> {
+        self.create_report()?;
         let (shape, product) = (self.shape, Product::Atm);
         let (interrupt, started) = (Interrupt::listen()?, Instant::now());
         let (mut rng, options) = (
@@ -66,7 +67,7 @@ impl Series<'_> {
         );
         let (mut running, mut queue, mut cells) = (None, Vec::new(), Vec::new());
         eprintln!(
-            "{} kinds of trial; the report will be in {}",
+            "faults to test: {}; the report will be in {}",
             self.rows.len(),
             self.report.display()
         );
@@ -121,16 +122,46 @@ impl Series<'_> {
             }
             cells.push(cell);
         }
-        let failed = cells
+        let untested = self
+            .rows
             .iter()
-            .filter(|cell| !cell.report.failed.is_empty())
-            .count();
-        let passed = failed == 0 && !interrupt.is_wanted();
-        let word = if passed { "passed" } else { "FAILED" };
-        match output {
-            Output::Table => println!("{word}: {} trials, of which {failed} failed", cells.len()),
-            Output::Json => println!("{:#}", serde_json::json!({ "cells": cells })),
+            .filter(|row| !cells.iter().any(|cell| cell.is_in(**row)));
+        let untested: Vec<_> = untested.map(Row::to_string).collect();
+        let failed = cells.iter().filter(|cell| !cell.report.failed.is_empty());
+        let (failed, trials) = (failed.count(), cells.len());
+        let result = match failed {
+            0 if interrupt.is_wanted() => "interrupted",
+            0 => "passed",
+            _ => "FAILED",
+        };
+        if output == Output::Json {
+            let result = result.to_lowercase();
+            let json =
+                serde_json::json!({ "result": result, "cells": cells, "untested": untested });
+            println!("{json:#}");
+        } else {
+            if !untested.is_empty() {
+                println!("not tested: {}", untested.join(", "));
+                println!("`chaos matrix --conf` tests every fault");
+            }
+            let (tested, all) = (self.rows.len() - untested.len(), self.rows.len());
+            println!(
+                "{result}: {failed} of {trials} trials failed; {tested} of {all} faults tested"
+            );
         }
-        Ok(passed)
+        Ok(failed == 0 && !interrupt.is_wanted())
+    }
+
+    /// Creates the report's directory. Fails if it has files, which would mix with the new ones.
+    fn create_report(&self) -> Result<(), String> {
+        let dir = self.report.display();
+        let files = fs::create_dir_all(self.report).and_then(|()| fs::read_dir(self.report));
+        let mut files = files.map_err(|why| format!("cannot create {dir}: {why}"))?;
+        match files.next() {
+            None => Ok(()),
+            Some(_) => Err(format!(
+                "{dir} is not empty: remove it, or use another --report"
+            )),
+        }
     }
 }
