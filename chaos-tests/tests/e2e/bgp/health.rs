@@ -23,6 +23,11 @@ fn the_routes_go_with_the_last_healthy_server_and_return_with_the_first() {
         wait_for_check(&cluster, &active, "a server down", |code, output| {
             code == 1 && output.contains(server)
         });
+        // The server is checked at each VIP, and the first failure is enough for a warning.
+        for vip in cluster.lab().virtual_addresses() {
+            let down = format!(r#"server="{server}" service="lines" vip={vip} healthy=false"#);
+            cluster.wait_for_log(&active, &down).unwrap();
+        }
         Traffic::start(&cluster).finish();
         set_service(&cluster, server, true);
         wait_until_complete(&cluster);
