@@ -74,6 +74,7 @@ build-bench: rust
 TEST_PROGRAMS = cargo test $(CRATES) --no-run --message-format json-render-diagnostics
 RUN_TESTS = .ci/run-tests --results $(RESULTS) $(if $(RESUME),--resume)
 run_tests = $(TEST_PROGRAMS) $(1) | $(RUN_TESTS) $(if $(TEST_THREADS),--jobs $(TEST_THREADS)) $(2)
+renew = $(if $(RENEW),$(if $(ONLY),$(error RENEW needs all tests),cp $(RESULTS)/times $(1)))
 
 # A change must not fail by the luck of a draw. test-capture, a part of test-full, draws new cases.
 check test: export PROPTEST_RNG_SEED ?= 1
@@ -88,7 +89,7 @@ check: linters python
 # times by which later runs are scheduled.
 test: tools bird dns ftp mail-packages python build
 	$(call run_tests,--tests,$(ONLY))
-	$(if $(RENEW),$(if $(ONLY),$(error RENEW needs all tests),cp $(RESULTS)/times .ci/test-times))
+	$(call renew,.ci/test-times)
 
 # Everything that has not yet passed for this source tree, also after a part has failed. It needs
 # root. PARTS='bugs matrix' runs only these parts.
@@ -114,11 +115,11 @@ test-bench: CRATES = --workspace
 test-bench: rust python
 	$(call run_tests,--bin bench --test translate)
 
-# Slow tests load the machine or use short heartbeats, so they run one at a time. Functions named
-# child_* are processes that other tests start.
-test-slow: TEST_THREADS = 1
+# Nothing runs beside the slow tests that depend on a time or need the whole machine.
+ALONE = failover_time:: most_of_the_machine room:: server_changes_behind_ecmp
 test-slow: tools databases dns ftp mail-packages proxy routing python build
-	$(call run_tests,--tests,--ignored $(ONLY))
+	$(call run_tests,--tests,--ignored --times .ci/slow-test-times $(ALONE:%=--alone %) $(ONLY))
+	$(call renew,.ci/slow-test-times)
 
 # tshark checks every frame that the tests of the forwarding core emit. A test program writes one
 # capture, so cargo runs these tests, in one process.

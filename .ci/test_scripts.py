@@ -138,6 +138,11 @@ class RunTests(Scratch):
         times = f"1 {busy} unit busy1\n1 {busy} unit busy2\n"
         self.finish(self.run_tests({"busy1": alone, "busy2": alone}, "busy", times=times), 0)
 
+    def test_nothing_runs_beside_a_test_that_must_be_alone(self):
+        alone = "mkdir lock || exit 1; sleep 0.2; rmdir lock"
+        for name in ["first", "second"]:
+            self.finish(self.run_tests({"first": alone, "second": alone}, "--alone", name), 0)
+
     def test_a_resumed_run_repeats_only_what_has_not_passed(self):
         tests = {"a": "echo 'skipped: no root'", "b": "[ -e go ] || exit 1", "c": HANG, "d": ""}
         self.interrupt_when_hanging(self.run_tests(tests, "--resume", "--jobs", "1"))
