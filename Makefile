@@ -102,6 +102,7 @@ REFUSED = $(sort $(if $(ONLY),ONLY) $(foreach name,$(filter-out PARTS CARGO_%,$(
   $(if $(findstring command line,$(origin $(name))),$(name))))
 test-full: python
 	$(if $(REFUSED),$(error test-full runs whole parts; leave out $(REFUSED)))
+	@unshare --net --mount true || { echo "test-full needs root, and namespaces"; exit 69; }
 	$(call install,git:git)
 	.ci/run-full --results $(or $(CARGO_TARGET_DIR),target)/test-full $(PARTS)
 

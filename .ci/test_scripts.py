@@ -42,12 +42,10 @@ class Scratch(unittest.TestCase):
         path.write_text(text)
         path.chmod(0o755)
 
-    def start(self, script, *arguments, stdin=subprocess.DEVNULL):
-        # The make that runs these tests must not pass its options on.
-        env = {name: value for name, value in os.environ.items() if not name.startswith("MAKE")}
+    def start(self, script, *arguments, stdin=subprocess.DEVNULL, **variables):
         return subprocess.Popen(
             [sys.executable, HERE / script, "--results", "results", *arguments],
-            cwd=self.dir, env=env, text=True,
+            cwd=self.dir, env=os.environ | variables, text=True,
             stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         )
 
@@ -123,6 +121,14 @@ class RunTests(Scratch):
         output = self.finish(self.run_tests({"hangs": HANG}, "--timeout", "0.1"), 1)
         self.assertIn("killed after 0.1 s", output)
 
+    def test_a_test_ends_with_a_runner_that_is_killed(self):
+        runner, hanging = self.run_tests({"hangs": HANG}), self.dir / "hanging"
+        self.wait_until("a test hangs", hanging.exists)
+        runner.kill()
+        self.finish(runner, -signal.SIGKILL)
+        test = Path("/proc", hanging.read_text().strip(), "cwd")
+        self.wait_until("the test has ended", lambda: not test.exists())
+
     def test_the_slowest_test_starts_first(self):
         tests = {"a": "", "b": "", "c": ""}
         self.finish(self.run_tests(tests, "--jobs", "1", times="2 1 unit b\n9 1 unit c\n"), 0)
@@ -163,6 +169,7 @@ class RunFull(Scratch):
             "good": "echo 'total: 3 passed'; [ $(RESUME) = yes ]",
             "bad": "[ -e go ] || { echo clue; exit 1; }",
             "hangs": HANG.replace("$", "$$"),
+            "whole": "[ -z '$(MATRIX)$(ATM_PROGRAMS)' ]",
             "edits": "echo more >>source",
         }
         rules = (f"{name}:\n\t@echo $@ >>started; {recipe}\n" for name, recipe in recipes.items())
@@ -188,6 +195,16 @@ class RunFull(Scratch):
 
     def test_a_failed_part_fails_the_run(self):
         self.finish(self.start("run-full", "bad", "good"), 1)
+
+    def test_the_environment_cannot_turn_a_part_into_a_pass(self):
+        self.finish(self.start("run-full", "bad", MAKEFLAGS="i"), 1)
+        self.finish(self.start("run-full", "whole", MATRIX="--shape pair", ATM_PROGRAMS="/old"), 0)
+
+    def test_a_second_run_at_the_same_time_is_refused(self):
+        first = self.start("run-full", "hangs")
+        self.addCleanup(self.interrupt_when_hanging, first)
+        self.wait_until("a part hangs", (self.dir / "hanging").exists)
+        self.assertIn("another run", self.finish(self.start("run-full", "good"), 1))
 
     def test_a_pass_counts_for_one_tree_only(self):
         for source, expected in [("1", ["good"]), ("1", []), ("2", ["good"]), ("1", [])]:
