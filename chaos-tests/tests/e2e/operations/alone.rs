@@ -281,7 +281,8 @@ fn a_large_table_is_merged_while_new_connections_come() {
         );
         let mut config = conf::check("generated", &text.replace("lines/1", "lines/1 many/1"));
         let config = config.config.as_mut().unwrap();
-        config.atm_pool.num_connections = 300_000;
+        // Flows of one datagram evict each other beyond a quarter of the table (ADR-0016).
+        config.atm_pool.num_connections = 4 * 300_000;
         conf::print(config)
     }) else {
         return;
@@ -317,7 +318,8 @@ fn a_large_table_is_merged_while_new_connections_come() {
     pair.wait_until_alone();
     cluster.lines(3).unwrap();
     pair.inject(Fault::RESTART, &pair.backup);
-    assert!(known(pair.switch_to_backup()) >= flows);
+    let merged = known(pair.switch_to_backup());
+    assert!(merged >= flows, "{merged} of {flows}");
     let churned = churn.finish();
     assert_eq!(churned.talks_ok, churned.opened, "{churned:?}");
     let log = cluster.log(&pair.active).unwrap();
