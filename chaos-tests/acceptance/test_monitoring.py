@@ -32,6 +32,15 @@ SCRAPE_SECONDS = 5
 QUIET_SECONDS = int(os.environ.get("ATM_QUIET_SECONDS") or 90)
 VIPS = [VIP, "10.1.0.101"]
 FIRING = 'ALERTS{alertstate="firing"}'
+# BGP, node leases and homes have metrics of their own.
+ECMP_CONF = CONF.replace("EndServices", "Service plain tcp:8 none\nEndServices") + """
+ServerPool Plain
+  AddServer serv2 plain/1
+EndServerPool
+VirtualHost 10.1.0.102 announce=bgp active=all
+  AddServerPool Plain
+EndVirtualHost
+"""
 
 
 def parse(text):
@@ -319,6 +328,21 @@ class Limits(Scene):
 
 
 class Output(Scene):
+    def check_series(self):
+        """Checks the metrics of each ATM, and returns the series of all."""
+        exported = set()
+        for atm in self.lab.atms:
+            text = self.get(atm, "/metrics")[1]
+            run("promtool", "check", "metrics", input=text)
+            series = [name for name, _ in parse(text)]
+            # https://github.com/prometheus/haproxy_exporter/issues/148
+            self.assertCountEqual(series, set(series))
+            # Catch copied descriptions: https://github.com/loxilb-io/loxilb/issues/1052
+            descriptions = set(re.findall(r"^# HELP \S+ (.+)", text, re.M))
+            self.assertEqual(len(descriptions), text.count("# TYPE "))
+            exported.update(series)
+        return exported
+
     def test_promtool_the_dashboard_and_the_page_agree_with_the_metrics(self):
         self.make_keys()
         self.lab.atmctl("atm1", "failover")
@@ -331,23 +355,10 @@ class Output(Scene):
             self.lab.connect()
             self.wait_for_scrapes(1)
 
-        exported = set()
-        for atm in self.lab.atms:
-            text = self.get(atm, "/metrics")[1]
-            run("promtool", "check", "metrics", input=text)
-            series = [name for name, _ in parse(text)]
-            # https://github.com/prometheus/haproxy_exporter/issues/148
-            self.assertCountEqual(series, set(series))
-            # Catch copied descriptions: https://github.com/loxilb-io/loxilb/issues/1052
-            descriptions = set(re.findall(r"^# HELP \S+ (.+)", text, re.M))
-            self.assertEqual(len(descriptions), text.count("# TYPE "))
-            exported.update(re.sub(r'="[^"]*"', "", name) for name in series)
-        page = (ROOT / "docs" / PAGE).read_text()
-        self.assertEqual(set(re.findall(r"^\| `(atm_.*?)`", page, re.M)), exported)
-
+        series = self.check_series()
         files = RULES.read_text() + DASHBOARD.read_text()
         self.assertLessEqual(set(re.findall(r"(?<!:)atm_\w+", files)),
-                             {name.split("{")[0] for name in exported})
+                             {name.split("{")[0] for name in series})
         for verdict in "|".join(re.findall(r'verdict=~"(.*?)"', files)).split("|"):
             self.assertIn(f'atm_frames_total{{verdict="{verdict}"}}', series)
 
@@ -360,6 +371,14 @@ class Output(Scene):
                     # Keep only the series that have this label.
                     queries.append(f"({query}) unless on ({label}) vector(1)")
         self.judge({f"group({query})": ["{}"] for query in queries})
+
+        self.lab.atmctl("atm1", "server", "enable", "serv2")
+        self.lab.apply(ECMP_CONF)
+        for name in ["atm_address_served", "atm_bgp_session_up", "atm_service_orphans"]:
+            wait_for(name, lambda: any(self.read(atm, name) for atm in self.lab.atms))
+        exported = {re.sub(r'="[^"]*"', "", name) for name in series | self.check_series()}
+        page = (ROOT / "docs" / PAGE).read_text()
+        self.assertEqual(set(re.findall(r"^\| `(atm_.*?)`", page, re.M)), exported)
 
     def test_the_page_opens_the_port_to_other_hosts(self):
         setting, prometheus = read_blocks(PAGE, "Prometheus")
