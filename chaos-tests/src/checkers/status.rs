@@ -97,8 +97,17 @@ pub(super) fn recovers(history: &History) -> Verdict {
     for report in reports.iter().filter(|report| report.t_ns <= deadline) {
         latest.insert(report.atm, report);
     }
+    // A trial ends early once all ATMs report OK. A brief warning may arrive while it stops, and
+    // says nothing about the deadline.
+    let has_ended_early = reports.iter().all(|report| report.t_ns <= deadline);
+    let was_ok = |atm| {
+        reports
+            .iter()
+            .any(|it| it.atm == atm && it.ok && it.t_ns >= healed)
+    };
+    let not_ok = latest.values().filter(|it| !it.ok || it.t_ns < healed);
     let mut findings = Findings::default();
-    for report in latest.values().filter(|it| !it.ok || it.t_ns < healed) {
+    for report in not_ok.filter(|it| !(has_ended_early && was_ok(it.atm))) {
         let (atm, limit) = (report.atm, seconds(deadline - healed));
         let what = format!("{atm} did not report OK within {limit} after the fault");
         findings.add(what, [report.moment()]);
@@ -261,5 +270,16 @@ mod tests {
         assert_eq!(outcome(10..59), Outcome::Holds);
         assert_eq!(outcome(10..62), Outcome::Violated);
         assert_eq!(outcome(5..70), Outcome::NothingToCheck);
+        assert_eq!(outcome(45..62), Outcome::Violated);
+    }
+
+    #[test]
+    fn a_warning_at_the_early_end_of_a_trial_is_no_missed_deadline() {
+        let outcome = |warned| {
+            let history = history(warned, 0..0).lasting(1, "deaf", 10_000..66_000, &[]);
+            judged(Checker::StatusRecovers, &history).0
+        };
+        assert_eq!(outcome(69..70), Outcome::Holds);
+        assert_eq!(outcome(10..70), Outcome::Violated);
     }
 }
