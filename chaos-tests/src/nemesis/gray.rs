@@ -15,6 +15,9 @@ use crate::observer::PROBER_MAC;
 /// IP protocol number of VRRP (RFC 5798 §5.1.1.4), which stands for the Peer port of keepalived.
 const VRRP: u8 = 112;
 
+/// The nftables match for the first segment of a TCP connection.
+const SYN: &str = "tcp flags & (syn | ack) == syn";
+
 /// A partial fault of a host, or of the switch in front of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
@@ -30,6 +33,9 @@ pub enum GrayFault {
     PeerPortClosed,
     /// The host's firewall drops new connections to its Peer port, and VRRP. Open ones go on.
     StatefulFirewall,
+    /// The host's kernel can neither open nor accept a TCP connection, as with a full conntrack
+    /// table. A firewall rule stands in for that, because the table's limit is the whole machine's.
+    NoNewConnections,
     /// The network drops the host's IP-in-IP packets.
     TunnelsDropped,
     /// The switch answers ARP requests for the host's addresses from its cache, as EVPN fabrics do.
@@ -49,6 +55,7 @@ impl Inject for GrayFault {
             Self::PortDown { .. } => "port-down",
             Self::PeerPortClosed => "peer-port-closed",
             Self::StatefulFirewall => "stateful-firewall",
+            Self::NoNewConnections => "no-new-connections",
             Self::TunnelsDropped => "tunnels-dropped",
             Self::ArpCached => "arp-cached",
             Self::ArpLimited { .. } => "arp-limited",
@@ -76,9 +83,13 @@ impl Inject for GrayFault {
                 Ok(lab.set_carrier_of(host, &interface, false)?)
             }),
             Self::PeerPortClosed => close_peer_port(injection, "", undo),
-            Self::StatefulFirewall => {
-                close_peer_port(injection, "tcp flags & (syn | ack) == syn", undo)
-            }
+            Self::StatefulFirewall => close_peer_port(injection, SYN, undo),
+            Self::NoNewConnections => add_firewall(
+                injection,
+                &["input", "output"],
+                &format!("{SYN} drop"),
+                undo,
+            ),
             Self::TunnelsDropped => drop_from_hosts(injection, "meta l4proto { 4, 41 }", undo),
             Self::ArpLimited { per_second } => {
                 // The replies to the observer's requests would use up the whole allowance.
@@ -139,11 +150,22 @@ fn close_peer_port(
     segments: &str,
     undo: &mut Undo,
 ) -> Result<(), ClusterError> {
+    let rules =
+        format!("iif lo accept; tcp dport {PEER_PORT} {segments} drop; meta l4proto {VRRP} drop");
+    add_firewall(injection, &["input"], &rules, undo)
+}
+
+/// Gives each target an nftables table with `rules` at each of `hooks`.
+fn add_firewall(
+    injection: &Injection<'_>,
+    hooks: &[&str],
+    rules: &str,
+    undo: &mut Undo,
+) -> Result<(), ClusterError> {
     let table = format!("table inet site_{}", injection.name);
-    let add = format!(
-        "nft '{table} {{ chain in {{ type filter hook input priority 0; iif lo accept; \
-         tcp dport {PEER_PORT} {segments} drop; meta l4proto {VRRP} drop; }}; }}'"
-    );
+    let chain = |hook| format!("chain {hook} {{ type filter hook {hook} priority 0; {rules}; }};");
+    let chains: String = hooks.iter().map(chain).collect();
+    let add = format!("nft '{table} {{ {chains} }}'");
     for host in injection.hosts(0) {
         let (name, delete) = (host.clone(), format!("nft '{table}; delete {table}'"));
         undo.push(move |nemesis| shell(nemesis, &name, &delete));

@@ -54,7 +54,7 @@ pub struct FaultKind {
 }
 
 /// All faults, in the order of the matrix.
-pub static FAULTS: [FaultKind; 26] = [
+pub static FAULTS: [FaultKind; 27] = [
     kind("crash", "the host loses power", |_| Fault::CRASH).isolating(),
     kind("kill", "the daemon gets SIGKILL, and stays dead", |_| {
         Fault::KILL
@@ -117,6 +117,11 @@ pub static FAULTS: [FaultKind; 26] = [
         |_| Fault::Gray(GrayFault::StatefulFirewall),
     )
     .on(&[On::Active, On::Backup, On::All]),
+    kind(
+        "no-new-connections",
+        "the host's kernel drops every SYN, as with a full conntrack table",
+        |_| Fault::Gray(GrayFault::NoNewConnections),
+    ),
     kind(
         "tunnels-dropped",
         "the network drops the host's tunnel packets",
