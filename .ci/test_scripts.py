@@ -183,7 +183,7 @@ class RunFull(Scratch):
         parts = ["bad", "good", "hangs"]
         output = self.interrupt_when_hanging(self.start("run-full", *parts))
         self.assertEqual(self.take_started(), parts)
-        expected = {"bad": "failed", "good": "passed", "hangs": "interrupted"}
+        expected = {"bad": "failed", "good": "passed", "hangs": "unfinished"}
         self.assertEqual(self.read_results(output), expected)
         log = Path(re.search(r"bad +failed +\d+:\d\d  (.*)", output)[1])
         self.write("go", "")
@@ -200,11 +200,15 @@ class RunFull(Scratch):
         self.finish(self.start("run-full", "bad", MAKEFLAGS="i"), 1)
         self.finish(self.start("run-full", "whole", MATRIX="--shape pair", ATM_PROGRAMS="/old"), 0)
 
-    def test_a_second_run_at_the_same_time_is_refused(self):
-        first = self.start("run-full", "hangs")
-        self.addCleanup(self.interrupt_when_hanging, first)
+    def test_concurrent_runs_share_their_parts_and_results(self):
+        first = self.start("run-full", "hangs", "good")
+        self.addCleanup(first.terminate)
         self.wait_until("a part hangs", (self.dir / "hanging").exists)
-        self.assertIn("another run", self.finish(self.start("run-full", "good"), 1))
+        output = self.finish(self.start("run-full", "hangs", "good"), 1)
+        self.assertIn("hangs: left to another run", output)
+        self.write("go", "")
+        self.assertRegex(self.finish(first, 0), r"all +2 of 2")
+        self.assertEqual(self.take_started(), ["hangs", "good"])
 
     def test_a_pass_counts_for_one_tree_only(self):
         for source, expected in [("1", ["good"]), ("1", []), ("2", ["good"]), ("1", [])]:
