@@ -111,10 +111,10 @@ test-scripts: python
 	$(call install,git:git)
 	python3 .ci/test_scripts.py
 
-# The unit tests of the benchmarks. `translate` is there for the same reason as in `demo`.
-test-bench: CRATES = --workspace
-test-bench: rust python
-	$(call run_tests,--bin bench --test translate)
+# The tests of the benchmarks, slow ones too. `translate` is there for the same reason as in `demo`.
+test-bench: private CRATES = --workspace
+test-bench: tools bird keepalived python build
+	$(call run_tests,--bin bench --test translate,--include-ignored)
 
 # Nothing runs beside the slow tests that depend on a time or need the whole machine.
 ALONE = failover_time:: most_of_the_machine room:: server_changes_behind_ecmp
