@@ -345,10 +345,10 @@ matrix: tools bird keepalived build
 # BUGS='--bug no-lease-wait' simulates only that one.
 PLANTED_UNIT = cargo test -p dataplane-core --features planted --lib planted
 bugs: planted
+	$(SIM) bugs $(BUGS)
 	$(PLANTED_UNIT)
 	$(PLANTED_UNIT) -- --list | grep -q expiry_by_local_clock
 	cargo test -p model --features planted --lib planted_bug
-	$(SIM) bugs $(BUGS)
 
 # The same bugs in real daemons, in a lab.
 bugs-e2e: tools build planted

@@ -45,8 +45,8 @@ impl Options {
 
     /// Runs this seed in a new process. Fails if that prints no summary.
     pub(crate) fn run_process(&self, bug: Option<Bug>) -> Result<Outcome> {
-        let (mut command, arguments) =
-            (Command::new(std::env::current_exe()?), self.arguments(bug));
+        // A build may replace the program's file meanwhile, with or without the planted bugs.
+        let (mut command, arguments) = (Command::new("/proc/self/exe"), self.arguments(bug));
         let output = command.args(&arguments).stderr(Stdio::inherit()).output()?;
         let summary: Value = serde_json::from_slice(&output.stdout).map_err(|_| {
             format!(
