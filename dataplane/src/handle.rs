@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
 use model::tie_breaker::Request;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::info;
 
@@ -182,11 +183,7 @@ pub fn start(
         drop(filter_keeper);
         exit_sender.send_replace(Some(end));
     })?;
-    *handle
-        .shared
-        .thread
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner) = Some(thread);
+    *handle.shared.thread.lock() = Some(thread);
     Ok((handle, events))
 }
 
@@ -567,12 +564,7 @@ impl Handle {
         // If the engine has already stopped, `closed` returns the reason.
         let _gone = self.send(EngineRequest::Shutdown).await;
         let end = self.closed().await;
-        let thread = self
-            .shared
-            .thread
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let thread = self.shared.thread.lock().take();
         if let Some(thread) = thread {
             // The thread is about to exit, so this barely blocks. `closed` has reported any panic.
             let _panicked = thread.join();

@@ -4,12 +4,13 @@
 //! Invariant: a reader never sees a deadline paired with the wrong epoch. Readers never block.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use dataplane_bpf::Kernel;
 use dataplane_core::Lease;
 use model::Instant;
 use model::ids::Epoch;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::wake::{self, Waker};
@@ -76,7 +77,7 @@ impl LeaseCell {
     /// Returns `false` and changes nothing unless `epoch` is newer than every earlier one. The
     /// first epoch is 1.
     pub fn grant(&self, epoch: Epoch, until: Instant) -> bool {
-        let mut revoked = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut revoked = self.writer.lock();
         if epoch.0 <= self.epoch.load(Ordering::Relaxed) {
             return false;
         }
@@ -95,7 +96,7 @@ impl LeaseCell {
     /// Returns `false` and changes nothing if `epoch` is not current or was revoked, or if `until`
     /// is not later than the current deadline.
     pub fn extend(&self, epoch: Epoch, until: Instant) -> bool {
-        let revoked = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let revoked = self.writer.lock();
         let allowed = !revoked.0
             && epoch.0 == self.epoch.load(Ordering::Relaxed)
             && until.as_nanos() > self.until.load(Ordering::Relaxed);
@@ -109,7 +110,7 @@ impl LeaseCell {
 
     /// Moves the deadline back to `until`, which must not be zero. The lease can be extended again.
     pub fn shorten(&self, until: Instant) {
-        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let writer = self.writer.lock();
         if until.as_nanos() < self.until.load(Ordering::Relaxed) {
             self.until.store(until.as_nanos(), Ordering::Release);
             self.update_gate(until.as_nanos());
@@ -121,7 +122,7 @@ impl LeaseCell {
     /// Revokes the current lease, so that it can never be extended. The engine notices before its
     /// next send.
     pub fn revoke(&self) {
-        let mut revoked = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut revoked = self.writer.lock();
         revoked.0 = true;
         self.until.store(NONE, Ordering::Release);
         self.update_gate(NONE);
@@ -160,7 +161,7 @@ impl LeaseCell {
 
     /// Copies the current deadline and all future ones to the kernel's egress gate.
     pub(crate) fn attach_gate(&self, gate: Arc<Kernel>) {
-        let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writer = self.writer.lock();
         // The gate is set only once, because a cell serves one engine and an engine has one gate.
         let _first = self.gate.set(gate);
         self.update_gate(self.until.load(Ordering::Relaxed));

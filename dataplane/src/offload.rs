@@ -3,12 +3,13 @@
 //! Invariant: the fast path uses an interface only while the egress gate is attached to it.
 
 use std::os::fd::BorrowedFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::{io, thread};
 
 use dataplane_bpf::{Kernel, uses_tc_filters};
 use dataplane_core::{FastPath, Forwarder, HomeMaps, IfaceId};
 use model::planted::{self, Bug};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tracing::info;
 
@@ -143,10 +144,7 @@ impl KernelOffload {
         let wrong_size = resize.await.err().map(|error| {
             format!("cannot size its fast path for `NumConnections {connections}`: {error}")
         });
-        *self
-            .wrong_size
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = wrong_size;
+        *self.wrong_size.lock() = wrong_size;
     }
 
     /// Adapts the programs to the table that `forwarder` has just installed. Call this before any
@@ -211,19 +209,19 @@ impl KernelOffload {
 
     /// See [`Handle::offload_lack`](crate::Handle::offload_lack).
     pub(crate) fn lack(&self) -> Option<String> {
-        let lack = self.lack.lock().unwrap_or_else(PoisonError::into_inner);
+        let lack = self.lack.lock();
         let lost = self.fast_path().is_some_and(|kernel| kernel.lost() > 0);
         let lost =
             lost.then(|| "has lost frames in the kernel: see `send-offload-lost`".to_owned());
         let wrong_size = self.wrong_size.lock();
         lack.clone()
-            .or(wrong_size.unwrap_or_else(PoisonError::into_inner).clone())
+            .or(wrong_size.clone())
             .or(lost)
             .filter(|_| self.mode != OffloadMode::Off)
     }
 
     fn note(&self, what: &str, error: &io::Error) {
-        let mut lack = self.lack.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lack = self.lack.lock();
         lack.get_or_insert(format!("{what} (see `offload` in atmd.toml): {error}"));
     }
 }

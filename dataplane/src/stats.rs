@@ -1,11 +1,11 @@
 //! The engine's statistics, which any thread can read without a request to the engine.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use dataplane_core::{IfaceId, Silence};
 use model::Instant;
 use model::ids::Epoch;
+use parking_lot::Mutex;
 
 /// The counters and timestamps of one engine. Only the engine writes them.
 #[derive(Debug, Default)]
@@ -118,11 +118,11 @@ impl Stats {
     /// Returns the interfaces on which another ATM has not replied for two seconds.
     pub fn silences(&self) -> Vec<Silence> {
         let silences = self.silences.lock();
-        silences.unwrap_or_else(PoisonError::into_inner).clone()
+        silences.clone()
     }
 
     pub(crate) fn set_silence(&self, iface: IfaceId, silence: Option<Silence>) {
-        let mut silences = self.silences.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut silences = self.silences.lock();
         silences.retain(|silence| silence.iface != iface);
         silences.extend(silence);
     }

@@ -7,12 +7,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use dataplane_bpf::{FORWARD_HANDLE, GATE_HANDLE, Kernel};
+use parking_lot::Mutex;
 use tracing::warn;
 
 use crate::network::has_tc_filter;
@@ -54,17 +55,19 @@ pub(crate) struct FilterKeeper {
 impl TcFilters {
     /// Watches the gate of the interface with this kernel index, and its fast path if it has one.
     pub(crate) fn watch(&self, iface: u8, name: &str, index: u32, has_fast_path: bool) {
-        lock(&self.ifaces).insert(Some(iface), Watched::new(name, index, has_fast_path));
+        self.ifaces
+            .lock()
+            .insert(Some(iface), Watched::new(name, index, has_fast_path));
     }
 
     /// Stops watching an interface. No check touches it after this returns.
     pub(crate) fn forget(&self, iface: u8) {
-        lock(&self.ifaces).remove(&Some(iface));
+        self.ifaces.lock().remove(&Some(iface));
     }
 
     /// See [`Handle::lost_filters`](crate::Handle::lost_filters).
     pub(crate) fn failures(&self) -> Vec<String> {
-        lock(&self.failures).clone()
+        self.failures.lock().clone()
     }
 
     /// Starts checking in the calling thread's network namespace. This needs a thread of its own,
@@ -82,7 +85,7 @@ impl TcFilters {
     }
 
     fn check(&self, kernel: &Kernel) {
-        let mut ifaces = lock(&self.ifaces);
+        let mut ifaces = self.ifaces.lock();
         if kernel.has_loopback_gate() {
             let loopback = || Watched::new("lo", LOOPBACK_INDEX, false);
             ifaces.entry(None).or_insert_with(loopback);
@@ -91,7 +94,7 @@ impl TcFilters {
             watched.check(kernel, *iface);
         }
         let failures = ifaces.values().filter_map(|it| it.failure.clone());
-        *lock(&self.failures) = failures.collect();
+        *self.failures.lock() = failures.collect();
     }
 }
 
@@ -155,8 +158,4 @@ impl Drop for FilterKeeper {
         let _ended = self.stop.try_send(());
         let _panicked = self.thread.take().map(JoinHandle::join);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -7,12 +7,13 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, SyncSender};
-use std::sync::{LazyLock, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tracing::error;
 use tracing_subscriber::EnvFilter;
 
@@ -47,7 +48,7 @@ const RECENT_BYTES_MAX: usize = 256 << 10;
 
 /// Returns the most recent log output, including lines that could not be written.
 pub(crate) fn recent() -> String {
-    let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut recent = RECENT.lock();
     String::from_utf8_lossy(recent.make_contiguous()).into_owned()
 }
 
@@ -88,7 +89,7 @@ struct QueueWriter;
 impl Write for QueueWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         queue(line.to_vec());
-        let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = RECENT.lock();
         recent.extend(line);
         let excess = recent.len().saturating_sub(RECENT_BYTES_MAX);
         recent.drain(..excess);

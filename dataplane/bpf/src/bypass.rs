@@ -10,7 +10,7 @@ use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
 
 use crate::homes::update;
 use crate::shared::SharedField;
-use crate::{Kernel, flatten_error, lock};
+use crate::{Kernel, flatten_error};
 
 // The bits of `enum role` in atm.bpf.c.
 const BALANCED: u32 = 1;
@@ -71,7 +71,7 @@ impl Kernel {
                 *wanted.entry(address_key(*address)).or_default() |= role;
             }
         }
-        let mut roles = lock(&self.roles);
+        let mut roles = self.roles.lock();
         if roles.contents != wanted {
             self.store(SharedField::HasRoles, 0);
             roles.update(&wanted)?;
@@ -96,7 +96,7 @@ impl Kernel {
     /// Returns whether a frame would bypass the engine if it arrived on interface index 1
     /// (BPF_PROG_TEST_RUN).
     pub fn rehearse_bypass(&self, frame: &[u8]) -> io::Result<bool> {
-        let mut programs = lock(&self.programs);
+        let mut programs = self.programs.lock();
         let program = programs.get("atm_rehearse_bypass", SchedClassifier::load)?;
         let mut options = TestRunOptions::new();
         options.data_in = Some(frame);

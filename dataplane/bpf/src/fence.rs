@@ -14,7 +14,7 @@ use aya::programs::{Link, SchedClassifier, TcAttachType};
 
 use crate::bypass::address_key;
 use crate::shared::SharedField;
-use crate::{Kernel, flatten_error, lock};
+use crate::{Kernel, flatten_error};
 
 /// The handle of the fence's tc filter, at the egress hook.
 pub const FENCE_HANDLE: u32 = 0x4154_0002;
@@ -77,7 +77,7 @@ impl Kernel {
     /// Fences the sources of `key`, whose address belongs on the link with the index `link`. An
     /// index of 0 makes them an exception to a shorter key, and `None` removes the key.
     pub fn set_fenced(&self, key: &FenceKey, link: Option<u32>) -> io::Result<()> {
-        let (mut map, key) = (lock(&self.fenced), Key::new(key.bits, key.bytes));
+        let (mut map, key) = (self.fenced.lock(), Key::new(key.bits, key.bytes));
         match link {
             Some(link) => map.insert(&key, link, 0),
             None => map.remove(&key),
@@ -95,7 +95,7 @@ impl Kernel {
     /// Attaches the fence to an interface in the calling thread's network namespace. It replaces
     /// the fence of an earlier process without a gap, and stays until [`detach_fence`].
     pub fn attach_fence(&self, interface: &str) -> io::Result<()> {
-        let mut programs = lock(&self.programs);
+        let mut programs = self.programs.lock();
         let program = programs.get("atm_fence", SchedClassifier::load)?;
         let _there_is_one = tc::qdisc_add_clsact(interface);
         let options = TcAttachOptions::Netlink(NlOptions {

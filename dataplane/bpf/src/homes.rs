@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::Mutex;
 use std::sync::atomic::{Ordering, fence};
 use std::time::Duration;
 use std::{io, thread};
@@ -11,9 +10,10 @@ use std::{io, thread};
 use aya::Ebpf;
 use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::maps::{HashMap, Map, MapData};
+use parking_lot::Mutex;
 
 use crate::shared::{Mapping, SharedField};
-use crate::{FlowEntryBytes, FlowKeyBytes, Kernel, flatten_error, lock};
+use crate::{FlowEntryBytes, FlowKeyBytes, Kernel, flatten_error};
 
 /// The bytes of a `struct report` in atm.bpf.c.
 pub type ReportBytes = [u8; 40];
@@ -132,7 +132,7 @@ impl Kernel {
         sources: &BTreeMap<(u32, [u8; 20]), u32>,
     ) -> io::Result<()> {
         let homes = self.homes.as_ref().ok_or(io::ErrorKind::Unsupported)?;
-        let keyed = &mut *lock(&homes.keyed);
+        let keyed = &mut *homes.keyed.lock();
         update(&mut keyed.known_services, services, |key, value| {
             match value {
                 Some(value) => keyed.services.insert(key, value, 0),
@@ -166,7 +166,7 @@ impl Kernel {
         let Some(homes) = &self.homes else {
             return 0;
         };
-        let consumer = lock(&homes.consumer);
+        let consumer = homes.consumer.lock();
         let (mut position, end) = (consumer.read(0), homes.producer.read(0));
         let mut count = 0;
         while position < end {

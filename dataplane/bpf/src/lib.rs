@@ -17,7 +17,6 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::os::fd::BorrowedFd;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
 use aya::maps::{Array, ArrayOfMaps, HashMap, Map, MapData, PerCpuArray};
@@ -28,6 +27,7 @@ use aya::programs::{
 };
 use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
+use parking_lot::Mutex;
 
 pub use bypass::Bypassed;
 pub use fence::{FENCE_ALWAYS, FENCE_HANDLE, FenceKey, detach_fence};
@@ -163,7 +163,7 @@ impl Kernel {
 
     /// Returns the number of flow entries for which there is room.
     pub fn entries_max(&self) -> u32 {
-        lock(&self.entries).max
+        self.entries.lock().max
     }
 
     /// Replaces the map of flow entries with an empty one that has room for `max` entries. The
@@ -172,7 +172,7 @@ impl Kernel {
     /// This blocks for tens of milliseconds, but does not delay other calls. On an error, the old
     /// map stays in use. `now` reads the clock.
     pub fn resize(&self, max: u32, now: impl FnOnce() -> u64) -> io::Result<()> {
-        let mut current = lock(&self.current);
+        let mut current = self.current.lock();
         let map = EntryMap::create(max.max(1), NO_PREALLOC).map_err(flatten_error)?;
         // The programs switch first, so that every removal reaches the map that they read. The
         // system call returns when no program uses the old map any more.
@@ -183,19 +183,21 @@ impl Kernel {
             since: Some(now()),
             is_new: true,
         };
-        let _old = std::mem::replace(&mut *lock(&self.entries), new);
+        let _old = std::mem::replace(&mut *self.entries.lock(), new);
         Ok(())
     }
 
     /// Returns whether [`resize`](Self::resize) has replaced the map since the last call.
     pub fn take_resized(&self) -> bool {
-        std::mem::take(&mut lock(&self.entries).is_new)
+        std::mem::take(&mut self.entries.lock().is_new)
     }
 
     /// Attaches the egress gate to an interface in the calling thread's network namespace. Any
     /// earlier gate for `iface` is detached first, so do not send on it meanwhile.
     pub fn attach_gate(&self, iface: Option<u8>, interface: &str) -> io::Result<()> {
-        lock(&self.programs).attach("atm_gate", iface, interface, TcAttachType::Egress)
+        self.programs
+            .lock()
+            .attach("atm_gate", iface, interface, TcAttachType::Egress)
     }
 
     /// Attaches the fast path to an interface, replacing the filter of its packet socket. Frames
@@ -208,24 +210,26 @@ impl Kernel {
         socket: BorrowedFd<'_>,
     ) -> io::Result<()> {
         self.attach_forward(iface, interface)?;
-        let mut programs = lock(&self.programs);
+        let mut programs = self.programs.lock();
         let filter = programs.get("atm_filter", SocketFilter::load)?;
         filter.attach(socket).map_err(flatten_error)
     }
 
     /// Attaches only the tc program of the fast path, replacing any earlier one for `iface`.
     pub fn attach_forward(&self, iface: u8, interface: &str) -> io::Result<()> {
-        lock(&self.programs).attach("atm_forward", Some(iface), interface, TcAttachType::Ingress)
+        self.programs
+            .lock()
+            .attach("atm_forward", Some(iface), interface, TcAttachType::Ingress)
     }
 
     /// Returns whether the last attempt to attach the gate to the loopback interface succeeded.
     pub fn has_loopback_gate(&self) -> bool {
-        lock(&self.programs).links.contains_key(&("atm_gate", None))
+        self.programs.lock().links.contains_key(&("atm_gate", None))
     }
 
     /// Attaches the XDP program, which forwards packets that leave through the same interface.
     pub fn attach_xdp(&self, iface: u8, interface: &str) -> io::Result<()> {
-        let mut programs = lock(&self.programs);
+        let mut programs = self.programs.lock();
         let place = ("atm_xdp", Some(iface));
         programs.links.remove(&place);
         let program = programs.get(place.0, Xdp::load)?;
@@ -264,13 +268,13 @@ impl Kernel {
     /// Sets the offset that is added to the current generation for the flow entries that share
     /// `counter`. Fails only if there is no such counter.
     pub fn set_offset(&self, counter: u32, offset: u32) -> io::Result<()> {
-        let mut offsets = lock(&self.offsets);
+        let mut offsets = self.offsets.lock();
         offsets.set(counter, offset, 0).map_err(flatten_error)
     }
 
     /// Adds, replaces or removes a flow entry. Returns `false` if the map is full.
     pub fn set_entry(&self, key: &FlowKeyBytes, entry: Option<&FlowEntryBytes>) -> bool {
-        let entries = &mut lock(&self.entries).map;
+        let entries = &mut self.entries.lock().map;
         if entry.is_some_and(|entry| entries.insert(key, entry, 0).is_ok()) {
             return true;
         }
@@ -281,7 +285,7 @@ impl Kernel {
     /// Returns when a flow entry last forwarded a packet, if it ever did. An entry that is missing
     /// may have been in use until the last [`resize`](Self::resize), so that time is returned.
     pub fn last_use(&self, key: &FlowKeyBytes) -> Option<u64> {
-        let entries = lock(&self.entries);
+        let entries = self.entries.lock();
         let Ok(entry) = entries.map.get(key, 0) else {
             return entries.since;
         };
@@ -317,7 +321,7 @@ impl Kernel {
     pub fn rehearse(&self, frame: &[u8]) -> io::Result<[Option<Vec<u8>>; 2]> {
         const TC_ACT_REDIRECT: u32 = 7;
         const XDP_TX: u32 = 3;
-        let mut programs = lock(&self.programs);
+        let mut programs = self.programs.lock();
         let [tc, xdp] = [TC_ACT_REDIRECT, XDP_TX].map(|sends| {
             let mut out = vec![0; frame.len() + 64];
             let mut options = TestRunOptions::new();
@@ -410,10 +414,6 @@ impl Programs {
         self.links.insert((name, iface), Box::new(link));
         Ok(())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Joins an error and its causes into one line. Keeps only the end of the verifier's log, which

@@ -17,7 +17,7 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6, UdpSocket};
 use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,7 @@ use conf::{ForwardingMethod, Protocol};
 use dataplane_core::{FiveTuple, MacAddr, readdress};
 use dataplane_wire::ethernet::{self, Ethernet, HEADER_LEN as ETHERNET_LEN};
 use model::state::IfaceEntry;
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, bind, ipproto, recv, send,
@@ -138,13 +139,13 @@ impl ProbePath {
     /// Returns whether health checks are still being forwarded. Forwarding stops if another program
     /// deletes the TUN device.
     pub fn is_open(&self) -> bool {
-        !self.0.lock().unwrap_or_else(PoisonError::into_inner).ended
+        !self.0.lock().ended
     }
 
     /// Returns the address from which a UDP service has replied instead of the VIP, if it has done
     /// so after `since`. `alias` is the alias address and port that the check was sent to.
     pub fn wrong_source(&self, alias: SocketAddr, since: Instant) -> Option<IpAddr> {
-        let targets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let targets = self.0.lock();
         let (source, at) = targets.wrong_sources.get(&alias)?;
         (*at >= since).then_some(*source)
     }
@@ -157,7 +158,7 @@ impl ProbePath {
             vip,
             method,
         };
-        let mut targets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut targets = self.0.lock();
         // Without a free source port, the check would fail and a healthy server would be marked
         // down.
         if targets
@@ -243,7 +244,7 @@ impl ProbeForwarder {
                     device = DEVICE,
                     "the TUN device for health checks was deleted"
                 );
-                targets.lock().unwrap_or_else(PoisonError::into_inner).ended = true;
+                targets.lock().ended = true;
                 return;
             }
         }
@@ -264,7 +265,7 @@ impl ProbeForwarder {
             if !host.contains(&ends.source.ip()) {
                 return self.flows.translate_reply(ends);
             }
-            let mut targets = targets.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut targets = targets.lock();
             let found = *target.insert(targets.at(ends.destination.ip())?);
             // This host's server has let the kernel choose the source of its reply, which for a
             // client would be the server's own address.
@@ -321,7 +322,7 @@ impl ProbeForwarder {
                 && let Some(alias) = self.flows.alias_of_stray(ends)
                 && let Some(targets) = self.targets.upgrade()
             {
-                let mut targets = targets.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut targets = targets.lock();
                 let reply = (ends.source.ip(), Instant::now());
                 targets.wrong_sources.insert(alias, reply);
             }
@@ -577,7 +578,7 @@ mod tests {
         let through = |server: &str, vip: &str| {
             let (server, vip) = (server.parse().unwrap(), vip.parse().unwrap());
             let address = path.through(server, vip, ForwardingMethod::Tunnel).unwrap();
-            let target = path.0.lock().unwrap().at(address).unwrap();
+            let target = path.0.lock().at(address).unwrap();
             assert_eq!((target.server, target.vip), (server, vip));
             address.to_string()
         };
@@ -586,7 +587,7 @@ mod tests {
         assert_eq!(through("10.0.0.11", "fd00::100"), "2001:2:0:4154::4");
         assert_eq!(through("10.0.0.11", "10.0.0.100"), "247.84.0.2");
         for nobody in ["247.84.0.1", "247.84.0.9", "10.0.0.11", "fd00::1"] {
-            let found = path.0.lock().unwrap().at(nobody.parse().unwrap());
+            let found = path.0.lock().at(nobody.parse().unwrap());
             assert_eq!(found, None, "{nobody}");
         }
     }

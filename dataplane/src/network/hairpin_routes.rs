@@ -11,9 +11,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 
 use model::server::{ROUTING_MARK, ServicePorts};
+use parking_lot::Mutex;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
@@ -144,7 +144,7 @@ impl HairpinRoutes {
         mixed: &BTreeMap<IpAddr, ServicePorts>,
         mixed_routes: &[BTreeSet<VipRoute>; 2],
     ) -> io::Result<bool> {
-        let _lock = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let _lock = UPDATE_LOCK.lock();
         let mut tables = vec![(self.table(), wanted)];
         if self == Self::Engine {
             tables.extend([TO_ENGINE, TO_NETWORK].into_iter().zip(mixed_routes));

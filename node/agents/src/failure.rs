@@ -2,9 +2,9 @@
 
 use std::borrow::Cow;
 use std::io;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use crate::connection::{BYTES_MAX, LINE_BYTES_MAX, LINES_MAX};
@@ -212,16 +212,16 @@ pub(crate) struct CurrentStep {
 
 impl CurrentStep {
     pub(crate) fn set(&self, step: &Step) {
-        *self.step.lock().unwrap_or_else(PoisonError::into_inner) = Some(step.clone());
+        *self.step.lock() = Some(step.clone());
     }
 
     pub(crate) fn set_reply(&self, start: &[u8]) {
-        *self.reply.lock().unwrap_or_else(PoisonError::into_inner) = Some(quoted(start));
+        *self.reply.lock() = Some(quoted(start));
     }
 
     /// Returns the failure of a check that has used up its time limit.
     pub(crate) fn timed_out(&self, limit: Duration) -> CheckFailure {
-        let reply = self.reply.lock().unwrap_or_else(PoisonError::into_inner);
+        let reply = self.reply.lock();
         self.step().failed(match reply.as_deref() {
             Some(reply) => Cause::Response(format!("{reply}, until the timeout of {limit:?}")),
             None => Cause::TimedOut(limit),
@@ -229,7 +229,7 @@ impl CurrentStep {
     }
 
     pub(crate) fn step(&self) -> Step {
-        let step = self.step.lock().unwrap_or_else(PoisonError::into_inner);
+        let step = self.step.lock();
         step.clone().unwrap_or(Step::new("start", "a first step"))
     }
 }

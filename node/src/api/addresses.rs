@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use model::ids::{Epoch, VirtualServiceId};
 use model::state::{Ineligibility, State};
+use parking_lot::{Mutex, MutexGuard};
 use proto::admin::v1;
 use tokio::time::{Instant, sleep};
 
@@ -53,7 +54,7 @@ impl Waits {
     }
 
     fn since(&self) -> MutexGuard<'_, BTreeMap<Wait, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -4,11 +4,12 @@
 //! a connection of Raft or of the leases, so a large or stalled response cannot delay those (P13).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use model::state::State;
+use parking_lot::Mutex;
 use tonic::{Code, Request, Response, Status};
 
 use super::relay::{self, Client};
@@ -83,7 +84,7 @@ impl FanOut {
         if link == Link::Own {
             return connect();
         }
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept.lock();
         kept.retain(|known, _| members.values().any(|atm| atm.name == *known));
         if let Some((_, client)) = kept.get(name).filter(|(known, _)| *known == address) {
             return Ok(client.clone());

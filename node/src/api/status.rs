@@ -1,13 +1,14 @@
 //! Builds the cluster status from this ATM's state and lease, and from its peers' responses.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane_core::IfaceId;
 use model::ids::NodeId;
 use model::state::{Ineligibility, State};
 use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
 use proto::admin::v1;
 
 use super::addresses::{self, Waits};
@@ -270,7 +271,7 @@ impl StatusSources {
             && !is_active
             && heard_active.is_none()
             && state.ownership().is_some_and(|ownership| {
-                let timeline = self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
+                let timeline = self.timeline.lock();
                 ownership.name == self.node.local.name && has_served(&timeline, ownership.epoch)
             })
         {
@@ -365,7 +366,7 @@ impl StatusSources {
     }
 
     fn timeline(&self, state: &State) -> v1::FailoverTimeline {
-        let timeline = *self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
+        let timeline = *self.timeline.lock();
         let stats = self.dataplane.engine().stats();
         // Until the engine has sent a frame in this epoch, its times are those of an earlier one.
         let is_current = stats.epoch() == Some(timeline.epoch);

@@ -1,12 +1,13 @@
 //! Periodic maintenance: takes snapshots, trims the Raft log and saves the current configuration.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use model::command::{Command, Control};
 use model::level::Level;
 use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
 use tracing::{info, warn};
 
 use crate::cluster::Node;
@@ -39,7 +40,7 @@ pub(crate) async fn run_housekeeping(
         }
         let (number, level) = node.read_group(|state| (state.config_number(), state.level()));
         let directory = {
-            let mut data = data.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut data = data.lock();
             if data
                 .member()
                 .is_some_and(|member| member.format_level != level)

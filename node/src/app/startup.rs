@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use conf::TieBreaker;
 use model::ids::{Epoch, NodeId};
 use model::members::PeerAddr;
 use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
 use proto::admin::v1::admin_service_server::AdminServiceServer;
 use proto::join::v1::join_service_server::JoinServiceServer;
 use proto::peer::v1::peer_service_server::PeerServiceServer;
@@ -139,7 +140,7 @@ pub(super) async fn run_atm(
         () = stop.cancelled() => Ok(()),
         reason = consensus_end(&node.raft) => Err(ExitReason::ConsensusEnded(reason)),
         error = stay_member(&node, &member, founders, needed, &unknown) => {
-            let mut data = data.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut data = data.lock();
             Err(give_up(&mut data, error))
         }
     };

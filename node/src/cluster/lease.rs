@@ -5,14 +5,15 @@
 //! age sent with a granted vote therefore covers every extension that the data plane has seen.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dataplane::{Clock, LeaseCell};
 use model::Instant;
 use model::ids::{Epoch, NodeId};
 use model::lease::{Lease, LeaseRules, LoneReport, Round, Term, Voters};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tracing::trace;
 
@@ -178,7 +179,7 @@ impl LeaseKeeper {
 
     /// Records that a follower acknowledged an append with no disk sync pending.
     pub(crate) fn round_synced(&self, from: NodeId, sent: Instant) {
-        let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut synced = self.synced.lock();
         let last = synced.entry(from).or_insert(sent);
         *last = sent.max(*last);
     }
@@ -186,7 +187,7 @@ impl LeaseKeeper {
     /// Returns true if the follower has acknowledged an append sent less than `within` ago, with
     /// its log synced to disk.
     pub(crate) fn has_synced_ack(&self, from: NodeId, within: Duration) -> bool {
-        let synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
+        let synced = self.synced.lock();
         synced
             .get(&from)
             .is_some_and(|sent| self.clock.now().saturating_since(*sent) < within)
@@ -271,6 +272,6 @@ impl LeaseKeeper {
     }
 
     fn rules(&self) -> MutexGuard<'_, LeaseRules> {
-        self.rules.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rules.lock()
     }
 }

@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use model::ids::NodeId;
 use model::lease::Voters;
 use model::members::MembershipView;
 use openraft::async_runtime::WatchReceiver;
+use parking_lot::{Mutex, MutexGuard};
 use proto::peer::v1;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -89,7 +89,7 @@ impl PlannedStops {
     }
 
     fn others(&self) -> MutexGuard<'_, BTreeMap<NodeId, Stop>> {
-        self.others.lock().unwrap_or_else(PoisonError::into_inner)
+        self.others.lock()
     }
 }
 

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use model::planted::{self, Bug};
+use parking_lot::{Mutex, MutexGuard};
 use proto::peer::v1::TrackedCheck;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -250,7 +250,7 @@ impl Readiness {
     }
 
     fn lock(&self) -> MutexGuard<'_, ReadinessState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

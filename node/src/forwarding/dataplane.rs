@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use conf::{ForwardingMethod, Ports, Protocol};
 use dataplane::{FirewallSpec, Handle, IfaceCounters, NatServer, ProbePath};
@@ -47,7 +47,7 @@ pub(crate) struct Dataplane {
     others: Mutex<OtherAtmsState>,
     /// A separate lock, for the same reason. The lock is held until the engine has the table.
     installed: Mutex<InstalledTable>,
-    routes: std::sync::Mutex<Option<Box<dyn Routes>>>,
+    routes: parking_lot::Mutex<Option<Box<dyn Routes>>>,
     /// Set before Raft starts.
     node_leases: OnceLock<NodeLeaseKeeper>,
 }
@@ -148,7 +148,7 @@ impl Dataplane {
             firewall_inputs: Mutex::default(),
             others: Mutex::default(),
             installed: Mutex::default(),
-            routes: std::sync::Mutex::default(),
+            routes: parking_lot::Mutex::default(),
             node_leases: OnceLock::new(),
         }
     }
@@ -352,16 +352,12 @@ impl Dataplane {
         if let Some(view) = routes.read_view() {
             self.set_view(view).await;
         }
-        *self.routes.lock().unwrap_or_else(PoisonError::into_inner) = Some(routes);
+        *self.routes.lock() = Some(routes);
     }
 
     /// Tracks the kernel's routes and addresses until `stop`.
     pub(crate) async fn follow(self: Arc<Self>, stop: CancellationToken) {
-        let routes = self
-            .routes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let routes = self.routes.lock().take();
         let Some(mut routes) = routes else { return };
         loop {
             tokio::select! {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use agents::program::{Call, Privileges, ProgramExit, ProgramLimits};
@@ -12,6 +12,7 @@ use agents::{Cause, Options, Tls, Transport};
 use conf::{Agent, CheckTls, Program, Protocol, is_built_in_program};
 use dataplane::ProbePath;
 use model::health::{Check, CheckSpec, Role};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::error::{CheckError, Reason};
@@ -217,13 +218,13 @@ impl Checks {
         else {
             return None;
         };
-        let path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
+        let path = self.path.lock();
         path.open.as_ref()?.wrong_source((at, *port).into(), since)
     }
 
     /// Records a reply from a VIP, which proves that the probe path works.
     fn note_reply(&self, spec: &CheckSpec, vip: IpAddr) {
-        let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut path = self.path.lock();
         path.lacking.remove(&(vip, self.is_local(spec)));
         // The reply of this host's server has not crossed the network, so it proves nothing about
         // the path to the others.
@@ -252,7 +253,7 @@ impl Checks {
     ) -> Result<(), CheckError> {
         let method = spec.method.as_str();
         let has_path = self.probe_address(spec, vip).is_some();
-        let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut path = self.path.lock();
         let peers = path.worked.get(&kind(spec, vip));
         if has_path && peers.is_some_and(|at| *at > since) {
             path.lacking.remove(&(vip, self.is_local(spec)));
@@ -271,14 +272,14 @@ impl Checks {
 
     /// Forgets the probe path errors of all VIPs except `vips`.
     pub(super) fn keep(&self, vips: &BTreeSet<IpAddr>) {
-        let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut path = self.path.lock();
         path.lacking.retain(|(vip, _), _| vips.contains(vip));
     }
 
     /// Returns the probe address that reaches `vip` on the server in `spec`, or `None` if the probe
     /// path is unavailable.
     fn probe_address(&self, spec: &CheckSpec, vip: IpAddr) -> Option<IpAddr> {
-        let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut path = self.path.lock();
         let found = self.open_probe_address(&mut path, spec, vip);
         match found {
             Ok(at) => Some(at),
@@ -324,7 +325,7 @@ impl Checks {
     /// Returns the error, if any, that forces this ATM to check servers at their own addresses
     /// instead of at a VIP.
     pub(super) fn probe_path_error(&self) -> Option<String> {
-        let path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
+        let path = self.path.lock();
         path.lacking.values().next().cloned()
     }
 

@@ -18,7 +18,7 @@ mod throttle;
 pub(crate) mod tracked;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conf::ATMS_MAX;
@@ -31,6 +31,7 @@ use model::health::{CheckPlan, CheckTarget, EventKind, HOST, HealthVerdict, Scri
 use model::ids::{ConfigNumber, Epoch, NodeId, ServerId};
 use model::state::Ineligibility;
 use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
 use proto::peer::v1;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
@@ -126,8 +127,8 @@ impl HealthView {
         *details = suspected;
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HealthDetails> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, HealthDetails> {
+        self.0.lock()
     }
 }
 

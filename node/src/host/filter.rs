@@ -13,9 +13,10 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rtnetlink::packet_core::{NetlinkBuffer, NlasIterator};
 use rustix::net::netlink::NETFILTER;
 use tokio::net::UnixDatagram;
@@ -151,7 +152,7 @@ impl NftTable {
     ) -> Result<T, FilterError> {
         let table = Arc::clone(&self.0);
         let done = tokio::task::spawn_blocking(move || {
-            let mut state = table.state.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut state = table.state.lock();
             work(&table, &mut state)
         });
         // The task is cancelled only during runtime shutdown.

@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
-use std::sync::{Mutex, PoisonError};
 
 use dataplane::network::{HairpinRoutes, source_towards};
 use dataplane::{FirewallSpec, SolicitedNodes, firewall_table, nat_table};
 use futures_util::future::{BoxFuture, join_all};
 use model::server::ServicePorts;
+use parking_lot::Mutex;
 use tracing::warn;
 
 use super::HostFirewall;
@@ -75,7 +75,7 @@ impl FirewallIface {
     }
 
     fn join_groups(&self, vips: &[IpAddr]) {
-        let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = self.groups.lock();
         let failure = groups.joined.follow(vips).err();
         let failure = failure.map(|error| match error.source() {
             Some(source) => format!("{error}: {source}"),

@@ -3,11 +3,12 @@
 use std::future::pending;
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dataplane::{FloatingKeeper, FloatingReport, FloatingSpec, Handle};
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::net::UnixDatagram;
 use tokio::time::{Instant, sleep_until};
 
@@ -63,12 +64,12 @@ impl KernelFloating {
         if has_addresses {
             self.changes.get_or_init(subscribe_to_network);
         }
-        *lock(&self.wanted) = spec;
+        *self.wanted.lock() = spec;
         let (keeper, wanted) = (Arc::clone(&self.keeper), Arc::clone(&self.wanted));
         let begun = Instant::now();
         let pass = tokio::task::spawn_blocking(move || {
-            let mut keeper = lock(&keeper);
-            let spec = lock(&wanted).clone();
+            let mut keeper = keeper.lock();
+            let spec = wanted.lock().clone();
             let report = match spec {
                 Some(spec) => keeper.put(&spec),
                 None => keeper.withdraw(),
@@ -87,7 +88,7 @@ impl KernelFloating {
             };
             (report, RETRY)
         });
-        *lock(&self.schedule) = (has_addresses || has_failed).then(|| Schedule {
+        *self.schedule.lock() = (has_addresses || has_failed).then(|| Schedule {
             next: Instant::now() + interval,
             pause: if has_failed { RETRY } else { SETTLE }.max(begun.elapsed() * REST),
         });
@@ -100,7 +101,7 @@ impl HostFloating for KernelFloating {
         Box::pin(async move {
             let addresses = spec.addresses.iter().map(|it| it.address);
             let ipv6 = addresses.filter(IpAddr::is_ipv6).map(|it| it.to_string());
-            let is_first = lock(&self.ipv6).replace(ipv6.collect()).is_none();
+            let is_first = self.ipv6.lock().replace(ipv6.collect()).is_none();
             let report = self.run(Some(spec)).await;
             if is_first {
                 // The host firewall reports it if nft does not work.
@@ -112,7 +113,7 @@ impl HostFloating for KernelFloating {
 
     fn remove(&self) -> BoxFuture<'_, FloatingReport> {
         Box::pin(async {
-            let ipv6 = lock(&self.ipv6).take().unwrap_or_default().join(", ");
+            let ipv6 = self.ipv6.lock().take().unwrap_or_default().join(", ");
             if !ipv6.is_empty() {
                 let table = STOPPED_TABLE;
                 let transaction = format!(
@@ -132,7 +133,7 @@ impl HostFloating for KernelFloating {
 
     fn due(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            let schedule = *lock(&self.schedule);
+            let schedule = *self.schedule.lock();
             let Some(Schedule { mut next, pause }) = schedule else {
                 return pending().await;
             };
@@ -145,14 +146,10 @@ impl HostFloating for KernelFloating {
                 .is_ok()
             {
                 next = next.min(Instant::now() + pause);
-                *lock(&self.schedule) = Some(Schedule { next, pause });
+                *self.schedule.lock() = Some(Schedule { next, pause });
                 sleep_until(next).await;
             }
             while changes.try_recv(&mut [0]).is_ok() {}
         })
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dataplane::network::HairpinRoutes;
 use model::server::ServicePorts;
+use parking_lot::Mutex;
 use rtnetlink::MulticastGroup;
 use tokio::net::UnixDatagram;
 use tokio::runtime::Handle;
@@ -101,7 +102,7 @@ impl KeptHairpinRoutes {
     /// Like [`put`](Self::put), and also for the balanced ports of these floating addresses.
     pub(crate) async fn put_with(&self, vips: Vec<IpAddr>, mixed: BTreeMap<IpAddr, ServicePorts>) {
         let is_awaited = vips.len() <= AWAITED_MAX || self.changes().is_err();
-        *self.next.lock().unwrap_or_else(PoisonError::into_inner) = Some((vips, mixed));
+        *self.next.lock() = Some((vips, mixed));
         if is_awaited {
             self.run().await;
         } else {
@@ -121,12 +122,7 @@ impl KeptHairpinRoutes {
         };
         let mut pause = SETTLE;
         loop {
-            if self
-                .next
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .is_none()
-            {
+            if self.next.lock().is_none() {
                 tokio::select! {
                     // Ignore socket errors, since an unnecessary repair is harmless.
                     _ready = changes.readable() => {}
@@ -153,8 +149,8 @@ impl KeptHairpinRoutes {
         let (wanted, table) = (Arc::clone(&self.wanted), self.table.clone());
         let next = Arc::clone(&self.next);
         let done = tokio::task::spawn_blocking(move || {
-            let mut wanted = wanted.lock().unwrap_or_else(PoisonError::into_inner);
-            let next = next.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let mut wanted = wanted.lock();
+            let next = next.lock().take();
             if let Some(next) = next {
                 (wanted.vips, wanted.mixed) = next;
             }

@@ -1,9 +1,9 @@
 //! Rate limits for the Peer port, per client address. Raft runs on the same threads, so a flood
 //! must not be able to delay it.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Each connection and each byte is charged against a time budget. These charges limit each client
@@ -25,13 +25,13 @@ impl Default for RateLimiter {
 
 impl RateLimiter {
     pub(super) fn spend(&self, cost: Duration) {
-        let mut full = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut full = self.0.lock();
         *full = Instant::now().max(*full) + cost;
     }
 
     /// Returns how long the client must wait, or `None` if the bucket still has tokens.
     pub(super) fn debt(&self) -> Option<Duration> {
-        let full = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let full = *self.0.lock();
         full.saturating_duration_since(Instant::now())
             .checked_sub(BURST)
     }

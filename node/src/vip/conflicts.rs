@@ -3,12 +3,13 @@
 //! The engine detects and expires them (`dataplane_core::Conflict`). This module only observes.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::{Clock, Handle, MacAddr};
 use dataplane_core::{Claimant, Conflict, Rival};
 use model::Instant;
+use parking_lot::Mutex;
 use proto::peer::v1;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -53,7 +54,7 @@ impl Conflicts {
             let Ok(snapshot) = engine.snapshot().await else {
                 return;
             };
-            *self.rivals.lock().unwrap_or_else(PoisonError::into_inner) = snapshot.rivals;
+            *self.rivals.lock() = snapshot.rivals;
             for transition in self.update(snapshot.conflicts) {
                 log_transition(&transition);
             }
@@ -63,7 +64,7 @@ impl Conflicts {
     /// Returns the current conflicts, marked as seen by the ATM named `atm`.
     pub(crate) fn report(&self, atm: &str) -> Vec<v1::Conflict> {
         let now = self.clock.now();
-        let all = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.known.lock();
         all.iter()
             .map(|conflict| convert(conflict, now, atm))
             .collect()
@@ -71,15 +72,12 @@ impl Conflicts {
 
     /// Returns the VIPs that another group of ATMs has, too.
     pub(crate) fn rivals(&self) -> Vec<Rival> {
-        self.rivals
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.rivals.lock().clone()
     }
 
     /// Replaces the list, and returns the conflicts that began or ended.
     fn update(&self, now: Vec<Conflict>) -> Vec<Transition> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let is_in =
             |list: &[Conflict], one: &Conflict| list.iter().any(|other| key(other) == key(one));
         let begun = now.iter().filter(|one| !is_in(&known, one));

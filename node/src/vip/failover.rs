@@ -4,7 +4,7 @@
 //! Invariant: the state machine makes all decisions. Actions run strictly one after another.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -20,6 +20,7 @@ use model::ids::{ConfigNumber, Epoch, NodeId, VirtualServiceId};
 use model::planted::{self, Bug};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior};
 use tracing::{debug, info, trace, warn};
@@ -727,7 +728,7 @@ impl FailoverDriver {
     }
 
     fn publish(&self, timeline: Timeline) {
-        *self.timeline.lock().unwrap_or_else(PoisonError::into_inner) = timeline;
+        *self.timeline.lock() = timeline;
     }
 }
 

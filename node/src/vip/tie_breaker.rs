@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conf::TieBreaker;
@@ -20,6 +20,7 @@ use model::tie_breaker::{
     BEACON_VALIDITY, Change, Hearing, Observation, Role, Step, Task, TieBreakerRules, next_epoch,
 };
 use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::{info, trace, warn};
@@ -486,7 +487,7 @@ impl TieBreakerDriver {
         match change {
             Change::TookOver(epoch) => {
                 let claimed = self.node.clock.now();
-                *self.timeline.lock().unwrap_or_else(PoisonError::into_inner) = Timeline {
+                *self.timeline.lock() = Timeline {
                     claimed,
                     ..takeover
                 };

@@ -4,7 +4,7 @@
 //! after that of the state machine, and after that of the active ATM's lease.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::{Clock, LeaseCell};
@@ -14,6 +14,7 @@ use model::lease::{Lease, Voters};
 use model::node_leases::rules::{ForwardingRules, Grantor, Progress, Renewal, Reply};
 use model::node_leases::supervisor::Supervisor;
 use model::state::State;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use crate::timing::Timing;
@@ -306,6 +307,6 @@ impl NodeLeaseKeeper {
     }
 
     fn rules(&self) -> MutexGuard<'_, Rules> {
-        self.0.rules.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.rules.lock()
     }
 }

@@ -1,9 +1,10 @@
 //! Receives snapshots from the leader, one at a time and with limits on size and duration.
 
 use std::mem;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt};
+use parking_lot::Mutex;
 use prost::bytes::{Bytes, BytesMut};
 use proto::peer::v1;
 use tokio::sync::OwnedMutexGuard;
@@ -44,7 +45,7 @@ impl SnapshotReceiver {
         }
         let newer = CancellationToken::new();
         let last = {
-            let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut newest = self.newest.lock();
             mem::replace(&mut *newest, newer.clone())
         };
         last.cancel();

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -13,6 +13,7 @@ use model::ids::NodeId;
 use model::level::Level;
 use model::state::{IfaceEntry, MemberEntry};
 use openraft::async_runtime::WatchReceiver;
+use parking_lot::{Mutex, MutexGuard};
 use prost::bytes::Bytes;
 use proto::peer::v1;
 use tonic::Status;
@@ -201,8 +202,7 @@ impl LocalNode {
     }
 
     fn unapplied_file(&self) -> MutexGuard<'_, Bytes> {
-        let locked = self.unapplied_file.lock();
-        locked.unwrap_or_else(PoisonError::into_inner)
+        self.unapplied_file.lock()
     }
 
     /// Returns true once another ATM has called this one at the address where it expects it.
@@ -221,19 +221,16 @@ impl LocalNode {
     }
 
     fn promoted(&self) -> MutexGuard<'_, BTreeSet<Option<String>>> {
-        self.promoted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.promoted.lock()
     }
 
     /// Returns the state of the BGP session, or `None` if no address needs one.
     pub(crate) fn bgp(&self) -> Option<v1::BgpSession> {
-        self.bgp
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.bgp.lock().clone()
     }
 
     pub(crate) fn set_bgp(&self, session: Option<v1::BgpSession>) {
-        *self.bgp.lock().unwrap_or_else(PoisonError::into_inner) = session;
+        *self.bgp.lock() = session;
     }
 
     /// Returns why this ATM could not vote in an election, or `None` if it knows of no problem.
@@ -342,7 +339,7 @@ impl LocalNode {
 
     /// Returns the names and data directory IDs of the ATMs that are asking to join.
     pub(crate) fn waiting(&self) -> BTreeMap<String, String> {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting.lock();
         waiting.retain(|_, (_, at, _)| at.elapsed() < WAITS_FOR);
         let known = waiting.iter();
         known
@@ -352,7 +349,7 @@ impl LocalNode {
 
     /// Returns true if the ATM `name` has asked to join because its data directory was damaged.
     pub(crate) fn replaces_damaged(&self, name: &str) -> bool {
-        let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let waiting = self.waiting.lock();
         waiting.get(name).is_some_and(|(.., damaged)| *damaged)
     }
 
@@ -625,7 +622,7 @@ impl HelloHandler for LocalNode {
                     tokio::time::Instant::now(),
                     request.was_damaged,
                 );
-                let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut waiting = self.waiting.lock();
                 waiting.retain(|_, (_, at, _)| at.elapsed() < WAITS_FOR);
                 let is_full = waiting.len() >= WAITING_MAX;
                 // If several data directories ask to join under one name, the first has priority

@@ -1,11 +1,12 @@
 //! Clients for the other ATMs: those in the current configuration, and members whose removal is
 //! pending.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use model::members::PeerAddr;
+use parking_lot::Mutex;
 use proto::peer::v1;
 use proto::peer::v1::peer_service_client::PeerServiceClient;
 use tonic::Status;
@@ -47,7 +48,7 @@ impl Peers {
 
     /// Returns the current peers.
     pub(crate) fn now(&self) -> Arc<[PeerClient]> {
-        Arc::clone(&self.list.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.list.lock())
     }
 
     /// Returns the peer with this name.
@@ -80,7 +81,7 @@ impl Peers {
             };
             peers.push(other);
         }
-        *self.list.lock().unwrap_or_else(PoisonError::into_inner) = peers.into();
+        *self.list.lock() = peers.into();
     }
 
     /// Sends this ATM's Hello request to all peers concurrently.

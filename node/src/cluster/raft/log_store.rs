@@ -14,7 +14,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dataplane::Clock;
@@ -22,6 +22,7 @@ use model::planted::{self, Bug};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use proto::peer::v1;
 use tokio::sync::{mpsc, oneshot};
@@ -277,10 +278,7 @@ impl LogStore {
     }
 
     fn memory(&self) -> MutexGuard<'_, LogCache> {
-        self.shared
-            .memory
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.shared.memory.lock()
     }
 
     async fn submit(&self, job: Job) -> io::Result<()> {

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::Clock;
@@ -29,6 +29,7 @@ use model::state::{Ownership, State};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
+use parking_lot::{Mutex, MutexGuard};
 use prost::bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use tracing::{trace, warn};
@@ -223,8 +224,7 @@ impl StateMachine {
     }
 
     fn proposed(&self) -> MutexGuard<'_, Vec<Proposed>> {
-        let proposed = self.shared.proposed.lock();
-        proposed.unwrap_or_else(PoisonError::into_inner)
+        self.shared.proposed.lock()
     }
 
     /// Returns all members of the group, both voters and learners.
@@ -269,10 +269,7 @@ impl StateMachine {
     }
 
     fn core(&self) -> MutexGuard<'_, Core> {
-        self.shared
-            .core
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.shared.core.lock()
     }
 
     /// Turns this ATM's state into a new single-member group, for `atmd --recover`.
@@ -644,7 +641,7 @@ mod tests {
         }
 
         fn table(&self, state: &State, _: u64) -> BoxFuture<'_, ()> {
-            self.0.lock().unwrap().push(state.members().len());
+            self.0.lock().push(state.members().len());
             Box::pin(std::future::ready(()))
         }
 
@@ -672,6 +669,6 @@ mod tests {
             let payload = EntryPayload::Normal(state_machine.stored(&Command::Control(control)));
             state_machine.apply_one(id, payload).await.unwrap();
         }
-        assert_eq!(*tables.0.lock().unwrap(), [0, 1]);
+        assert_eq!(*tables.0.lock(), [0, 1]);
     }
 }

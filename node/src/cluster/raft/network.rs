@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::Clock;
@@ -24,6 +24,7 @@ use openraft::raft::{
     StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend};
+use parking_lot::Mutex;
 use prost::bytes::Bytes;
 use proto::peer::v1;
 use proto::peer::v1::peer_service_client::PeerServiceClient;
@@ -307,10 +308,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
                 let last = request.entries.last().map(RaftEntry::log_id);
                 let last = last.or(request.prev_log_id);
                 let round = from.start_round(&request.vote);
-                queue
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .push_back(Pending { round, last });
+                queue.lock().push_back(Pending { round, last });
                 v1::AppendRequest {
                     heartbeat,
                     age_ns: codec::age_to(round.age),
@@ -432,10 +430,7 @@ fn responses<'s>(
             Ok(Some(reply)) => reply,
         };
         let (is_syncing, report) = (reply.syncing, codec::lone_report_from(&reply));
-        let pending = sent
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .pop_front();
+        let pending = sent.lock().pop_front();
         let answered = pending
             .ok_or(Implausible::Acknowledged)
             .and_then(|pending| {
@@ -472,10 +467,7 @@ fn responses<'s>(
 }
 
 fn oldest(sent: &Sent) -> Option<Instant> {
-    sent.lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .front()
-        .map(|pending| pending.round.sent)
+    sent.lock().front().map(|pending| pending.round.sent)
 }
 
 fn snapshot_chunks(

@@ -8,7 +8,6 @@
 use std::cmp::Ordering;
 use std::fmt;
 use std::sync::atomic::{self, AtomicU64};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use model::command::{BadCommand, Command};
@@ -18,6 +17,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::entry::RaftEntry;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use openraft::{EntryPayload, RaftMetrics};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -388,7 +388,7 @@ pub(crate) fn refused() -> u64 {
 /// Counts an implausible message and logs its sender, at most once a minute.
 pub(crate) fn refuse(from: &dyn fmt::Display, why: &dyn fmt::Display) {
     REFUSED.fetch_add(1, atomic::Ordering::Relaxed);
-    let mut logged_at = LOGGED_AT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut logged_at = LOGGED_AT.lock();
     if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
         warn!(%from, %why, "rejected an implausible Raft message");
         *logged_at = Some(Instant::now());

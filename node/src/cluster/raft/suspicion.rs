@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::Clock;
@@ -17,6 +17,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::raft::TransferLeaderRequest;
 use openraft::type_config::alias::WatchReceiverOf;
+use parking_lot::Mutex;
 use proto::peer::v1;
 use proto::peer::v1::peer_service_client::PeerServiceClient;
 use tokio::sync::mpsc;
@@ -57,15 +58,12 @@ pub(crate) struct WhyElected(Arc<Mutex<String>>);
 
 impl WhyElected {
     pub(crate) fn set(&self, why: String) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = why;
+        *self.0.lock() = why;
     }
 
     /// Returns the reason, or an empty string if none was set.
     pub(crate) fn get(&self) -> String {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.0.lock().clone()
     }
 }
 

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use model::members::PeerAddr;
+use parking_lot::{Mutex, MutexGuard};
 use proto::admin::v1::admin_service_client::AdminServiceClient;
 use proto::peer::v1::peer_service_client::PeerServiceClient;
 use proto::server::v1::plan_service_client::PlanServiceClient;
@@ -133,7 +134,7 @@ impl Channels {
     }
 
     fn atms(&self) -> MutexGuard<'_, BTreeMap<String, KnownAddresses>> {
-        self.atms.lock().unwrap_or_else(PoisonError::into_inner)
+        self.atms.lock()
     }
 
     /// Creates a channel to another ATM's Peer port. It connects on first use and reconnects after

@@ -15,10 +15,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use model::revoked::REVOKED_MAX;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -181,13 +182,13 @@ impl Keyring {
 
     /// Returns the current keys, or `None` if this process has none.
     pub(crate) fn now(&self) -> Option<Arc<Keys>> {
-        lock(&self.0.loaded).keys.clone()
+        self.0.loaded.lock().keys.clone()
     }
 
     /// Starts to use a renewed certificate for the current key. [`keep`](Self::keep) then saves it
     /// in the key state. Returns false if it does not fit.
     pub(crate) fn extend(&self, certificate: &str) -> bool {
-        let mut loaded = lock(&self.0.loaded);
+        let mut loaded = self.0.loaded.lock();
         let Some(keys) = loaded.keys.as_ref().and_then(|it| it.extended(certificate)) else {
             return false;
         };
@@ -199,7 +200,7 @@ impl Keyring {
 
     /// Returns why the key file cannot be used or the key state cannot be saved, if that is so.
     pub(crate) fn error(&self) -> Option<String> {
-        lock(&self.0.error).clone()
+        self.0.error.lock().clone()
     }
 
     /// Returns a future that completes when the keys are next replaced.
@@ -215,7 +216,10 @@ impl Keyring {
 
     /// Returns a token that is cancelled when the certificate with this serial number is revoked.
     pub(crate) fn revocation(&self, serial: &str) -> CancellationToken {
-        let token = lock(&self.0.tokens)
+        let token = self
+            .0
+            .tokens
+            .lock()
             .entry(serial.to_owned())
             .or_default()
             .clone();
@@ -226,18 +230,18 @@ impl Keyring {
     }
 
     pub(crate) fn is_revoked(&self, serial: &str) -> bool {
-        lock(&self.0.revoked).contains_key(serial)
+        self.0.revoked.lock().contains_key(serial)
     }
 
     /// Returns every revocation that this host knows, from its group or an earlier one.
     pub(crate) fn revoked(&self) -> Arc<Revocations> {
-        Arc::clone(&lock(&self.0.revoked))
+        Arc::clone(&self.0.revoked.lock())
     }
 
     /// Marks a certificate as revoked. [`keep`](Self::keep) then saves the revocation and closes
     /// the certificate's connections. Expired entries are dropped only when room is needed.
     pub(crate) fn revoke(&self, serial: &str, holder: &str, until_ms: u64) {
-        let mut revoked = lock(&self.0.revoked);
+        let mut revoked = self.0.revoked.lock();
         if revoked.contains_key(serial) {
             return;
         }
@@ -300,7 +304,7 @@ impl Keyring {
                     let (name, directory) = (&self.0.name, self.0.state.directory().display());
                     format!("{name} cannot save its key state in {directory}: {error}")
                 });
-                *lock(&self.0.error) = of_keys.clone().or_else(|| of_state.clone());
+                *self.0.error.lock() = of_keys.clone().or_else(|| of_state.clone());
                 let of_keys = of_keys.or_else(|| self.notice());
                 let notices: Vec<String> = of_keys.into_iter().chain(of_state).collect();
                 if notices != reported {
@@ -322,7 +326,7 @@ impl Keyring {
 
     fn close_revoked(&self) {
         let revoked = self.revoked();
-        for (serial, token) in &*lock(&self.0.tokens) {
+        for (serial, token) in &*self.0.tokens.lock() {
             if revoked.contains_key(serial) {
                 token.cancel();
             }
@@ -333,7 +337,7 @@ impl Keyring {
     /// old keys if the new ones are invalid, or would cut this host off from `atms`.
     async fn reload(&self, atms: &[SocketAddr]) -> Result<(), String> {
         let ring = &self.0;
-        let LoadedKeys { keys: in_use, file } = lock(&ring.loaded).clone();
+        let LoadedKeys { keys: in_use, file } = ring.loaded.lock().clone();
         let in_use = in_use.as_deref();
         let is_due = in_use.is_some_and(|keys| keys.is_renewal_due(SystemTime::now()));
         if file == ring.file() && !is_due {
@@ -357,7 +361,7 @@ impl Keyring {
             try_keys(new, in_use, is_compatible, atms).await
         };
         tried.map_err(|why| format!("{name} does not use the new keys in {path}: {why}"))?;
-        *lock(&ring.loaded) = loaded;
+        *ring.loaded.lock() = loaded;
         ring.renewed.notify_waiters();
         info!(file = %path, "this process has new keys");
         Ok(())
@@ -428,8 +432,4 @@ impl KeyringInner {
             Err(error) => Err(error),
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

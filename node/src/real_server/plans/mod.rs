@@ -9,7 +9,7 @@ mod verdicts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use conf::ForwardingMethod;
@@ -19,6 +19,7 @@ use model::Instant;
 use model::ids::{ConfigNumber, ServerId};
 use model::server::{Draining, Names, NodePlan, Presence, Resolved, ServerPart, draining};
 use model::state::{Current, ServerEntry, State};
+use parking_lot::{Mutex, MutexGuard};
 use prost::bytes::Bytes;
 use proto::admin::v1 as admin;
 use proto::server::v1;
@@ -592,10 +593,10 @@ impl Servers {
     }
 
     fn presence(&self) -> MutexGuard<'_, Presence> {
-        self.presence.lock().unwrap_or_else(PoisonError::into_inner)
+        self.presence.lock()
     }
 
     fn reports(&self) -> MutexGuard<'_, BTreeMap<IpAddr, AgentReport>> {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reports.lock()
     }
 }

@@ -5,10 +5,11 @@
 //! separate budget, so one caller cannot starve another.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use futures_util::StreamExt;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 use tonic::body::Body;
@@ -78,7 +79,7 @@ impl Budgets {
     /// Charges `who` for a new call. Fails with `RESOURCE_EXHAUSTED` if the budget is used up.
     pub(super) fn charge(&self, who: String, limits: CallLimits) -> Result<Charge, Status> {
         let who = (who, limits.budget);
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let left = all.get(&who).and_then(Weak::upgrade).unwrap_or_else(|| {
             all.retain(|_, left| left.strong_count() > 0);
             let left = Arc::new(Semaphore::new(limits.budget));

@@ -13,8 +13,8 @@ mod sessions;
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -22,6 +22,7 @@ use futures_util::future::{BoxFuture, ready};
 use model::Prefix;
 use model::server::Resolved;
 use model::state::State;
+use parking_lot::Mutex;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
@@ -61,7 +62,7 @@ pub(crate) fn refused() -> u64 {
 /// Rate-limits audit lines for refusals, so that they cannot flood the log.
 fn may_audit_refusal() -> bool {
     static LINES: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
-    let mut lines = LINES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut lines = LINES.lock();
     lines.take_if(|(since, _)| since.elapsed().as_secs() >= 1);
     let (_, count) = lines.get_or_insert((Instant::now(), 0));
     *count += 1;
@@ -97,7 +98,7 @@ pub(crate) struct PeerHint(Mutex<(u64, Vec<SocketAddr>)>);
 impl PeerHint {
     /// Stores these Peer addresses, unless addresses from the same or a later index are known.
     pub(crate) fn learn(&self, index: u64, members: &[String]) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         if index > known.0 {
             *known = (index, members.iter().flat_map(|at| at.parse()).collect());
         }
@@ -106,7 +107,7 @@ impl PeerHint {
     /// Returns true if the hint lists `address`. The hint expires once this ATM has applied the log
     /// up to its index.
     fn has(&self, address: IpAddr, applied: u64) -> bool {
-        let (index, members) = &*self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (index, members) = &*self.0.lock();
         applied < *index && members.iter().any(|at| at.ip() == address)
     }
 }

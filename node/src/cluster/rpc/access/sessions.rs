@@ -5,9 +5,10 @@
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use proto::admin::v1::OpenConsoleResponse;
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
@@ -164,10 +165,7 @@ impl Sessions {
     }
 
     fn open(&self) -> MutexGuard<'_, Vec<Session>> {
-        let (mut open, now) = (
-            self.open.lock().unwrap_or_else(PoisonError::into_inner),
-            Instant::now(),
-        );
+        let (mut open, now) = (self.open.lock(), Instant::now());
         let keys = self.keyring.now().as_ref().map(Arc::as_ptr);
         open.retain(|session| {
             now < session.until && session.keys.as_ref().map(Arc::as_ptr) == keys
