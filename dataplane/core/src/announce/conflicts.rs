@@ -70,10 +70,11 @@ impl ConflictTable {
         room
     }
 
-    /// Removes the conflicts recorded for a previously unknown MAC address that belongs to an ATM.
+    /// Removes the conflicts of a MAC address that has turned out to be an ATM's. A new member, or
+    /// one with a new MAC address, passes for a foreign host until then.
     pub(crate) fn forget(&mut self, mac: MacAddr) {
         self.all
-            .retain(|conflict| conflict.mac != mac || conflict.claimant != Claimant::Unknown);
+            .retain(|it| it.mac != mac || matches!(it.claimant, Claimant::Atm(_)));
     }
 
     pub(crate) fn all(&self) -> &[Conflict] {

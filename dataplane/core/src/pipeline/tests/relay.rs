@@ -425,6 +425,15 @@ fn a_claim_is_forgotten_once_its_sender_is_known_as_an_atm() {
 }
 
 #[test]
+fn an_atm_with_a_new_mac_address_does_not_stay_a_foreign_host() {
+    let mut rig = backup();
+    assert_eq!(rig.raw(&claim(FOREIGN)), Verdict::Host);
+    assert_eq!(rig.forwarder.conflicts()[0].claimant, Claimant::Foreign);
+    learn_mac(&mut rig, FOREIGN, ACTIVE_ADDRESS);
+    assert_eq!(rig.forwarder.conflicts(), []);
+}
+
+#[test]
 fn a_remote_active_atm_is_not_reported_as_a_conflict() {
     let mut rig = Rig::backup();
     let other_atms = OtherAtms {
