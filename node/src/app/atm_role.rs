@@ -147,10 +147,11 @@ impl Prepared {
             settings.interfaces.clone(),
             Arc::clone(&host),
         ));
-        // Load the routes first, because restoring a snapshot compiles a forwarding table at once.
+        // Load the routes first, because restoring a snapshot may compile a table at once.
         dataplane.load_routes(own_address6(&file, name)).await;
         let applied = Arc::<Dataplane>::clone(&dataplane);
-        let state_machine = StateMachine::open(data.path(), applied, Arc::clone(&host)).await?;
+        let state_machine =
+            StateMachine::open(data.path(), store.last_id(), applied, Arc::clone(&host)).await?;
         let active_cell = Arc::new(LeaseCell::new());
         let shared = Resources {
             settings: settings.clone(),

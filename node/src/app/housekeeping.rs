@@ -38,6 +38,10 @@ pub(crate) async fn run_housekeeping(
             changed = state_watches.changed() => if changed.is_err() { return },
             _ = tick.tick() => trim_log(&node, log_limits).await,
         }
+        // The files are newer than such a state.
+        if node.state_machine.is_replaying() {
+            continue;
+        }
         let (number, level) = node.read_group(|state| (state.config_number(), state.level()));
         let directory = {
             let mut data = data.lock();

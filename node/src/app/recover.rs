@@ -62,7 +62,7 @@ pub(super) async fn recover(
         }
     }
     let state_machine =
-        StateMachine::open(data.path(), Arc::new(NoopApplied), Arc::clone(&host)).await?;
+        StateMachine::open(data.path(), None, Arc::new(NoopApplied), Arc::clone(&host)).await?;
     let ended = |error: io::Error| ExitReason::ConsensusEnded(error.to_string());
     let group = new_group_id(unix_ms(&*host.clock()), host.random());
     let incarnation = data.incarnation().to_owned();

@@ -93,7 +93,7 @@ mod tests {
             .append((0..6).map(entry), IOFlushed::noop())
             .await
             .unwrap();
-        let machine = StateMachine::open(path, Arc::new(NoopApplied), Arc::new(Linux));
+        let machine = StateMachine::open(path, None, Arc::new(NoopApplied), Arc::new(Linux));
         let mut machine = machine.await.unwrap();
         let applied = (0..3).map(|index| Ok((entry(index), None)));
         machine

@@ -233,7 +233,9 @@ pub(crate) async fn run(
             task.events = events;
             task.scripts_are_due = true;
         }
-        if task.generation != Some(generation) {
+        // A stale version may name a program that must no longer run.
+        let is_stale = node.state_machine.is_replaying() && !node.is_alone();
+        if task.generation != Some(generation) && !is_stale {
             task.follow_config();
         }
         task.act();

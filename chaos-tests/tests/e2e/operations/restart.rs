@@ -3,9 +3,10 @@
 use std::fs;
 
 use chaos_tests::cluster::{
-    Applied, Cluster, SETTLE_MAX, eventually, patient_configuration, wait_until,
+    Applied, Cluster, SETTLE_MAX, eventually, patient_configuration, steady_configuration,
+    wait_until,
 };
-use chaos_tests::lab::{OBSERVER_INTERFACE, Signal, ready};
+use chaos_tests::lab::{Lab, OBSERVER_INTERFACE, Signal, ready};
 use chaos_tests::nemesis::Fault;
 
 #[test]
@@ -200,4 +201,26 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
         .map(|line| format!("{}\n", line.replace(&client, &server)))
         .collect();
     wait_for_state(&cluster, "a clean host", [&fresh, ""]);
+}
+
+#[test]
+fn a_restarted_atm_installs_only_the_last_version() {
+    if !ready() {
+        return;
+    }
+    let text = steady_configuration(1, 1).unwrap();
+    let cluster = Cluster::start_with(Lab::builder().conf(&text)).unwrap();
+    for version in 2..=5 {
+        cluster
+            .put_in_force(&format!("{text}# {version}\n"))
+            .unwrap();
+    }
+    cluster.lab().inject(Fault::KILL, "atm1").unwrap();
+    let before = cluster.log("atm1").unwrap().len();
+    cluster.lab().inject(Fault::RESTART, "atm1").unwrap();
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    assert!(cluster.lines(2).unwrap().finish(SETTLE_MAX).is_unbroken());
+    let log = cluster.log("atm1").unwrap();
+    let was_compiled = |it: &u8| log[before..].contains(&format!("table compiled version={it} "));
+    assert_eq!(Vec::from_iter((1..=5).filter(was_compiled)), [5], "{log}");
 }

@@ -623,8 +623,12 @@ impl Member {
         let lease = LeaseKeeper::new(NodeId(id), active, node_leases, host.clock());
         let store = LogStore::open(&*host, &directory.path().join("log")).unwrap();
         store.set_lease(lease.clone());
-        let state_machine =
-            StateMachine::open(directory.path(), Arc::new(NoopApplied), Arc::clone(&host));
+        let state_machine = StateMachine::open(
+            directory.path(),
+            None,
+            Arc::new(NoopApplied),
+            Arc::clone(&host),
+        );
         let state_machine = state_machine.await.unwrap();
         let group = Bytes::from_static(GROUP);
         let network = PeerNetwork::new(NodeId(id), group.clone(), lease.clone(), channels, &host);

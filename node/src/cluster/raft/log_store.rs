@@ -238,6 +238,15 @@ impl LogStore {
         self.memory().last_index()
     }
 
+    /// Returns the ID of the last entry that has not been purged.
+    pub(crate) fn last_id(&self) -> Option<LogId> {
+        self.memory()
+            .entries
+            .values()
+            .next_back()
+            .map(Entry::log_id)
+    }
+
     /// Returns the index of the last purged entry, which the snapshot must include.
     pub(crate) fn purged_index(&self) -> Option<u64> {
         self.memory().purged.map(|purged| purged.index())

@@ -5,6 +5,9 @@
 //! the entry as applied. A data plane barrier after an applied entry therefore proves that the
 //! forwarding table contains everything up to that entry (P3).
 //!
+//! The entries that are in the log at startup are the exception. They are replayed in memory, and
+//! the resulting state is published once, before any later entry counts as applied (ADR-0044).
+//!
 //! While this ATM serves alone, readers and the data plane see a fork instead (`machine/fork.rs`).
 //! openraft and the snapshots never do (P4).
 
@@ -55,7 +58,7 @@ pub(crate) trait Applied: Send + Sync + 'static {
     /// Called when an ATM's ownership of the VIPs begins or ends, and when the state is forked.
     /// Services may have got orphans.
     fn ownership(&self, state: &State) -> BoxFuture<'_, ()>;
-    /// Called at startup, and when a snapshot replaces the whole state.
+    /// Called at the end of the replay, and when a snapshot replaces the whole state.
     fn replaced(&self, state: &State, index: u64) -> BoxFuture<'_, ()>;
 }
 
@@ -148,17 +151,22 @@ struct Core {
     predecessor: Option<Ownership>,
     /// The state on which this ATM works while it serves alone.
     fork: Option<Fork>,
+    /// The last entry that the log had at startup, until the replay has reached it. If a leader
+    /// replaces that entry, the leader's own entries have a higher term, and so a greater ID.
+    replay_end: Option<LogId>,
 }
 
 impl StateMachine {
-    /// Loads the snapshot in `directory`, or starts with an empty state if there is none.
+    /// Loads the snapshot in `directory`, or starts with an empty state if there is none. Nothing
+    /// is published before the log has been applied up to its last entry, `log_end`.
     pub(crate) async fn open(
         directory: &Path,
+        log_end: Option<LogId>,
         packets: Arc<dyn Applied>,
         host: Arc<dyn Host>,
     ) -> Result<Self, SnapshotError> {
         let snapshot_path = directory.join(snapshot_file::NAME);
-        let core = match snapshot_file::read(&snapshot_path)? {
+        let mut core = match snapshot_file::read(&snapshot_path)? {
             None => Core::default(),
             Some((meta, bytes)) => {
                 Core::from_snapshot(meta, &bytes).map_err(|what| SnapshotError::Unreadable {
@@ -167,6 +175,7 @@ impl StateMachine {
                 })?
             }
         };
+        core.replay_end = log_end.filter(|_| log_end > core.applied);
         let state_machine = Self {
             shared: Arc::new(MachineShared {
                 core: Mutex::new(core),
@@ -181,8 +190,15 @@ impl StateMachine {
                 proposed: Mutex::default(),
             }),
         };
-        state_machine.publish_state().await;
+        if !state_machine.is_replaying() {
+            state_machine.publish_state().await;
+        }
         Ok(state_machine)
+    }
+
+    /// Returns true while Raft's own state may be older than it was before this process started.
+    pub(crate) fn is_replaying(&self) -> bool {
+        self.core().replay_end.is_some()
     }
 
     /// Runs `read` on the state in use, which is the fork while there is one. It must be quick,
@@ -368,6 +384,37 @@ impl StateMachine {
         payload: EntryPayload<StoredCommand, u64, super::Atm>,
     ) -> io::Result<Response> {
         let _delivering = self.shared.delivering.lock().await;
+        let stored = match &payload {
+            EntryPayload::Normal(stored) => Some(stored.clone()),
+            EntryPayload::Blank | EntryPayload::Membership(_) => None,
+        };
+        let response = self.change_state(id, payload)?;
+        let ends_replay = self.core().replay_end.take_if(|end| id >= *end).is_some();
+        if self.is_forked() || self.is_replaying() {
+            return Ok(response);
+        }
+        if ends_replay {
+            self.publish_state().await;
+        } else {
+            let delivery = self.read_group(|state| Delivery::after(&response, state));
+            self.deliver(delivery, id.index()).await;
+        }
+        if !matches!(response, Response::Connections { .. }) {
+            self.announce();
+        }
+        let mut proposed = self.proposed();
+        for (_, proposer) in proposed.extract_if(.., |it| Some(&it.0) == stored.as_ref()) {
+            let _timed_out = proposer.send((response.clone(), id.index()));
+        }
+        Ok(response)
+    }
+
+    /// Applies one entry to Raft's own state, in memory.
+    fn change_state(
+        &self,
+        id: LogId,
+        payload: EntryPayload<StoredCommand, u64, super::Atm>,
+    ) -> io::Result<Response> {
         let stored = match payload {
             EntryPayload::Blank => {
                 self.core().applied = Some(id);
@@ -386,40 +433,26 @@ impl StateMachine {
         // An undecodable command must stop this replica. Skipping it would make the replicas
         // diverge.
         let command = Command::decode(&stored.0).map_err(io::Error::other)?;
-        let (response, delivery) = {
-            let mut core = self.core();
-            if let Command::Control(Control::BeginEpoch { term, .. }) = &command {
-                let before = core.state.ownership().cloned();
-                // A leader repeats its claim after a timeout.
-                if before
-                    .as_ref()
-                    .is_none_or(|it| it.term != *term || it.ended)
-                {
-                    core.predecessor = before;
-                }
+        let mut core = self.core();
+        if let Command::Control(Control::BeginEpoch { term, .. }) = &command {
+            let before = core.state.ownership().cloned();
+            // A leader repeats its claim after a timeout.
+            if before
+                .as_ref()
+                .is_none_or(|it| it.term != *term || it.ended)
+            {
+                core.predecessor = before;
             }
-            let response = core.state.apply(command);
-            core.applied = Some(id);
-            if let Response::EpochBegun { epoch, .. } = &response {
-                let now_ns = self.shared.clock.now().as_nanos();
-                let atm = core
-                    .state
-                    .ownership()
-                    .map(|ownership| ownership.name.as_str());
-                trace!(target: "lease", epoch = epoch.0, atm, index = id.index(), now_ns, "begun");
-            }
-            let delivery = match core.fork {
-                Some(_) => Delivery::Nothing,
-                None => Delivery::after(&response, &core.state),
-            };
-            (response, delivery)
-        };
-        self.deliver(delivery, id.index()).await;
-        if !self.is_forked() {
-            let mut proposed = self.proposed();
-            for (_, proposer) in proposed.extract_if(.., |(command, _)| *command == stored) {
-                let _timed_out = proposer.send((response.clone(), id.index()));
-            }
+        }
+        let response = core.state.apply(command);
+        core.applied = Some(id);
+        if let Response::EpochBegun { epoch, .. } = &response {
+            let now_ns = self.shared.clock.now().as_nanos();
+            let atm = core
+                .state
+                .ownership()
+                .map(|ownership| ownership.name.as_str());
+            trace!(target: "lease", epoch = epoch.0, atm, index = id.index(), now_ns, "begun");
         }
         Ok(response)
     }
@@ -491,9 +524,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             let response = self.apply_one(entry.log_id(), entry.payload).await?;
-            if !matches!(response, Response::Connections { .. }) {
-                self.announce();
-            }
             if let Some(responder) = responder {
                 responder.send(response);
             }
@@ -575,6 +605,7 @@ impl Core {
             membership: meta.last_membership,
             predecessor: None,
             fork: None,
+            replay_end: None,
         }
     }
 
@@ -649,26 +680,51 @@ mod tests {
             Box::pin(std::future::ready(()))
         }
 
-        fn replaced(&self, _: &State, _: u64) -> BoxFuture<'_, ()> {
-            Box::pin(std::future::ready(()))
+        fn replaced(&self, state: &State, index: u64) -> BoxFuture<'_, ()> {
+            self.table(state, index)
         }
     }
 
-    #[tokio::test]
-    async fn the_packet_path_hears_what_a_member_says_of_itself() {
+    fn log_id((term, index): (u64, u64)) -> LogId {
+        LogId::new(CommittedLeaderId::new(term), index)
+    }
+
+    /// Applies a version and then registrations, in entries of these terms. Returns the number of
+    /// members in each state that the data plane got.
+    async fn publish(log_end: Option<(u64, u64)>, terms: &[u64]) -> Vec<usize> {
         let directory = tempfile::tempdir().unwrap();
         let tables = Arc::new(Tables::default());
-        let packets = Arc::clone(&tables);
-        let state_machine = StateMachine::open(directory.path(), packets, Arc::new(Linux));
-        let state_machine = state_machine.await.unwrap();
+        let (log_end, packets) = (log_end.map(log_id), Arc::clone(&tables));
+        let machine = StateMachine::open(directory.path(), log_end, packets, Arc::new(Linux));
+        let machine = machine.await.unwrap();
         let text = "AtmPool a\nAddAtm 10.0.0.1\nEndAtmPool\n";
-        let apply = Control::apply_text(text, BTreeMap::new(), None, "10.0.0.1").unwrap();
-        let (node, member) = (NodeId(1), MemberEntry::default());
-        for (index, control) in (1..).zip([apply, Control::Register { node, member }]) {
-            let id = LogId::new(CommittedLeaderId::new(1), index);
-            let payload = EntryPayload::Normal(state_machine.stored(&Command::Control(control)));
-            state_machine.apply_one(id, payload).await.unwrap();
+        for (index, term) in (0..).zip(terms) {
+            let (node, member) = (NodeId(index), MemberEntry::default());
+            let control = match index {
+                0 => Control::apply_text(text, BTreeMap::new(), None, "10.0.0.1").unwrap(),
+                _ => Control::Register { node, member },
+            };
+            let payload = EntryPayload::Normal(machine.stored(&Command::Control(control)));
+            let applied = machine.apply_one(log_id((*term, index)), payload);
+            applied.await.unwrap();
+            let is_announced = machine.watch().borrow().config.0 > 0;
+            assert_eq!(is_announced, !tables.0.lock().is_empty());
         }
-        assert_eq!(*tables.0.lock(), [0, 1]);
+        tables.0.lock().clone()
+    }
+
+    #[tokio::test]
+    async fn a_registration_reaches_the_data_plane() {
+        assert_eq!(publish(None, &[1, 1]).await, [0, 0, 1]);
+    }
+
+    #[tokio::test]
+    async fn the_log_of_the_last_run_is_published_once() {
+        assert_eq!(publish(Some((1, 2)), &[1, 1, 1, 1]).await, [2, 3]);
+    }
+
+    #[tokio::test]
+    async fn the_replay_ends_if_a_leader_has_replaced_the_end_of_the_log() {
+        assert_eq!(publish(Some((1, 9)), &[1, 1, 2, 2]).await, [2, 3]);
     }
 }

@@ -469,6 +469,9 @@ impl Servers {
     /// Wakes the sessions if the version, the draining connections or the leaving ATMs have
     /// changed.
     fn refresh(&self) {
+        if self.machine.is_replaying() && !self.machine.is_forked() {
+            return;
+        }
         let (state, _) = self.machine.state();
         let version = state.config_number();
         let left = draining(&state);

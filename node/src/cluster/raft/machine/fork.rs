@@ -92,7 +92,7 @@ impl StateMachine {
             return Err(io::Error::other("a snapshot is being installed"));
         }
         // The data plane gets nothing before the whole tail has proved readable.
-        let mut deliveries = Vec::new();
+        let (mut deliveries, is_replaying) = (Vec::new(), self.is_replaying());
         for entry in tail {
             match entry.payload {
                 EntryPayload::Blank => {}
@@ -102,7 +102,7 @@ impl StateMachine {
                 EntryPayload::Normal(stored) => {
                     let command = Command::decode(&stored.0).map_err(io::Error::other)?;
                     let response = state.apply(command);
-                    deliveries.push(Delivery::after(&response, &state));
+                    deliveries.extend((!is_replaying).then(|| Delivery::after(&response, &state)));
                 }
             }
         }
@@ -113,8 +113,13 @@ impl StateMachine {
         }
         // A fork has orphans, even if nothing else differs (ADR-0032).
         deliveries.push(Delivery::Table(Box::new(fork.state().for_forwarding())));
-        for delivery in deliveries {
-            self.deliver(delivery, index(applied)).await;
+        if is_replaying {
+            let packets = &self.shared.packets;
+            packets.replaced(fork.state(), index(applied)).await;
+        } else {
+            for delivery in deliveries {
+                self.deliver(delivery, index(applied)).await;
+            }
         }
         self.set_fork(Some(fork));
         Ok(())
@@ -315,12 +320,12 @@ mod tests {
     #[tokio::test]
     async fn a_fork_has_the_tail_of_the_log_and_stays_out_of_snapshots() {
         let directory = tempfile::tempdir().unwrap();
-        let start = async |packets: Arc<Ports>| {
-            let opened = StateMachine::open(directory.path(), packets, Arc::new(Linux));
+        let start = async |log_end, packets: Arc<Ports>| {
+            let opened = StateMachine::open(directory.path(), log_end, packets, Arc::new(Linux));
             opened.await.unwrap()
         };
         let packets = Arc::new(Ports::default());
-        let machine = start(Arc::clone(&packets)).await;
+        let machine = start(None, Arc::clone(&packets)).await;
         let config = Control::apply_text(FILE, BTreeMap::new(), None, "root").unwrap();
         let begin = Control::BeginEpoch {
             node: NodeId(1),
@@ -339,6 +344,16 @@ mod tests {
         let mut store = LogStore::open(&Linux, &directory.path().join("log")).unwrap();
         let stored = store.append(log[..4].to_vec(), IOFlushed::noop());
         stored.await.unwrap();
+        let replayed = Arc::new(Ports::default());
+        let starting = start(store.last_id(), Arc::clone(&replayed)).await;
+        for entry in &log[..3] {
+            let applied = starting.apply_one(entry.log_id(), entry.payload.clone());
+            applied.await.unwrap();
+        }
+        assert!(replayed.0.lock().unwrap().is_empty());
+        starting.fork(&store).await.unwrap();
+        assert_eq!(*replayed.0.lock().unwrap(), [1, 2]);
+
         let apply = async |entries: &[Entry]| {
             for entry in entries {
                 let applied = machine.apply_one(entry.log_id(), entry.payload.clone());
@@ -369,7 +384,7 @@ mod tests {
         assert_eq!(*packets.0.lock().unwrap(), [1, 2, 3]);
         assert_eq!(machine.read_group(ports), [1, 2, 9]);
 
-        let restarted = start(Arc::default()).await;
+        let restarted = start(None, Arc::default()).await;
         let mode = |state: &State| state.admin_state("a", "web").0;
         assert_eq!(restarted.read(ports), [1, 2, 9]);
         assert_eq!(restarted.read(mode), Mode::Enabled);
