@@ -47,8 +47,6 @@ pub struct FirewallSpec {
     /// The floating addresses among `vips`, with their balanced ports. Packets to other ports are
     /// dropped only while the kernel does not have the address (ADR-0030).
     pub floating: BTreeMap<IpAddr, ServicePorts>,
-    /// Those of `vips` that other ATMs serve. This host reaches them over the network.
-    pub elsewhere: Vec<IpAddr>,
     /// These servers' replies to clients are dropped, because the forwarder translates them.
     pub nat_servers: Vec<NatServer>,
     /// These servers' outbound connections are dropped, because the forwarder translates them.

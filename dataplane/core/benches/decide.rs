@@ -430,6 +430,7 @@ fn table(scenario: &Scenario, connections_max: usize) -> ForwardingTable {
         connections_max,
         connection_timeout: Duration::from_secs(3600),
         longest_silence: None,
+        awaiting_firewall: Default::default(),
         send_arp_delay: Duration::from_secs(20),
         roles: None,
     }

@@ -56,5 +56,8 @@ pub use outliers::Outlier;
 pub use pipeline::{ClusterAddresses, FlowLabels, Forwarder, HomeMaps, Replacement, Report};
 pub use scheduler::home_table::HomeTable;
 pub use sink::Sink;
-pub use table::{ForwardingTable, Interface, Limits, NextHop, RealServer, Roles, VirtualService};
+pub use table::{
+    AwaitingFirewall, ForwardingTable, Interface, Limits, NextHop, RealServer, Roles,
+    VirtualService,
+};
 pub use verdict::{DropReason, Verdict};

@@ -84,6 +84,8 @@ pub enum DropReason {
     NatCollision,
     /// Every port of the NAT source address is in use towards this destination.
     NatPortsExhausted,
+    /// All servers of the service are NAT servers whose rules the host firewall does not have yet.
+    FirewallPending,
     /// The frame needs an unsupported kind of segmentation.
     UnsupportedOffload,
     /// The IP fragment is inconsistent, could overwrite a transport header (RFC 1858, RFC 3128), or
@@ -166,6 +168,7 @@ impl DropReason {
             Self::TtlExpired => "an ICMP error or later fragment whose TTL ran out here",
             Self::NatCollision => "its server has a connection from this client and port already",
             Self::NatPortsExhausted => "every port of the source address is taken at its server",
+            Self::FirewallPending => "its servers are new, and not in the host firewall yet",
             Self::UnsupportedOffload => "needs a kind of segmentation that is not supported",
             Self::Fragment => "a fragment that contradicts itself or belongs to no service",
             Self::FragmentFull => "its first fragment has not come, and too many are already held",
@@ -279,6 +282,7 @@ verdicts! {
     TtlExpired "ttl-expired"
     NatCollision "nat-collision"
     NatPortsExhausted "nat-ports-exhausted"
+    FirewallPending "firewall-pending"
     UnsupportedOffload "unsupported-offload"
     Fragment "fragment"
     FragmentFull "fragment-full"

@@ -145,6 +145,7 @@ pub(super) async fn apply_config(
     let Outcome::Applied(number) = outcome else {
         return Err(refusal_status(outcome));
     };
+    dataplane.firewall().flush().await;
     Ok(v1::ApplyConfigResponse {
         version: number.0,
         index,

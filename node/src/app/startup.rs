@@ -522,7 +522,8 @@ impl Startup {
             Arc::clone(&timeline),
         ));
         let (cell, conflicts) = (Arc::clone(&shared.cell), shared.conflicts.clone());
-        tasks.spawn(bgp::Speaker::new(node(), host(), shared.settings.bgp, &cell).run());
+        let firewall = shared.dataplane.firewall().coverage();
+        tasks.spawn(bgp::Speaker::new(node(), host(), shared.settings.bgp, &cell, firewall).run());
         tasks.spawn(floating::run(node(), dataplane(), cell, conflicts));
         let tie_breaker = TieBreakerDriver {
             node: node(),
@@ -534,7 +535,12 @@ impl Startup {
         };
         tasks.spawn(tie_breaker.run());
         tasks.spawn(members::run(node()));
-        tasks.spawn(node_lease::run(node(), shared.dataplane.engine().clone()));
+        let ready = shared.dataplane.firewall().coverage().wait_for_table();
+        tasks.spawn(node_lease::run(
+            node(),
+            shared.dataplane.engine().clone(),
+            ready,
+        ));
         tasks.spawn(placement::run(node()));
         tasks.spawn(rivals::run(node(), shared.conflicts.clone()));
         let engine = shared.dataplane.engine().clone();

@@ -36,6 +36,8 @@ pub(crate) enum Need {
     Disk,
     /// No tracked check of `AtmPool` is down.
     Tracked,
+    /// Changes of the host firewall complete in time.
+    Firewall,
     /// At least one server responds.
     Servers,
     /// The daemon is not shutting down.
@@ -142,6 +144,7 @@ impl Readiness {
             Need::Link,
             Need::Port,
             Need::Floating,
+            Need::Firewall,
             Need::Ipv4,
             Need::Servers,
             Need::Tracked,

@@ -1,4 +1,4 @@
-//! Feeds the replicated state to the packet engine and the host firewall, in log order.
+//! Feeds the replicated state to the packet engine in log order, and waits for nothing else.
 //!
 //! The forwarding table depends on the replicated state and on the kernel's routes and addresses.
 //! When either changes, the table is recompiled from the latest of both. One lock serializes this,
@@ -10,14 +10,14 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, OnceLock};
 
 use conf::{ForwardingMethod, Ports, Protocol};
-use dataplane::{FirewallSpec, Handle, IfaceCounters, NatServer, ProbePath};
+use dataplane::{FirewallSpec, Gone, Handle, IfaceCounters, NatServer, ProbePath};
 use dataplane_core::{
-    ForwardingTable, Hop, IfaceId, Interface, NextHop, OtherAtms, RealServer, Replacement, Silence,
+    AwaitingFirewall, ForwardingTable, Hop, IfaceId, Interface, NextHop, OtherAtms, RealServer,
+    Replacement, Silence,
 };
 use futures_util::future::BoxFuture;
 use model::PerList;
 use model::connections::ConnectionChange;
-use model::holdings::AddressRole;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::server::ServicePorts;
 use model::state::{IfaceEntry, Ownership, ServerEntry, State};
@@ -26,10 +26,11 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use super::firewall::Firewall;
 use super::installed::{InstalledTable, orphaned};
 use crate::cluster::node_lease::NodeLeaseKeeper;
 use crate::cluster::raft::Applied;
-use crate::host::{Host, HostFirewall, HostFloating, Routes, View};
+use crate::host::{Host, HostFloating, Routes, View};
 
 /// The packet engine, together with the firewall that keeps the kernel from answering for VIPs.
 pub(crate) struct Dataplane {
@@ -39,9 +40,7 @@ pub(crate) struct Dataplane {
     interfaces: Vec<String>,
     inputs: Mutex<TableInputs>,
     floating: Box<dyn HostFloating>,
-    firewall: Box<dyn HostFirewall>,
-    /// The lock is held for the whole firewall update. To take both locks, lock `inputs` first.
-    firewall_inputs: Mutex<FirewallInputs>,
+    firewall: Firewall,
     /// Information about the other ATMs. It has its own lock, so that a failover never waits for a
     /// firewall update.
     others: Mutex<OtherAtmsState>,
@@ -56,8 +55,10 @@ struct TableInputs {
     last: Option<AppliedState>,
     /// The kernel's routes and addresses, or `None` if they cannot be read.
     view: Option<View>,
-    /// True until the firewall has been written with `view`.
+    /// True until the firewall has been told of `view`.
     is_view_new: bool,
+    /// True if something in the last table waits for the firewall.
+    awaits_firewall: bool,
     /// The lookup in the routes of `view`. Tables that share it keep their flow entries.
     next_hop: NextHop,
     /// The configuration version and table sizes that were last logged.
@@ -70,15 +71,6 @@ struct TableInputs {
     without_ipv4: Option<(IfaceId, IpAddr)>,
     /// Configured interfaces that this ATM does not use. Each is logged only once.
     unknown_interfaces: BTreeSet<String>,
-}
-
-/// The inputs from which the firewall rules are built.
-#[derive(Default)]
-struct FirewallInputs {
-    /// The rules derived from the forwarding table.
-    spec: FirewallSpec,
-    /// VIPs that the server role has added to this host or is about to add.
-    served: Vec<IpAddr>,
 }
 
 /// The inputs from which the engine's view of the other ATMs is computed.
@@ -131,6 +123,7 @@ impl Dataplane {
             last: None,
             view: None,
             is_view_new: true,
+            awaits_firewall: false,
             next_hop: NextHop::default(),
             logged: (0, None),
             announced: Vec::new(),
@@ -140,12 +133,11 @@ impl Dataplane {
         };
         Self {
             floating: host.floating(&interfaces, &handle),
-            firewall: host.firewall(&interfaces),
+            firewall: Firewall::spawn(host.firewall(&interfaces).into()),
             host,
             handle,
             interfaces,
             inputs: Mutex::new(inputs),
-            firewall_inputs: Mutex::default(),
             others: Mutex::default(),
             installed: Mutex::default(),
             routes: parking_lot::Mutex::default(),
@@ -367,19 +359,42 @@ impl Dataplane {
         }
     }
 
-    /// Adds the server role's VIPs to the firewall, whether or not the table has them. Call this
-    /// before adding a VIP to the host and after removing one.
-    pub(crate) async fn firewall_served_vips(&self, vips: &[IpAddr]) {
-        self.firewall(|firewall_inputs| firewall_inputs.served = vips.to_vec())
-            .await;
+    pub(crate) const fn firewall(&self) -> &Firewall {
+        &self.firewall
     }
 
-    /// Restores the firewall and the hairpin routes whenever another program changes them, until
-    /// `stop`.
+    /// Until `stop`, releases the objects whose rules have been written, and restores the firewall
+    /// and the hairpin routes whenever another program changes them.
     pub(crate) async fn watch_firewall(self: Arc<Self>, stop: CancellationToken) {
+        let mut coverage = self.firewall.coverage();
+        let release = async {
+            loop {
+                coverage.changed().await;
+                self.release_awaiting().await;
+            }
+        };
         tokio::select! {
+            biased;
             () = stop.cancelled() => {}
+            () = release => {}
             () = self.firewall.keep() => {}
+        }
+    }
+
+    /// Waits until the engine has everything that has been applied (P3). Just after the start, when
+    /// no VIP has its rules yet, this also waits for those.
+    pub(crate) async fn barrier(&self) -> Result<(), Gone> {
+        if self.inputs.lock().await.awaits_firewall {
+            self.firewall.coverage().wait_for_table().await;
+            self.release_awaiting().await;
+        }
+        self.handle.barrier().await
+    }
+
+    async fn release_awaiting(&self) {
+        let mut inputs = self.inputs.lock().await;
+        if inputs.awaits_firewall {
+            self.install(&mut inputs).await;
         }
     }
 
@@ -390,14 +405,6 @@ impl Dataplane {
             warn!(error, "cannot remove the floating addresses");
         }
         self.firewall.remove().await;
-    }
-
-    async fn firewall(&self, change: impl FnOnce(&mut FirewallInputs)) {
-        let mut firewall_inputs = self.firewall_inputs.lock().await;
-        change(&mut firewall_inputs);
-        let mut spec = firewall_inputs.spec.clone();
-        spec.vips.extend(&firewall_inputs.served);
-        self.firewall.put(spec).await;
     }
 
     async fn set_state(&self, last: AppliedState) {
@@ -495,10 +502,7 @@ impl Dataplane {
             servers: table.servers.len(),
         };
         let floating = model::floating::addresses(&last.state).into_iter();
-        let mut elsewhere = table.vips.clone();
-        elsewhere.retain(|vip| table.role(*vip) == AddressRole::None);
         let spec = FirewallSpec {
-            elsewhere,
             vips: table.vips.clone(),
             floating: floating.map(|it| (it.address, it.ports)).collect(),
             nat_servers: last.nat_servers.clone(),
@@ -507,12 +511,9 @@ impl Dataplane {
             probes: last.probes,
         };
         self.set_other_atms(last.state.clone(), own, next_hop).await;
-        // The rules also depend on the kernel's routes and interfaces.
         let is_view_new = std::mem::take(&mut inputs.is_view_new);
-        if is_view_new || self.firewall_inputs.lock().await.spec != spec {
-            self.firewall(|firewall_inputs| firewall_inputs.spec = spec)
-                .await;
-        }
+        table.awaiting_firewall = self.firewall.set_table(&table, spec, is_view_new);
+        inputs.awaits_firewall = table.awaiting_firewall != AwaitingFirewall::default();
         let mut installed = self.installed.lock().await;
         self.send_table(installed.replace(table)).await;
         Some(sizes)
@@ -766,8 +767,8 @@ mod tests {
     use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socket_with};
 
     use super::*;
-    use crate::host::Linux;
     use crate::host::routing::tests::{Host, block_on};
+    use crate::host::{Linux, StaticNetwork};
 
     fn config(method: &str) -> String {
         format!(
@@ -818,6 +819,38 @@ mod tests {
         let before = nat_servers(&state);
         apply(&mut state, &config("tunnel"));
         assert_eq!(nat_servers(&state), before);
+    }
+
+    #[tokio::test]
+    async fn only_new_vips_and_nat_servers_wait_for_the_firewall() {
+        let (ifaces, routes, own) = Default::default();
+        let firewall = Firewall::spawn(Arc::new(StaticNetwork(View {
+            ifaces,
+            routes,
+            own,
+        })));
+        let nat = config("nat");
+        // Each version lists the numbers of VIPs and of services that wait.
+        for (text, expected) in [
+            (config("tunnel"), (1, 0)),
+            (nat.clone(), (1, 2)),
+            (nat.replace("tcp:80", "tcp:80,443"), (0, 0)),
+            (nat.replace("tcp:80", "tcp:81"), (0, 1)),
+        ] {
+            let mut state = State::default();
+            apply(&mut state, &text);
+            let table = ForwardingTable::compile(&state, 1, None, NextHop::default(), |_| false);
+            let spec = FirewallSpec {
+                vips: table.vips.clone(),
+                nat_servers: nat_servers(&state),
+                ..FirewallSpec::default()
+            };
+            for expected in [expected, (0, 0)] {
+                let found = firewall.set_table(&table, spec.clone(), false);
+                assert_eq!((found.vips.len(), found.servers.len()), expected, "{text}");
+                firewall.flush().await;
+            }
+        }
     }
 
     /// A route change recompiles the table. The test observes this in the ARP requests that the

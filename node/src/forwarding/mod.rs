@@ -1,7 +1,9 @@
 //! Connects Raft to the dataplane: installs the applied state and replicates new connections.
 
 pub(crate) mod dataplane;
+pub(crate) mod firewall;
 mod installed;
 pub(crate) mod off_link;
+mod reconciler;
 pub(crate) mod replicator;
 pub(crate) mod unroutable;

@@ -17,6 +17,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::check::{Checks, History, phase};
 use super::error::{CheckError, Reason};
 use crate::forwarding::dataplane::Dataplane;
+use crate::forwarding::firewall::Coverage;
 use crate::host::Programs;
 
 /// The capacity of the result queue. Checks wait while it is full.
@@ -41,6 +42,7 @@ pub(super) struct CheckResult {
 /// Owns the check tasks and their results.
 pub(super) struct Prober {
     checks: Checks,
+    firewall: Coverage,
     /// This ATM's node ID, which seeds the check schedule so that the ATMs' checks are staggered.
     me: u64,
     tasks: JoinSet<()>,
@@ -77,9 +79,11 @@ impl Prober {
     ) -> Self {
         let (sender, results) = mpsc::channel(RESULTS_MAX);
         let (own, pings) = (dataplane.sends_from(), dataplane.pings());
+        let firewall = dataplane.firewall().coverage();
         let checks = Checks::new(own, Arc::new(move || dataplane.probe_path()), programs);
         Self {
             checks: checks.with_pings(pings),
+            firewall,
             me,
             tasks: JoinSet::new(),
             running: BTreeMap::new(),
@@ -125,6 +129,7 @@ impl Prober {
             let first = phase(spread, &(self.me, target));
             let task = self.tasks.spawn(check_forever(
                 self.checks.clone(),
+                self.firewall.clone(),
                 target.clone(),
                 spec.clone(),
                 first,
@@ -252,11 +257,15 @@ impl Prober {
 /// Checks one target periodically until the task is aborted.
 async fn check_forever(
     checks: Checks,
+    mut firewall: Coverage,
     target: CheckTarget,
     spec: CheckSpec,
     first: Duration,
     results: mpsc::Sender<CheckResult>,
 ) {
+    if let Some(vip) = spec.vip {
+        firewall.wait_for_probes(vip).await;
+    }
     tokio::time::sleep(first).await;
     let mut schedule = Schedule::default();
     let mut history = History::default();

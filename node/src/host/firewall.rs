@@ -4,7 +4,7 @@
 //! the interfaces receive neighbour solicitations for them. Hairpin routes send this host's own
 //! traffic for a VIP to the engine while this ATM is active.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -100,15 +100,16 @@ impl HostFirewall for KernelFirewall {
             for server in &mut spec.nat_servers {
                 server.checked_from = source_towards(server.address).ok();
             }
-            let mut mixed = spec.floating.clone();
-            let elsewhere = BTreeSet::from_iter(&spec.elsewhere);
-            let is_here = |vip: &IpAddr| !elsewhere.contains(vip);
-            mixed.retain(|vip, ports| is_here(vip) && *ports != ServicePorts::default());
-            let mut vips = spec.balanced_vips();
-            vips.retain(is_here);
-            self.hairpin_routes.put_with(vips, mixed).await;
             join_all(self.ifaces.iter().map(|iface| iface.put(&spec))).await;
         })
+    }
+
+    fn put_routes(
+        &self,
+        vips: Vec<IpAddr>,
+        mixed: BTreeMap<IpAddr, ServicePorts>,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(self.hairpin_routes.put_with(vips, mixed))
     }
 
     fn keep(&self) -> BoxFuture<'_, ()> {

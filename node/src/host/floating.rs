@@ -10,6 +10,7 @@ use dataplane::{FloatingKeeper, FloatingReport, FloatingSpec, Handle};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::net::UnixDatagram;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
 use super::HostFloating;
@@ -39,6 +40,9 @@ pub(super) struct KernelFloating {
     changes: OnceLock<io::Result<UnixDatagram>>,
     /// The IPv6 addresses of the latest spec, or `None` before the first.
     ipv6: Mutex<Option<Vec<String>>>,
+    /// The removal of the last process's [`STOPPED_TABLE`]. No pass waits for it, because the
+    /// addresses would expire behind a slow `nft`.
+    clean_up: Mutex<Option<JoinHandle<()>>>,
 }
 
 #[derive(Clone, Copy)]
@@ -56,6 +60,7 @@ impl KernelFloating {
             schedule: Mutex::default(),
             changes: OnceLock::new(),
             ipv6: Mutex::default(),
+            clean_up: Mutex::default(),
         }
     }
 
@@ -104,8 +109,10 @@ impl HostFloating for KernelFloating {
             let is_first = self.ipv6.lock().replace(ipv6.collect()).is_none();
             let report = self.run(Some(spec)).await;
             if is_first {
-                // The host firewall reports it if nft does not work.
-                let _reported = NftTable::new(STOPPED_TABLE, None).remove().await;
+                *self.clean_up.lock() = Some(tokio::spawn(async {
+                    // The host firewall reports it if nft does not work.
+                    let _reported = NftTable::new(STOPPED_TABLE, None).remove().await;
+                }));
             }
             report
         })
@@ -113,6 +120,10 @@ impl HostFloating for KernelFloating {
 
     fn remove(&self) -> BoxFuture<'_, FloatingReport> {
         Box::pin(async {
+            let clean_up = self.clean_up.lock().take();
+            if let Some(clean_up) = clean_up {
+                let _shutting_down = clean_up.await;
+            }
             let ipv6 = self.ipv6.lock().take().unwrap_or_default().join(", ");
             if !ipv6.is_empty() {
                 let table = STOPPED_TABLE;

@@ -12,7 +12,6 @@ use parking_lot::Mutex;
 use rtnetlink::MulticastGroup;
 use tokio::net::UnixDatagram;
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -24,9 +23,6 @@ const SETTLE: Duration = Duration::from_millis(50);
 /// The delay between repairs is at least this multiple of the last repair's duration, which bounds
 /// CPU use.
 const REST: u32 = 4;
-/// The most VIPs whose routes are installed before `put` returns. Checking more of them would delay
-/// each change of the configuration, so they follow in the background (ADR-0042).
-const AWAITED_MAX: usize = 256;
 
 /// The delay before retrying a failed repair.
 const RETRY: Duration = Duration::from_secs(10);
@@ -58,7 +54,6 @@ pub(crate) struct KeptHairpinRoutes {
     wanted: Arc<Mutex<Wanted>>,
     /// The addresses for the next pass. A pass holds `wanted` for long, but not this.
     next: Arc<Mutex<Option<Addresses>>>,
-    has_next: Notify,
     /// The nftables rules for guests.
     table: NftTable,
     /// Receives netlink notifications. Subscribed before the first route is installed.
@@ -87,7 +82,6 @@ impl KeptHairpinRoutes {
             interfaces: interfaces.to_vec(),
             wanted: Arc::default(),
             next: Arc::default(),
-            has_next: Notify::new(),
             table: NftTable::new(hairpin_routes.nft_table(), None),
             changes: OnceLock::new(),
         }
@@ -101,13 +95,8 @@ impl KeptHairpinRoutes {
 
     /// Like [`put`](Self::put), and also for the balanced ports of these floating addresses.
     pub(crate) async fn put_with(&self, vips: Vec<IpAddr>, mixed: BTreeMap<IpAddr, ServicePorts>) {
-        let is_awaited = vips.len() <= AWAITED_MAX || self.changes().is_err();
         *self.next.lock() = Some((vips, mixed));
-        if is_awaited {
-            self.run().await;
-        } else {
-            self.has_next.notify_one();
-        }
+        self.run().await;
     }
 
     /// Repairs the routes whenever the network changes. Never returns. Cancel-safe: a later call
@@ -122,13 +111,8 @@ impl KeptHairpinRoutes {
         };
         let mut pause = SETTLE;
         loop {
-            if self.next.lock().is_none() {
-                tokio::select! {
-                    // Ignore socket errors, since an unnecessary repair is harmless.
-                    _ready = changes.readable() => {}
-                    () = self.has_next.notified() => {}
-                }
-            }
+            // Ignore socket errors, since an unnecessary repair is harmless.
+            let _ready = changes.readable().await;
             tokio::time::sleep(pause).await;
             while changes.try_recv(&mut [0]).is_ok() {}
             let begun = Instant::now();

@@ -29,6 +29,7 @@ mod static_network;
 pub(crate) mod user;
 pub(crate) mod witness;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -43,6 +44,7 @@ use dataplane::{
 };
 use futures_util::future::BoxFuture;
 use model::Prefix;
+use model::server::ServicePorts;
 use model::state::IfaceEntry;
 use rustix::process::{Resource, Rlimit};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -243,6 +245,16 @@ pub trait Routes: Send {
 pub trait HostFirewall: Send + Sync {
     /// Replaces the installed rules. Failures are logged.
     fn put(&self, spec: FirewallSpec) -> BoxFuture<'_, ()>;
+
+    /// Replaces the hairpin routes by those for `vips`, and for the balanced ports of the floating
+    /// addresses in `mixed`. Failures are logged.
+    fn put_routes(
+        &self,
+        _vips: Vec<IpAddr>,
+        _mixed: BTreeMap<IpAddr, ServicePorts>,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
 
     /// Restores the rules whenever another process changes them. Never returns.
     fn keep(&self) -> BoxFuture<'_, ()>;

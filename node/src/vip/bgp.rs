@@ -24,6 +24,7 @@ use tracing::{info, warn};
 use crate::cluster::Node;
 use crate::cluster::raft::StateWatch;
 use crate::cluster::readiness::Need;
+use crate::forwarding::firewall::Coverage;
 use crate::host::{BgpStream, Host};
 use crate::settings::BgpSettings;
 
@@ -118,6 +119,7 @@ struct Wakers {
     /// Changes after each pass over the floating addresses, which also follows `on-fail=drop`.
     floating: watch::Receiver<Vec<IpAddr>>,
     shared: watch::Receiver<BTreeSet<IpAddr>>,
+    firewall: Coverage,
 }
 
 /// Withdraws all routes for good, and waits until the traffic has had the time to move.
@@ -132,6 +134,7 @@ impl Speaker {
         host: Arc<dyn Host>,
         settings: BgpSettings,
         cell: &LeaseCell,
+        firewall: Coverage,
     ) -> Self {
         Self {
             wakers: Wakers {
@@ -141,6 +144,7 @@ impl Speaker {
                 lease_extensions: cell.extensions(),
                 floating: node.floating_absent.subscribe(),
                 shared: node.shared_announced.subscribe(),
+                firewall,
             },
             node,
             host,
@@ -247,6 +251,7 @@ impl Speaker {
                 Ok(()) = wakers.lease_extensions.changed(), if lease_left.is_zero() => true,
                 Ok(()) = wakers.floating.changed() => false,
                 Ok(()) = wakers.shared.changed() => false,
+                () = wakers.firewall.changed() => false,
                 Ok(()) = wakers.stopping.changed() => false,
                 () = sleep(wait) => true,
                 input = stream.fill_buf() => input.map(|_| false)?,
@@ -280,6 +285,7 @@ impl Speaker {
             return (BTreeSet::new(), "a tracked check fails");
         }
         let mut wanted = &self.with_server | &self.addresses.sources;
+        wanted.retain(|vip| self.wakers.firewall.has_vip(*vip));
         if node.floating_epoch.borrow().is_some() {
             let absent = node.floating_absent.borrow();
             let floating = self.addresses.floating.iter();

@@ -296,7 +296,7 @@ impl FailoverDriver {
                 Some(ActionResult::Proposed(result))
             }
             Action::Barrier => Some(ActionResult::BarrierPassed(
-                self.dataplane.engine().barrier().await.is_ok(),
+                self.dataplane.barrier().await.is_ok(),
             )),
             Action::QueryLeaseWait { term, longest } => Some(ActionResult::LeaseWait(
                 self.node.lease.wait_until(term, longest),

@@ -14,6 +14,7 @@ use model::Instant;
 use model::holdings::AddressRole;
 use model::ids::Epoch;
 use model::planted::{self, Bug};
+use model::server::ServicePorts;
 use model::state::State;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -21,6 +22,7 @@ use tokio::time::sleep;
 use crate::cluster::Node;
 use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::Dataplane;
+use crate::forwarding::firewall::Coverage;
 use crate::vip::conflicts::Conflicts;
 
 /// The interval at which the inputs that wake no task are read.
@@ -91,6 +93,7 @@ pub(crate) async fn run(
     let (mut changes, mut extensions) = (cell.changes(), cell.extensions());
     let mut states = node.state_machine.watch();
     let mut tracked = node.local.readiness.watch_tracked();
+    let mut firewall = dataplane.firewall().coverage();
     let read_inputs = |before: Option<&Inputs>| {
         let lease = cell.read().filter(|lease| node.clock.now() < lease.until);
         let kept = before.and_then(|before| before.epoch);
@@ -119,9 +122,12 @@ pub(crate) async fn run(
     };
     let (mut inputs, mut unfit) = (read_inputs(None), Unfit::default());
     loop {
-        let mut floating = BTreeSet::new();
+        let (mut floating, mut awaiting) = (BTreeSet::new(), BTreeSet::new());
         let report = if inputs.is_current {
-            let spec = node.read(|state| spec(state, &inputs));
+            let spec = node.read(|state| {
+                awaiting = find_awaiting(state, &firewall);
+                spec(state, &inputs, &awaiting)
+            });
             floating.extend(spec.addresses.iter().map(|it| it.address));
             let elsewhere = spec.addresses.iter().filter(|it| it.is_elsewhere);
             let elsewhere: Vec<IpAddr> = elsewhere.map(|it| it.address).collect();
@@ -136,7 +142,7 @@ pub(crate) async fn run(
         };
         let epoch = inputs.epoch.filter(|_| !inputs.is_withheld);
         let served = inputs.placed.as_ref().map(|it| it.served.clone());
-        let served = served.unwrap_or_default();
+        let served = &served.unwrap_or_default() - &awaiting;
         let has_gained =
             (served.difference(&node.floating_served.borrow())).any(|it| floating.contains(it));
         if has_gained {
@@ -155,6 +161,7 @@ pub(crate) async fn run(
             let is_due = tokio::select! {
                 biased;
                 () = dataplane.floating().due() => true,
+                () = firewall.changed(), if !awaiting.is_empty() => true,
                 _ = changes.changed() => false,
                 _ = extensions.changed(), if inputs.epoch.is_none() => false,
                 Ok(()) = states.changed() => false,
@@ -176,7 +183,15 @@ fn publish_changed<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
     }
 }
 
-fn spec(state: &State, inputs: &Inputs) -> FloatingSpec {
+/// Returns the addresses whose balanced ports the kernel would reset, for lack of their rules.
+fn find_awaiting(state: &State, firewall: &Coverage) -> BTreeSet<IpAddr> {
+    let all = model::floating::addresses(state).into_iter();
+    let balanced = all.filter(|it| it.ports != ServicePorts::default());
+    let addresses = balanced.map(|it| it.address);
+    addresses.filter(|it| !firewall.has_vip(*it)).collect()
+}
+
+fn spec(state: &State, inputs: &Inputs, awaiting: &BTreeSet<IpAddr>) -> FloatingSpec {
     let Some(current) = state.current() else {
         return FloatingSpec::default();
     };
@@ -205,15 +220,24 @@ fn spec(state: &State, inputs: &Inputs) -> FloatingSpec {
             server_ports,
         }
     });
-    let addresses: Vec<FloatingAddress> = addresses.collect();
+    let mut addresses: Vec<FloatingAddress> = addresses.collect();
     // A route through an address that this ATM does not hold would be refused.
     let missing = addresses.iter().filter(|address| !address.is_held);
     let missing: BTreeSet<IpAddr> = missing.map(|it| it.address).collect();
+    // Other virtual hosts keep their routes while a new address waits.
+    for address in &mut addresses {
+        address.is_held &= !awaiting.contains(&address.address);
+    }
     let groups = placed.map(|_| state.address_groups()).unwrap_or_default();
     let is_whole = |host: &&VirtualHost| {
         let vip = host.virtual_addresses().find_map(|it| current.address(&it));
         let group = vip.and_then(|vip| groups.iter().find(|it| it.addresses.contains(&vip)));
-        is_active && group.map_or(missing.is_empty(), |it| it.addresses.is_disjoint(&missing))
+        let mut own = host
+            .virtual_addresses()
+            .filter_map(|it| current.address(&it));
+        is_active
+            && !own.any(|it| awaiting.contains(&it))
+            && group.map_or(missing.is_empty(), |it| it.addresses.is_disjoint(&missing))
     };
     let reverted = state
         .confirmed_commit()

@@ -465,7 +465,7 @@ impl TieBreakerDriver {
             return Ok(None);
         };
         let applied = node.clock.now();
-        let barrier = self.dataplane.engine().barrier().await;
+        let barrier = self.dataplane.barrier().await;
         barrier.map_err(|gone| gone.to_string())?;
         let (atm, table) = (node.local.name.as_str(), node.clock.now());
         let (applied_ns, now_ns) = (applied.as_nanos(), table.as_nanos());

@@ -204,6 +204,7 @@ fn table(method: ForwardingMethod) -> ForwardingTable {
         connections_max: 10_000,
         connection_timeout: Duration::from_secs(30),
         longest_silence: None,
+        awaiting_firewall: Default::default(),
         send_arp_delay: Duration::from_secs(20),
         roles: None,
     }

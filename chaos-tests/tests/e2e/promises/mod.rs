@@ -24,6 +24,7 @@ mod p11_clock_faults;
 mod p11_disk_faults;
 mod p11_every_shape;
 mod p11_everyday_faults;
+mod p11_slow_firewall;
 mod p12_health;
 mod p12_passive_checks;
 mod p12_votes;

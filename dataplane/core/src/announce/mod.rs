@@ -51,7 +51,7 @@ pub(crate) struct Context<'a> {
 impl Context<'_> {
     /// Returns true if this ATM serves `vip` under a valid lease.
     fn holds(&self, vip: IpAddr, now: Instant) -> bool {
-        self.gate.check_lease(now).is_ok() && self.table.serves(vip)
+        self.gate.check_lease(now).is_ok() && self.table.may_claim(vip)
     }
 }
 
@@ -229,7 +229,7 @@ impl Announcer {
         if is_stale(waited) {
             return Err(DropReason::Stale);
         }
-        if !cx.table.serves(target.into()) || self.rivals.is_yielded(target.into()) {
+        if !cx.table.may_claim(target.into()) || self.rivals.is_yielded(target.into()) {
             return Err(DropReason::NotActive);
         }
         speaker::reply_to_arp(cx.ifaces.ours(iface), &arp, &mut permit);
@@ -340,7 +340,7 @@ impl Announcer {
             return Err(DropReason::Stale);
         }
         let vip = neighbour.target.into();
-        if !cx.table.serves(vip) || self.rivals.is_yielded(vip) {
+        if !cx.table.may_claim(vip) || self.rivals.is_yielded(vip) {
             return Err(DropReason::NotActive);
         }
         let requester = if neighbour.source.is_unspecified() {

@@ -111,7 +111,11 @@ impl Rivals {
             let Some(own) = nic.interface.addresses().next() else {
                 continue;
             };
-            let vips = table.vips.iter().copied().filter(|vip| table.serves(*vip));
+            let vips = table
+                .vips
+                .iter()
+                .copied()
+                .filter(|vip| table.may_claim(*vip));
             let vips: Vec<IpAddr> = vips.filter(|vip| table.is_vip_on(iface, *vip)).collect();
             for vips in vips.chunks(beacon::VIPS_MAX) {
                 let frame = beacon::frame(nic.interface.mac, own, rank, vips);

@@ -177,7 +177,7 @@ pub(crate) fn announce_vip<S: Sink>(
     permit: &mut TxPermit<'_, S>,
     counters: &mut Counters,
 ) {
-    let Some(iface) = table.iface_of(vip).filter(|_| table.serves(vip)) else {
+    let Some(iface) = table.iface_of(vip).filter(|_| table.may_claim(vip)) else {
         return;
     };
     if planted::is(Bug::GatewayAlone) && !table.is_gateway(vip) {

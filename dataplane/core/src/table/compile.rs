@@ -175,6 +175,7 @@ impl ForwardingTable {
             connections_max: pool.num_connections as usize,
             connection_timeout: pool.connection_timeout,
             longest_silence: None,
+            awaiting_firewall: Default::default(),
             send_arp_delay: pool.send_arp_delay,
         }
     }

@@ -8,7 +8,7 @@ mod networks;
 mod rotation;
 pub(crate) mod services;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, LazyLock};
@@ -129,6 +129,16 @@ pub struct ForwardingTable {
     pub send_arp_delay: Duration,
     /// This ATM's part in a cluster with node leases. `None` if the active ATM has all addresses.
     pub roles: Option<Roles>,
+    pub awaiting_firewall: AwaitingFirewall,
+}
+
+/// The objects whose rules the host firewall does not have yet (ADR-0044). Usually empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AwaitingFirewall {
+    /// These VIPs are not announced, and requests for their MAC address get no reply.
+    pub vips: BTreeSet<IpAddr>,
+    /// These NAT servers get no new connections of a service. Each list is sorted.
+    pub servers: BTreeMap<VirtualServiceId, Vec<ServerId>>,
 }
 
 impl ForwardingTable {

@@ -75,12 +75,15 @@ impl CompiledService {
         now: Instant,
     ) -> Result<ServerId, DropReason> {
         let ejected: Vec<ServerId> = self.outliers.ejected().collect();
-        if self.slow_start.is_empty() && ejected.is_empty() {
+        if self.slow_start.is_empty() && ejected.is_empty() && self.awaiting_firewall.is_empty() {
             return self.picker().pick(client.0, client.1, load);
         }
         self.slow_start.expire(now);
-        self.pick_except(&ejected, client, load, now)
-            .ok_or(DropReason::NoServer)
+        let reason = match self.awaiting_firewall.is_empty() {
+            true => DropReason::NoServer,
+            false => DropReason::FirewallPending,
+        };
+        self.pick_except(&ejected, client, load, now).ok_or(reason)
     }
 
     /// Picks a server that is not in the sorted list `excluded`, if there is one.
@@ -93,7 +96,9 @@ impl CompiledService {
     ) -> Option<ServerId> {
         let draw = self.slow_start.draw();
         let slow_start = &self.slow_start;
-        let percent = |server: ServerId| match excluded.binary_search(&server).is_ok() {
+        let lists = [excluded, &self.awaiting_firewall];
+        let is_excluded = |server| lists.iter().any(|it| it.binary_search(&server).is_ok());
+        let percent = |server: ServerId| match is_excluded(server) {
             true => 0,
             false => slow_start.percent(server, now),
         };

@@ -41,6 +41,8 @@ pub(crate) struct ServiceTable {
     vip_ifaces: ConfigMap<AddressKey, IfaceId>,
     /// The VIPs that are announced by BGP alone, sorted.
     routed: Vec<IpAddr>,
+    /// The VIPs that wait for the host firewall, sorted.
+    awaiting_firewall: Vec<IpAddr>,
     gateways: Vec<IpAddr>,
     floating: ConfigSet<AddressKey>,
     /// The floating addresses that also have services.
@@ -91,6 +93,8 @@ pub(crate) struct CompiledService {
     serving: SharedList<ServerId>,
     /// The servers whose connections are reset, sorted. Usually empty.
     reset: SharedList<ServerId>,
+    /// The servers that wait for the host firewall, sorted. Usually empty.
+    pub(super) awaiting_firewall: Vec<ServerId>,
     pub(crate) replication: Replication,
     /// See [`VirtualService::outbound`](crate::VirtualService::outbound).
     pub(crate) outbound: bool,
@@ -186,6 +190,7 @@ impl ServiceTable {
                         &mut tables,
                     ),
                 };
+                let awaiting_firewall = table.awaiting_firewall.servers.get(&service.id);
                 let compiled = CompiledService {
                     id: service.id,
                     vip: service.vip,
@@ -199,6 +204,7 @@ impl ServiceTable {
                     offering: lists.sort(&service.offering),
                     serving: lists.sort(&service.serving),
                     reset: lists.sort(&service.reset),
+                    awaiting_firewall: awaiting_firewall.cloned().unwrap_or_default(),
                     replication: service.replication,
                     outbound: service.outbound,
                     per_packet: service.per_packet,
@@ -294,6 +300,7 @@ impl ServiceTable {
             applied_index: table.applied_index,
             arp_interval: table.send_arp_delay,
             vip_ifaces: vips.chain(elsewhere).collect(),
+            awaiting_firewall: table.awaiting_firewall.vips.into_iter().collect(),
             routed: sorted(table.routed.into_iter()),
             gateways: table.gateways,
             roles: table.roles,
@@ -352,6 +359,15 @@ impl ServiceTable {
     /// Returns whether this ATM has a role for `address`.
     pub(crate) fn serves(&self, address: IpAddr) -> bool {
         self.role(address) != AddressRole::None
+    }
+
+    /// Returns whether this ATM may attract the traffic for `vip` while its lease is valid.
+    pub(crate) fn may_claim(&self, vip: IpAddr) -> bool {
+        self.serves(vip) && !self.awaits_firewall(vip)
+    }
+
+    fn awaits_firewall(&self, vip: IpAddr) -> bool {
+        self.awaiting_firewall.binary_search(&vip).is_ok()
     }
 
     pub(crate) fn is_vip(&self, address: IpAddr) -> bool {
@@ -426,8 +442,12 @@ impl ServiceTable {
     /// Returns the VIPs that `old` does not announce on the same interface.
     pub(crate) fn newly_announced(&self, old: &Self) -> Vec<IpAddr> {
         let is_new = |vip: &IpAddr| {
-            self.iface_of(*vip)
-                .is_some_and(|it| old.iface_of(*vip) != Some(it))
+            let iface = |table: &Self| {
+                table
+                    .iface_of(*vip)
+                    .filter(|_| !table.awaits_firewall(*vip))
+            };
+            iface(self).is_some_and(|it| iface(old) != Some(it))
         };
         self.vips.iter().copied().filter(is_new).collect()
     }
@@ -782,7 +802,9 @@ impl CompiledService {
 
     /// Returns whether the server takes connections from new clients.
     pub(crate) fn takes(&self, server: ServerId) -> bool {
-        self.has_weight(server) && !self.outliers.is_ejected(server)
+        self.has_weight(server)
+            && !self.outliers.is_ejected(server)
+            && self.awaiting_firewall.binary_search(&server).is_err()
     }
 
     /// Returns whether the table gives the server a weight above 0.

@@ -26,13 +26,18 @@ pub(crate) use keeper::NodeLeaseKeeper;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Renews this ATM's lease, and supervises all leases while it is active, until shutdown.
-pub(crate) async fn run(node: Arc<Node>, engine: Handle) {
+/// The first renewal waits for `ready`, so that no address moves here before it can be served.
+pub(crate) async fn run(node: Arc<Node>, engine: Handle, ready: impl Future<Output = ()>) {
     if node.is_portless {
         return;
     }
+    let report = async {
+        ready.await;
+        renewals::follow_engine(&node, &engine).await;
+    };
     tokio::select! {
         () = node.stop.cancelled() => {}
-        () = renewals::follow_engine(&node, &engine) => {}
+        () = report => {}
         () = renewals::send(&node) => {}
         () = supervision::run(&node) => {}
     }

@@ -391,7 +391,7 @@ impl AgentTask {
     /// If this host is also an ATM, adds `vips` to the addresses that its host firewall covers.
     async fn update_firewall(&self, vips: &[IpAddr]) {
         if let Some(atm_dataplane) = &self.atm_dataplane {
-            atm_dataplane.firewall_served_vips(vips).await;
+            atm_dataplane.firewall().set_served_vips(vips).await;
         }
     }
 

@@ -10,6 +10,7 @@ mod checker;
 mod connections;
 mod counters;
 mod fast_path;
+mod firewall;
 mod floating;
 mod floods;
 mod fragments;
@@ -179,6 +180,7 @@ fn table() -> ForwardingTable {
         connections_max: 100,
         connection_timeout: TIMEOUT,
         longest_silence: None,
+        awaiting_firewall: Default::default(),
         send_arp_delay: Duration::from_secs(20),
         roles: None,
     }

@@ -12,7 +12,7 @@ fn with_routed(routed: &[Ipv4Addr], rig: &mut Rig) {
 }
 
 /// Lets the announcements of a change pass, and counts the ARP packets that claim the VIP.
-fn claims(rig: &mut Rig) -> usize {
+pub(super) fn claims(rig: &mut Rig) -> usize {
     rig.sleep(Duration::from_millis(600));
     let sent = rig.sent().into_iter();
     sent.filter(|frame| frame[12..14] == [8, 6] && frame[28..32] == VIP.octets())

@@ -1,0 +1,54 @@
+//! A hanging `nft` stops neither the log nor the clients (ADR-0044).
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, patient_configuration, with_scheduler};
+use chaos_tests::injectors::{Injectors, StandIn};
+use chaos_tests::lab::{ATMD, Lab, program, ready};
+use conf::Scheduler;
+
+#[test]
+fn clients_are_served_while_nft_hangs_on_every_atm() {
+    if !ready() {
+        return;
+    }
+    // With `wrr`, each new connection waits for the log.
+    let text = with_scheduler(&patient_configuration(3, 1).unwrap(), Scheduler::Wrr).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start_prepared_with_injectors(
+        Lab::builder().dir(dir.path()).conf(&text),
+        &program(ATMD).unwrap(),
+        &[StandIn::search_path(dir.path())],
+        &Injectors::default(),
+        StandIn::install_all,
+    );
+    let cluster = cluster.unwrap();
+    let atms = cluster.atms();
+    let set_hanging = |hangs| {
+        for atm in &atms {
+            StandIn::Nft.set_hanging(cluster.lab(), atm, hangs).unwrap();
+        }
+    };
+    let wait_for_faults = |count| {
+        let found = cluster.wait_for("the faults of nft", &atms, SETTLE_MAX, |status| {
+            let faulty = status.atms.iter().filter(|atm| atm.fault.contains("nft"));
+            faulty.count() == count
+        });
+        found.unwrap();
+    };
+    set_hanging(true);
+    let pool = text.lines().find(|it| it.contains("AddServerPool"));
+    let added = format!(
+        "VirtualHost 10.1.0.177\n{}\nEndVirtualHost\n",
+        pool.unwrap()
+    );
+    cluster.put_in_force(&(text + &added)).unwrap();
+    let old = cluster.lines(5).unwrap();
+    wait_for_faults(3);
+    let new = cluster.lines_to([10, 1, 0, 177].into(), 5).unwrap();
+    set_hanging(false);
+    wait_for_faults(0);
+    for lines in [old, new] {
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        let report = lines.finish(SETTLE_MAX);
+        assert!(report.is_unbroken(), "{report:#?}");
+    }
+}

@@ -1,0 +1,50 @@
+//! Tests of VIPs and servers that wait for the host firewall (ADR-0044).
+
+use super::routed::claims;
+use super::*;
+
+#[test]
+fn a_vip_is_claimed_once_the_firewall_has_it() {
+    let mut rig = Rig::active();
+    rig.sleep(Duration::from_secs(5));
+    rig.sent();
+    for waits in [true, false] {
+        let mut table = table();
+        let waiting = waits.then_some(IpAddr::V4(VIP));
+        table.awaiting_firewall.vips.extend(waiting);
+        rig.forwarder.install(table, rig.now);
+        assert_eq!(claims(&mut rig) == 0, waits);
+        let (to_all, asker) = ((ROUTER, MacAddr::BROADCAST), [10, 1, 0, 254].into());
+        let request = arp(to_all, 1, (ROUTER, asker), (MacAddr::ZERO, VIP));
+        assert_eq!(rig.raw(&request) == Verdict::Replied, !waits);
+    }
+}
+
+#[test]
+fn a_waiting_server_gets_no_new_connections() {
+    for scheduler in [Scheduler::Wrr, Scheduler::Maglev] {
+        let mut rig = Rig::active();
+        let install = |rig: &mut Rig, waiting: &[ServerId]| {
+            let mut table = table();
+            let service = &mut table.services[2];
+            service.scheduler = scheduler;
+            service.share = vec![(ServerId(0), 1), (ServerId(1), 1)].into();
+            let servers = &mut table.awaiting_firewall.servers;
+            servers.insert(service.id, waiting.to_vec());
+            rig.forwarder.install(table, rig.now);
+        };
+        install(&mut rig, &[ServerId(1)]);
+        for port in 4000..4010 {
+            let verdict = rig.packet(&tcp(port, UNREPLICATED, SYN, b""));
+            assert_eq!(verdict, Verdict::Transmit);
+            assert_eq!(rig.forwarder.labels().server, Some(ServerId(0)));
+        }
+        install(&mut rig, &[ServerId(0), ServerId(1)]);
+        rig.sent();
+        let verdict = rig.packet(&tcp(5000, UNREPLICATED, SYN, b""));
+        assert_eq!(verdict, drop(DropReason::FirewallPending));
+        assert!(rig.sent().is_empty(), "a reset would end the attempt");
+        let verdict = rig.packet(&tcp(4000, UNREPLICATED, ACK, b""));
+        assert_eq!(verdict, Verdict::Transmit);
+    }
+}

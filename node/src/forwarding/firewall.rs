@@ -1,0 +1,215 @@
+//! Keeps the host firewall and the hairpin routes in line with the forwarding table (ADR-0044).
+//!
+//! Invariant: a new VIP or NAT server gets clients only once its rules are written or overdue.
+//! Everything else is served meanwhile.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use conf::{ForwardingMethod, Ports};
+use dataplane::FirewallSpec;
+use dataplane_core::{AwaitingFirewall, ForwardingTable};
+use model::holdings::AddressRole;
+use model::server::ServicePorts;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::reconciler::{DEADLINE, Progress, Reconciler};
+use crate::host::HostFirewall;
+
+/// The longest time by which the host delays the reply to a committed change.
+const REPLY_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// Checking the routes of thousands of VIPs takes at most a third of a CPU (ADR-0042).
+const ROUTES_PAUSE_FACTOR: u32 = 2;
+
+/// The reconcilers of the firewall rules and of the hairpin routes.
+pub(crate) struct Firewall {
+    host: Arc<dyn HostFirewall>,
+    rules: Reconciler<Rules>,
+    routes: Reconciler<Routes>,
+}
+
+#[derive(Clone, Default)]
+struct Rules {
+    /// The rules of the forwarding table, once there is one. Its VIPs are sorted.
+    table: Option<Arc<FirewallSpec>>,
+    /// The VIPs that the server role has added to this host or is about to add.
+    served: Vec<IpAddr>,
+}
+
+/// The addresses whose local traffic goes to the engine.
+#[derive(Clone, Default, PartialEq, Eq)]
+struct Routes {
+    vips: Vec<IpAddr>,
+    /// The floating addresses that have balanced ports.
+    mixed: BTreeMap<IpAddr, ServicePorts>,
+}
+
+impl Firewall {
+    /// Starts the reconcilers. The rules of an earlier process stay until the first change.
+    pub(super) fn spawn(host: Arc<dyn HostFirewall>) -> Self {
+        let (for_rules, for_routes) = (Arc::clone(&host), Arc::clone(&host));
+        let rules = Reconciler::spawn(0, move |rules: Arc<Rules>| {
+            let mut spec = rules.table.as_deref().cloned().unwrap_or_default();
+            spec.vips.extend(&rules.served);
+            let host = Arc::clone(&for_rules);
+            async move { host.put(spec).await }
+        });
+        let routes = Reconciler::spawn(ROUTES_PAUSE_FACTOR, move |routes| {
+            let Routes { vips, mixed } = Arc::unwrap_or_clone(routes);
+            let host = Arc::clone(&for_routes);
+            async move { host.put_routes(vips, mixed).await }
+        });
+        Self {
+            host,
+            rules,
+            routes,
+        }
+    }
+
+    /// Requests the rules `spec` and the routes of `table`, and returns the objects that must wait.
+    /// Set `is_view_new` if the kernel's routes or interfaces have changed: both depend on those.
+    pub(super) fn set_table(
+        &self,
+        table: &ForwardingTable,
+        spec: FirewallSpec,
+        is_view_new: bool,
+    ) -> AwaitingFirewall {
+        let is_here = |vip: &IpAddr| table.role(*vip) != AddressRole::None;
+        let (mut vips, mut mixed) = (spec.balanced_vips(), spec.floating.clone());
+        vips.retain(is_here);
+        mixed.retain(|vip, ports| is_here(vip) && *ports != ServicePorts::default());
+        self.routes.update(|wanted| {
+            std::mem::replace(wanted, Routes { vips, mixed }) != *wanted || is_view_new
+        });
+        let awaiting = find_awaiting(table, &spec, &self.coverage().rules());
+        self.rules
+            .update(|wanted| wanted.table.replace(Arc::new(spec)) != wanted.table || is_view_new);
+        awaiting
+    }
+
+    /// Adds the server role's VIPs to the rules, whether or not the table has them, and waits until
+    /// they are written. Call this before adding a VIP to the host and after removing one.
+    pub(crate) async fn set_served_vips(&self, vips: &[IpAddr]) {
+        self.rules
+            .update(|wanted| std::mem::replace(&mut wanted.served, vips.to_vec()) != vips);
+        self.rules.reached().await;
+    }
+
+    pub(crate) fn coverage(&self) -> Coverage {
+        Coverage(self.rules.progress())
+    }
+
+    /// Waits briefly until the host has all changes so far, so that an operator can use a new VIP
+    /// as soon as the command returns.
+    pub(crate) async fn flush(&self) {
+        let both = async { tokio::join!(self.rules.reached(), self.routes.reached()) };
+        let _status_reports_it = timeout(REPLY_DELAY_MAX, both).await;
+    }
+
+    /// Returns the fault of this ATM if its rules are overdue.
+    pub(crate) fn fault(&self) -> Option<String> {
+        let is_late = self.rules.progress().borrow().is_late;
+        is_late.then(|| format!("nft takes more than {DEADLINE:?} to change its firewall"))
+    }
+
+    /// Returns true if the hairpin routes are overdue. Only this host's own clients need them.
+    pub(crate) fn are_routes_late(&self) -> bool {
+        self.routes.progress().borrow().is_late
+    }
+
+    /// Restores the rules and routes whenever another program changes them. Never returns.
+    pub(super) async fn keep(&self) {
+        self.host.keep().await;
+    }
+
+    /// Removes the rules and routes. No change may follow.
+    pub(super) async fn remove(&self) {
+        tokio::join!(self.rules.reached(), self.routes.reached());
+        self.host.remove().await;
+    }
+}
+
+/// Follows the rules that are written or overdue.
+#[derive(Clone)]
+pub(crate) struct Coverage(watch::Receiver<Progress<Rules>>);
+
+impl Coverage {
+    /// Returns true if traffic for `vip` may be attracted to this host.
+    pub(crate) fn has_vip(&self, vip: IpAddr) -> bool {
+        self.rules().vips.binary_search(&vip).is_ok()
+    }
+
+    /// Waits until the kernel leaves the replies to health checks at `vip` alone.
+    pub(crate) async fn wait_for_probes(&mut self, vip: IpAddr) {
+        let covered = async {
+            while !(self.rules().probes && self.has_vip(vip)) {
+                self.changed().await;
+            }
+        };
+        let _checked_anyway = timeout(DEADLINE, covered).await;
+    }
+
+    /// Waits until the rules of this process's first table are written or overdue.
+    pub(crate) async fn wait_for_table(mut self) {
+        let _shutting_down = self.0.wait_for(|it| it.released().table.is_some()).await;
+    }
+
+    /// Waits for the next change. Cancel-safe.
+    pub(crate) async fn changed(&mut self) {
+        if self.0.changed().await.is_err() {
+            std::future::pending().await
+        }
+    }
+
+    fn rules(&self) -> Arc<FirewallSpec> {
+        self.0.borrow().released().table.clone().unwrap_or_default()
+    }
+}
+
+/// Returns the objects of `table` that have rules in `wanted` and none in `written`. An object that
+/// only gains ports does not wait, because it has clients on its other ports.
+fn find_awaiting(
+    table: &ForwardingTable,
+    wanted: &FirewallSpec,
+    written: &FirewallSpec,
+) -> AwaitingFirewall {
+    // The kernel is meant to get all traffic of a floating address without balanced ports.
+    let is_balanced = |vip: &IpAddr| wanted.floating.get(vip) != Some(&ServicePorts::default());
+    let vips = wanted.vips.iter().copied();
+    let vips = vips.filter(|vip| written.vips.binary_search(vip).is_err() && is_balanced(vip));
+    let mut awaiting = AwaitingFirewall {
+        vips: vips.collect(),
+        servers: BTreeMap::new(),
+    };
+    if wanted.nat_servers == written.nat_servers {
+        return awaiting;
+    }
+    let known = written.nat_servers.iter();
+    let known = BTreeMap::from_iter(known.map(|it| ((it.address, it.protocol), &it.ports)));
+    let added = BTreeMap::from_iter(wanted.nat_servers.iter().map(|it| {
+        let (key, none) = ((it.address, it.protocol), Ports::default());
+        (key, it.ports.without(known.get(&key).unwrap_or(&&none)))
+    }));
+    let servers = table.servers.iter();
+    let servers = servers.filter(|it| it.method == ForwardingMethod::Nat);
+    let servers = BTreeMap::from_iter(servers.map(|it| (it.id, it)));
+    for service in &table.services {
+        let in_rotation = service.share.iter().filter_map(|(id, _)| servers.get(id));
+        let new = in_rotation.filter(|server| {
+            let added = added.get(&(server.address, service.protocol));
+            added.is_some_and(|added| match server.port.or(service.server_port) {
+                Some(port) => added.contains(port),
+                None => service.ports.without(added).is_empty(),
+            })
+        });
+        let new = BTreeSet::from_iter(new.map(|server| server.id));
+        if !new.is_empty() {
+            awaiting.servers.insert(service.id, Vec::from_iter(new));
+        }
+    }
+    awaiting
+}
