@@ -20,14 +20,13 @@ use model::PerList;
 use model::connections::ConnectionChange;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::server::ServicePorts;
-use model::state::{IfaceEntry, Ownership, ServerEntry, State};
+use model::state::{IfaceEntry, ServerEntry, State};
 use proto::admin::v1;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::firewall::Firewall;
-use super::installed::{InstalledTable, orphaned};
 use crate::cluster::node_lease::NodeLeaseKeeper;
 use crate::cluster::raft::Applied;
 use crate::host::{Host, HostFloating, Routes, View};
@@ -41,11 +40,6 @@ pub(crate) struct Dataplane {
     inputs: Mutex<TableInputs>,
     floating: Box<dyn HostFloating>,
     firewall: Firewall,
-    /// Information about the other ATMs. It has its own lock, so that a failover never waits for a
-    /// firewall update.
-    others: Mutex<OtherAtmsState>,
-    /// A separate lock, for the same reason. The lock is held until the engine has the table.
-    installed: Mutex<InstalledTable>,
     routes: parking_lot::Mutex<Option<Box<dyn Routes>>>,
     /// Set before Raft starts.
     node_leases: OnceLock<NodeLeaseKeeper>,
@@ -71,16 +65,8 @@ struct TableInputs {
     without_ipv4: Option<(IfaceId, IpAddr)>,
     /// Configured interfaces that this ATM does not use. Each is logged only once.
     unknown_interfaces: BTreeSet<String>,
-}
-
-/// The inputs from which the engine's view of the other ATMs is computed.
-#[derive(Default)]
-struct OtherAtmsState {
-    /// The replicated state, this host's addresses, and the route lookup.
-    last: Option<(State, Vec<IpAddr>, NextHop)>,
-    /// The latest VIP ownership, which may be newer than the one in `last`.
-    ownership: Option<Ownership>,
-    last_sent: BTreeMap<IfaceId, OtherAtms>,
+    /// The other ATMs on each interface, as the engine knows them.
+    other_atms: BTreeMap<IfaceId, OtherAtms>,
 }
 
 /// The parts of the replicated state that the table and the firewall need.
@@ -130,6 +116,7 @@ impl Dataplane {
             routed: Vec::new(),
             without_ipv4: None,
             unknown_interfaces: BTreeSet::new(),
+            other_atms: BTreeMap::new(),
         };
         Self {
             floating: host.floating(&interfaces, &handle),
@@ -138,8 +125,6 @@ impl Dataplane {
             handle,
             interfaces,
             inputs: Mutex::new(inputs),
-            others: Mutex::default(),
-            installed: Mutex::default(),
             routes: parking_lot::Mutex::default(),
             node_leases: OnceLock::new(),
         }
@@ -415,7 +400,6 @@ impl Dataplane {
             node_leases.state_changed(&last.state);
         }
         inputs.last = Some(last);
-        self.installed.lock().await.state_changed();
         let sizes = self.install(&mut inputs).await;
         // Health and admin state changes also recompile the table, but are logged elsewhere.
         let before = std::mem::replace(&mut inputs.logged, (version, sizes));
@@ -510,19 +494,15 @@ impl Dataplane {
             own: table.atms.clone(),
             probes: last.probes,
         };
-        self.set_other_atms(last.state.clone(), own, next_hop).await;
+        self.send_other_atms(&last.state, &own, &next_hop, &mut inputs.other_atms)
+            .await;
         let is_view_new = std::mem::take(&mut inputs.is_view_new);
         table.awaiting_firewall = self.firewall.set_table(&table, spec, is_view_new);
         inputs.awaits_firewall = table.awaiting_firewall != AwaitingFirewall::default();
-        let mut installed = self.installed.lock().await;
-        self.send_table(installed.replace(table)).await;
-        Some(sizes)
-    }
-
-    async fn send_table(&self, table: ForwardingTable) {
         if self.handle.install(table).await.is_err() {
             warn!("the engine has stopped; the table is not installed");
         }
+        Some(sizes)
     }
 
     /// Resolves the interfaces that the configuration assigns to VIPs
@@ -546,24 +526,13 @@ impl Dataplane {
         named.filter_map(iface).collect()
     }
 
-    async fn set_other_atms(&self, state: State, own: Vec<IpAddr>, next_hop: NextHop) {
-        let mut others = self.others.lock().await;
-        let newest = |ownership: &Option<Ownership>| {
-            ownership
-                .as_ref()
-                .map(|ownership| (ownership.epoch, ownership.ended))
-        };
-        if newest(&others.ownership) < newest(&state.ownership().cloned()) {
-            others.ownership = state.ownership().cloned();
-        }
-        others.last = Some((state, own, next_hop));
-        self.send_other_atms(&mut others).await;
-    }
-
-    async fn send_other_atms(&self, others: &mut OtherAtmsState) {
-        let Some((state, own, next_hop)) = &others.last else {
-            return;
-        };
+    async fn send_other_atms(
+        &self,
+        state: &State,
+        own: &[IpAddr],
+        next_hop: &NextHop,
+        last_sent: &mut BTreeMap<IfaceId, OtherAtms>,
+    ) {
         for iface in (0..).map(IfaceId).take(self.interfaces.len().max(1)) {
             let ours = |address| self.is_ours(own, address);
             // The kernel may have got an IPv4 address, and its route, after the engine started.
@@ -573,8 +542,8 @@ impl Dataplane {
                 (has_ipv4 || address.is_ipv6())
                     && next_hop.lookup(address) == Some(Hop { iface, address })
             };
-            let now = OtherAtms::from_state(state, others.ownership.as_ref(), ours, is_here);
-            if others.last_sent.get(&iface) == Some(&now) {
+            let now = OtherAtms::from_state(state, state.ownership(), ours, is_here);
+            if last_sent.get(&iface) == Some(&now) {
                 continue;
             }
             if self
@@ -585,7 +554,7 @@ impl Dataplane {
             {
                 warn!("the engine has stopped; the list of ATMs is not updated");
             }
-            others.last_sent.insert(iface, now);
+            last_sent.insert(iface, now);
         }
     }
 
@@ -713,21 +682,6 @@ impl Applied for Dataplane {
         Box::pin(async move {
             self.set_state(last).await;
             self.report_table().await;
-        })
-    }
-
-    fn ownership(&self, state: &State) -> BoxFuture<'_, ()> {
-        let (ownership, orphaned) = (state.ownership().cloned(), orphaned(state));
-        Box::pin(async move {
-            {
-                let mut installed = self.installed.lock().await;
-                if let Some(table) = installed.add_orphans(orphaned) {
-                    self.send_table(table).await;
-                }
-            }
-            let mut others = self.others.lock().await;
-            others.ownership = ownership;
-            self.send_other_atms(&mut others).await;
         })
     }
 

@@ -2,7 +2,6 @@
 
 pub(crate) mod dataplane;
 pub(crate) mod firewall;
-mod installed;
 pub(crate) mod off_link;
 mod reconciler;
 pub(crate) mod replicator;

@@ -55,9 +55,6 @@ pub(crate) trait Applied: Send + Sync + 'static {
     fn connections(&self, changes: Vec<ConnectionChange>) -> BoxFuture<'_, ()>;
     /// Called when an input of the forwarding table has changed.
     fn table(&self, state: &State, index: u64) -> BoxFuture<'_, ()>;
-    /// Called when an ATM's ownership of the VIPs begins or ends, and when the state is forked.
-    /// Services may have got orphans.
-    fn ownership(&self, state: &State) -> BoxFuture<'_, ()>;
     /// Called at the end of the replay, and when a snapshot replaces the whole state.
     fn replaced(&self, state: &State, index: u64) -> BoxFuture<'_, ()>;
 }
@@ -71,10 +68,6 @@ impl Applied for NoopApplied {
     }
 
     fn table(&self, _: &State, _: u64) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::ready(()))
-    }
-
-    fn ownership(&self, _: &State) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
 
@@ -461,7 +454,6 @@ impl StateMachine {
         let packets = &self.shared.packets;
         match delivery {
             Delivery::Nothing => {}
-            Delivery::Ownership(state) => packets.ownership(&state).await,
             Delivery::Table(state) => packets.table(&state, index).await,
             Delivery::Connections(changes) => packets.connections(changes).await,
         }
@@ -471,7 +463,6 @@ impl StateMachine {
 /// The part of a command's effect that the data plane needs.
 enum Delivery {
     Nothing,
-    Ownership(Box<State>),
     Table(Box<State>),
     Connections(Vec<ConnectionChange>),
 }
@@ -480,19 +471,12 @@ impl Delivery {
     /// Derives the delivery from a command's response and the resulting state.
     fn after(response: &Response, state: &State) -> Self {
         match response {
-            // A renewal reports the last epoch of the engine's table.
-            Response::EpochBegun { .. } | Response::EpochEnded
-                if state.has_node_leases() || state.needs_node_leases() =>
-            {
-                Self::Table(Box::new(state.for_forwarding()))
-            }
-            Response::EpochBegun { .. } | Response::EpochEnded => {
-                Self::Ownership(Box::new(state.for_forwarding()))
-            }
             // A registration may change a member's interface addresses, which are part of the
             // forwarding table.
             Response::Registered if state.current().is_none() => Self::Nothing,
             Response::Registered
+            | Response::EpochBegun { .. }
+            | Response::EpochEnded
             | Response::Applied(_)
             | Response::PartChanged(_)
             | Response::Changed(true) => Self::Table(Box::new(state.for_forwarding())),
@@ -673,10 +657,6 @@ mod tests {
 
         fn table(&self, state: &State, _: u64) -> BoxFuture<'_, ()> {
             self.0.lock().push(state.members().len());
-            Box::pin(std::future::ready(()))
-        }
-
-        fn ownership(&self, _: &State) -> BoxFuture<'_, ()> {
             Box::pin(std::future::ready(()))
         }
 

@@ -107,7 +107,6 @@ impl StateMachine {
             }
         }
         let mut fork = Fork::new(state);
-        deliveries.push(Delivery::Ownership(Box::new(fork.state().for_forwarding())));
         if fork.restore(&self.shared.forking.saved.borrow()) {
             info!("restored the admin states that were set while alone");
         }
@@ -227,7 +226,6 @@ impl StateMachine {
             }
             let (state, index) = this.read_at(|state, index| (state.clone(), index));
             let packets = &this.shared.packets;
-            packets.ownership(&state).await;
             if has_same_connections {
                 packets.table(&state, index).await;
             } else {
@@ -285,10 +283,6 @@ mod tests {
         }
 
         fn table(&self, _: &State, _: u64) -> BoxFuture<'_, ()> {
-            Box::pin(ready(()))
-        }
-
-        fn ownership(&self, _: &State) -> BoxFuture<'_, ()> {
             Box::pin(ready(()))
         }
 
