@@ -120,7 +120,8 @@ impl FlowTracker {
             ReplaceStep::Sweep => {
                 ids.for_each(|id| connections.remove_unless_in(id, &with.table));
                 if is_last {
-                    self.evicted.clear();
+                    self.evicted
+                        .retain(|flow, binding| with.table.get(&flow.key()) == Some(*binding));
                     // Drop this reference, so that the next step frees the snapshot slice by slice.
                     with.table = ConnectionTable::default();
                 }
@@ -158,6 +159,10 @@ impl FlowTracker {
         now: Instant,
     ) {
         let flow = Flow::from_key(key);
+        if self.evicted.contains_key(&flow) {
+            // The close record may follow the snapshot, so no new connection may rely on this one.
+            return;
+        }
         let id = if self.connections.duties.of(key.service) != Duty::All {
             let (connections, protocol) = (&mut self.connections, table.protocol_of(flow));
             match connections.find_current(flow) {

@@ -233,6 +233,12 @@ fn no_packet_reaches_another_server() {
     run(0..8);
 }
 
+/// A holder replaces a record, and then loads a snapshot from before that change.
+#[test]
+fn a_snapshot_does_not_revive_a_record_that_is_being_replaced() {
+    run(40..41);
+}
+
 #[test]
 #[ignore = "slow: make test-full"]
 fn no_packet_reaches_another_server_in_many_histories() {
