@@ -33,6 +33,8 @@ pub struct AtmView {
 pub struct RaftRole {
     pub term: u64,
     pub leads: bool,
+    /// True if Raft has stopped, so that the process is about to exit.
+    pub has_stopped: bool,
     /// The index of the last applied log entry.
     pub applied: u64,
 }
@@ -133,6 +135,7 @@ impl AtmView {
         let metrics = metrics.borrow_watched();
         Some(RaftRole {
             term: metrics.current_term,
+            has_stopped: metrics.running_state.is_err(),
             leads: metrics.state == ServerState::Leader,
             applied: metrics.last_applied.as_ref().map_or(0, |id| id.index()),
         })

@@ -214,7 +214,8 @@ impl World<'_> {
         let (now, address) = (self.now(), vip(host));
         let holds = self.servers_of(host).any(|it| it == atm);
         // The address may wait for the firewall, or an ATM whose disk has failed may be exiting.
-        let may_lack = holds && !self.is_free_of(Severity::Gray, FOLLOWING_MS);
+        let is_exiting = self.atms[atm].role().is_some_and(|role| role.has_stopped);
+        let may_lack = holds && (is_exiting || !self.is_free_of(Severity::Gray, FOLLOWING_MS));
         let kernel = &self.atms[atm].machine.kernel;
         if kernel.has_address(address, now) == holds || !self.is_running(atm) || may_lack {
             self.addresses.atms[atm].followed_at[host] = self.now_ms;
