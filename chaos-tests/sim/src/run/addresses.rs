@@ -73,7 +73,7 @@ impl Addresses {
 }
 
 impl World<'_> {
-    fn is_forwarding(&self, atm: usize) -> bool {
+    pub(super) fn is_forwarding(&self, atm: usize) -> bool {
         let Atm {
             forwarding,
             machine,

@@ -213,6 +213,11 @@ impl World<'_> {
                 continue;
             };
             if !held.iter().any(|lease| lease.atm == atm) {
+                // After a yield, a node lease can resume before any ATM is active.
+                if held.is_empty() && self.is_forwarding(atm) {
+                    self.connections
+                        .abandon(|_, only_at| only_at.is_some_and(|it| it != atm));
+                }
                 continue;
             }
             self.promises.alone_ms += u64::from(view.is_alone());
