@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conf::{ForwardingMethod, Ports};
+use conf::{ForwardingMethod, Ports, Protocol};
 use dataplane::FirewallSpec;
 use dataplane_core::{AwaitingFirewall, ForwardingTable};
 use model::holdings::AddressRole;
@@ -110,15 +110,23 @@ impl Firewall {
         let _status_reports_it = timeout(REPLY_DELAY_MAX, both).await;
     }
 
-    /// Returns the fault of this ATM if its rules are overdue.
+    /// Returns the fault of this ATM if the rules of a balanced VIP or a NAT server are overdue.
     pub(crate) fn fault(&self) -> Option<String> {
-        let is_late = self.rules.progress().borrow().is_late;
-        is_late.then(|| format!("nft takes more than {DEADLINE:?} to change its firewall"))
+        let progress = self.rules.progress().borrow().clone();
+        let wanted = progress
+            .released()
+            .table
+            .as_ref()
+            .filter(|_| progress.is_late)?;
+        let written = progress.reached().table.clone().unwrap_or_default();
+        let lacks_rules = new_vips(wanted, &written).next().is_some()
+            || !new_nat_ports(wanted, &written).is_empty();
+        lacks_rules.then(|| format!("nft takes more than {DEADLINE:?} to change its firewall"))
     }
 
-    /// Returns true if the hairpin routes are overdue. Only this host's own clients need them.
-    pub(crate) fn are_routes_late(&self) -> bool {
-        self.routes.progress().borrow().is_late
+    /// Returns true if any change of the rules or routes is overdue, even if no client needs it.
+    pub(crate) fn is_late(&self) -> bool {
+        self.rules.progress().borrow().is_late || self.routes.progress().borrow().is_late
     }
 
     /// Restores the rules and routes whenever another program changes them. Never returns.
@@ -177,23 +185,14 @@ fn find_awaiting(
     wanted: &FirewallSpec,
     written: &FirewallSpec,
 ) -> AwaitingFirewall {
-    // The kernel is meant to get all traffic of a floating address without balanced ports.
-    let is_balanced = |vip: &IpAddr| wanted.floating.get(vip) != Some(&ServicePorts::default());
-    let vips = wanted.vips.iter().copied();
-    let vips = vips.filter(|vip| written.vips.binary_search(vip).is_err() && is_balanced(vip));
     let mut awaiting = AwaitingFirewall {
-        vips: vips.collect(),
+        vips: new_vips(wanted, written).collect(),
         servers: BTreeMap::new(),
     };
-    if wanted.nat_servers == written.nat_servers {
+    let added = new_nat_ports(wanted, written);
+    if added.is_empty() {
         return awaiting;
     }
-    let known = written.nat_servers.iter();
-    let known = BTreeMap::from_iter(known.map(|it| ((it.address, it.protocol), &it.ports)));
-    let added = BTreeMap::from_iter(wanted.nat_servers.iter().map(|it| {
-        let (key, none) = ((it.address, it.protocol), Ports::default());
-        (key, it.ports.without(known.get(&key).unwrap_or(&&none)))
-    }));
     let servers = table.servers.iter();
     let servers = servers.filter(|it| it.method == ForwardingMethod::Nat);
     let servers = BTreeMap::from_iter(servers.map(|it| (it.id, it)));
@@ -212,4 +211,71 @@ fn find_awaiting(
         }
     }
     awaiting
+}
+
+/// Returns the VIPs with balanced ports that `written` lacks. The kernel is meant to get all
+/// traffic of any other floating address.
+fn new_vips(wanted: &FirewallSpec, written: &FirewallSpec) -> impl Iterator<Item = IpAddr> {
+    wanted.vips.iter().copied().filter(|vip| {
+        written.vips.binary_search(vip).is_err()
+            && wanted.floating.get(vip) != Some(&ServicePorts::default())
+    })
+}
+
+/// Returns the ports of NAT servers that `written` lacks, by address and protocol.
+fn new_nat_ports(
+    wanted: &FirewallSpec,
+    written: &FirewallSpec,
+) -> BTreeMap<(IpAddr, Protocol), Ports> {
+    let all = wanted.nat_servers.iter();
+    let mut new = BTreeMap::from_iter(all.map(|it| ((it.address, it.protocol), it.ports.clone())));
+    for known in &written.nat_servers {
+        if let Some(ports) = new.get_mut(&(known.address, known.protocol)) {
+            *ports = ports.without(&known.ports);
+        }
+    }
+    new.retain(|_, ports| !ports.is_empty());
+    new
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use futures_util::future::BoxFuture;
+
+    use super::*;
+
+    struct Hanging;
+
+    impl HostFirewall for Hanging {
+        fn put(&self, _: FirewallSpec) -> BoxFuture<'_, ()> {
+            Box::pin(pending())
+        }
+
+        fn keep(&self) -> BoxFuture<'_, ()> {
+            Box::pin(pending())
+        }
+
+        fn remove(&self) -> BoxFuture<'_, ()> {
+            Box::pin(pending())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_rules_are_no_fault_if_only_a_floating_address_is_new() {
+        let vip = IpAddr::from([10, 0, 0, 100]);
+        for is_floating in [true, false] {
+            let firewall = Firewall::spawn(Arc::new(Hanging));
+            let spec = FirewallSpec {
+                vips: vec![vip],
+                floating: BTreeMap::from_iter(is_floating.then(|| (vip, ServicePorts::default()))),
+                ..FirewallSpec::default()
+            };
+            firewall.set_table(&ForwardingTable::default(), spec, false);
+            tokio::time::sleep(2 * DEADLINE).await;
+            assert!(firewall.is_late());
+            assert_eq!(firewall.fault().is_none(), is_floating);
+        }
+    }
 }

@@ -35,14 +35,18 @@ struct Goal<T> {
 /// The state that a reconciler has reached.
 #[derive(Clone, Default)]
 pub(super) struct Progress<T> {
-    /// The generation of the last completed pass.
-    reached: u64,
+    reached: Goal<T>,
     released: Goal<T>,
     /// True from a missed deadline until a pass is in time, or nothing is left to do.
     pub(super) is_late: bool,
 }
 
 impl<T> Progress<T> {
+    /// Returns the value of the last completed pass.
+    pub(super) fn reached(&self) -> &T {
+        &self.reached.value
+    }
+
     /// Returns the latest value that needs no more waiting: it is on the host, or overdue.
     pub(super) fn released(&self) -> &T {
         &self.released.value
@@ -78,7 +82,7 @@ impl<T: Clone + Default + Send + Sync + 'static> Reconciler<T> {
                 }
                 let is_late = was_late && goals.has_changed().unwrap_or(false);
                 reports.send_modify(|progress| {
-                    (progress.reached, progress.is_late) = (goal.generation, is_late);
+                    (progress.reached, progress.is_late) = (goal.clone(), is_late);
                     progress.release(goal);
                 });
                 sleep((begun.elapsed() * pause_factor).min(PAUSE_MAX)).await;
@@ -108,7 +112,9 @@ impl<T: Clone + Default + Send + Sync + 'static> Reconciler<T> {
     pub(super) async fn reached(&self) {
         let (generation, mut progress) = (self.wanted.borrow().generation, self.progress());
         // The task lives as long as `self`.
-        let _never_closed = progress.wait_for(|it| it.reached >= generation).await;
+        let _never_closed = progress
+            .wait_for(|it| it.reached.generation >= generation)
+            .await;
     }
 }
 

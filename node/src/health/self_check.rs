@@ -151,11 +151,11 @@ impl SelfCheck {
         readiness.set_fault(Need::Disk, hangs.then(|| DISK_HANGS.to_owned()));
         let firewall = self.dataplane.firewall();
         readiness.set_fault(Need::Firewall, firewall.fault());
-        let late = firewall.are_routes_late().then(|| {
+        let late = firewall.is_late().then(|| {
             let name = &self.node.local.name;
-            format!("the hairpin routes of {name} are out of date: see whether nft hangs there")
+            format!("the firewall or the routes of {name} are out of date: see whether nft hangs")
         });
-        readiness.notice("hairpin", late.into_iter().collect());
+        readiness.notice("firewall", late.into_iter().collect());
         let slow = self.dataplane.engine().offload_lack().into_iter();
         let slow = slow.map(|why| format!("{} {why}", self.node.local.name));
         readiness.advise("offload", slow.collect());
