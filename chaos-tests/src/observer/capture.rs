@@ -230,7 +230,6 @@ fn record_all(socket: &OwnedFd, scope: &Scope, shared: &Shared, stop: &AtomicBoo
             shared.marker_seen.store(true, Ordering::Release);
             continue;
         }
-        // A frame without a timestamp was queued before the capture started.
         let Some(event) = at.and_then(|at| classify(frame, at, scope)) else {
             continue;
         };

@@ -5,10 +5,13 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{
-    AddressFamily, LinkAddr, MsgFlags, SockFlag, SockProtocol, SockType, bind, send, socket,
+    AddressFamily, LinkAddr, MsgFlags, SockFlag, SockProtocol, SockType, bind, recv, send, socket,
 };
 
 use crate::lab::{LabError, in_namespace};
+
+/// More frames than the default receive buffer holds.
+const EARLY_FRAMES_MAX: usize = 4096;
 
 /// A packet socket that only sends.
 #[derive(Debug)]
@@ -48,9 +51,6 @@ pub(crate) fn link_address(interface: &str) -> io::Result<LinkAddr> {
 }
 
 /// Opens a packet socket for all frames on `interface` in the calling thread's network namespace.
-///
-/// The socket receives from all interfaces until it is bound, so the caller must discard earlier
-/// frames.
 pub fn listen(interface: &str) -> io::Result<OwnedFd> {
     let fd = socket(
         AddressFamily::Packet,
@@ -59,5 +59,11 @@ pub fn listen(interface: &str) -> io::Result<OwnedFd> {
         SockProtocol::EthAll,
     )?;
     bind(fd.as_raw_fd(), &link_address(interface)?)?;
+    // Until it was bound, the socket received from all interfaces.
+    for _ in 0..EARLY_FRAMES_MAX {
+        if recv(fd.as_raw_fd(), &mut [0], MsgFlags::MSG_DONTWAIT).is_err() {
+            break;
+        }
+    }
     Ok(fd)
 }

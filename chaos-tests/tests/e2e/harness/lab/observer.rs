@@ -1,7 +1,7 @@
 //! The observer captures what ATMs send, even behind a partition, and detects split brain.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -12,8 +12,9 @@ use chaos_tests::lab::{Lab, OBSERVER_INTERFACE};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{
     Evidence, Kind, Mac, Observation, Observer, PROBER_MAC, Prober, RawPort, active_periods,
-    gratuitous_arp, split_brains,
+    gratuitous_arp, listen, split_brains,
 };
+use rustix::net::{RecvFlags, recv};
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
 
@@ -203,4 +204,24 @@ fn an_incomplete_observation_is_invalid() {
             "{verdict:?}"
         );
     }
+}
+
+#[test]
+fn a_new_capture_has_no_frame_of_another_interface() {
+    let Some(lab) = lab(2) else { return };
+    let capture = || {
+        let sender = std::thread::spawn(|| {
+            let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+            for _ in 0..100_000 {
+                socket.send_to(b"", socket.local_addr().unwrap()).unwrap();
+            }
+        });
+        while !sender.is_finished() {
+            let (socket, mut macs) = (listen(OBSERVER_INTERFACE).unwrap(), [1_u8; 12]);
+            let _usually_empty = recv(&socket, &mut macs[..], RecvFlags::DONTWAIT);
+            assert_ne!(macs, [0; 12], "a frame of lo");
+        }
+        sender.join().unwrap();
+    };
+    lab.in_netns("client", capture).unwrap();
 }
