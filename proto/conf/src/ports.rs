@@ -53,7 +53,8 @@ impl Ports {
         let cut = |range: RangeInclusive<u16>| {
             let mut next = *range.start();
             let mut left = Vec::new();
-            for (first, last) in &other.0 {
+            let later = &other.0[other.0.partition_point(|(_, last)| *last < next)..];
+            for (first, last) in later.iter().take_while(|(first, _)| first <= range.end()) {
                 if let Some(before) = first.checked_sub(1) {
                     left.push(next..=before.min(*range.end()));
                 }
