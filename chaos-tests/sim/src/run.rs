@@ -388,6 +388,7 @@ impl<'a> World<'a> {
         while self.now_ms < end_ms {
             self.follow_faults();
             self.send_client_packets();
+            crate::entropy::set_time(self.sim.elapsed());
             if let Err(error) = self.sim.step() {
                 return Err(self.fail(ABORTED, error.to_string()));
             }
