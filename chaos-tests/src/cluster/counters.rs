@@ -31,12 +31,20 @@ impl Cluster {
 
     /// Value of the counter `name` of the ATM on `host`.
     pub fn counter(&self, host: &str, name: &str) -> Result<u64, ClusterError> {
+        self.counters(host, [name]).map(|[value]| value)
+    }
+
+    /// Reads several counters in one call, so that they can be compared while traffic flows.
+    pub fn counters<const N: usize>(
+        &self,
+        host: &str,
+        names: [&str; N],
+    ) -> Result<[u64; N], ClusterError> {
         let response = self.atmctl(host, &["counters", "--local"])?;
-        let counters: GetCountersResponse = response.json()?;
-        counters
-            .counters
-            .get(name)
-            .copied()
-            .ok_or_else(|| response.wrong(format!("there is no counter {name}")))
+        let GetCountersResponse { counters, .. } = response.json()?;
+        match names.iter().find(|name| !counters.contains_key(**name)) {
+            Some(name) => Err(response.wrong(format!("there is no counter {name}"))),
+            None => Ok(names.map(|name| counters[name])),
+        }
     }
 }

@@ -56,7 +56,10 @@ fn measure_changes(room: &Room, add: Add<'_>) {
     let hosts = [room.active.as_str(), "serv1"];
     let read_cpu = || hosts.map(|host| room.cpu_time(host).unwrap().as_secs_f64() * 1e3);
     let read_frames = || {
-        ["offloaded", "transmit"].map(|it| room.cluster.counter(&room.active, it).unwrap() as f64)
+        let counts = room
+            .cluster
+            .counters(&room.active, ["offloaded", "transmit"]);
+        counts.unwrap().map(|it| it as f64)
     };
 
     let (accepted, cpu, begun) = (room.accepted().unwrap(), read_cpu(), Instant::now());

@@ -22,8 +22,8 @@ fn two_thousand_vips_change_and_fail_over_beside_open_connections() {
     let clients = [0, VIPS - 1].map(|vip| cluster.lines_to(Room::vip(vip), 10).unwrap());
     cluster.wait_for_records(&room.active, 20).unwrap();
 
-    let count = |name| cluster.counter(&room.active, name).unwrap();
-    let read = || ["offloaded", "transmit", "gratuitous-arp"].map(count);
+    let names = ["offloaded", "transmit", "gratuitous-arp"];
+    let read = || cluster.counters(&room.active, names).unwrap();
     let before = read();
     for step in 0..20 {
         room.add_or_delete(step).unwrap();
