@@ -3,7 +3,9 @@
 //! Gratuitous ARP from an ATM other than the holder makes that ATM the holder. Any other frame from
 //! an ATM that is not the holder is a split brain. Two ATMs that announce in turn would look like a
 //! series of failovers, so it is also reported if an ATM regains the VIP within
-//! [`OWNERSHIP_NS_MIN`] of losing it.
+//! [`OWNERSHIP_NS_MIN`] of losing it. The exception is an ATM that had already been silent for that
+//! long: with `prefer=`, a failback may follow a failover at once. If the other ATM still acts as
+//! the owner then, its own next frame shows that.
 //!
 //! The kernel of a new owner may use a floating address before `atmd` has announced it. That is
 //! accepted only if the announcement follows within [`ANNOUNCEMENT_NS_MAX`], and no other ATM sends
@@ -16,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::event::{Event, Kind, Mac};
 
-/// Shortest time in which a VIP can leave an ATM and return, which takes two elections.
+/// Shortest time in which a VIP can leave a working ATM and return, which takes two elections.
 const OWNERSHIP_NS_MIN: u64 = 100_000_000;
 
 /// Longest time from the start of a lease to its first announcement, on a busy machine.
@@ -89,6 +91,8 @@ pub struct Detector {
     over: Vec<ActivePeriod>,
     current: BTreeMap<Ipv4Addr, ActivePeriod>,
     holders: BTreeMap<Ipv4Addr, Mac>,
+    last_sent: BTreeMap<(Ipv4Addr, Mac), u64>,
+    /// The time at which an ATM last lost a VIP for which it was still sending.
     lost: BTreeMap<(Ipv4Addr, Mac), u64>,
     /// The first frame from the kernel of an ATM that has yet to announce the address.
     unannounced: BTreeMap<Ipv4Addr, SplitBrain>,
@@ -113,13 +117,17 @@ impl Detector {
                 self.unannounced.insert(event.vip, early);
             }
         }
+        self.last_sent.insert((event.vip, event.source), event.at);
         let holder = *self.holders.entry(event.vip).or_insert(event.source);
         if holder == event.source {
             return;
         }
         let contradiction = if event.kind == Kind::GratuitousArp {
             self.holders.insert(event.vip, event.source);
-            self.lost.insert((event.vip, holder), event.at);
+            let last_sent = self.last_sent.get(&(event.vip, holder));
+            if last_sent.is_some_and(|at| event.at < at + OWNERSHIP_NS_MIN) {
+                self.lost.insert((event.vip, holder), event.at);
+            }
             let lost = self.lost.get(&(event.vip, event.source));
             lost.map(|at| event.at - at)
                 .filter(|away| *away < OWNERSHIP_NS_MIN)
@@ -248,6 +256,10 @@ mod tests {
             ),
             ("there and back", "A0! A5> B1000! B1001> A1100! A1101>"),
             (
+                "failback right after a failover",
+                "A0! A5< B712! B732! B733< A789! A790<",
+            ),
+            (
                 "switched over while frames are relayed",
                 "A0! A5> B10! B11> A12= B13> A14=",
             ),
@@ -308,6 +320,11 @@ mod tests {
                 "a resumed burst",
                 "A0! A20! B50! B70! A100! A101>",
                 vec![(100, Alternated(50 * MS))],
+            ),
+            (
+                "a stopped ATM resumes during the burst of its successor",
+                "A0! A5> B1000! B1020! A1077! B1100!",
+                vec![(1100, Alternated(23 * MS))],
             ),
             (
                 "round in three",
