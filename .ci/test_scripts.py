@@ -193,6 +193,15 @@ class RunFull(Scratch):
         self.assertRegex(output, r"all +3 of 3")
         self.assertIn("clue", log.read_text())
 
+    def test_an_interrupt_just_before_a_part_keeps_it_from_starting(self):
+        self.write("bin/git", f"#!/bin/sh\n[ ! -e results ] || {{ {HANG}; }}; echo tree")
+        process = self.start("run-full", "good", PATH=f"{self.dir}/bin:{os.environ['PATH']}")
+        self.wait_until("git hangs", (self.dir / "hanging").exists)
+        process.send_signal(signal.SIGTERM)
+        self.write("go", "")
+        self.finish(process, 130)
+        self.assertFalse((self.dir / "started").exists())
+
     def test_a_failed_part_fails_the_run(self):
         self.finish(self.start("run-full", "bad", "good"), 1)
 
