@@ -1,4 +1,4 @@
-//! The promises P1 to P13 of docs/ARCHITECTURE.md, on real daemons.
+//! The promises P1 to P13 of docs/PROMISES.md, on real daemons.
 
 mod mixed_faults;
 mod p01_no_split_brain;
