@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, chown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -134,15 +134,14 @@ pub(crate) fn write(path: &Path, text: &(impl AsRef<[u8]> + ?Sized)) -> Result<(
 /// Atomically replaces a file. The new file has mode 0600 and keeps the old file's owner.
 pub(crate) fn replace(path: &Path, text: &str) -> Result<(), KeyError> {
     let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let new = path.with_added_extension(std::process::id().to_string());
-    write(&new, text)?;
-    let owner = path.metadata().map(|old| (old.uid(), old.gid()));
-    let owned = owner.and_then(|(user, group)| chown(&new, Some(user), Some(group)));
-    let replaced = owned.and_then(|()| fs::rename(&new, path));
-    replaced.map_err(|source| {
-        drop(fs::remove_file(&new));
-        let path = path.to_owned();
-        KeyError::File { path, source }
+    let replaced = atomic_file::write_with(path, 0o600, |file| {
+        let old = path.metadata()?;
+        fchown(&*file, Some(old.uid()), Some(old.gid()))?;
+        file.write_all(text.as_bytes())
+    });
+    replaced.map_err(|source| KeyError::File {
+        path: path.to_owned(),
+        source,
     })
 }
 

@@ -215,9 +215,7 @@ fn create(text: &str) -> Result<PathBuf, CliError> {
 
 /// Replaces the file atomically, so that a full disk does not destroy the edit.
 fn write(path: &Path, text: &str) -> Result<(), CliError> {
-    let next = path.with_extension("new");
-    write_new(&next, text)?;
-    fs::rename(&next, path).map_err(|source| CliError::Write {
+    atomic_file::write(path, 0o600, text.as_bytes()).map_err(|source| CliError::Write {
         path: path.to_owned(),
         source,
     })

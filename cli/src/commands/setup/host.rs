@@ -311,24 +311,13 @@ fn name_of_copy(path: &Path) -> PathBuf {
 fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let old = path.metadata().ok();
-    let beside = path.with_added_extension("new");
-    remove(&beside)?;
-    let write = || {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(mode)
-            .open(&beside)?;
+    atomic_file::write_with(path, mode, |file| {
         if let Some(old) = &old {
-            fchown(&file, Some(old.uid()), Some(old.gid()))?;
+            fchown(&*file, Some(old.uid()), Some(old.gid()))?;
             file.set_permissions(old.permissions())?;
         }
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&beside, path)
-    };
-    write().inspect_err(|_| drop(fs::remove_file(&beside)))?;
-    File::open(path.parent().unwrap_or(path))?.sync_all()
+        file.write_all(bytes)
+    })
 }
 
 fn remove(path: &Path) -> io::Result<()> {

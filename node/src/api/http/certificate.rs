@@ -3,10 +3,9 @@
 //! Invariant: a certificate that cannot be loaded or saved raises a notice, but never closes the
 //! port. The previous certificate stays in use, or else a generated one.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::net::IpAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -162,18 +161,7 @@ impl CertificateSource {
 
 fn write_private(directory: &Path, text: &str) -> io::Result<()> {
     fs::create_dir_all(directory)?;
-    let path = directory.join(FILE);
-    let beside = path.with_added_extension("new");
-    let _absent = fs::remove_file(&beside);
-    let mut options = OpenOptions::new();
-    let mut file = options
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&beside)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(beside, path)
+    atomic_file::write(&directory.join(FILE), 0o600, text.as_bytes())
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -429,19 +429,9 @@ pub(crate) fn last_version(directory: &Path) -> Option<Vec<u8>> {
 
 /// Saves the current configuration for [`last_version`], and its source text for operators.
 pub(crate) fn save_last_version(directory: &Path, stored: &[u8], source: &str) -> io::Result<()> {
-    for (name, bytes) in [
-        ("version", &with_checksum(stored)[..]),
-        ("clusterserver.conf", source.as_bytes()),
-    ] {
-        let beside = directory.join(format!("{name}.new"));
-        let mut file = File::create(&beside)?;
-        file.write_all(bytes)?;
-        // Sync before the rename, so that a power cut leaves the old or the new file but never an
-        // empty one.
-        file.sync_data()?;
-        fs::rename(beside, directory.join(name))?;
-    }
-    Ok(())
+    save(directory, "version", stored)?;
+    let path = directory.join("clusterserver.conf");
+    atomic_file::write(&path, 0o644, source.as_bytes())
 }
 
 /// The file with the highest epoch that this ATM has begun alone (ADR-0031).
@@ -461,7 +451,7 @@ pub(crate) fn lone_epoch(directory: &Path) -> io::Result<Epoch> {
 
 /// Saves an epoch for [`lone_epoch`]. It is on the disk when this returns.
 pub(crate) fn save_lone_epoch(directory: &Path, epoch: Epoch) -> io::Result<()> {
-    save(directory, LONE_EPOCH, &format!("{epoch}\n"))
+    save(directory, LONE_EPOCH, format!("{epoch}\n"))
 }
 
 /// The file with the node IDs of the members whose beacons do not arrive (ADR-0031).
@@ -477,17 +467,13 @@ pub(crate) fn unheard(directory: &Path) -> BTreeSet<NodeId> {
 /// Saves the members for [`unheard`].
 pub(crate) fn save_unheard(directory: &Path, members: &BTreeSet<NodeId>) -> io::Result<()> {
     let lines: Vec<String> = members.iter().map(|id| format!("{}\n", id.0)).collect();
-    save(directory, UNHEARD, &lines.concat())
+    save(directory, UNHEARD, lines.concat())
 }
 
 /// Replaces the file `name` atomically and durably, with a checksum.
-fn save(directory: &Path, name: &str, text: &str) -> io::Result<()> {
-    let beside = directory.join(format!("{name}.new"));
-    let mut file = File::create(&beside)?;
-    file.write_all(&with_checksum(text.as_bytes()))?;
-    file.sync_data()?;
-    fs::rename(beside, directory.join(name))?;
-    File::open(directory)?.sync_all()
+fn save(directory: &Path, name: &str, content: impl AsRef<[u8]>) -> io::Result<()> {
+    let bytes = with_checksum(content.as_ref());
+    atomic_file::write(&directory.join(name), 0o644, &bytes)
 }
 
 /// Creates the directory if necessary, and locks it.
@@ -542,18 +528,10 @@ fn verified(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 fn store(directory: &Path, identity: &StoredIdentity) -> Result<(), DataDirError> {
-    let path = directory.join("identity.toml");
-    let write = || {
-        let beside = directory.join("identity.toml.new");
-        let text = toml::to_string(identity).map_err(io::Error::other)?;
-        let mut file = File::create(&beside)?;
-        file.write_all(&with_checksum(text.as_bytes()))?;
-        file.sync_all()?;
-        fs::rename(&beside, &path)?;
-        File::open(directory)?.sync_all()
-    };
-    write().map_err(|source| DataDirError::Io {
-        path: path.clone(),
+    let text = toml::to_string(identity).map_err(io::Error::other);
+    let saved = text.and_then(|text| save(directory, "identity.toml", text));
+    saved.map_err(|source| DataDirError::Io {
+        path: directory.join("identity.toml"),
         source,
     })
 }

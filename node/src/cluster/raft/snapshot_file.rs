@@ -4,7 +4,7 @@
 //! Layout: magic (8 bytes), metadata length (4 bytes, big endian), metadata (`SnapshotMeta`), the
 //! canonical encoding of the state, and a SHA-256 of all preceding bytes.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -85,27 +85,21 @@ pub(crate) fn write_parts(
     );
     head.extend_from_slice(&description);
     let mut digest = Sha256::new();
-    let beside = path.with_extension("new");
-    let file = File::create(&beside).map_err(file_error)?;
-    let (mut buffer, mut written) = (io::BufWriter::with_capacity(64 << 10, &file), Ok(()));
-    let mut write = |part: &[u8]| {
-        digest.update(part);
-        if written.is_ok() {
-            written = buffer.write_all(part);
-        }
-    };
-    write(&head);
-    state(&mut write);
-    written
-        .and_then(|()| buffer.write_all(&digest.finalize()))
-        .and_then(|()| buffer.flush())
-        .map_err(file_error)?;
-    file.sync_all().map_err(file_error)?;
-    fs::rename(&beside, path).map_err(file_error)?;
-    let directory = path.parent().unwrap_or(Path::new("."));
-    File::open(directory)
-        .and_then(|directory| directory.sync_all())
-        .map_err(file_error)
+    atomic_file::write_with(path, 0o644, |file| {
+        let (mut buffer, mut written) = (io::BufWriter::with_capacity(64 << 10, file), Ok(()));
+        let mut write = |part: &[u8]| {
+            digest.update(part);
+            if written.is_ok() {
+                written = buffer.write_all(part);
+            }
+        };
+        write(&head);
+        state(&mut write);
+        written?;
+        buffer.write_all(&digest.finalize())?;
+        buffer.flush()
+    })
+    .map_err(file_error)
 }
 
 /// Reads the snapshot, or returns `None` if the file does not exist.

@@ -1,7 +1,7 @@
 //! Caches the last plan on disk, so that a server can start while no ATM is reachable.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use model::server::NodePlan;
@@ -99,12 +99,7 @@ impl PlanCache {
 fn store(path: &Path, cached: &CachedPlan) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
     fs::create_dir_all(directory)?;
-    let beside = path.with_extension("json.new");
-    let mut file = File::create(&beside)?;
-    file.write_all(&serde_json::to_vec_pretty(cached)?)?;
-    file.sync_all()?;
-    fs::rename(&beside, path)?;
-    File::open(directory)?.sync_all()
+    atomic_file::write(path, 0o644, &serde_json::to_vec_pretty(cached)?)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! changes that were never made.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -173,36 +173,26 @@ impl JournalFile {
     pub(super) async fn store(&self, journal: &Journal) -> Result<(), ServerRoleError> {
         let path = self.path.clone();
         let text = serde_json::to_vec_pretty(journal).map_err(|error| at(&path)(error.into()))?;
-        self.on_disk(move |path| {
-            let draft = path.with_extension("json.new");
-            let mut file = File::create(&draft)?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            fs::rename(&draft, path)
-        })
-        .await
+        self.on_disk(move |path| atomic_file::write(path, 0o644, &text))
+            .await
     }
 
     /// Deletes the journal, after all its changes have been undone.
     pub(super) async fn remove(&self) -> Result<(), ServerRoleError> {
         self.on_disk(|path| match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
+            _ => File::open(path.with_file_name("."))?.sync_all(),
         })
         .await
     }
 
-    /// Runs `change` on a blocking thread, then syncs the directory.
+    /// Runs `change` on a blocking thread.
     async fn on_disk(
         &self,
         change: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
     ) -> Result<(), ServerRoleError> {
         let path = self.path.clone();
-        let done = tokio::task::spawn_blocking(move || {
-            change(&path)?;
-            path.parent()
-                .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
-        });
+        let done = tokio::task::spawn_blocking(move || change(&path));
         done.await
             .map_err(io::Error::other)
             .flatten()
