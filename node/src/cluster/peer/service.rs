@@ -15,6 +15,7 @@ use model::ids::NodeId;
 use model::planted::{self, Bug};
 use model::suspicion::Candidacy;
 use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
 use prost::Message;
 use prost::bytes::Bytes;
 use proto::peer::v1;
@@ -60,6 +61,7 @@ pub(crate) struct PeerService {
     hello_handler: Arc<dyn HelloHandler>,
     consensus: Arc<OnceLock<Consensus>>,
     snapshots: Arc<SnapshotReceiver>,
+    leader_log: Arc<Mutex<plausible::LeaderLog>>,
 }
 
 /// The handles that become available when Raft starts.
@@ -169,6 +171,7 @@ impl PeerService {
             hello_handler,
             consensus: Arc::default(),
             snapshots: Arc::default(),
+            leader_log: Arc::default(),
         }
     }
 
@@ -233,7 +236,7 @@ impl peer_service_server::PeerService for PeerService {
         // response is sent.
         let late = planted::is(Bug::LateStamp).then(|| lease.clone());
         let (stamps, reporter) = (late.is_none(), lease.clone());
-        let mut appends = Appends::to(&consensus.raft);
+        let mut appends = Appends::to(&consensus.raft, Arc::clone(&self.leader_log));
         let (group, mut sender) = (consensus.clone(), None);
         let mut take = move |message: v1::AppendRequest| {
             if let Some(vote) = message.vote

@@ -158,6 +158,39 @@ async fn a_stream_that_makes_no_sense_any_more_is_refused_after_its_answers() {
     assert_eq!(second.code(), Code::InvalidArgument);
 }
 
+/// The second append would truncate the log, and the third would commit the truncated entries.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_cannot_take_back_its_entries() {
+    for wrong_term in [0, 2] {
+        let group = Group::found(1, 1000).await;
+        let target = group.commit("before").await;
+        let known = target.known();
+        let later = |terms, entries| at(known.last.term + terms, known.last.index + entries);
+        let append = |prev, commit| v1::AppendRequest {
+            vote: Some(vote(known.vote.term + 2, known.other, true)),
+            prev: Some(prev),
+            commit,
+            ..Default::default()
+        };
+        let (mut first, last) = (append(known.last, None), later(1, 3));
+        first.entries.extend((1..=3).map(|index| v1::Entry {
+            id: Some(later(1, index)),
+            payload: None,
+        }));
+        target.send(Message::Append(first)).await.unwrap();
+        let requests = [append(later(wrong_term, 2), None), append(last, Some(last))];
+        let requests = stream::iter(requests.map(|request| target.address(request)));
+        let replies = target.client.clone().append(requests).await;
+        let commit = Message::Append(append(last, Some(last)));
+        target.send(commit).await.unwrap();
+        let wait = target.raft.wait(Some(SOON));
+        wait.applied_index_at_least(Some(last.index), "all")
+            .await
+            .unwrap();
+        assert_eq!(replies.unwrap_err().code(), Code::InvalidArgument);
+    }
+}
+
 /// openraft trusts a follower's claim that its leader has started a new election or won one.
 #[tokio::test(flavor = "multi_thread")]
 async fn impersonating_the_leader_does_not_stop_the_group() {

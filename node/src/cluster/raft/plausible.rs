@@ -6,7 +6,9 @@
 //! decrease, and every later leader has all committed entries.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{self, AtomicU64};
 use std::time::Duration;
 
@@ -33,6 +35,9 @@ const NODE_MAX: u64 = 1 << 32;
 /// The largest plausible log index. Reaching it takes 146,000 years at a million entries per
 /// second.
 const INDEX_MAX: u64 = 1 << 62;
+
+/// The most terms of a leader's log that are remembered. Only the latest can be uncommitted.
+const TERMS_KEPT_MAX: usize = 16;
 
 /// The minimum interval between two warnings about implausible messages.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -75,7 +80,7 @@ pub(crate) enum Implausible {
     Contradiction {
         /// The entry that the message refers to.
         at: At,
-        /// An entry that is committed, or was written by the same leader.
+        /// An entry that is committed, or is known to be in the log of the sender.
         sure: At,
     },
     /// The command cannot be decoded. Once replicated, it would stop every ATM that applies it.
@@ -179,18 +184,50 @@ pub(super) fn state(meta: &SnapshotMeta, state: &State) -> Result<(), Implausibl
     }
 }
 
+/// The entries that the latest leader has sent on any stream. Its log only grows, and openraft
+/// relies on that: it still applies an accepted entry after the same leader has had it truncated.
+#[derive(Default)]
+pub(crate) struct LeaderLog {
+    vote: Option<Vote>,
+    /// The first and the last entry of each term.
+    terms: BTreeMap<u64, [LogId; 2]>,
+}
+
+impl LeaderLog {
+    fn entries(&self, vote: &Vote) -> Vec<LogId> {
+        let terms = self.terms.values().filter(|_| self.vote == Some(*vote));
+        terms.flatten().copied().collect()
+    }
+
+    fn record(&mut self, request: &AppendEntriesRequest<TypeConfig>) {
+        if self.vote.replace(request.vote) != Some(request.vote) {
+            self.terms.clear();
+        }
+        let entries = request.entries.iter().map(RaftEntry::log_id);
+        for at in entries.chain(request.prev_log_id) {
+            let [first, last] = self.terms.entry(term(at)).or_insert([at; 2]);
+            (*first, *last) = (at.min(*first), at.max(*last));
+        }
+        while self.terms.len() > TERMS_KEPT_MAX {
+            self.terms.pop_first();
+        }
+    }
+}
+
 /// Checks the consecutive appends of one stream.
 pub(crate) struct Appends {
     known: Metrics,
+    leader_log: Arc<Mutex<LeaderLog>>,
     /// The last entry up to which this stream is known to match the local log.
     shown: Option<LogId>,
 }
 
 impl Appends {
     /// Creates the checker for a new stream.
-    pub(crate) fn to(raft: &Raft) -> Self {
+    pub(crate) fn to(raft: &Raft, leader_log: Arc<Mutex<LeaderLog>>) -> Self {
         Self {
             known: raft.metrics(),
+            leader_log,
             shown: None,
         }
     }
@@ -205,7 +242,9 @@ impl Appends {
         // Decode before borrowing the metrics, because the borrow blocks Raft.
         request.entries.iter().try_for_each(readable)?;
         let known = self.known.borrow_watched();
-        let last = append(&known, &request)?;
+        let mut leader_log = self.leader_log.lock();
+        let sent = leader_log.entries(&request.vote);
+        let last = append(&known, &sent, &request)?;
         let is_here = |before: LogId| {
             let committed = known.local_committed.map(|committed| committed.index());
             let here = known.log_id_list.get(before.index());
@@ -213,6 +252,11 @@ impl Appends {
         };
         self.shown = last.filter(|_| request.prev_log_id.is_none_or(is_here));
         let is_followed = request.vote.leader_id().term >= known.current_term;
+        // The metrics may not show the entries of the previous append yet.
+        let is_sent = |at: LogId| sent.iter().any(|it| term(*it) == term(at) && at <= *it);
+        if is_followed && (self.shown.is_some() || request.prev_log_id.is_some_and(is_sent)) {
+            leader_log.record(&request);
+        }
         let commit = request.leader_commit.filter(|_| is_followed);
         request.leader_commit = commit.zip(self.shown).and_then(|(commit, shown)| {
             let both = [commit, shown].into_iter();
@@ -222,9 +266,11 @@ impl Appends {
     }
 }
 
-/// Checks an append. Returns its last entry, or its previous log ID if it has no entries.
+/// Checks an append. Returns its last entry, or its previous log ID if it has no entries. `sent`
+/// has entries of the same leader's earlier appends.
 fn append(
     known: &Known,
+    sent: &[LogId],
     request: &AppendEntriesRequest<TypeConfig>,
 ) -> Result<Option<LogId>, Implausible> {
     sender(known, &request.vote, true)?;
@@ -232,12 +278,16 @@ fn append(
     // A leader never removes its own entries from its log.
     let written = known.log_id_list.last().copied();
     let written = written.filter(|written| term(*written) == request.vote.leader_id().term);
+    let sure = || sent.iter().copied().chain(committed).chain(written);
+    // Two logs with a common entry are equal up to it (Raft paper, section 5.3).
+    let local = |at: LogId| known.log_id_list.get(at.index());
+    let common = sure().filter(|at| local(*at) == Some(*at)).max();
     let mut last = None;
     let check_log_id = |at: LogId| {
         check_not_future(at, &request.vote)?;
         contradicts_nothing(at, request.leader_commit)?;
-        contradicts_nothing(at, committed)?;
-        contradicts_nothing(at, written)
+        contradicts_nothing(at, local(at).filter(|local| Some(*local) <= common))?;
+        sure().try_for_each(|sure| contradicts_nothing(at, Some(sure)))
     };
     if let Some(commit) = request.leader_commit {
         check_log_id(commit)?;
