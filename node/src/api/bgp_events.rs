@@ -10,7 +10,6 @@ use proto::peer::v1::BgpSession;
 use tracing::debug;
 
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::HelloPurpose;
 
 /// The interval between two looks at the sessions, and the time allowed for a commit.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -23,9 +22,8 @@ pub(super) async fn record(node: Arc<Node>) {
             continue;
         };
         let mut sessions = vec![(node.local.name.clone(), own)];
-        for (peer, reply) in node.peers.hello(&node.local, HelloPurpose::Query).await {
-            let reply = reply.ok().filter(|reply| reply.group == node.group);
-            sessions.extend(reply.and_then(|it| it.bgp).map(|it| (peer.name, it)));
+        for peer in node.local.peer_table.statuses() {
+            sessions.extend(peer.bgp.clone().map(|it| (peer.name.clone(), it)));
         }
         for (atm, session) in sessions {
             let Some((kind, text)) = node.read(|state| missing_event(state, &atm, &session)) else {

@@ -42,7 +42,7 @@ use crate::cluster::raft::{
 use crate::cluster::rpc::access::{Access, Budgets, Checked, Sessions};
 use crate::cluster::rpc::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MAX};
 use crate::cluster::rpc::renewal::keep_renewed;
-use crate::cluster::{Node, members, survey};
+use crate::cluster::{Node, members, peer_table, survey};
 use crate::cluster_file::{ClusterFile, peer_addrs_of};
 use crate::forwarding::replicator;
 use crate::health::self_check;
@@ -433,7 +433,6 @@ impl Startup {
             shared_announced: Default::default(),
             bgp_stopping: Default::default(),
             routes_sent: Default::default(),
-            tie_breaker: Default::default(),
             why_elected: WhyElected::default(),
             timing,
             is_portless: file.has_witness(&self.shared.name),
@@ -546,6 +545,7 @@ impl Startup {
         let engine = shared.dataplane.engine().clone();
         tasks.spawn(health::passive::run(node(), engine));
         let data_dir = shared.settings.data_dir.clone();
+        tasks.spawn(peer_table::run(node()));
         tasks.spawn(survey::run(node(), host(), data_dir));
         tasks.spawn(self_check::run(node(), dataplane(), health, switchovers));
         let (engine, counters) = (

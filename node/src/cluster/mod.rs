@@ -6,6 +6,7 @@ pub(crate) mod members;
 mod node;
 pub(crate) mod node_lease;
 pub(crate) mod peer;
+pub(crate) mod peer_table;
 pub(crate) mod planned_stop;
 pub(crate) mod raft;
 pub(crate) mod readiness;

@@ -62,8 +62,6 @@ pub(crate) struct Node {
     pub(crate) bgp_stopping: watch::Sender<bool>,
     /// The latest epoch in which this ATM has sent its BGP routes, and when it first did.
     pub(crate) routes_sent: watch::Sender<Option<(Epoch, model::Instant)>>,
-    /// The state of this ATM's tie-breaker, or `None` if the cluster has none.
-    pub(crate) tie_breaker: watch::Sender<Option<TieBreakerStatus>>,
     pub(crate) why_elected: WhyElected,
     /// Heartbeat and lease intervals. They are fixed until the process restarts.
     pub(crate) timing: Timing,
@@ -174,7 +172,7 @@ impl Node {
 
     /// Returns the state of this ATM's tie-breaker, or `None` if the cluster has none.
     pub(crate) fn tie_breaker(&self) -> Option<TieBreakerStatus> {
-        self.tie_breaker.borrow().clone()
+        self.local.tie_breaker.lock().clone()
     }
 
     /// Returns the name of an ATM that is heard to serve, but sends this one no heartbeats.

@@ -97,6 +97,7 @@ impl PlannedStops {
 /// returned, waits until that one votes, because only a voter can take over.
 pub(crate) async fn announce(node: &Node) {
     node.local.stops.is_own.store(true, Ordering::Relaxed);
+    node.local.readiness.announce_change();
     if !has_no_spare_voter(node) {
         return;
     }

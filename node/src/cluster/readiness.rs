@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+pub(crate) use model::ha::fitness::Need;
 use model::planted::{self, Bug};
 use parking_lot::{Mutex, MutexGuard};
 use proto::peer::v1::TrackedCheck;
@@ -18,43 +19,6 @@ const REFUSED_FOR: Duration = Duration::from_mins(10);
 /// The maximum number of refused callers to remember. An attacker could use any number of
 /// addresses.
 const REFUSED_MAX: usize = 16;
-
-/// A requirement that an ATM must meet to serve clients.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Need {
-    /// Neither the configuration nor an operator prevents this ATM from becoming active.
-    Permission,
-    /// The interfaces that lead to IPv4 VIPs and servers have an IPv4 address.
-    Ipv4,
-    /// The interfaces have a carrier and their addresses, and reach their neighbours.
-    Link,
-    /// The packet port is open.
-    Port,
-    /// The kernel accepts the floating addresses, routes and rules.
-    Floating,
-    /// The disk completes its writes in time.
-    Disk,
-    /// No tracked check of `AtmPool` is down.
-    Tracked,
-    /// Changes of the host firewall complete in time.
-    Firewall,
-    /// At least one server responds.
-    Servers,
-    /// The daemon is not shutting down.
-    Running,
-    /// Every tracked check of `AtmPool` has a verdict.
-    Checked,
-    /// The routing daemon accepts the routes. This comes last, so that an ATM reports it only if it
-    /// has no other fault.
-    Bgp,
-}
-
-impl Need {
-    /// Returns false if an ATM that lacks this should not get the role, but has not failed.
-    const fn is_failure(self) -> bool {
-        !matches!(self, Self::Running | Self::Checked)
-    }
-}
 
 /// The state of this ATM's tracked checks.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -81,6 +45,7 @@ pub(crate) struct Readiness(Mutex<ReadinessState>);
 struct ReadinessState {
     faults: BTreeMap<Need, String>,
     tracked: watch::Sender<TrackedResults>,
+    changes: watch::Sender<()>,
     /// Notices for operators, keyed by topic.
     notices: BTreeMap<String, BTreeSet<String>>,
     /// The topics whose notices are advice, and not warnings.
@@ -100,6 +65,21 @@ impl Readiness {
         let state = self.lock();
         let found = state.faults.iter().find(|(need, _)| need.is_failure());
         found.map(|(need, why)| (*need, why.clone()))
+    }
+
+    /// Returns all unmet requirements, each with its reason.
+    pub(crate) fn faults(&self) -> BTreeMap<Need, String> {
+        self.lock().faults.clone()
+    }
+
+    /// Subscribes to the changes of this ATM's fitness.
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.lock().changes.subscribe()
+    }
+
+    /// Announces a change of this ATM's fitness that is neither a fault nor a check.
+    pub(crate) fn announce_change(&self) {
+        self.lock().changes.send_replace(());
     }
 
     /// Returns why one requirement is not met.
@@ -124,6 +104,7 @@ impl Readiness {
         let state = self.lock();
         if *state.tracked.borrow() != results {
             state.tracked.send_replace(results);
+            state.changes.send_replace(());
         }
     }
 
@@ -139,23 +120,7 @@ impl Readiness {
     /// Returns why this ATM could not even vote. Only such a fault matters at a witness or a
     /// disabled ATM.
     pub(crate) fn vote_fault(&self) -> Option<String> {
-        let only_to_serve = [
-            Need::Permission,
-            Need::Link,
-            Need::Port,
-            Need::Floating,
-            Need::Firewall,
-            Need::Ipv4,
-            Need::Servers,
-            Need::Tracked,
-            Need::Running,
-            Need::Checked,
-            Need::Bgp,
-        ];
-        let state = self.lock();
-        let mut faults = state.faults.iter();
-        let found = faults.find(|(need, _)| !only_to_serve.contains(need));
-        found.map(|(_, why)| why.clone())
+        self.lock().faults.get(&Need::Disk).cloned()
     }
 
     /// Marks a requirement as unmet for the given reason, or as met if `why` is `None`.
@@ -171,6 +136,9 @@ impl Readiness {
             Some(why) => state.faults.insert(need, why.clone()),
             None => state.faults.remove(&need),
         };
+        if before.is_some() != why.is_some() {
+            state.changes.send_replace(());
+        }
         match (before, why) {
             _ if !need.is_failure() => {}
             (None, Some(why)) => warn!("this ATM cannot serve clients: {why}"),

@@ -1,9 +1,6 @@
-//! Tries out what an election needs and an idle backup does not use: its connections to the other
-//! backups, and its disk (ADR-0027).
-//!
-//! The results never cause a failover, and only [`Survey::take_beacon_senders`] can prevent one.
+//! Tries out the disk, which an election needs and an idle backup does not use, and samples the
+//! applied index (ADR-0027). The results never cause a failover.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +9,10 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::HelloPurpose;
 use crate::host::Host;
 
-/// The pause between two rounds of Hello requests.
-const PEERS_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two samples of the applied index.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause between two probes of the disk. Each costs one sync.
 const DISK_INTERVAL: Duration = Duration::from_secs(5);
@@ -34,52 +30,21 @@ pub(crate) struct Survey(Mutex<Results>);
 
 #[derive(Debug, Default)]
 struct Results {
-    /// The last two rounds, so that one late response does not count as a lost connection.
-    rounds: [Round; 2],
+    /// The last two samples of the applied index, the older one first.
+    applied: [u64; 2],
     disk_fault: Option<String>,
-    hears_tie_breaker: bool,
-    beacon_senders: Option<Vec<u64>>,
-}
-
-#[derive(Debug, Default)]
-struct Round {
-    /// The node IDs of the members that responded.
-    reached: BTreeSet<u64>,
-    /// The index that this ATM had applied when the round began.
-    applied: u64,
 }
 
 impl Survey {
-    /// Returns the node IDs of the members that have responded to this ATM in the last two rounds.
-    pub(crate) fn reached(&self) -> Vec<u64> {
-        let [older, newer] = &self.results().rounds;
-        older.reached.union(&newer.reached).copied().collect()
-    }
-
     /// Returns an index that this ATM had applied at least a second ago. An ATM that lacks it is
     /// behind, whereas later entries may still be in flight.
     pub(crate) fn settled_index(&self) -> u64 {
-        self.results().rounds[0].applied
+        self.results().applied[0]
     }
 
     /// Returns why the last probe of the disk failed, if it did.
     pub(crate) fn disk_fault(&self) -> Option<String> {
         self.results().disk_fault.clone()
-    }
-
-    /// Returns true if the tie-breaker answered this ATM when the last round ended.
-    pub(crate) fn hears_tie_breaker(&self) -> bool {
-        self.results().hears_tie_breaker
-    }
-
-    /// Returns, once for each round, the node IDs of the members whose tie-breaker answers them.
-    pub(crate) fn take_beacon_senders(&self) -> Option<Vec<u64>> {
-        self.results().beacon_senders.take()
-    }
-
-    fn record(&self, round: Round) {
-        let [older, newer] = &mut self.results().rounds;
-        *older = std::mem::replace(newer, round);
     }
 
     fn results(&self) -> MutexGuard<'_, Results> {
@@ -89,22 +54,15 @@ impl Survey {
 
 /// Keeps this ATM's [`Survey`] up to date. Never returns.
 pub(crate) async fn run(node: Arc<Node>, host: Arc<dyn Host>, data_dir: PathBuf) {
-    tokio::join!(ask_peers(&node), probe_disk(&node, &*host, &data_dir));
+    tokio::join!(sample_index(&node), probe_disk(&node, &*host, &data_dir));
 }
 
-async fn ask_peers(node: &Node) {
+async fn sample_index(node: &Node) {
+    let mut applied = [0; 2];
     loop {
-        let applied = node.state_machine.read_at(|_, applied| applied);
-        let responses = node.peers.hello(&node.local, HelloPurpose::Query).await;
-        let responses = responses.into_iter().filter_map(|(_, reply)| reply.ok());
-        let members: Vec<_> = responses.filter(|it| it.group == node.group).collect();
-        let reached = members.iter().map(|reply| reply.node).collect();
-        let senders = members.iter().filter(|reply| reply.hears_tie_breaker);
-        node.local.survey.results().beacon_senders = Some(senders.map(|it| it.node).collect());
-        node.local.survey.record(Round { reached, applied });
-        let hears_tie_breaker = node.tie_breaker().is_some_and(|it| it.answers);
-        node.local.survey.results().hears_tie_breaker = hears_tie_breaker;
-        sleep(PEERS_INTERVAL).await;
+        applied = [applied[1], node.state_machine.read_at(|_, index| index)];
+        node.local.survey.results().applied = applied;
+        sleep(SAMPLE_INTERVAL).await;
     }
 }
 
@@ -123,24 +81,5 @@ async fn probe_disk(node: &Node, host: &dyn Host, data_dir: &Path) {
         };
         let error = outcome.err();
         report(error.map(|error| format!("it cannot write to its data_dir: {error}")));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_member_is_reached_until_it_has_missed_two_rounds() {
-        let survey = Survey::default();
-        let round = |reached: &[u64], applied| {
-            let reached = reached.iter().copied().collect();
-            survey.record(Round { reached, applied });
-            (survey.reached(), survey.settled_index())
-        };
-        assert!(survey.reached().is_empty());
-        assert_eq!(round(&[2, 3], 10), (vec![2, 3], 0));
-        assert_eq!(round(&[2], 20), (vec![2, 3], 10));
-        assert_eq!(round(&[2], 30), (vec![2], 20));
     }
 }

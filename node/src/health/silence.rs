@@ -34,12 +34,12 @@ impl SilenceCheck {
         dataplane: &Dataplane,
     ) -> (Option<String>, BTreeSet<String>) {
         let (mut fault, mut warnings) = (None, BTreeSet::new());
-        let reached = node.local.survey.reached();
+        let reached = node.local.peer_table.reached();
         let is_suspect = |(_, silence): &(&str, Silence)| {
             reached.iter().any(|atm| is_silent(node, silence, *atm))
         };
         if dataplane.silences().iter().any(is_suspect) {
-            // The survey still lists an ATM that has just died, so ask again.
+            // The table still lists an ATM that has just died, so ask again.
             let responses = node.peers.hello(&node.local, HelloPurpose::Query).await;
             let running = responses
                 .iter()

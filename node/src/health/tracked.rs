@@ -25,7 +25,6 @@ use tracing::{debug, info, warn};
 use super::COMMIT_TIMEOUT;
 use super::check::agent_target;
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::readiness::TrackedResults;
 use crate::host::{ProcessState, Programs, Run};
 
@@ -277,12 +276,8 @@ async fn record_changes(node: &Node) {
         if !own.is_empty() && node.is_active() {
             // This ATM's own failure comes first, because a switchover follows it.
             record_events(node, &node.local.name, &own).await;
-            for (peer, reply) in node.peers.hello(&node.local, HelloPurpose::Query).await {
-                if let Ok(reply) = reply
-                    && reply.group == node.group
-                {
-                    record_events(node, &peer.name, &reply.tracked).await;
-                }
+            for peer in node.local.peer_table.statuses() {
+                record_events(node, &peer.name, &peer.tracked).await;
             }
         }
         tokio::select! {

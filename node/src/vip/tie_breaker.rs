@@ -26,6 +26,7 @@ use tokio::task::JoinSet;
 use tracing::{info, trace, warn};
 
 use crate::cluster::peer::identity;
+use crate::cluster::peer_table::QUERY_INTERVAL;
 use crate::cluster::{Node, TieBreakerStatus};
 use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::{Dataplane, ServerRoute};
@@ -236,10 +237,19 @@ impl TieBreakerDriver {
         mut hearing: Hearing,
         verdicts: watch::Sender<BTreeSet<NodeId>>,
     ) {
+        let mut round_at = self.node.clock.now();
         let mut progress = (None, self.node.clock.now());
         loop {
             tokio::time::sleep(SURVEY_INTERVAL).await;
             let before = *surveys.borrow();
+            if self.node.clock.now() >= round_at {
+                round_at = self.node.clock.now() + QUERY_INTERVAL;
+                let answers = self.node.tie_breaker().is_some_and(|it| it.answers);
+                let peers = self.node.local.peer_table.statuses().into_iter();
+                let senders = peers.filter(|it| answers && it.hears_tie_breaker);
+                let senders = senders.map(|it| NodeId(it.node));
+                hearing.record_round(senders.filter(|id| *id != self.node.id));
+            }
             let mut survey = self.survey(before, &mut hearing).await;
             if *verdicts.borrow() != *hearing.unheard() {
                 verdicts.send_replace(hearing.unheard().clone());
@@ -274,15 +284,9 @@ impl TieBreakerDriver {
         }
     }
 
-    /// Adds the latest reports and beacons to `hearing`. Returns true if any beacon has arrived
-    /// since the start.
+    /// Adds the latest beacons to `hearing`. Returns true if any has arrived since the start.
     fn listen(&self, hearing: &mut Hearing) -> bool {
         let (node, members) = (&self.node, self.members());
-        if let Some(senders) = node.local.survey.take_beacon_senders() {
-            let answers = node.tie_breaker().is_some_and(|it| it.answers);
-            let senders = senders.into_iter().map(NodeId);
-            hearing.record_round(senders.filter(|id| answers && *id != node.id));
-        }
         let (heard, now) = (self.dataplane.engine().heard(), node.clock.now());
         let beacons = &heard.borrow().beacons;
         hearing.clear(|id| {
@@ -514,7 +518,7 @@ impl TieBreakerDriver {
             answers: rules.answers(),
             heard_active: active.map(|(beacon, _)| beacon.node),
         });
-        self.node.tie_breaker.send_replace(status);
+        *self.node.local.tie_breaker.lock() = status;
         let deaf = survey.is_deaf.then(|| {
             let name = &self.node.local.name;
             let why = if survey.is_apart {

@@ -19,6 +19,7 @@ pub mod demotion;
 pub mod failover;
 pub mod floating;
 pub mod fork;
+pub mod ha;
 pub mod health;
 pub mod holdings;
 pub mod homes;

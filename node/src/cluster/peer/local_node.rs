@@ -18,10 +18,12 @@ use prost::bytes::Bytes;
 use proto::peer::v1;
 use tonic::Status;
 
+use crate::cluster::TieBreakerStatus;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::bootstrap::SILENCE;
 use crate::cluster::peer::identity::Member;
 use crate::cluster::peer::peers::{HELLO_TIMEOUT, Peers};
+use crate::cluster::peer_table::{self, PeerTable};
 use crate::cluster::planned_stop::PlannedStops;
 use crate::cluster::raft::{Atm, Raft, StateMachine};
 use crate::cluster::readiness::{Need, Readiness};
@@ -66,6 +68,9 @@ pub(crate) struct LocalNode {
     pub(crate) start: Start,
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) survey: Survey,
+    pub(crate) peer_table: PeerTable,
+    /// The state of this ATM's tie-breaker, or `None` if the cluster has none.
+    pub(crate) tie_breaker: Mutex<Option<TieBreakerStatus>>,
     pub(crate) stops: PlannedStops,
     /// The member addresses that other ATMs have reported.
     pub(crate) peer_hint: Arc<PeerHint>,
@@ -160,6 +165,8 @@ impl LocalNode {
             start,
             readiness: Arc::default(),
             survey: Survey::default(),
+            peer_table: PeerTable::default(),
+            tie_breaker: Mutex::default(),
             stops: PlannedStops::default(),
             peer_hint: Arc::default(),
             waiting: Mutex::default(),
@@ -230,7 +237,11 @@ impl LocalNode {
     }
 
     pub(crate) fn set_bgp(&self, session: Option<v1::BgpSession>) {
-        *self.bgp.lock() = session;
+        let is_usable = session.as_ref().map(v1::BgpSession::is_usable);
+        let before = std::mem::replace(&mut *self.bgp.lock(), session);
+        if before.as_ref().map(v1::BgpSession::is_usable) != is_usable {
+            self.readiness.announce_change();
+        }
     }
 
     /// Returns why this ATM could not vote in an election, or `None` if it knows of no problem.
@@ -557,6 +568,11 @@ impl HelloHandler for LocalNode {
                 tracked.checks.clear();
             }
             let promoted = self.promoted().clone();
+            let hears_tie_breaker = self
+                .tie_breaker
+                .lock()
+                .as_ref()
+                .is_some_and(|it| it.answers);
             let mut reply = v1::HelloResponse {
                 has_failed: self.readiness.failure().is_some(),
                 tracked: tracked.checks,
@@ -573,9 +589,10 @@ impl HelloHandler for LocalNode {
                 incarnation: self.incarnation.clone(),
                 fault: self.readiness.fault().unwrap_or_default(),
                 vote_fault: self.vote_fault().unwrap_or_default(),
-                reached: self.survey.reached(),
+                reached: self.peer_table.reached(),
+                faults: peer_table::faults_to(self.readiness.faults()),
                 is_stopping: self.stops.is_own(),
-                hears_tie_breaker: self.survey.hears_tie_breaker(),
+                hears_tie_breaker,
                 warnings: notices.iter().flat_map(|_| self.warnings()).collect(),
                 notices: notices.unwrap_or_default(),
                 ..Default::default()
@@ -653,6 +670,7 @@ impl HelloHandler for LocalNode {
                     .state_machine
                     .read_group(|state| state.members().get(&node) == Some(&member));
                 if !known {
+                    self.peer_table.refresh();
                     // A rejected registration shows up in the member status of a later response.
                     let _refused = part.register(node, member).await;
                 }

@@ -93,25 +93,26 @@ impl Peers {
         self.ask(&local_node.hello_request(purpose)).await
     }
 
-    /// Sends `request` to all peers concurrently. If a peer fails, tries its other address.
+    /// Sends `request` to all peers concurrently.
     pub(crate) async fn ask(&self, request: &v1::HelloRequest) -> HelloResults {
-        let peers = self.now();
-        let responses = peers.iter().map(|other| async move {
-            let response = other.ask(request.clone()).await;
-            let other = match (&response, self.elsewhere(other)) {
-                (Err(_), Some(elsewhere)) => {
-                    let there = elsewhere.ask(request.clone()).await;
-                    if self.confirm_address(&elsewhere, &there) {
-                        return (elsewhere, there);
-                    }
-                    other
-                }
-                _ => other,
-            };
-            self.confirm_address(other, &response);
-            (other.clone(), response)
-        });
-        join_all(responses).await
+        join_all(self.now().iter().map(|other| self.ask_one(other, request))).await
+    }
+
+    /// Sends `request` to one peer. If that fails, tries the peer's other address.
+    pub(crate) async fn ask_one(
+        &self,
+        other: &PeerClient,
+        request: &v1::HelloRequest,
+    ) -> (PeerClient, Result<v1::HelloResponse, Status>) {
+        let response = other.ask(request.clone()).await;
+        if let (Err(_), Some(elsewhere)) = (&response, self.elsewhere(other)) {
+            let there = elsewhere.ask(request.clone()).await;
+            if self.confirm_address(&elsewhere, &there) {
+                return (elsewhere, there);
+            }
+        }
+        self.confirm_address(other, &response);
+        (other.clone(), response)
     }
 
     /// Sends `request` to an ATM that is not in the list, over a connection of its own.

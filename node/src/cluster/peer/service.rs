@@ -411,8 +411,18 @@ impl peer_service_server::PeerService for PeerService {
         request: Request<v1::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let request = request.into_inner();
-        self.consensus(&request.group, request.target)?;
-        Ok(Response::new(Box::pin(stream::pending())))
+        let node = self
+            .consensus(&request.group, request.target)?
+            .node
+            .upgrade();
+        let node = node.ok_or_else(|| Status::unavailable("this ATM is shutting down"))?;
+        let mut changes = node.local.readiness.changes();
+        changes.mark_changed();
+        let changes = stream::unfold(changes, |mut changes| async move {
+            changes.changed().await.ok()?;
+            Some((Ok(v1::WatchResponse {}), changes))
+        });
+        Ok(Response::new(Box::pin(changes)))
     }
 
     async fn suspect(

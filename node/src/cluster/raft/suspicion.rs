@@ -9,7 +9,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::Clock;
 use model::Instant;
 use model::ids::NodeId;
 use model::suspicion::{Candidacy, FailureDetector, LogEnd};
@@ -210,8 +209,8 @@ impl LeaderMonitor {
                 group: self.node.group.clone(),
                 target: id,
             };
-            let clock = Arc::clone(&self.node.clock);
-            let watch = watch(client.clone(), request, NodeId(id), refuse.clone(), clock);
+            let node = Arc::clone(&self.node);
+            let watch = watch(client.clone(), request, NodeId(id), refuse.clone(), node);
             let peer = Peer {
                 atm,
                 client,
@@ -365,22 +364,27 @@ struct Wake {
     send_due: bool,
 }
 
-/// Keeps an idle call open to a peer. Reconnects when it ends, and reports each refused connection.
+/// Keeps a call open to a peer, and refreshes the peer table at each change. Reconnects when the
+/// call ends, and reports each refused connection.
 async fn watch(
     mut client: PeerServiceClient<Channel>,
     request: v1::WatchRequest,
     id: NodeId,
     refused: mpsc::Sender<Refused>,
-    clock: Arc<dyn Clock>,
+    node: Arc<Node>,
 ) {
+    let (clock, peer_table) = (&node.clock, &node.local.peer_table);
     let (mut pause, mut flapping) = (RETRY_MIN, RETRY_MIN);
     loop {
         let begun = clock.now();
         match client.watch(request.clone()).await {
             Ok(reply) => {
                 pause = RETRY_MIN;
-                // Any message, error or end of stream means that the call is over.
-                let _over = reply.into_inner().message().await;
+                let mut changes = reply.into_inner();
+                while let Ok(Some(_)) = changes.message().await {
+                    peer_table.refresh();
+                }
+                peer_table.refresh();
                 if clock.now().saturating_since(begun) >= HELD_MIN {
                     flapping = RETRY_MIN;
                 } else {

@@ -1,0 +1,163 @@
+//! The latest status of every other ATM (ADR-0045).
+//!
+//! Each peer is queried once a second, and at once when its `Watch` stream reports a change. An
+//! entry can be stale, so no safety property may depend on it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use model::ha::fitness::Need;
+use proto::peer::v1;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+
+use crate::cluster::Node;
+use crate::cluster::peer::local_node::HelloPurpose;
+
+/// The interval between two queries of a peer that reports no change.
+pub(crate) const QUERY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The shortest pause between two queries of one peer, however often it reports a change.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+
+/// A peer counts as reached for this long after a reply, which allows for the loss of one.
+const REACHED_FOR: Duration = Duration::from_millis(2500);
+
+/// The wire form of each need.
+const NEEDS: [(Need, v1::fault::Need); 12] = [
+    (Need::Permission, v1::fault::Need::Permission),
+    (Need::Ipv4, v1::fault::Need::Ipv4),
+    (Need::Link, v1::fault::Need::Link),
+    (Need::Port, v1::fault::Need::Port),
+    (Need::Floating, v1::fault::Need::Floating),
+    (Need::Disk, v1::fault::Need::Disk),
+    (Need::Tracked, v1::fault::Need::Tracked),
+    (Need::Firewall, v1::fault::Need::Firewall),
+    (Need::Servers, v1::fault::Need::Servers),
+    (Need::Running, v1::fault::Need::Running),
+    (Need::Checked, v1::fault::Need::Checked),
+    (Need::Bgp, v1::fault::Need::Bgp),
+];
+
+/// The replies of the other members of this cluster, by name.
+#[derive(Debug, Default)]
+pub(crate) struct PeerTable {
+    entries: watch::Sender<BTreeMap<String, Entry>>,
+    is_due: Notify,
+}
+
+#[derive(Debug)]
+pub(crate) struct Entry {
+    reply: Arc<v1::HelloResponse>,
+    at: Instant,
+    /// True if a later query has failed.
+    is_silent: bool,
+}
+
+impl PeerTable {
+    /// Returns the status of each member that has replied to the latest query.
+    pub(crate) fn statuses(&self) -> Vec<Arc<v1::HelloResponse>> {
+        let entries = self.entries.borrow();
+        let live = entries
+            .values()
+            .filter(|it| it.is_reached() && !it.is_silent);
+        live.map(|it| Arc::clone(&it.reply)).collect()
+    }
+
+    /// Returns the node IDs of the members that have replied within [`REACHED_FOR`].
+    pub(crate) fn reached(&self) -> Vec<u64> {
+        let entries = self.entries.borrow();
+        let reached = entries.values().filter(|it| it.is_reached());
+        reached.map(|it| it.reply.node).collect()
+    }
+
+    /// Has all peers queried now, and returns without waiting for them.
+    pub(crate) fn refresh(&self) {
+        self.is_due.notify_one();
+    }
+
+    fn record(&self, name: &str, reply: Option<v1::HelloResponse>) {
+        self.entries.send_modify(|entries| {
+            entries.retain(|_, entry| entry.is_reached());
+            if let Some(reply) = reply.map(Arc::new) {
+                let (at, is_silent) = (Instant::now(), false);
+                entries.insert(
+                    name.to_owned(),
+                    Entry {
+                        reply,
+                        at,
+                        is_silent,
+                    },
+                );
+            } else if let Some(entry) = entries.get_mut(name) {
+                entry.is_silent = true;
+            }
+        });
+    }
+}
+
+impl Entry {
+    fn is_reached(&self) -> bool {
+        self.at.elapsed() < REACHED_FOR
+    }
+}
+
+/// Keeps the table up to date. A silent peer delays no other. Never returns.
+pub(crate) async fn run(node: Arc<Node>) {
+    let (node, table) = (&*node, &node.local.peer_table);
+    let mut tick = interval(QUERY_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut queries = FuturesUnordered::new();
+    let (mut busy, mut queried) = (BTreeSet::<String>::new(), BTreeSet::new());
+    loop {
+        tokio::select! {
+            biased;
+            Some(name) = queries.next() => drop(busy.remove::<String>(&name)),
+            () = table.is_due.notified() => queried.clear(),
+            _ = tick.tick() => queried.clear(),
+        }
+        for peer in node.peers.now().iter() {
+            if queried.contains(&peer.name) || !busy.insert(peer.name.clone()) {
+                continue;
+            }
+            queried.insert(peer.name.clone());
+            let (peer, request) = (peer.clone(), node.local.hello_request(HelloPurpose::Query));
+            queries.push(async move {
+                let (_, reply) = node.peers.ask_one(&peer, &request).await;
+                table.record(&peer.name, reply.ok().filter(|it| it.group == node.group));
+                sleep(PAUSE_MIN).await;
+                peer.name
+            });
+        }
+    }
+}
+
+/// Converts this ATM's faults for a Hello response.
+pub(crate) fn faults_to(mut faults: BTreeMap<Need, String>) -> Vec<v1::Fault> {
+    let convert = |(need, code): (Need, v1::fault::Need)| {
+        let (why, need) = (faults.remove(&need)?, code.into());
+        Some(v1::Fault { need, why })
+    };
+    NEEDS.into_iter().filter_map(convert).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_member_loses_its_status_with_one_reply_but_is_reached_until_it_has_missed_two() {
+        let table = PeerTable::default();
+        for (replies, statuses, reached) in [(true, 1, 1), (false, 0, 1), (false, 0, 0)] {
+            table.record("atm2", replies.then(Default::default));
+            sleep(QUERY_INTERVAL).await;
+            assert_eq!(
+                (table.statuses().len(), table.reached().len()),
+                (statuses, reached)
+            );
+        }
+    }
+}
