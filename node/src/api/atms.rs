@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use model::command::{Control, Response as Outcome};
 use model::health::EventKind;
-use model::preemption::preferred;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::Precondition;
 use proto::admin::v1;
@@ -56,7 +55,7 @@ pub(super) async fn failover(
         return Err(Status::failed_precondition(why));
     }
     let (respond_to, wait) = oneshot::channel();
-    let to = lasting_successor(node, (!request.to.is_empty()).then_some(request.to)).await?;
+    let to = (!request.to.is_empty()).then_some(request.to);
     let why = format!("asked for by {by}");
     switchovers
         .send(SwitchoverRequest {
@@ -88,59 +87,13 @@ pub(super) async fn failover(
                 | SwitchoverError::Unreachable(_)
                 | SwitchoverError::Behind(..)
                 | SwitchoverError::NoQuorum
+                | SwitchoverError::WouldReturn(..)
                 | SwitchoverError::Ineligible(..)
                 | SwitchoverError::NoSuccessor => Code::FailedPrecondition,
                 SwitchoverError::Lost(_) | SwitchoverError::NotCommitted(_) => Code::Aborted,
             },
             error.to_string(),
         )),
-    }
-}
-
-/// Chooses the successor if `to` names none, and refuses one that would pass the role straight
-/// back because of `Track`, `Preempt` or its BGP session. An ATM that is disabled or has failed may
-/// go to any successor.
-async fn lasting_successor(node: &Node, to: Option<String>) -> Result<Option<String>, Status> {
-    let (preemption, own) = (node.preemption(), &node.local.name);
-    let checks = node.local.readiness.tracked().checks;
-    let has_checks = checks.iter().any(|it| it.is_of_pool()) || node.local.bgp().is_some();
-    if !node.is_active() || (preemption.is_none() && !has_checks) {
-        return Ok(to);
-    }
-    let to = match to {
-        Some(to) => Some(to),
-        None => {
-            let suspected = BTreeSet::new();
-            let fit = node.local.fit_successors(&node.peers, &suspected).await;
-            fit.into_iter().next()
-        }
-    };
-    let is_barred = |name: &str| node.read(|state| state.ineligibility(name).is_some());
-    if is_barred(own) || node.local.readiness.failure().is_some() {
-        return Ok(to);
-    }
-    let refuse = |why: String| {
-        Err(Status::failed_precondition(format!(
-            "{why}; nothing was changed. To move the role anyway, run `atmctl atm disable {own}`"
-        )))
-    };
-    let Some(to) = to else {
-        return refuse("no other ATM can serve clients".to_owned());
-    };
-    // The switchover itself explains why an unknown, ineligible or silent ATM cannot take over.
-    let Some(peer) = node.peers.named(&to).filter(|_| !is_barred(&to)) else {
-        return Ok(Some(to));
-    };
-    if preemption.is_some_and(|(order, _)| preferred(&order, &to).contains(own)) {
-        return refuse(format!(
-            "with `Preempt`, {own} would take the role back from {to}"
-        ));
-    }
-    match peer.hello(&node.local, HelloPurpose::Query).await {
-        Ok(reply) if !reply.fault.is_empty() => {
-            refuse(format!("{to} cannot serve clients: {}", reply.fault))
-        }
-        Ok(_) | Err(_) => Ok(Some(to)),
     }
 }
 
@@ -222,7 +175,7 @@ pub(super) async fn set_atm_state(
     let is_active = name == node.local.name && node.is_active();
     if !request.enabled && is_active {
         // The operator will probably restart this ATM next, so switch over before responding. The
-        // self-check may already have started a switchover.
+        // controller may already have started a switchover.
         let _done = failover(node, switchovers, v1::FailoverRequest::default()).await;
     }
     if !request.enabled && !placement::await_vacated(node, &name).await {

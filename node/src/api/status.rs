@@ -197,7 +197,7 @@ impl StatusSources {
                 *other != node && hello.is_some_and(|hello| !hello.reached.contains(other))
             });
             let tracked = match hello {
-                _ if mine => self.node.local.readiness.tracked().checks,
+                _ if mine => self.node.local.readiness.tracked(),
                 Some(hello) => hello.tracked.clone(),
                 None => Vec::new(),
             };

@@ -62,9 +62,8 @@ pub(crate) struct Resources {
     pub(crate) listed_atms: Vec<(String, IpAddr)>,
     pub(crate) keyring: Keyring,
     pub(crate) store: LogStore,
-    /// The engine's lease, and the active ATM's.
+    /// The engine's lease.
     pub(crate) cell: Arc<LeaseCell>,
-    pub(crate) active_cell: Arc<LeaseCell>,
     pub(crate) view: AtmView,
     pub(crate) state_machine: StateMachine,
     pub(crate) dataplane: Arc<Dataplane>,
@@ -152,7 +151,6 @@ impl Prepared {
         let applied = Arc::<Dataplane>::clone(&dataplane);
         let state_machine =
             StateMachine::open(data.path(), store.last_id(), applied, Arc::clone(&host)).await?;
-        let active_cell = Arc::new(LeaseCell::new());
         let shared = Resources {
             settings: settings.clone(),
             conflicts: Conflicts::new(host.clock()),
@@ -163,8 +161,7 @@ impl Prepared {
             listed_atms,
             keyring,
             store,
-            view: AtmView::new(Arc::clone(&active_cell), Arc::clone(&cell), events.sender()),
-            active_cell,
+            view: AtmView::new(Arc::clone(&cell), events.sender()),
             cell,
             state_machine,
             dataplane,

@@ -29,7 +29,7 @@ use crate::app::housekeeping::run_housekeeping;
 use crate::app::notify::{StopPhase, notify};
 use crate::app::recover::find_vip_owner;
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::node_lease::{self, NodeLeaseKeeper};
+use crate::cluster::node_lease;
 use crate::cluster::peer::bootstrap::{self, BootstrapError, Founding, GroupEntry};
 use crate::cluster::peer::clones::{Addresses, Placement};
 use crate::cluster::peer::identity::{self, DataDir, Member};
@@ -51,9 +51,8 @@ use crate::health::{self, HealthView, REPORTS_MAX};
 use crate::host::{Host, Listener, NO_KEYS, Programs};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::{Timing, unix_ms};
-use crate::vip::failover::{self, SwitchoverRequest};
-use crate::vip::tie_breaker::TieBreakerDriver;
-use crate::vip::{bgp, floating, placement, rivals};
+use crate::vip::failover::{Driver, SwitchoverRequest};
+use crate::vip::{bgp, floating, rivals};
 
 /// Before bootstrapping a group, wait this long for another host to answer for a VIP.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -371,22 +370,16 @@ impl Startup {
         } = &self.shared;
         let (id, group) = (NodeId(member.node), member.group());
         let timing = Timing::from_pool(&file.config.atm_pool);
-        let active = Arc::clone(&self.shared.active_cell);
-        let node_leases = NodeLeaseKeeper::new(
-            (id, self.local.start.mark.clone()),
-            timing,
-            Arc::clone(&self.shared.cell),
-            Arc::clone(&active),
-            host.clock(),
-        );
-        state_machine.read(|state| self.shared.dataplane.attach_leases(&node_leases, state));
-        let lease = LeaseKeeper::new(id, active, node_leases.clone(), host.clock());
+        let (start, cell) = (self.local.start.mark.clone(), Arc::clone(&self.shared.cell));
+        let lease = LeaseKeeper::new(id, start, timing, cell, host.clock());
+        state_machine.read(|state| self.shared.dataplane.attach_leases(&lease, state));
         let lone_epoch = identity::lone_epoch(&self.shared.settings.data_dir);
         let lone_epoch = lone_epoch.unwrap_or_else(|error| {
             warn!(%error, "cannot read the last epoch that this ATM began alone");
             Epoch(0)
         });
-        lease.update(|rules, _| {
+        lease.update(|leases, _| {
+            let rules = &mut leases.leader;
             rules.epoch_saved(lone_epoch);
             // A sole voter must not serve before it knows whether its learner could.
             rules.set_needs_second(file.config.atm_pool.tie_breaker != TieBreaker::None);
@@ -403,7 +396,7 @@ impl Startup {
         let raft = raft.map_err(|error| ExitReason::ConsensusEnded(error.to_string()))?;
         self.shared
             .view
-            .set_raft(raft.clone(), state_machine.clone(), node_leases.clone());
+            .set_raft(raft.clone(), state_machine.clone(), lease.clone());
         let (conflicts, name) = (self.shared.conflicts.clone(), self.shared.name.clone());
         self.local.attach_raft(
             (member.clone(), founders.clone()),
@@ -424,13 +417,12 @@ impl Startup {
             store: store.clone(),
             state_machine: state_machine.clone(),
             lease,
-            node_leases,
             engine: Default::default(),
             floating_reached: Default::default(),
             floating_epoch: Default::default(),
             floating_absent: Default::default(),
             floating_served: Default::default(),
-            shared_announced: Default::default(),
+            serving: Default::default(),
             bgp_stopping: Default::default(),
             routes_sent: Default::default(),
             why_elected: WhyElected::default(),
@@ -495,7 +487,7 @@ impl Startup {
             forwarders: Arc::new(api::Forwarders::new(node(), dataplane())),
             waits: Arc::default(),
         };
-        let api = Api::new(status, switchovers.clone());
+        let api = Api::new(status, switchovers);
         api.spawn(tasks, host(), shared.settings.data_dir.clone());
 
         tasks.spawn(
@@ -513,26 +505,20 @@ impl Startup {
             health.clone(),
             arrived,
         ));
-        tasks.spawn(failover::run(
-            node(),
-            dataplane(),
-            shared.file.clone(),
-            requests,
-            Arc::clone(&timeline),
-        ));
+        let driver = Driver {
+            node: node(),
+            dataplane: dataplane(),
+            host: host(),
+            file: shared.file.clone(),
+            data_dir: shared.settings.data_dir.clone(),
+            health,
+            timeline,
+        };
+        tasks.spawn(driver.run(requests));
         let (cell, conflicts) = (Arc::clone(&shared.cell), shared.conflicts.clone());
         let firewall = shared.dataplane.firewall().coverage();
         tasks.spawn(bgp::Speaker::new(node(), host(), shared.settings.bgp, &cell, firewall).run());
         tasks.spawn(floating::run(node(), dataplane(), cell, conflicts));
-        let tie_breaker = TieBreakerDriver {
-            node: node(),
-            dataplane: dataplane(),
-            host: host(),
-            file: Arc::new(shared.file.clone()),
-            data_dir: shared.settings.data_dir.clone(),
-            timeline,
-        };
-        tasks.spawn(tie_breaker.run());
         tasks.spawn(members::run(node()));
         let ready = shared.dataplane.firewall().coverage().wait_for_table();
         tasks.spawn(node_lease::run(
@@ -540,14 +526,13 @@ impl Startup {
             shared.dataplane.engine().clone(),
             ready,
         ));
-        tasks.spawn(placement::run(node()));
         tasks.spawn(rivals::run(node(), shared.conflicts.clone()));
         let engine = shared.dataplane.engine().clone();
         tasks.spawn(health::passive::run(node(), engine));
         let data_dir = shared.settings.data_dir.clone();
         tasks.spawn(peer_table::run(node()));
         tasks.spawn(survey::run(node(), host(), data_dir));
-        tasks.spawn(self_check::run(node(), dataplane(), health, switchovers));
+        tasks.spawn(self_check::run(node(), dataplane()));
         let (engine, counters) = (
             shared.dataplane.engine().clone(),
             Arc::clone(&api.replicator),

@@ -14,15 +14,14 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 
 use crate::cluster::Node;
-use crate::cluster::node_lease::NodeLeaseKeeper;
+use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::raft::{Atm, Raft, StateMachine};
 
 /// A handle for inspecting a running ATM. Clones refer to the same ATM.
 #[derive(Clone)]
 pub struct AtmView {
-    lease: Arc<LeaseCell>,
     forwarding_lease: Arc<LeaseCell>,
-    node_leases: Arc<OnceLock<NodeLeaseKeeper>>,
+    leases: Arc<OnceLock<LeaseKeeper>>,
     events: Option<EventSender>,
     consensus: Arc<OnceLock<(Raft, StateMachine)>>,
     node: Arc<OnceLock<Weak<Node>>>,
@@ -51,30 +50,20 @@ pub struct GroupMember {
 }
 
 impl AtmView {
-    pub(super) fn new(
-        lease: Arc<LeaseCell>,
-        forwarding_lease: Arc<LeaseCell>,
-        events: Option<EventSender>,
-    ) -> Self {
+    pub(super) fn new(forwarding_lease: Arc<LeaseCell>, events: Option<EventSender>) -> Self {
         let consensus = Arc::default();
         Self {
-            lease,
             forwarding_lease,
-            node_leases: Arc::default(),
+            leases: Arc::default(),
             events,
             consensus,
             node: Arc::default(),
         }
     }
 
-    pub(super) fn set_raft(
-        &self,
-        raft: Raft,
-        state_machine: StateMachine,
-        node_leases: NodeLeaseKeeper,
-    ) {
+    pub(super) fn set_raft(&self, raft: Raft, state_machine: StateMachine, leases: LeaseKeeper) {
         // This is called only once per process.
-        let _ = self.node_leases.set(node_leases);
+        let _ = self.leases.set(leases);
         let _ = self.consensus.set((raft, state_machine));
     }
 
@@ -117,7 +106,7 @@ impl AtmView {
 
     /// Returns this ATM's role for an address by the state in use, even if its lease has expired.
     pub fn address_role(&self, address: IpAddr) -> AddressRole {
-        let role = self.node_leases.get().and_then(|leases| {
+        let role = self.leases.get().and_then(|leases| {
             self.state_in_use(|state| state.address_role(address, leases.own_lease(state)))
         });
         role.unwrap_or(AddressRole::None)
@@ -125,7 +114,7 @@ impl AtmView {
 
     /// Returns this ATM's latest lease as the active one, which may have expired.
     pub fn lease(&self) -> Option<Lease> {
-        self.lease.read()
+        self.leases.get()?.current()
     }
 
     /// Returns the Raft role, or `None` before Raft has started.

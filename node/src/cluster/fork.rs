@@ -11,9 +11,7 @@ use model::connections::ConnectionChange;
 use model::fork::{Fork, administered_by};
 use model::ids::Epoch;
 use model::merge::Merger;
-use model::node_leases::LeaseChange;
 use model::planted::{self, Bug};
-use model::state::State;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout_at};
 use tracing::{info, warn};
@@ -42,13 +40,6 @@ impl Node {
     /// may be active, and the fork may be dropped at any time.
     pub(crate) fn serves_alone(&self) -> bool {
         self.is_alone() && self.is_active()
-    }
-
-    /// Forks the state, with every entry of the local log, and installs the fork in the dataplane.
-    /// From then on, `read`, `state_machine.watch()` and `propose` use it. An existing fork stays.
-    pub(crate) async fn fork_state(&self) -> Result<(), ProposeError> {
-        let forked = self.state_machine.fork(&self.store).await;
-        forked.map_err(|error| ProposeError::Raft(format!("cannot fork the state: {error}")))
     }
 
     /// Commits a command, and returns the state machine's response and the entry's log index. This
@@ -95,10 +86,15 @@ impl Node {
     }
 
     /// Commits what the fork has changed, and drops it. Call this on the Raft leader, once it owns
-    /// `epoch` in the group's state. New connections wait only for the last, small step.
+    /// `epoch` in the group's state. `first` is committed before all else. New connections wait
+    /// only for the last, small step.
     ///
     /// After an error or a cancellation, the fork stays, and the call can be repeated.
-    pub(crate) async fn rejoin(&self, epoch: Epoch) -> Result<(), ProposeError> {
+    pub(crate) async fn rejoin(
+        &self,
+        epoch: Epoch,
+        first: Option<Control>,
+    ) -> Result<(), ProposeError> {
         let (machine, began) = (&self.state_machine, Instant::now());
         if planted::is(Bug::MergeSkipped) {
             self.discard_fork().await;
@@ -106,7 +102,9 @@ impl Node {
         let Some((fork, group)) = machine.fork_and_group() else {
             return Ok(());
         };
-        self.end_node_leases(epoch, (fork.state(), &group)).await?;
+        if let Some(first) = first {
+            self.commit_merge(&Command::Control(first)).await?;
+        }
         let merger = Arc::new(Merger::new(fork.state(), &group));
         // Once this is applied, so are all entries of an earlier attempt.
         self.commit_merge(&merger.command(&fork, &group, epoch))
@@ -155,27 +153,6 @@ impl Node {
     /// Drops the fork without a merge, and installs Raft's state again: another ATM serves.
     pub(crate) async fn discard_fork(&self) {
         self.state_machine.drop_fork(None, false).await;
-    }
-
-    /// Makes the group a plain cluster, as the fork must have become one (ADR-0036). The leases
-    /// open again after the merge.
-    async fn end_node_leases(
-        &self,
-        epoch: Epoch,
-        (fork, group): (&State, &State),
-    ) -> Result<(), ProposeError> {
-        let must_wait = group.has_node_leases() && !self.node_leases.have_grants_expired(group);
-        if fork.has_node_leases() || must_wait {
-            let why = "the other ATM's lease may not have expired";
-            return Err(ProposeError::Raft(why.to_owned()));
-        }
-        if group.has_node_leases() {
-            let above = fork.last_epoch();
-            let change = LeaseChange::End { above };
-            self.commit_merge(&Command::Control(Control::Lease { epoch, change }))
-                .await?;
-        }
-        Ok(())
     }
 
     async fn commit_records(

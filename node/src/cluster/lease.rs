@@ -1,80 +1,96 @@
-//! Connects the rules for the active ATM's lease to a clock and to a lease cell. The data plane's
-//! cell follows that one (`node_lease/keeper.rs`).
+//! Connects this process's [`Leases`] to a clock, and to the lease cell that the engine reads.
 //!
-//! Invariant: only this module writes the cell, and only while it holds the lock on the rules. The
-//! age sent with a granted vote therefore covers every extension that the data plane has seen.
+//! Invariant: only this module writes the cell, and only under the lock on the leases. No other
+//! lock is taken while that one is held.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use dataplane::{Clock, LeaseCell};
 use model::Instant;
+use model::ha::leases::{Leases, SentTable};
 use model::ids::{Epoch, NodeId};
 use model::lease::{Lease, LeaseRules, LoneReport, Round, Term, Voters};
-use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::watch;
+use model::node_leases::rules::Renewal;
+use model::state::State;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use tokio::sync::{Notify, watch};
 use tracing::trace;
 
-use super::node_lease::NodeLeaseKeeper;
+use crate::timing::Timing;
 
-/// The lease state of this process, shared by all clones.
+/// The leases of this process, shared by all clones.
 #[derive(Clone)]
 pub(crate) struct LeaseKeeper {
-    rules: Arc<Mutex<LeaseRules>>,
-    cell: Arc<LeaseCell>,
-    node_leases: NodeLeaseKeeper,
+    leases: Arc<Mutex<Leases>>,
+    pub(super) cell: Arc<LeaseCell>,
     clock: Arc<dyn Clock>,
     /// The longest gap between two appends from the current leader, in nanoseconds.
     longest_silence: Arc<AtomicU64>,
-    /// The log index of the entry that defines the voters. Written only under the `rules` lock.
-    voters_at: Arc<AtomicU64>,
-    /// For each follower, the send time of the last append that it acknowledged with its log synced
-    /// to disk.
-    synced: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
+    /// The last table that the engine was sent, while the renewals have to report it.
+    pub(super) sent_table: watch::Sender<Option<SentTable>>,
+    /// The renewal to send, or `None` while there is nothing to renew or to ask for.
+    pub(super) renewal: watch::Sender<Option<Renewal>>,
+    /// Wakes the controller when a lease begins or ends, or a report or an age has arrived.
+    pub(crate) news: Arc<Notify>,
 }
 
 impl LeaseKeeper {
-    /// Creates the lease state for a process that starts now.
+    /// Creates the leases for the run of `me` with the token `start`, which begins now.
     pub(crate) fn new(
         me: NodeId,
+        start: String,
+        timing: Timing,
         cell: Arc<LeaseCell>,
-        node_leases: NodeLeaseKeeper,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        let rules = LeaseRules::new(me, Voters::new(), clock.now());
+        let leases = Leases::new(me, start, timing.lease, timing.detection, clock.now());
         Self {
-            rules: Arc::new(Mutex::new(rules)),
+            leases: Arc::new(Mutex::new(leases)),
             cell,
-            node_leases,
             clock,
             longest_silence: Arc::default(),
-            voters_at: Arc::default(),
-            synced: Arc::default(),
+            sent_table: watch::Sender::default(),
+            renewal: watch::Sender::default(),
+            news: Arc::default(),
         }
     }
 
-    /// Sets the voters from the membership entry at index `at`. Ignores an older entry and an empty
-    /// voter list.
+    /// Runs `change` with the current time, and gives the resulting lease to the engine.
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Leases, Instant) -> T) -> T {
+        let mut leases = self.leases.lock();
+        let before = [leases.leader_lease(), self.cell.read()];
+        let result = change(&mut leases, self.clock.now());
+        let now = self.clock.now();
+        let (forwarding, leader) = (leases.refresh(now), leases.leader_lease());
+        self.write_cell(forwarding);
+        match leader.map(|it| (it.epoch.0, it.until.as_nanos())) {
+            _ if leader == before[0] => {}
+            Some((epoch, until_ns)) => {
+                trace!(target: "lease", epoch, now_ns = now.as_nanos(), until_ns, "held");
+            }
+            None => trace!(target: "lease", now_ns = self.clock.now().as_nanos(), "ended"),
+        }
+        let valid = |lease: Option<Lease>| lease.filter(|it| now < it.until).map(|it| it.epoch);
+        if before.map(valid) != [leader, forwarding].map(valid) {
+            self.news.notify_one();
+        }
+        result
+    }
+
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Leases) -> T) -> T {
+        read(&self.leases.lock())
+    }
+
+    /// See [`Leases::set_voters`].
     pub(crate) fn set_voters(&self, at: u64, voters: Voters) {
-        let mut rules = self.rules();
-        let known = self.voters_at.load(Ordering::Relaxed);
-        if at >= known && !voters.is_empty() {
-            self.voters_at.store(at, Ordering::Relaxed);
-            self.node_leases.set_voters(at, &voters);
-            rules.set_voters(voters);
-        }
+        self.leases.lock().set_voters(at, voters, self.clock.now());
     }
 
-    /// Records that the log was truncated at index `from`. If that removed the latest membership
-    /// entry, the next call of `set_voters` is accepted whatever its index.
+    /// See [`Leases::log_truncated`].
     pub(crate) fn log_truncated(&self, from: u64) {
-        let _rules = self.rules();
-        self.node_leases.log_truncated(from);
-        if self.voters_at.load(Ordering::Relaxed) >= from {
-            self.voters_at.store(0, Ordering::Relaxed);
-        }
+        self.leases.lock().log_truncated(from);
     }
 
     /// Records the arrival of an append of this age. Must be called before Raft sees the append.
@@ -140,19 +156,7 @@ impl LeaseKeeper {
 
     /// Records that a follower acknowledged a round, which may extend the lease.
     pub(crate) fn round_acknowledged(&self, round: Round, from: NodeId, report: LoneReport) {
-        self.update(|rules, now| rules.response_received(round, from, report, now));
-    }
-
-    /// Runs `change` on the rules with the current time, and gives the resulting lease to the data
-    /// plane.
-    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut LeaseRules, Instant) -> T) -> T {
-        let mut rules = self.rules();
-        let result = change(&mut rules, self.clock.now());
-        if rules.take_revocation() {
-            self.revoke();
-        }
-        self.publish(&mut rules);
-        result
+        self.update(|it, now| it.leader.response_received(round, from, report, now));
     }
 
     /// Returns the report for an acknowledgement, whose append must already be recorded.
@@ -160,91 +164,41 @@ impl LeaseKeeper {
         self.rules().lone_report(self.clock.now())
     }
 
-    /// Returns the member that serves alone. See [`LeaseRules::lone_member`].
-    pub(crate) fn lone_member(&self, within: Duration) -> Option<NodeId> {
-        self.rules().lone_member(within, self.clock.now())
-    }
-
-    /// Returns the highest epoch that an ATM may have used without the group.
-    pub(crate) fn used_epoch(&self) -> Epoch {
-        self.rules().used_epoch()
-    }
-
-    /// Returns true if a Raft quorum has acknowledged a round that was sent less than `within` ago.
-    pub(crate) fn has_quorum(&self, within: Duration) -> bool {
-        let now = self.clock.now();
-        let contact = self.rules().quorum_contact(now);
-        contact.is_some_and(|sent| now < sent + within)
-    }
-
     /// Records that a follower acknowledged an append with no disk sync pending.
     pub(crate) fn round_synced(&self, from: NodeId, sent: Instant) {
-        let mut synced = self.synced.lock();
-        let last = synced.entry(from).or_insert(sent);
-        *last = sent.max(*last);
+        self.leases.lock().round_synced(from, sent);
     }
 
     /// Returns true if the follower has acknowledged an append sent less than `within` ago, with
     /// its log synced to disk.
     pub(crate) fn has_synced_ack(&self, from: NodeId, within: Duration) -> bool {
-        let synced = self.synced.lock();
-        synced
-            .get(&from)
-            .is_some_and(|sent| self.clock.now().saturating_since(*sent) < within)
+        self.read(|it| it.has_synced(from, self.clock.now().saturating_sub(within)))
     }
 
-    /// Records that this process leads `term` and wants to become active.
-    pub(crate) fn elected(&self, term: Term) {
-        self.rules().elected(term, self.clock.now());
+    /// Returns the epoch of this process's unrevoked node lease in `state`.
+    pub(crate) fn own_lease(&self, state: &State) -> Option<Epoch> {
+        self.read(|it| it.own_lease(state))
     }
 
-    /// Returns the time by which all earlier leases have expired. See [`LeaseRules::wait_until`].
-    pub(crate) fn wait_until(&self, term: Term, longest: Duration) -> Option<Instant> {
-        self.rules().wait_until(term, longest)
+    /// Follows the state in use. Must be called before the engine is sent the table of that state.
+    pub(crate) fn state_changed(&self, state: &State) {
+        self.update(|it, _| it.state_changed(state));
     }
 
-    /// Starts ownership of `epoch`. From now on, acknowledged rounds extend its lease.
-    pub(crate) fn ownership_begun(&self, term: Term, epoch: Epoch, length: Duration) {
-        let mut rules = self.rules();
-        rules.ownership_begun(term, epoch, length);
-        self.publish(&mut rules);
+    /// Records that the engine has been sent everything of `state`.
+    pub(crate) fn table_sent(&self, state: &State) {
+        self.sent_table
+            .send_replace(self.read(|it| it.sent_table(state)));
     }
 
-    /// Revokes the lease at once, and stops extending it. That fences the data plane, unless it has
-    /// a node lease.
-    pub(crate) fn ownership_ended(&self) {
-        let mut rules = self.rules();
-        rules.ownership_ended(self.clock.now());
-        self.revoke();
-    }
-
-    fn revoke(&self) {
-        self.cell.revoke();
-        self.node_leases.active_lease_changed();
-        trace!(target: "lease", now_ns = self.clock.now().as_nanos(), "ended");
-    }
-
-    /// Records the loss of leadership. The remaining lease stays valid, because the next leader
-    /// waits for it to expire.
-    pub(crate) fn deposed(&self) {
-        self.rules().deposed();
-    }
-
-    /// Extends the lease of a single-member group, which gets no acknowledgements. Has no effect in
-    /// a larger group.
-    pub(crate) fn refresh(&self) {
-        let mut rules = self.rules();
-        self.publish(&mut rules);
-    }
-
-    /// Subscribes to the beginnings and revocations of the lease.
-    pub(crate) fn changes(&self) -> watch::Receiver<()> {
-        self.cell.changes()
+    /// Sends the renewal at once, although it has not changed.
+    pub(crate) fn renew_now(&self) {
+        self.renewal.send_if_modified(|renewal| renewal.is_some());
     }
 
     /// Returns this ATM's latest lease as the active one, which may have expired.
     pub(crate) fn current(&self) -> Option<Lease> {
-        self.cell.read()
+        self.read(Leases::leader_lease)
     }
 
     /// Returns the remaining lease time, or zero if there is no lease.
@@ -254,24 +208,23 @@ impl LeaseKeeper {
         })
     }
 
-    fn publish(&self, rules: &mut LeaseRules) {
-        let Some(lease) = rules.lease(self.clock.now()) else {
-            return;
-        };
-        // `extend` fails if the cell holds another epoch or a deadline that is at least as late.
-        // `grant` also rejects the second case, so the deadline never moves backwards.
-        let later =
-            self.cell.extend(lease.epoch, lease.until) || self.cell.grant(lease.epoch, lease.until);
-        if later {
-            let (now_ns, until_ns) = (self.clock.now().as_nanos(), lease.until.as_nanos());
-            trace!(target: "lease", epoch = lease.epoch.0, now_ns, until_ns, "held");
-            if !self.node_leases.active_lease_changed() {
-                rules.epoch_spent(lease.epoch);
+    fn write_cell(&self, lease: Option<Lease>) {
+        let cell = &self.cell;
+        match (cell.read(), lease) {
+            (known, lease) if known == lease => {}
+            (_, None) => cell.revoke(),
+            (Some(known), Some(lease)) if known.epoch == lease.epoch => {
+                if !cell.extend(lease.epoch, lease.until) {
+                    cell.shorten(lease.until);
+                }
+            }
+            (_, Some(lease)) => {
+                cell.grant(lease.epoch, lease.until);
             }
         }
     }
 
-    fn rules(&self) -> MutexGuard<'_, LeaseRules> {
-        self.rules.lock()
+    fn rules(&self) -> MappedMutexGuard<'_, LeaseRules> {
+        MutexGuard::map(self.leases.lock(), |it| &mut it.leader)
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use dataplane::Clock;
 use model::command::{Command, Control, Response};
+use model::ha::serving::Serving;
 use model::health::EventKind;
 use model::ids::{Epoch, NodeId};
 use model::state::State;
@@ -18,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::node_lease::NodeLeaseKeeper;
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::raft::{LogStore, QUEUE_MAX, Raft, StateMachine, WhyElected};
@@ -43,7 +43,6 @@ pub(crate) struct Node {
     pub(crate) store: LogStore,
     pub(crate) state_machine: StateMachine,
     pub(crate) lease: LeaseKeeper,
-    pub(crate) node_leases: NodeLeaseKeeper,
     /// The packet engine, for the other ATMs' questions about fragments. Unset until it replicates.
     pub(crate) engine: OnceLock<dataplane::Handle>,
     /// The state's last epoch up to which the kernel has lost the floating addresses, routes and
@@ -56,8 +55,8 @@ pub(crate) struct Node {
     pub(crate) floating_absent: watch::Sender<Vec<IpAddr>>,
     /// With node leases, the addresses that this ATM served at the last pass over the kernel.
     pub(crate) floating_served: watch::Sender<BTreeSet<IpAddr>>,
-    /// The addresses with `active=all` for which this ATM should attract traffic.
-    pub(crate) shared_announced: watch::Sender<BTreeSet<IpAddr>>,
+    /// The addresses that this ATM should serve, as the controller has last decided.
+    pub(crate) serving: watch::Sender<Arc<Serving>>,
     /// Set at shutdown to withdraw the BGP routes. Its receiver is dropped once they have drained.
     pub(crate) bgp_stopping: watch::Sender<bool>,
     /// The latest epoch in which this ATM has sent its BGP routes, and when it first did.
@@ -142,7 +141,7 @@ impl Node {
     /// does not answer for any address, even if it is active.
     pub(crate) fn withholds_addresses(&self) -> bool {
         let tracked = self.local.readiness.watch_tracked();
-        let checks = &tracked.borrow().checks;
+        let checks = tracked.borrow();
         let mut of_pool = checks.iter().filter(|it| it.is_of_pool());
         of_pool.any(|it| it.drops_addresses && it.is_down())
     }
@@ -150,7 +149,7 @@ impl Node {
     /// Returns the addresses for which this ATM does not answer, because a check of their virtual
     /// host with `on-fail=drop` is down.
     pub(crate) fn withheld_addresses(&self, state: &State) -> BTreeSet<IpAddr> {
-        let checks = self.local.readiness.tracked().checks.into_iter();
+        let checks = self.local.readiness.tracked().into_iter();
         let down = checks.filter(|it| !it.is_of_pool() && it.drops_addresses && it.is_down());
         let down: BTreeSet<String> = down.map(|it| it.name).collect();
         if down.is_empty() {
@@ -161,13 +160,14 @@ impl Node {
         failed.flat_map(|group| group.addresses).collect()
     }
 
-    /// Returns the ATMs' names in the order of `AddAtm`, and the delay, if `Preempt` is set.
-    pub(crate) fn preemption(&self) -> Option<(Vec<String>, Duration)> {
-        self.read(|state| {
-            let pool = &state.current()?.config.atm_pool;
-            let (delay, atms) = (pool.preempt?, pool.atms.iter());
-            Some((atms.map(|atm| atm.host.to_string()).collect(), delay))
-        })
+    /// Returns the addresses that this ATM should serve now.
+    pub(crate) fn serving(&self) -> Arc<Serving> {
+        let serving = Arc::clone(&self.serving.borrow());
+        // After a pause of the process, the caller may run before the controller does.
+        match serving.lease.is_some() && !self.is_forwarding() {
+            true => Arc::new(serving.expired()),
+            false => serving,
+        }
     }
 
     /// Returns the state of this ATM's tie-breaker, or `None` if the cluster has none.

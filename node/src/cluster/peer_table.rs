@@ -74,6 +74,11 @@ impl PeerTable {
         reached.map(|it| it.reply.node).collect()
     }
 
+    /// Subscribes to the results of the queries.
+    pub(crate) fn changes(&self) -> watch::Receiver<BTreeMap<String, Entry>> {
+        self.entries.subscribe()
+    }
+
     /// Has all peers queried now, and returns without waiting for them.
     pub(crate) fn refresh(&self) {
         self.is_due.notify_one();
@@ -142,6 +147,15 @@ pub(crate) fn faults_to(mut faults: BTreeMap<Need, String>) -> Vec<v1::Fault> {
         Some(v1::Fault { need, why })
     };
     NEEDS.into_iter().filter_map(convert).collect()
+}
+
+/// Converts the faults of a Hello response. A need of a later release counts as a failed check.
+pub(crate) fn faults_from(faults: &[v1::Fault]) -> BTreeMap<Need, String> {
+    let convert = |fault: &v1::Fault| {
+        let known = NEEDS.iter().find(|(_, code)| *code == fault.need());
+        (known.map_or(Need::Tracked, |it| it.0), fault.why.clone())
+    };
+    faults.iter().map(convert).collect()
 }
 
 #[cfg(test)]

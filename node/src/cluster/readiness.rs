@@ -20,14 +20,6 @@ const REFUSED_FOR: Duration = Duration::from_mins(10);
 /// addresses.
 const REFUSED_MAX: usize = 16;
 
-/// The state of this ATM's tracked checks.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct TrackedResults {
-    /// The configuration version that the checks come from, or 0 if it is not known yet.
-    pub(crate) version: u64,
-    pub(crate) checks: Vec<TrackedCheck>,
-}
-
 /// A notice that needs an operator. The cluster is not OK while there is one (ADR-0027).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Warning {
@@ -44,7 +36,7 @@ pub(crate) struct Readiness(Mutex<ReadinessState>);
 #[derive(Debug, Default)]
 struct ReadinessState {
     faults: BTreeMap<Need, String>,
-    tracked: watch::Sender<TrackedResults>,
+    tracked: watch::Sender<Vec<TrackedCheck>>,
     changes: watch::Sender<()>,
     /// Notices for operators, keyed by topic.
     notices: BTreeMap<String, BTreeSet<String>>,
@@ -82,15 +74,10 @@ impl Readiness {
         self.lock().changes.send_replace(());
     }
 
-    /// Returns why one requirement is not met.
-    pub(crate) fn fault_of(&self, need: Need) -> Option<String> {
-        self.lock().faults.get(&need).cloned()
-    }
-
     /// Publishes the state of the tracked checks. The faults change first, so whoever has seen the
     /// new state also sees them.
-    pub(crate) fn set_tracked(&self, results: TrackedResults) {
-        let of_pool = || results.checks.iter().filter(|check| check.is_of_pool());
+    pub(crate) fn set_tracked(&self, results: Vec<TrackedCheck>) {
+        let of_pool = || results.iter().filter(|check| check.is_of_pool());
         let down = of_pool().find(|check| check.is_down());
         let down = down.map(|it| format!("the tracked check `{}` fails: {}", it.name, it.failure));
         let new = of_pool().find(|check| check.up.is_none());
@@ -108,12 +95,12 @@ impl Readiness {
         }
     }
 
-    pub(crate) fn tracked(&self) -> TrackedResults {
+    pub(crate) fn tracked(&self) -> Vec<TrackedCheck> {
         self.watch_tracked().borrow().clone()
     }
 
     /// Subscribes to the state of the tracked checks.
-    pub(crate) fn watch_tracked(&self) -> watch::Receiver<TrackedResults> {
+    pub(crate) fn watch_tracked(&self) -> watch::Receiver<Vec<TrackedCheck>> {
         self.lock().tracked.subscribe()
     }
 
@@ -253,7 +240,7 @@ mod tests {
                 up,
                 ..TrackedCheck::default()
             }];
-            readiness.set_tracked(TrackedResults { version: 1, checks });
+            readiness.set_tracked(checks);
             assert_eq!(readiness.fault().is_some(), is_fault, "{up:?}");
             assert_eq!(readiness.failure().is_some(), is_failure, "{up:?}");
             assert_eq!(readiness.vote_fault(), None);

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::firewall::Firewall;
-use crate::cluster::node_lease::NodeLeaseKeeper;
+use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::raft::Applied;
 use crate::host::{Host, HostFloating, Routes, View};
 
@@ -42,7 +42,7 @@ pub(crate) struct Dataplane {
     firewall: Firewall,
     routes: parking_lot::Mutex<Option<Box<dyn Routes>>>,
     /// Set before Raft starts.
-    node_leases: OnceLock<NodeLeaseKeeper>,
+    node_leases: OnceLock<LeaseKeeper>,
 }
 
 struct TableInputs {
@@ -131,7 +131,7 @@ impl Dataplane {
     }
 
     /// Keeps `node_leases` informed of the tables from now on. `state` is that of the last one.
-    pub(crate) fn attach_leases(&self, node_leases: &NodeLeaseKeeper, state: &State) {
+    pub(crate) fn attach_leases(&self, node_leases: &LeaseKeeper, state: &State) {
         node_leases.state_changed(state);
         node_leases.table_sent(state);
         // This is called only once per process.

@@ -2,7 +2,7 @@
 //! (ADR-0030).
 //!
 //! Invariant: this module only reports to [`Readiness`](crate::cluster::readiness::Readiness). The
-//! self-check decides on a switchover, and placement on a move.
+//! controller decides on a switchover or a move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -25,7 +25,6 @@ use tracing::{debug, info, warn};
 use super::COMMIT_TIMEOUT;
 use super::check::agent_target;
 use crate::cluster::Node;
-use crate::cluster::readiness::TrackedResults;
 use crate::host::{ProcessState, Programs, Run};
 
 /// The interval at which a new process looks whether its state has caught up.
@@ -189,10 +188,7 @@ impl Tracker {
             drops_addresses: check.track.drops_address,
             virtual_hosts: check.virtual_hosts.clone(),
         });
-        self.node.local.readiness.set_tracked(TrackedResults {
-            version: self.version,
-            checks: checks.collect(),
-        });
+        self.node.local.readiness.set_tracked(checks.collect());
     }
 }
 
@@ -272,7 +268,7 @@ async fn run_check(track: &Track, programs: &Programs) -> Result<(), String> {
 async fn record_changes(node: &Node) {
     let mut tracked = node.local.readiness.watch_tracked();
     loop {
-        let own = tracked.borrow_and_update().checks.clone();
+        let own = tracked.borrow_and_update().clone();
         if !own.is_empty() && node.is_active() {
             // This ATM's own failure comes first, because a switchover follows it.
             record_events(node, &node.local.name, &own).await;

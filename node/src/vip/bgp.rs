@@ -13,8 +13,8 @@ use dataplane::LeaseCell;
 use futures_util::FutureExt;
 use model::Instant;
 use model::bgp::{Addresses, Notification, Session, SessionError, SessionState};
+use model::ha::serving::Serving;
 use model::health::EventKind;
-use model::holdings::AddressRole;
 use proto::peer::v1;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::watch;
@@ -118,7 +118,7 @@ struct Wakers {
     lease_extensions: watch::Receiver<()>,
     /// Changes after each pass over the floating addresses, which also follows `on-fail=drop`.
     floating: watch::Receiver<Vec<IpAddr>>,
-    shared: watch::Receiver<BTreeSet<IpAddr>>,
+    serving: watch::Receiver<Arc<Serving>>,
     firewall: Coverage,
 }
 
@@ -143,7 +143,7 @@ impl Speaker {
                 lease_changes: cell.changes(),
                 lease_extensions: cell.extensions(),
                 floating: node.floating_absent.subscribe(),
-                shared: node.shared_announced.subscribe(),
+                serving: node.serving.subscribe(),
                 firewall,
             },
             node,
@@ -250,7 +250,7 @@ impl Speaker {
                 Ok(()) = wakers.lease_changes.changed() => true,
                 Ok(()) = wakers.lease_extensions.changed(), if lease_left.is_zero() => true,
                 Ok(()) = wakers.floating.changed() => false,
-                Ok(()) = wakers.shared.changed() => false,
+                Ok(()) = wakers.serving.changed() => false,
                 () = wakers.firewall.changed() => false,
                 Ok(()) = wakers.stopping.changed() => false,
                 () = sleep(wait) => true,
@@ -291,22 +291,8 @@ impl Speaker {
             let floating = self.addresses.floating.iter();
             wanted.extend(floating.filter(|address| !absent.contains(address)));
         }
-        let shared = node.shared_announced.borrow().clone();
-        node.read(|state| {
-            let withheld = node.withheld_addresses(state);
-            wanted.retain(|address| match node.address_role(state, *address) {
-                _ if withheld.contains(address) => false,
-                AddressRole::None => false,
-                AddressRole::Holder { .. } => true,
-                AddressRole::Shared { is_holder, .. } => {
-                    // During a move, no other ATM forwards.
-                    let is_moving = state
-                        .holding(*address)
-                        .is_some_and(|it| it.moving.is_some());
-                    shared.contains(address) || (is_holder && is_moving)
-                }
-            });
-        });
+        let serving = node.serving();
+        wanted.retain(|it| serving.status(*it).is_announced());
         (wanted, "no healthy server, or no longer served")
     }
 

@@ -12,7 +12,6 @@
 mod claim;
 mod switchover;
 
-use std::cmp::Reverse;
 use std::time::Duration;
 
 use crate::Instant;
@@ -21,7 +20,7 @@ use crate::ids::{Epoch, NodeId};
 use crate::lease::Term;
 use crate::planted::{self, Bug};
 use claim::{Claim, ClaimStep, CommittedEpoch};
-pub use switchover::{CATCH_UP_TIMEOUT, SuccessorCandidate, SwitchedOver, SwitchoverError};
+pub use switchover::{CATCH_UP_TIMEOUT, SwitchedOver, SwitchoverError};
 use switchover::{StepProgress, SwitchoverState, SwitchoverStep};
 
 /// The interval at which an active ATM with a stalled disk looks for a successor.
@@ -99,7 +98,7 @@ pub enum Action {
     /// End the lease immediately, wait until the dataplane has stopped sending, and report
     /// [`ActionResult::Stopped`].
     StopForwarding(StopReason),
-    /// Call [`switchover`](Failover::switchover) without a target, because the disk has stalled.
+    /// Call [`switchover`](Failover::switchover) with any target, because the disk has stalled.
     /// This action repeats until a successor is found or the disk recovers. The ATM keeps
     /// forwarding meanwhile.
     FindSuccessor,
@@ -288,19 +287,15 @@ impl Failover {
         }
     }
 
-    /// Starts a switchover to the ATM named `to`. Without a name, picks the reachable, eligible
-    /// member with the longest log; the lowest ID breaks ties. [`Action::Respond`] later delivers
-    /// the result.
-    ///
-    /// An error leaves an active ATM active.
+    /// Starts a switchover to the member `to`, which is called `name`. [`Action::Respond`] later
+    /// delivers the result. Fails unless this ATM is [active](Self::active).
     pub fn switchover(
         &mut self,
-        to: Option<String>,
-        group: &[SuccessorCandidate],
+        to: NodeId,
+        name: String,
         now: Instant,
     ) -> Result<(), SwitchoverError> {
         let owned = self.owned_epoch().ok_or(SwitchoverError::NotActive)?;
-        let successor = self.successor(to, group)?;
         self.stage = Stage::SwitchingOver(SwitchoverState {
             owned,
             reason: if self.is_disk_stalled {
@@ -308,41 +303,14 @@ impl Failover {
             } else {
                 StopReason::Requested
             },
-            to: successor.id,
-            name: successor.name.clone(),
+            to,
+            name,
             requested_at: now,
             stopped_at: now,
             step: SwitchoverStep::TestCommit,
             progress: StepProgress::NotStarted,
         });
         Ok(())
-    }
-
-    fn successor<'a>(
-        &self,
-        to: Option<String>,
-        group: &'a [SuccessorCandidate],
-    ) -> Result<&'a SuccessorCandidate, SwitchoverError> {
-        let mut others = group.iter().filter(|member| member.id != self.me);
-        if let Some(to) = to {
-            if to == self.name {
-                return Err(SwitchoverError::AlreadyActive(to));
-            }
-            let all: Vec<&str> = group.iter().map(|member| member.name.as_str()).collect();
-            return match others.find(|member| member.name == to) {
-                Some(SuccessorCandidate {
-                    ineligible: Some(why),
-                    ..
-                }) => Err(SwitchoverError::Ineligible(to, why.clone())),
-                Some(member) if member.reachable => Ok(member),
-                Some(_) => Err(SwitchoverError::Unreachable(to)),
-                None => Err(SwitchoverError::Unknown(to, all.join(", "))),
-            };
-        }
-        others
-            .filter(|member| member.reachable && member.ineligible.is_none())
-            .max_by_key(|member| (member.matched, Reverse(member.id)))
-            .ok_or(SwitchoverError::NoSuccessor)
     }
 
     fn owned_epoch(&self) -> Option<OwnedEpoch> {

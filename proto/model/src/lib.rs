@@ -34,7 +34,6 @@ pub mod node_leases;
 mod numbering;
 mod offers;
 pub mod parts;
-pub mod placement;
 pub mod planted;
 pub mod preemption;
 pub mod revoked;

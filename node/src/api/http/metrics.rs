@@ -94,7 +94,7 @@ impl Scrape {
     fn process(&mut self, api: &Api) {
         self.add("atm_self_check_ok", &[], api.node.fault().is_none());
         self.add_time("atm_lease_remaining_seconds", &[], api.node.lease.left());
-        let lapses = api.node.node_leases.lapses();
+        let lapses = api.node.lease.read(|leases| leases.lapses());
         if lapses > 0 || api.node.read(|state| state.needs_node_leases()) {
             self.add("atm_node_lease_lapses_total", &[], lapses);
         }

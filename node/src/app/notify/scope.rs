@@ -149,7 +149,7 @@ impl Scope {
                 (Some(epochs), Some(_)) => epochs.last().copied(),
             };
             let served = node.floating_served.borrow();
-            let checks = node.local.readiness.tracked().checks.into_iter();
+            let checks = node.local.readiness.tracked().into_iter();
             let mut own = checks.filter(|check| group.tracks.contains(&check.name));
             let down = own.find(|check| check.is_down());
             Standing {

@@ -1,12 +1,10 @@
-//! This ATM's own lease, and the active ATM's care for all of them (ADR-0036).
+//! Renews and returns this ATM's node lease, and replies to the others' renewals (ADR-0036).
 //! [`model::node_leases`] makes the decisions.
 //!
 //! Invariant: a plain cluster sends no message and proposes no command from here.
 
-mod keeper;
 mod proposals;
 mod renewals;
-mod supervision;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,12 +18,11 @@ use model::state::State;
 use tracing::warn;
 
 use super::Node;
-pub(crate) use keeper::NodeLeaseKeeper;
 
 /// The time that a stopping ATM waits for its lease to be closed. That takes one commit.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Renews this ATM's lease, and supervises all leases while it is active, until shutdown.
+/// Renews this ATM's lease until shutdown.
 /// The first renewal waits for `ready`, so that no address moves here before it can be served.
 pub(crate) async fn run(node: Arc<Node>, engine: Handle, ready: impl Future<Output = ()>) {
     if node.is_portless {
@@ -39,7 +36,6 @@ pub(crate) async fn run(node: Arc<Node>, engine: Handle, ready: impl Future<Outp
         () = node.stop.cancelled() => {}
         () = report => {}
         () = renewals::send(&node) => {}
-        () = supervision::run(&node) => {}
     }
 }
 
@@ -47,13 +43,13 @@ impl Node {
     /// Returns the lease by which the engine forwards, unless it has expired. That is the active
     /// ATM's lease in a plain cluster, and otherwise this ATM's node lease.
     pub(crate) fn forwarding_lease(&self) -> Option<Lease> {
-        let lease = self.node_leases.cell().read();
+        let lease = self.lease.cell.read();
         lease.filter(|lease| self.clock.now() < lease.until)
     }
 
     /// Returns the remaining time of the forwarding lease, or zero if there is none.
     pub(crate) fn forwarding_left(&self) -> Duration {
-        let until = self.node_leases.cell().read().map(|lease| lease.until);
+        let until = self.lease.cell.read().map(|lease| lease.until);
         until.unwrap_or_default().saturating_since(self.clock.now())
     }
 
@@ -63,7 +59,7 @@ impl Node {
 
     /// Returns the epoch of this process's unrevoked node lease in `state`.
     pub(crate) fn own_lease(&self, state: &State) -> Option<Epoch> {
-        self.node_leases.own_lease(state)
+        self.lease.own_lease(state)
     }
 
     /// Returns this ATM's role for an address, which is none without a valid forwarding lease.
@@ -83,10 +79,10 @@ impl Node {
     /// Stops forwarding for good, and waits until the lease is closed, so that no successor has to
     /// wait for it to expire. Does nothing in a plain cluster.
     pub(crate) async fn release_lease(&self) {
-        if !self.read(State::has_node_leases) {
+        if !self.lease.update(|leases, _| leases.leave()) {
             return;
         }
-        self.node_leases.leave();
+        self.lease.sent_table.send_modify(|_| {});
         let mut states = self.state_machine.watch();
         let closed = async {
             while self.read(|state| state.lease_of(self.id).is_some())

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use dataplane::Handle;
 use futures_util::future::join_all;
+use model::ha::leases::Leases;
 use model::ids::{Epoch, NodeId};
 use model::node_leases::SLOTS;
 use model::node_leases::rules::{Progress, Renewal, Reply};
@@ -53,23 +54,29 @@ impl Node {
     }
 
     fn reply(&self, renewal: Renewal) -> Reply {
-        self.state_machine
+        let (reply, is_new) = self
+            .state_machine
             .read_with_voters(|state, applied, voters| {
-                self.node_leases.reply(renewal, (state, applied), voters)
-            })
+                self.lease
+                    .update(|it, now| it.reply(renewal, (state, applied), voters, now))
+            });
+        if is_new {
+            self.lease.news.notify_one();
+        }
+        reply
     }
 }
 
 /// Keeps the report in step with the engine and the floating addresses. Returns when the engine has
 /// stopped.
 pub(super) async fn follow_engine(node: &Node, engine: &Handle) {
-    let leases = &node.node_leases;
-    let (mut tables, mut cell) = (leases.sent_tables(), leases.cell().changes());
+    let leases = &node.lease;
+    let (mut tables, mut cell) = (leases.sent_table.subscribe(), leases.cell.changes());
     let mut floating = node.floating_reached.subscribe();
     loop {
         let was_alone = node.is_alone();
         let sent = *tables.borrow_and_update();
-        let released = leases.released();
+        let released = leases.read(Leases::released);
         if sent.is_some() && !was_alone && engine.barrier().await.is_err() {
             return;
         }
@@ -78,13 +85,13 @@ pub(super) async fn follow_engine(node: &Node, engine: &Handle) {
             let group = node.read_group(Progress::from_state);
             !was_alone && !node.is_alone() && group.covers(table.progress)
         });
-        match sent.filter(|_| is_of_group) {
-            Some(mut table) => {
-                let last_epoch = &mut table.progress.last_epoch;
-                *last_epoch = (*last_epoch).min(*floating.borrow_and_update());
-                leases.report(table, released);
-            }
-            None => leases.stop_reporting(),
+        let renewal = sent.filter(|_| is_of_group).map(|mut table| {
+            let last_epoch = &mut table.progress.last_epoch;
+            *last_epoch = (*last_epoch).min(*floating.borrow_and_update());
+            leases.update(|it, _| it.table_installed(table, released))
+        });
+        if *leases.renewal.borrow() != renewal {
+            leases.renewal.send_replace(renewal);
         }
         tokio::select! {
             _ = tables.changed() => {}
@@ -125,7 +132,7 @@ pub(super) async fn send(node: &Node) {
 
 /// Sends one member a renewal twice in each heartbeat, and whenever the report changes.
 async fn send_to(node: &Node, member: NodeId, name: &str) {
-    let mut renewals = node.node_leases.renewals();
+    let mut renewals = node.lease.renewal.subscribe();
     loop {
         let next = Instant::now() + node.timing.heartbeat / 2;
         let renewal = renewals.borrow_and_update().clone();
@@ -139,7 +146,12 @@ async fn send_to(node: &Node, member: NodeId, name: &str) {
                 ask(node, (member, name), renewal).await
             };
             if let Some(reply) = reply {
-                node.node_leases.reply_received(round, member, reply);
+                let has_ages = !reply.ages.is_empty();
+                node.lease
+                    .update(|it, now| it.reply_received(round, member, reply, now));
+                if has_ages {
+                    node.lease.news.notify_one();
+                }
             }
         }
         tokio::select! {

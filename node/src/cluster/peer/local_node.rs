@@ -1,6 +1,5 @@
 //! The identity that this ATM presents to its peers, and the handler for Hello requests.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,14 +21,13 @@ use crate::cluster::TieBreakerStatus;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::bootstrap::SILENCE;
 use crate::cluster::peer::identity::Member;
-use crate::cluster::peer::peers::{HELLO_TIMEOUT, Peers};
+use crate::cluster::peer::peers::HELLO_TIMEOUT;
 use crate::cluster::peer_table::{self, PeerTable};
 use crate::cluster::planned_stop::PlannedStops;
 use crate::cluster::raft::{Atm, Raft, StateMachine};
-use crate::cluster::readiness::{Need, Readiness};
+use crate::cluster::readiness::Readiness;
 use crate::cluster::rpc::access::{PeerHint, Unauthorized};
 use crate::cluster::survey::Survey;
-use crate::cluster_file::peer_addrs;
 
 const SOFTWARE: &str = env!("CARGO_PKG_VERSION");
 
@@ -363,71 +361,6 @@ impl LocalNode {
         let waiting = self.waiting.lock();
         waiting.get(name).is_some_and(|(.., damaged)| *damaged)
     }
-
-    /// Returns the reachable voters that can serve clients. With `Preempt` they are in the order of
-    /// `AddAtm`, and otherwise the one that has applied the most entries is first. Skips the nodes
-    /// in `suspected`, which may not have noticed their own fault yet.
-    pub(crate) async fn fit_successors(
-        &self,
-        peers: &Peers,
-        suspected: &BTreeSet<NodeId>,
-    ) -> Vec<String> {
-        let Some(part) = self.participation.get() else {
-            return Vec::new();
-        };
-        // An ATM that is being removed may not know it yet.
-        let stays = |name: &str| {
-            let wanted = part.state_machine.read_group(|state| peer_addrs(state, 0));
-            wanted.is_empty() || wanted.iter().any(|peer_addr| peer_addr.name == name)
-        };
-        let voters: BTreeSet<u64> = {
-            let metrics = part.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.membership_config.voter_ids().collect()
-        };
-        let responses = peers.hello(self, HelloPurpose::Query).await.into_iter();
-        let responses = responses.filter_map(|(other, reply)| Some((other, reply.ok()?)));
-        let fit = responses.filter(|(other, reply)| {
-            voters.contains(&reply.node)
-                && stays(&other.name)
-                && self.is_fit(reply)
-                && !suspected.contains(&NodeId(reply.node))
-        });
-        let mut fit: Vec<_> = fit.collect();
-        let preempts = part.state_machine.read_group(|state| {
-            let current = state.current();
-            current.is_some_and(|current| current.config.atm_pool.preempt.is_some())
-        });
-        // The peers are in the order of `AddAtm`.
-        if !preempts {
-            fit.sort_by_key(|(_, reply)| Reverse(reply.applied_index));
-        }
-        fit.into_iter().map(|(other, _)| other.name).collect()
-    }
-
-    /// Returns true if the ATM that sent `reply` would serve clients better than a failed one.
-    fn is_fit(&self, reply: &v1::HelloResponse) -> bool {
-        let own = self.readiness.tracked();
-        // An ATM that lacks the latest version has not run its checks, and one whose last result
-        // is a failure may be about to fail like this one.
-        let is_current = own.checks.is_empty() || reply.tracked_version >= own.version;
-        let mut checks = reply.tracked.iter().filter(|check| check.is_of_pool());
-        let passes = checks.all(v1::TrackedCheck::passes);
-        // Servers that answer nobody must not keep a floating address on a host that has failed.
-        let is_shared = matches!(self.readiness.failure(), Some((Need::Tracked, _)))
-            && self.readiness.fault_of(Need::Servers).as_ref() == Some(&reply.fault);
-        // Likewise, a routing daemon that is down everywhere must not keep ARP addresses here.
-        let needs_no_session = self.bgp().is_none_or(|own| {
-            let failure = self.readiness.failure();
-            !own.is_usable() && failure.is_some_and(|(need, _)| need != Need::Bgp)
-        });
-        let theirs = reply.bgp.as_ref();
-        let lacks_only_session = theirs.is_some_and(|it| it.error == reply.fault);
-        is_current
-            && passes
-            && (needs_no_session || theirs.is_some_and(v1::BgpSession::is_usable))
-            && (reply.fault.is_empty() || is_shared || (needs_no_session && lacks_only_session))
-    }
 }
 
 impl Participation {
@@ -565,7 +498,7 @@ impl HelloHandler for LocalNode {
             // This is read before the fault, which then is at least as new.
             let mut tracked = self.readiness.tracked();
             if notices.is_none() {
-                tracked.checks.clear();
+                tracked.clear();
             }
             let promoted = self.promoted().clone();
             let hears_tie_breaker = self
@@ -574,9 +507,7 @@ impl HelloHandler for LocalNode {
                 .as_ref()
                 .is_some_and(|it| it.answers);
             let mut reply = v1::HelloResponse {
-                has_failed: self.readiness.failure().is_some(),
-                tracked: tracked.checks,
-                tracked_version: tracked.version,
+                tracked,
                 promoted: promoted.contains(&None),
                 promoted_hosts: promoted
                     .into_iter()

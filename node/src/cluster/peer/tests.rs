@@ -26,7 +26,6 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::node_lease::NodeLeaseKeeper;
 use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::service::{Consensus, PeerService};
 use crate::cluster::raft::{
@@ -645,15 +644,13 @@ impl Member {
         );
         let timing = Timing::from_pool(&conf::check("x", &conf).config.unwrap().atm_pool);
         let channels = Channels::new(Arc::clone(&host), Keyring::default());
-        let (run, active) = ((NodeId(id), String::new()), Arc::default());
-        let node_leases = NodeLeaseKeeper::new(
-            run,
+        let lease = LeaseKeeper::new(
+            NodeId(id),
+            String::new(),
             timing,
             Arc::default(),
-            Arc::clone(&active),
             host.clock(),
         );
-        let lease = LeaseKeeper::new(NodeId(id), active, node_leases, host.clock());
         let store = LogStore::open(&*host, &directory.path().join("log")).unwrap();
         store.set_lease(lease.clone());
         let state_machine = StateMachine::open(

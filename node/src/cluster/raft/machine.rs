@@ -212,6 +212,19 @@ impl StateMachine {
         read(&core.state, index(core.applied))
     }
 
+    /// Like [`Self::read_at`], and also passes the fork, if there is one.
+    pub(crate) fn read_with_fork<T>(
+        &self,
+        read: impl FnOnce(&State, u64, Option<&State>) -> T,
+    ) -> T {
+        let core = self.core();
+        read(
+            &core.state,
+            index(core.applied),
+            core.fork.as_ref().map(Fork::state),
+        )
+    }
+
     /// Like [`Self::read_at`], and also passes the applied voters, unless there is a fork.
     pub(crate) fn read_with_voters<T>(
         &self,

@@ -34,6 +34,9 @@ pub enum SwitchoverError {
     /// The target may not become active, for the given reason.
     #[error("{0} cannot take over: {1}")]
     Ineligible(String, String),
+    /// The target would pass the role straight back. The fields are the reason and this ATM's name.
+    #[error("{0}; nothing was changed. To move the role anyway, run `atmctl atm disable {1}`")]
+    WouldReturn(String, String),
     /// The target did not acknowledge a heartbeat.
     #[error("{0} does not answer; nothing was changed")]
     Unreachable(String),
@@ -63,19 +66,6 @@ pub struct SwitchedOver {
     pub epoch: Epoch,
     /// Time from the request to the start of the successor's epoch.
     pub elapsed: Duration,
-}
-
-/// A cluster member that is considered as the target of a switchover.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SuccessorCandidate {
-    pub id: NodeId,
-    pub name: String,
-    /// Whether the member acknowledged a heartbeat recently.
-    pub reachable: bool,
-    /// Index of the last log entry that the member is known to have.
-    pub matched: Option<u64>,
-    /// The reason why the member may not become active, or `None` if it may.
-    pub ineligible: Option<String>,
 }
 
 /// The progress of the current stage's action.

@@ -1,5 +1,48 @@
 //! An ATM's own account of whether it can serve clients.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The fitness of one ATM. A need or a check can be undecided: the ATM has just started, or has
+/// just begun to fail. Such an ATM gets no addresses, but keeps those that it has.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Fitness {
+    /// The unmet needs, each with its reason.
+    pub faults: BTreeMap<Need, String>,
+    /// The needs that are not known to be met.
+    pub unproven: BTreeSet<Need>,
+    /// The tracked checks, by name.
+    pub checks: BTreeMap<String, Check>,
+}
+
+/// The state of one `Track` line on one ATM.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Check {
+    /// True if it is up, and its latest run has passed.
+    pub passes: bool,
+    pub is_down: bool,
+    /// True if the line is in `AtmPool`, and so concerns every address.
+    pub is_of_pool: bool,
+    /// True with `on-fail=drop`.
+    pub drops_addresses: bool,
+}
+
+impl Fitness {
+    /// Returns the needs that are unmet or unproven.
+    pub(super) fn lacks(&self) -> impl Iterator<Item = Need> {
+        self.faults.keys().chain(&self.unproven).copied()
+    }
+
+    /// Returns the faults for which the ATM should give up its addresses.
+    pub(super) fn failures(&self) -> impl Iterator<Item = (&Need, &String)> {
+        self.faults.iter().filter(|(need, _)| need.is_failure())
+    }
+
+    /// Returns the state of a check. One that the ATM does not run yet is undecided.
+    pub fn check(&self, name: &str) -> Check {
+        self.checks.get(name).copied().unwrap_or_default()
+    }
+}
+
 /// A requirement that an ATM must meet to serve clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Need {
@@ -25,8 +68,7 @@ pub enum Need {
     Running,
     /// Every tracked check of `AtmPool` has a verdict.
     Checked,
-    /// The routing daemon accepts the routes. This comes last, so that an ATM reports it only if it
-    /// has no other fault.
+    /// The routing daemon accepts the routes.
     Bgp,
 }
 
@@ -34,5 +76,11 @@ impl Need {
     /// Returns false if an ATM that lacks this should not get the role, but has not failed.
     pub const fn is_failure(self) -> bool {
         !matches!(self, Self::Running | Self::Checked)
+    }
+
+    /// Returns true if an ATM that lacks only this can still serve some addresses: floating ones
+    /// without servers, and those with `announce=arp` without BGP.
+    pub(super) const fn is_partial(self) -> bool {
+        matches!(self, Self::Servers | Self::Bgp)
     }
 }

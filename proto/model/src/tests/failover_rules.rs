@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use crate::Instant;
 use crate::command::{Control, Refusal, Response};
-use crate::failover::{
-    Action, ActionResult, Failover, Observation, StopReason, SuccessorCandidate, SwitchoverError,
-};
+use crate::failover::{Action, ActionResult, Failover, Observation, StopReason, SwitchoverError};
 use crate::ids::{Epoch, NodeId};
 
 const LEASE: Duration = Duration::from_millis(270);
@@ -74,16 +72,9 @@ fn active() -> Failover {
     failover
 }
 
-fn group(reachable: [bool; 3], matched: [u64; 3]) -> Vec<SuccessorCandidate> {
-    (0..3)
-        .map(|at| SuccessorCandidate {
-            id: NodeId(1 + at as u64),
-            name: format!("atm{}", at + 1),
-            reachable: reachable[at],
-            matched: Some(matched[at]),
-            ineligible: None,
-        })
-        .collect()
+fn switch_to(failover: &mut Failover, atm: u64, at: u64) {
+    let begun = failover.switchover(NodeId(atm), format!("atm{atm}"), ms(at));
+    assert_eq!(begun, Ok(()));
 }
 
 /// Completes the first step of a switchover that was requested at 1000 ms.
@@ -202,8 +193,7 @@ fn an_engine_that_ended_gives_the_claim_up_without_a_spin() {
 #[test]
 fn a_switchover_stops_forwarding_then_ends_the_epoch_then_transfers() {
     let mut failover = active();
-    let group = group([true, true, true], [9, 8, 9]);
-    assert_eq!(failover.switchover(None, &group, ms(1000)), Ok(()));
+    switch_to(&mut failover, 3, 1000);
     let see = leading(TERM);
     let catch_up = |deadline| Action::CatchUp(NodeId(3), ms(deadline));
     pass_test_commit(&mut failover, see);
@@ -256,9 +246,7 @@ fn a_successor_that_is_lost_on_the_way_leaves_the_lead_here() {
         (until_its_ownership, ActionResult::Successor(None)),
     ] {
         let mut failover = active();
-        let group = group([true, true, true], [9, 9, 9]);
-        let to = Some("atm2".to_owned());
-        assert_eq!(failover.switchover(to, &group, ms(1000)), Ok(()));
+        switch_to(&mut failover, 2, 1000);
         let see = leading(TERM);
         pass_test_commit(&mut failover, see);
         for done in before.into_iter().chain([lost]) {
@@ -274,9 +262,7 @@ fn a_successor_that_is_lost_on_the_way_leaves_the_lead_here() {
 #[test]
 fn a_successor_that_does_not_catch_up_changes_nothing() {
     let mut failover = active();
-    let group = group([true, true, true], [9, 9, 1]);
-    let to = Some("atm3".to_owned());
-    assert_eq!(failover.switchover(to, &group, ms(1000)), Ok(()));
+    switch_to(&mut failover, 3, 1000);
     let see = leading(TERM);
     pass_test_commit(&mut failover, see);
     assert!(matches!(
@@ -298,36 +284,6 @@ fn a_successor_that_does_not_catch_up_changes_nothing() {
 }
 
 #[test]
-fn an_impossible_switchover_changes_nothing() {
-    let all = group([true, true, true], [9, 9, 9]);
-    let refused = |to: Option<&str>, group: &[SuccessorCandidate]| {
-        let mut failover = active();
-        let outcome = failover.switchover(to.map(str::to_owned), group, ms(1000));
-        assert_eq!(failover.active(), Some(Epoch(3)));
-        assert_eq!(failover.step(leading(TERM), ms(1000)), Action::Idle);
-        outcome.unwrap_err()
-    };
-    assert!(matches!(
-        refused(Some("atm9"), &all),
-        SwitchoverError::Unknown(name, known) if name == "atm9" && known == "atm1, atm2, atm3"
-    ));
-    assert!(matches!(
-        refused(Some("atm1"), &all),
-        SwitchoverError::AlreadyActive(_)
-    ));
-    let nobody = group([true, false, false], [9, 9, 9]);
-    assert_eq!(refused(None, &nobody), SwitchoverError::NoSuccessor);
-    assert!(matches!(
-        refused(Some("atm2"), &nobody),
-        SwitchoverError::Unreachable(name) if name == "atm2"
-    ));
-    assert_eq!(
-        failover().switchover(None, &all, ms(1)),
-        Err(SwitchoverError::NotActive)
-    );
-}
-
-#[test]
 fn an_atm_whose_disk_has_stalled_forwards_until_another_can_take_over() {
     let stalled = Observation {
         disk_stalled: true,
@@ -335,16 +291,12 @@ fn an_atm_whose_disk_has_stalled_forwards_until_another_can_take_over() {
     };
     let mut failover = active();
     assert_eq!(failover.step(stalled, ms(20)), Action::FindSuccessor);
-    let nobody = group([true, false, false], [9, 9, 9]);
-    let refused = failover.switchover(None, &nobody, ms(20));
-    assert_eq!(refused, Err(SwitchoverError::NoSuccessor));
     assert_eq!(failover.step(stalled, ms(21)), Action::Idle);
     assert_eq!(failover.active(), Some(Epoch(3)));
 
     // One healthy backup of two is no majority.
-    let one = group([true, false, true], [9, 9, 9]);
     assert_eq!(failover.step(stalled, ms(120)), Action::FindSuccessor);
-    assert_eq!(failover.switchover(None, &one, ms(120)), Ok(()));
+    switch_to(&mut failover, 3, 120);
     assert_eq!(failover.step(stalled, ms(120)), Action::TestCommit);
     failover.complete(ActionResult::Committed(false), ms(900));
     let failed = Action::Respond(Err(SwitchoverError::NoQuorum));
@@ -352,7 +304,7 @@ fn an_atm_whose_disk_has_stalled_forwards_until_another_can_take_over() {
     assert_eq!(failover.active(), Some(Epoch(3)));
 
     assert_eq!(failover.step(stalled, ms(1000)), Action::FindSuccessor);
-    assert_eq!(failover.switchover(None, &one, ms(1000)), Ok(()));
+    switch_to(&mut failover, 3, 1000);
     pass_test_commit(&mut failover, stalled);
     let catch_up = Action::CatchUp(NodeId(3), ms(6000));
     assert_eq!(failover.step(stalled, ms(1000)), catch_up);

@@ -3,7 +3,6 @@
 use rand::prelude::*;
 
 use crate::Instant;
-use crate::failover::SuccessorCandidate;
 
 use super::checker::Violation;
 use super::clock::{MS, TrueTime};
@@ -92,21 +91,14 @@ impl World {
 
     /// Starts a switchover to a random process.
     pub(crate) fn begin_switchover(&mut self, me: usize) {
-        let members = (0..self.processes.len()).map(|target| SuccessorCandidate {
-            id: node_id(target),
-            name: target.to_string(),
-            reachable: true,
-            matched: None,
-            ineligible: None,
-        });
-        let members: Vec<_> = members.collect();
-        let to = self.rng.random_range(0..members.len()).to_string();
+        let to = self.rng.random_range(0..self.processes.len());
         let process = &mut self.processes[me];
         let local = process.now(self.now);
-        if process
-            .failover
-            .switchover(Some(to), &members, local)
-            .is_ok()
+        if to != me
+            && process
+                .failover
+                .switchover(node_id(to), to.to_string(), local)
+                .is_ok()
         {
             self.stats.switchovers += 1;
             self.trace(|_| format!("{me} begins a switchover"));

@@ -1,0 +1,127 @@
+//! Performs the controller's actions on Raft, the fork, the disk and the engine.
+
+use std::error::Error;
+use std::time::Duration;
+
+use model::Instant;
+use model::command::{Command, Control, Response};
+use model::ha::controller::{Action, Outcome};
+use model::ids::ConfigNumber;
+use openraft::async_runtime::WatchReceiver;
+use tokio::time::timeout;
+use tracing::{info, trace, warn};
+
+use super::failover::{Driver, matched};
+use crate::cluster::peer::identity;
+use crate::cluster::raft::plausible::Known;
+use crate::host;
+
+/// The timeout for one commit. The controller decides again afterwards.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+impl Driver {
+    pub(super) async fn perform(&self, action: Action) -> Result<Outcome, Failure> {
+        let (node, name) = (&self.node, self.node.local.name.as_str());
+        match action {
+            Action::ProposeConfig => {
+                let file = self.file.clone();
+                let first = file.proposal(Some(ConfigNumber(0)), name, node.unix_ms());
+                let response = self.propose(first).await?;
+                if let Response::Applied(number) = response {
+                    info!(version = number.0, "first configuration committed");
+                } else {
+                    warn!(?response, "first configuration refused");
+                }
+                return Ok(Outcome::Response(response));
+            }
+            Action::Propose(control) => {
+                let is_claim = matches!(control, Control::BeginEpoch { .. });
+                let response = self.propose(control).await?;
+                if is_claim && let Response::Refused(why) = &response {
+                    warn!(%why, "ownership refused");
+                }
+                return Ok(Outcome::Response(response));
+            }
+            Action::AwaitCommit => self.await_commit().await?,
+            Action::TestCommit => {
+                // This wait keeps repeated attempts from filling the log.
+                self.await_commit().await?;
+                timeout(COMMIT_TIMEOUT, node.raft.write_blank()).await??;
+            }
+            Action::Barrier => self.dataplane.barrier().await?,
+            Action::Flush => self.dataplane.engine().barrier().await?,
+            Action::Relinquish => {
+                return Ok(Outcome::Recorded(
+                    self.dataplane.engine().relinquish().await?,
+                ));
+            }
+            Action::CatchUp(member, deadline) => self.await_log(member.0, deadline).await?,
+            Action::Transfer(member) => {
+                info!(to = node.name_of(member), "switching over");
+                node.raft.trigger().transfer_leader(member.0).await?;
+            }
+            Action::Fork => {
+                let forked = node.state_machine.fork(&node.store).await;
+                forked.map_err(|error| format!("cannot fork the state: {error}"))?;
+            }
+            Action::ApplyToFork(control) => {
+                let command = Command::Control(control);
+                if let Some((response, index)) = node.state_machine.apply_to_fork(command).await {
+                    if let Response::EpochBegun { epoch, .. } = response {
+                        let (epoch, now_ns) = (epoch.0, node.clock.now().as_nanos());
+                        trace!(target: "lease", epoch, atm = name, index, now_ns, "begun");
+                    }
+                    return Ok(Outcome::Response(response));
+                }
+            }
+            Action::SaveEpoch(epoch) => {
+                let directory = self.data_dir.clone();
+                let save = move || identity::save_lone_epoch(&directory, epoch);
+                let saved = host::blocking(&*self.host, save).await.flatten();
+                saved.map_err(|error| format!("cannot save the epoch: {error}"))?;
+            }
+            Action::Merge(epoch, first) => {
+                let merged = node.rejoin(epoch, first).await;
+                merged.inspect_err(|error| info!(%error, "not merged with the group yet"))?;
+                info!(epoch = epoch.0, "quorum restored: no longer alone");
+            }
+            Action::DiscardFork => {
+                info!("another ATM serves: dropping the changes that were made while alone");
+                node.discard_fork().await;
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    async fn propose(&self, control: Control) -> Result<Response, Failure> {
+        let command = Command::Control(control);
+        Ok(self
+            .node
+            .propose_to_group(&command, COMMIT_TIMEOUT)
+            .await?
+            .0)
+    }
+
+    async fn await_commit(&self) -> Result<(), Failure> {
+        let last = self.node.raft.metrics().borrow_watched().last_log_index;
+        let wait = self.node.raft.wait(Some(COMMIT_TIMEOUT));
+        wait.applied_index_at_least(last, "commit").await?;
+        Ok(())
+    }
+
+    /// Waits until a member has replicated the log. The log keeps growing while this ATM has its
+    /// lease, so only the entries that exist now are awaited then.
+    async fn await_log(&self, member: u64, deadline: Instant) -> Result<(), Failure> {
+        let node = &self.node;
+        let last = node.raft.metrics().borrow_watched().last_log_index;
+        let enough = node.lease.current().and(last);
+        let wait = node
+            .raft
+            .wait(Some(deadline.saturating_since(node.clock.now())));
+        let has_log = |it: &Known| matched(it, member) >= enough.or(it.last_log_index);
+        wait.metrics(has_log, "catch up").await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,170 @@
+//! Tells operators what the controller has decided, in the log, the events and `status`.
+
+use std::time::Duration;
+
+use model::failover::{StopReason, Timeline};
+use model::ha::controller::Report;
+use model::ha::leases::Leases;
+use model::health::EventKind;
+use model::ids::Epoch;
+use model::tie_breaker::Change;
+use tracing::{info, trace, warn};
+
+use super::failover::{Driver, Responder};
+use crate::cluster::Node;
+
+#[derive(Default)]
+pub(super) struct Reporter {
+    /// The caller that waits for the result of a switchover.
+    pub(super) requester: Option<Responder>,
+    /// The reason why a quorum suspected the last leader. Empty if the election had another cause.
+    suspicion: String,
+    /// The time from the last append to that election, if this process has received one.
+    silence: Option<Duration>,
+    /// The latest epoch in which this process was active.
+    held: Option<Epoch>,
+    /// True once the expiry of the leader lease has been logged.
+    is_fenced: bool,
+    lapses: u64,
+}
+
+impl Reporter {
+    pub(super) fn report(&mut self, driver: &Driver, report: Report) {
+        let node = &driver.node;
+        match report {
+            Report::Elected(term) => {
+                (self.suspicion, self.silence) = (node.why_elected.get(), node.lease.silence());
+                node.why_elected.set(String::new());
+                info!(term, "elected");
+            }
+            Report::SteppingDown { to, why } => {
+                node.why_elected.set(String::new());
+                info!(
+                    to,
+                    why, "transferring leadership to an ATM that can serve clients"
+                );
+            }
+            Report::StepDownTimedOut => warn!("leadership transfer timed out"),
+            Report::Acquired(term, timeline) => {
+                *driver.timeline.lock() = timeline;
+                trace_claim(timeline);
+                let why = self.why_elected(node);
+                info!(why, "reason for the election");
+                node.why_elected.set(why);
+                self.held = Some(timeline.epoch);
+                info!(
+                    epoch = timeline.epoch.0,
+                    term,
+                    since_elected_ms = millis(timeline.claimed.saturating_since(timeline.leader)),
+                    waited_ms = millis(timeline.wait_until.saturating_since(timeline.table)),
+                    "lease acquired"
+                );
+            }
+            Report::Timeline(timeline) => *driver.timeline.lock() = timeline,
+            Report::Deposed(Epoch(epoch)) => {
+                let left_ms = millis(node.lease.left());
+                info!(epoch, left_ms, "lost leadership; the lease will expire");
+                node.why_elected.set(String::new());
+            }
+            Report::SwitchingOver { to, why } => {
+                info!(to, why, "switchover begins");
+                let text = format!("{} to {to}: {why}", node.local.name);
+                node.record_event(EventKind::Switchover, text);
+            }
+            Report::Releasing(why) => {
+                node.why_elected.set(String::new());
+                match why {
+                    StopReason::DiskStalled => warn!("disk stalled: releasing the lease"),
+                    StopReason::Requested => info!("releasing the lease for a switchover"),
+                }
+            }
+            // The requester may have disconnected.
+            Report::Response(outcome) => drop(self.requester.take().map(|it| it.send(outcome))),
+            Report::SwitchedOver(Ok(done)) => info!(to = done.to, "switchover complete"),
+            Report::SwitchedOver(Err(error)) => warn!(%error, "switchover failed"),
+            Report::Stuck(error) => {
+                warn!(%error, "disk stalled, and no other ATM can take over yet")
+            }
+            Report::Forking => warn!("no quorum: serving alone while the tie-breaker answers"),
+            Report::Prepared(timeline) => trace_claim(timeline),
+            Report::Standalone(Change::TookOver(Epoch(epoch))) => {
+                let why = "no other ATM was heard, and the tie-breaker answers";
+                node.why_elected.set(why.to_owned());
+                warn!(epoch, "no other ATM is heard: took over alone");
+            }
+            Report::Standalone(Change::Lapsed) => {
+                warn!("no quorum and no reply from the tie-breaker: forwarding stopped");
+            }
+            Report::Standalone(Change::Yielded(to, why)) => {
+                warn!(to = node.name_of(to), %why, "yielding to another ATM");
+            }
+            Report::NodeLeases { text, is_failure } if is_failure => {
+                warn!(why = text, "node lease revoked");
+                node.record_event(EventKind::LeaseRevoked, text);
+            }
+            Report::NodeLeases { text, .. } => info!(change = text, "node leases changed"),
+            Report::Moved(text) => {
+                info!(change = text, "moving addresses");
+                node.record_event(EventKind::AddressesMoved, text);
+            }
+        }
+    }
+
+    /// Logs when a lease has expired or resumed. `has_epoch` is true if this ATM should be active.
+    pub(super) fn log_lapses(&mut self, node: &Node, has_epoch: bool) {
+        let is_fenced = has_epoch && !node.is_active();
+        if is_fenced && !self.is_fenced {
+            warn!("lost quorum: lease expired, forwarding stopped");
+        } else if self.is_fenced && !is_fenced && has_epoch {
+            info!("quorum restored: forwarding resumed");
+        }
+        let lapses = node.lease.read(Leases::lapses);
+        if lapses > self.lapses {
+            warn!("node lease lapsed: forwarding stopped");
+        }
+        (self.is_fenced, self.lapses) = (is_fenced, lapses);
+    }
+
+    /// Describes the cause of an election for operators. The epoch must have begun, because only
+    /// then has this ATM applied the end of the previous one.
+    fn why_elected(&self, node: &Node) -> String {
+        let suspicion = self.suspicion.clone();
+        match (node.state_machine.predecessor(), self.silence) {
+            _ if node.lease.lone_report().serving.is_some() => {
+                "it served alone, and has a quorum again".to_owned()
+            }
+            (None, _) => "the first of this group".to_owned(),
+            (Some(before), _) if before.ended => format!("{} switched over", before.name),
+            (Some(_), _) if !suspicion.is_empty() => suspicion,
+            (Some(before), _) if self.held == Some(before.epoch) => {
+                "it was active before, and lost quorum in between".to_owned()
+            }
+            (Some(before), Some(silence)) if silence < node.timing.detection => {
+                format!(
+                    "another ATM transferred leadership; {} was active",
+                    before.name
+                )
+            }
+            (Some(before), Some(silence)) => {
+                format!(
+                    "no leader was heard for {} ms; {} was active",
+                    millis(silence),
+                    before.name
+                )
+            }
+            (Some(before), None) => {
+                format!("all ATMs have been restarted; {} was active", before.name)
+            }
+        }
+    }
+}
+
+fn trace_claim(timeline: Timeline) {
+    let (applied_ns, table_ns) = (timeline.begun.as_nanos(), timeline.table.as_nanos());
+    let (epoch, now_ns) = (timeline.epoch.0, timeline.claimed.as_nanos());
+    trace!(target: "lease", epoch, applied_ns, table_ns, now_ns, "claimed");
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

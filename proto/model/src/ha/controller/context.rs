@@ -1,0 +1,144 @@
+//! The inputs and the output of one step, with the queries that the controller's tasks share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Action, Member, Observation, Report, Settings, Step, Task};
+use crate::Instant;
+use crate::address_groups::AddressGroup;
+use crate::ha::leases::Leases;
+use crate::ha::rank::{Candidate, PoolOrder};
+use crate::ids::{Epoch, NodeId};
+use crate::state::State;
+
+pub(in crate::ha) struct Context<'a> {
+    pub(in crate::ha) settings: &'a Settings,
+    pub(in crate::ha) leases: &'a mut Leases,
+    pub(in crate::ha) seen: Observation<'a>,
+    /// Empty unless the cluster has or needs node leases.
+    pub(in crate::ha) groups: Arc<[AddressGroup]>,
+    pub(super) pool: PoolOrder,
+    pub(super) now: Instant,
+    pub(super) step: Step,
+}
+
+impl<'a> Context<'a> {
+    pub(super) fn new(
+        settings: &'a Settings,
+        leases: &'a mut Leases,
+        seen: Observation<'a>,
+        now: Instant,
+    ) -> Self {
+        let current = seen.fork.unwrap_or(seen.replicated).current();
+        let pool = current.map(|it| &it.config.atm_pool).map(|pool| PoolOrder {
+            atms: pool.atms.iter().map(|atm| atm.host.to_string()).collect(),
+            preempt: pool.preempt,
+        });
+        Self {
+            settings,
+            leases,
+            seen,
+            groups: Arc::default(),
+            pool: pool.unwrap_or_default(),
+            now,
+            step: Step {
+                wake: now + settings.heartbeat / 2,
+                ..Step::default()
+            },
+        }
+    }
+
+    /// Returns the state in use, which is the fork while there is one.
+    pub(in crate::ha) fn state(&self) -> &'a State {
+        self.seen.fork.unwrap_or(self.seen.replicated)
+    }
+
+    pub(super) const fn is_forked(&self) -> bool {
+        self.seen.fork.is_some()
+    }
+
+    /// Returns the epoch of the leader lease, while that is valid.
+    pub(in crate::ha) fn leader_epoch(&self) -> Option<Epoch> {
+        let lease = self.leases.leader_lease()?;
+        (self.now < lease.until).then_some(lease.epoch)
+    }
+
+    /// Returns true if a quorum has acknowledged a round within the length of a lease.
+    pub(super) fn has_quorum(&self) -> bool {
+        let contact = self.leases.leader.quorum_contact(self.now);
+        contact.is_some_and(|sent| self.now < sent + self.settings.lease)
+    }
+
+    /// Returns true if the tie-breaker renews this ATM's lease.
+    pub(super) fn is_standalone(&self) -> bool {
+        self.leases.leader.lone_report(self.now).serving.is_some()
+    }
+
+    /// Returns the other member that serves without a quorum, unless this ATM has a lease too.
+    pub(super) fn standalone_member(&self) -> Option<NodeId> {
+        let member = self
+            .leases
+            .leader
+            .lone_member(self.settings.lease, self.now);
+        member.filter(|_| self.leader_epoch().is_none())
+    }
+
+    pub(super) fn member(&self, id: NodeId) -> Option<&'a Member> {
+        self.seen.members.iter().find(|it| it.id == id)
+    }
+
+    /// Returns why a member should get no addresses, whatever its fitness.
+    pub(super) fn why_leaving(&self, member: &Member) -> Option<String> {
+        let bar = self.state().ineligibility(&member.name);
+        // An ATM that is being removed may not know it yet.
+        let is_listed = self.pool.atms.is_empty() || self.pool.atms.contains(&member.name);
+        let removed = (!is_listed).then_some("it leaves the group");
+        let stopping = member.is_stopping.then_some("its atmd is shutting down");
+        bar.map(|it| it.to_string())
+            .or(removed.or(stopping).map(str::to_owned))
+    }
+
+    pub(super) fn candidate(&self, member: &'a Member) -> Candidate<'a> {
+        Candidate {
+            id: member.id,
+            name: &member.name,
+            is_leaving: self.why_leaving(member).is_some(),
+            matched: member.matched,
+            fitness: member.fitness.as_ref(),
+        }
+    }
+
+    /// Returns the epoch of a member's node lease, unless that is revoked or, for this ATM, belongs
+    /// to an earlier run.
+    pub(super) fn node_lease(&self, id: NodeId) -> Option<Epoch> {
+        let lease = self.state().lease_of(id).filter(|it| !it.is_revoked)?;
+        let is_usable = id != self.settings.me || self.leases.own_lease(self.state()).is_some();
+        is_usable.then_some(lease.epoch)
+    }
+
+    /// Returns the members that have a [node lease](Self::node_lease).
+    pub(in crate::ha) fn forwarders(&self) -> Vec<Candidate<'a>> {
+        let members = self.seen.members.iter();
+        let members = members.filter(|it| self.node_lease(it.id).is_some());
+        members.map(|it| self.candidate(it)).collect()
+    }
+
+    pub(super) fn run(&mut self, task: Task, action: Action) {
+        self.step.actions.push((task, action));
+    }
+
+    pub(super) fn report(&mut self, report: Report) {
+        self.step.reports.push(report);
+    }
+
+    /// Asks for a step at `at`, unless that time has passed.
+    pub(super) fn wake_at(&mut self, at: Instant) {
+        if at > self.now {
+            self.step.wake = self.step.wake.min(at);
+        }
+    }
+
+    pub(super) fn wake_in(&mut self, delay: Duration) {
+        self.wake_at(self.now + delay);
+    }
+}

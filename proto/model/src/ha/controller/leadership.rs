@@ -1,0 +1,290 @@
+//! Runs [`Failover`], and decides where the leader lease meets a fork or node leases.
+//!
+//! Invariant: an epoch of the cluster is above every epoch that a voter has begun without it, and
+//! none begins while a voter still serves by its tie-breaker (ADR-0031).
+
+use super::successor::{StepDown, Successors};
+use super::{Action, Context, Outcome, Report, Settings, Task};
+use crate::Instant;
+use crate::command::{Control, Response};
+use crate::failover::{Action as Next, ActionResult, Failover, Observation};
+use crate::ids::{Epoch, VirtualServiceId};
+use crate::node_leases::LeaseChange;
+use crate::planted::{self, Bug};
+
+#[derive(Debug)]
+pub(super) struct Leadership {
+    pub(super) failover: Failover,
+    pub(super) successors: Successors,
+    step_down: StepDown,
+    awaited: Option<Awaited>,
+    /// The services that had no unrecorded connection when forwarding stopped for a switchover.
+    recorded: Vec<VirtualServiceId>,
+    /// The earliest time for the next attempt to merge the fork.
+    merge_at: Instant,
+}
+
+/// The purpose of the action in flight.
+#[derive(Debug)]
+enum Awaited {
+    Proposal,
+    /// A commit or a merge, after which this command is proposed.
+    Precondition(Control),
+    Barrier,
+    Stop,
+    TestCommit,
+    CatchUp,
+    Transfer,
+    /// No action, but an epoch after this one, until the deadline.
+    Successor(Epoch, Instant),
+    StepDown,
+    /// The test commit before the fork is merged in this epoch.
+    MergeTest(Epoch),
+    Merge,
+}
+
+impl Leadership {
+    pub(super) fn new(settings: &Settings) -> Self {
+        Self {
+            failover: Failover::new(settings.me, settings.name.clone(), settings.lease),
+            successors: Successors::default(),
+            step_down: StepDown::default(),
+            awaited: None,
+            recorded: Vec::new(),
+            merge_at: Instant::BOOT,
+        }
+    }
+
+    pub(super) fn step(&mut self, cx: &mut Context<'_>) {
+        loop {
+            self.look_for_successor(cx);
+            if self.awaited.is_some() {
+                return;
+            }
+            let is_backup = self.failover.is_backup();
+            if is_backup && let Some(to) = self.step_down.step(cx, ineligibility(cx)) {
+                return self.run(cx, Action::Transfer(to), Awaited::StepDown);
+            }
+            let may_lead = self.may_lead(cx) && !(is_backup && self.step_down.is_under_way());
+            let seen = Observation {
+                leading: cx.seen.leading.filter(|_| may_lead),
+                disk_stalled: cx.seen.is_disk_stalled && !cx.is_forked(),
+                configured: cx.seen.replicated.current().is_some(),
+                latest: cx
+                    .seen
+                    .replicated
+                    .ownership()
+                    .map_or(Epoch(0), |it| it.epoch),
+            };
+            let next = self.failover.step(seen, cx.now);
+            if !self.perform(cx, next) {
+                return;
+            }
+        }
+    }
+
+    /// Returns false if this ATM must not become active, or must claim a new epoch.
+    fn may_lead(&self, cx: &Context<'_>) -> bool {
+        let is_eligible = || cx.is_standalone() || ineligibility(cx).is_none();
+        cx.standalone_member().is_none()
+            && match self.failover.active() {
+                // An ATM that has been disabled keeps leading, to complete the switchover.
+                Some(epoch) => epoch > cx.leases.leader.used_epoch(),
+                None => is_eligible() && (!cx.is_forked() || cx.has_quorum()),
+            }
+    }
+
+    /// Returns false if there is nothing more to do in this step.
+    fn perform(&mut self, cx: &mut Context<'_>, next: Next) -> bool {
+        let (now, timeline) = (cx.now, self.failover.timeline());
+        match next {
+            Next::Idle => {
+                let has_begun = self.successors.step(cx, &mut self.failover);
+                self.begin_merge(cx);
+                return has_begun;
+            }
+            Next::Wait(until) => {
+                cx.wake_at(until);
+                return false;
+            }
+            Next::Elected(term) => {
+                self.step_down = StepDown::default();
+                self.failover
+                    .note_last_heard(cx.leases.leader.last_append());
+                // From here on, the appends of this ATM restart its successor's lease wait.
+                cx.leases.leader.elected(term, now);
+                cx.report(Report::Elected(term));
+            }
+            Next::Deposed(epoch) => {
+                cx.leases.leader.deposed();
+                cx.report(Report::Deposed(epoch));
+            }
+            Next::ProposeConfig => self.run(cx, Action::ProposeConfig, Awaited::Proposal),
+            Next::Propose(control) => self.prepare_proposal(cx, control),
+            Next::Barrier => self.run(cx, Action::Barrier, Awaited::Barrier),
+            Next::QueryLeaseWait { term, longest } => {
+                let until = cx.leases.leader.wait_until(term, longest);
+                self.failover.complete(ActionResult::LeaseWait(until), now);
+                cx.report(Report::Timeline(self.failover.timeline()));
+            }
+            Next::Begin {
+                term,
+                epoch,
+                length,
+            } => {
+                cx.leases.leader.ownership_begun(term, epoch, length);
+                cx.leases.refresh(now);
+                cx.report(Report::Acquired(term, timeline));
+            }
+            Next::StopForwarding(why) => {
+                cx.report(Report::Releasing(why));
+                cx.leases.end_leader_lease(now);
+                // With a node lease, the engine goes on forwarding.
+                let goes_on =
+                    cx.leases.refresh(now).is_some() || cx.leases.forwarding.has_node_leases();
+                let action = if goes_on {
+                    Action::Flush
+                } else {
+                    Action::Relinquish
+                };
+                self.run(cx, action, Awaited::Stop);
+            }
+            Next::FindSuccessor => self.successors.leave_stalled_disk(cx, &mut self.failover),
+            Next::TestCommit => self.run(cx, Action::TestCommit, Awaited::TestCommit),
+            Next::CatchUp(to, until) => self.run(cx, Action::CatchUp(to, until), Awaited::CatchUp),
+            Next::Transfer(to) => self.run(cx, Action::Transfer(to), Awaited::Transfer),
+            Next::AwaitSuccessor(epoch, at) => self.awaited = Some(Awaited::Successor(epoch, at)),
+            Next::Respond(outcome) => self.successors.finish(cx, outcome),
+        }
+        true
+    }
+
+    pub(super) fn complete(&mut self, cx: &mut Context<'_>, result: Result<Outcome, String>) {
+        let Some(awaited) = self.awaited.take() else {
+            return;
+        };
+        let is_ok = result.is_ok();
+        let result = match awaited {
+            Awaited::Precondition(control) if is_ok => return self.propose(cx, control),
+            Awaited::Proposal | Awaited::Precondition(_) => {
+                ActionResult::Proposed(result.map(|outcome| match outcome {
+                    Outcome::Response(response) => response,
+                    Outcome::Done | Outcome::Recorded(_) => Response::None,
+                }))
+            }
+            Awaited::Barrier => ActionResult::BarrierPassed(is_ok),
+            Awaited::Stop => {
+                // After an error the engine has ended, and any service may have orphans.
+                if let Ok(Outcome::Recorded(services)) = result {
+                    self.recorded = services;
+                }
+                ActionResult::Stopped
+            }
+            Awaited::TestCommit => ActionResult::Committed(is_ok && !cx.is_forked()),
+            Awaited::CatchUp => {
+                if is_ok {
+                    self.successors.announce(cx);
+                }
+                ActionResult::CaughtUp(is_ok)
+            }
+            Awaited::Transfer => ActionResult::Transferred(result.map(drop)),
+            Awaited::MergeTest(epoch) if is_ok && let Some(merge) = plan_merge(cx, epoch) => {
+                return self.run(cx, merge, Awaited::Merge);
+            }
+            Awaited::MergeTest(_) | Awaited::Merge => {
+                self.merge_at = cx.now + cx.settings.heartbeat / 2;
+                return;
+            }
+            Awaited::StepDown | Awaited::Successor(..) => return,
+        };
+        self.failover.complete(result, cx.now);
+    }
+
+    /// Starts the action that must precede the start or the end of an epoch, or else proposes it.
+    fn prepare_proposal(&mut self, cx: &mut Context<'_>, mut control: Control) {
+        let complete = std::mem::take(&mut self.recorded);
+        if let Control::EndEpoch { epoch, recorded } = &mut control {
+            if cx.is_forked() {
+                // The state was forked during the switchover. The successor needs its connections.
+                return match plan_merge(cx, *epoch) {
+                    Some(merge) => self.run(cx, merge, Awaited::Precondition(control)),
+                    None => self.fail_proposal(cx, "the other ATM's lease may not have expired"),
+                };
+            }
+            // The engine's list does not hold after another lease.
+            if cx.leases.leader_lease().is_none() {
+                *recorded = complete;
+            }
+        } else if cx.seen.link.is_some_and(|link| link.is_configured) {
+            // The acknowledgements of this term's first entry say what the voters have done alone.
+            return self.run(cx, Action::AwaitCommit, Awaited::Precondition(control));
+        }
+        self.propose(cx, control);
+    }
+
+    fn propose(&mut self, cx: &mut Context<'_>, mut control: Control) {
+        if let Control::BeginEpoch { above, .. } = &mut control {
+            if cx.standalone_member().is_some() {
+                return self.fail_proposal(cx, "another ATM serves alone");
+            }
+            *above = cx.leases.leader.used_epoch();
+        }
+        self.run(cx, Action::Propose(control), Awaited::Proposal);
+    }
+
+    fn fail_proposal(&mut self, cx: &Context<'_>, why: &str) {
+        let result = ActionResult::Proposed(Err(why.to_owned()));
+        self.failover.complete(result, cx.now);
+    }
+
+    /// Ends a switchover when a later epoch has begun, or at its deadline.
+    fn look_for_successor(&mut self, cx: &mut Context<'_>) {
+        let Some(Awaited::Successor(epoch, deadline)) = self.awaited else {
+            return;
+        };
+        let later = cx.state().ownership().filter(|it| it.epoch > epoch);
+        if later.is_some() || cx.now >= deadline {
+            let later = later.map(|it| (it.epoch, it.name.clone()));
+            self.failover
+                .complete(ActionResult::Successor(later), cx.now);
+            self.awaited = None;
+        }
+        cx.wake_at(deadline);
+    }
+
+    /// Starts to merge the fork, once this ATM serves in an epoch of the cluster and has a quorum.
+    fn begin_merge(&mut self, cx: &mut Context<'_>) {
+        if let Some(epoch) = self.failover.active()
+            && cx.leader_epoch() == Some(epoch)
+            && cx.now >= self.merge_at
+            && plan_merge(cx, epoch).is_some()
+            && cx.has_quorum()
+        {
+            self.run(cx, Action::TestCommit, Awaited::MergeTest(epoch));
+        }
+    }
+
+    fn run(&mut self, cx: &mut Context<'_>, action: Action, awaited: Awaited) {
+        cx.run(Task::Leadership, action);
+        self.awaited = Some(awaited);
+    }
+}
+
+/// Returns why this ATM must not become active, for example because it is a witness.
+fn ineligibility(cx: &Context<'_>) -> Option<String> {
+    let bar = cx.state().ineligibility(&cx.settings.name)?;
+    (!planted::is(Bug::WitnessClaims)).then(|| bar.to_string())
+}
+
+/// Returns the merge of the fork, or `None` without a fork or while another node lease may be valid.
+/// The cluster's node leases end as the fork's did, and open again afterwards (ADR-0036).
+fn plan_merge(cx: &Context<'_>, epoch: Epoch) -> Option<Action> {
+    let fork = cx.seen.fork.filter(|fork| !fork.has_node_leases())?;
+    if !cx.seen.replicated.has_node_leases() {
+        return Some(Action::Merge(epoch, None));
+    }
+    let above = fork.last_epoch();
+    let change = LeaseChange::End { above };
+    let has_expired = cx.leases.have_grants_expired(cx.seen.replicated, cx.now);
+    has_expired.then_some(Action::Merge(epoch, Some(Control::Lease { epoch, change })))
+}

@@ -1,0 +1,154 @@
+//! Tests whom the controller chooses. The lease simulation tests that every choice is safe.
+
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::command::Command;
+use crate::ha::fitness::Need;
+use crate::tie_breaker::Role;
+
+const LEASE: Duration = Duration::from_millis(900);
+const TICK: Duration = Duration::from_millis(10);
+
+fn name(id: u64) -> String {
+    format!("10.0.0.{id}")
+}
+
+/// The first of three ATMs, which has won an election. All of its actions succeed.
+struct Rig {
+    controller: Controller,
+    leases: Leases,
+    state: State,
+    now: Instant,
+}
+
+impl Rig {
+    fn new() -> Self {
+        let (me, now, mut state) = (NodeId(1), Instant::BOOT + LEASE * 9, State::default());
+        let file = "AtmPool a\nAddAtm 10.0.0.1\nAddAtm 10.0.0.2\nAddAtm 10.0.0.3\nEndAtmPool\n";
+        let version = Control::apply_text(file, BTreeMap::new(), None, "test");
+        state.apply(Command::Control(version.unwrap()));
+        let mut leases = Leases::new(me, String::new(), LEASE, LEASE, now);
+        leases.set_voters(0, vec![[1, 2, 3].map(NodeId).into()], now);
+        let settings = Settings {
+            me,
+            name: name(1),
+            heartbeat: LEASE / 4,
+            lease: LEASE,
+            detection: LEASE,
+        };
+        let controller = Controller::new(settings, now);
+        Self {
+            controller,
+            leases,
+            state,
+            now,
+        }
+    }
+
+    /// Runs for two seconds, or until a transfer or a refusal. Of the `atms`, `+` is fit, `f` has a
+    /// fault, `l` is a learner, and `d` has died although the peer table calls it fit.
+    fn run(&mut self, atms: &str, event: Option<Event>) -> Result<u64, SwitchoverError> {
+        let members = (1..).zip(atms.chars()).map(|(id, atm)| Member {
+            id: NodeId(id),
+            name: name(id),
+            is_voter: atm != 'l',
+            is_stopping: false,
+            matched: Some(0),
+            fitness: Some(Fitness {
+                faults: BTreeMap::from_iter((atm == 'f').then(|| (Need::Link, String::new()))),
+                ..Fitness::default()
+            }),
+        });
+        let (members, mut events) = (Vec::from_iter(members), Vec::from_iter(event));
+        for _ in 0..200 {
+            self.now = self.now + TICK;
+            for (id, _) in (1..).zip(atms.chars()).filter(|(_, atm)| *atm != 'd') {
+                let round = self.leases.leader.start_round(1, self.now);
+                self.leases.leader.round_acknowledged(round, NodeId(id));
+                self.leases.round_synced(NodeId(id), self.now);
+            }
+            let seen = Observation {
+                replicated: &self.state,
+                applied: 0,
+                fork: None,
+                last_index: 0,
+                leading: Some(1),
+                members: &members,
+                fitness: members[0].fitness.as_ref().unwrap(),
+                is_registered: true,
+                is_stopping: false,
+                is_disk_stalled: false,
+                link: Some(Link::default()),
+            };
+            let step = self
+                .controller
+                .step(events.split_off(0), &mut self.leases, seen, self.now);
+            if let Some(Report::Response(Err(error))) = step.reports.last() {
+                return Err(error.clone());
+            }
+            for (task, action) in step.actions {
+                let mut outcome = Outcome::Done;
+                if let Action::Transfer(to) = action {
+                    return Ok(to.0);
+                } else if let Action::Propose(control) = action {
+                    outcome = Outcome::Response(self.state.apply(Command::Control(control)));
+                }
+                events.push(Event::Done(task, Ok(outcome)));
+            }
+        }
+        assert!(self.controller.serving().leader_token.is_some());
+        Ok(1)
+    }
+}
+
+#[test]
+fn a_requested_switchover_goes_to_the_fittest_atm_or_changes_nothing() {
+    use SwitchoverError::*;
+    for (atms, to, expected) in [
+        ("+++", None, Ok(2)),
+        ("+f+", None, Ok(3)),
+        ("+df", None, Ok(3)),
+        ("+f+", Some(2), Ok(2)),
+        ("+dl", None, Err(NoSuccessor)),
+        ("+d+", Some(2), Err(Unreachable(name(2)))),
+        ("+++", Some(1), Err(AlreadyActive(name(1)))),
+        (
+            "+++",
+            Some(9),
+            Err(Unknown(name(9), [1, 2, 3].map(name).join(", "))),
+        ),
+    ] {
+        let (mut rig, to, why) = (Rig::new(), to.map(name), String::new());
+        assert_eq!(rig.run("+++", None), Ok(1));
+        let request = Event::Switchover(SwitchoverRequest { to, why });
+        assert_eq!(rig.run(atms, Some(request)), expected, "{atms}");
+        assert_eq!(rig.controller.active().is_some(), expected.is_err());
+    }
+}
+
+#[test]
+fn a_new_leader_and_an_active_atm_with_a_fault_choose_the_same_successor() {
+    for (atms, expected) in [("+ff", 1), ("ff+", 3), ("fd+", 3), ("fdf", 1), ("flf", 1)] {
+        assert_eq!(Rig::new().run(atms, None), Ok(expected), "new: {atms}");
+        let mut rig = Rig::new();
+        assert_eq!(rig.run("+++", None), Ok(1));
+        assert_eq!(rig.run(atms, None), Ok(expected), "active: {atms}");
+    }
+}
+
+#[test]
+fn without_a_tie_breaker_only_the_beacons_of_learners_count() {
+    for (sender, used) in [(2, 0), (3, 7), (9, 0)] {
+        let beacon = Beacon {
+            node: NodeId(sender),
+            role: Role::Standby,
+            epoch: Epoch(7),
+            lease: LEASE,
+            is_ready: true,
+        };
+        let mut rig = Rig::new();
+        assert_eq!(rig.run("++l", Some(Event::Beacon(beacon))), Ok(1));
+        assert_eq!(rig.leases.leader.used_epoch(), Epoch(used));
+    }
+}

@@ -1,0 +1,261 @@
+//! The two leases of one process. A quorum or the tie-breaker renews the *leader lease*. A *node
+//! lease* lets a follower forward, too. The engine's *forwarding lease* follows from both.
+//!
+//! Invariant: the caller holds one lock from each change until it has given the result of
+//! [`Leases::refresh`] to the engine. The age that is sent with a vote therefore covers every
+//! extension that the engine has seen.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::Instant;
+use crate::ids::{Epoch, NodeId};
+use crate::lease::{Lease, LeaseRules, Voters};
+use crate::node_leases::rules::{ForwardingRules, Grantor, Progress, Renewal, Reply};
+use crate::node_leases::supervisor::Supervisor;
+use crate::state::State;
+
+/// The most membership entries that are remembered. Each change of the voters takes two, and the
+/// next begins only after the new voter has applied the log.
+const MEMBERSHIPS_MAX: usize = 64;
+
+/// The lease state of one run of atmd.
+#[derive(Debug)]
+pub struct Leases {
+    me: NodeId,
+    /// The token of this run.
+    start: String,
+    length: Duration,
+    /// The rules of the leader lease, to which Raft's transport reports appends and votes.
+    pub leader: LeaseRules,
+    pub(crate) forwarding: ForwardingRules,
+    pub(crate) grantor: Grantor,
+    pub(crate) supervisor: Supervisor,
+    /// The latest leader lease, unless it was revoked, and the highest epoch of any.
+    leader_lease: Option<Lease>,
+    leader_epoch: Epoch,
+    /// The deadline of the forwarding lease, if that was valid at the last refresh.
+    valid_until: Option<Instant>,
+    /// The log index of the entry that defines the voters.
+    voters_at: u64,
+    /// The voters of each membership entry of the log that may not be applied yet, by index.
+    memberships: BTreeMap<u64, Voters>,
+    /// For each follower, the send time of the last append that it acknowledged with a synced log.
+    synced: BTreeMap<NodeId, Instant>,
+    /// False if the configuration needs no node leases, so that a revocation is no failure.
+    is_needed: bool,
+    lapses: u64,
+}
+
+/// A table that the engine has been sent in a cluster that has or needs node leases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SentTable {
+    pub progress: Progress,
+    /// This process's node lease in that table.
+    pub lease: Option<Epoch>,
+}
+
+impl Leases {
+    /// Creates the state for the run of `me` with the token `start`, which begins `now`. Its leases
+    /// last for `length`. It revokes that of an ATM that is silent for `detection`.
+    pub fn new(
+        me: NodeId,
+        start: String,
+        length: Duration,
+        detection: Duration,
+        now: Instant,
+    ) -> Self {
+        Self {
+            me,
+            length,
+            leader: LeaseRules::new(me, Voters::new(), now),
+            forwarding: ForwardingRules::new(me, start.clone()),
+            grantor: Grantor::new(now),
+            supervisor: Supervisor::new(me, detection, now),
+            start,
+            leader_lease: None,
+            leader_epoch: Epoch(0),
+            valid_until: None,
+            voters_at: 0,
+            memberships: BTreeMap::new(),
+            synced: BTreeMap::new(),
+            is_needed: false,
+            lapses: 0,
+        }
+    }
+
+    /// Brings both leases up to date, and returns the forwarding lease, which may have expired.
+    /// A sole voter's lease is extended by this call alone.
+    pub fn refresh(&mut self, now: Instant) -> Option<Lease> {
+        if self.leader.take_revocation() {
+            self.leader_lease = None;
+        }
+        // A revoked epoch never resumes, and a deadline never moves back.
+        let held = self.leader_lease;
+        let later = self.leader.lease(now).filter(|next| {
+            next.epoch > self.leader_epoch
+                || held.is_some_and(|it| it.epoch == next.epoch && it.until < next.until)
+        });
+        let forwarding = &mut self.forwarding;
+        if let Some(next) = later {
+            (self.leader_lease, self.leader_epoch) = (later, next.epoch);
+            let is_plain = !forwarding.has_node_leases() && !forwarding.is_leaving();
+            if is_plain && next.epoch <= forwarding.released() {
+                self.leader.epoch_spent(next.epoch);
+            }
+        }
+        let lease = forwarding.lease(self.leader_lease, now);
+        let until = lease.map(|lease| lease.until).filter(|until| now < *until);
+        let before = std::mem::replace(&mut self.valid_until, until);
+        let is_wanted = forwarding.has_node_leases() && !forwarding.is_leaving();
+        let is_taken = until.is_none() && self.is_needed;
+        if is_wanted && before.is_some_and(|before| before <= now || is_taken) {
+            self.lapses += 1;
+        }
+        lease
+    }
+
+    /// Returns the latest leader lease, which may have expired, or `None` if it was revoked.
+    pub const fn leader_lease(&self) -> Option<Lease> {
+        self.leader_lease
+    }
+
+    /// Revokes the leader lease. That fences the engine, unless it has a node lease.
+    pub fn end_leader_lease(&mut self, now: Instant) {
+        self.leader.ownership_ended(now);
+        self.leader_lease = None;
+    }
+
+    /// Sets the voters from the membership entry at index `at`, unless a later one is known. Call
+    /// this before the entry is sent or acknowledged.
+    pub fn set_voters(&mut self, at: u64, voters: Voters, now: Instant) {
+        if at < self.voters_at || voters.is_empty() {
+            return;
+        }
+        self.voters_at = at;
+        self.supervisor.set_voters(&voters, now);
+        self.memberships.insert(at, voters.clone());
+        if self.memberships.len() > MEMBERSHIPS_MAX {
+            self.memberships.pop_first();
+        }
+        self.leader.set_voters(voters);
+    }
+
+    /// Forgets the membership entries from index `from` on. If the latest is among them, the next
+    /// call of [`Self::set_voters`] counts whatever its index.
+    pub fn log_truncated(&mut self, from: u64) {
+        self.memberships.split_off(&from);
+        if self.voters_at >= from {
+            self.voters_at = 0;
+        }
+    }
+
+    /// Records that `from` has acknowledged the append sent at `sent`, with no disk sync pending.
+    pub fn round_synced(&mut self, from: NodeId, sent: Instant) {
+        let last = self.synced.entry(from).or_default();
+        *last = sent.max(*last);
+    }
+
+    /// Returns true if `from` has acknowledged an append sent after `since`, with its log synced.
+    pub fn has_synced(&self, from: NodeId, since: Instant) -> bool {
+        self.synced.get(&from).is_some_and(|sent| *sent > since)
+    }
+
+    /// Returns the epoch of this process's unrevoked node lease in `state`.
+    pub fn own_lease(&self, state: &State) -> Option<Epoch> {
+        self.forwarding.own_lease(state)
+    }
+
+    /// Follows the state in use. Call this before the engine is sent the table of that state.
+    pub fn state_changed(&mut self, state: &State) {
+        self.is_needed = state.needs_node_leases();
+        self.forwarding.state_changed(state);
+    }
+
+    /// Describes the table of `state`, or returns `None` if no renewal has to report it.
+    pub fn sent_table(&self, state: &State) -> Option<SentTable> {
+        (state.has_node_leases() || state.needs_node_leases()).then(|| SentTable {
+            progress: Progress::from_state(state),
+            lease: self.own_lease(state),
+        })
+    }
+
+    /// Returns the highest epoch that the forwarding lease will never have again.
+    pub const fn released(&self) -> Epoch {
+        self.forwarding.released()
+    }
+
+    /// Records that the engine has `table`, and sends no frame of an epoch up to `released`.
+    /// Returns the renewal to send from now on. Its field `applied` is to be set at send time.
+    pub fn table_installed(&mut self, table: SentTable, released: Epoch) -> Renewal {
+        self.forwarding.table_installed(table.lease);
+        Renewal {
+            node: self.me,
+            start: self.start.clone(),
+            lease: self.forwarding.renewable(),
+            length: self.length,
+            progress: table.progress,
+            applied: 0,
+            released,
+            is_leaving: self.forwarding.is_leaving(),
+        }
+    }
+
+    /// Replies to a renewal by Raft's own `state`, which is at index `applied`. `voters` are those
+    /// of that state, or `None` while there is a fork. Also returns true if the report is new.
+    pub fn reply(
+        &mut self,
+        renewal: Renewal,
+        (state, applied): (&State, u64),
+        voters: Option<Voters>,
+        now: Instant,
+    ) -> (Reply, bool) {
+        self.memberships.retain(|at, _| *at > applied);
+        let registered = state.members().get(&self.me);
+        let has_caught_up = registered.is_some_and(|member| member.start == self.start);
+        let voters = voters.filter(|_| has_caught_up).map(|mut voters| {
+            voters.extend(self.memberships.values().flatten().cloned());
+            voters
+        });
+        let voters = voters.unwrap_or_default();
+        let reply = self.grantor.reply(state, &renewal, voters, now);
+        (reply, self.supervisor.renewal_received(renewal, now))
+    }
+
+    /// Records the reply of `from` to the renewal of `lease` that was sent at `sent`.
+    pub fn reply_received(
+        &mut self,
+        (lease, sent): (Option<Epoch>, Instant),
+        from: NodeId,
+        Reply { voters, ages }: Reply,
+        now: Instant,
+    ) {
+        if let Some(lease) = lease {
+            self.forwarding.reply_received(lease, sent, from, voters);
+        }
+        self.supervisor.ages_received(from, &ages, now);
+    }
+
+    /// Gives up the node lease for good. Returns false, and does nothing, if the cluster has none.
+    pub fn leave(&mut self) -> bool {
+        if self.forwarding.has_node_leases() {
+            self.forwarding.leave();
+        }
+        self.forwarding.is_leaving()
+    }
+
+    /// Returns how often this ATM has lost a node lease that it wanted to keep.
+    pub const fn lapses(&self) -> u64 {
+        self.lapses
+    }
+
+    /// Returns true if the state in use has or needs node leases.
+    pub(crate) const fn uses_node_leases(&self) -> bool {
+        self.is_needed || self.forwarding.has_node_leases()
+    }
+
+    /// Returns true once every node lease that this ATM has granted to another has expired.
+    pub(crate) fn have_grants_expired(&self, state: &State, now: Instant) -> bool {
+        now >= self.grantor.expiry(self.me, state)
+    }
+}

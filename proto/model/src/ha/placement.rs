@@ -1,0 +1,300 @@
+//! Decides when a group of addresses leaves its owner: for a fitter ATM, or for a preferred one
+//! (ADR-0040). The default group leaves by a switchover, and any other by a move.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::rank::{Candidate, PoolOrder, rank};
+use crate::Instant;
+use crate::address_groups::AddressGroup;
+use crate::ids::NodeId;
+use crate::preemption::{self, Preemption};
+
+/// After a fault that all ATMs had, the owner gets this long to notice that it has recovered, too.
+/// It checks itself every 500 ms.
+const RECOVERY_GRACE: Duration = Duration::from_millis(600);
+
+/// The reason for a move.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Reason {
+    #[error("there was no holder")]
+    NoOwner,
+    #[error("the holder is disabled or shutting down")]
+    Leaving,
+    #[error("the holder cannot serve clients: {0}")]
+    Failed(String),
+    #[error("the tracked check `{0}` fails on the holder")]
+    CheckFails(String),
+    #[error("it is preferred")]
+    Preferred,
+}
+
+/// The active ATM's memory of how long the other ATMs have been fit.
+#[derive(Debug, Default)]
+pub(super) struct Placement {
+    /// For each group's name, the record of each ATM that has owned the group.
+    records: BTreeMap<String, BTreeMap<NodeId, Record>>,
+}
+
+#[derive(Debug, Default)]
+struct Record {
+    preemption: Preemption,
+    /// True while the owner has a fault, and no other ATM is better.
+    is_stuck: bool,
+    grace_until: Instant,
+}
+
+impl Placement {
+    /// Returns the ATM to which `group` should move, or `None` if it should stay. `owner` has the
+    /// group or is about to. Call this periodically on the active ATM.
+    pub(super) fn choose<'a>(
+        &mut self,
+        group: &AddressGroup,
+        owner: Option<NodeId>,
+        candidates: &[Candidate<'a>],
+        pool: &PoolOrder,
+        now: Instant,
+    ) -> Option<(Candidate<'a>, Reason)> {
+        let ranked = rank(group, candidates, pool);
+        let records = self.records.entry(group.name().to_owned()).or_default();
+        let others = records.iter_mut().filter(|(id, _)| Some(**id) != owner);
+        others.for_each(|(_, record)| record.restart_delays());
+        let Some(owner) = ranked.iter().find(|it| Some(it.id) == owner) else {
+            return Some((*ranked.first()?, Reason::NoOwner));
+        };
+        let record = records.entry(owner.id).or_default();
+        let defect = find_defect(owner, group);
+        let better = ranked.iter().find(|it| it.outranks(owner, group, true));
+        let was_stuck =
+            std::mem::replace(&mut record.is_stuck, defect.is_some() && better.is_none());
+        if let Some(better) = better {
+            if was_stuck {
+                record.grace_until = now + RECOVERY_GRACE;
+            }
+            return (owner.is_leaving || now >= record.grace_until).then_some((*better, defect?));
+        }
+        // Without `Preempt`, only the ATMs of `prefer=` take addresses from a working owner.
+        let mut preferred = preemption::preferred(&pool.for_group(group), owner.name).to_vec();
+        preferred.retain(|name| pool.preempt.is_some() || group.prefer.contains(name));
+        let fit = ranked.iter().filter(|it| it.is_fit_for(group));
+        let fit: Vec<String> = fit.map(|it| it.name.to_owned()).collect();
+        let delay = pool.preempt.unwrap_or_default();
+        let to = record.preemption.observe(&preferred, &fit, delay, now)?;
+        Some((*ranked.iter().find(|it| it.name == to)?, Reason::Preferred))
+    }
+
+    /// Records that the ATM `to` has preempted `from` as the owner of the group named `group`.
+    pub(super) fn record_preemption(
+        &mut self,
+        group: &str,
+        from: NodeId,
+        to: String,
+        now: Instant,
+    ) {
+        if let Some(record) = self.records.get_mut(group).and_then(|it| it.get_mut(&from)) {
+            record.preemption.record_switchover(to, now);
+        }
+    }
+
+    /// Forgets which ATMs have been fit. Call this while [`Self::choose`] is not called.
+    pub(super) fn restart_delays(&mut self) {
+        let records = self.records.values_mut().flat_map(BTreeMap::values_mut);
+        records.for_each(Record::restart_delays);
+    }
+
+    /// Forgets all but `groups` and the members.
+    pub(super) fn retain(&mut self, groups: &[AddressGroup], is_member: impl Fn(NodeId) -> bool) {
+        let names: BTreeSet<&str> = groups.iter().map(AddressGroup::name).collect();
+        self.records.retain(|name, records| {
+            records.retain(|id, _| is_member(*id));
+            names.contains(name.as_str())
+        });
+    }
+}
+
+impl Record {
+    fn restart_delays(&mut self) {
+        self.preemption.restart_delays();
+        self.is_stuck = false;
+    }
+}
+
+/// Returns why `owner` should give up `group`.
+fn find_defect(owner: &Candidate<'_>, group: &AddressGroup) -> Option<Reason> {
+    if owner.is_leaving {
+        return Some(Reason::Leaving);
+    }
+    let fitness = owner.fitness?;
+    let check = group.tracks.iter().find(|it| fitness.check(it).is_down);
+    let failure = fitness
+        .failures()
+        .next()
+        .map(|(_, why)| Reason::Failed(why.clone()));
+    failure.or(check.cloned().map(Reason::CheckFails))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ha::fitness::{Check, Fitness, Need};
+
+    fn names(letters: &str) -> Vec<String> {
+        letters.chars().map(String::from).collect()
+    }
+
+    fn group(prefer: &str) -> AddressGroup {
+        AddressGroup {
+            virtual_hosts: names("v"),
+            prefer: names(prefer),
+            tracks: names("t").into_iter().collect(),
+            ..AddressGroup::default()
+        }
+    }
+
+    /// Describes the ATMs `a`, `b` and `c`: `+` is fit, `c` fails the check, `n` has no verdict yet,
+    /// `f` has a fault, `s` reaches no server, `F` is both `f` and `s`, `l` is leaving, `?` is
+    /// silent and `-` has no lease.
+    fn atms(states: &str) -> Vec<Candidate<'static>> {
+        let all = (1..).zip(["a", "b", "c"]).zip(states.chars());
+        let all = all.filter(|(_, state)| *state != '-');
+        let atms = all.map(|((id, name), state)| {
+            let faults = [("fF", Need::Tracked), ("sF", Need::Servers)].into_iter();
+            let faults = faults.filter(|(states, _)| states.contains(state));
+            let check = Check {
+                passes: !"cn".contains(state),
+                is_down: state == 'c',
+                ..Check::default()
+            };
+            let fitness = Box::leak(Box::<Fitness>::default());
+            fitness.faults = faults.map(|(_, need)| (need, String::new())).collect();
+            fitness.checks.insert("t".to_owned(), check);
+            Candidate {
+                id: NodeId(id),
+                name,
+                is_leaving: state == 'l',
+                matched: Some(id),
+                fitness: (state != '?').then_some(fitness),
+            }
+        });
+        atms.collect()
+    }
+
+    struct Rig(Placement, AddressGroup, Option<Duration>);
+
+    impl Rig {
+        /// Returns the holder after one decision.
+        fn step(&mut self, holder: &str, states: &str, second: u64) -> String {
+            let Self(placement, group, preempt) = self;
+            let pool = PoolOrder {
+                atms: names("abc"),
+                preempt: *preempt,
+            };
+            let (atms, now) = (atms(states), Instant::BOOT + Duration::from_secs(second));
+            let id = atms.iter().find(|it| it.name == holder).map(|it| it.id);
+            let Some((to, why)) = placement.choose(group, id, &atms, &pool, now) else {
+                return holder.to_owned();
+            };
+            if why == Reason::Preferred {
+                placement.record_preemption(group.name(), id.unwrap(), to.name.to_owned(), now);
+            }
+            to.name.to_owned()
+        }
+    }
+
+    #[test]
+    fn a_group_moves_only_to_an_atm_that_is_known_to_be_better() {
+        for (prefer, holder, states, next) in [
+            ("cb", "a", "+++", "c"),
+            ("cb", "a", "++n", "b"),
+            ("cb", "c", "++-", "b"),
+            ("cb", "c", "+c-", "a"),
+            ("cb", "c", "cc-", "b"),
+            ("c", "b", "++c", "b"),
+            ("", "b", "+++", "b"),
+            ("", "b", "+c+", "a"),
+            ("", "b", "+n+", "b"),
+            ("", "b", "+?+", "b"),
+            ("", "b", "nc?", "b"),
+            ("", "b", "ccf", "b"),
+            ("", "b", "cf?", "a"),
+            ("b", "b", "fl?", "a"),
+            ("b", "b", "ll-", "b"),
+            ("b", "b", "sss", "b"),
+            ("b", "b", "FFs", "c"),
+            ("b", "b", "sfs", "b"),
+        ] {
+            let mut rig = Rig(Placement::default(), group(prefer), None);
+            assert_eq!(
+                rig.step(holder, states, 0),
+                next,
+                "{prefer} {holder} {states}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_default_group_goes_to_the_fittest_atm_and_then_by_the_log_or_by_preempt() {
+        for (states, preempt, next) in [
+            ("-++", None, "c"),
+            ("-+f", None, "b"),
+            ("-sF", None, "b"),
+            ("-f?", None, "b"),
+            ("-++", Some(Duration::ZERO), "b"),
+        ] {
+            let mut rig = Rig(Placement::default(), AddressGroup::default(), preempt);
+            assert_eq!(rig.step("a", states, 0), next, "{states}");
+        }
+    }
+
+    #[test]
+    fn an_owner_has_time_to_recover_from_a_fault_that_all_had() {
+        let mut rig = Rig(Placement::default(), group(""), None);
+        assert_eq!(rig.step("a", "fff", 0), "a");
+        assert_eq!(rig.step("a", "f+f", 5), "a");
+        assert_eq!(rig.step("a", "f+f", 6), "b");
+    }
+
+    #[test]
+    fn preempt_delays_the_return_but_not_a_failover() {
+        let mut rig = Rig(
+            Placement::default(),
+            group(""),
+            Some(Duration::from_secs(5)),
+        );
+        assert_eq!(rig.step("a", "c++", 0), "b");
+        assert_eq!(rig.step("b", "+++", 1), "b");
+        assert_eq!(rig.step("b", "+++", 5), "b");
+        assert_eq!(rig.step("b", "+++", 6), "a");
+    }
+
+    #[test]
+    fn an_atm_whose_check_fails_whenever_it_holds_the_group_waits_longer_each_time() {
+        let mut rig = Rig(Placement::default(), group("bc"), None);
+        let (mut holder, mut taken) = ("c".to_owned(), Vec::new());
+        for second in 0..60 {
+            let states = if holder == "b" { "+c+" } else { "+++" };
+            holder = rig.step(&holder, states, second);
+            taken.extend((holder == "b").then_some(second));
+        }
+        assert_eq!(taken, [0, 2, 14, 36]);
+    }
+
+    #[test]
+    fn a_shared_group_is_announced_by_the_best_atms() {
+        for (states, does_now, announcing) in [
+            ("+++", false, "abc"),
+            ("+cf", true, "a"),
+            ("+ln", true, "ac"),
+            ("+ln", false, "a"),
+            ("ffl", true, "ab"),
+            ("c--", false, "a"),
+        ] {
+            let atms = atms(states);
+            let found = atms
+                .iter()
+                .filter(|it| it.announces(&group(""), does_now, &atms));
+            let found: String = found.map(|it| it.name).collect();
+            assert_eq!(found, announcing, "{states}");
+        }
+    }
+}
