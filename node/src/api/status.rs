@@ -315,7 +315,7 @@ impl StatusSources {
             if state.has_node_leases() {
                 return state.holder_of(address).map(|lease| lease.name.clone());
             }
-            let has_it = is_active && !self.node.floating_absent.borrow().contains(&address);
+            let has_it = is_active && !self.node.floating.borrow().absent.contains(&address);
             has_it.then(|| self.node.local.name.clone())
         };
         let mut status = v1::GetStatusResponse {

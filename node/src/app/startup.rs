@@ -149,8 +149,8 @@ pub(super) async fn run_atm(
     // After a failure, `stop` is not cancelled yet, so the tasks have to be aborted.
     atm.tasks.shutdown().await;
     let _retried_later = atm.shared.dataplane.floating().withdraw().await;
-    node.floating_served.send_replace(Default::default());
-    node.floating_epoch.send_replace(None);
+    node.serving.send_modify(|it| *it = it.expired().into());
+    node.floating.send_replace(Default::default());
     // The notifier is not aborted, because it still has to report `STOP`.
     stop_notifier.cancel();
     notifier.join_next().await;
@@ -418,10 +418,7 @@ impl Startup {
             state_machine: state_machine.clone(),
             lease,
             engine: Default::default(),
-            floating_reached: Default::default(),
-            floating_epoch: Default::default(),
-            floating_absent: Default::default(),
-            floating_served: Default::default(),
+            floating: Default::default(),
             serving: Default::default(),
             bgp_stopping: Default::default(),
             routes_sent: Default::default(),
@@ -515,10 +512,9 @@ impl Startup {
             timeline,
         };
         tasks.spawn(driver.run(requests));
-        let (cell, conflicts) = (Arc::clone(&shared.cell), shared.conflicts.clone());
         let firewall = shared.dataplane.firewall().coverage();
-        tasks.spawn(bgp::Speaker::new(node(), host(), shared.settings.bgp, &cell, firewall).run());
-        tasks.spawn(floating::run(node(), dataplane(), cell, conflicts));
+        tasks.spawn(bgp::Speaker::new(node(), host(), shared.settings.bgp, firewall).run());
+        tasks.spawn(floating::run(node(), dataplane(), shared.conflicts.clone()));
         tasks.spawn(members::run(node()));
         let ready = shared.dataplane.firewall().coverage().wait_for_table();
         tasks.spawn(node_lease::run(

@@ -13,4 +13,4 @@ pub(crate) mod readiness;
 pub(crate) mod rpc;
 pub(crate) mod survey;
 
-pub(crate) use node::{Node, ProposeError, TieBreakerStatus};
+pub(crate) use node::{FloatingReached, Node, ProposeError, TieBreakerStatus};

@@ -1,6 +1,5 @@
 //! The handles that every subsystem of a running ATM shares.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -45,18 +44,10 @@ pub(crate) struct Node {
     pub(crate) lease: LeaseKeeper,
     /// The packet engine, for the other ATMs' questions about fragments. Unset until it replicates.
     pub(crate) engine: OnceLock<dataplane::Handle>,
-    /// The state's last epoch up to which the kernel has lost the floating addresses, routes and
-    /// rules that this ATM no longer holds. A move waits for it (ADR-0036).
-    pub(crate) floating_reached: watch::Sender<Epoch>,
-    /// The epoch for which the kernel has been given the floating addresses, routes and rules, or
-    /// `None` once they are removed. It follows the lease even if there are no such addresses.
-    pub(crate) floating_epoch: watch::Sender<Option<Epoch>>,
-    /// The floating addresses that this ATM does not have although it is active.
-    pub(crate) floating_absent: watch::Sender<Vec<IpAddr>>,
-    /// With node leases, the addresses that this ATM served at the last pass over the kernel.
-    pub(crate) floating_served: watch::Sender<BTreeSet<IpAddr>>,
     /// The addresses that this ATM should serve, as the controller has last decided.
     pub(crate) serving: watch::Sender<Arc<Serving>>,
+    /// The state that the floating addresses, routes and rules have reached in the kernel.
+    pub(crate) floating: watch::Sender<FloatingReached>,
     /// Set at shutdown to withdraw the BGP routes. Its receiver is dropped once they have drained.
     pub(crate) bgp_stopping: watch::Sender<bool>,
     /// The latest epoch in which this ATM has sent its BGP routes, and when it first did.
@@ -70,6 +61,18 @@ pub(crate) struct Node {
     pub(crate) programs: Programs,
     /// Cancelled when the process shuts down.
     pub(crate) stop: CancellationToken,
+}
+
+/// The result of the latest pass over the kernel. It follows [`Serving`] even if there are no
+/// floating addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct FloatingReached {
+    pub(crate) serving: Arc<Serving>,
+    /// The floating addresses that the kernel lacks, although this ATM has a lease.
+    pub(crate) absent: Vec<IpAddr>,
+    /// The state's last epoch up to which the kernel has lost everything that this ATM no longer
+    /// owns. A move waits for it (ADR-0036).
+    pub(crate) released: Epoch,
 }
 
 /// The results of this ATM's latest requests to its tie-breaker (ADR-0031).
@@ -135,29 +138,6 @@ impl Node {
         let fault = self.local.readiness.failure().map(|(_, why)| why);
         let fault = fault.filter(|_| bar.is_none() && self.has_caught_up());
         fault.or_else(|| self.local.vote_fault())
-    }
-
-    /// Returns true while a tracked check of `AtmPool` with `on-fail=drop` is down. This ATM then
-    /// does not answer for any address, even if it is active.
-    pub(crate) fn withholds_addresses(&self) -> bool {
-        let tracked = self.local.readiness.watch_tracked();
-        let checks = tracked.borrow();
-        let mut of_pool = checks.iter().filter(|it| it.is_of_pool());
-        of_pool.any(|it| it.drops_addresses && it.is_down())
-    }
-
-    /// Returns the addresses for which this ATM does not answer, because a check of their virtual
-    /// host with `on-fail=drop` is down.
-    pub(crate) fn withheld_addresses(&self, state: &State) -> BTreeSet<IpAddr> {
-        let checks = self.local.readiness.tracked().into_iter();
-        let down = checks.filter(|it| !it.is_of_pool() && it.drops_addresses && it.is_down());
-        let down: BTreeSet<String> = down.map(|it| it.name).collect();
-        if down.is_empty() {
-            return BTreeSet::new();
-        }
-        let groups = state.address_groups().into_iter();
-        let failed = groups.filter(|group| !group.tracks.is_disjoint(&down));
-        failed.flat_map(|group| group.addresses).collect()
     }
 
     /// Returns the addresses that this ATM should serve now.

@@ -88,12 +88,13 @@ impl Tracker {
 
     async fn check(&mut self, engine: Handle) {
         let mut state_watches = self.node.state_machine.watch();
+        let mut servings = self.node.serving.subscribe();
         let mut was_withheld = (false, BTreeSet::new());
         loop {
             self.follow_config();
             self.publish();
-            let addresses = self.node.read(|state| self.node.withheld_addresses(state));
-            let withheld = (self.node.withholds_addresses(), addresses);
+            let serving = Arc::clone(&servings.borrow_and_update());
+            let withheld = (serving.drops_all, serving.dropped.clone());
             if was_withheld != withheld {
                 was_withheld.clone_from(&withheld);
                 // If the engine has ended, another task reports that.
@@ -101,6 +102,7 @@ impl Tracker {
             }
             tokio::select! {
                 changed = state_watches.changed() => if changed.is_err() { return },
+                Ok(()) = servings.changed() => {}
                 () = sleep(CATCH_UP_INTERVAL), if self.version == 0 => {}
                 Some(Ok(finished)) = self.running.join_next() => self.record(finished),
             }

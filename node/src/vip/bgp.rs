@@ -9,7 +9,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::LeaseCell;
 use futures_util::FutureExt;
 use model::Instant;
 use model::bgp::{Addresses, Notification, Session, SessionError, SessionState};
@@ -21,9 +20,9 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::cluster::Node;
 use crate::cluster::raft::StateWatch;
 use crate::cluster::readiness::Need;
+use crate::cluster::{FloatingReached, Node};
 use crate::forwarding::firewall::Coverage;
 use crate::host::{BgpStream, Host};
 use crate::settings::BgpSettings;
@@ -114,10 +113,7 @@ impl Refusal {
 struct Wakers {
     stopping: watch::Receiver<bool>,
     states: watch::Receiver<StateWatch>,
-    lease_changes: watch::Receiver<()>,
-    lease_extensions: watch::Receiver<()>,
-    /// Changes after each pass over the floating addresses, which also follows `on-fail=drop`.
-    floating: watch::Receiver<Vec<IpAddr>>,
+    floating: watch::Receiver<FloatingReached>,
     serving: watch::Receiver<Arc<Serving>>,
     firewall: Coverage,
 }
@@ -133,16 +129,13 @@ impl Speaker {
         node: Arc<Node>,
         host: Arc<dyn Host>,
         settings: BgpSettings,
-        cell: &LeaseCell,
         firewall: Coverage,
     ) -> Self {
         Self {
             wakers: Wakers {
                 stopping: node.bgp_stopping.subscribe(),
                 states: node.state_machine.watch(),
-                lease_changes: cell.changes(),
-                lease_extensions: cell.extensions(),
-                floating: node.floating_absent.subscribe(),
+                floating: node.floating.subscribe(),
                 serving: node.serving.subscribe(),
                 firewall,
             },
@@ -224,12 +217,12 @@ impl Speaker {
                 }
                 None => {}
             }
-            let lease_left = self.node.forwarding_left();
-            let (wanted, why_not) = self.wanted(!lease_left.is_zero());
+            let serving = self.node.serving();
+            let (wanted, why_not) = self.wanted(&serving);
             session.advance(&wanted, self.node.clock.now())?;
             in_time(stream.write_all(&session.take_output())).await?;
             self.record_routes(session.routes(), why_not);
-            if !lease_left.is_zero() && session.state() == SessionState::Established {
+            if serving.lease.is_some() && session.state() == SessionState::Established {
                 self.note_routes_sent();
             }
             self.publish_session(session);
@@ -239,21 +232,15 @@ impl Speaker {
             // A daemon that exports a full table must not keep other tasks waiting.
             tokio::task::yield_now().await;
             let timer = (session.poll_timeout()).saturating_since(self.node.clock.now());
-            let mut wait = timer.min(POLL_INTERVAL);
-            if !lease_left.is_zero() {
-                wait = wait.min(self.node.forwarding_left());
-            }
             let wakers = &mut self.wakers;
             let may_have_changed = tokio::select! {
                 biased;
                 Ok(()) = wakers.states.changed() => true,
-                Ok(()) = wakers.lease_changes.changed() => true,
-                Ok(()) = wakers.lease_extensions.changed(), if lease_left.is_zero() => true,
                 Ok(()) = wakers.floating.changed() => false,
-                Ok(()) = wakers.serving.changed() => false,
+                Ok(()) = wakers.serving.changed() => true,
                 () = wakers.firewall.changed() => false,
                 Ok(()) = wakers.stopping.changed() => false,
-                () = sleep(wait) => true,
+                () = sleep(timer.min(POLL_INTERVAL)) => true,
                 input = stream.fill_buf() => input.map(|_| false)?,
             };
             if may_have_changed {
@@ -275,23 +262,21 @@ impl Speaker {
     }
 
     /// Returns the addresses to announce now, and the reason why any other is not.
-    fn wanted(&self, has_lease: bool) -> (BTreeSet<IpAddr>, &'static str) {
-        let node = &self.node;
-        if !has_lease {
+    fn wanted(&self, serving: &Serving) -> (BTreeSet<IpAddr>, &'static str) {
+        if serving.lease.is_none() {
             return (BTreeSet::new(), "this ATM is not active");
         } else if self.is_stopping() {
             return (BTreeSet::new(), "atmd is shutting down");
-        } else if node.withholds_addresses() {
+        } else if serving.drops_all {
             return (BTreeSet::new(), "a tracked check fails");
         }
         let mut wanted = &self.with_server | &self.addresses.sources;
         wanted.retain(|vip| self.wakers.firewall.has_vip(*vip));
-        if node.floating_epoch.borrow().is_some() {
-            let absent = node.floating_absent.borrow();
-            let floating = self.addresses.floating.iter();
-            wanted.extend(floating.filter(|address| !absent.contains(address)));
-        }
-        let serving = node.serving();
+        let kernel = self.wakers.floating.borrow();
+        let floating = self.addresses.floating.iter();
+        wanted.extend(
+            floating.filter(|it| kernel.serving.lease.is_some() && !kernel.absent.contains(it)),
+        );
         wanted.retain(|it| serving.status(*it).is_announced());
         (wanted, "no healthy server, or no longer served")
     }

@@ -9,18 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conf::VirtualHost;
-use dataplane::{FloatingAddress, FloatingReport, FloatingSpec, LeaseCell};
+use dataplane::{FloatingAddress, FloatingReport, FloatingSpec};
 use model::Instant;
-use model::holdings::AddressRole;
-use model::ids::Epoch;
+use model::ha::serving::{Serving, Status};
 use model::planted::{self, Bug};
 use model::server::ServicePorts;
 use model::state::State;
-use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::cluster::Node;
 use crate::cluster::readiness::Need;
+use crate::cluster::{FloatingReached, Node};
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::firewall::Coverage;
 use crate::vip::conflicts::Conflicts;
@@ -33,154 +31,119 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const UNFIT_FOR: Duration = Duration::from_secs(30);
 
 /// The inputs of the spec, in a form that is cheap to read and compare.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 struct Inputs {
-    /// The epoch of the lease, while it is valid.
-    epoch: Option<Epoch>,
-    version: u64,
+    serving: Arc<Serving>,
     /// False while the state may be that of an old part of the log.
     is_current: bool,
-    /// True while a failed tracked check keeps the addresses away (`on-fail=drop`).
-    is_withheld: bool,
     /// True from when this ATM is alone with an overdue unconfirmed version until the revert. The
     /// routes and rules are then those of the version before: the new ones may be what cuts this
     /// ATM off from the quorum that the revert needs.
     is_routing_reverted: bool,
     /// The addresses that are left to another group of ATMs.
     yielded: Vec<IpAddr>,
-    /// `None` if all addresses follow the active ATM.
-    placed: Option<Placed>,
-    /// The latest epoch of the state that `placed` comes from.
-    last_epoch: Epoch,
 }
 
-/// The division of the addresses between this ATM and the others.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Placed {
-    /// The addresses that this ATM holds under a valid lease.
-    held: BTreeSet<IpAddr>,
-    /// Those of them that no failed check keeps away.
-    served: BTreeSet<IpAddr>,
-}
-
-impl Placed {
-    fn read(node: &Node, state: &State) -> Self {
-        let mut held: BTreeSet<IpAddr> = state.holdings().map(|(address, _)| address).collect();
-        if !state.has_node_leases() {
-            let groups = state.address_groups().into_iter();
-            held.extend(groups.flat_map(|group| group.addresses));
+impl Inputs {
+    fn next(&self, node: &Node, conflicts: &Conflicts) -> Self {
+        let mut serving = node.serving();
+        if planted::is(Bug::AddressKept) && serving.lease.is_none() && self.serving.lease.is_some()
+        {
+            serving = Arc::clone(&self.serving);
         }
-        held.retain(|it| matches!(node.address_role(state, *it), AddressRole::Holder { .. }));
-        let served = match node.withholds_addresses() {
-            true => BTreeSet::new(),
-            false => &held - &node.withheld_addresses(state),
-        };
-        Self { held, served }
-    }
-}
-
-/// Remembers the last failure of an ATM that served: its reason, its inputs, and its end.
-#[derive(Debug, Default)]
-struct Unfit(Option<(String, Inputs, Instant)>);
-
-/// Follows the lease and the configuration until the task is aborted.
-pub(crate) async fn run(
-    node: Arc<Node>,
-    dataplane: Arc<Dataplane>,
-    cell: Arc<LeaseCell>,
-    conflicts: Conflicts,
-) {
-    let (mut changes, mut extensions) = (cell.changes(), cell.extensions());
-    let mut states = node.state_machine.watch();
-    let mut tracked = node.local.readiness.watch_tracked();
-    let mut firewall = dataplane.firewall().coverage();
-    let read_inputs = |before: Option<&Inputs>| {
-        let lease = cell.read().filter(|lease| node.clock.now() < lease.until);
-        let kept = before.and_then(|before| before.epoch);
-        let kept = kept.filter(|_| planted::is(Bug::AddressKept));
         let rivals = conflicts.rivals().into_iter();
         let deadline = node.read(|state| state.confirmed_commit().map(|it| it.until_ms));
         let is_overdue = deadline.is_some_and(|until_ms| until_ms <= node.unix_ms());
-        let (placed, last_epoch) = node.read(|state| {
-            let is_placed = state.has_node_leases() || state.needs_node_leases();
-            let placed = is_placed.then(|| Placed::read(&node, state));
-            (placed, state.last_epoch())
-        });
-        Inputs {
-            placed,
-            last_epoch,
-            epoch: lease.map(|lease| lease.epoch).or(kept),
-            version: node.read(State::generation),
-            is_current: lease.is_some()
-                || node.has_caught_up()
-                || before.is_some_and(|before| before.is_current),
-            is_withheld: node.withholds_addresses(),
-            is_routing_reverted: is_overdue
-                && (node.is_alone() || before.is_some_and(|before| before.is_routing_reverted)),
+        Self {
+            is_current: self.is_current || serving.lease.is_some() || node.has_caught_up(),
+            is_routing_reverted: is_overdue && (node.is_alone() || self.is_routing_reverted),
             yielded: rivals.filter(|it| it.is_yielded).map(|it| it.vip).collect(),
+            serving,
         }
-    };
-    let (mut inputs, mut unfit) = (read_inputs(None), Unfit::default());
+    }
+}
+
+/// Remembers the last failure of an ATM that served: its reason, its addresses, and its end.
+#[derive(Debug, Default)]
+struct Unfit(Option<(String, Arc<Serving>, Instant)>);
+
+/// Follows [`Serving`] until the task is aborted.
+pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, conflicts: Conflicts) {
+    let (mut servings, mut firewall) = (node.serving.subscribe(), dataplane.firewall().coverage());
+    let (mut inputs, mut unfit) = (Inputs::default().next(&node, &conflicts), Unfit::default());
     loop {
-        let (mut floating, mut awaiting) = (BTreeSet::new(), BTreeSet::new());
+        let mut awaiting = BTreeSet::new();
         let report = if inputs.is_current {
             let spec = node.read(|state| {
                 awaiting = find_awaiting(state, &firewall);
                 spec(state, &inputs, &awaiting)
             });
-            floating.extend(spec.addresses.iter().map(|it| it.address));
-            let elsewhere = spec.addresses.iter().filter(|it| it.is_elsewhere);
-            let elsewhere: Vec<IpAddr> = elsewhere.map(|it| it.address).collect();
-            let report = dataplane.floating().put(spec).await;
-            if elsewhere.iter().all(|it| report.absent.contains(it)) {
-                publish_changed(&node.floating_reached, inputs.last_epoch);
+            let mut serving = Arc::clone(&inputs.serving);
+            for address in &awaiting {
+                Arc::make_mut(&mut serving).await_firewall(*address);
             }
-            report
+            reconcile(&node, &dataplane, spec, serving).await
         } else {
             // The fence of the last process stays until the addresses are known.
             dataplane.floating().withdraw().await
         };
-        let epoch = inputs.epoch.filter(|_| !inputs.is_withheld);
-        let served = inputs.placed.as_ref().map(|it| it.served.clone());
-        let served = &served.unwrap_or_default() - &awaiting;
-        let has_gained =
-            (served.difference(&node.floating_served.borrow())).any(|it| floating.contains(it));
-        if has_gained {
-            // The fence has dropped the announcements so far. Another task reports a dead engine.
-            let _gone = dataplane.engine().announce().await;
-        }
-        publish_changed(&node.floating_served, served);
-        publish_changed(&node.floating_epoch, epoch);
         publish(&node, &dataplane, report, &inputs, &mut unfit);
         loop {
-            let ends_in = if inputs.epoch.is_some() && !planted::is(Bug::AddressKept) {
-                node.forwarding_left()
-            } else {
-                POLL_INTERVAL
-            };
             let is_due = tokio::select! {
                 biased;
                 () = dataplane.floating().due() => true,
                 () = firewall.changed(), if !awaiting.is_empty() => true,
-                _ = changes.changed() => false,
-                _ = extensions.changed(), if inputs.epoch.is_none() => false,
-                Ok(()) = states.changed() => false,
-                Ok(()) = tracked.changed() => false,
-                () = sleep(ends_in.min(POLL_INTERVAL)) => false,
+                Ok(()) = servings.changed() => false,
+                () = sleep(POLL_INTERVAL) => false,
             };
-            let now = read_inputs(Some(&inputs));
-            if is_due || now != inputs {
-                inputs = now;
+            let next = inputs.next(&node, &conflicts);
+            if is_due || next != inputs {
+                inputs = next;
                 break;
             }
         }
     }
 }
 
-fn publish_changed<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
-    if *channel.borrow() != value {
-        channel.send_replace(value);
+/// Makes one pass over the kernel, and publishes the state that it has reached.
+async fn reconcile(
+    node: &Node,
+    dataplane: &Dataplane,
+    spec: FloatingSpec,
+    serving: Arc<Serving>,
+) -> FloatingReport {
+    let before = node.floating.borrow().clone();
+    let addresses = spec.addresses.clone();
+    let report = dataplane.floating().put(spec).await;
+    let was_fenced = |it| {
+        matches!(
+            before.serving.status(it),
+            Status::NotOwner | Status::Dropped | Status::AwaitsFirewall
+        )
+    };
+    if addresses
+        .iter()
+        .any(|it| it.is_held && was_fenced(it.address))
+    {
+        // The fence has dropped the announcements so far. Another task reports a dead engine.
+        let _gone = dataplane.engine().announce().await;
     }
+    let mut elsewhere = addresses.iter().filter(|it| it.is_elsewhere);
+    let reached = FloatingReached {
+        released: match elsewhere.all(|it| report.absent.contains(&it.address)) {
+            true => serving.last_epoch,
+            false => before.released,
+        },
+        absent: serving
+            .lease
+            .map(|_| report.absent.clone())
+            .unwrap_or_default(),
+        serving,
+    };
+    if reached != before {
+        node.floating.send_replace(reached);
+    }
+    report
 }
 
 /// Returns the addresses whose balanced ports the kernel would reset, for lack of their rules.
@@ -196,8 +159,8 @@ fn spec(state: &State, inputs: &Inputs, awaiting: &BTreeSet<IpAddr>) -> Floating
         return FloatingSpec::default();
     };
     let config = &current.config;
-    let is_active = inputs.epoch.is_some() && !inputs.is_withheld;
-    let placed = inputs.placed.as_ref();
+    let serving = &inputs.serving;
+    let is_active = serving.lease.is_some() && !serving.drops_all;
     let addresses = model::floating::addresses(state).into_iter();
     let addresses = addresses.map(|floating| {
         // A server on this host also replies to the checks of the other ATMs.
@@ -209,14 +172,13 @@ fn spec(state: &State, inputs: &Inputs, awaiting: &BTreeSet<IpAddr>) -> Floating
                 server_ports.add(service.protocol, &port.into());
             }
         }
+        let status = serving.status(floating.address);
         FloatingAddress {
             address: floating.address,
             prefix_len: floating.prefix_len,
             device: floating.device,
-            is_held: is_active
-                && !inputs.yielded.contains(&floating.address)
-                && placed.is_none_or(|it| it.served.contains(&floating.address)),
-            is_elsewhere: placed.is_some_and(|it| !it.held.contains(&floating.address)),
+            is_held: status.token().is_some() && !inputs.yielded.contains(&floating.address),
+            is_elsewhere: matches!(status, Status::NotOwner | Status::Ecmp | Status::Outranked),
             server_ports,
         }
     });
@@ -228,7 +190,7 @@ fn spec(state: &State, inputs: &Inputs, awaiting: &BTreeSet<IpAddr>) -> Floating
     for address in &mut addresses {
         address.is_held &= !awaiting.contains(&address.address);
     }
-    let groups = placed.map(|_| state.address_groups()).unwrap_or_default();
+    let groups = &serving.groups;
     let is_whole = |host: &&VirtualHost| {
         let vip = host.virtual_addresses().find_map(|it| current.address(&it));
         let group = vip.and_then(|vip| groups.iter().find(|it| it.addresses.contains(&vip)));
@@ -264,13 +226,10 @@ fn publish(
     unfit: &mut Unfit,
 ) {
     let (name, readiness) = (&node.local.name, &node.local.readiness);
-    let absent = inputs.epoch.map(|_| report.absent);
-    node.floating_absent
-        .send_replace(absent.unwrap_or_default());
     let failure = report.failures.into_iter().next();
     readiness.set_fault(
         Need::Floating,
-        unfit.update(failure, inputs, node.clock.now()),
+        unfit.update(failure, &inputs.serving, node.clock.now()),
     );
     let unfenced = report.unfenced.map(|why| {
         format!(
@@ -289,17 +248,19 @@ fn publish(
 
 impl Unfit {
     /// Takes the first failure of a pass, and returns the ATM's fault.
-    fn update(&mut self, failure: Option<String>, inputs: &Inputs, now: Instant) -> Option<String> {
+    fn update(
+        &mut self,
+        failure: Option<String>,
+        serving: &Arc<Serving>,
+        now: Instant,
+    ) -> Option<String> {
         // A pass without the addresses of the failed one proves nothing.
-        let is_retry = self.0.as_ref().is_none_or(|(_, then, _)| {
-            let placed = then.placed.as_ref().zip(inputs.placed.as_ref());
-            placed.is_none_or(|(then, now)| then.held.is_subset(&now.held))
-        });
-        if inputs.epoch.is_some() && is_retry {
-            self.0 = (failure.clone()).map(|why| (why, inputs.clone(), now + UNFIT_FOR));
+        let then = self.0.as_ref().map_or(serving, |(_, then, _)| then);
+        if serving.owns_all_of(then) {
+            self.0 = (failure.clone()).map(|why| (why, Arc::clone(serving), now + UNFIT_FOR));
         }
         self.0
-            .take_if(|(_, then, until)| then.version != inputs.version || now >= *until);
+            .take_if(|(_, then, until)| then.generation != serving.generation || now >= *until);
         failure.or_else(|| self.0.as_ref().map(|(why, ..)| why.clone()))
     }
 }
@@ -310,15 +271,10 @@ mod tests {
 
     #[test]
     fn a_failure_outlasts_the_lease_until_its_time_or_the_next_version() {
-        let inputs = |epoch: Option<u64>, version| Inputs {
-            epoch: epoch.map(Epoch),
-            version,
-            is_current: true,
-            is_withheld: false,
-            is_routing_reverted: false,
-            yielded: Vec::new(),
-            placed: None,
-            last_epoch: Epoch(1),
+        let inputs = |epoch: Option<u64>, generation| {
+            let mut serving = Serving::default();
+            (serving.lease, serving.generation) = (epoch.map(model::ids::Epoch), generation);
+            Arc::new(serving)
         };
         let at = |seconds| Instant::BOOT + Duration::from_secs(seconds);
         let why = || Some("no route".to_owned());

@@ -235,7 +235,10 @@ impl Scrape {
         let left = api.node.forwarding_left();
         self.add_time("atm_node_lease_remaining_seconds", &[], left);
         for it in &status.addresses {
-            let serves = it.address.parse().is_ok_and(|at| api.node.serves(at));
+            let serves = it
+                .address
+                .parse()
+                .is_ok_and(|at| api.node.serving().status(at).has_role());
             self.add("atm_address_served", &[("address", &it.address)], serves);
         }
     }

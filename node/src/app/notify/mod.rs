@@ -33,7 +33,7 @@ use crate::host::Run;
 use queues::{QueueKey, Queues};
 use scope::{Scope, ScopeName};
 
-/// The lease and the faults are polled at this interval, because they wake no task.
+/// The registration and the probe of the disk are polled at this interval, as they wake no task.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time allowed at shutdown for running role changes, for the `STOP` calls, and for events.
 const STOP_MAX: Duration = Duration::from_secs(2);
@@ -86,9 +86,8 @@ pub(super) async fn notify(
     stop: CancellationToken,
 ) {
     let mut state_watches = node.state_machine.watch();
-    let mut addresses = node.floating_epoch.subscribe();
-    let mut served = node.floating_served.subscribe();
-    let mut tracked = node.local.readiness.watch_tracked();
+    let (mut serving, mut kernel) = (node.serving.subscribe(), node.floating.subscribe());
+    let mut fitness = node.local.readiness.changes();
     let mut notifier = Notifier {
         started_ms: node.unix_ms(),
         node,
@@ -118,10 +117,9 @@ pub(super) async fn notify(
             () = stop.cancelled() => break,
             Ok(()) = phase.changed() => {}
             Ok(()) = state_watches.changed() => {}
-            // This also follows the expiry of the lease.
-            Ok(()) = addresses.changed() => {}
-            Ok(()) = served.changed() => {}
-            Ok(()) = tracked.changed() => {}
+            Ok(()) = serving.changed() => {}
+            Ok(()) = kernel.changed() => {}
+            Ok(()) = fitness.changed() => {}
             () = sleep(POLL_INTERVAL), if is_polled => {}
             Some(_) = notifier.demotions.join_next() => {}
             Some(Ok(ended)) = notifier.running.join_next() => notifier.finish(ended),

@@ -1,14 +1,12 @@
 //! Follows this ATM's role for one set of `Notify` lines: those outside of the blocks, which follow
 //! the active ATM, or those of a virtual host, which follow its holder.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conf::{NotifyState, VirtualHost};
-use model::address_groups::AddressGroup;
-use model::holdings::AddressRole;
+use conf::NotifyState;
+use model::ha::serving::Serving;
 use model::ids::Epoch;
 use model::state::State;
 use tokio::task::{AbortHandle, JoinSet};
@@ -113,82 +111,42 @@ impl Scope {
     }
 
     fn standing(&self, node: &Node) -> Standing {
-        let lease = node.lease.current().filter(|_| node.is_active());
-        let active = lease.map(|lease| lease.epoch);
-        let active = active.filter(|_| !node.withholds_addresses());
-        node.read(|state| {
-            // Without node leases, the token must stay above those of the earlier holdings.
-            let owned = state.ownership().map(|ownership| ownership.epoch);
-            let is_plain = !state.has_node_leases();
-            let active = active.map(|epoch| match is_plain && owned == Some(epoch) {
-                true => epoch.max(state.last_epoch()),
-                false => epoch,
-            });
-            if is_plain && !state.needs_node_leases() {
-                return Standing {
-                    epoch: active,
-                    is_in_kernel: node.floating_epoch.borrow().is_some() == active.is_some(),
-                    fault: None,
-                };
-            }
-            let group = self.group(state);
-            let since = |address: &IpAddr| match node.address_role(state, *address) {
-                AddressRole::Holder { since } => since.or(active),
-                AddressRole::None | AddressRole::Shared { .. } => None,
-            };
-            let mut epochs: Vec<Option<Epoch>> = group.addresses.iter().map(since).collect();
-            // A new address, which has yet to arrive, demotes nobody.
-            let keeps_role = self.name.is_none() || epochs.iter().any(Option::is_some);
-            epochs.retain(|it| it.is_some() || !(keeps_role && self.is_master()));
-            let epochs: Option<BTreeSet<Epoch>> = epochs.into_iter().collect();
-            let is_withheld = node.withholds_addresses()
-                || !node.withheld_addresses(state).is_disjoint(&group.addresses);
-            let epoch = match (epochs.filter(|_| !is_withheld), &self.name) {
-                (None, _) => None,
-                (Some(_), None) => active,
-                (Some(epochs), Some(_)) => epochs.last().copied(),
-            };
-            let served = node.floating_served.borrow();
-            let checks = node.local.readiness.tracked().into_iter();
-            let mut own = checks.filter(|check| group.tracks.contains(&check.name));
-            let down = own.find(|check| check.is_down());
-            Standing {
-                epoch,
-                is_in_kernel: match epoch {
-                    Some(_) => served.is_superset(&group.addresses),
-                    None => served.is_disjoint(&group.addresses),
-                },
-                fault: down
-                    .map(|it| format!("the tracked check `{}` fails: {}", it.name, it.failure)),
-            }
-        })
-    }
-
-    fn host<'s>(&self, state: &'s State) -> Option<&'s VirtualHost> {
-        let (name, config) = (self.name.as_ref()?, &state.current()?.config);
-        let mut hosts = config.virtual_hosts.iter();
-        hosts.find(|host| host.host.to_string() == *name)
-    }
-
-    /// Returns the scope's group, with only those addresses that the scope stands for.
-    fn group(&self, state: &State) -> AddressGroup {
-        let mut groups = state.address_groups().into_iter();
-        let group = match &self.name {
-            Some(name) => groups.find(|group| group.virtual_hosts.contains(name)),
-            None => groups.find(AddressGroup::is_default),
-        };
-        let mut group = group.unwrap_or_default();
         let vips = self
-            .host(state)
-            .into_iter()
-            .flat_map(VirtualHost::virtual_addresses);
-        let vips: BTreeSet<IpAddr> = vips
-            .filter_map(|it| state.current()?.address(&it))
-            .collect();
-        group
-            .addresses
-            .retain(|it| self.name.is_none() || vips.contains(it));
-        group
+            .name
+            .as_ref()
+            .map(|name| node.read(|state| vips_of(state, name)));
+        let tokens = |serving: &Serving| -> Vec<Option<Epoch>> {
+            match &vips {
+                Some(vips) => vips.iter().map(|it| serving.status(*it).token()).collect(),
+                None => serving
+                    .default_group()
+                    .iter()
+                    .map(|it| it.token())
+                    .collect(),
+            }
+        };
+        let serving = node.serving();
+        let wanted = tokens(&serving);
+        let epoch = match self.name {
+            Some(_) => wanted.iter().flatten().max().copied(),
+            None => serving.leader_token,
+        };
+        // A new address, which has yet to arrive, demotes nobody.
+        let epoch = epoch.filter(|_| self.is_master() || !wanted.contains(&None));
+        let reached = tokens(&node.floating.borrow().serving);
+        let is_own = |host: &String| Some(host) == self.name.as_ref();
+        let group = serving
+            .groups
+            .iter()
+            .find(|it| it.virtual_hosts.iter().any(is_own));
+        let mut checks = node.local.readiness.tracked().into_iter();
+        let down = checks
+            .find(|it| it.is_down() && group.is_some_and(|own| own.tracks.contains(&it.name)));
+        Standing {
+            epoch,
+            is_in_kernel: reached.iter().all(|it| it.is_some() == epoch.is_some()),
+            fault: down.map(|it| format!("the tracked check `{}` fails: {}", it.name, it.failure)),
+        }
     }
 
     /// Starts to wait for the other ATMs before a promotion in `epoch`. `None` ends the wait.
@@ -213,4 +171,15 @@ impl Scope {
         let wait = async move { order::await_demotions(&node, &name, &running).await };
         self.demotions = Some(waits.spawn(wait));
     }
+}
+
+fn vips_of(state: &State, name: &str) -> Vec<IpAddr> {
+    let hosts = state
+        .current()
+        .into_iter()
+        .flat_map(|it| &it.config.virtual_hosts);
+    let host = hosts.filter(|host| host.host.to_string() == name);
+    let vips = host.flat_map(|host| host.virtual_addresses());
+    vips.filter_map(|it| state.current()?.address(&it))
+        .collect()
 }

@@ -6,12 +6,10 @@
 mod proposals;
 mod renewals;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::Handle;
-use model::holdings::AddressRole;
 use model::ids::Epoch;
 use model::lease::Lease;
 use model::state::State;
@@ -60,20 +58,6 @@ impl Node {
     /// Returns the epoch of this process's unrevoked node lease in `state`.
     pub(crate) fn own_lease(&self, state: &State) -> Option<Epoch> {
         self.lease.own_lease(state)
-    }
-
-    /// Returns this ATM's role for an address, which is none without a valid forwarding lease.
-    pub(crate) fn address_role(&self, state: &State, address: IpAddr) -> AddressRole {
-        let Some(lease) = self.forwarding_lease() else {
-            return AddressRole::None;
-        };
-        let own = self.own_lease(state).filter(|own| *own == lease.epoch);
-        state.address_role(address, own)
-    }
-
-    /// Returns true if this ATM forwards for an address now.
-    pub(crate) fn serves(&self, address: IpAddr) -> bool {
-        self.read(|state| self.address_role(state, address)) != AddressRole::None
     }
 
     /// Stops forwarding for good, and waits until the lease is closed, so that no successor has to

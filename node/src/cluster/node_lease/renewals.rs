@@ -72,7 +72,7 @@ impl Node {
 pub(super) async fn follow_engine(node: &Node, engine: &Handle) {
     let leases = &node.lease;
     let (mut tables, mut cell) = (leases.sent_table.subscribe(), leases.cell.changes());
-    let mut floating = node.floating_reached.subscribe();
+    let mut floating = node.floating.subscribe();
     loop {
         let was_alone = node.is_alone();
         let sent = *tables.borrow_and_update();
@@ -87,7 +87,7 @@ pub(super) async fn follow_engine(node: &Node, engine: &Handle) {
         });
         let renewal = sent.filter(|_| is_of_group).map(|mut table| {
             let last_epoch = &mut table.progress.last_epoch;
-            *last_epoch = (*last_epoch).min(*floating.borrow_and_update());
+            *last_epoch = (*last_epoch).min(floating.borrow_and_update().released);
             leases.update(|it, _| it.table_installed(table, released))
         });
         if *leases.renewal.borrow() != renewal {

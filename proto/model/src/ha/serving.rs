@@ -66,6 +66,11 @@ impl Status {
         }
     }
 
+    /// Returns true if the address is this ATM's to serve, whether or not it is announced.
+    pub const fn has_role(self) -> bool {
+        !matches!(self, Self::NoLease | Self::NotOwner)
+    }
+
     /// Returns true if this ATM should attract the address's traffic.
     pub const fn is_announced(self) -> bool {
         matches!(self, Self::Owner(_) | Self::Ecmp)
