@@ -542,7 +542,7 @@ impl Dataplane {
                 (has_ipv4 || address.is_ipv6())
                     && next_hop.lookup(address) == Some(Hop { iface, address })
             };
-            let now = OtherAtms::from_state(state, state.ownership(), ours, is_here);
+            let now = OtherAtms::from_state(state, ours, is_here);
             if last_sent.get(&iface) == Some(&now) {
                 continue;
             }

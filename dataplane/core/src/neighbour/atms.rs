@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use model::Instant;
-use model::state::{Ownership, State};
+use model::state::State;
 
 use crate::counters::Counters;
 use crate::neighbour::Neighbours;
@@ -60,10 +60,9 @@ impl OtherAtms {
     /// Lists the other ATMs in `state`. `ours` returns `true` for this ATM's own addresses.
     ///
     /// `is_here` tells whether an address is on the interface's network. A witness on another
-    /// network is left out, because it carries no traffic. `ownership` may be newer than `state`.
+    /// network is left out, because it carries no traffic.
     pub fn from_state(
         state: &State,
-        ownership: Option<&Ownership>,
         ours: impl Fn(IpAddr) -> bool,
         is_here: impl Fn(IpAddr) -> bool,
     ) -> Self {
@@ -71,7 +70,7 @@ impl OtherAtms {
         let Some(current) = state.current() else {
             return others;
         };
-        let active = ownership.filter(|ownership| !ownership.ended);
+        let active = state.ownership().filter(|ownership| !ownership.ended);
         let mut by_name = BTreeMap::new();
         for atm in &current.config.atm_pool.atms {
             let name = atm.host.to_string();
@@ -350,8 +349,7 @@ mod tests {
             Control::apply_text(source, BTreeMap::new(), None, "10.0.0.1").unwrap(),
         ));
         let ours = |address| address == IpAddr::from([10, 0, 0, 3]);
-        let others =
-            |state: &State| OtherAtms::from_state(state, state.ownership(), ours, |_| true);
+        let others = |state: &State| OtherAtms::from_state(state, ours, |_| true);
         let mut expected = OtherAtms {
             holders: None,
             here: vec![A, B],
@@ -380,8 +378,7 @@ mod tests {
         assert_eq!(others(&state), expected, "it fell silent in order");
         let _begun = state.apply(begin(3, "10.0.0.3", 2));
         assert_eq!(others(&state), expected, "this ATM is no other");
-        let elsewhere =
-            OtherAtms::from_state(&state, state.ownership(), ours, |address| address == A);
+        let elsewhere = OtherAtms::from_state(&state, ours, |address| address == A);
         assert_eq!((elsewhere.here, elsewhere.elsewhere), (vec![A], true));
     }
 }
