@@ -9,24 +9,21 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, OnceLock};
 
-use conf::{ForwardingMethod, Ports, Protocol};
 use dataplane::{FirewallSpec, Gone, Handle, IfaceCounters, NatServer, ProbePath};
 use dataplane_core::{
-    AwaitingFirewall, ForwardingTable, Hop, IfaceId, Interface, NextHop, OtherAtms, RealServer,
-    Replacement, Silence,
+    AwaitingFirewall, ForwardingTable, Hop, IfaceId, Interface, NextHop, OtherAtms, Replacement,
+    Silence,
 };
 use futures_util::future::BoxFuture;
-use model::PerList;
 use model::connections::ConnectionChange;
-use model::ids::{Epoch, ServerId, VirtualServiceId};
-use model::server::ServicePorts;
-use model::state::{IfaceEntry, ServerEntry, State};
+use model::ids::Epoch;
+use model::state::{IfaceEntry, State};
 use proto::admin::v1;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::firewall::Firewall;
+use super::firewall::{Firewall, nat_servers, snat_sources};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::raft::Applied;
 use crate::host::{Host, HostFloating, Routes, View};
@@ -590,84 +587,6 @@ fn find_without_ipv4(table: &ForwardingTable, ifaces: &[Interface]) -> Option<(I
     })
 }
 
-/// Returns the source addresses that SNAT servers use for outbound connections through this ATM.
-/// These are the servers' own addresses, plus the VIPs if any of the servers uses tunnelling or
-/// DSR.
-fn snat_sources(table: &ForwardingTable) -> Vec<IpAddr> {
-    let servers = table.servers.iter();
-    let calling = servers.filter(|server| table.snat_servers.contains(&server.id));
-    let has_vips = |server: &&RealServer| server.method != ForwardingMethod::Nat;
-    let vips = calling.clone().find(has_vips).map(|_| &table.vips);
-    let own = calling.map(|server| server.address);
-    own.chain(vips.into_iter().flatten().copied()).collect()
-}
-
-/// Returns the addresses and ports from which NAT servers reply. This includes services that a
-/// server no longer offers but still has connections for, or is still a home of.
-fn nat_servers(state: &State) -> Vec<NatServer> {
-    let is_nat = |server: &&ServerEntry| server.method == ForwardingMethod::Nat;
-    if !state.servers().values().any(|server| is_nat(&server)) {
-        return Vec::new();
-    }
-    let add_service = |ports: &mut ServicePorts, id: VirtualServiceId| {
-        let Some(service) = state.services().get(&id).filter(|it| !it.is_outbound()) else {
-            return;
-        };
-        let own = match service.server_port {
-            Some(port) => port.into(),
-            None => service.ports.with(&service.former_ports),
-        };
-        ports.add(service.protocol, &own);
-    };
-    let mut found = BTreeMap::<_, Ports>::new();
-    let mut add_server = |id: ServerId, ports: &ServicePorts| {
-        let Some(server) = state.servers().get(&id).filter(is_nat) else {
-            return;
-        };
-        for (protocol, ports) in [(Protocol::Tcp, &ports.tcp), (Protocol::Udp, &ports.udp)] {
-            if !ports.is_empty() {
-                let known = found.entry((server.address, protocol)).or_default();
-                match server.port {
-                    Some(port) => known.add(&port.into()),
-                    None => known.add(ports),
-                }
-            }
-        }
-    };
-    for group in state.server_groups() {
-        let mut ports = ServicePorts::default();
-        group
-            .services
-            .iter()
-            .for_each(|id| add_service(&mut ports, *id));
-        group
-            .weights
-            .iter()
-            .for_each(|(id, _)| add_server(*id, &ports));
-    }
-    let mut by_set = PerList::default();
-    for (id, set) in state.homes_in_use() {
-        add_service(by_set.get(set, ServicePorts::default), id);
-    }
-    for (set, ports) in by_set.into_entries() {
-        set.iter().for_each(|home| add_server(home.server, &ports));
-    }
-    for (service, server) in state.connections().counts().keys() {
-        let mut ports = ServicePorts::default();
-        add_service(&mut ports, *service);
-        add_server(*server, &ports);
-    }
-    let servers = found
-        .into_iter()
-        .map(|((address, protocol), ports)| NatServer {
-            address,
-            protocol,
-            ports,
-            checked_from: None,
-        });
-    servers.collect()
-}
-
 impl Applied for Dataplane {
     fn connections(&self, changes: Vec<ConnectionChange>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
@@ -705,107 +624,21 @@ impl Applied for Dataplane {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::net::Ipv4Addr;
     use std::num::NonZeroU32;
     use std::os::fd::OwnedFd;
     use std::sync::Arc;
     use std::time::{Duration, Instant};
 
-    use conf::Protocol;
     use dataplane::{EngineConfig, LeaseCell, PortKind};
     use dataplane_core::Limits;
-    use model::command::{Command, Control, Response};
-    use model::ids::NodeId;
     use rustix::net::sockopt::{Timeout, set_socket_timeout};
     use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socket_with};
 
     use super::*;
+    use crate::forwarding::firewall::tests::{apply, config};
+    use crate::host::Linux;
     use crate::host::routing::tests::{Host, block_on};
-    use crate::host::{Linux, StaticNetwork};
-
-    fn config(method: &str) -> String {
-        format!(
-            "NetworkMask 255.255.255.0\n\
-             NAT\n  Gateway 10.9.0.1\nEndNAT\n\
-             Services\n  Service web tcp:80 connect\n  Service dns udp:53 none\nEndServices\n\
-             Servers\n  Server far 10.50.0.1 {method}\n  Server near 10.9.0.11 tunnel\nEndServers\n\
-             ServerPool Pool\n  AddServer far web/1 dns/1\n  AddServer near web/1\nEndServerPool\n\
-             AtmPool ATMs\n  AddAtm 10.9.0.2\nEndAtmPool\n\
-             VirtualHost www.my.org\n  Address 10.9.0.100\n  AddAtmPool ATMs\n  AddServerPool Pool\nEndVirtualHost\n"
-        )
-    }
-
-    fn apply(state: &mut State, config: &str) {
-        let applied = state.apply(Command::Control(
-            Control::apply_text(config, BTreeMap::new(), None, "10.9.0.2").unwrap(),
-        ));
-        assert!(matches!(applied, Response::Applied(_)), "{applied:?}");
-    }
-
-    #[test]
-    fn nat_servers_are_identified_by_their_reply_address() {
-        let mut state = State::default();
-        apply(&mut state, &config("tunnel"));
-        assert_eq!(nat_servers(&state), []);
-        apply(&mut state, &config("nat"));
-        let far = IpAddr::from([10, 50, 0, 1]);
-        let both = [(Protocol::Tcp, 80), (Protocol::Udp, 53)].map(|(protocol, port)| NatServer {
-            address: far,
-            protocol,
-            ports: port.into(),
-            checked_from: None,
-        });
-        assert_eq!(nat_servers(&state), both);
-    }
-
-    #[test]
-    fn the_replies_of_a_removed_nat_server_are_expected_while_it_is_a_home() {
-        let mut state = State::default();
-        apply(&mut state, &config("nat"));
-        state.apply(Command::Control(Control::BeginEpoch {
-            node: NodeId(1),
-            name: "10.9.0.2".into(),
-            term: 1,
-            lease: Duration::from_secs(1),
-            above: Epoch(0),
-        }));
-        let before = nat_servers(&state);
-        apply(&mut state, &config("tunnel"));
-        assert_eq!(nat_servers(&state), before);
-    }
-
-    #[tokio::test]
-    async fn only_new_vips_and_nat_servers_wait_for_the_firewall() {
-        let (ifaces, routes, own) = Default::default();
-        let firewall = Firewall::spawn(Arc::new(StaticNetwork(View {
-            ifaces,
-            routes,
-            own,
-        })));
-        let nat = config("nat");
-        // Each version lists the numbers of VIPs and of services that wait.
-        for (text, expected) in [
-            (config("tunnel"), (1, 0)),
-            (nat.clone(), (1, 2)),
-            (nat.replace("tcp:80", "tcp:80,443"), (0, 0)),
-            (nat.replace("tcp:80", "tcp:81"), (0, 1)),
-        ] {
-            let mut state = State::default();
-            apply(&mut state, &text);
-            let table = ForwardingTable::compile(&state, 1, None, NextHop::default(), |_| false);
-            let spec = FirewallSpec {
-                vips: table.vips.clone(),
-                nat_servers: nat_servers(&state),
-                ..FirewallSpec::default()
-            };
-            for expected in [expected, (0, 0)] {
-                let found = firewall.set_table(&table, spec.clone(), false);
-                assert_eq!((found.vips.len(), found.servers.len()), expected, "{text}");
-                firewall.flush().await;
-            }
-        }
-    }
 
     /// A route change recompiles the table. The test observes this in the ARP requests that the
     /// engine sends for its next hops, even as a backup.

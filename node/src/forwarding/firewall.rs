@@ -9,10 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol};
-use dataplane::FirewallSpec;
-use dataplane_core::{AwaitingFirewall, ForwardingTable};
+use dataplane::{FirewallSpec, NatServer};
+use dataplane_core::{AwaitingFirewall, ForwardingTable, RealServer};
+use model::PerList;
 use model::holdings::AddressRole;
+use model::ids::{ServerId, VirtualServiceId};
 use model::server::ServicePorts;
+use model::state::{ServerEntry, State};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -178,6 +181,84 @@ impl Coverage {
     }
 }
 
+/// Returns the source addresses that SNAT servers use for outbound connections through this ATM.
+/// These are the servers' own addresses, plus the VIPs if any of the servers uses tunnelling or
+/// DSR.
+pub(super) fn snat_sources(table: &ForwardingTable) -> Vec<IpAddr> {
+    let servers = table.servers.iter();
+    let calling = servers.filter(|server| table.snat_servers.contains(&server.id));
+    let has_vips = |server: &&RealServer| server.method != ForwardingMethod::Nat;
+    let vips = calling.clone().find(has_vips).map(|_| &table.vips);
+    let own = calling.map(|server| server.address);
+    own.chain(vips.into_iter().flatten().copied()).collect()
+}
+
+/// Returns the addresses and ports from which NAT servers reply. This includes services that a
+/// server no longer offers but still has connections for, or is still a home of.
+pub(super) fn nat_servers(state: &State) -> Vec<NatServer> {
+    let is_nat = |server: &&ServerEntry| server.method == ForwardingMethod::Nat;
+    if !state.servers().values().any(|server| is_nat(&server)) {
+        return Vec::new();
+    }
+    let add_service = |ports: &mut ServicePorts, id: VirtualServiceId| {
+        let Some(service) = state.services().get(&id).filter(|it| !it.is_outbound()) else {
+            return;
+        };
+        let own = match service.server_port {
+            Some(port) => port.into(),
+            None => service.ports.with(&service.former_ports),
+        };
+        ports.add(service.protocol, &own);
+    };
+    let mut found = BTreeMap::<_, Ports>::new();
+    let mut add_server = |id: ServerId, ports: &ServicePorts| {
+        let Some(server) = state.servers().get(&id).filter(is_nat) else {
+            return;
+        };
+        for (protocol, ports) in [(Protocol::Tcp, &ports.tcp), (Protocol::Udp, &ports.udp)] {
+            if !ports.is_empty() {
+                let known = found.entry((server.address, protocol)).or_default();
+                match server.port {
+                    Some(port) => known.add(&port.into()),
+                    None => known.add(ports),
+                }
+            }
+        }
+    };
+    for group in state.server_groups() {
+        let mut ports = ServicePorts::default();
+        group
+            .services
+            .iter()
+            .for_each(|id| add_service(&mut ports, *id));
+        group
+            .weights
+            .iter()
+            .for_each(|(id, _)| add_server(*id, &ports));
+    }
+    let mut by_set = PerList::default();
+    for (id, set) in state.homes_in_use() {
+        add_service(by_set.get(set, ServicePorts::default), id);
+    }
+    for (set, ports) in by_set.into_entries() {
+        set.iter().for_each(|home| add_server(home.server, &ports));
+    }
+    for (service, server) in state.connections().counts().keys() {
+        let mut ports = ServicePorts::default();
+        add_service(&mut ports, *service);
+        add_server(*server, &ports);
+    }
+    let servers = found
+        .into_iter()
+        .map(|((address, protocol), ports)| NatServer {
+            address,
+            protocol,
+            ports,
+            checked_from: None,
+        });
+    servers.collect()
+}
+
 /// Returns the objects of `table` that have rules in `wanted` and none in `written`. An object that
 /// only gains ports does not wait, because it has clients on its other ports.
 fn find_awaiting(
@@ -239,12 +320,99 @@ fn new_nat_ports(
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::future::pending;
 
+    use dataplane_core::NextHop;
     use futures_util::future::BoxFuture;
+    use model::command::{Command, Control, Response};
+    use model::ids::{Epoch, NodeId};
 
     use super::*;
+    use crate::host::{StaticNetwork, View};
+
+    pub(in crate::forwarding) fn config(method: &str) -> String {
+        format!(
+            "NetworkMask 255.255.255.0\n\
+             NAT\n  Gateway 10.9.0.1\nEndNAT\n\
+             Services\n  Service web tcp:80 connect\n  Service dns udp:53 none\nEndServices\n\
+             Servers\n  Server far 10.50.0.1 {method}\n  Server near 10.9.0.11 tunnel\nEndServers\n\
+             ServerPool Pool\n  AddServer far web/1 dns/1\n  AddServer near web/1\nEndServerPool\n\
+             AtmPool ATMs\n  AddAtm 10.9.0.2\nEndAtmPool\n\
+             VirtualHost www.my.org\n  Address 10.9.0.100\n  AddAtmPool ATMs\n  AddServerPool Pool\nEndVirtualHost\n"
+        )
+    }
+
+    pub(in crate::forwarding) fn apply(state: &mut State, config: &str) {
+        let applied = state.apply(Command::Control(
+            Control::apply_text(config, BTreeMap::new(), None, "10.9.0.2").unwrap(),
+        ));
+        assert!(matches!(applied, Response::Applied(_)), "{applied:?}");
+    }
+
+    #[test]
+    fn nat_servers_are_identified_by_their_reply_address() {
+        let mut state = State::default();
+        apply(&mut state, &config("tunnel"));
+        assert_eq!(nat_servers(&state), []);
+        apply(&mut state, &config("nat"));
+        let far = IpAddr::from([10, 50, 0, 1]);
+        let both = [(Protocol::Tcp, 80), (Protocol::Udp, 53)].map(|(protocol, port)| NatServer {
+            address: far,
+            protocol,
+            ports: port.into(),
+            checked_from: None,
+        });
+        assert_eq!(nat_servers(&state), both);
+    }
+
+    #[test]
+    fn the_replies_of_a_removed_nat_server_are_expected_while_it_is_a_home() {
+        let mut state = State::default();
+        apply(&mut state, &config("nat"));
+        state.apply(Command::Control(Control::BeginEpoch {
+            node: NodeId(1),
+            name: "10.9.0.2".into(),
+            term: 1,
+            lease: Duration::from_secs(1),
+            above: Epoch(0),
+        }));
+        let before = nat_servers(&state);
+        apply(&mut state, &config("tunnel"));
+        assert_eq!(nat_servers(&state), before);
+    }
+
+    #[tokio::test]
+    async fn only_new_vips_and_nat_servers_wait_for_the_firewall() {
+        let (ifaces, routes, own) = Default::default();
+        let firewall = Firewall::spawn(Arc::new(StaticNetwork(View {
+            ifaces,
+            routes,
+            own,
+        })));
+        let nat = config("nat");
+        // Each version lists the numbers of VIPs and of services that wait.
+        for (text, expected) in [
+            (config("tunnel"), (1, 0)),
+            (nat.clone(), (1, 2)),
+            (nat.replace("tcp:80", "tcp:80,443"), (0, 0)),
+            (nat.replace("tcp:80", "tcp:81"), (0, 1)),
+        ] {
+            let mut state = State::default();
+            apply(&mut state, &text);
+            let table = ForwardingTable::compile(&state, 1, None, NextHop::default(), |_| false);
+            let spec = FirewallSpec {
+                vips: table.vips.clone(),
+                nat_servers: nat_servers(&state),
+                ..FirewallSpec::default()
+            };
+            for expected in [expected, (0, 0)] {
+                let found = firewall.set_table(&table, spec.clone(), false);
+                assert_eq!((found.vips.len(), found.servers.len()), expected, "{text}");
+                firewall.flush().await;
+            }
+        }
+    }
 
     struct Hanging;
 
