@@ -14,7 +14,7 @@ use rtnetlink::packet_route::address::{
 use rtnetlink::packet_route::link::Ip6TunnelFlags;
 use rtnetlink::{LinkIp6Tnl, LinkIpIp, LinkSit, LinkUnspec};
 
-use super::{Network, apply, family};
+use super::{apply, family, links};
 
 const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
 
@@ -30,8 +30,8 @@ pub enum KernelTunnel {
 }
 
 pub(crate) fn add_address(link: &str, address: IpAddr, prefix_len: u8) -> io::Result<()> {
-    let network = Network::read()?;
-    let link = network.link(link).ok_or(io::ErrorKind::NotFound)?;
+    let link = links()?.into_iter().find(|it| it.name == link);
+    let link = link.ok_or(io::ErrorKind::NotFound)?;
     apply(
         NewAddress(address_message(link.index, address, prefix_len)),
         CREATE,

@@ -22,7 +22,7 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use super::change::{address_message, unless};
 use super::hairpin_routes::route_address;
 use super::message::RouteAttributes;
-use super::{all_routes, apply, dump, family};
+use super::{apply, dump, family, routes_in};
 
 /// The protocol number, which iproute2's rt_protos does not assign. Linux stores it for addresses
 /// from 5.18 on.
@@ -81,7 +81,7 @@ pub(crate) struct FoundRoute(RouteMessage);
 
 impl FoundRoute {
     pub(crate) fn all() -> io::Result<Vec<Self>> {
-        dump(all_routes(), |found: &mut Vec<_>, message| {
+        dump(routes_in(0), |found: &mut Vec<_>, message| {
             if let NewRoute(message) = message
                 && message.header.protocol == RouteProtocol::Other(PROTOCOL)
             {

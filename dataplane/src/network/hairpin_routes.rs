@@ -25,7 +25,7 @@ use rtnetlink::packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage};
 use super::guests::Guests;
 use super::message::RouteAttributes;
 use super::mixed_rules::{MixedRule, TO_ENGINE, TO_NETWORK};
-use super::{Link, Network, all_routes, apply, dump, family, floating, routes};
+use super::{Link, Network, apply, dump, family, floating, routes, routes_in};
 use crate::local::hairpin_tun;
 
 /// The destination for packets that this host sends to a VIP. Both sets of routes may be installed
@@ -99,10 +99,12 @@ impl HairpinRoutes {
         vips: &[IpAddr],
         mixed: &BTreeMap<IpAddr, ServicePorts>,
     ) -> io::Result<Option<String>> {
-        let network = Network::read()?;
+        let mut network = Network::read()?;
         let links = interfaces.iter().filter_map(|name| network.link(name));
-        let links: Vec<&Link> = links.collect();
+        let links: Vec<Link> = links.cloned().collect();
         let indexes: Vec<u32> = links.iter().map(|link| link.index).collect();
+        // Each route searches these for its source, and a server has every VIP on `lo`.
+        network.addresses.retain(|it| indexes.contains(&it.link));
         let routes = routes(&indexes, false).or_else(|_too_many| routes(&indexes, true))?;
         let route = |towards: Self, vip: &IpAddr| {
             let next_hop = routes.next_hop(*vip)?;
@@ -145,11 +147,11 @@ impl HairpinRoutes {
         mixed_routes: &[BTreeSet<VipRoute>; 2],
     ) -> io::Result<bool> {
         let _lock = UPDATE_LOCK.lock();
-        let mut tables = vec![(self.table(), wanted)];
+        let mut changed = update_table(self.table(), wanted)?;
         if self == Self::Engine {
-            tables.extend([TO_ENGINE, TO_NETWORK].into_iter().zip(mixed_routes));
+            changed |= update_table(TO_ENGINE, &mixed_routes[0])?;
+            changed |= update_table(TO_NETWORK, &mixed_routes[1])?;
         }
-        let mut changed = update_tables(&tables)?;
         for ipv6 in [false, true] {
             let is_wanted = wanted.iter().any(|route| route.vip.is_ipv6() == ipv6);
             changed |= self.update_rules(ipv6, is_wanted, guests, MixedRule::all(mixed, ipv6))?;
@@ -275,29 +277,25 @@ impl HairpinRoutes {
     }
 }
 
-/// Gives each table exactly its routes. Returns whether any of them had routes before.
-fn update_tables(tables: &[(u32, &BTreeSet<VipRoute>)]) -> io::Result<bool> {
-    let found = dump(all_routes(), |found: &mut BTreeSet<_>, message| {
+/// Gives a table exactly these routes. Returns whether it had any before.
+fn update_table(table: u32, wanted: &BTreeSet<VipRoute>) -> io::Result<bool> {
+    let found = dump(routes_in(table), |found: &mut Vec<_>, message| {
         if let RouteNetlinkMessage::NewRoute(message) = message {
-            for (table, _) in tables {
-                found.extend(VipRoute::from_message(&message, *table).map(|route| (*table, route)));
-            }
+            found.extend(VipRoute::from_message(&message, table));
         }
         Ok(())
     })?;
-    let wanted = tables.iter();
-    let wanted = wanted.flat_map(|(table, routes)| routes.iter().map(|route| (*table, *route)));
-    let wanted: BTreeSet<(u32, VipRoute)> = wanted.collect();
-    for (table, gone) in found.difference(&wanted) {
-        let message = RouteNetlinkMessage::DelRoute(gone.message(*table));
+    let found = BTreeSet::from_iter(found);
+    for gone in found.difference(wanted) {
+        let message = RouteNetlinkMessage::DelRoute(gone.message(table));
         match apply(message, 0) {
             // The kernel has already deleted the route together with its link or address.
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
             other => other?,
         }
     }
-    for (table, new) in wanted.difference(&found) {
-        let message = RouteNetlinkMessage::NewRoute(new.message(*table));
+    for new in wanted.difference(&found) {
+        let message = RouteNetlinkMessage::NewRoute(new.message(table));
         apply(message, NLM_F_CREATE | NLM_F_EXCL)?;
     }
     Ok(!found.is_empty())

@@ -14,9 +14,9 @@ mod table;
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
-use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use conf::MAIN_TABLE;
 use dataplane_core::MacAddr;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_core::{
@@ -28,16 +28,15 @@ use rtnetlink::packet_route::link::{
     InfoBond, InfoData, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
 };
 use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
-use rtnetlink::packet_route::route::{RouteMessage, RouteType};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 use rtnetlink::packet_route::tc::{TcHandle, TcMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+use rtnetlink::sys::Socket;
+use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use rustix::io::retry_on_intr;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{
-    AddressFamily as SocketFamily, RecvFlags, SendFlags, SocketFlags, SocketType, connect, recv,
-    send, socket_with,
-};
+use rustix::net::{RecvFlags, SendFlags, connect, recv, send};
 use tracing::debug;
 
 pub(crate) use change::add_address;
@@ -121,14 +120,8 @@ pub struct Addresses6 {
 impl Network {
     /// Reads the current links and addresses from the kernel.
     pub fn read() -> io::Result<Self> {
-        let links = RouteNetlinkMessage::GetLink(LinkMessage::default());
         let addresses = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-        let links = dump(links, |links: &mut Vec<_>, message| {
-            if let RouteNetlinkMessage::NewLink(message) = message {
-                links.push(Link::from(message));
-            }
-            Ok(())
-        })?;
+        let links = links()?;
         let [addresses, floating] = dump(addresses, |found: &mut [Vec<Address>; 2], message| {
             if let RouteNetlinkMessage::NewAddress(message) = message {
                 let is_floating = floating::is_floating(&message);
@@ -207,7 +200,7 @@ impl Network {
 ///
 /// Fails if there are more than 65,536 prefixes.
 pub fn routes(ifaces: &[u32], few: bool) -> io::Result<RouteTable> {
-    dump(all_routes(), |routes: &mut RouteTable, message| {
+    dump(routes_in(MAIN_TABLE), |routes: &mut RouteTable, message| {
         let RouteNetlinkMessage::NewRoute(message) = message else {
             return Ok(());
         };
@@ -225,7 +218,7 @@ pub fn routes(ifaces: &[u32], few: bool) -> io::Result<RouteTable> {
 
 /// Returns the routers of the IPv4 or IPv6 default route with the lowest metric.
 pub fn default_routers(v6: bool) -> io::Result<Vec<IpAddr>> {
-    let routes = dump(all_routes(), |routes: &mut Vec<_>, message| {
+    let routes = dump(routes_in(MAIN_TABLE), |routes: &mut Vec<_>, message| {
         if let RouteNetlinkMessage::NewRoute(message) = message
             && message.header.address_family == family(v6)
         {
@@ -250,8 +243,22 @@ pub fn source_towards(to: IpAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-fn all_routes() -> RouteNetlinkMessage {
-    RouteNetlinkMessage::GetRoute(RouteMessage::default())
+fn links() -> io::Result<Vec<Link>> {
+    let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
+    dump(request, |links: &mut Vec<_>, message| {
+        if let RouteNetlinkMessage::NewLink(message) = message {
+            links.push(Link::from(message));
+        }
+        Ok(())
+    })
+}
+
+/// Requests the routes of one table, or of all if `table` is 0. The `local` table and the hairpin
+/// tables have a route for each VIP.
+fn routes_in(table: u32) -> RouteNetlinkMessage {
+    let mut request = RouteMessage::default();
+    request.attributes.push(RouteAttribute::Table(table));
+    RouteNetlinkMessage::GetRoute(request)
 }
 
 /// Requests all objects of one kind, and folds them into a `T` with `take`.
@@ -360,15 +367,17 @@ fn family(ipv6: bool) -> AddressFamily {
 }
 
 /// Sends a request on a new socket, and returns that socket for reading the response.
-fn send_request(request: RouteNetlinkMessage, flags: u16) -> io::Result<OwnedFd> {
+fn send_request(request: RouteNetlinkMessage, flags: u16) -> io::Result<Socket> {
+    let socket = Socket::new(NETLINK_ROUTE)?;
+    if flags == NLM_F_DUMP && matches!(request, RouteNetlinkMessage::GetRoute(_)) {
+        // Without this option, the kernel ignores the table in the request.
+        let _callers_filter_too = socket.set_netlink_get_strict_chk(true);
+    }
     let mut request = NetlinkMessage::from(request);
     request.header.flags = NLM_F_REQUEST | flags;
     request.finalize();
     let mut bytes = vec![0; request.buffer_len()];
     request.serialize(&mut bytes);
-    let flags = SocketFlags::CLOEXEC;
-    // NETLINK_ROUTE is protocol 0.
-    let socket = socket_with(SocketFamily::NETLINK, SocketType::RAW, flags, None)?;
     // Only the kernel has port 0, so no other process can send to this socket.
     connect(&socket, &SocketAddrNetlink::new(0, 0))?;
     set_socket_timeout(&socket, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
@@ -379,7 +388,7 @@ fn send_request(request: RouteNetlinkMessage, flags: u16) -> io::Result<OwnedFd>
 /// Reads the response to a dump request. The returned flag is `false` if the data changed during
 /// the dump, in which case entries may be missing (`NLM_F_DUMP_INTR`).
 fn read_dump<T: Default>(
-    socket: &OwnedFd,
+    socket: &Socket,
     take: impl Fn(&mut T, RouteNetlinkMessage) -> io::Result<()>,
 ) -> io::Result<(T, bool)> {
     let mut found = T::default();
@@ -586,5 +595,18 @@ mod tests {
         let routes = routes(&[lo.index], false).unwrap();
         assert_eq!(routes.next_hop("203.0.113.1".parse().unwrap()), None);
         default_routers(false).unwrap();
+    }
+
+    #[test]
+    fn the_kernel_sends_only_the_routes_of_the_requested_table() {
+        let has_routes = |table| {
+            let found = dump(routes_in(table), |found: &mut bool, _| {
+                *found = true;
+                Ok(())
+            });
+            found.unwrap()
+        };
+        let tables = [0, hairpin_routes::LOCAL_TABLE, 7_654_321];
+        assert_eq!(tables.map(has_routes), [true, true, false]);
     }
 }
