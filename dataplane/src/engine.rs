@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane_core::{
-    Conflict, Counters, DatagramKey, Event, Forwarder, ForwardingTable, Frame, Heard, Hop, IfaceId,
-    Interface, Load, MacAddr, OtherAtms, Outlier, Rank, Replacement, Rival,
+    AwaitingFirewall, Conflict, Counters, DatagramKey, Event, Forwarder, ForwardingTable, Frame,
+    Heard, Hop, IfaceId, Interface, Load, MacAddr, OtherAtms, Outlier, Rank, Replacement, Rival,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
@@ -63,6 +63,7 @@ pub(crate) type ReadFn = Box<dyn FnOnce(&Forwarder, Instant) + Send>;
 /// A request from the node to the engine.
 pub(crate) enum EngineRequest {
     Install(Box<ForwardingTable>),
+    AwaitingFirewall(AwaitingFirewall),
     Link(IfaceId, LinkState),
     OtherAtms(IfaceId, Box<OtherAtms>),
     Rank(Rank),
@@ -489,6 +490,11 @@ impl Engine {
                     self.forwarder.install(*table, now);
                     self.forwarder.announce_first(now, &mut self.tx_queue);
                     self.offload.follow_table(&mut self.forwarder);
+                }
+                EngineRequest::AwaitingFirewall(awaiting) => {
+                    self.withdraw_homes(now);
+                    self.forwarder.set_awaiting_firewall(awaiting, now);
+                    self.forwarder.announce_first(now, &mut self.tx_queue);
                 }
                 EngineRequest::Link(iface, link) => {
                     if let Some(mac) = link.mac {

@@ -9,8 +9,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use dataplane_core::{
-    DatagramKey, Forwarder, ForwardingTable, HashSeed, Heard, Hop, IfaceId, Interface, Limits,
-    OtherAtms, Progress, Rank, Replacement,
+    AwaitingFirewall, DatagramKey, Forwarder, ForwardingTable, HashSeed, Heard, Hop, IfaceId,
+    Interface, Limits, OtherAtms, Progress, Rank, Replacement,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
@@ -416,6 +416,11 @@ impl Handle {
     pub async fn install(&self, table: ForwardingTable) -> Result<(), Gone> {
         self.shared.offload.resize(table.connections_max).await;
         self.send(EngineRequest::Install(Box::new(table))).await
+    }
+
+    /// Replaces [`ForwardingTable::awaiting_firewall`] in the installed table.
+    pub async fn set_awaiting_firewall(&self, awaiting: AwaitingFirewall) -> Result<(), Gone> {
+        self.send(EngineRequest::AwaitingFirewall(awaiting)).await
     }
 
     /// Updates an interface's state from the next batch on. An active ATM announces its VIPs again,

@@ -48,8 +48,8 @@ struct TableInputs {
     view: Option<View>,
     /// True until the firewall has been told of `view`.
     is_view_new: bool,
-    /// True if something in the last table waits for the firewall.
-    awaits_firewall: bool,
+    /// The last table's servers and waiting services, while anything in it waits for the firewall.
+    awaiting: Option<ForwardingTable>,
     /// The lookup in the routes of `view`. Tables that share it keep their flow entries.
     next_hop: NextHop,
     /// The configuration version and table sizes that were last logged.
@@ -106,7 +106,7 @@ impl Dataplane {
             last: None,
             view: None,
             is_view_new: true,
-            awaits_firewall: false,
+            awaiting: None,
             next_hop: NextHop::default(),
             logged: (0, None),
             announced: Vec::new(),
@@ -366,7 +366,7 @@ impl Dataplane {
     /// Waits until the engine has everything that has been applied (P3). Just after the start, when
     /// no VIP has its rules yet, this also waits for those.
     pub(crate) async fn barrier(&self) -> Result<(), Gone> {
-        if self.inputs.lock().await.awaits_firewall {
+        if self.inputs.lock().await.awaiting.is_some() {
             self.firewall.coverage().wait_for_table().await;
             self.release_awaiting().await;
         }
@@ -375,8 +375,13 @@ impl Dataplane {
 
     async fn release_awaiting(&self) {
         let mut inputs = self.inputs.lock().await;
-        if inputs.awaits_firewall {
-            self.install(&mut inputs).await;
+        let Some(table) = &inputs.awaiting else {
+            return;
+        };
+        let left = self.firewall.still_awaiting(table);
+        let is_done = left == AwaitingFirewall::default();
+        if self.handle.set_awaiting_firewall(left).await.is_ok() && is_done {
+            inputs.awaiting = None;
         }
     }
 
@@ -495,7 +500,13 @@ impl Dataplane {
             .await;
         let is_view_new = std::mem::take(&mut inputs.is_view_new);
         table.awaiting_firewall = self.firewall.set_table(&table, spec, is_view_new);
-        inputs.awaits_firewall = table.awaiting_firewall != AwaitingFirewall::default();
+        let (awaiting, services) = (&table.awaiting_firewall, table.services.iter());
+        let services = services.filter(|it| awaiting.servers.contains_key(&it.id));
+        inputs.awaiting = (*awaiting != AwaitingFirewall::default()).then(|| ForwardingTable {
+            services: services.cloned().collect(),
+            servers: table.servers.clone(),
+            ..ForwardingTable::default()
+        });
         if self.handle.install(table).await.is_err() {
             warn!("the engine has stopped; the table is not installed");
         }

@@ -88,10 +88,16 @@ impl Firewall {
         self.routes.update(|wanted| {
             std::mem::replace(wanted, Routes { vips, mixed }) != *wanted || is_view_new
         });
-        let awaiting = find_awaiting(table, &spec, &self.coverage().rules());
         self.rules
             .update(|wanted| wanted.table.replace(Arc::new(spec)) != wanted.table || is_view_new);
-        awaiting
+        self.still_awaiting(table)
+    }
+
+    /// Returns the objects of the last table that must still wait. `table` needs only its servers
+    /// and the services that have waited so far.
+    pub(super) fn still_awaiting(&self, table: &ForwardingTable) -> AwaitingFirewall {
+        let wanted = self.rules.wanted().table.clone().unwrap_or_default();
+        find_awaiting(table, &wanted, &self.coverage().rules())
     }
 
     /// Adds the server role's VIPs to the rules, whether or not the table has them, and waits until

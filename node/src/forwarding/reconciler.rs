@@ -104,6 +104,10 @@ impl<T: Clone + Default + Send + Sync + 'static> Reconciler<T> {
         });
     }
 
+    pub(super) fn wanted(&self) -> Arc<T> {
+        Arc::clone(&self.wanted.borrow().value)
+    }
+
     pub(super) fn progress(&self) -> watch::Receiver<Progress<T>> {
         self.progress.clone()
     }

@@ -86,6 +86,14 @@ impl Forwarder {
         self.fast_path().invalidate_all();
     }
 
+    /// Replaces [`ForwardingTable::awaiting_firewall`]. The home maps must be withdrawn.
+    pub fn set_awaiting_firewall(&mut self, awaiting: crate::AwaitingFirewall, now: Instant) {
+        let released = self.routing.table.set_awaiting_firewall(awaiting);
+        if !released.is_empty() {
+            self.announcer.add_vips(&released, now);
+        }
+    }
+
     /// Updates the MAC address and the MTU of an interface.
     pub fn set_link(&mut self, iface: IfaceId, mac: MacAddr, mtu: u16) {
         let interface = &mut self.routing.ifaces.get_mut(iface).interface;

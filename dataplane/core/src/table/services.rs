@@ -19,7 +19,9 @@ use crate::scheduler::{LookupTables, Picker, SlowStart};
 use crate::table::homes::{ReplySources, ServiceHomes};
 use crate::table::lists::ServerLists;
 use crate::table::networks::NetworkSet;
-use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer, Roles};
+use crate::{
+    AwaitingFirewall, DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer, Roles,
+};
 
 /// Port ranges up to this length are stored as single ports, which are found faster.
 const FEW_PORTS: usize = 4;
@@ -364,6 +366,16 @@ impl ServiceTable {
     /// Returns whether this ATM may attract the traffic for `vip` while its lease is valid.
     pub(crate) fn may_claim(&self, vip: IpAddr) -> bool {
         self.serves(vip) && !self.awaits_firewall(vip)
+    }
+
+    /// Replaces the objects that wait for the host firewall, and returns the VIPs to announce.
+    pub(crate) fn set_awaiting_firewall(&mut self, mut new: AwaitingFirewall) -> Vec<IpAddr> {
+        for service in &mut self.services {
+            service.awaiting_firewall = new.servers.remove(&service.id).unwrap_or_default();
+        }
+        let mut vips = std::mem::replace(&mut self.awaiting_firewall, Vec::from_iter(new.vips));
+        vips.retain(|vip| !self.awaits_firewall(*vip) && self.iface_of(*vip).is_some());
+        vips
     }
 
     fn awaits_firewall(&self, vip: IpAddr) -> bool {

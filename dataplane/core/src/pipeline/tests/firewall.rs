@@ -7,12 +7,17 @@ use super::*;
 fn a_vip_is_claimed_once_the_firewall_has_it() {
     let mut rig = Rig::active();
     rig.sleep(Duration::from_secs(5));
-    rig.sent();
-    for waits in [true, false] {
+    for (waits, by_table) in [(true, true), (false, true), (true, true), (false, false)] {
+        rig.sent();
         let mut table = table();
         let waiting = waits.then_some(IpAddr::V4(VIP));
         table.awaiting_firewall.vips.extend(waiting);
-        rig.forwarder.install(table, rig.now);
+        match by_table {
+            true => rig.forwarder.install(table, rig.now),
+            false => rig
+                .forwarder
+                .set_awaiting_firewall(table.awaiting_firewall, rig.now),
+        }
         assert_eq!(claims(&mut rig) == 0, waits);
         let (to_all, asker) = ((ROUTER, MacAddr::BROADCAST), [10, 1, 0, 254].into());
         let request = arp(to_all, 1, (ROUTER, asker), (MacAddr::ZERO, VIP));
@@ -45,6 +50,10 @@ fn a_waiting_server_gets_no_new_connections() {
         assert_eq!(verdict, drop(DropReason::FirewallPending));
         assert!(rig.sent().is_empty(), "a reset would end the attempt");
         let verdict = rig.packet(&tcp(4000, UNREPLICATED, ACK, b""));
+        assert_eq!(verdict, Verdict::Transmit);
+        rig.forwarder
+            .set_awaiting_firewall(Default::default(), rig.now);
+        let verdict = rig.packet(&tcp(5000, UNREPLICATED, SYN, b""));
         assert_eq!(verdict, Verdict::Transmit);
     }
 }
