@@ -111,7 +111,7 @@ impl Config {
     /// services. Call this once, after all virtual hosts have been added.
     pub fn share_pools(&mut self, pools: Vec<SharedPool>) {
         let mut checks = BTreeMap::<&String, BTreeMap<&String, &PooledService>>::new();
-        for pooled in self.virtual_hosts.iter().flat_map(|host| &host.services) {
+        for pooled in self.virtual_hosts.iter().flat_map(|host| &*host.services) {
             let of_pool = checks.entry(&pooled.pool).or_default();
             of_pool.insert(&pooled.offered_as, pooled);
         }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::announce::Announce;
@@ -794,7 +795,7 @@ pub struct VirtualHost {
     /// The names of the server pools, from `AddServerPool`.
     pub server_pools: Vec<String>,
     /// The services that name their own pools. They are derived, and neither printed nor stored.
-    pub services: Vec<PooledService>,
+    pub services: Arc<[PooledService]>,
 }
 
 impl VirtualHost {
@@ -818,7 +819,7 @@ impl VirtualHost {
             rules: Vec::new(),
             atm_pool: atm_pool.to_owned(),
             server_pools: Vec::new(),
-            services: Vec::new(),
+            services: Arc::default(),
         }
     }
 

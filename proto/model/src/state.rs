@@ -537,7 +537,7 @@ impl State {
         })?;
         let current = Current {
             number: ConfigNumber(number.0 + 1),
-            config: self.parts.effective(&config),
+            config: self.parts.effective(&config, None),
             file: config,
             hosts: Arc::new(version.hosts.clone()),
         };

@@ -271,7 +271,7 @@ prop_compose! {
                 addresses,
                 atm_pool: "ATMs".to_owned(),
                 server_pools,
-                services: Vec::new(),
+                services: [].into(),
             }
         });
         let servers = servers.iter().enumerate().map(|(i, (method, named, noping, v6_server, _))| {

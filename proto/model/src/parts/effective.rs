@@ -19,12 +19,38 @@ pub fn owner_of(name: &str) -> Option<(&str, &str)> {
 }
 
 impl Parts {
-    /// Returns `file` with the objects of the parts, which must fit it.
-    pub(crate) fn effective(&self, file: &Arc<Config>) -> Arc<Config> {
+    /// Returns `file` with the objects of the parts, which must fit it. `before` has other parts
+    /// and their result for the same file. It only saves compiling unchanged services again (P4).
+    pub(crate) fn effective(
+        &self,
+        file: &Arc<Config>,
+        before: Option<(&Self, &Config)>,
+    ) -> Arc<Config> {
         if self.by_name.is_empty() {
             return Arc::clone(file);
         }
         let (mut config, mut pools) = (Config::clone(file), Vec::new());
+        let known = before.into_iter().flat_map(|(parts, config)| {
+            parts
+                .hosts(file)
+                .zip(config.virtual_hosts.iter().skip(file.virtual_hosts.len()))
+        });
+        let mut known = known.peekable();
+        config
+            .virtual_hosts
+            .reserve(self.by_name.values().map(|it| it.hosts.len()).sum());
+        for (block, name, host) in self.hosts(file) {
+            let (key, mut services) = ((&block.name, name), None);
+            while let Some(((block, name, old), compiled)) =
+                known.next_if(|((block, name, _), _)| (&block.name, *name) <= key)
+            {
+                let is_same = (&block.name, name) == key && old == host;
+                services = is_same.then(|| Arc::clone(&compiled.services));
+            }
+            config
+                .virtual_hosts
+                .push(virtual_host(file, block, name, host, services));
+        }
         for (name, part) in &self.by_name {
             let Some(block) = file.part(name) else {
                 continue;
@@ -32,9 +58,6 @@ impl Parts {
             for (name, pool) in &part.pools {
                 pools.push(add_servers(&mut config.servers, block, name, pool));
             }
-            let hosts = part.hosts.iter();
-            let hosts = hosts.map(|(name, host)| virtual_host(file, block, name, host));
-            config.virtual_hosts.extend(hosts);
         }
         config.share_pools(pools);
         // The shared pools are checked as their `Part` blocks say.
@@ -49,6 +72,16 @@ impl Parts {
             }
         }
         Arc::new(config)
+    }
+
+    /// Returns the virtual hosts with their blocks, sorted by the part's name and then their own.
+    fn hosts<'a>(
+        &'a self,
+        file: &'a Config,
+    ) -> impl Iterator<Item = (&'a conf::Part, &'a String, &'a Arc<PartHost>)> {
+        let parts = self.by_name.iter();
+        let parts = parts.filter_map(|(name, part)| Some((file.part(name)?, &part.hosts)));
+        parts.flat_map(|(block, hosts)| hosts.iter().map(move |(name, host)| (block, name, host)))
     }
 }
 
@@ -90,8 +123,14 @@ fn add_servers(
     }
 }
 
-fn virtual_host(file: &Config, block: &conf::Part, name: &str, host: &PartHost) -> VirtualHost {
-    let name = format!("{}/{name}", block.name);
+fn virtual_host(
+    file: &Config,
+    block: &conf::Part,
+    name: &str,
+    host: &PartHost,
+    unchanged: Option<Arc<[PooledService]>>,
+) -> VirtualHost {
+    let name = [&block.name, "/", name].concat();
     let devices = host.addresses.iter();
     let devices = devices.filter_map(|vip| Some((*vip, block.range_of(*vip)?.device.clone()?)));
     let services = host.services.iter().map(|own| {
@@ -107,8 +146,8 @@ fn virtual_host(file: &Config, block: &conf::Part, name: &str, host: &PartHost) 
         active: block.active,
         addresses: host.addresses.clone(),
         devices: devices.collect(),
-        services: services.collect(),
-        ..VirtualHost::floating(HostAddr::Name(name.clone()), &file.atm_pool.name)
+        services: unchanged.unwrap_or_else(|| services.collect()),
+        ..VirtualHost::floating(HostAddr::Name(name), &file.atm_pool.name)
     }
 }
 

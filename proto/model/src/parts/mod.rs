@@ -203,7 +203,7 @@ impl State {
             return Ok(Response::PartUnchanged(version));
         };
         let current = Current {
-            config: parts.effective(&current.file),
+            config: parts.effective(&current.file, Some((&self.parts, &current.config))),
             ..current.clone()
         };
         self.set_current(current, None)?;

@@ -157,6 +157,45 @@ fn the_objects_of_a_part_serve_clients_and_are_no_version() {
     assert!(checks.any(|check| check.frequency == Duration::from_secs(17)));
 }
 
+/// Tries every sequence of three changes. A snapshot compiles everything (P4).
+#[test]
+fn a_change_compiles_only_its_own_services_and_agrees_with_a_snapshot() {
+    let mut edit = put_host("a", "10.1.0.129");
+    Arc::make_mut(edit.put_hosts.get_mut("a").unwrap()).services[0].port = 81;
+    let delete_hosts = vec!["a".to_owned(), "z".to_owned()];
+    let changes = [
+        put_host("a", "10.1.0.129"),
+        edit,
+        PartChange {
+            delete_hosts,
+            ..put_host("z", "10.1.0.129")
+        },
+        PartChange {
+            part: "other".to_owned(),
+            put_pools: [("nodes".to_owned(), Arc::default())].into(),
+            ..put_host("shop", "10.1.0.160")
+        },
+    ];
+    let shop = |state: &State| {
+        let mut hosts = state.current().unwrap().config.virtual_hosts.iter();
+        let shop = hosts.find(|it| it.host.to_string() == "web/shop");
+        Arc::clone(&shop.unwrap().services)
+    };
+    let first = in_use();
+    for sequence in 0..64 {
+        let mut state = first.clone();
+        for at in [sequence % 4, sequence / 4 % 4, sequence / 16] {
+            state.apply(Command::Control(Control::ChangePart(
+                changes[at].clone().into(),
+            )));
+            let restored = State::decode(&state.encode()).unwrap();
+            assert_eq!(restored.current(), state.current());
+            assert!(Arc::ptr_eq(&shop(&first), &shop(&state)));
+        }
+        assert!(state.generation() > first.generation());
+    }
+}
+
 #[test]
 fn a_part_cannot_reach_beyond_its_block() {
     use ForwardingMethod::{Nat, Tunnel};

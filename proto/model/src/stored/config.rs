@@ -626,7 +626,7 @@ impl Stored for VirtualHost {
             addresses: addresses.collect::<Result<Vec<IpAddr>, _>>()?,
             atm_pool: form.atm_pool,
             server_pools: form.server_pools,
-            services: Vec::new(),
+            services: [].into(),
         })
     }
 }

@@ -113,7 +113,7 @@ impl Stored for State {
                 let file = Arc::new(Config::from_form(config)?);
                 Some(Current {
                     number: *number,
-                    config: parts.effective(&file),
+                    config: parts.effective(&file, None),
                     file,
                     hosts: Arc::new(version.hosts.clone()),
                 })
