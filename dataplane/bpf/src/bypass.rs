@@ -61,12 +61,9 @@ impl Kernel {
         floating: &[IpAddr],
         behind_nat: &[IpAddr],
     ) -> io::Result<()> {
-        let mut wanted = BTreeMap::new();
-        for (addresses, role) in [
-            (balanced, BALANCED),
-            (floating, FLOATING),
-            (behind_nat, BEHIND_NAT),
-        ] {
+        let mut wanted =
+            BTreeMap::from_iter(balanced.iter().map(|it| (address_key(*it), BALANCED)));
+        for (addresses, role) in [(floating, FLOATING), (behind_nat, BEHIND_NAT)] {
             for address in addresses {
                 *wanted.entry(address_key(*address)).or_default() |= role;
             }

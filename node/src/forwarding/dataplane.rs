@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use dataplane::{FirewallSpec, Gone, Handle, IfaceCounters, NatServer, ProbePath};
 use dataplane_core::{
@@ -473,7 +473,7 @@ impl Dataplane {
         table.vip_ifaces.clone_from(&inputs.announced);
         // A removed VIP stays in the table while it has connections. It gets no ARP meanwhile,
         // unless this process has never seen it configured.
-        let configured = model::bgp::configured_vips(&last.state);
+        let configured = LazyLock::new(|| model::bgp::configured_vips(&last.state));
         let removed = inputs.routed.iter().filter(|vip| {
             let mut services = table.services.iter();
             !configured.contains_key(*vip) && services.any(|service| service.vip == **vip)

@@ -295,7 +295,7 @@ impl State {
             true => NatEndpoints::default(),
             false => self.current_endpoints(),
         };
-        let (mut shared, mut wanted) = (PerList::default(), BTreeMap::new());
+        let (mut shared, mut wanted) = (PerList::default(), Vec::new());
         for (id, service, Rotation { share, .. }) in self.rotations() {
             let Some(group) = self.server_group(id) else {
                 continue;
@@ -323,10 +323,10 @@ impl State {
                 })
             });
             if !set.is_empty() {
-                wanted.insert(id, set);
+                wanted.push((id, set));
             }
         }
-        wanted
+        wanted.into_iter().collect()
     }
 
     /// Returns the set of the servers in `share` that have a weight. `is_home` is asked about

@@ -124,16 +124,12 @@ where
 {
     let mut next = BTreeMap::new();
     let mut new = Vec::new();
-    let mut by_address = BTreeMap::<IpAddr, Vec<(&I, &T)>>::new();
-    for (id, known) in old {
-        by_address
-            .entry(known.address())
-            .or_default()
-            .push((id, known));
-    }
+    let mut by_address = Vec::from_iter(old.iter().map(|it| (it.1.address(), it)));
+    by_address.sort_by_key(|it| it.0);
     for mut entry in wanted {
-        let there = by_address.get(&entry.address()).into_iter().flatten();
-        let same = there.copied().filter(|(_, known)| known.is_same(&entry));
+        let rest = &by_address[by_address.partition_point(|it| it.0 < entry.address())..];
+        let there = rest.iter().take_while(|it| it.0 == entry.address());
+        let same = there.map(|it| it.1).filter(|(_, old)| old.is_same(&entry));
         let known = same.filter(|(id, _)| !next.contains_key(*id));
         // Prefer a configured entry, because a removed service may share a port with it.
         match known.min_by_key(|(_, known)| !known.is_configured()) {

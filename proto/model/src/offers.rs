@@ -4,10 +4,11 @@
 //! once for each configuration, and only once for all virtual services that have the same ones. So
 //! the index grows with the sum of the services and the servers, not their product (ADR-0042).
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use conf::{Config, ForwardingMethod, Service};
+use conf::{Config, ForwardingMethod, HostAddr, Service};
 
 use crate::SharedList;
 use crate::ids::{ServerId, VirtualServiceId};
@@ -179,10 +180,12 @@ impl Offers {
         positions: &BTreeMap<&str, usize>,
         services: &'a BTreeMap<VirtualServiceId, ServiceEntry>,
     ) -> BTreeMap<GroupKey<'a>, Vec<VirtualServiceId>> {
-        let mut hosts = BTreeMap::<String, Vec<usize>>::new();
-        for (at, host) in config.virtual_hosts.iter().enumerate() {
-            hosts.entry(host.host.to_string()).or_default().push(at);
-        }
+        let names = config.virtual_hosts.iter().map(|host| match &host.host {
+            HostAddr::Name(name) => Cow::from(name),
+            HostAddr::Address(address) => address.to_string().into(),
+        });
+        let mut hosts = Vec::from_iter(names.zip(0_usize..));
+        hosts.sort();
         let mut members = BTreeMap::<_, Vec<_>>::new();
         for (id, entry) in services.iter().filter(|(_, entry)| entry.configured) {
             let named = positions.get(entry.name.as_str());
@@ -195,15 +198,13 @@ impl Offers {
                     .server_pools
                     .iter()
                     .filter_map(|it| pools.get(it.as_str()));
-                (host.addresses.is_empty() || host.addresses.contains(&entry.vip))
-                    && own.any(|offered| offered.contains_key(entry.name.as_str()))
+                own.any(|offered| offered.contains_key(entry.name.as_str()))
+                    && (host.addresses.is_empty() || host.addresses.contains(&entry.vip))
             };
-            let host = match hosts.get(&entry.virtual_host).map(Vec::as_slice) {
-                Some([only]) => Some(only),
-                Some(several) => several.iter().find(has_service).or(several.last()),
-                None => None,
-            };
-            let Some(&host) = host else {
+            let rest = &hosts[hosts.partition_point(|it| *it.0 < *entry.virtual_host)..];
+            let same = rest.iter().take_while(|it| it.0 == entry.virtual_host);
+            let same = same.map(|(_, at)| at);
+            let Some(&host) = same.clone().find(has_service).or_else(|| same.last()) else {
                 continue;
             };
             let own = &config.virtual_hosts[host];

@@ -25,8 +25,8 @@ impl ForwardingTable {
             return Self::default();
         };
         let pool = &current.config.atm_pool;
-        let (mut vips, mut silent_vips) = (BTreeSet::new(), BTreeSet::new());
-        let mut services = Vec::new();
+        let mut silent_vips = BTreeSet::new();
+        let mut services = Vec::with_capacity(state.services().len());
         let no_homes = Homes::default();
         let hosts = current.config.virtual_hosts.iter();
         let silent_hosts: BTreeSet<String> = hosts
@@ -34,7 +34,6 @@ impl ForwardingTable {
             .map(|host| host.host.to_string())
             .collect();
         for (id, entry, rotation) in state.rotations() {
-            vips.insert(entry.vip);
             let silent_host = silent_hosts.contains(&entry.virtual_host);
             if silent_host {
                 silent_vips.insert(entry.vip);
@@ -90,6 +89,7 @@ impl ForwardingTable {
             }
         });
         let servers: Vec<RealServer> = servers.collect();
+        let mut vips: BTreeSet<IpAddr> = services.iter().map(|service| service.vip).collect();
         vips.extend(servers.iter().filter_map(|server| server.source));
         let outbound = services.iter().filter(|service| service.outbound);
         let live = state.connections().counts().keys();

@@ -33,6 +33,9 @@ impl Addresses {
     #[must_use]
     pub fn from_state(state: &State) -> Self {
         let mut found = Self::default();
+        if !state.current().is_some_and(|it| it.config.uses_bgp()) {
+            return found;
+        }
         for (vip, (announce, is_floating)) in configured_vips(state) {
             match (announce, is_floating) {
                 (Announce::Arp, _) => {}
