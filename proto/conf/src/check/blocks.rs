@@ -2,6 +2,9 @@
 
 use std::ops::Range;
 
+use super::super::bounds::{
+    NUM_CONNECTIONS_MAX, PERSIST_MAX, PERSIST_MIN, SLOW_START_MAX, SLOW_START_MIN,
+};
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::findings::suggest;
@@ -12,8 +15,8 @@ use super::super::places::{ServerSpans, ServiceSpans};
 use super::super::ports::Ports;
 use super::super::text;
 use super::super::types::{
-    Agent, ForwardingMethod, Notify, NotifyState, OnDown, Program, Protocol, Server, Service,
-    UserCheck, is_built_in_program,
+    Agent, CheckTls, ForwardingMethod, Notify, NotifyState, OnDown, Program, Protocol, Replication,
+    Scheduler, Server, Service, UserCheck, is_built_in_program,
 };
 use super::super::values::{self, ValueError};
 use super::options::listed;
@@ -192,16 +195,26 @@ impl<'a> Checker<'a> {
                 );
             }
         }
-        let (scheduler, replication) = (self.scheduler(&options), self.replication(&options));
-        let (persist, mask) = (self.persist(&options), self.client_mask(&options));
-        let (on_down, tls) = (self.on_down(&options), self.tls(&options));
+        let scheduler = self.choice("scheduler=", &options, &Scheduler::NAMES);
+        let replication = self.choice("replication=", &options, &Replication::NAMES);
+        let persist = self.value(&options, "persist=", |text| {
+            values::duration("persist=", text, PERSIST_MIN..=PERSIST_MAX)
+        });
+        let mask = self.value(&options, "mask=", values::client_mask);
+        let on_down = self.choice("on-down=", &options, &OnDown::NAMES);
+        let tls = self.chosen("tls=", &options, &CheckTls::NAMES);
         let silent = self.silent(&options);
-        let max_per_client = self.max_per_client(&options);
+        let max_per_client = self.value(&options, "max-per-client=", |text| {
+            values::number("max-per-client=", text, 1..=NUM_CONNECTIONS_MAX)
+        });
         let allow = self.value(&options, "allow=", values::allowed_networks);
-        let slow_start = self.slow_start(&options);
-        let passive_checks = self.passive_checks(&options);
+        let slow_start = self.value(&options, "slow-start=", |text| {
+            values::duration("slow-start=", text, SLOW_START_MIN..=SLOW_START_MAX)
+        });
+        let observe = [("layer4", true), ("none", false)];
+        let passive_checks = self.chosen("observe=", &options, &observe) != Some(false);
         let fallback = options.get("fallback=").copied();
-        let check_port = self.port_option("check-port=", &options);
+        let check_port = self.value(&options, "check-port=", values::port);
         let agent = agent_word.map_or(Agent::None, |word| {
             Agent::built_in(word.text).unwrap_or_else(|| Agent::User(word.text.to_owned()))
         });
@@ -366,8 +379,8 @@ impl<'a> Checker<'a> {
         );
         let host = self.host(host_word);
         let method = method_word.map_or(ForwardingMethod::Tunnel, |word| self.method(word));
-        let source = self.source(&options);
-        let port = self.port_option("port=", &options);
+        let source = self.value(&options, "source=", values::source_address);
+        let port = self.value(&options, "port=", values::port);
         let Some(name) = name else { return };
         if self.declare(NameKind::Server, name) {
             self.places.servers.push(ServerSpans {

@@ -1,19 +1,15 @@
 //! Parses the flags and `key=value` options at the end of a line.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::ops::Range;
-use std::time::Duration;
 
-use super::super::bounds::{
-    NUM_CONNECTIONS_MAX, PERSIST_MAX, PERSIST_MIN, RISE_FALL_MAX, SLOW_START_MAX, SLOW_START_MIN,
-};
+use super::super::bounds::RISE_FALL_MAX;
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::findings::suggest;
 use super::super::lex::Token;
 use super::super::text;
-use super::super::types::{Agent, AgentOptions, CheckTls, OnDown, Replication, Scheduler};
+use super::super::types::{Agent, AgentOptions};
 use super::super::values::{self, ValueError};
 use super::Checker;
 
@@ -103,25 +99,9 @@ impl<'a> Checker<'a> {
         self.accept(word, parse(word.text))
     }
 
-    pub(super) fn scheduler(&mut self, options: &LineOptions<'a>) -> Scheduler {
-        self.choice("scheduler=", options, &Scheduler::NAMES)
-    }
-
-    pub(super) fn replication(&mut self, options: &LineOptions<'a>) -> Replication {
-        self.choice("replication=", options, &Replication::NAMES)
-    }
-
-    pub(super) fn on_down(&mut self, options: &LineOptions<'a>) -> OnDown {
-        self.choice("on-down=", options, &OnDown::NAMES)
-    }
-
     /// Returns true if the line has `reject=silent`.
     pub(super) fn silent(&mut self, options: &LineOptions<'a>) -> bool {
         self.choice("reject=", options, &[("answer", false), ("silent", true)])
-    }
-
-    pub(super) fn tls(&mut self, options: &LineOptions<'a>) -> Option<CheckTls> {
-        self.chosen("tls=", options, &CheckTls::NAMES)
     }
 
     /// Parses `rise=` or `fall=`, and returns `None` if the option is absent or invalid.
@@ -169,32 +149,6 @@ impl<'a> Checker<'a> {
         None
     }
 
-    pub(super) fn persist(&mut self, options: &LineOptions<'a>) -> Option<Duration> {
-        let word = *options.get("persist=")?;
-        self.accept(
-            word,
-            values::duration("persist=", word.text, PERSIST_MIN..=PERSIST_MAX),
-        )
-    }
-
-    /// Returns false if the line has `observe=none`.
-    pub(super) fn passive_checks(&mut self, options: &LineOptions<'a>) -> bool {
-        !self.choice("observe=", options, &[("layer4", false), ("none", true)])
-    }
-
-    pub(super) fn slow_start(&mut self, options: &LineOptions<'a>) -> Option<Duration> {
-        let word = *options.get("slow-start=")?;
-        self.accept(
-            word,
-            values::duration("slow-start=", word.text, SLOW_START_MIN..=SLOW_START_MAX),
-        )
-    }
-
-    pub(super) fn port_option(&mut self, option: &str, options: &LineOptions<'a>) -> Option<u16> {
-        let word = *options.get(option)?;
-        self.accept(word, values::port(word.text))
-    }
-
     pub(super) fn agent_options(
         &mut self,
         agent: &Agent,
@@ -219,24 +173,6 @@ impl<'a> Checker<'a> {
             login: given("agent-login=", values::login),
             at_vip,
         }
-    }
-
-    pub(super) fn max_per_client(&mut self, options: &LineOptions<'a>) -> Option<u32> {
-        let word = *options.get("max-per-client=")?;
-        self.accept(
-            word,
-            values::number("max-per-client=", word.text, 1..=NUM_CONNECTIONS_MAX),
-        )
-    }
-
-    pub(super) fn source(&mut self, options: &LineOptions<'a>) -> Option<IpAddr> {
-        let word = *options.get("source=")?;
-        self.accept(word, values::source_address(word.text))
-    }
-
-    pub(super) fn client_mask(&mut self, options: &LineOptions<'a>) -> Option<u8> {
-        let word = *options.get("mask=")?;
-        self.accept(word, values::client_mask(word.text))
     }
 }
 

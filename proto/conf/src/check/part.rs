@@ -103,7 +103,7 @@ impl<'a> Checker<'a> {
         let (word, options) = line.arguments.split_first()?;
         let options = self.options("ServerNetwork", SERVER_NETWORK_OPTIONS, options);
         let network = ServerNetwork {
-            source: self.source(&options),
+            source: self.value(&options, "source=", values::source_address),
             noping: options.contains_key("noping"),
             network: self.accept(*word, values::exact_network(word.text))?,
         };
