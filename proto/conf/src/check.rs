@@ -10,26 +10,26 @@ mod nat;
 mod options;
 mod part;
 mod pools;
+mod reader;
 mod routes;
 mod track;
 mod virtual_host;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::ops::{Range, RangeInclusive};
-use std::time::Duration;
+use std::ops::Range;
 
 use super::code::Code;
 use super::diagnostic::{Diagnostic, Finding, LineIndex};
 use super::findings::Findings;
 use super::keywords::{BlockKind, Directive, NOTIFY_OPTIONS};
-use super::lex::{FILE_BYTES_MAX, Token, span_of};
-use super::parse::{self, ParsedBlock, ParsedStatement, Tree};
+use super::lex::{FILE_BYTES_MAX, Token};
+use super::parse::{self, ParsedStatement, Tree};
 use super::places::{ConfigPath, SourceMap};
 use super::print::print;
 use super::types::{AtmPool, Config, HostAddr};
-use super::values::{self, ValueError};
-use super::{references, resolve};
+use super::{references, resolve, values};
+use reader::Reader;
 
 /// The result of validating a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,7 +81,7 @@ pub fn check_bytes(file_name: &str, bytes: &[u8]) -> CheckedFile {
 fn check_after(mut findings: Findings, file_name: &str, source: &str) -> CheckedFile {
     let tree = parse::parse(source, &mut findings);
     let mut checker = Checker {
-        findings,
+        reader: Reader { findings },
         draft: empty(),
         places: SourceMap::default(),
         atm_pool: None,
@@ -89,7 +89,7 @@ fn check_after(mut findings: Findings, file_name: &str, source: &str) -> Checked
     };
     checker.tree(&tree);
     let Checker {
-        mut findings,
+        reader: Reader { mut findings },
         draft,
         places,
         ..
@@ -198,8 +198,9 @@ impl NameKind {
 
 type Singles<'t, 'a> = BTreeMap<Directive, &'t ParsedStatement<'a>>;
 
+/// Builds the draft block by block, and remembers where each item was declared.
 struct Checker<'a> {
-    findings: Findings,
+    reader: Reader,
     draft: Config,
     places: SourceMap,
     /// The span of the line that opens the `AtmPool` block.
@@ -209,9 +210,12 @@ struct Checker<'a> {
 
 impl<'a> Checker<'a> {
     fn tree(&mut self, tree: &Tree<'a>) {
-        let singles = self.singles(&tree.statements);
-        if let Some(word) = self.single_argument(&singles, Directive::NetworkMask) {
-            self.draft.network_mask = self.accept(word, values::mask(word.text));
+        let singles = self.reader.singles(&tree.statements);
+        if let Some(word) = self
+            .reader
+            .single_argument(&singles, Directive::NetworkMask)
+        {
+            self.draft.network_mask = self.reader.accept(word, values::mask(word.text));
         }
         self.draft.notify = self.notify_lines(&tree.statements, NOTIFY_OPTIONS);
         let mut nat = None;
@@ -233,7 +237,7 @@ impl<'a> Checker<'a> {
             }
         }
         if self.atm_pool.is_none() {
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::error(Code::NoAtmPool, 0..0, "the file has no `AtmPool` block").help(
                     "add `AtmPool <name>` with an `AddAtm` line for each ATM, and `EndAtmPool`",
                 ),
@@ -241,176 +245,17 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Collects the directives that may appear only once. Reports duplicates, and keeps the first
-    /// occurrence.
-    fn singles<'t>(&mut self, statements: &'t [ParsedStatement<'a>]) -> Singles<'t, 'a> {
-        let mut singles = Singles::new();
-        for statement in statements
-            .iter()
-            .filter(|statement| !statement.directive.repeats())
-        {
-            if let Some(first) = singles.get(&statement.directive) {
-                let message = format!("`{}` is given twice", statement.directive.name());
-                self.findings.push(
-                    Finding::error(Code::DuplicateDirective, statement.span(), message)
-                        .label("again here")
-                        .related(first.span(), "first given here")
-                        .help("remove one of the two lines"),
-                );
-            } else {
-                singles.insert(statement.directive, statement);
-            }
-        }
-        singles
-    }
-
-    /// Returns the argument of `directive`, or `None` if the directive is absent. Reports an error
-    /// unless the line has exactly one argument.
-    fn single_argument(
-        &mut self,
-        singles: &Singles<'_, 'a>,
-        directive: Directive,
-    ) -> Option<Token<'a>> {
-        let statement = singles.get(&directive)?;
-        self.only_argument(statement)
-    }
-
-    fn only_argument(&mut self, statement: &ParsedStatement<'a>) -> Option<Token<'a>> {
-        self.count(statement, 1, 1);
-        statement.arguments.first().copied()
-    }
-
-    /// Reports an error unless the statement has between `least` and `most` arguments.
-    fn count(&mut self, statement: &ParsedStatement<'a>, least: usize, most: usize) {
-        let (name, usage) = (statement.directive.name(), statement.directive.usage());
-        self.count_words(
-            name,
-            usage,
-            statement.span(),
-            &statement.arguments,
-            least,
-            most,
-        );
-    }
-
-    /// Returns the single argument on a block's opening line.
-    fn block_argument(&mut self, block: &ParsedBlock<'a>) -> Option<Token<'a>> {
-        let (name, usage) = (block.kind.begin(), block.kind.usage());
-        self.count_words(name, usage, block.span(), &block.arguments, 1, 1);
-        block.arguments.first().copied()
-    }
-
-    /// Returns the first argument on a block's opening line, which may be followed by options.
-    fn optioned_block_argument(&mut self, block: &ParsedBlock<'a>) -> Option<Token<'a>> {
-        let (name, usage) = (block.kind.begin(), block.kind.usage());
-        let most = usize::MAX;
-        self.count_words(name, usage, block.span(), &block.arguments, 1, most);
-        block.arguments.first().copied()
-    }
-
-    fn no_block_argument(&mut self, block: &ParsedBlock<'a>) {
-        let (name, usage) = (block.kind.begin(), block.kind.usage());
-        self.count_words(name, usage, block.span(), &block.arguments, 0, 0);
-    }
-
-    fn count_words(
-        &mut self,
-        name: &str,
-        usage: &str,
-        line: Range<usize>,
-        words: &[Token<'a>],
-        least: usize,
-        most: usize,
-    ) {
-        let have = words.len();
-        if have < least {
-            let arguments = if least == 1 {
-                "an argument".to_owned()
-            } else {
-                format!("{least} arguments")
-            };
-            let message = format!(
-                "`{name}` needs {arguments}, and has {}",
-                if have == 0 {
-                    "none".to_owned()
-                } else {
-                    have.to_string()
-                }
-            );
-            self.findings.push(
-                Finding::error(Code::MissingArgument, line, message)
-                    .label("missing argument")
-                    .help(format!("write `{usage}`")),
-            );
-        } else if let Some(extra) = words.get(most..).and_then(span_of) {
-            let message = format!("`{name}` has too many arguments");
-            self.findings.push(
-                Finding::error(Code::ExtraArgument, extra, message)
-                    .label("unexpected")
-                    .help(format!("write `{usage}`")),
-            );
-        }
-    }
-
-    /// Returns the parsed value, or reports the error at `word` and returns `None`.
-    fn accept<T>(&mut self, word: Token<'a>, value: Result<T, ValueError>) -> Option<T> {
-        value
-            .map_err(|error| {
-                self.findings
-                    .push(Finding::error(error.code, word.span(), error.message).help(error.help));
-            })
-            .ok()
-    }
-
-    fn duration(
-        &mut self,
-        singles: &Singles<'_, 'a>,
-        directive: Directive,
-        bounds: RangeInclusive<Duration>,
-        value: &mut Duration,
-    ) {
-        let Some(word) = self.single_argument(singles, directive) else {
-            return;
-        };
-        if let Some(given) =
-            self.accept(word, values::duration(directive.name(), word.text, bounds))
-        {
-            *value = given;
-        }
-    }
-
-    fn number(
-        &mut self,
-        singles: &Singles<'_, 'a>,
-        directive: Directive,
-        bounds: RangeInclusive<u32>,
-        value: &mut u32,
-    ) {
-        let Some(word) = self.single_argument(singles, directive) else {
-            return;
-        };
-        if let Some(given) = self.accept(word, values::number(directive.name(), word.text, bounds))
-        {
-            *value = given;
-        }
-    }
-
-    fn host(&mut self, word: Option<Token<'a>>) -> HostAddr {
-        word.and_then(|word| self.accept(word, values::host(word.text)))
-            .unwrap_or_else(no_host)
-    }
-
     /// Declares a name, and returns false if it is a duplicate. Reports duplicate and malformed
     /// names.
     fn declare(&mut self, kind: NameKind, word: Token<'a>) -> bool {
-        self.accept(word, values::name(word.text));
+        self.reader.accept(word, values::name(word.text));
         let span = word.span();
         let Some(first) = self.declared.get(&(kind, word.text)) else {
             self.declared.insert((kind, word.text), span);
             return true;
         };
         let message = format!("there are two {}s named `{}`", kind.word(), word.text);
-        self.findings.push(
+        self.reader.findings.push(
             Finding::error(Code::DuplicateName, span, message)
                 .label("again here")
                 .related(first.clone(), "first declared here")

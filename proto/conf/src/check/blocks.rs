@@ -28,7 +28,7 @@ const NOTIFY_MAX: usize = 16;
 impl<'a> Checker<'a> {
     pub(super) fn duplicate_block(&mut self, block: &ParsedBlock<'a>, first: Range<usize>) {
         let message = format!("there are two `{}` blocks", block.kind.begin());
-        self.findings.push(
+        self.reader.findings.push(
             Finding::error(Code::DuplicateBlock, block.span(), message)
                 .label("again here")
                 .related(first, "the first begins here")
@@ -37,15 +37,15 @@ impl<'a> Checker<'a> {
     }
 
     pub(super) fn user_check(&mut self, block: &ParsedBlock<'a>) {
-        let name = self.block_argument(block);
-        let singles = self.singles(&block.statements);
+        let name = self.reader.block_argument(block);
+        let singles = self.reader.singles(&block.statements);
         let (check, up, down) = (
             self.program(&singles, Directive::Check, Program::CHECK_USER),
             self.program(&singles, Directive::Up, Program::SCRIPT_USER),
             self.program(&singles, Directive::Down, Program::SCRIPT_USER),
         );
         if !singles.contains_key(&Directive::Check) {
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::error(
                     Code::MissingDirective,
                     block.span(),
@@ -58,7 +58,7 @@ impl<'a> Checker<'a> {
         let Some(name) = name else { return };
         if Agent::built_in(name.text).is_some() {
             let message = format!("the agent `{}` is built in", name.text);
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::error(Code::BuiltInAgent, name.span(), message).help(
                     "give your agent another name, or remove the block to use the built-in one",
                 ),
@@ -83,18 +83,20 @@ impl<'a> Checker<'a> {
         user: &str,
     ) -> Option<Program> {
         let statement = singles.get(&directive)?;
-        self.count(statement, 1, usize::MAX);
+        self.reader.count(statement, 1, usize::MAX);
         let (path, options) = statement.arguments.split_first()?;
-        let options = self.options(directive.name(), PROGRAM_OPTIONS, options);
+        let options = self
+            .reader
+            .options(directive.name(), PROGRAM_OPTIONS, options);
         let given = options.get("user=").copied();
         let user = given.map_or(Some(user.to_owned()), |word| {
-            self.accept(word, values::name(word.text))
+            self.reader.accept(word, values::name(word.text))
         });
-        let path = self.accept(*path, values::path(path.text))?;
+        let path = self.reader.accept(*path, values::path(path.text))?;
         if let (Directive::Check, Some(word), true) = (directive, given, is_built_in_program(&path))
         {
             let message = format!("`user=` has no effect with `{path}`");
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::warning(Code::OptionWithoutEffect, word.span(), message)
                     .help("atmd has this program built in; remove the option"),
             );
@@ -125,24 +127,24 @@ impl<'a> Checker<'a> {
         known: &[&'static str],
         lines: &[Notify],
     ) -> Option<Notify> {
-        self.count(statement, 1, usize::MAX);
+        self.reader.count(statement, 1, usize::MAX);
         let (path, options) = statement.arguments.split_first()?;
-        let options = self.options("Notify", known, options);
-        let errors = self.findings.errors();
-        let user = self.value(&options, "user=", values::name);
-        let states = self.value(&options, "on=", values::notify_states);
-        let args = self.value(&options, "args=", text::arguments);
-        let events = self.value(&options, "events=", values::event_kinds);
+        let options = self.reader.options("Notify", known, options);
+        let errors = self.reader.findings.errors();
+        let user = self.reader.value(&options, "user=", values::name);
+        let states = self.reader.value(&options, "on=", values::notify_states);
+        let args = self.reader.value(&options, "args=", text::arguments);
+        let events = self.reader.value(&options, "events=", values::event_kinds);
         let notify = Notify {
             program: Program {
-                path: self.accept(*path, values::path(path.text))?,
+                path: self.reader.accept(*path, values::path(path.text))?,
                 user: user.unwrap_or_else(|| Program::SCRIPT_USER.to_owned()),
             },
             states: states.unwrap_or_default(),
             args: args.unwrap_or_default(),
             events: events.unwrap_or_default(),
         };
-        if self.findings.errors() > errors {
+        if self.reader.findings.errors() > errors {
             return None;
         }
         let repeats = |line: &Notify| {
@@ -153,7 +155,8 @@ impl<'a> Checker<'a> {
         if lines.len() >= NOTIFY_MAX || lines.iter().any(repeats) {
             let message = format!("`Notify` may name {NOTIFY_MAX} commands, each once for a state");
             let finding = Finding::error(Code::DuplicateDirective, statement.span(), message);
-            self.findings
+            self.reader
+                .findings
                 .push(finding.help("remove this line; `on=` and `events=` take several values"));
             return None;
         }
@@ -161,17 +164,17 @@ impl<'a> Checker<'a> {
     }
 
     pub(super) fn services(&mut self, block: &ParsedBlock<'a>) {
-        self.no_block_argument(block);
+        self.reader.no_block_argument(block);
         for statement in &block.statements {
             self.service(statement);
         }
     }
 
     fn service(&mut self, statement: &ParsedStatement<'a>) {
-        self.count(statement, 3, usize::MAX);
+        self.reader.count(statement, 3, usize::MAX);
         let mut words = statement.arguments.iter().copied();
         let (name, ports, agent_word) = (words.next(), words.next(), words.next());
-        let options = self.options(
+        let options = self.reader.options(
             "Service",
             SERVICE_OPTIONS,
             statement.arguments.get(3..).unwrap_or_default(),
@@ -180,7 +183,7 @@ impl<'a> Checker<'a> {
         for option in ["sticky", "replication=", "max-per-client="] {
             if let (true, Some(value)) = (options.contains_key("per-packet"), options.get(option)) {
                 let message = format!("`{option}` has no effect on a service that is `per-packet`");
-                self.findings.push(
+                self.reader.findings.push(
                     Finding::warning(Code::OptionWithoutEffect, value.span(), message)
                         .help("`per-packet` tracks no connections; remove one of the two"),
                 );
@@ -189,42 +192,48 @@ impl<'a> Checker<'a> {
         for option in ["persist=", "mask="] {
             if let (false, Some(value)) = (sticky, options.get(option)) {
                 let message = format!("`{option}` has no effect on a service that is not sticky");
-                self.findings.push(
+                self.reader.findings.push(
                     Finding::warning(Code::OptionWithoutEffect, value.span(), message)
                         .help("add `sticky`, or remove the option"),
                 );
             }
         }
-        let scheduler = self.choice("scheduler=", &options, &Scheduler::NAMES);
-        let replication = self.choice("replication=", &options, &Replication::NAMES);
-        let persist = self.value(&options, "persist=", |text| {
+        let scheduler = self
+            .reader
+            .choice("scheduler=", &options, &Scheduler::NAMES);
+        let replication = self
+            .reader
+            .choice("replication=", &options, &Replication::NAMES);
+        let persist = self.reader.value(&options, "persist=", |text| {
             values::duration("persist=", text, PERSIST_MIN..=PERSIST_MAX)
         });
-        let mask = self.value(&options, "mask=", values::client_mask);
-        let on_down = self.choice("on-down=", &options, &OnDown::NAMES);
-        let tls = self.chosen("tls=", &options, &CheckTls::NAMES);
-        let silent = self.silent(&options);
-        let max_per_client = self.value(&options, "max-per-client=", |text| {
+        let mask = self.reader.value(&options, "mask=", values::client_mask);
+        let on_down = self.reader.choice("on-down=", &options, &OnDown::NAMES);
+        let tls = self.reader.chosen("tls=", &options, &CheckTls::NAMES);
+        let silent = self.reader.silent(&options);
+        let max_per_client = self.reader.value(&options, "max-per-client=", |text| {
             values::number("max-per-client=", text, 1..=NUM_CONNECTIONS_MAX)
         });
-        let allow = self.value(&options, "allow=", values::allowed_networks);
-        let slow_start = self.value(&options, "slow-start=", |text| {
+        let allow = self
+            .reader
+            .value(&options, "allow=", values::allowed_networks);
+        let slow_start = self.reader.value(&options, "slow-start=", |text| {
             values::duration("slow-start=", text, SLOW_START_MIN..=SLOW_START_MAX)
         });
         let observe = [("layer4", true), ("none", false)];
-        let passive_checks = self.chosen("observe=", &options, &observe) != Some(false);
+        let passive_checks = self.reader.chosen("observe=", &options, &observe) != Some(false);
         let fallback = options.get("fallback=").copied();
-        let check_port = self.value(&options, "check-port=", values::port);
+        let check_port = self.reader.value(&options, "check-port=", values::port);
         let agent = agent_word.map_or(Agent::None, |word| {
             Agent::built_in(word.text).unwrap_or_else(|| Agent::User(word.text.to_owned()))
         });
-        let agent_options = self.agent_options(&agent, &options);
+        let agent_options = self.reader.agent_options(&agent, &options);
         let (protocol, ports) = ports
             .and_then(|word| self.protocol_and_ports(word))
             .unwrap_or((Protocol::Tcp, Ports::default()));
         if let (Protocol::Udp, Some(value)) = (protocol, options.get("observe=")) {
             let message = "`observe=` has no effect on a service over UDP";
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::warning(Code::OptionWithoutEffect, value.span(), message)
                     .help("only TCP has handshakes; remove the option"),
             );
@@ -233,7 +242,7 @@ impl<'a> Checker<'a> {
             (protocol, on_down, options.get("on-down="))
         {
             let message = "`on-down=reset` has no effect on a service over UDP";
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::warning(Code::OptionWithoutEffect, value.span(), message)
                     .help("only TCP has resets; remove the option"),
             );
@@ -313,7 +322,7 @@ impl<'a> Checker<'a> {
         ] {
             if let (true, Some(value)) = (useless, options.get(option)) {
                 let message = format!("`{option}` has no effect with the agent `{}`", agent.name());
-                self.findings.push(
+                self.reader.findings.push(
                     Finding::warning(Code::OptionWithoutEffect, value.span(), message).help(help),
                 );
             }
@@ -353,34 +362,39 @@ impl<'a> Checker<'a> {
         let Some((protocol, ports)) = protocol else {
             let message = format!("`{}` is neither `tcp:<ports>` nor `udp:<ports>`", word.text);
             let help = "for instance `tcp:25`";
-            return self.accept(word, Err(ValueError::new(Code::BadPort, message, help)));
+            return self
+                .reader
+                .accept(word, Err(ValueError::new(Code::BadPort, message, help)));
         };
         // An empty port list cannot be underlined, so point at the whole token.
         let at = if ports.text.is_empty() { word } else { ports };
-        self.accept(at, values::ports(ports.text))
+        self.reader
+            .accept(at, values::ports(ports.text))
             .map(|ports| (protocol, ports))
     }
 
     pub(super) fn servers(&mut self, block: &ParsedBlock<'a>) {
-        self.no_block_argument(block);
+        self.reader.no_block_argument(block);
         for statement in &block.statements {
             self.server(statement);
         }
     }
 
     fn server(&mut self, statement: &ParsedStatement<'a>) {
-        self.count(statement, 3, usize::MAX);
+        self.reader.count(statement, 3, usize::MAX);
         let mut words = statement.arguments.iter().copied();
         let (name, host_word, method_word) = (words.next(), words.next(), words.next());
-        let options = self.options(
+        let options = self.reader.options(
             "Server",
             SERVER_OPTIONS,
             statement.arguments.get(3..).unwrap_or_default(),
         );
-        let host = self.host(host_word);
+        let host = self.reader.host(host_word);
         let method = method_word.map_or(ForwardingMethod::Tunnel, |word| self.method(word));
-        let source = self.value(&options, "source=", values::source_address);
-        let port = self.value(&options, "port=", values::port);
+        let source = self
+            .reader
+            .value(&options, "source=", values::source_address);
+        let port = self.reader.value(&options, "port=", values::port);
         let Some(name) = name else { return };
         if self.declare(NameKind::Server, name) {
             self.places.servers.push(ServerSpans {
@@ -411,7 +425,7 @@ impl<'a> Checker<'a> {
             return *method;
         }
         let message = format!("unknown forwarding method `{}`", word.text);
-        self.findings.push(
+        self.reader.findings.push(
             Finding::error(Code::UnknownMethod, word.span(), message)
                 .help(format!("one of {}", listed(names())))
                 .did_you_mean(suggest(word.text, names())),

@@ -18,7 +18,7 @@ type FirstLines = BTreeMap<(Directive, &'static str), Range<usize>>;
 
 impl<'a> Checker<'a> {
     pub(super) fn nat(&mut self, block: &ParsedBlock<'a>, first: &mut Option<Range<usize>>) {
-        self.no_block_argument(block);
+        self.reader.no_block_argument(block);
         let mut nat = Nat::default();
         // If a directive is repeated for the same address family, the first line wins.
         let mut given = FirstLines::new();
@@ -44,13 +44,13 @@ impl<'a> Checker<'a> {
 
     /// Parses an `Outbound` line, and returns its span if it is valid.
     fn outbound(&mut self, statement: &ParsedStatement<'a>, nat: &mut Nat) -> Option<Range<usize>> {
-        self.count(statement, 3, usize::MAX);
+        self.reader.count(statement, 3, usize::MAX);
         let [servers @ .., from, address] = &statement.arguments[..] else {
             return None;
         };
         if from.text != "from" && statement.arguments.len() >= 3 {
             let message = "`Outbound` has no source address";
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::error(Code::MissingArgument, from.span(), message)
                     .label("expected `from` here")
                     .help(format!("write `{}`", Directive::Outbound.usage())),
@@ -58,7 +58,7 @@ impl<'a> Checker<'a> {
             return None;
         }
         let from = values::address(address.text).and_then(values::virtual_address);
-        let from = self.accept(*address, from)?;
+        let from = self.reader.accept(*address, from)?;
         nat.outbound.push(Outbound {
             servers: servers
                 .iter()
@@ -70,10 +70,10 @@ impl<'a> Checker<'a> {
     }
 
     fn gateway(&mut self, statement: &ParsedStatement<'a>, given: &mut FirstLines, nat: &mut Nat) {
-        let Some(word) = self.only_argument(statement) else {
+        let Some(word) = self.reader.only_argument(statement) else {
             return;
         };
-        match self.accept(word, values::source_address(word.text)) {
+        match self.reader.accept(word, values::source_address(word.text)) {
             Some(gateway) => {
                 if self.is_first(statement, gateway, given) {
                     match gateway {
@@ -107,7 +107,7 @@ impl<'a> Checker<'a> {
             Entry::Occupied(first) => first.get().clone(),
         };
         let message = format!("`{}` is given twice for {version}", line.directive.name());
-        self.findings.push(
+        self.reader.findings.push(
             Finding::error(Code::DuplicateDirective, line.span(), message)
                 .label("again here")
                 .related(first, "first given here")
@@ -120,18 +120,18 @@ impl<'a> Checker<'a> {
         let first = statement.arguments.first().copied();
         let (network, mask) = match first.and_then(|word| word.split('/')) {
             Some((network, mask)) => {
-                self.count(statement, 1, 1);
+                self.reader.count(statement, 1, 1);
                 (Some(network), Some(mask))
             }
             None => {
-                self.count(statement, 2, 2);
+                self.reader.count(statement, 2, 2);
                 (first, statement.arguments.get(1).copied())
             }
         };
         let (Some(network), Some(mask)) = (network, mask) else {
             return;
         };
-        let address = self.accept(
+        let address = self.reader.accept(
             network,
             network.text.parse::<IpAddr>().map_err(|_| {
                 let message = format!("`{}` is not a network", network.text);
@@ -144,7 +144,7 @@ impl<'a> Checker<'a> {
         );
         let (base, length) = match address {
             Some(IpAddr::V6(address)) => {
-                let Some(length) = self.accept(mask, values::prefix6(mask.text)) else {
+                let Some(length) = self.reader.accept(mask, values::prefix6(mask.text)) else {
                     return;
                 };
                 let subnet = Network6::new(address, length);
@@ -153,7 +153,7 @@ impl<'a> Checker<'a> {
             }
             // If the network is invalid, validate the mask as IPv4.
             Some(IpAddr::V4(_)) | None => {
-                let length = self.accept(mask, values::mask(mask.text));
+                let length = self.reader.accept(mask, values::mask(mask.text));
                 let (Some(IpAddr::V4(address)), Some(length)) = (address, length) else {
                     return;
                 };
@@ -170,7 +170,7 @@ impl<'a> Checker<'a> {
                 "`{}` is a host of the network `{base}`/{length}",
                 network.text
             );
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::warning(Code::HostBits, network.span(), message)
                     .help(format!("`{base}` is used instead")),
             );

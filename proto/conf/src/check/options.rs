@@ -11,12 +11,12 @@ use super::super::lex::Token;
 use super::super::text;
 use super::super::types::{Agent, AgentOptions};
 use super::super::values::{self, ValueError};
-use super::Checker;
+use super::Reader;
 
 /// The options of one line, as a map from each key to the token of its value.
 pub(super) type LineOptions<'a> = BTreeMap<&'static str, Token<'a>>;
 
-impl<'a> Checker<'a> {
+impl<'a> Reader {
     /// Parses `words` as options, and reports unknown and duplicate ones. Keys in `known` that end
     /// with `=` take a value.
     pub(super) fn options(

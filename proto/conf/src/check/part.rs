@@ -17,13 +17,13 @@ use super::{Checker, NameKind};
 
 impl<'a> Checker<'a> {
     pub(super) fn part(&mut self, block: &ParsedBlock<'a>) {
-        let name = self.optioned_block_argument(block);
+        let name = self.reader.optioned_block_argument(block);
         let options = block.arguments.get(1..).unwrap_or_default();
-        let options = self.options("Part", PART_OPTIONS, options);
-        let singles = self.singles(&block.statements);
+        let options = self.reader.options("Part", PART_OPTIONS, options);
+        let singles = self.reader.singles(&block.statements);
         let mut part = Part {
-            announce: self.choice("announce=", &options, &Announce::NAMES),
-            active: self.choice("active=", &options, &Active::NAMES),
+            announce: self.reader.choice("announce=", &options, &Announce::NAMES),
+            active: self.reader.choice("active=", &options, &Active::NAMES),
             checks: self.check_settings("", &singles, &options),
             ..Part::named(name.map_or("", |word| word.text))
         };
@@ -31,7 +31,8 @@ impl<'a> Checker<'a> {
             (Directive::NumServices, &mut part.num_services),
             (Directive::NumServers, &mut part.num_servers),
         ] {
-            self.number(&singles, directive, 1..=PART_OBJECTS_MAX, limit);
+            self.reader
+                .number(&singles, directive, 1..=PART_OBJECTS_MAX, limit);
         }
         let mut places = PartSpans {
             name: name.map_or(block.span(), Token::span),
@@ -52,7 +53,9 @@ impl<'a> Checker<'a> {
         if self.draft.parts.len() == PARTS_MAX {
             let message = format!("there are more than {PARTS_MAX} parts");
             let finding = Finding::error(Code::TooManyLines, block.span(), message);
-            self.findings.push(finding.help("merge some of them"));
+            self.reader
+                .findings
+                .push(finding.help("merge some of them"));
         } else if name.is_some_and(|name| self.declare(NameKind::Part, name)) {
             self.places.parts.push(places);
             self.draft.parts.push(part);
@@ -70,14 +73,14 @@ impl<'a> Checker<'a> {
         let name = directive.name();
         if lines.is_empty() {
             let message = format!("`Part` has no `{name}` line");
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::error(Code::MissingDirective, block.span(), message)
                     .help(format!("add `{}`", directive.usage())),
             );
         } else if let Some(excess) = lines.get(PART_LINES_MAX) {
             let message = format!("a part has at most {PART_LINES_MAX} `{name}` lines");
             let finding = Finding::error(Code::TooManyLines, excess.span(), message);
-            self.findings.push(finding.help("write wider ones"));
+            self.reader.findings.push(finding.help("write wider ones"));
         }
         lines.truncate(PART_LINES_MAX);
         lines
@@ -86,10 +89,11 @@ impl<'a> Checker<'a> {
     fn address_range(&mut self, line: &ParsedStatement<'a>) -> Option<(Token<'a>, AddressRange)> {
         let (word, device) = match line.arguments[..] {
             [word, dev, device] if dev.text == "dev" => (word, Some(device)),
-            _ => (self.only_argument(line)?, None),
+            _ => (self.reader.only_argument(line)?, None),
         };
-        let device = device.and_then(|device| self.accept(device, values::interface(device.text)));
-        let (first, last) = self.accept(word, range(word.text))?;
+        let device =
+            device.and_then(|device| self.reader.accept(device, values::interface(device.text)));
+        let (first, last) = self.reader.accept(word, range(word.text))?;
         let range = AddressRange {
             first,
             last,
@@ -99,13 +103,19 @@ impl<'a> Checker<'a> {
     }
 
     fn server_network(&mut self, line: &ParsedStatement<'a>) -> Option<(Token<'a>, ServerNetwork)> {
-        self.count(line, 1, usize::MAX);
+        self.reader.count(line, 1, usize::MAX);
         let (word, options) = line.arguments.split_first()?;
-        let options = self.options("ServerNetwork", SERVER_NETWORK_OPTIONS, options);
+        let options = self
+            .reader
+            .options("ServerNetwork", SERVER_NETWORK_OPTIONS, options);
         let network = ServerNetwork {
-            source: self.value(&options, "source=", values::source_address),
+            source: self
+                .reader
+                .value(&options, "source=", values::source_address),
             noping: options.contains_key("noping"),
-            network: self.accept(*word, values::exact_network(word.text))?,
+            network: self
+                .reader
+                .accept(*word, values::exact_network(word.text))?,
         };
         Some((*word, network))
     }

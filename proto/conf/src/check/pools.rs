@@ -35,10 +35,10 @@ struct PoolBuilder<'a> {
 
 impl<'a> Checker<'a> {
     pub(super) fn server_pool(&mut self, block: &ParsedBlock<'a>) {
-        let name = self.optioned_block_argument(block);
+        let name = self.reader.optioned_block_argument(block);
         let options = block.arguments.get(1..).unwrap_or_default();
-        let options = self.options("ServerPool", POOL_OPTIONS, options);
-        let singles = self.singles(&block.statements);
+        let options = self.reader.options("ServerPool", POOL_OPTIONS, options);
+        let singles = self.reader.singles(&block.statements);
         let pool = self.check_settings(name.map_or("", |word| word.text), &singles, &options);
         let mut builder = PoolBuilder {
             pool,
@@ -88,8 +88,14 @@ impl<'a> Checker<'a> {
             [pool.check_port_timeout, pool.check_port_frequency] = self.check_times(singles, port);
             pool.fall = RISE_FALL_DEFAULT;
         }
-        pool.rise = self.rise_or_fall("rise=", options).unwrap_or(pool.rise);
-        pool.fall = self.rise_or_fall("fall=", options).unwrap_or(pool.fall);
+        pool.rise = self
+            .reader
+            .rise_or_fall("rise=", options)
+            .unwrap_or(pool.rise);
+        pool.fall = self
+            .reader
+            .rise_or_fall("fall=", options)
+            .unwrap_or(pool.fall);
         pool
     }
 
@@ -101,14 +107,14 @@ impl<'a> Checker<'a> {
     ) -> [Duration; 2] {
         let mut values = [CHECK_TIMEOUT_CLASSIC, CHECK_FREQUENCY_CLASSIC];
         let [timeout, frequency] = &mut values;
-        let errors = self.findings.errors();
-        self.duration(
+        let errors = self.reader.findings.errors();
+        self.reader.duration(
             singles,
             directives[0],
             CHECK_TIMEOUT_MIN..=CHECK_MAX,
             timeout,
         );
-        self.duration(
+        self.reader.duration(
             singles,
             directives[1],
             CHECK_FREQUENCY_MIN..=CHECK_MAX,
@@ -122,12 +128,12 @@ impl<'a> Checker<'a> {
         // Skip the warning if either value was already reported as invalid.
         if let (Some(line), true) = (
             line,
-            timeout > frequency && self.findings.errors() == errors,
+            timeout > frequency && self.reader.findings.errors() == errors,
         ) {
             let [name, limit_name] = directives.map(Directive::name);
             let (long, short) = (print_duration(*timeout), print_duration(*frequency));
             let message = format!("`{name}` ({long}) is longer than `{limit_name}` ({short})");
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::warning(Code::TimeoutExceedsFrequency, line.span(), message)
                     .help("the next check waits for the last one; give the check less time, or check less often"),
             );
@@ -137,7 +143,7 @@ impl<'a> Checker<'a> {
 
     /// Adds an `AddServer` line to the pool. Several lines for the same server are merged.
     fn add_server(&mut self, statement: &ParsedStatement<'a>, builder: &mut PoolBuilder<'a>) {
-        self.count(statement, 2, usize::MAX);
+        self.reader.count(statement, 2, usize::MAX);
         let Some((server, offers)) = statement.arguments.split_first() else {
             return;
         };
@@ -159,7 +165,7 @@ impl<'a> Checker<'a> {
                     "`{}` offers `{}` twice in this pool",
                     server.text, service.text
                 );
-                self.findings.push(
+                self.reader.findings.push(
                     Finding::error(Code::DuplicateOffer, word.span(), message)
                         .label("again here")
                         .related(first.clone(), "first offered here")
@@ -196,18 +202,19 @@ impl<'a> Checker<'a> {
         };
         // An empty weight cannot be underlined, so point at the whole token.
         let at = if weight.text.is_empty() { word } else { weight };
-        let weight = self.accept(at, values::weight(weight.text));
+        let weight = self.reader.accept(at, values::weight(weight.text));
         (service, weight.unwrap_or_default())
     }
 
     pub(super) fn atm_pool(&mut self, block: &ParsedBlock<'a>) {
         let (keyword, usage) = (block.kind.begin(), block.kind.usage());
-        self.count_words(keyword, usage, block.span(), &block.arguments, 0, 1);
+        self.reader
+            .count_words(keyword, usage, block.span(), &block.arguments, 0, 1);
         let name = block.arguments.first().copied();
         if let Some(name) = name {
-            self.accept(name, values::name(name.text));
+            self.reader.accept(name, values::name(name.text));
         }
-        let singles = self.singles(&block.statements);
+        let singles = self.reader.singles(&block.statements);
         let mut pool = AtmPool::named(name.map_or(ATM_POOL_NAME_DEFAULT, |word| word.text));
         // The quick defaults suit only each other: `HeartBeatDelay 1` alone must not mean 5 s.
         let times = [Directive::HeartBeatDelay, Directive::MaxLostHeartbeats];
@@ -219,52 +226,52 @@ impl<'a> Checker<'a> {
         let heartbeat = HEARTBEAT_DELAY_MIN..=HEARTBEAT_DELAY_MAX;
         let lost = MAX_LOST_HEARTBEATS_MIN..=MAX_LOST_HEARTBEATS_MAX;
         let idle = CONNECTION_TIMEOUT_MIN..=CONNECTION_TIMEOUT_MAX;
-        self.duration(
+        self.reader.duration(
             &singles,
             Directive::SendArpDelay,
             arp,
             &mut pool.send_arp_delay,
         );
-        self.duration(
+        self.reader.duration(
             &singles,
             Directive::HeartBeatDelay,
             heartbeat,
             &mut pool.heartbeat_delay,
         );
-        self.duration(
+        self.reader.duration(
             &singles,
             Directive::ConnectionTimeout,
             idle,
             &mut pool.connection_timeout,
         );
-        self.number(
+        self.reader.number(
             &singles,
             Directive::MaxLostHeartbeats,
             lost,
             &mut pool.max_lost_heartbeats,
         );
-        self.number(
+        self.reader.number(
             &singles,
             Directive::NumConnections,
             1..=NUM_CONNECTIONS_MAX,
             &mut pool.num_connections,
         );
-        self.number(
+        self.reader.number(
             &singles,
             Directive::NumServers,
             1..=NUM_SERVERS_MAX,
             &mut pool.num_servers,
         );
-        self.number(
+        self.reader.number(
             &singles,
             Directive::NumServices,
             1..=NUM_SERVICES_MAX,
             &mut pool.num_services,
         );
         let atms = self.add_atms(block, &mut pool);
-        pool.tie_breaker = self.tie_breaker(&singles, pool.atms.len());
-        pool.preempt = self.preempt(&singles);
-        pool.tracks = self.tracks(block);
+        pool.tie_breaker = self.reader.tie_breaker(&singles, pool.atms.len());
+        pool.preempt = self.reader.preempt(&singles);
+        pool.tracks = self.reader.tracks(block);
         self.number_of_atms(block, &pool, &atms);
         if let Some(first) = self.atm_pool.clone() {
             self.duplicate_block(block, first);
@@ -287,16 +294,16 @@ impl<'a> Checker<'a> {
             .iter()
             .filter(|statement| statement.directive == Directive::AddAtm);
         for statement in lines {
-            self.count(statement, 1, usize::MAX);
+            self.reader.count(statement, 1, usize::MAX);
             let Some(word) = statement.arguments.first().copied() else {
                 continue;
             };
-            let options = self.options(
+            let options = self.reader.options(
                 "AddAtm",
                 ATM_OPTIONS,
                 statement.arguments.get(1..).unwrap_or_default(),
             );
-            let Some(host) = self.accept(word, values::host(word.text)) else {
+            let Some(host) = self.reader.accept(word, values::host(word.text)) else {
                 // Add a placeholder, so that a mistyped ATM is not also reported as missing.
                 pool.atms.push(AddAtm {
                     host: super::no_host(),
@@ -307,7 +314,7 @@ impl<'a> Checker<'a> {
             };
             if let Some(first) = seen.get(&host) {
                 let message = format!("the ATM `{host}` is added twice");
-                self.findings.push(
+                self.reader.findings.push(
                     Finding::error(Code::DuplicateName, word.span(), message)
                         .label("again here")
                         .related(first.clone(), "first added here")
@@ -327,13 +334,13 @@ impl<'a> Checker<'a> {
 
     fn number_of_atms(&mut self, block: &ParsedBlock<'a>, pool: &AtmPool, places: &[Range<usize>]) {
         if pool.atms.is_empty() {
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::error(Code::MissingDirective, block.span(), "`AtmPool` has no ATM")
                     .label("no `AddAtm` in this block")
                     .help("add `AddAtm <host-or-ip>` for each ATM, in the order of promotion"),
             );
         } else if pool.atms.iter().all(|atm| atm.witness) {
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::error(
                     Code::OnlyWitnesses,
                     block.span(),
@@ -347,7 +354,7 @@ impl<'a> Checker<'a> {
             && pool.atms.iter().all(|atm| !atm.witness)
             && pool.tie_breaker == TieBreaker::None
         {
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::warning(
                     Code::TwoAtms,
                     second.clone(),
@@ -362,7 +369,7 @@ impl<'a> Checker<'a> {
                 "there are {} ATMs; at most {ATMS_MAX} are allowed",
                 places.len()
             );
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::error(Code::TooManyAtms, excess.clone(), message)
                     .label("one too many")
                     .help("every ATM votes, so more ATMs make commits slower; three or five are typical"),

@@ -12,7 +12,7 @@ use super::super::parse::ParsedStatement;
 use super::super::prefix::Prefix;
 use super::super::routes::{MAIN_TABLE, Route, RouteKind, RouteScope, Rule, TABLE_NAMES};
 use super::super::values::{self, ValueError};
-use super::Checker;
+use super::Reader;
 use super::options::{LineOptions, listed};
 
 /// The words that take a value, each with the word that it stands for.
@@ -44,7 +44,7 @@ const KIND: &str = "type";
 /// From the smallest MTU of IPv4 (RFC 791) to the largest that Linux stores in a route.
 const MTU_BOUNDS: RangeInclusive<u32> = 68..=65_520;
 
-impl<'a> Checker<'a> {
+impl<'a> Reader {
     /// Parses a `Route` line. Returns `None` after reporting an error.
     pub(super) fn route(&mut self, line: &ParsedStatement<'a>) -> Option<Route> {
         let errors = self.findings.errors();

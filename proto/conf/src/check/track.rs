@@ -18,9 +18,9 @@ use super::super::track::{TieBreaker, Track, TrackedCheck, Url};
 use super::super::types::Program;
 use super::super::values::{self, ValueError};
 use super::options::{LineOptions, listed};
-use super::{Checker, Singles};
+use super::{Reader, Singles};
 
-impl<'a> Checker<'a> {
+impl<'a> Reader {
     /// Parses the `TieBreaker` line of a pool of `atms` ATMs, or returns the default.
     pub(super) fn tie_breaker(&mut self, singles: &Singles<'_, 'a>, atms: usize) -> TieBreaker {
         let given = self

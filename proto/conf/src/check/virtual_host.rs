@@ -19,21 +19,24 @@ use super::{Checker, no_host};
 
 impl<'a> Checker<'a> {
     pub(super) fn virtual_host(&mut self, block: &ParsedBlock<'a>) {
-        let host_word = self.optioned_block_argument(block);
+        let host_word = self.reader.optioned_block_argument(block);
         let options = block.arguments.get(1..).unwrap_or_default();
-        let options = self.options("VirtualHost", VIRTUAL_HOST_OPTIONS, options);
-        let singles = self.singles(&block.statements);
-        let pool = self.single_argument(&singles, Directive::AddAtmPool);
+        let options = self
+            .reader
+            .options("VirtualHost", VIRTUAL_HOST_OPTIONS, options);
+        let singles = self.reader.singles(&block.statements);
+        let pool = self.reader.single_argument(&singles, Directive::AddAtmPool);
         let mut lines = block.statements.iter();
         let has_pool = lines.any(|line| line.directive == Directive::AddServerPool);
         let mut host = VirtualHost {
-            silent: self.silent(&options),
-            announce: self.choice("announce=", &options, &Announce::NAMES),
-            active: self.choice("active=", &options, &Active::NAMES),
+            silent: self.reader.silent(&options),
+            announce: self.reader.choice("announce=", &options, &Announce::NAMES),
+            active: self.reader.choice("active=", &options, &Active::NAMES),
             prefer: self
+                .reader
                 .value(&options, "prefer=", atm_names)
                 .unwrap_or_default(),
-            tracks: self.tracks(block),
+            tracks: self.reader.tracks(block),
             notify: self.notify_lines(&block.statements, HOST_NOTIFY_OPTIONS),
             is_floating: !has_pool || options.contains_key("floating"),
             ..VirtualHost::floating(no_host(), pool.map_or("", |word| word.text))
@@ -65,25 +68,25 @@ impl<'a> Checker<'a> {
         if line.directive == Directive::Address {
             self.address(line, host, places);
         } else if line.directive == Directive::AddServerPool {
-            if let Some(word) = self.only_argument(line) {
+            if let Some(word) = self.reader.only_argument(line) {
                 host.server_pools.push(word.text.to_owned());
                 places.server_pools.push(word.span());
             }
         } else if matches!(line.directive, Directive::Route | Directive::Rule) && !host.is_floating
         {
             let message = format!("`{}` needs a floating address", line.directive.name());
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::error(Code::NotFloating, line.span(), message)
                     .label("this virtual host has servers, and its addresses are in no kernel")
                     .help("add `floating` to the `VirtualHost` line"),
             );
         } else if line.directive == Directive::Route
-            && let Some(route) = self.route(line)
+            && let Some(route) = self.reader.route(line)
         {
             host.routes.push(route);
             places.routes.push(line.span());
         } else if line.directive == Directive::Rule
-            && let Some(rule) = self.rule(line)
+            && let Some(rule) = self.reader.rule(line)
         {
             host.rules.push(rule);
             places.rules.push(line.span());
@@ -109,15 +112,15 @@ impl<'a> Checker<'a> {
             }
             return;
         }
-        host.host = self.host(Some(word));
+        host.host = self.reader.host(Some(word));
         let HostAddr::Address(address) = host.host else {
             return;
         };
-        self.accept(word, values::virtual_address(address));
+        self.reader.accept(word, values::virtual_address(address));
         if host.is_floating && !host.addresses.is_empty() && !host.addresses.contains(&address) {
             let message =
                 format!("{address} only names this block, because it has `Address` lines");
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::warning(Code::OptionWithoutEffect, word.span(), message)
                     .help(format!("add `Address {address}`, or write a name here")),
             );
@@ -138,14 +141,16 @@ impl<'a> Checker<'a> {
             [word, dev, device] if dev.text == "dev" => (*word, Some(*device)),
             _ => {
                 let (name, usage) = (statement.directive.name(), statement.directive.usage());
-                self.count_words(name, usage, statement.span(), words, 1, 1);
+                self.reader
+                    .count_words(name, usage, statement.span(), words, 1, 1);
                 let Some(word) = words.first() else { return };
                 (*word, None)
             }
         };
-        let options = self.options("Address", ADDRESS_OPTIONS, options);
-        let announce = self.chosen("announce=", &options, &Announce::NAMES);
-        let device = device.and_then(|device| self.accept(device, values::interface(device.text)));
+        let options = self.reader.options("Address", ADDRESS_OPTIONS, options);
+        let announce = self.reader.chosen("announce=", &options, &Announce::NAMES);
+        let device =
+            device.and_then(|device| self.reader.accept(device, values::interface(device.text)));
         if let Some(address) = self.prefixed_address(word, host) {
             host.addresses.push(address);
             host.devices.extend(device.map(|device| (address, device)));
@@ -159,20 +164,22 @@ impl<'a> Checker<'a> {
     fn prefixed_address(&mut self, word: Token<'a>, host: &mut VirtualHost) -> Option<IpAddr> {
         let parts = word.text.split_once('/');
         let address = values::address(parts.map_or(word.text, |(address, _)| address));
-        let address = self.accept(word, address.and_then(values::virtual_address))?;
+        let address = self
+            .reader
+            .accept(word, address.and_then(values::virtual_address))?;
         let length = parts.map(|(_, length)| values::prefix_length(address, length));
-        let Some(length) = length.and_then(|length| self.accept(word, length)) else {
+        let Some(length) = length.and_then(|length| self.reader.accept(word, length)) else {
             return Some(address);
         };
         let earlier = host.prefix_lengths.insert(address, length);
         if let Some(earlier) = earlier.filter(|earlier| *earlier != length) {
             let message = format!("{address} has two prefix lengths, /{earlier} and /{length}");
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::error(Code::BadMask, word.span(), message).help("remove one of the two"),
             );
         } else if !host.is_floating {
             let message = "a prefix length has no effect on an address that is not floating";
-            self.findings.push(
+            self.reader.findings.push(
                 Finding::warning(Code::OptionWithoutEffect, word.span(), message)
                     .help("remove it, or add `floating` to the `VirtualHost` line"),
             );
