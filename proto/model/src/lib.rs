@@ -9,6 +9,7 @@
 
 pub mod address_groups;
 mod allow;
+pub mod assignment;
 pub mod bgp;
 pub mod blocks;
 mod changes;
