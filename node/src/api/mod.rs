@@ -7,6 +7,7 @@ mod atms;
 mod audit;
 mod bgp_events;
 mod clients;
+mod cluster_view;
 mod commit;
 mod config;
 mod events;
