@@ -8,32 +8,6 @@ use protox::prost_reflect::{DescriptorPool, Kind};
 
 const ADMIN: &str = ".atm.admin.v1";
 
-/// The fields that only a cluster with node leases sets. Other clusters omit them from JSON.
-const NODE_LEASE_FIELDS: [&str; 12] = [
-    "AtmStatus.node_lease",
-    "Connection.atms",
-    "GetCountersResponse.shares",
-    "GetStatusResponse.addresses",
-    "GetStatusResponse.forwarders_unchanged_ms",
-    "GetStatusResponse.shares",
-    "GetTrafficResponse.shares",
-    "HomesStatus.unconfirmed_ms",
-    "ListConnectionsResponse.silent_atms",
-    "SetAtmStateResponse.forwards",
-    "SetServerStateResponse.silent_atms",
-    "TracedFrame.atm",
-];
-
-/// The fields that only a cluster with parts sets. Other clusters omit them from JSON.
-const PART_FIELDS: [&str; 6] = [
-    "GetConfigResponse.parts",
-    "GetStatusResponse.parts",
-    "ServerStatus.part",
-    "VirtualHostStatus.owner",
-    "VirtualHostStatus.part",
-    "VirtualServiceStatus.offered_as",
-];
-
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=atm");
     let files = protox::compile(
@@ -54,10 +28,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         .type_attribute(ADMIN, "#[derive(serde::Serialize, serde::Deserialize)]")
         .message_attribute(ADMIN, "#[serde(default, deny_unknown_fields)]")
         .enum_attribute(ADMIN, r#"#[serde(rename_all = "kebab-case")]"#)
-        .field_attribute(
-            format!("{ADMIN}.AtmStatus.bgp"),
-            r#"#[serde(skip_serializing_if = "Option::is_none")]"#,
-        )
         .field_attribute(
             format!("{ADMIN}.GetDigestResponse.sha256"),
             r#"#[serde(serialize_with = "crate::json::hex", skip_deserializing)]"#,
@@ -81,12 +51,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     for kind in admin.all_enums() {
         let unspecified = format!(".{}.{}", kind.full_name(), kind.default_value().name());
         builder = builder.field_attribute(unspecified, r#"#[serde(rename = "unknown")]"#);
-    }
-    for field in NODE_LEASE_FIELDS.into_iter().chain(PART_FIELDS) {
-        builder = builder.field_attribute(
-            format!("{ADMIN}.{field}"),
-            r#"#[serde(skip_serializing_if = "crate::json::is_default")]"#,
-        );
     }
     builder.compile_fds(files)?;
     list_json_methods(&admin)

@@ -147,7 +147,7 @@ pub(crate) enum CliCommand {
     /// List, show, clear and restore the parts of the configuration that programs own
     #[command(subcommand)]
     Part(PartCommand),
-    /// Show the packet counters of the contacted ATM
+    /// Show the packet counters of the forwarding ATMs
     Counters(CountersArgs),
     /// Show the verdict on each frame, live, until Ctrl-C
     Trace(TraceArgs),
@@ -268,7 +268,7 @@ pub(crate) struct CountersArgs {
     /// Show the rates of changing counters every two seconds, until Ctrl-C
     #[arg(long)]
     pub(crate) watch: bool,
-    /// Only the ATM that is called, even if several ATMs forward
+    /// Show the contacted ATM instead of those that forward
     #[arg(long)]
     pub(crate) local: bool,
 }
@@ -287,7 +287,7 @@ pub(crate) struct TraceArgs {
     /// Stop after N frames
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..), allow_negative_numbers = true)]
     pub(crate) count: Option<u64>,
-    /// Trace the contacted ATM instead of the leader
+    /// Trace the contacted ATM instead of those that forward
     #[arg(long)]
     pub(crate) local: bool,
 }

@@ -70,8 +70,3 @@ pub(crate) fn hex<S: Serializer>(
 ) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&format_args!("{bytes:x}"))
 }
-
-/// Returns true for a field that is empty, zero or false.
-pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}

@@ -4,7 +4,8 @@ use crate::admin::v1::assessment::Level;
 use crate::admin::v1::atm_status::Role;
 use crate::admin::v1::problem::Kind;
 use crate::admin::v1::{
-    Assessment, AtmStatus, FailoverTimeline, GetStatusResponse, ServerServiceStatus, ServerStatus,
+    AddressStatus, Assessment, AtmStatus, FailoverTimeline, GetStatusResponse, ServerServiceStatus,
+    ServerStatus,
 };
 
 impl GetStatusResponse {
@@ -21,6 +22,11 @@ impl GetStatusResponse {
     pub fn silent_atms(&self) -> Vec<&str> {
         let silent = self.shares.iter().filter(|share| !share.error.is_empty());
         silent.map(|share| share.atm.as_str()).collect()
+    }
+
+    /// Returns the addresses that do not simply belong to whichever ATM is active.
+    pub fn placed_addresses(&self) -> impl Iterator<Item = &AddressStatus> {
+        self.addresses.iter().filter(|it| !it.leader_owned)
     }
 
     /// Returns whether every ATM is reachable and has applied the whole log.

@@ -151,7 +151,7 @@ fn remaining(
     }
     // The connections of a lost ATM are known again only with their next packets.
     let unchanged_for = Duration::from_millis(status.forwarders_unchanged_ms);
-    if busy.is_empty() && !status.shares.is_empty() && unchanged_for < idle_after {
+    if busy.is_empty() && status.placed_addresses().next().is_some() && unchanged_for < idle_after {
         busy.push("there may be connections from before the last change of the ATMs".to_owned());
     }
     Ok((!busy.is_empty()).then(|| some_of(&busy, NAMES_MAX)))

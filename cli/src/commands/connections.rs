@@ -98,7 +98,7 @@ async fn collect<P: Default, T>(
 }
 
 fn table(found: &v1::ListConnectionsResponse) -> Table<9> {
-    let has_atms = found.connections.iter().any(|it| !it.atms.is_empty());
+    let has_atms = found.atms.len() > 1;
     let mut table = Table::new([
         Column::Left("PROTOCOL"),
         Column::Left("CLIENT"),
@@ -121,6 +121,7 @@ fn table(found: &v1::ListConnectionsResponse) -> Table<9> {
             0 => connection.server.clone(),
             port => format!("{}:{port}", connection.server),
         };
+        let atms = if has_atms { &connection.atms[..] } else { &[] };
         table.push([
             (&connection.protocol).into(),
             (&connection.client).into(),
@@ -130,7 +131,7 @@ fn table(found: &v1::ListConnectionsResponse) -> Table<9> {
             or_dash(&connection.state).into(),
             time(connection.idle_ms).into(),
             time(connection.age_ms).into(),
-            connection.atms.join(",").into(),
+            atms.join(",").into(),
         ]);
     }
     table

@@ -46,7 +46,7 @@ pub(super) async fn run(global: &Global, filter: &CountersArgs) -> Result<(), Cl
             if !by_path.is_empty() {
                 text = format!("{text}\n{}", by_path.render(color));
             }
-            if !counters.shares.is_empty() {
+            if counters.shares.len() > 1 {
                 text = format!("{text}\n{}", by_atm(&counters).render(color));
             }
             log_source(&counters);
@@ -169,8 +169,12 @@ fn by_interface(counters: &v1::GetCountersResponse) -> Table<4> {
         Column::Right("MISSED"),
     ]);
     for row in &counters.by_interface {
+        let name = match counters.shares.len() {
+            0 | 1 => row.interface.clone(),
+            _ => format!("{}:{}", row.atm, row.interface),
+        };
         table.push([
-            (&row.interface).into(),
+            name.into(),
             row.received.into(),
             row.sent.into(),
             row.missed.into(),

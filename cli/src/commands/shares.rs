@@ -5,7 +5,12 @@ use proto::admin::v1;
 use crate::output::{self, or_dash};
 use crate::table::{Cell, Column, Table, Tone};
 
-/// Lists each forwarding ATM's part of the traffic. The table is empty without node leases.
+/// Returns the shares that are worth showing. A single one would only repeat the totals.
+pub(super) const fn if_several(shares: &[v1::AtmShare]) -> &[v1::AtmShare] {
+    if shares.len() > 1 { shares } else { &[] }
+}
+
+/// Lists each forwarding ATM's part of the traffic.
 pub(super) fn table(shares: &[v1::AtmShare]) -> Table<6> {
     let mut table = Table::new([
         Column::Left("FORWARDING ATM"),
@@ -15,7 +20,7 @@ pub(super) fn table(shares: &[v1::AtmShare]) -> Table<6> {
         Column::Right("SHARE"),
         Column::Left(""),
     ]);
-    for share in shares {
+    for share in if_several(shares) {
         let atm = Cell::from(&share.atm);
         if !share.error.is_empty() {
             let [a, b, c, d] = ["?"; 4].map(Cell::from);
@@ -49,15 +54,16 @@ pub(super) fn percent(all: &[v1::AtmShare], share: &v1::AtmShare) -> String {
     }
 }
 
-/// Lists the ATMs of each address. Neighbouring addresses on the same ATMs share a row, unless
-/// `each` is set.
+/// Lists the ATMs of each placed address. Neighbouring addresses on the same ATMs share a row,
+/// unless `each` is set.
 pub(super) fn addresses(status: &v1::GetStatusResponse, each: bool) -> Table<3> {
     let mut table = Table::new(["ADDRESS", "SERVED BY", "NOTE"].map(Column::Left));
     let is_alike = |one: &v1::AddressStatus, other: &v1::AddressStatus| {
         !each && served_by(one) == served_by(other) && note(one) == note(other)
     };
-    for alike in status.addresses.chunk_by(is_alike) {
-        let first = &alike[0];
+    let placed = Vec::from_iter(status.placed_addresses());
+    for alike in placed.chunk_by(|one, other| is_alike(one, other)) {
+        let first = alike[0];
         let names = Vec::from_iter(alike.iter().take(3).map(|it| it.address.as_str()));
         let name = match alike.len() - names.len() {
             0 => names.join(", "),

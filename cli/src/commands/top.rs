@@ -179,7 +179,8 @@ fn atms(status: &v1::GetStatusResponse) -> Vec<Line<'static>> {
         } else {
             "unreachable"
         };
-        let share = status.shares.iter().find(|share| share.atm == atm.name);
+        let mut shown = shares::if_several(&status.shares).iter();
+        let share = shown.find(|share| share.atm == atm.name);
         let share = share.map_or_else(String::new, |share| describe_share(status, share));
         line(
             &format!("  {:<20} {role:<9}{share}", atm.name),
@@ -236,7 +237,7 @@ fn services(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Li
 }
 
 fn servers(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Line<'static>> {
-    let title = match status.shares.is_empty() {
+    let title = match shares::if_several(&status.shares).is_empty() {
         true => "From the active ATM to the servers",
         false => "From the ATMs to the servers",
     };

@@ -37,6 +37,7 @@ pub(super) async fn run(global: &Global, arguments: &TraceArgs) -> Result<(), Cl
     ));
     let mut printer = TracePrinter {
         format: global.output,
+        shows_atm: atm.contains(','),
         header_printed: false,
         left: arguments.count,
     };
@@ -49,6 +50,8 @@ pub(super) async fn run(global: &Global, arguments: &TraceArgs) -> Result<(), Cl
 
 struct TracePrinter {
     format: Format,
+    /// True if several ATMs are traced.
+    shows_atm: bool,
     header_printed: bool,
     /// The number of frames still to print, or `None` without `--count`.
     left: Option<u64>,
@@ -94,9 +97,9 @@ impl TracePrinter {
         let Format::Table = self.format else {
             return output::print_line_json(frame);
         };
-        let row = |atm: &str, cells: [&str; 6]| match frame.atm.is_empty() {
-            true => row(cells),
-            false => format!("{atm:<12}  {}", row(cells)),
+        let row = |atm: &str, cells: [&str; 6]| match self.shows_atm {
+            false => row(cells),
+            true => format!("{atm:<12}  {}", row(cells)),
         };
         if !self.header_printed {
             self.header_printed = true;

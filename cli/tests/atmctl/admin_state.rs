@@ -128,7 +128,8 @@ fn reports_an_unchanged_state() {
     let json = atmctl_against(&double, &["server", "drain", "serv1", "--output", "json"]).done();
     assert_eq!(
         json.json(),
-        json!({"changed": false, "connections": 3, "idle_connections": 2, "index": 77, "orphans": false, "server": "serv1"})
+        json!({"changed": false, "connections": 3, "idle_connections": 2, "index": 77,
+               "orphans": false, "server": "serv1", "silent_atms": []})
     );
 }
 

@@ -84,7 +84,7 @@ fn an_atm_is_disabled_and_enabled() {
         });
         assert_eq!(double.calls(), [call]);
         let outcome = atmctl_against(&double, &["atm", order, "atm2", "--output", "json"]).done();
-        let expected = json!({"name": "atm2", "unchanged": false});
+        let expected = json!({"name": "atm2", "unchanged": false, "forwards": false});
         assert_eq!(outcome.json(), expected);
     }
 }

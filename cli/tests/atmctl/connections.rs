@@ -13,6 +13,7 @@ fn connection(client: &str, service: &str) -> v1::Connection {
         vip: "10.0.0.100:25".into(),
         service: service.into(),
         server: "serv1".into(),
+        atms: vec!["atm1".into()],
         ..Default::default()
     }
 }
@@ -22,6 +23,7 @@ fn list(connections: Vec<v1::Connection>) -> v1::ListConnectionsResponse {
         next_page_token: String::new(),
         connections,
         total: 5,
+        atms: vec!["atm1".into()],
         ..Default::default()
     }
 }
@@ -69,12 +71,14 @@ fn prints_the_json() {
         json!({
             "total": 5,
             "next_page_token": "",
+            "atms": ["atm1"],
+            "silent_atms": [],
             "connections": [
                 {"protocol": "tcp", "client": "192.0.2.1:40000", "vip": "10.0.0.100:25",
-                 "service": "smtp", "server": "serv1",
+                 "service": "smtp", "server": "serv1", "service_id": 0, "atms": ["atm1"],
                  "state": "established", "idle_ms": 1_500, "age_ms": 3_720_000, "server_port": 0},
                 {"protocol": "tcp", "client": "[2001:db8::1]:40001", "vip": "10.0.0.100:25",
-                 "service": "submission", "server": "serv1",
+                 "service": "submission", "server": "serv1", "service_id": 0, "atms": ["atm1"],
                  "state": "", "idle_ms": 0, "age_ms": 0, "server_port": 0},
             ],
         })

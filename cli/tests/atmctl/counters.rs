@@ -30,6 +30,7 @@ fn example(rows: Vec<v1::ServiceCounter>) -> Double {
                 Vec::new()
             } else {
                 vec![v1::InterfaceCounters {
+                    atm: "atm1".into(),
                     interface: "eth1".into(),
                     received: 15,
                     sent: 12,
@@ -127,9 +128,12 @@ fn prints_the_json() {
         json!({
             "atm": "atm1",
             "by_path": [],
+            "shares": [],
             "hashing_service_ids": [],
             "counters": {"drop_lease_expired": 7, "never": 0, "transmit": u64::MAX},
-            "by_interface": [{"interface": "eth1", "received": 15, "sent": 12, "missed": 1}],
+            "by_interface": [
+                {"atm": "atm1", "interface": "eth1", "received": 15, "sent": 12, "missed": 1},
+            ],
             "by_service": [
                 {"service": "web", "vip": "10.0.0.100:80", "server": "serv1",
                  "verdict": "transmit", "value": 12},

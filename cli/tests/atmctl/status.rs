@@ -82,8 +82,11 @@ fn example() -> v1::GetStatusResponse {
         alone: false,
         heard_active: String::new(),
         limits: Vec::new(),
-        shares: Vec::new(),
-        addresses: Vec::new(),
+        shares: vec![v1::AtmShare::default()],
+        addresses: vec![v1::AddressStatus {
+            leader_owned: true,
+            ..Default::default()
+        }],
         forwarders_unchanged_ms: 0,
         parts: Vec::new(),
         pending_confirmation: None,

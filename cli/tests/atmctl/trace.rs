@@ -28,7 +28,7 @@ fn segment() -> v1::TracedFrame {
         service: "web".into(),
         server: "serv1".into(),
         reason: "sent to the server of its connection".into(),
-        atm: String::new(),
+        atm: "atm1".into(),
     }
 }
 
@@ -105,14 +105,14 @@ fn one_object_for_each_decision() {
                 "at_unix_ns": AT, "summary": "192.0.2.7:40000 > 10.0.0.100:80 tcp [SYN] len 0", "length": 74,
                 "source": "192.0.2.7", "source_port": 40000, "destination": "10.0.0.100", "destination_port": 80,
                 "protocol": "tcp", "flags": "SYN", "verdict": "transmit", "service": "web", "server": "serv1",
-                "reason": "sent to the server of its connection",
+                "reason": "sent to the server of its connection", "atm": "atm1",
             }),
             json!({"missed": 12}),
             json!({
                 "at_unix_ns": AT + 1_000_000, "summary": "arp who-has 10.0.0.100 tell 10.0.0.1", "length": 42,
                 "source": "10.0.0.1", "source_port": 0, "destination": "10.0.0.100", "destination_port": 0,
                 "protocol": "arp", "flags": "", "verdict": "replied", "service": "", "server": "",
-                "reason": "a request to the VIP itself, which got its reply",
+                "reason": "a request to the VIP itself, which got its reply", "atm": "",
             }),
         ]
     );

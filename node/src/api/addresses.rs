@@ -1,10 +1,11 @@
-//! Describes which ATM serves which address, in a cluster with node leases.
+//! Describes which ATM serves which address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use model::assignment::Owner;
 use model::ids::{Epoch, VirtualServiceId};
 use model::state::{Ineligibility, State};
 use parking_lot::{Mutex, MutexGuard};
@@ -93,9 +94,7 @@ pub(super) fn lease_state(state: &State, atm: &str) -> &'static str {
 
 /// Adds the addresses to a status that has its ATMs and virtual hosts.
 pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits: &Waits) {
-    if !state.has_node_leases() {
-        return;
-    }
+    let leader = status.active.as_ref().unwrap_or(&status.heard_active);
     status.forwarders_unchanged_ms = waits.age_ms(unchanged(state));
     let name_of = |epoch: Epoch| Some(state.node_lease(epoch)?.name.clone());
     let mut announcers = BTreeMap::<IpAddr, Vec<String>>::new();
@@ -128,14 +127,21 @@ pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits:
             let holding = state.holding(*address);
             let moving = holding.and_then(|it| it.moving.as_ref());
             let awaited = moving.into_iter().flat_map(|it| &it.waits_for);
-            let holder = state.holder_of(*address);
+            let owner = state.assignment().owner(*address);
+            let holder = match owner {
+                Owner::Nobody => None,
+                Owner::Leader => Some(leader.clone()),
+                Owner::Node(lease) => name_of(lease),
+                Owner::All { coordinator } => coordinator.and_then(name_of),
+            };
             let text = address.to_string();
 
             status.addresses.push(v1::AddressStatus {
                 virtual_hosts: hosts_with.remove(&text).unwrap_or_default(),
                 address: text,
-                holder: holder.map(|it| it.name.clone()).unwrap_or_default(),
-                shared: holding.is_some_and(|it| it.is_shared),
+                holder: holder.unwrap_or_default(),
+                leader_owned: owner == Owner::Leader,
+                shared: matches!(owner, Owner::All { .. }),
                 announced_by: announcers.remove(address).unwrap_or_default(),
                 moving_to: moving.and_then(|it| name_of(it.to?)).unwrap_or_default(),
                 moving_ms: moving.map_or(0, |it| waits.age_ms(Wait::Move(*address, it.since))),

@@ -11,9 +11,10 @@ use model::state::State;
 use proto::admin::v1;
 use tonic::Status;
 
-use super::fan_out::Answer;
-use super::usage::{Forwarders, Part, Usage};
-use super::{convert, errors};
+use super::fan_out::{Answer, Link};
+use super::relay::{Client, READ_TIMEOUT};
+use super::usage::{Part, Usage};
+use super::{Api, convert, errors};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::replicator::ReplicatorCounters;
@@ -142,7 +143,7 @@ pub(crate) async fn counters(
         atm: node.local.name.clone(),
         counters: counters.into_iter().collect(),
         by_service: by_service.collect(),
-        by_interface: dataplane.by_interface(&snapshot.ifaces),
+        by_interface: dataplane.by_interface(&node.local.name, &snapshot.ifaces),
         by_path,
         shares: Vec::new(),
         hashing_service_ids: own.hashing_ids(),
@@ -160,33 +161,29 @@ async fn await_revision(node: &Node, revision: u64) -> Result<(), Status> {
     Ok(())
 }
 
-/// Adds the counters of the other forwarding ATMs to `own`. It stays as it is in a plain cluster.
+/// Adds up the counters of all forwarding ATMs.
 pub(super) async fn of_all_atms(
-    node: &Node,
-    forwarders: &Forwarders,
-    own: v1::GetCountersResponse,
-    request: v1::GetCountersRequest,
-) -> v1::GetCountersResponse {
-    let (state, _) = node.state_machine.state();
-    if !state.has_node_leases() {
-        return own;
-    }
-    let atms = forwarders.fan_out.other_forwarders(&state);
-    let mut answers = forwarders.ask_counters(atms, request).await;
-    if !node.is_portless {
-        answers.push((node.local.name.clone(), Ok(own)));
-    }
-    answers.sort_by(|one, other| one.0.cmp(&other.0));
-    add_up(&state, answers)
+    api: &Api,
+    request: &v1::GetCountersRequest,
+) -> Result<v1::GetCountersResponse, Status> {
+    let (fan_out, own) = (&api.status.forwarders.fan_out, api.counters(request));
+    let call = |mut client: Client, request| async move { client.get_counters(request).await };
+    let answers = fan_out.ask_forwarders(request.clone(), (Link::Kept, READ_TIMEOUT), call, own);
+    let answers = answers.await?;
+    Ok(v1::GetCountersResponse {
+        atm: api.node.local.name.clone(),
+        ..add_up(&api.node.state_machine.state().0, answers)
+    })
 }
 
 fn add_up(state: &State, answers: Vec<Answer<v1::GetCountersResponse>>) -> v1::GetCountersResponse {
     let mut sum = v1::GetCountersResponse::default();
-    let mut by_service = BTreeMap::<[String; 4], u64>::new();
+    // The rows keep the order in which the ATMs list them.
+    let mut positions = BTreeMap::<[String; 4], usize>::new();
     let mut parts = Vec::new();
     for (atm, answer) in answers {
         let part = answer.as_ref().map(|it| Arc::new(Part::reported(it)));
-        parts.push((atm.clone(), part.map_err(String::clone)));
+        parts.push((atm, part.map_err(String::clone)));
         let Ok(answer) = answer else { continue };
         for (name, value) in answer.counters {
             let is_maximum = name.contains("-max");
@@ -197,28 +194,16 @@ fn add_up(state: &State, answers: Vec<Answer<v1::GetCountersResponse>>) -> v1::G
             };
         }
         for row in answer.by_service {
-            let total = by_service.entry([row.service, row.vip, row.server, row.verdict]);
-            let total = total.or_default();
-            *total = row.value.saturating_add(*total);
+            let labels = [&row.service, &row.vip, &row.server, &row.verdict].map(String::clone);
+            let position = *positions.entry(labels).or_insert(sum.by_service.len());
+            match sum.by_service.get_mut(position) {
+                Some(total) => total.value = total.value.saturating_add(row.value),
+                None => sum.by_service.push(row),
+            }
         }
-        for mut row in answer.by_interface {
-            row.interface = format!("{atm}:{}", row.interface);
-            sum.by_interface.push(row);
-        }
+        sum.by_interface.extend(answer.by_interface);
     }
-    for ([service, vip, server, verdict], value) in by_service {
-        sum.by_service.push(v1::ServiceCounter {
-            service,
-            vip,
-            server,
-            verdict,
-            value,
-        });
-    }
-    let usage = Usage {
-        parts,
-        has_node_leases: true,
-    };
+    let usage = Usage { parts };
     let total = usage.sum();
     sum.hashing_service_ids = total.hashing_ids();
     sum.by_path = total.rows(state, &convert::NameTable::new(state));

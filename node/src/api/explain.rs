@@ -11,7 +11,6 @@ use conf::Agent;
 use dataplane_core::{MacAddr, Outlier, ServiceCount, Verdict};
 use model::health::judge::DownReason;
 use model::health::{CheckTarget, HOST};
-use model::holdings::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 use model::server::AGENT_GONE_REASON;
 use model::state::State;
@@ -53,10 +52,10 @@ pub(super) async fn explain_server(
     let engine = dataplane.engine();
     let gone = |gone: dataplane::Gone| errors::try_again(gone.to_string());
     let before = engine.snapshot().await.map_err(gone)?;
-    let is_spread = state.has_node_leases() && !request.local;
-    let mut atms = Vec::from_iter(forwarders_to(&state, &name).filter(|_| is_spread));
-    let is_forwarder = atms.contains(&node.local.name);
-    atms.retain(|atm| *atm != node.local.name);
+    let mut atms = forwarders_to(&state, &name);
+    let own_name = atms.take(node.local.name.as_str());
+    atms.retain(|_| !request.local);
+    let atms = atms.into_iter().map(str::to_owned).collect();
     let question = v1::ExplainServerRequest {
         local: true,
         ..request.clone()
@@ -65,15 +64,6 @@ pub(super) async fn explain_server(
     let fan_out = &api.status.forwarders.fan_out;
     let others = fan_out.ask(atms, question, (Link::Kept, FACTS_TIMEOUT), call);
     let (others, ()) = tokio::join!(others, tokio::time::sleep(SAMPLE_INTERVAL));
-    let of_all_atms = |own: Vec<v1::ServerFact>, service: &str| match is_spread {
-        true => with_others(
-            own,
-            is_forwarder.then_some(&*node.local.name),
-            service,
-            &others,
-        ),
-        false => own,
-    };
     let now = engine.snapshot().await.map_err(gone)?;
 
     let health = health.details();
@@ -103,7 +93,7 @@ pub(super) async fn explain_server(
         (entry.address, route),
         mac,
     );
-    let whole = of_all_atms(whole, "");
+    let whole = with_others(whole, own_name, "", &others);
     let services = server.services.iter();
     let mut names: Vec<&str> = services.map(|service| service.name.as_str()).collect();
     if !request.service.is_empty() {
@@ -133,7 +123,7 @@ pub(super) async fn explain_server(
             )],
         };
         facts.extend(handshake_facts(&state, (*id, service), &now.outliers));
-        let facts = of_all_atms(facts, service);
+        let facts = with_others(facts, own_name, service, &others);
         let is_chosen = state.rotations().any(|(at, _, rotation)| {
             let mut share = rotation.share.iter();
             state.offered_as(at) == service
@@ -153,19 +143,15 @@ pub(super) async fn explain_server(
     Ok(response)
 }
 
-/// Returns the names of the ATMs with a node lease that serve a VIP of this server.
-fn forwarders_to(state: &State, server: &str) -> impl Iterator<Item = String> {
+/// Returns the names of the ATMs that serve a VIP of this server.
+fn forwarders_to<'s>(state: &'s State, server: &str) -> BTreeSet<&'s str> {
     let is_named = |id: ServerId| state.servers().get(&id).is_some_and(|it| it.name == server);
     let services = state.services().iter().filter(|(id, _)| {
         let offered = state.offered(**id).into_iter().map(|(server, _)| server);
         offered.chain(state.fallback(**id)).any(is_named)
     });
-    let vips: Vec<IpAddr> = services.map(|(_, entry)| entry.vip).collect();
-    let leases = state.node_leases().filter(|lease| {
-        let mut vips = vips.iter();
-        vips.any(|vip| state.address_role(*vip, Some(lease.epoch)) != AddressRole::None)
-    });
-    BTreeSet::from_iter(leases.map(|lease| lease.name.clone())).into_iter()
+    let atms = services.flat_map(|(_, entry)| state.assignment().forwarders_of(entry.vip));
+    atms.collect()
 }
 
 /// Replaces the facts that differ between ATMs with those of each forwarding ATM, under its name.
@@ -176,6 +162,10 @@ fn with_others(
     service: &str,
     others: &[Answer<v1::ExplainServerResponse>],
 ) -> Vec<v1::ServerFact> {
+    // The response already names this ATM.
+    if others.is_empty() {
+        return own;
+    }
     let is_local = |fact: &v1::ServerFact| LOCAL_TOPICS.contains(&fact.topic.as_str());
     let (own, mut facts): (Vec<_>, Vec<_>) = own.into_iter().partition(is_local);
     let mut by_atm = Vec::from_iter(own_name.map(|atm| (atm, &own)));

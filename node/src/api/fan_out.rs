@@ -41,13 +41,54 @@ impl FanOut {
         Self { node, kept }
     }
 
-    /// Returns the other ATMs that may be forwarding. A revoked lease counts until it is closed.
+    /// Returns the other ATMs that may be forwarding.
     pub(super) fn other_forwarders(&self, state: &State) -> Vec<String> {
-        let mut names: Vec<String> = state.node_leases().map(|it| it.name.clone()).collect();
-        names.retain(|name| *name != self.node.local.name);
-        names.sort_unstable();
-        names.dedup();
-        names
+        let mut names = state.assignment().forwarders();
+        names.remove(self.node.local.name.as_str());
+        names.into_iter().map(str::to_owned).collect()
+    }
+
+    /// Returns true if this ATM may be forwarding.
+    pub(super) fn is_forwarder(&self, state: &State) -> bool {
+        let names = state.assignment().forwarders();
+        names.contains(self.node.local.name.as_str())
+    }
+
+    /// Returns the answers of all forwarding ATMs, sorted by name. `own` gives this ATM's.
+    ///
+    /// If no other ATM answers, this one stands in even if it does not forward, and its error is
+    /// that of the call. So an invalid request, which all ATMs refuse, keeps its status code.
+    pub(super) async fn ask_forwarders<M, R, F>(
+        &self,
+        message: M,
+        limits: (Link, Duration),
+        call: impl Fn(Client, Request<M>) -> F,
+        own: impl Future<Output = Result<R, Status>>,
+    ) -> Result<Vec<Answer<R>>, Status>
+    where
+        M: Clone,
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let read = |state: &State| (self.other_forwarders(state), self.is_forwarder(state));
+        let (atms, is_forwarder) = self.node.read(read);
+        let others = self.ask(atms, message, limits, call);
+        let has_answer = |all: &[Answer<R>]| all.iter().any(|(_, it)| it.is_ok());
+        let (mut answers, own) = if is_forwarder {
+            tokio::join!(others, own)
+        } else {
+            let answers = others.await;
+            if has_answer(&answers) {
+                return Ok(answers);
+            }
+            (answers, own.await)
+        };
+        let own = match has_answer(&answers) {
+            true => own.map_err(|status| reason(&status)),
+            false => Ok(own?),
+        };
+        answers.push((self.node.local.name.clone(), own));
+        answers.sort_by(|one, other| one.0.cmp(&other.0));
+        Ok(answers)
     }
 
     /// Sends `message` to each of `atms`, and returns their answers in that order. For a stream,

@@ -1,5 +1,6 @@
-//! Streams the connection table and the sticky clients in pages.
+//! Streams this ATM's connections and the sticky clients in pages.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -8,13 +9,14 @@ use dataplane_core::Progress;
 use futures_util::{Stream, StreamExt, stream};
 use model::Prefix;
 use model::connections::ConnectionKey;
+use model::holdings::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::State;
 use model::sticky::StickyKey;
 use proto::admin::v1;
 use tonic::Status;
 
-use super::{clients, convert, errors};
+use super::{Api, clients, convert, errors};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 
@@ -22,18 +24,21 @@ use crate::forwarding::dataplane::Dataplane;
 /// dataplane for about 50 microseconds.
 pub(super) const PAGE: usize = 1000;
 
+/// The entries that the engine examines between two batches, which takes about 50 microseconds.
+const SCAN_STEP: usize = 4096;
+
 /// The response stream of a list request.
 pub(super) type Pages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-pub(super) struct EntryFilter {
+struct EntryFilter {
     service: String,
     server: String,
-    pub(super) clients: Option<Prefix>,
-    pub(super) limit: usize,
+    clients: Option<Prefix>,
+    limit: usize,
 }
 
 impl EntryFilter {
-    pub(super) fn new(
+    fn new(
         state: &State,
         (service, server): (String, &str),
         client: &str,
@@ -58,7 +63,7 @@ impl EntryFilter {
         })
     }
 
-    pub(super) fn offer(&self, state: &State, service: VirtualServiceId, server: ServerId) -> bool {
+    fn offer(&self, state: &State, service: VirtualServiceId, server: ServerId) -> bool {
         let is_service = || state.services().get(&service).map(|entry| &entry.name);
         let is_server = || state.servers().get(&server).map(|entry| &entry.name);
         (self.service.is_empty() || is_service() == Some(&self.service))
@@ -66,63 +71,87 @@ impl EntryFilter {
     }
 }
 
-/// Lists connections. The active ATM adds the state, age and idle time of each.
+/// Lists the connections that this ATM forwards or, with `local`, the records in its replica.
 pub(super) async fn list_connections(
-    node: &Arc<Node>,
-    dataplane: &Arc<Dataplane>,
+    api: &Api,
     request: v1::ListConnectionsRequest,
 ) -> Result<Pages<v1::ListConnectionsResponse>, Status> {
+    let (node, dataplane) = (&api.node, &api.dataplane);
     let (state, _) = node.state_machine.state();
     let (service, server) = (request.service, &request.server);
     let wanted = EntryFilter::new(&state, (service, server), &request.client, request.limit)?;
-    let all = state.connections().iter();
-    let found = all.filter(|(key, binding)| {
-        let clients = wanted.clients;
-        clients.is_none_or(|clients| clients.contains(key.client))
-            && wanted.offer(&state, key.service, binding.server)
-    });
-    let mut found: Vec<_> = found.map(|(key, binding)| (key, binding.server)).collect();
+    let is_wanted = |(key, server): &(ConnectionKey, ServerId)| {
+        wanted.clients.is_none_or(|it| it.contains(key.client))
+            && wanted.offer(&state, key.service, *server)
+    };
+    // A witness has only the records, and may have to stand in for the forwarding ATMs.
+    let mut found = if request.local || node.is_portless {
+        let records = state.connections().iter().map(|(key, it)| (key, it.server));
+        records.filter(is_wanted).collect()
+    } else {
+        scan_engine(api, &state, is_wanted).await?
+    };
     if !request.states.is_empty() {
         found = in_states(node, dataplane, &found, &request.states).await?;
     }
+    let (token, limit) = (&request.page_token, wanted.limit);
     let total = found.len() as u64;
-    let next_page_token = paginate(
-        &mut found,
-        &request.page_token,
-        wanted.limit,
-        ConnectionKey::rank,
-    )?;
-    let first = v1::ListConnectionsResponse {
-        connections: Vec::new(),
-        next_page_token: next_page_token.clone(),
+    let empty = v1::ListConnectionsResponse {
+        next_page_token: paginate(&mut found, token, limit, ConnectionKey::rank)?,
         total,
-        silent_atms: Vec::new(),
+        atms: vec![node.local.name.clone()],
+        ..Default::default()
     };
+    let first = stream::iter([Ok(empty.clone())]);
     let pages: Vec<Vec<_>> = found.chunks(PAGE).map(<[_]>::to_vec).collect();
     let shared = Arc::new((Arc::clone(node), Arc::clone(dataplane), state));
     let pages = stream::iter(pages).then(move |page| {
-        let shared = Arc::clone(&shared);
-        let next_page_token = next_page_token.clone();
+        let (shared, mut response) = (Arc::clone(&shared), empty.clone());
         async move {
             let (node, dataplane, state) = &*shared;
             let keys = page.iter().map(|(key, _)| *key).collect();
             let mut progress = progress(node, dataplane, keys).await.into_iter();
-            let connections = page.iter().filter_map(|(key, server)| {
-                connection(state, key, *server, progress.next().flatten())
-            });
-            Ok(v1::ListConnectionsResponse {
-                connections: connections.collect(),
-                next_page_token,
-                total,
-                silent_atms: Vec::new(),
-            })
+            response.connections.extend(page.iter().filter_map(|entry| {
+                connection(state, &node.local.name, entry, progress.next().flatten())
+            }));
+            Ok(response)
         }
     });
-    Ok(stream::iter([Ok(first)]).chain(pages).boxed())
+    Ok(first.chain(pages).boxed())
+}
+
+/// Returns the engine's connections to this ATM's addresses, with or without a record, sorted.
+async fn scan_engine(
+    api: &Api,
+    state: &State,
+    is_wanted: impl Fn(&(ConnectionKey, ServerId)) -> bool,
+) -> Result<Vec<(ConnectionKey, ServerId)>, Status> {
+    let (lease, services) = (api.node.own_lease(state), state.services().iter());
+    let served: BTreeSet<VirtualServiceId> = services
+        .filter(|(_, it)| state.address_role(it.vip, lease) != AddressRole::None)
+        .map(|(id, _)| *id)
+        .collect();
+    let (mut found, mut next) = (Vec::new(), Some(0));
+    while let Some(from) = next {
+        let engine = api.dataplane.engine();
+        let step = engine.read(move |forwarder, _| forwarder.list_connections(from, SCAN_STEP));
+        let (mut entries, rest) = step.await.map_err(|it| errors::try_again(it.to_string()))?;
+        entries.retain(|entry| served.contains(&entry.0.service) && is_wanted(entry));
+        found.append(&mut entries);
+        next = rest;
+    }
+    // Sorting a million keys would keep the other calls waiting.
+    let sorting = tokio::task::spawn_blocking(move || {
+        found.sort_by_cached_key(|(key, _)| key.rank());
+        found.dedup_by_key(|(key, _)| *key);
+        found
+    });
+    let sorted = sorting.await;
+    sorted.map_err(|_ended| errors::try_again("this ATM is shutting down"))
 }
 
 /// Returns the connections of `found` that are in one of `states`.
-pub(super) async fn in_states(
+async fn in_states(
     node: &Node,
     dataplane: &Dataplane,
     found: &[(ConnectionKey, ServerId)],
@@ -133,8 +162,8 @@ pub(super) async fn in_states(
         let why = format!("each is one of {}", proto::CONNECTION_STATES.join(", "));
         return Err(errors::invalid_field("states", &why));
     }
-    if !node.is_active() && !node.read(State::has_node_leases) {
-        let why = "only the active ATM knows the states of connections, and it could not be asked";
+    if !node.is_forwarding() {
+        let why = "only a forwarding ATM knows the states of connections, and none could be asked";
         return Err(Status::failed_precondition(why));
     }
     let mut kept = Vec::new();
@@ -157,7 +186,7 @@ async fn progress(
     dataplane: &Dataplane,
     keys: Vec<ConnectionKey>,
 ) -> Vec<Option<Progress>> {
-    if !node.is_active() && !node.is_forwarding() {
+    if !node.is_forwarding() {
         return Vec::new();
     }
     let engine = dataplane.engine();
@@ -218,7 +247,7 @@ pub(super) fn list_sticky_clients(
 
 /// Keeps the first `limit` entries after `token`, and returns the token of the next page. A token
 /// names a key, not a position, so insertions and removals do not shift the pages.
-pub(super) fn paginate<T, R: Ord>(
+fn paginate<T, R: Ord>(
     found: &mut Vec<(ConnectionKey, T)>,
     token: &str,
     limit: usize,
@@ -250,14 +279,14 @@ pub(super) fn page_token(key: &ConnectionKey) -> String {
 }
 
 /// Converts a connection for the API. Returns `None` if its service or server was just removed.
-pub(super) fn connection(
+fn connection(
     state: &State,
-    key: &ConnectionKey,
-    server: ServerId,
+    atm: &str,
+    (key, server): &(ConnectionKey, ServerId),
     progress: Option<Progress>,
 ) -> Option<v1::Connection> {
     let service = state.services().get(&key.service)?;
-    let server = state.servers().get(&server)?;
+    let server = state.servers().get(server)?;
     let millis = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Some(v1::Connection {
         protocol: convert::protocol(service.protocol).into(),
@@ -272,7 +301,8 @@ pub(super) fn connection(
             .map_or(0, u32::from),
         state: progress.map_or("", |progress| progress.state).into(),
         idle_ms: progress.map_or(0, |progress| millis(progress.idle)),
-        atms: Vec::new(),
+        atms: Vec::from_iter(progress.map(|_| atm.to_owned())),
+        service_id: key.service.0.into(),
         age_ms: progress.map_or(0, |progress| millis(progress.age)),
     })
 }

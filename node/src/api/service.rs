@@ -2,9 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use futures_util::StreamExt;
 use model::planted::{self, Bug};
-use model::state::State;
 use proto::admin::v1;
 use proto::admin::v1::admin_service_server;
 use tonic::{Request, Response, Status};
@@ -96,29 +94,11 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::ListConnectionsRequest>,
     ) -> Result<Response<Self::ListConnectionsStream>, Status> {
         let api = self.api()?;
-        if !request.get_ref().local && api.node.read(State::has_node_leases) {
-            let pages = match relay::is_relayed(&request) {
-                true => shared_lists::own(api, request.into_inner()).await,
-                false => shared_lists::merged(api, request.into_inner()).await,
-            };
-            return pages.map(Response::new);
-        }
-        // Only the active ATM knows the state of each connection.
-        if let Leadership::Other(leader) = relay::leadership(&api.node)
-            && !relay::is_relayed(&request)
-            && !request.get_ref().local
-        {
-            let there = |mut client: Client, request| async move {
-                let pages = client.list_connections(request).await?;
-                Ok(pages.map(StreamExt::boxed))
-            };
-            let asked = leader.relay(request.get_ref().clone(), READ_TIMEOUT, there);
-            if let Ok(pages) = asked.await {
-                return Ok(pages);
-            }
-        }
-        let pages = lists::list_connections(&api.node, &api.dataplane, request.into_inner());
-        pages.await.map(Response::new)
+        let pages = match request.get_ref().local || relay::is_relayed(&request) {
+            true => lists::list_connections(api, request.into_inner()).await,
+            false => shared_lists::merged(api, request.into_inner()).await,
+        };
+        pages.map(Response::new)
     }
 
     async fn list_sticky_clients(
@@ -408,13 +388,11 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::GetCountersRequest>,
     ) -> Result<Response<v1::GetCountersResponse>, Status> {
         let api = self.api()?;
-        let own = api.counters(request.get_ref()).await?;
-        if !request.get_ref().all_atms || relay::is_relayed(&request) {
-            return Ok(Response::new(own));
-        }
-        let (forwarders, request) = (&api.status.forwarders, request.into_inner());
-        let all = counters::of_all_atms(&api.node, forwarders, own, request);
-        Ok(Response::new(all.await))
+        let counters = match request.get_ref().all_atms && !relay::is_relayed(&request) {
+            true => counters::of_all_atms(api, request.get_ref()).await,
+            false => api.counters(request.get_ref()).await,
+        };
+        counters.map(Response::new)
     }
 
     async fn get_digest(
@@ -430,22 +408,10 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::TraceRequest>,
     ) -> Result<Response<Self::TraceStream>, Status> {
         let api = self.api()?;
-        if request.get_ref().local {
-            let decisions = trace::trace(&api.node, &api.dataplane, &request.into_inner()).await?;
-            return Ok(Response::new(decisions));
-        }
-        if !relay::is_relayed(&request) && api.node.read(State::has_node_leases) {
-            let decisions = trace::trace_all(api, request.into_inner()).await?;
-            return Ok(Response::new(decisions));
-        }
-        // The relay's deadline covers only opening the stream, not its lifetime.
-        let there = |mut client: Client, request| async move {
-            let decisions = client.trace(request).await?;
-            Ok(decisions.map(StreamExt::boxed))
+        let decisions = match request.get_ref().local || relay::is_relayed(&request) {
+            true => trace::trace(&api.node, &api.dataplane, request.get_ref()).await,
+            false => trace::trace_all(api, request.get_ref()).await,
         };
-        relay::at_leader(&api.node, request, there, |message| async move {
-            trace::trace(&api.node, &api.dataplane, &message).await
-        })
-        .await
+        decisions.map(Response::new)
     }
 }

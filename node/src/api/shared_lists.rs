@@ -1,107 +1,27 @@
-//! Lists the connections of a cluster in which several ATMs forward.
+//! Lists the connections of the whole cluster.
 //!
 //! Each ATM lists those that it forwards, with or without a record, in the order of their keys. The
 //! called ATM merges these streams, so it holds one page of each and lists a connection only once.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use model::connections::ConnectionKey;
-use model::holdings::AddressRole;
-use model::ids::{ServerId, VirtualServiceId};
+use model::ids::VirtualServiceId;
 use proto::admin::v1;
 use tonic::Status;
 
+use super::Api;
 use super::fan_out::{self, Answer, Link};
-use super::lists::{self, EntryFilter, PAGE, Pages};
+use super::lists::{self, PAGE, Pages};
 use super::relay::Client;
-use super::{Api, errors};
 
 /// The time allowed for each page. For the first one, an ATM searches and sorts its table.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The entries that the engine examines between two batches, which takes about 50 microseconds.
-const SCAN_STEP: usize = 4096;
-
 type ConnectionPages = Pages<v1::ListConnectionsResponse>;
-
-/// Lists the connections that this ATM forwards, and the records that it must expire.
-pub(super) async fn own(
-    api: &Api,
-    request: v1::ListConnectionsRequest,
-) -> Result<ConnectionPages, Status> {
-    let (state, _) = api.node.state_machine.state();
-    let (service, server) = (request.service, &request.server);
-    let wanted = EntryFilter::new(&state, (service, server), &request.client, request.limit)?;
-    let lease = api.node.own_lease(&state);
-    let services = state.services().iter();
-    let roles: BTreeMap<VirtualServiceId, AddressRole> = services
-        .map(|(id, entry)| (*id, state.address_role(entry.vip, lease)))
-        .collect();
-    let role = |key: &ConnectionKey| {
-        roles
-            .get(&key.service)
-            .copied()
-            .unwrap_or(AddressRole::None)
-    };
-    let is_wanted = |(key, server): &(ConnectionKey, ServerId)| {
-        wanted.clients.is_none_or(|it| it.contains(key.client))
-            && wanted.offer(&state, key.service, *server)
-    };
-    let mut found = Vec::new();
-    let mut next = Some(0);
-    while let Some(from) = next {
-        let engine = api.dataplane.engine();
-        let step = engine.read(move |forwarder, _| forwarder.list_connections(from, SCAN_STEP));
-        let (mut entries, rest) = step.await.map_err(|it| errors::try_again(it.to_string()))?;
-        entries.retain(|entry| role(&entry.0) != AddressRole::None && is_wanted(entry));
-        found.append(&mut entries);
-        next = rest;
-    }
-    // Sorting a million keys would keep the other calls waiting.
-    let sorting = move || {
-        found.sort_by_cached_key(|(key, _)| key.rank());
-        found.dedup_by_key(|(key, _)| *key);
-        found
-    };
-    let sorted = tokio::task::spawn_blocking(sorting).await;
-    let mut found = sorted.map_err(|_ended| errors::try_again("this ATM is shutting down"))?;
-    if !request.states.is_empty() {
-        found = lists::in_states(&api.node, &api.dataplane, &found, &request.states).await?;
-    }
-    let total = found.len() as u64;
-    let (token, limit) = (&request.page_token, wanted.limit);
-    let empty = v1::ListConnectionsResponse {
-        next_page_token: lists::paginate(&mut found, token, limit, ConnectionKey::rank)?,
-        total,
-        ..Default::default()
-    };
-    let first = stream::iter([Ok(empty.clone())]);
-    let pages: Vec<Vec<_>> = found.chunks(PAGE).map(<[_]>::to_vec).collect();
-    let name = api.node.local.name.clone();
-    let shared = Arc::new((Arc::clone(&api.dataplane), state, name));
-    let pages = stream::iter(pages).then(move |page| {
-        let (shared, mut response) = (Arc::clone(&shared), empty.clone());
-        async move {
-            let (dataplane, state, name) = &*shared;
-            let keys = page.iter().map(|(key, _)| *key).collect();
-            let progress = dataplane.engine().progress(keys).await;
-            let mut progress = progress.unwrap_or_default().into_iter();
-            for (key, server) in &page {
-                let row = lists::connection(state, key, *server, progress.next().flatten());
-                response.connections.extend(row.map(|row| v1::Connection {
-                    atms: vec![name.clone()],
-                    ..row
-                }));
-            }
-            Ok(response)
-        }
-    });
-    Ok(first.chain(pages).boxed())
-}
 
 /// Lists the connections of all forwarding ATMs.
 pub(super) async fn merged(
@@ -109,20 +29,13 @@ pub(super) async fn merged(
     request: v1::ListConnectionsRequest,
 ) -> Result<ConnectionPages, Status> {
     let fan_out = &api.status.forwarders.fan_out;
-    let (atms, services) = api.node.read(|state| {
-        let services = state.services().iter();
-        let services = services.map(|(id, it)| ((it.name.clone(), it.vip), *id));
-        (fan_out.other_forwarders(state), services.collect())
-    });
     let call = |mut client: Client, request| async move {
         let pages = client.list_connections(request).await?;
         Ok(pages.map(StreamExt::boxed))
     };
-    let others = fan_out.ask(atms, request.clone(), (Link::Own, PAGE_TIMEOUT), call);
-    let limit = request.limit;
-    let (mut answers, pages) = tokio::join!(others, own(api, request));
-    answers.push((api.node.local.name.clone(), Ok(pages?)));
-    Ok(Merge::new(answers, services, limit).into_pages())
+    let (limit, own) = (request.limit, lists::list_connections(api, request.clone()));
+    let answers = fan_out.ask_forwarders(request, (Link::Own, PAGE_TIMEOUT), call, own);
+    Ok(Merge::new(answers.await?, limit).into_pages())
 }
 
 /// One ATM's stream of connections.
@@ -138,8 +51,6 @@ struct Source {
 
 struct Merge {
     sources: Vec<Source>,
-    /// The ID of each service by its name and VIP, to rebuild the keys.
-    services: BTreeMap<(String, IpAddr), VirtualServiceId>,
     /// The number of connections that may still be listed.
     room: u64,
     duplicates: u64,
@@ -148,11 +59,7 @@ struct Merge {
 }
 
 impl Merge {
-    fn new(
-        answers: Vec<Answer<ConnectionPages>>,
-        services: BTreeMap<(String, IpAddr), VirtualServiceId>,
-        limit: u64,
-    ) -> Self {
+    fn new(answers: Vec<Answer<ConnectionPages>>, limit: u64) -> Self {
         let (mut sources, mut silent_atms) = (Vec::new(), Vec::new());
         for (atm, answer) in answers {
             match answer {
@@ -168,7 +75,6 @@ impl Merge {
         }
         Self {
             sources,
-            services,
             room: if limit == 0 { u64::MAX } else { limit },
             duplicates: 0,
             last: None,
@@ -207,6 +113,7 @@ impl Merge {
         page.total = totals
             .fold(0, u64::saturating_add)
             .saturating_sub(self.duplicates);
+        page.atms = self.sources.iter().map(|it| it.atm.clone()).collect();
         page.silent_atms.clone_from(&self.silent_atms);
         (page, is_last)
     }
@@ -222,7 +129,7 @@ impl Merge {
                         source.total = page.total;
                         source.has_more = !page.next_page_token.is_empty();
                         for row in page.connections {
-                            let key = key_of(&self.services, &row);
+                            let key = key_of(&row);
                             source.rows.extend(key.map(|key| (key, row)));
                         }
                         continue;
@@ -260,16 +167,13 @@ impl Merge {
     }
 }
 
-/// Returns the key of a listed connection, unless its service has just been added or removed.
-fn key_of(
-    services: &BTreeMap<(String, IpAddr), VirtualServiceId>,
-    row: &v1::Connection,
-) -> Option<ConnectionKey> {
+/// Returns the key of a listed connection, unless the row is malformed.
+fn key_of(row: &v1::Connection) -> Option<ConnectionKey> {
     let (client, vip): (SocketAddr, SocketAddr) = (row.client.parse().ok()?, row.vip.parse().ok()?);
     Some(ConnectionKey {
         client: client.ip(),
         port: client.port(),
-        service: *services.get(&(row.service.clone(), vip.ip()))?,
+        service: VirtualServiceId(row.service_id.try_into().ok()?),
         vip_port: vip.port(),
     })
 }
@@ -277,11 +181,6 @@ fn key_of(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn services() -> BTreeMap<(String, IpAddr), VirtualServiceId> {
-        let web = ("web".to_owned(), IpAddr::from([10, 0, 0, 100]));
-        [(web, VirtualServiceId(1))].into()
-    }
 
     /// Returns the answer of an ATM that has these client ports, followed by `failure`.
     fn answer(
@@ -299,7 +198,7 @@ mod tests {
             ..Default::default()
         });
         let mut rows: Vec<_> = rows.collect();
-        rows.sort_by_cached_key(|row| key_of(&services(), row).unwrap().rank());
+        rows.sort_by_cached_key(|row| key_of(row).unwrap().rank());
         let page = |some: &[v1::Connection]| v1::ListConnectionsResponse {
             connections: some.to_vec(),
             total: rows.len() as u64,
@@ -314,7 +213,7 @@ mod tests {
         answers: Vec<Answer<ConnectionPages>>,
         limit: u64,
     ) -> v1::ListConnectionsResponse {
-        let mut pages = Merge::new(answers, services(), limit).into_pages();
+        let mut pages = Merge::new(answers, limit).into_pages();
         let mut all = v1::ListConnectionsResponse::default();
         while let Some(page) = pages.next().await {
             let mut page = page.unwrap();

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use model::assignment::Owner;
 use model::state::State;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
@@ -13,6 +14,7 @@ use super::assessment::assess;
 use super::cluster_view::ClusterView;
 use super::confirmed_commit::unconfirmed;
 use super::limits::LimitUsage;
+use super::usage::{self, Part};
 use super::{clients, convert, members};
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::HelloPurpose;
@@ -84,13 +86,10 @@ impl StatusSources {
         let unrecorded = snapshot.iter().flat_map(|it| it.unrecorded.values());
         let unrecorded = unrecorded.copied().map(u64::from).sum::<u64>();
         let usage = self.forwarders.combine(state, snapshot.as_ref(), &others);
-        let super::usage::Part {
-            loads,
-            hashing,
-            traffic,
-            unreplicated,
-            ..
-        } = usage.sum();
+        // If no forwarding ATM has answered, this ATM's copies of the records are the best guess.
+        let stand_in = snapshot.filter(|_| usage.parts.iter().all(|(_, it)| it.is_err()));
+        let total = stand_in.map_or_else(|| usage.sum(), |it| Part::own(&self.node, state, &it));
+        let loads = total.loads;
         let (connections, idle_connections) = convert::sum(&loads);
         let mut servers = convert::servers(state, &loads, &self.health.details());
         let mut warnings = self.servers.add_reports(&mut servers);
@@ -98,12 +97,14 @@ impl StatusSources {
         warnings.extend(view.warnings());
         let unconfirmed = unconfirmed(&self.node, state);
         notices.extend(unconfirmed.map(|it| unconfirmed_notice(it, is_alone)));
-        let holder = |address| {
-            if state.has_node_leases() {
-                return state.holder_of(address).map(|lease| lease.name.clone());
+        let holder = |address| match state.assignment().owner(address) {
+            Owner::Leader => {
+                let has_it = is_active && !self.node.floating.borrow().absent.contains(&address);
+                has_it.then(|| self.node.local.name.clone())
             }
-            let has_it = is_active && !self.node.floating.borrow().absent.contains(&address);
-            has_it.then(|| self.node.local.name.clone())
+            Owner::Nobody | Owner::Node(_) | Owner::All { .. } => {
+                state.holder_of(address).map(|lease| lease.name.clone())
+            }
         };
         let mut status = v1::GetStatusResponse {
             assessment: None,
@@ -123,7 +124,7 @@ impl StatusSources {
             connections,
             idle_connections,
             connections_max: state.connections_max() as u64,
-            unreplicated_connections: unreplicated,
+            unreplicated_connections: total.unreplicated,
             unrecorded_connections: match is_active || self.node.is_forwarding() {
                 true => unrecorded,
                 false => 0,
@@ -145,8 +146,8 @@ impl StatusSources {
             addresses: Vec::new(),
             forwarders_unchanged_ms: 0,
         };
-        super::usage::add_traffic(&mut status, state, &traffic);
-        super::usage::add_auto_modes(&mut status, state, &hashing);
+        usage::add_traffic(&mut status, state, &total.traffic);
+        usage::add_auto_modes(&mut status, state, &total.hashing);
         addresses::describe(&mut status, state, &self.waits);
         status.assessment = Some(assess(&status, &warnings));
         (status, view.state, loads)
@@ -175,7 +176,7 @@ impl StatusSources {
             .filter(|_| is_current);
         let routes_sent = *self.node.routes_sent.borrow();
         let first_routes = routes_sent.filter(|(epoch, _)| *epoch == timeline.epoch);
-        let has_nothing_to_announce = state.has_node_leases()
+        let has_nothing_to_announce = state.assignment().owning_leader().is_none()
             || state
                 .current()
                 .is_none_or(|it| it.config.virtual_hosts.is_empty());

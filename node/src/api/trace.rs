@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use dataplane::{Clock, Decision, Trace, TraceError, TraceFilter, Traced};
+use dataplane::{Decision, Trace, TraceError, TraceFilter, Traced};
 use futures_util::{Stream, StreamExt, stream};
 
 use model::state::State;
@@ -52,27 +52,24 @@ pub(super) async fn trace(
 }
 
 /// Traces all forwarding ATMs. The frames of different ATMs are in the order of their arrival here.
-pub(super) async fn trace_all(api: &Api, request: v1::TraceRequest) -> Result<Decisions, Status> {
+pub(super) async fn trace_all(api: &Api, request: &v1::TraceRequest) -> Result<Decisions, Status> {
     let (node, fan_out) = (&api.node, &api.status.forwarders.fan_out);
-    let atms =
-        node.read(|state| filter(state, &request).map(|_| fan_out.other_forwarders(state)))?;
-    let mut answers = Vec::new();
-    if !node.is_portless {
-        let own = trace(node, &api.dataplane, &request).await?;
-        answers.push((node.local.name.clone(), Ok(own)));
-    }
-    let request = v1::TraceRequest {
-        local: true,
-        ..request
+    // A backup that stood in for the forwarding ATMs would show no frames.
+    let own = async {
+        if node.read(|state| filter(state, request).map(|_| fan_out.is_forwarder(state)))? {
+            return trace(node, &api.dataplane, request).await;
+        }
+        let why = "no forwarding ATM can be traced: it does not answer, or has too many traces";
+        Err(errors::try_again(why))
     };
     let call = |mut client: Client, request| async move {
         let decisions = client.trace(request).await?;
         Ok(decisions.map(StreamExt::boxed))
     };
     let limits = (Link::Own, READ_TIMEOUT);
-    answers.extend(fan_out.ask(atms, request, limits, call).await);
+    let answers = fan_out.ask_forwarders(request.clone(), limits, call, own);
     let (mut traced, mut silent, mut streams) = (Vec::new(), Vec::new(), Vec::new());
-    for (atm, answer) in answers {
+    for (atm, answer) in answers.await? {
         match answer {
             Ok(decisions) => {
                 traced.push(atm.clone());
@@ -81,14 +78,13 @@ pub(super) async fn trace_all(api: &Api, request: v1::TraceRequest) -> Result<De
             Err(why) => silent.push(Event::SilentAtm(fan_out::silent(&atm, &why))),
         }
     }
-    traced.sort_unstable();
     let first = std::iter::once(Event::Started(traced.join(", "))).chain(silent);
     let events = stream::iter(first).chain(stream::select_all(streams));
     let replies = events.map(|event| Ok(v1::TraceResponse { event: Some(event) }));
     Ok(replies.boxed())
 }
 
-/// Marks the frames of one ATM's trace with its name, and reports the end of that trace.
+/// Passes on the frames of one ATM's trace, and reports the end of that trace.
 fn events_of(atm: String, decisions: Decisions) -> stream::BoxStream<'static, Event> {
     let events = stream::unfold(Some((atm, decisions)), |open| async move {
         let (atm, mut decisions) = open?;
@@ -96,11 +92,7 @@ fn events_of(atm: String, decisions: Decisions) -> stream::BoxStream<'static, Ev
             match decisions.next().await {
                 Some(Ok(reply)) => {
                     let event = match reply.event {
-                        Some(Event::Frame(mut frame)) => {
-                            frame.atm.clone_from(&atm);
-                            Event::Frame(frame)
-                        }
-                        Some(event @ Event::Missed(_)) => event,
+                        Some(event @ (Event::Frame(_) | Event::Missed(_))) => event,
                         Some(Event::Started(_) | Event::SilentAtm(_)) | None => continue,
                     };
                     return Some((event, Some((atm, decisions))));
@@ -135,7 +127,7 @@ impl TraceReader {
                     self.generation = state.generation();
                     self.names = NameTable::new(&state);
                 }
-                Event::Frame(Box::new(frame(&self.names, &decision, &*self.node.clock)))
+                Event::Frame(Box::new(frame(&self.names, &decision, &self.node)))
             }
         })
     }
@@ -181,8 +173,8 @@ fn filter(state: &State, request: &v1::TraceRequest) -> Result<TraceFilter, Stat
     })
 }
 
-fn frame(names: &NameTable, decision: &Decision, clock: &dyn Clock) -> v1::TracedFrame {
-    let summary = decision.summary();
+fn frame(names: &NameTable, decision: &Decision, node: &Node) -> v1::TracedFrame {
+    let (summary, clock) = (decision.summary(), &node.clock);
     let (source_port, destination_port) = summary.ports.unwrap_or_default();
     let address = |address: Option<IpAddr>| address.map_or_else(String::new, |ip| ip.to_string());
     let age = clock.now().saturating_since(decision.at);
@@ -201,7 +193,7 @@ fn frame(names: &NameTable, decision: &Decision, clock: &dyn Clock) -> v1::Trace
         service: names.service(decision.labels),
         server: names.server(decision.labels),
         reason: decision.verdict.why().into(),
-        atm: String::new(),
+        atm: node.local.name.clone(),
     }
 }
 

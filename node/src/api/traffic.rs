@@ -191,10 +191,7 @@ mod tests {
 
     #[test]
     fn an_atm_that_returns_or_restarts_causes_no_spike() {
-        let usage = |parts| Usage {
-            parts,
-            has_node_leases: true,
-        };
+        let usage = |parts| Usage { parts };
         let silent = ("back".to_owned(), Err("why".to_owned()));
         let before = usage(vec![silent, answer("new", 900), answer("steady", 10)]);
         let now = usage(vec![

@@ -1,6 +1,6 @@
 //! Adds up the connections and the traffic of all forwarding ATMs.
 //!
-//! Invariant: each ATM with a node lease is either in the sums or named as silent.
+//! Invariant: each forwarding ATM is either in the sums or named as silent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -53,12 +53,10 @@ impl Part {
     pub(super) fn own(node: &Node, state: &State, snapshot: &EngineSnapshot) -> Self {
         let lease = node.own_lease(state);
         let mut loads = snapshot.loads.clone();
-        if state.has_node_leases() {
-            loads.retain(|(service, _), _| {
-                let entry = state.services().get(service);
-                entry.is_some_and(|it| state.address_role(it.vip, lease) != AddressRole::None)
-            });
-        }
+        loads.retain(|(service, _), _| {
+            let entry = state.services().get(service);
+            entry.is_some_and(|it| state.address_role(it.vip, lease) != AddressRole::None)
+        });
         let recorded = state.connections().counts();
         let is_alone = node.is_alone();
         let at_risk = at_risk(&loads, |service| {
@@ -186,10 +184,9 @@ fn no_traffic(state: &State, server: ServerId) -> v1::Traffic {
     }
 }
 
-/// The counts of every forwarding ATM, sorted by its name. A plain cluster has only this ATM's.
+/// The counts of every forwarding ATM, sorted by its name.
 pub(super) struct Usage {
     pub(super) parts: Vec<Answer<Arc<Part>>>,
-    pub(super) has_node_leases: bool,
 }
 
 impl Usage {
@@ -218,10 +215,9 @@ impl Usage {
         silent.collect()
     }
 
-    /// Returns each ATM's share without its rates, or nothing in a plain cluster.
+    /// Returns each ATM's share without its rates.
     pub(super) fn shares(&self) -> Vec<v1::AtmShare> {
-        let parts = self.parts.iter().filter(|_| self.has_node_leases);
-        let shares = parts.map(|(atm, part)| {
+        let shares = self.parts.iter().map(|(atm, part)| {
             let mut share = v1::AtmShare {
                 atm: atm.clone(),
                 ..Default::default()
@@ -349,24 +345,18 @@ impl Forwarders {
             answer.unwrap_or_else(|| (atm, Err("it was not asked".to_owned())))
         });
         let mut parts: Vec<_> = parts.collect();
-        let own = snapshot.map(|it| Arc::new(Part::own(&self.node, state, it)));
-        let own = own.ok_or_else(|| "its dataplane has stopped".to_owned());
-        if !self.node.is_portless {
+        if self.fan_out.is_forwarder(state) {
+            let own = snapshot.map(|it| Arc::new(Part::own(&self.node, state, it)));
+            let own = own.ok_or_else(|| "its dataplane has stopped".to_owned());
             parts.push((self.node.local.name.clone(), own));
         }
         parts.sort_by(|one, other| one.0.cmp(&other.0));
-        Usage {
-            parts,
-            has_node_leases: state.has_node_leases(),
-        }
+        Usage { parts }
     }
 
     /// Asks the other forwarding ATMs for their counts. An ATM answers only once it has this ATM's
     /// latest event, so it no longer sends new connections to a server that was drained before.
     pub(super) async fn ask_others(&self) -> Vec<Answer<Arc<Part>>> {
-        if !self.node.read(State::has_node_leases) {
-            return Vec::new();
-        }
         let called = Instant::now();
         let mut latest = self.latest.lock().await;
         if let Some((_, answers)) = latest.as_ref().filter(|(began, _)| *began > called) {
@@ -382,21 +372,15 @@ impl Forwarders {
             min_revision,
             ..Default::default()
         };
-        let answers = self.ask_counters(atms, request).await.into_iter();
-        let answers = answers.map(|(atm, it)| (atm, it.map(|it| Arc::new(Part::reported(&it)))));
-        let answers: Vec<_> = answers.collect();
-        *latest = Some((began, answers.clone()));
-        answers
-    }
-
-    pub(super) async fn ask_counters(
-        &self,
-        atms: Vec<String>,
-        request: v1::GetCountersRequest,
-    ) -> Vec<Answer<v1::GetCountersResponse>> {
         let call = |mut client: Client, request| async move { client.get_counters(request).await };
         let limits = (Link::Kept, COUNTERS_TIMEOUT);
-        self.fan_out.ask(atms, request, limits, call).await
+        let answers = self.fan_out.ask(atms, request, limits, call).await;
+        let answers = answers
+            .into_iter()
+            .map(|(atm, it)| (atm, it.map(|it| Arc::new(Part::reported(&it)))))
+            .collect::<Vec<_>>();
+        *latest = Some((began, answers.clone()));
+        answers
     }
 
     /// Returns the shares of `usage` with the rates of the latest traffic sample.
@@ -448,7 +432,6 @@ pub(super) mod tests {
         let silent = ("atm3".to_owned(), Err(fan_out::LATE.to_owned()));
         let usage = Usage {
             parts: vec![answer("atm1", 3), answer("atm2", 4), silent],
-            has_node_leases: true,
         };
         let sum = usage.sum();
         assert_eq!(sum.loads[&PATH], Load { live: 7, idle: 2 });

@@ -174,9 +174,14 @@ impl Dataplane {
     }
 
     /// Converts the engine's per-interface counters for the API.
-    pub(crate) fn by_interface(&self, ifaces: &[IfaceCounters]) -> Vec<v1::InterfaceCounters> {
+    pub(crate) fn by_interface(
+        &self,
+        atm: &str,
+        ifaces: &[IfaceCounters],
+    ) -> Vec<v1::InterfaceCounters> {
         let all = self.interfaces.iter().zip(ifaces);
         all.map(|(name, iface)| v1::InterfaceCounters {
+            atm: atm.to_owned(),
             interface: name.clone(),
             received: iface.received,
             sent: iface.sent,

@@ -23,7 +23,7 @@ fn configuration(cluster: &Cluster) -> String {
 fn start_all_active() -> Option<Cluster> {
     let cluster = start(Bird)?;
     let status = cluster.status("atm1").unwrap();
-    assert!(status.shares.is_empty());
+    assert_eq!(status.shares.len(), 1);
     assert_eq!(status.virtual_hosts[0].services[0].auto_mode, "wrr");
     let text = with_all_active(&configuration(&cluster));
     assert_eq!(cluster.apply("atm1", &text, &[]).unwrap().code, Some(0));

@@ -67,6 +67,19 @@ fn a_drain_waits_for_the_clients_and_the_server_sees_it() {
         "atmctl connections --state half-open 2>&1",
         "0 shown",
     );
+    // A backup asks the owner, and its JSON names that ATM as in any other cluster.
+    let (active, status) = cluster.active().unwrap();
+    let backup = &cluster.others(&active)[0];
+    for (command, field) in [
+        ("status", "/shares/0/atm"),
+        ("status", "/addresses/0/holder"),
+        ("counters", "/by_interface/0/atm"),
+        ("connections", "/connections/0/atms/0"),
+    ] {
+        let json: serde_json::Value = cluster.atmctl(backup, &[command]).unwrap().json().unwrap();
+        let named = json.pointer(field).and_then(|it| it.as_str());
+        assert_eq!(named, status.active.as_deref(), "{field} of {json}");
+    }
 
     for refused in ["serv1 serv2 serv3", "serv1 serv9"] {
         let output = run(

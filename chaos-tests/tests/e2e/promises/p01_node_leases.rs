@@ -115,7 +115,8 @@ fn a_cluster_gets_node_leases_and_becomes_plain_again() {
         rig.prefer(holder);
         cluster.switchover(active).unwrap();
         cluster.put_in_force(&rig.plain).unwrap();
-        let is_plain = |status: &Status| status.active.is_some() && status.addresses.is_empty();
+        let is_plain =
+            |status: &Status| status.active.is_some() && status.placed_addresses().count() == 0;
         cluster
             .wait_for("a plain cluster", &[active], SETTLE_MAX, is_plain)
             .unwrap();
@@ -140,7 +141,7 @@ fn the_survivor_of_a_pair_takes_the_address_and_gives_it_back() {
     ] {
         cluster.switchover(active).unwrap();
         let mut undo = rig.inject("atm2", fault);
-        let is_alone = |status: &Status| status.alone && status.addresses.is_empty();
+        let is_alone = |status: &Status| status.alone && status.placed_addresses().count() == 0;
         cluster
             .wait_for("alone", &["atm1"], SETTLE_MAX, is_alone)
             .unwrap();

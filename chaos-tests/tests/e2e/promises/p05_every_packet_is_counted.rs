@@ -31,7 +31,7 @@ fn the_verdicts_of_each_atm_add_up_to_its_received_frames() {
     wait_until("one verdict for each frame", SETTLE_MAX, || {
         let mut strays = 0;
         for host in cluster.atms() {
-            let response = cluster.atmctl(&host, &["counters"]).unwrap();
+            let response = cluster.atmctl(&host, &["counters", "--local"]).unwrap();
             let all: GetCountersResponse = response.json().unwrap();
             let received: u64 = all.by_interface.iter().map(|iface| iface.received).sum();
             let verdicts = Verdict::ALL.map(|verdict| all.counters[verdict.name()]);

@@ -1,7 +1,7 @@
 //! Renders the tree of VIPs, services and servers, and folds it until it fits on a screen.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Add;
 
@@ -178,6 +178,11 @@ fn vips(status: &v1::GetStatusResponse, rates: &Rates<'_>) -> Vec<Node> {
     let servers = status.servers.iter();
     let servers: BTreeMap<&str, _> = servers.map(|it| (it.name.as_str(), it)).collect();
     let is_served = status.active.is_some() || !status.heard_active.is_empty();
+    let unserved = status.addresses.iter().filter(|it| match it.shared {
+        true => it.announced_by.is_empty(),
+        false => it.holder.is_empty(),
+    });
+    let unserved = BTreeSet::from_iter(unserved.map(|it| &it.address));
     let mut vips = Vec::new();
     for host in &status.virtual_hosts {
         for vip in &host.addresses {
@@ -188,17 +193,9 @@ fn vips(status: &v1::GetStatusResponse, rates: &Rates<'_>) -> Vec<Node> {
                 continue;
             };
             let is_claimed = status.conflicts.iter().any(|it| it.vip == *vip);
-            let mut addresses = status.addresses.iter();
-            let has_no_atm = addresses.any(|it| {
-                let is_unserved = match it.shared {
-                    true => it.announced_by.is_empty(),
-                    false => it.holder.is_empty(),
-                };
-                it.address == *vip && is_unserved
-            });
             let (health, state) = match worst {
                 // A VIP without a server loses its routes, but the server is the cause.
-                _ if !is_served || (has_no_atm && worst != Health::Down) => {
+                _ if !is_served || (unserved.contains(vip) && worst != Health::Down) => {
                     (Health::Down, Cell::new("not-served", Tone::Bad))
                 }
                 _ if is_claimed => (Health::Down, Cell::new("conflict", Tone::Bad)),

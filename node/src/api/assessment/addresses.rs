@@ -1,4 +1,4 @@
-//! Judges a cluster in which several ATMs forward. Nothing here applies without node leases.
+//! Judges the node leases, and the addresses that are placed on them.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,7 @@ impl Problems {
         let with_server = services().filter(|service| service.servers_accepting > 0);
         let with_server: BTreeSet<&String> = with_server.map(|service| &service.vip).collect();
         let fit: Vec<&AtmStatus> = voters(status).filter(|atm| is_fit(atm)).collect();
-        for it in &status.addresses {
+        for it in status.placed_addresses() {
             let address = &it.address;
             if it.moving_ms >= STUCK_AFTER_MS {
                 let (atms, seconds) = (it.waits_for.join(", "), it.moving_ms / 1000);

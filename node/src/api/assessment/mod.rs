@@ -102,8 +102,9 @@ impl Problems {
             }
             let mut checks = atm.tracked.iter();
             let drops = checks.any(|check| check.drops_addresses && check.is_down());
-            // With node leases, `check_addresses` knows whether another ATM can take over.
-            if drops && status.active.as_ref() == Some(name) && status.addresses.is_empty() {
+            // `check_addresses` knows whether another ATM can take over a placed address.
+            let owns_all = || status.placed_addresses().next().is_none();
+            if drops && status.active.as_ref() == Some(name) && owns_all() {
                 let text = format!("{name} has dropped the addresses until its checks pass");
                 add(Kind::NoFitAtm, "", text);
             }

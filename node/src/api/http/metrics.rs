@@ -95,9 +95,7 @@ impl Scrape {
         self.add("atm_self_check_ok", &[], api.node.fault().is_none());
         self.add_time("atm_lease_remaining_seconds", &[], api.node.lease.left());
         let lapses = api.node.lease.read(|leases| leases.lapses());
-        if lapses > 0 || api.node.read(|state| state.needs_node_leases()) {
-            self.add("atm_node_lease_lapses_total", &[], lapses);
-        }
+        self.add("atm_node_lease_lapses_total", &[], lapses);
         self.add_time(
             "atm_leader_silence_max_seconds",
             &[],
@@ -229,9 +227,6 @@ impl Scrape {
     }
 
     fn addresses(&mut self, api: &Api, status: &v1::GetStatusResponse) {
-        if status.addresses.is_empty() {
-            return;
-        }
         let left = api.node.forwarding_left();
         self.add_time("atm_node_lease_remaining_seconds", &[], left);
         for it in &status.addresses {

@@ -73,21 +73,21 @@ function derive({ virtual_hosts, servers, assessment, addresses }, paths) {
   return { vips, servers: judged, serverNamed, ratesOf };
 }
 
-/** Returns the names of the ATMs that serve an address. Without a `place`, the active one does. */
+/** Returns the names of the ATMs that serve an address. */
 function forwarders(place) {
   if (place?.shared) return place.announced_by;
-  return [place ? place.holder : leaseHolder()].filter(Boolean);
+  return [place?.holder].filter(Boolean);
 }
 
-/** Returns the addresses that an ATM serves, if several ATMs may forward. */
+/** Returns the addresses that an ATM serves. */
 export const addressesOf = ({ name }) =>
   state.status.addresses.filter((place) => forwarders(place).includes(name));
 
 /** Says where a VIP is, unless it simply follows the active ATM. */
 export function describePlace({ place, floating, atms }) {
   if (atms.length === 0 || (floating && !floating.holder)) return "";
-  const where = `on ${listSome(atms)}${place?.moving_to ? `, moving to ${place.moving_to}` : ""}`;
-  return floating ? `floating, ${where}` : place && where;
+  const where = `on ${listSome(atms)}${place.moving_to ? `, moving to ${place.moving_to}` : ""}`;
+  return floating ? `floating, ${where}` : !place.leader_owned && where;
 }
 
 /** Returns false if the rates are too old to be shown. */
@@ -159,7 +159,7 @@ function judgeVip({ name, services, floating, place, atms }, problem) {
   const worst = problemsFirst(services).find(isProblem);
   // A VIP without a server loses its route, and the lack of servers is then the cause.
   if (atms.length === 0 && !(place?.shared && worst?.tone === "bad")) {
-    const why = place ? "No ATM serves the address." : "No ATM is known to hold the lease.";
+    const why = leaseHolder() ? "No ATM serves the address." : "No ATM is known to hold the lease.";
     return condition("no ATM", "bad", why);
   }
   if (floating && !floating.holder) return condition("no holder", "bad", "No ATM has the address.");

@@ -1,10 +1,9 @@
 // The list of connections. It is fetched on request, because the ATM reads its whole table for it.
 
 import {
-  $, actionButton, badge, el, formatCount, formatDuration, formatTime, note, plural, show, table,
-  viewLink,
+  $, actionButton, badge, el, formatCount, formatDuration, formatTime, note, show, table, viewLink,
 } from "./elements.js";
-import { callStream, clusterNow, redraw, state } from "./session.js";
+import { callStream, clusterNow, redraw } from "./session.js";
 
 const PAGE_LENGTH = 100;
 
@@ -24,7 +23,7 @@ export async function loadConnections(tokens = []) {
   try {
     const messages = await callStream("ListConnections", request);
     const connections = messages.flatMap((message) => message.connections);
-    const silent = new Set(messages.flatMap((message) => message.silent_atms ?? []));
+    const silent = new Set(messages.flatMap((message) => message.silent_atms));
     page = { ...messages.at(-1), connections, silent: [...silent], at: clusterNow() };
   } catch (failure) {
     error = failure;
@@ -46,17 +45,15 @@ export function renderConnections() {
     button("Refresh", tokens),
     button("Previous", tokens.slice(0, -1), tokens.length > 0 && !isLoading),
     button("Next", [...tokens, next], Boolean(next) && !isLoading));
-  const unrecorded = state.status.unrecorded_connections;
   show("#connection-list",
     error && el("p.bad", error.message),
     page?.silent.map((why) => el("p.warn", `Connections are missing: ${why}`)),
-    page && (range ? connectionTable(page.connections) : note("No connection matches.")),
-    unrecorded > 0 && note(`Not listed: ${plural(unrecorded, "connection")} without a record.`));
+    page && (range ? connectionTable(page) : note("No connection matches.")));
 }
 
-function connectionTable(connections) {
+function connectionTable({ connections, atms }) {
   const heads = ["Client", "VIP", "Service", "Server", "State", "Age", "Idle"];
-  const hasAtms = connections.some(({ atms }) => atms?.length > 0);
+  const hasAtms = atms.length > 1;
   return table("connections", hasAtms ? [...heads, "ATM"] : heads, connections.map((it) => [
     it.client,
     it.vip,
@@ -65,6 +62,6 @@ function connectionTable(connections) {
     it.state ? badge({ word: it.state, tone: STATE_TONES[it.state] ?? "plain" }) : "?",
     it.state ? formatDuration(it.age_ms) : "?",
     it.state ? formatDuration(it.idle_ms) : "?",
-    ...(hasAtms ? [it.atms?.join(", ")] : []),
+    ...(hasAtms ? [it.atms.join(", ")] : []),
   ]));
 }

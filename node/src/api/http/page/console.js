@@ -24,8 +24,7 @@ const VIEWS = {
 feeds.status = async () => {
   const began = Date.now();
   const members_max = state.view === "services" ? MEMBERS_MAX : 0;
-  // A cluster in which only one ATM forwards omits these fields.
-  state.status = { addresses: [], shares: [], ...await call("GetStatus", { members_max }) };
+  state.status = await call("GetStatus", { members_max });
   state.statusAt = Date.now();
   state.statusTook = state.statusAt - began;
   const timeline = state.status.last_failover;

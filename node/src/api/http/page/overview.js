@@ -100,7 +100,7 @@ function summary() {
 }
 
 function renderMap() {
-  const { atms, active, connections, shares } = state.status;
+  const { atms, connections, shares } = state.status;
   const { vips, servers } = cluster();
   const clients = {
     id: "clients", name: "Clients", tone: "plain", details: [plural(connections, "connection")],
@@ -125,10 +125,9 @@ function renderMap() {
     mapColumn("ATMs", atmNodes), mapColumn("Servers", serverNodes));
 
   const total = sum(vipNodes.map((vip) => vip.rate));
-  const rateOf = ({ name }) => (shares.length === 0 ? total
-    : shares.find(({ atm }) => atm === name)?.packets_per_second ?? 0);
+  const rateOf = ({ name }) => shares.find(({ atm }) => atm === name)?.packets_per_second ?? 0;
   const hubsOf = (vip) => atmNodes
-    .filter(({ name }) => vip.atms.includes(name) || (shares.length === 0 && name === active))
+    .filter(({ name }) => vip.atms.includes(name))
     .map((atm) => ({ ...atm, rate: rateOf(atm) }));
   const hubs = hubsOf({ atms: vipNodes.flatMap((vip) => vip.atms) });
   const idleFirst = [...serverNodes].sort((a, b) => a.rate - b.rate); // Busy lines lie on top.
@@ -164,8 +163,8 @@ function forwardersCard() {
   const held = (atm) => addressesOf(atm).map(({ address }) => address);
   const hasBgp = atms.some((atm) => atm.bgp);
   const columns = [
-    shares.length > 0 && ["Share of the packets", describeShare],
-    shares.length > 0 && ["Addresses", (atm) => some(`held ${atm.name}`, held(atm), "address")],
+    shares.length > 1 && ["Share of the packets", describeShare],
+    shares.length > 1 && ["Addresses", (atm) => some(`held ${atm.name}`, held(atm), "address")],
     hasBgp && ["BGP session", describeSession],
     hasBgp && ["Routes", (atm) => some(`routes ${atm.name}`, atm.bgp?.routes ?? [], "route")],
   ].filter(Boolean);
@@ -223,7 +222,7 @@ function mapLine(from, to, total) {
   const d = b.left > a.right
     ? `M${a.right} ${a.y} C${bend} ${a.y} ${a.right + 8} ${b.y} ${bend + 20} ${b.y} H${b.left}`
     : `M${a.left} ${a.y + 12} H12 q-8 0 -8 8 V${b.y - 8} q0 8 8 8 H${b.left}`;
-  const isBroken = to.tone === "bad" || (!leaseHolder() && state.status.shares.length === 0);
+  const isBroken = to.tone === "bad" || (!leaseHolder() && state.status.shares.length <= 1);
   const flowTone = hasRates() && to.rate > 0 ? "accent" : "plain";
   return el(`g.${isBroken ? "bad" : flowTone}`, { "data-to": to.name },
     el("path", { d, "stroke-width": 1.25 + 2 * Math.min(1, to.rate / (total || 1)) }),
@@ -339,7 +338,7 @@ function failoverCard() {
   return card("failover", "Last failover", note(`epoch ${timeline.epoch} · ${began} · ${took}`),
     el("ol.phases", phases),
     // ATMs that have leases of their own go on forwarding during a failover.
-    state.status.shares.length === 0 && note(timeline.first_forward_at_ns
+    state.status.shares.length <= 1 && note(timeline.first_forward_at_ns
       ? `The first packet was forwarded after ${between(start, timeline.first_forward_at_ns)}.`
       : "No packet has been forwarded yet."));
 }

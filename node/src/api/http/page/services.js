@@ -84,7 +84,8 @@ function exactFirst(entries, words) {
 /** Returns the VIP with the services and servers that match all `words`, or nothing. */
 function searchVip(vip, words) {
   const { serverNamed } = cluster();
-  const left = missingWords(words, vip.name, vip.host, vip.word, vip.place ? vip.atms : "");
+  const atms = vip.place?.leader_owned ? "" : vip.atms;
+  const left = missingWords(words, vip.name, vip.host, vip.word, atms);
   const services = vip.services.flatMap((service) => {
     const rest = missingWords(left, service.name, service.protocol, service.ports, service.word);
     const matches = ({ server }) => {
@@ -156,7 +157,7 @@ function serviceRows(service) {
 /** Adds the condition of a server at one virtual service. */
 function judgeMember(service, member) {
   const server = cluster().serverNamed.get(member.server);
-  const offeredAs = service.offered_as ?? service.name;
+  const offeredAs = service.offered_as || service.name;
   const offer = server?.services.find(({ name }) => name === offeredAs);
   let judged = condition("removed", "plain");
   if (offer && !member.removed) {
