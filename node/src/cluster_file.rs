@@ -195,22 +195,27 @@ impl ClusterFile {
     /// server if a `Server` line uses any of its addresses, and vice versa.
     pub(crate) fn part(&self, own: &Names) -> Part {
         let atms = || self.config.atm_pool.atms.iter().map(|atm| &atm.host);
-        let has = |host: &conf::HostAddr| {
-            let address = self.address(host);
-            address.is_some_and(|address| own.addresses.contains(&address))
-        };
         let atm = atms().find(|host| own.matches(host, self.address(host)));
-        let servers = || self.config.servers.iter();
-        let server = own.server(&self.resolved());
-        let (atm, server) = match (atm, server) {
-            (Some(atm), None) => (Some(atm), servers().find(|server| has(&server.host))),
-            (None, Some(server)) => (atms().find(|host| has(host)), Some(server)),
-            both => both,
+        let server = match atm {
+            Some(_) => self.server_of_atm(own),
+            None => own.server(&self.resolved()).map(|it| it.name.clone()),
         };
-        Part {
-            atm: atm.map(ToString::to_string),
-            server: server.map(|server| server.name.clone()),
-        }
+        let atm = atm.or_else(|| atms().find(|host| server.is_some() && self.is_at(host, own)));
+        let atm = atm.map(ToString::to_string);
+        Part { atm, server }
+    }
+
+    /// Returns the name of the first `Server` line that has a name or any address of an ATM.
+    pub(crate) fn server_of_atm(&self, own: &Names) -> Option<String> {
+        let mut servers = self.config.servers.iter();
+        let named = own.server(&self.resolved());
+        let server = named.or_else(|| servers.find(|it| self.is_at(&it.host, own)))?;
+        Some(server.name.clone())
+    }
+
+    fn is_at(&self, host: &conf::HostAddr, own: &Names) -> bool {
+        let address = self.address(host);
+        address.is_some_and(|address| own.addresses.contains(&address))
     }
 }
 

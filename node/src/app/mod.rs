@@ -12,6 +12,7 @@ mod interfaces;
 mod notify;
 mod process;
 mod recover;
+mod server_role;
 mod startup;
 mod storage;
 mod view;
@@ -19,7 +20,9 @@ mod view;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tokio::task::JoinSet;
+use tokio::sync::watch;
+use tokio::task::{JoinError, JoinHandle, JoinSet};
+use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::cluster::peer::bootstrap::BootstrapError;
@@ -37,11 +40,15 @@ pub use init::run_as_first_process;
 pub use process::{
     Hangup, drop_root, hangup, helper_failure, run_helper, run_process, stop_signals,
 };
+use server_role::AgentSupervisor;
 pub use view::{AtmView, GroupMember, RaftRole};
 
 /// The running daemon.
 pub struct App {
-    server: Option<ServerAgent>,
+    /// The task of the [`AgentSupervisor`]. It ends before `stop_server` only if it fails.
+    server: JoinHandle<Result<(), ExitReason>>,
+    stop_server: CancellationToken,
+    agent: watch::Receiver<Option<AgentView>>,
     atm: Option<AtmRole>,
     /// Serves the admin socket of a host that is only a server, until it is dropped.
     _local_status: JoinSet<()>,
@@ -73,14 +80,11 @@ impl App {
     /// Starts every role that the configuration assigns to `host`.
     pub async fn start(settings: Settings, host: Arc<dyn Host>) -> Result<Self, Failure> {
         let file = configuration(&settings, &*host).await;
-        let HostRoles {
-            file,
-            part,
-            follows,
-        } = HostRoles::find(&settings, &*host, file)?;
+        let HostRoles { file, part } = HostRoles::find(&settings, &*host, file)?;
         let last = atm_role::last_in_force(&settings.data_dir).filter(|_| part.atm.is_some());
         let files: Vec<&ClusterFile> = last.iter().chain(&file).collect();
-        let settings = interfaces::complete(&settings, &*host, &files, &part)?;
+        let given = settings;
+        let settings = interfaces::complete(&given, &*host, &files, &part)?;
         if settings.has_chosen_interfaces && !settings.interfaces.is_empty() {
             info!(
                 interfaces = settings.interfaces.join(", "),
@@ -98,33 +102,19 @@ impl App {
         if let Some(atm) = shared {
             crate::host::realtime::advise(&settings, atm.file.config.atm_pool.heartbeat_delay);
         }
-        let server = match part.server.is_some() || follows {
-            true => {
-                // A witness has no firewall for the VIPs, so its host is an ordinary server.
-                let atm_dataplane = shared.filter(|atm| !atm.file.has_witness(&atm.name));
-                let atm_dataplane = atm_dataplane.map(|atm| Arc::clone(&atm.dataplane));
-                let name = part.server.as_deref();
-                let called = name.map_or_else(|| host.name(), str::to_owned);
-                let keyring = atm_role::keyring(&settings, trust::Role::Server, &called)?;
-                let file = file.as_ref();
-                Some(
-                    ServerAgent::start(
-                        &settings,
-                        file,
-                        name,
-                        atm_dataplane,
-                        Arc::clone(&host),
-                        keyring,
-                    )
-                    .await?,
-                )
-            }
-            false => None,
-        };
+        let mut server = AgentSupervisor::new(given, Arc::clone(&host), shared);
+        match shared {
+            Some(atm) if part.server.is_some() => server.resume(&atm.file).await?,
+            // A role that only the cluster has given must not keep the ATM from starting. The
+            // supervisor tries again, and reports the failure.
+            Some(atm) => drop(server.resume(&atm.file).await),
+            None => server.start(file.as_ref(), part.server).await?,
+        }
+        let (agent, stop_server) = (server.view.subscribe(), CancellationToken::new());
         let atm = prepared.map(AtmRole::start);
         let mut local_status = JoinSet::new();
-        if let (Some(server), None) = (&server, &atm) {
-            let (path, view) = (settings.admin_socket.clone(), server.view.clone());
+        if let (Some(view), None) = (agent.borrow().clone(), &atm) {
+            let path = settings.admin_socket.clone();
             local_status.spawn(async move {
                 let served = async {
                     let socket = host.listen_unix(&path).await?;
@@ -138,7 +128,9 @@ impl App {
             });
         }
         Ok(Self {
-            server,
+            server: tokio::spawn(server.run(stop_server.clone())),
+            stop_server,
+            agent,
             atm,
             _local_status: local_status,
         })
@@ -147,8 +139,9 @@ impl App {
     /// Returns a function that describes this host's current roles in one line.
     pub fn role_describer(&self) -> impl Fn() -> String + use<> {
         let atm = self.atm();
-        let server = self.server.as_ref().map(|server| server.view.clone());
+        let agent = self.agent.clone();
         move || {
+            let server = agent.borrow().clone();
             let atm = atm.iter().map(AtmView::summary);
             let roles: Vec<String> = atm.chain(server.iter().map(AgentView::summary)).collect();
             roles.join("; ")
@@ -178,12 +171,14 @@ impl App {
 
     /// Runs until `stop` completes or a role fails, then shuts down gracefully.
     pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), Failure> {
+        let panicked = |error: JoinError| Err(ExitReason::ServerEnded(error.to_string()));
+        let mut vips_are_left = false;
         let outcome = tokio::select! {
             () = stop => Ok(()),
             failure = ended(&mut self.atm, AtmRole::failure) => Err(failure),
-            failure = ended(&mut self.server, async |server| server.ended().await.into()) => {
-                self.server = None;
-                Err(failure)
+            failed = &mut self.server => {
+                vips_are_left = true;
+                failed.unwrap_or_else(panicked)
             }
         };
         match &outcome {
@@ -197,13 +192,13 @@ impl App {
             Some(atm) => Some(atm.shutdown().await),
             None => None,
         };
-        if let Some(server) = self.server {
-            server.stop().await?;
+        if !vips_are_left {
+            self.stop_server.cancel();
+            self.server.await.unwrap_or_else(panicked)?;
         }
         // Remove the firewall last. While the server role has a VIP on this host, the kernel would
         // answer stale-ARP frames for it. A server role that failed has left its VIPs behind, so
         // the firewall then stays until the next start (ADR-0012).
-        let vips_are_left = matches!(outcome, Err(ExitReason::ServerEnded(_)));
         if let Some(dataplane) = guarded
             && !vips_are_left
         {
@@ -215,11 +210,9 @@ impl App {
 
 /// The roles in which this host starts.
 struct HostRoles {
-    /// The configuration. Only a server that `follows` may have none.
+    /// The configuration. Only a server with a cached plan may have none.
     file: Option<ClusterFile>,
     part: Part,
-    /// True if the configuration does not name this host, but it has a cached plan as a server.
-    follows: bool,
 }
 
 impl HostRoles {
@@ -234,7 +227,7 @@ impl HostRoles {
             .as_ref()
             .map_or(Part::default(), |file| file.part(&own));
         let is_named = part.atm.is_some() || part.server.is_some();
-        let follows = !is_named && ServerAgent::has_cached_plan(settings, host);
+        let follows = !is_named && ServerAgent::cached_plan(settings, host).is_some();
         let file = match file {
             Err(error) if follows => {
                 warn!("the file cannot be used, and this server needs none: {error}");
@@ -256,11 +249,7 @@ impl HostRoles {
         if !(is_named || (follows && has_address)) {
             return Err(ExitReason::NoAddress);
         }
-        Ok(Self {
-            file,
-            part,
-            follows,
-        })
+        Ok(Self { file, part })
     }
 }
 

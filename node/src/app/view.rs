@@ -72,9 +72,13 @@ impl AtmView {
         let _ = self.node.set(Arc::downgrade(node));
     }
 
+    pub(super) fn node(&self) -> Option<Arc<Node>> {
+        self.node.get()?.upgrade()
+    }
+
     /// Describes this ATM's role in one line, without asking another ATM.
     pub(super) fn summary(&self) -> String {
-        let Some(node) = self.node.get().and_then(Weak::upgrade) else {
+        let Some(node) = self.node() else {
             return "ATM, waiting for the other ATMs".to_owned();
         };
         let name = &node.local.name;

@@ -153,6 +153,59 @@ fn snapshot(cluster: &Cluster, host: &str) -> String {
 }
 
 #[test]
+fn an_atm_gains_and_loses_the_server_role_without_an_edit_of_its_file() {
+    if !ready() {
+        return;
+    }
+    let text = without_homes();
+    let builder = Lab::builder().conf(text.clone());
+    let cluster = Cluster::start_prepared(builder, Lab::give_new_keys).unwrap();
+    let _servers = cluster.serve_lines_on_atms().unwrap();
+    let host = &cluster.others(&cluster.active().unwrap().0)[0];
+    let (vip, address) = (cluster.vip().to_string(), cluster.name_of(host).unwrap());
+    let serve_as = |name: &str| {
+        let text = text.replace("10.1.0.13", &address).replace("serv3", name);
+        cluster.put_in_force(&text).unwrap();
+        until_vip(&cluster, host, &vip, true);
+        let serves = |status: &Status| {
+            let report = status.server(name).and_then(|it| it.report.as_ref());
+            let mut services = status.virtual_hosts[0].services.iter();
+            report.is_some_and(|it| it.config_version == status.config_version)
+                && services.any(|it| it.name == "lines" && it.servers_accepting == 3)
+        };
+        cluster.wait_for(name, &[host], FOLLOW_MAX, serves).unwrap();
+    };
+    serve_as("first");
+    // With keys, the agent needs another certificate for a new name.
+    serve_as("second");
+    cluster.end(host).unwrap();
+    assert!(!has_vip(&cluster, host, &vip));
+    cluster.lab().restart(host, ATMD).unwrap();
+    until_vip(&cluster, host, &vip, true);
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    serve_as("second");
+    let lines = cluster.lines(6).unwrap();
+    let status = cluster.status(host).unwrap();
+    assert!(
+        status
+            .server("second")
+            .unwrap()
+            .service("lines")
+            .unwrap()
+            .connections
+            > 0
+    );
+
+    cluster.put_in_force(&text).unwrap();
+    // The role must outlast its line for as long as it has connections.
+    std::thread::sleep(Duration::from_secs(1));
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    assert!(lines.finish(SETTLE_MAX).is_unbroken());
+    until_vip(&cluster, host, &vip, false);
+    cluster.wait_for_log(host, "no longer a server").unwrap();
+}
+
+#[test]
 fn servers_follow_each_version_and_connections_go_on() {
     if !ready() {
         return;

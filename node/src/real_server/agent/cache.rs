@@ -37,6 +37,11 @@ impl PlanCache {
         }
     }
 
+    pub(super) async fn remove(self) {
+        // A plan that stays is applied only until the ATM has caught up.
+        let _ = tokio::task::spawn_blocking(|| fs::remove_file(self.path)).await;
+    }
+
     /// Returns the cached plan. Logs a warning and returns `None` if the file is unusable.
     pub(super) fn load(&self) -> Option<NodePlan> {
         let unusable = |why: &str| {

@@ -63,10 +63,14 @@ pub(crate) struct ServerAgent {
 }
 
 impl ServerAgent {
-    /// Returns whether this host has a cached plan, and can thus start without a configuration
-    /// file.
-    pub(crate) fn has_cached_plan(settings: &Settings, host: &dyn Host) -> bool {
-        cache(settings, host).load().is_some()
+    /// Returns the last plan, with which this host can start without a configuration file.
+    pub(crate) fn cached_plan(settings: &Settings, host: &dyn Host) -> Option<NodePlan> {
+        cache(settings, host).load()
+    }
+
+    /// Deletes the last plan, so that the next start does not apply it.
+    pub(crate) async fn forget_plan(settings: &Settings, host: &dyn Host) {
+        cache(settings, host).remove().await;
     }
 
     /// Applies the cached plan and connects to the ATMs. If no plan is cached, uses the entry for

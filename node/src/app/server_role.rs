@@ -1,0 +1,190 @@
+//! Starts and stops this host's server agent.
+//!
+//! On an ATM, the agent runs while the version in force has a `Server` line for the host, and then
+//! until that server's connections have drained. On any other host it always runs, because only the
+//! agent receives new versions there.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use model::server::{Names, draining};
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use super::atm_role::{self, Resources};
+use super::failure::ExitReason;
+use super::{AtmView, ended, interfaces};
+use crate::cluster::Node;
+use crate::cluster_file::{ClusterFile, Part, own_names};
+use crate::forwarding::dataplane::Dataplane;
+use crate::host::Host;
+use crate::real_server::agent::{AgentView, ServerAgent};
+use crate::real_server::role;
+use crate::settings::Settings;
+
+/// The interval between checks for a new version. It is well below TCP's first retransmission.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The interval between attempts after a failure, and between checks for the end of a drain.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Owns the server agent, if this host has one.
+pub(super) struct AgentSupervisor {
+    /// The settings without chosen interfaces, because the choice depends on the `Server` line.
+    settings: Settings,
+    host: Arc<dyn Host>,
+    /// The host's names at its start. An address that is missing for a moment must not end a role.
+    names: Names,
+    atm: Option<AtmView>,
+    /// The dataplane whose firewall must cover the server's VIPs.
+    dataplane: Option<Arc<Dataplane>>,
+    agent: Option<ServerAgent>,
+    /// The name under which the agent was last started, until the host has been restored.
+    name: Option<String>,
+    pub(super) view: watch::Sender<Option<AgentView>>,
+}
+
+impl AgentSupervisor {
+    pub(super) fn new(settings: Settings, host: Arc<dyn Host>, atm: Option<&Resources>) -> Self {
+        // A witness has no firewall for the VIPs, so its host is an ordinary server.
+        let forwarder = atm.filter(|atm| !atm.file.has_witness(&atm.name));
+        Self {
+            names: own_names(&*host, settings.name.as_deref()),
+            settings,
+            host,
+            atm: atm.map(|atm| atm.view.clone()),
+            dataplane: forwarder.map(|atm| Arc::clone(&atm.dataplane)),
+            agent: None,
+            name: None,
+            view: watch::Sender::default(),
+        }
+    }
+
+    /// Starts the agent of a starting ATM if `file` lists the host, or if it was still draining.
+    pub(super) async fn resume(&mut self, file: &ClusterFile) -> Result<(), ExitReason> {
+        let cached = || {
+            Some(
+                ServerAgent::cached_plan(&self.settings, &*self.host)?
+                    .part?
+                    .name,
+            )
+        };
+        match file.server_of_atm(&self.names).or_else(cached) {
+            Some(name) => {
+                // Even if the start fails, a killed process may have left VIPs to remove.
+                self.name = Some(name.clone());
+                self.start(Some(file), Some(name)).await
+            }
+            None => self.restore_host().await,
+        }
+    }
+
+    /// Starts the agent as the server `name` of `file`, in place of a running one.
+    pub(super) async fn start(
+        &mut self,
+        file: Option<&ClusterFile>,
+        name: Option<String>,
+    ) -> Result<(), ExitReason> {
+        let called = name.clone().unwrap_or_else(|| self.host.name());
+        let keyring = atm_role::keyring(&self.settings, trust::Role::Server, &called)?;
+        let part = Part {
+            atm: None,
+            server: name,
+        };
+        let settings = interfaces::complete(&self.settings, &*self.host, file.as_slice(), &part)?;
+        if self.agent.is_some() {
+            self.restore_host().await?;
+        }
+        self.name = part.server;
+        let (name, dataplane) = (self.name.as_deref(), self.dataplane.clone());
+        let host = Arc::clone(&self.host);
+        let agent = ServerAgent::start(&settings, file, name, dataplane, host, keyring).await?;
+        self.view.send_replace(Some(agent.view.clone()));
+        self.agent = Some(agent);
+        Ok(())
+    }
+
+    /// Follows the configuration until `stop` is cancelled, and then restores the host. If this
+    /// fails, the host may still have the VIPs.
+    pub(super) async fn run(mut self, stop: CancellationToken) -> Result<(), ExitReason> {
+        let (mut reached, mut pause) = (None, POLL_INTERVAL);
+        loop {
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                why = ended(&mut self.agent, async |it| it.ended().await.into()) => return Err(why),
+                () = sleep(pause), if self.atm.is_some() => {}
+            }
+            // The versions that an ATM applies while it catches up are history.
+            let node = self.atm.as_ref().and_then(AtmView::node);
+            let Some(node) = node.filter(|node| node.has_caught_up()) else {
+                continue;
+            };
+            let version = Some(node.read(|state| state.config_number()));
+            if version == reached {
+                continue;
+            }
+            let outcome = self.reconcile(&node).await;
+            (reached, pause) = match outcome {
+                Ok(true) => (version, POLL_INTERVAL),
+                Ok(false) | Err(_) => (None, RETRY_INTERVAL),
+            };
+            let atm = &node.local.name;
+            let failures = outcome.err().into_iter();
+            let notices = failures.map(|why| format!("{atm} cannot change its server role: {why}"));
+            node.local.readiness.notice("server", notices.collect());
+        }
+        if self.agent.is_some() || self.name.is_some() {
+            self.restore_host().await?;
+        }
+        Ok(())
+    }
+
+    /// Starts, renames or ends the server role. Returns false while it waits for a drain.
+    async fn reconcile(&mut self, node: &Node) -> Result<bool, ExitReason> {
+        let (state, _) = node.state_machine.state();
+        let Some(current) = state.current() else {
+            return Ok(true);
+        };
+        // Only the operator's file gives a role. A part must not be able to reconfigure an ATM.
+        let file = ClusterFile {
+            source: String::new(),
+            config: (*current.file).clone(),
+            hosts: (*current.hosts).clone(),
+        };
+        let mut names = self.names.clone();
+        names.addresses.extend(self.host.addresses());
+        if let Some(name) = file.server_of_atm(&names) {
+            if self.agent.is_none() || self.name.as_ref() != Some(&name) {
+                self.start(Some(&file), Some(name)).await?;
+                info!(server = self.name, "this ATM is now also a server");
+            }
+        } else if self.name.is_some() {
+            if draining(&state)
+                .keys()
+                .any(|it| names.addresses.contains(it))
+            {
+                return Ok(false);
+            }
+            self.restore_host().await?;
+            ServerAgent::forget_plan(&self.settings, &*self.host).await;
+            if let Some(dataplane) = &self.dataplane {
+                dataplane.firewall().set_served_vips(&[]).await;
+            }
+            self.name = None;
+            info!("this ATM is no longer a server");
+        }
+        Ok(true)
+    }
+
+    /// Stops the agent, or else undoes what a failed or killed one has left.
+    async fn restore_host(&mut self) -> Result<(), ExitReason> {
+        self.view.send_replace(None);
+        match self.agent.take() {
+            Some(agent) => Ok(agent.stop().await?),
+            None => Ok(role::clean_up(&self.settings.data_dir).await.map(drop)?),
+        }
+    }
+}
