@@ -142,12 +142,16 @@ impl Node {
 
     /// Returns the addresses that this ATM should serve now.
     pub(crate) fn serving(&self) -> Arc<Serving> {
-        let serving = Arc::clone(&self.serving.borrow());
-        // After a pause of the process, the caller may run before the controller does.
-        match serving.lease.is_some() && !self.is_forwarding() {
-            true => Arc::new(serving.expired()),
-            false => serving,
-        }
+        // After a pause of the process, the caller may run before the controller does. The expiry
+        // is published, so that a renewal wakes the caller again.
+        self.serving.send_if_modified(|serving| {
+            let has_expired = serving.lease.is_some() && !self.is_forwarding();
+            if has_expired {
+                *serving = serving.expired().into();
+            }
+            has_expired
+        });
+        Arc::clone(&self.serving.borrow())
     }
 
     /// Returns the state of this ATM's tie-breaker, or `None` if the cluster has none.

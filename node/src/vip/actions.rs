@@ -1,6 +1,7 @@
 //! Performs the controller's actions on Raft, the fork, the disk and the engine.
 
 use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 
 use model::Instant;
@@ -9,6 +10,7 @@ use model::ha::controller::{Action, Outcome};
 use model::ids::ConfigNumber;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, trace, warn};
 
 use super::failover::{Driver, matched};
@@ -83,7 +85,10 @@ impl Driver {
                 saved.map_err(|error| format!("cannot save the epoch: {error}"))?;
             }
             Action::Merge(epoch, first) => {
-                let merged = node.rejoin(epoch, first).await;
+                // A large merge computes for too long to share a task with the renewals.
+                let node = Arc::clone(node);
+                let merge = tokio::spawn(async move { node.rejoin(epoch, first).await });
+                let merged = AbortOnDropHandle::new(merge).await?;
                 merged.inspect_err(|error| info!(%error, "not merged with the group yet"))?;
                 info!(epoch = epoch.0, "quorum restored: no longer alone");
             }

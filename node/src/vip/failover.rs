@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use dataplane_core::{Heard, Hop};
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 pub(crate) use model::failover::{SwitchedOver, SwitchoverError, Timeline};
 use model::ha::controller::{
     self, Action, Controller, Event, Member, Observation, Settings, Step, Task,
@@ -76,8 +76,9 @@ impl Driver {
         tokio::select! {
             biased;
             () = self.node.stop.cancelled() => {}
-            _ = self.drive(switchovers, surveys, requests) => {}
+            // This comes first, because a flood of frames can use up the task's budget.
             _ = async { tokio::join!(send, self.survey_link(&surveyed)) } => {}
+            _ = self.drive(switchovers, surveys, requests) => {}
         }
     }
 
@@ -108,6 +109,7 @@ impl Driver {
         let (mut running, mut events) = (FuturesUnordered::new(), Vec::new());
         let mut reporter = Reporter::default();
         loop {
+            events.extend(std::iter::from_fn(|| running.next().now_or_never()?));
             let survey = *surveys.borrow_and_update();
             let before = std::mem::replace(&mut heard, frames.borrow_and_update().clone());
             events.extend(new_frames(&heard, &before));

@@ -184,6 +184,48 @@ fn the_role_leaves_a_failed_check_and_stays_if_all_fail() {
     eventually("the events", SETTLE_MAX, has_events).unwrap();
 }
 
+/// The first case of <https://github.com/etcd-io/etcd/issues/15702>, with a successor to avoid.
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_shutdown_passes_over_an_atm_whose_check_fails() {
+    let Some(rig) = Rig::start() else { return };
+    rig.0.switchover("atm3").unwrap();
+    rig.set("fail-atm1", true);
+    rig.apply("", CHECK);
+    rig.expect(Level::Warning, ["down", "up", "up"]);
+    rig.0.end("atm3").unwrap();
+    rig.expect_holders(&["atm2"]);
+    let events = rig.events();
+    assert!(
+        events.contains("to 10.1.0.2: its atmd is shutting down"),
+        "{events}"
+    );
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_failed_check_moves_a_preferred_address_although_no_server_answers() {
+    let Some(rig) = Rig::start() else { return };
+    let farm = "Services\n Service web tcp:80 connect\nEndServices\n\
+                Servers\n Server gone 10.1.0.99 tunnel\nEndServers\n\
+                ServerPool p\n AddServer gone web\nEndServerPool\n\
+                VirtualHost 10.1.0.101 prefer=10.1.0.2\n AddServerPool p\nEndVirtualHost";
+    rig.apply(farm, CHECK);
+    let expect = |holder: &str| {
+        let is_there = |status: &Status| {
+            let mut places = status.addresses.iter();
+            status.atms.iter().all(|atm| !atm.fault.is_empty())
+                && places.any(|it| it.address == "10.1.0.101" && it.holder == holder)
+        };
+        rig.0
+            .wait_for(holder, &["atm1"], SETTLE_MAX, is_there)
+            .unwrap();
+    };
+    expect("10.1.0.2");
+    rig.set("fail-atm2", true);
+    expect("10.1.0.1");
+}
+
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_new_check_moves_nothing_whether_all_pass_or_all_fail() {

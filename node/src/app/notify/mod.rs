@@ -154,11 +154,13 @@ impl Notifier {
     fn follow_config(&mut self) {
         let hosts = self.config.virtual_hosts.iter();
         let hosts = hosts.filter(|host| !host.notify.is_empty());
-        let hosts = hosts.map(|host| (Some(host.host.to_string()), &host.notify[..]));
-        let lines: BTreeMap<_, _> = hosts.chain([(None, &self.config.notify[..])]).collect();
-        for name in lines.keys() {
+        let mut lines = BTreeMap::new();
+        for host in hosts.map(Some).chain([None]) {
+            let name = host.map(|host| host.host.to_string());
             let scope = self.scopes.entry(name.clone());
-            scope.or_insert_with(|| Scope::new(name.clone()));
+            let scope = scope.or_insert_with(|| Scope::new(name.clone()));
+            scope.vips = Vec::from_iter(host.into_iter().flat_map(|it| it.virtual_addresses()));
+            lines.insert(name, &host.map_or(&self.config.notify, |it| &it.notify)[..]);
         }
         self.scopes.retain(|name, scope| {
             scope

@@ -5,10 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conf::NotifyState;
+use conf::{HostAddr, NotifyState};
 use model::ha::serving::Serving;
 use model::ids::Epoch;
-use model::state::State;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
@@ -24,6 +23,8 @@ pub(super) type ScopeName = Option<String>;
 
 pub(super) struct Scope {
     pub(super) name: ScopeName,
+    /// The addresses of the virtual host, as the configuration names them.
+    pub(super) vips: Vec<HostAddr>,
     pub(super) queues: Queues,
     /// The latest reported role, and its description for people.
     pub(super) role: Option<(NotifyState, String)>,
@@ -54,6 +55,7 @@ impl Scope {
     pub(super) fn new(name: ScopeName) -> Self {
         Self {
             name,
+            vips: Vec::new(),
             queues: Queues::default(),
             role: None,
             is_promoted: false,
@@ -111,13 +113,11 @@ impl Scope {
     }
 
     fn standing(&self, node: &Node) -> Standing {
-        let vips = self
-            .name
-            .as_ref()
-            .map(|name| node.read(|state| vips_of(state, name)));
+        let resolve = |vip| node.read(|state| state.current()?.address(vip));
+        let vips: Vec<IpAddr> = self.vips.iter().filter_map(resolve).collect();
         let tokens = |serving: &Serving| -> Vec<Option<Epoch>> {
-            match &vips {
-                Some(vips) => vips.iter().map(|it| serving.status(*it).token()).collect(),
+            match self.name {
+                Some(_) => vips.iter().map(|it| serving.status(*it).token()).collect(),
                 None => serving
                     .default_group()
                     .iter()
@@ -134,14 +134,12 @@ impl Scope {
         // A new address, which has yet to arrive, demotes nobody.
         let epoch = epoch.filter(|_| self.is_master() || !wanted.contains(&None));
         let reached = tokens(&node.floating.borrow().serving);
-        let is_own = |host: &String| Some(host) == self.name.as_ref();
-        let group = serving
-            .groups
-            .iter()
-            .find(|it| it.virtual_hosts.iter().any(is_own));
+        let is_own = |check: &String| {
+            let mut groups = serving.groups.iter().filter(|it| it.tracks.contains(check));
+            groups.any(|group| vips.iter().any(|vip| group.addresses.contains(vip)))
+        };
         let mut checks = node.local.readiness.tracked().into_iter();
-        let down = checks
-            .find(|it| it.is_down() && group.is_some_and(|own| own.tracks.contains(&it.name)));
+        let down = checks.find(|it| it.is_down() && is_own(&it.name));
         Standing {
             epoch,
             is_in_kernel: reached.iter().all(|it| it.is_some() == epoch.is_some()),
@@ -171,15 +169,4 @@ impl Scope {
         let wait = async move { order::await_demotions(&node, &name, &running).await };
         self.demotions = Some(waits.spawn(wait));
     }
-}
-
-fn vips_of(state: &State, name: &str) -> Vec<IpAddr> {
-    let hosts = state
-        .current()
-        .into_iter()
-        .flat_map(|it| &it.config.virtual_hosts);
-    let host = hosts.filter(|host| host.host.to_string() == name);
-    let vips = host.flat_map(|host| host.virtual_addresses());
-    vips.filter_map(|it| state.current()?.address(&it))
-        .collect()
 }

@@ -39,7 +39,7 @@ pub(super) struct Placement {
 #[derive(Debug, Default)]
 struct Record {
     preemption: Preemption,
-    /// True while the owner has a fault, and no other ATM is better.
+    /// True while the owner has a fault, and those ATMs that reply are no better.
     is_stuck: bool,
     grace_until: Instant,
 }
@@ -65,8 +65,11 @@ impl Placement {
         let record = records.entry(owner.id).or_default();
         let defect = find_defect(owner, group);
         let better = ranked.iter().find(|it| it.outranks(owner, group, true));
-        let was_stuck =
-            std::mem::replace(&mut record.is_stuck, defect.is_some() && better.is_none());
+        let has_reply = ranked
+            .iter()
+            .any(|it| it.id != owner.id && it.fitness.is_some());
+        let is_stuck = defect.is_some() && better.is_none() && has_reply;
+        let was_stuck = std::mem::replace(&mut record.is_stuck, is_stuck);
         if let Some(better) = better {
             if was_stuck {
                 record.grace_until = now + RECOVERY_GRACE;
@@ -252,6 +255,8 @@ mod tests {
         assert_eq!(rig.step("a", "fff", 0), "a");
         assert_eq!(rig.step("a", "f+f", 5), "a");
         assert_eq!(rig.step("a", "f+f", 6), "b");
+        assert_eq!(rig.step("b", "?f?", 7), "b");
+        assert_eq!(rig.step("b", "+f?", 7), "a");
     }
 
     #[test]

@@ -6,11 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::controller::Context;
+use crate::Instant;
 use crate::address_groups::AddressGroup;
 use crate::holdings::AddressRole;
 use crate::ids::Epoch;
+
+/// The time for which an outranked ATM keeps its ECMP routes. If all ATMs fail at once, each has
+/// heard of the others' faults by then, and none withdraws.
+const WITHDRAWAL_DELAY: Duration = Duration::from_millis(100);
 
 /// This ATM's part in serving every address of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,6 +40,8 @@ pub struct Serving {
     rest: Status,
     /// The ECMP addresses for which this ATM is among the fittest.
     attracted: BTreeSet<IpAddr>,
+    /// The end of [`WITHDRAWAL_DELAY`], while one of them is about to be withdrawn.
+    withdraw_at: Option<Instant>,
 }
 
 /// This ATM's part in serving one address.
@@ -120,7 +128,7 @@ impl Serving {
     }
 
     /// Derives the value that follows this one. `lease` is the valid forwarding lease.
-    pub(super) fn next(&self, cx: &Context<'_>, lease: Option<Epoch>) -> Self {
+    pub(super) fn next(&self, cx: &mut Context<'_>, lease: Option<Epoch>) -> Self {
         let (state, fitness) = (cx.state(), cx.seen.fitness);
         let drops =
             |name: &String| fitness.check(name).drops_addresses && fitness.check(name).is_down;
@@ -130,7 +138,13 @@ impl Serving {
             .any(|(name, it)| it.is_of_pool && drops(name));
         let failed = cx.groups.iter().filter(|it| it.tracks.iter().any(drops));
         let dropped: BTreeSet<IpAddr> = failed.flat_map(|it| &it.addresses).copied().collect();
-        let attracted = self.choose_attracted(cx);
+        let mut attracted = self.choose_attracted(cx);
+        let withdraw_at = Some(self.withdraw_at.unwrap_or(cx.now + WITHDRAWAL_DELAY))
+            .filter(|at| cx.now < *at && !self.attracted.is_subset(&attracted));
+        if let Some(at) = withdraw_at {
+            attracted.extend(&self.attracted);
+            cx.wake_at(at);
+        }
         // After the node leases have ended, the token must stay above those that they had.
         let token = |epoch: Epoch| match state.ownership() {
             Some(it) if it.epoch == epoch && !state.has_node_leases() => state.last_epoch(),
@@ -170,6 +184,7 @@ impl Serving {
             drops_all,
             dropped,
             attracted,
+            withdraw_at,
         }
     }
 

@@ -18,7 +18,7 @@ pub(in crate::ha) struct Context<'a> {
     /// Empty unless the cluster has or needs node leases.
     pub(in crate::ha) groups: Arc<[AddressGroup]>,
     pub(super) pool: PoolOrder,
-    pub(super) now: Instant,
+    pub(in crate::ha) now: Instant,
     pub(super) step: Step,
 }
 
@@ -132,7 +132,7 @@ impl<'a> Context<'a> {
     }
 
     /// Asks for a step at `at`, unless that time has passed.
-    pub(super) fn wake_at(&mut self, at: Instant) {
+    pub(in crate::ha) fn wake_at(&mut self, at: Instant) {
         if at > self.now {
             self.step.wake = self.step.wake.min(at);
         }

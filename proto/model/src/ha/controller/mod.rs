@@ -307,7 +307,7 @@ impl Controller {
         for lease in lease.into_iter().chain(cx.leases.leader_lease()) {
             cx.wake_at(lease.until);
         }
-        let serving = self.serving.next(&cx, lease.map(|lease| lease.epoch));
+        let serving = self.serving.next(&mut cx, lease.map(|lease| lease.epoch));
         if serving != *self.serving {
             self.serving = Arc::new(serving);
         }

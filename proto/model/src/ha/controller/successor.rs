@@ -37,6 +37,8 @@ pub(super) struct Successors {
     /// The cause of the running switchover, and its report until that is made.
     running: Option<(Cause, Option<Report>)>,
     paused_until: Instant,
+    /// A failed preemption delays only the next one, and no switchover for a fault.
+    preempts_at: Instant,
     /// True once [`Report::Stuck`] has been made for the present stall.
     is_stuck: bool,
 }
@@ -122,7 +124,8 @@ impl Successors {
                 self.placement
                     .record_preemption("", cx.settings.me, done.to.clone(), cx.now);
             }
-            (Some(Cause::Fault | Cause::Preemption), _) => self.paused_until = cx.now + PAUSE,
+            (Some(Cause::Preemption), Err(_)) => self.preempts_at = cx.now + PAUSE,
+            (Some(Cause::Fault), _) => self.paused_until = cx.now + PAUSE,
             (Some(Cause::StalledDisk) | None, _) => {}
         }
         cx.report(Report::SwitchedOver(outcome));
@@ -160,7 +163,7 @@ impl Successors {
             return (!planted::is(Bug::FaultKeepsRole)).then_some((to, Cause::Fault, why));
         }
         let why = "it preempts, as it comes earlier in AtmPool";
-        Some((to, Cause::Preemption, why.to_owned()))
+        (cx.now >= self.preempts_at).then(|| (to, Cause::Preemption, why.to_owned()))
     }
 }
 
