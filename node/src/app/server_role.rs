@@ -64,14 +64,10 @@ impl AgentSupervisor {
 
     /// Starts the agent of a starting ATM if `file` lists the host, or if it was still draining.
     pub(super) async fn resume(&mut self, file: &ClusterFile) -> Result<(), ExitReason> {
-        let cached = || {
-            Some(
-                ServerAgent::cached_plan(&self.settings, &*self.host)?
-                    .part?
-                    .name,
-            )
-        };
-        match file.server_of_atm(&self.names).or_else(cached) {
+        match file
+            .server_of_atm(&self.names)
+            .or_else(|| self.cached_name())
+        {
             Some(name) => {
                 // Even if the start fails, a killed process may have left VIPs to remove.
                 self.name = Some(name.clone());
@@ -96,6 +92,10 @@ impl AgentSupervisor {
         let settings = interfaces::complete(&self.settings, &*self.host, file.as_slice(), &part)?;
         if self.agent.is_some() {
             self.restore_host().await?;
+        }
+        // A plan for another name would hide the right one, which may have the same version.
+        if self.atm.is_some() && self.cached_name() != part.server {
+            ServerAgent::forget_plan(&self.settings, &*self.host).await;
         }
         self.name = part.server;
         let (name, dataplane) = (self.name.as_deref(), self.dataplane.clone());
@@ -177,6 +177,11 @@ impl AgentSupervisor {
             info!("this ATM is no longer a server");
         }
         Ok(true)
+    }
+
+    fn cached_name(&self) -> Option<String> {
+        let plan = ServerAgent::cached_plan(&self.settings, &*self.host)?;
+        Some(plan.part?.name)
     }
 
     /// Stops the agent, or else undoes what a failed or killed one has left.
