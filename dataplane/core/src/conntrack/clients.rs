@@ -14,7 +14,7 @@ use model::Instant;
 use model::ids::VirtualServiceId;
 
 use super::entry::FlowState;
-use super::{Connection, Connections, Flow, Paged};
+use super::{Connections, Entries, Flow};
 use crate::DropReason;
 
 /// The number of entries counted in one scan step, which takes about 100 µs.
@@ -22,7 +22,7 @@ const SLICE: u32 = 256;
 
 /// The connection counts by service and client. Clients without a connection are not stored.
 #[derive(Debug, Default)]
-pub(super) struct Clients {
+pub(crate) struct Clients {
     services: BTreeMap<VirtualServiceId, Counts>,
     /// The entry ID at which the next scan step begins.
     next: Option<u32>,
@@ -81,9 +81,10 @@ impl Connections {
         limit: u32,
         now: Instant,
     ) -> Result<(), DropReason> {
-        let Some(entry) = self.get(id).filter(|entry| entry.state.is_closing()) else {
+        let entry = &self[id];
+        if !entry.state.is_closing() {
             return Ok(());
-        };
+        }
         let before = self.clients.acknowledged.get(&id);
         let state = match before.map(|before| acknowledgement.wrapping_sub(*before).cast_signed()) {
             None => FlowState::Finishing,
@@ -106,7 +107,7 @@ impl Connections {
 
 impl Clients {
     /// Sets the services whose clients are counted.
-    pub(super) fn set_services(&mut self, services: impl Iterator<Item = VirtualServiceId>) {
+    pub(crate) fn set_services(&mut self, services: impl Iterator<Item = VirtualServiceId>) {
         let mut before = std::mem::take(&mut self.services);
         self.services = services
             .map(|id| (id, before.remove(&id).unwrap_or_default()))
@@ -124,19 +125,20 @@ impl Clients {
     }
 
     /// Counts the connections in the next slice of the connection table.
-    pub(super) fn scan_some(&mut self, entries: &Paged<Connection>) {
+    pub(super) fn scan_some(&mut self, entries: &Entries) {
         self.unused
             .pop_if(|counts| counts.nth(SLICE as usize).is_none());
         let Some(first) = self.next else { return };
         let end = first.saturating_add(SLICE);
-        for (id, entry) in (first..end).map_while(|id| Some((id, entries.get(id as usize)?))) {
+        for id in first..end.min(entries.ids().end) {
+            let entry = &entries[id];
             if let Some(counts) = self.services.get_mut(&entry.flow.service())
                 && id >= counts.end
             {
                 counts.change(entry.flow, FlowState::Gone, entry.state);
             }
         }
-        self.next = Some(end).filter(|end| (*end as usize) < entries.len());
+        self.next = Some(end).filter(|end| *end < entries.ids().end);
         for counts in self.services.values_mut() {
             counts.end = counts.end.max(self.next.unwrap_or(u32::MAX));
         }
@@ -144,7 +146,7 @@ impl Clients {
 
     /// Returns how many connections count towards the limit of this flow's client. Those that it
     /// has just closed count only if it is known to keep using half-closed connections.
-    pub(super) fn get(&self, flow: Flow) -> u32 {
+    pub(crate) fn get(&self, flow: Flow) -> u32 {
         let count = self.count(flow);
         match count.half_closed {
             0 => count.in_use(),

@@ -9,9 +9,9 @@ use model::connections::Binding;
 use model::ids::VirtualServiceId;
 use model::sharing::{SharedChange, Users};
 
-use super::entry::{Flow, FlowState, SyncState};
+use super::entry::{Flow, FlowState};
 use super::sequence::Trust;
-use super::{Connections, ENTRIES_MAX};
+use super::{Connection, Connections, ENTRIES_MAX, SyncEvent, SyncState};
 use crate::DropReason;
 use crate::hashing::ConfigMap;
 
@@ -55,40 +55,36 @@ impl Duties {
             Duty::None | Duty::All => None,
         }
     }
-}
 
-impl Connections {
     /// Returns the request that ends this ATM's part in a record, if its address is shared.
-    pub(crate) fn leave_request(&self, id: u32) -> Option<SharedChange> {
-        let entry = self.get(id)?;
-        let Duty::Shared { users, .. } = self.duties.of(entry.flow.service()) else {
+    pub(crate) fn leave_request(&self, entry: &Connection) -> Option<SharedChange> {
+        let Duty::Shared { users, .. } = self.of(entry.flow.service()) else {
             return None;
         };
         Some(SharedChange::Leave {
             users: users.common(entry.users),
-            last_epoch: self.duties.last_epoch,
+            last_epoch: self.last_epoch,
         })
     }
 
-    /// Returns whether the record of an entry names the lease in `slot`.
-    pub(crate) fn is_used_by(&self, id: u32, slot: u8) -> bool {
-        self.get(id).is_some_and(|entry| {
-            entry.record.is_recorded() && entry.users.overlaps(Users::only(slot))
-        })
+    fn must_expire(&self, entry: &Connection) -> bool {
+        match self.of(entry.flow.service()) {
+            _ if !entry.record.is_recorded() => true,
+            Duty::None => false,
+            Duty::All => true,
+            Duty::Shared { users, .. } => entry.users.overlaps(users),
+        }
     }
+}
 
-    /// Notes the users of a record whose address is not shared at present, but may be again.
-    pub(crate) fn set_users(&mut self, id: u32, users: Users) {
-        self.entries[id as usize].users = users;
-    }
-
+impl Connections {
     /// Checks that there is room to wait for a shared record. The replicated table enforces
     /// `NumConnections`, so that the entries without a record cannot keep one from being made.
     pub(crate) fn admit_shared(&self) -> Result<(), DropReason> {
-        if self.len() >= self.max.saturating_mul(3).min(ENTRIES_MAX) {
+        if self.entries.len() >= self.max.saturating_mul(3).min(ENTRIES_MAX) {
             return Err(DropReason::TableFull);
         }
-        self.admit_held()
+        self.held.admit()
     }
 
     /// Applies a record with its users. It never gives the right to forward, but may end it.
@@ -98,34 +94,27 @@ impl Connections {
         (binding, users): (Binding, Users),
         now: Instant,
     ) {
-        let entry = &self.entries[id as usize];
+        let entry = &self.entries[id];
         let is_same = entry.record.is_recorded() && entry.binding == binding;
         let own = self
             .duties
             .slot(entry.flow.service())
             .map_or(Users::NONE, Users::only);
         let (waits, is_joined) = (entry.waits(), entry.record == SyncState::Joined);
-        let was_at_home = entry.record.relies_on_home();
-        self.unrecorded.remove(id, entry);
-        if was_at_home {
-            self.vetoes.set(entry.flow, true);
-        }
         self.set_binding(id, binding);
-        let entry = &mut self.entries[id as usize];
-        entry.users = users;
-        entry.record = match waits {
-            true => SyncState::Reopening,
-            false if is_joined && is_same && users.overlaps(own) => SyncState::Joined,
-            false => SyncState::Committed,
-        };
+        self.entries[id].users = users;
         if waits {
-            return;
+            return self.sync(id, SyncEvent::RecordedWhilePending);
         }
+        if !(is_joined && is_same && users.overlaps(own)) {
+            self.sync(id, SyncEvent::Recorded);
+        }
+        let entry = &mut self.entries[id];
         // Another ATM may see the rest of the connection, and the next one on the same ports.
         let was_trusted =
             users != own && std::mem::replace(&mut entry.trust, Trust::None) != Trust::None;
         let (state, seen) = (entry.state, entry.seen);
-        if !is_same || (state == FlowState::Remote) == self.must_expire(id) {
+        if !is_same || (state == FlowState::Remote) == self.duties.must_expire(&self[id]) {
             self.restart(id, now);
         } else if was_trusted {
             self.set_state(id, state, seen);
@@ -135,8 +124,9 @@ impl Connections {
     /// Gives a pending connection the right to forward. It `begins` with the given sequence number
     /// if its record is new and only first packets are held.
     pub(crate) fn grant(&mut self, id: u32, begins: Option<u32>, now: Instant) {
-        let entry = &mut self.entries[id as usize];
-        (entry.record, entry.trust) = (SyncState::Joined, Trust::None);
+        self.sync(id, SyncEvent::Granted);
+        let entry = &mut self.entries[id];
+        entry.trust = Trust::None;
         let own = self.duties.slot(entry.flow.service()).map(Users::only);
         match begins.filter(|_| Some(entry.users) == own) {
             Some(sequence) => {
@@ -151,8 +141,8 @@ impl Connections {
     /// Gives up a pending connection, and leaves its record to the users that it has. The caller
     /// must have taken the held packets.
     pub(crate) fn abandon_keeping_record(&mut self, id: u32) {
-        if self.get(id).is_some_and(|entry| entry.record.is_recorded()) {
-            self.entries[id as usize].record = SyncState::Committed;
+        if self[id].record.is_recorded() {
+            self.sync(id, SyncEvent::Recorded);
             self.restart(id, self.latest);
         } else {
             self.remove(id);
@@ -167,7 +157,7 @@ impl Connections {
         (binding, users): (Binding, Users),
         now: Instant,
     ) -> Option<u32> {
-        if self.len() >= ENTRIES_MAX {
+        if self.entries.len() >= ENTRIES_MAX {
             return None;
         }
         let id = self.insert(
@@ -178,20 +168,9 @@ impl Connections {
             SyncState::Committed,
             now,
         );
-        self.entries[id as usize].users = users;
+        self.entries[id].users = users;
         self.restart(id, now);
         Some(id)
-    }
-
-    /// Keeps a lasting connection at its home without a record. Its veto then lets it have a flow
-    /// entry, so that the kernel stops reporting its segments (ADR-0034).
-    pub(crate) fn keep_unrecorded(&mut self, id: u32) {
-        let entry = &mut self.entries[id as usize];
-        if entry.record == SyncState::Home {
-            self.unrecorded.remove(id, entry);
-            self.vetoes.set(entry.flow, true);
-            entry.record = SyncState::Local;
-        }
     }
 
     /// Removes the entries without a record for which `is_lost` holds. None may be pending.
@@ -199,8 +178,8 @@ impl Connections {
         &mut self,
         is_lost: impl Fn(VirtualServiceId, SyncState) -> bool,
     ) {
-        for id in self.slice(0, self.entries.len()) {
-            let entry = &self.entries[id as usize];
+        for id in self.entries.ids() {
+            let entry = &self.entries[id];
             if !entry.record.is_recorded() && is_lost(entry.flow.service(), entry.record) {
                 self.remove(id);
             }
@@ -210,7 +189,7 @@ impl Connections {
     /// Restarts the idle time of a record that has a user without an open lease. A snapshot does
     /// not show when that user last forwarded.
     pub(crate) fn restart_for_others(&mut self, id: u32, now: Instant) {
-        let entry = &self.entries[id as usize];
+        let entry = &self.entries[id];
         if let Duty::Shared { slot, users } = self.duties.of(entry.flow.service())
             && entry.users.overlaps(users.without(Users::only(slot)))
         {
@@ -220,8 +199,8 @@ impl Connections {
 
     /// Gives an entry its whole idle time from `now` on, or no timer if others expire it.
     pub(super) fn restart(&mut self, id: u32, now: Instant) {
-        let must_expire = self.must_expire(id);
-        let entry = &mut self.entries[id as usize];
+        let must_expire = self.duties.must_expire(&self[id]);
+        let entry = &mut self.entries[id];
         // Another connection may have taken these ports while this ATM did not see them.
         entry.trust = Trust::None;
         let state = if must_expire {
@@ -230,15 +209,5 @@ impl Connections {
             FlowState::Remote
         };
         self.set_state(id, state, now);
-    }
-
-    fn must_expire(&self, id: u32) -> bool {
-        let entry = &self.entries[id as usize];
-        match self.duties.of(entry.flow.service()) {
-            _ if !entry.record.is_recorded() => true,
-            Duty::None => false,
-            Duty::All => true,
-            Duty::Shared { users, .. } => entry.users.overlaps(users),
-        }
     }
 }

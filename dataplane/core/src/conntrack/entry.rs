@@ -12,7 +12,9 @@ use model::sharing::Users;
 
 use super::held::SlotId;
 use super::sequence::Trust;
+use super::sync::SyncState;
 use super::wheel::ExpiryQueue;
+use crate::DropReason;
 use crate::conntrack::packed::Packed;
 use crate::fast_path::EntryOwner;
 
@@ -207,53 +209,6 @@ impl FlowState {
     }
 }
 
-/// The replication status of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SyncState {
-    /// The connection is not replicated. At a shared address, it has lasted at its home.
-    Local,
-    /// The connection's open record has been requested but is not committed yet.
-    Requested,
-    Committed,
-    /// The connection is committed, but a close record may be in flight. Packets can revive the
-    /// connection meanwhile, so [`FlowState::Leaving`] does not show this.
-    CloseRequested,
-    /// An earlier connection with this key is still committed, and this one is pending.
-    Reopening,
-    /// The connection went to its home server, and no record is in flight (ADR-0032).
-    Home,
-    /// As `Home`, but its open record has been requested in the background.
-    Recording,
-    /// The address is shared, and this ATM may forward by the record: its latest request for the
-    /// key was granted (ADR-0037).
-    Joined,
-}
-
-impl SyncState {
-    /// Returns whether a successor would find the connection's server only by the hash.
-    pub(crate) const fn relies_on_home(self) -> bool {
-        matches!(self, Self::Home | Self::Recording)
-    }
-
-    /// Returns whether the connection can end without a close record.
-    pub(crate) const fn is_local(self) -> bool {
-        matches!(self, Self::Local | Self::Home)
-    }
-
-    /// Returns whether the connection's first open record is in flight.
-    pub(crate) const fn is_requested(self) -> bool {
-        matches!(self, Self::Requested | Self::Recording)
-    }
-
-    /// Returns whether the replicated state, as far as this ATM has applied it, has the key.
-    pub(crate) const fn is_recorded(self) -> bool {
-        matches!(
-            self,
-            Self::Committed | Self::CloseRequested | Self::Reopening | Self::Joined
-        )
-    }
-}
-
 /// The properties of a packet that drive the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SegmentKind {
@@ -278,7 +233,7 @@ pub(crate) struct Connection {
     pub(super) reverse_key: Option<Packed>,
     /// Set once a packet has shown that the client is on this host, which no route tells
     /// (ADR-0017).
-    pub(super) is_local: bool,
+    pub(crate) is_local: bool,
     pub(super) protocol: Protocol,
     pub(super) state: FlowState,
     pub(crate) record: SyncState,
@@ -289,8 +244,9 @@ pub(crate) struct Connection {
     /// The sequence number of the client's SYN, and later that of its FIN.
     pub(super) sequence: u32,
     pub(super) trust: Trust,
-    /// The users of the connection's record, if it has one.
-    pub(super) users: Users,
+    /// The users of the connection's record, if it has one. They are kept while the address is not
+    /// shared, because it may be again.
+    pub(crate) users: Users,
 }
 
 const _: () = assert!(size_of::<Connection>() == 64, "one line of the cache");
@@ -317,6 +273,22 @@ impl Connection {
     /// Returns the connection's server, unless it waits for a record to learn it.
     pub(crate) fn server(&self) -> Option<ServerId> {
         Some(self.binding.server).filter(|server| *server != Self::NO_SERVER || !self.waits())
+    }
+
+    /// Returns the connection's binding. Fails with `AlreadyHeld` while it is pending.
+    pub(crate) fn usable_binding(&self) -> Result<Binding, DropReason> {
+        let binding = (!self.waits()).then_some(self.binding);
+        binding.ok_or(DropReason::AlreadyHeld)
+    }
+
+    /// Returns whether the connection counts towards its server's load and its client's limit.
+    pub(crate) const fn is_live(&self) -> bool {
+        self.state.is_live()
+    }
+
+    /// Returns whether the connection's record names the lease in `slot`.
+    pub(crate) fn is_used_by(&self, slot: u8) -> bool {
+        self.record.is_recorded() && self.users.overlaps(Users::only(slot))
     }
 
     /// Returns whether the connection is established.

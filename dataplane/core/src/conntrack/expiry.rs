@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use conf::Protocol;
 use model::Instant;
+use model::planted::{self, Bug};
 
-use super::Connections;
 use super::entry::{FlowState, GRACE, HOLD_MAX, LINGER, SHARED_HOLD_MAX};
-use super::wheel::ExpiryQueue;
+use super::wheel::{ExpiryQueue, Wheel};
+use super::{Connection, Connections, Entries, Offers};
 use crate::FlowKey;
 
 /// Half-open connections may fill 1/`PART` of the table, and so may single UDP exchanges. Beyond
@@ -24,7 +25,7 @@ const HANDSHAKE: Duration = Duration::from_secs(4);
 /// Raft log entry.
 const SWEEP: Duration = Duration::from_secs(1);
 /// The number of entries examined per timeout call, which takes about 100 µs.
-const EXPIRE_BATCH: usize = 512;
+pub(crate) const EXPIRE_BATCH: usize = 512;
 
 /// Returns how long an idle connection is kept, unless `ConnectionTimeout` is longer.
 pub(crate) const fn idle_max(protocol: Protocol) -> Duration {
@@ -50,6 +51,87 @@ pub(crate) enum Expiry {
     Leaving,
 }
 
+/// The expiry timers. Only the active ATM runs them, because a backup cannot tell which connections
+/// are idle.
+#[derive(Debug)]
+pub(crate) struct Timers {
+    pub(super) wheel: Wheel,
+    pub(super) timeout: Duration,
+    pub(super) offers: Offers,
+    pub(super) active: bool,
+    next_sweep: Instant,
+}
+
+impl Timers {
+    pub(super) fn new() -> Self {
+        Self {
+            wheel: Wheel::new(),
+            timeout: Duration::ZERO,
+            offers: Offers::default(),
+            active: false,
+            next_sweep: Instant::BOOT,
+        }
+    }
+
+    pub(super) fn start(&mut self, now: Instant) {
+        (self.active, self.next_sweep) = (true, now);
+        self.wheel.skip_to(now);
+    }
+
+    pub(crate) const fn stop(&mut self) {
+        self.active = false;
+    }
+
+    /// Sets the timer of a connection whose state has been set.
+    #[inline]
+    pub(super) fn schedule(&mut self, id: u32, entry: &Connection) {
+        if entry.state == FlowState::Remote {
+            return self.wheel.cancel(id);
+        }
+        if !self.are_running() {
+            return;
+        }
+        let (seen, offer) = (entry.seen, entry.offer());
+        match entry.queue() {
+            // If the server no longer offers the service, only `ConnectionTimeout` applies.
+            Some(queue) if queue == ExpiryQueue::Leaving || self.offers.contains(&offer) => {
+                self.wheel.append(id, queue);
+            }
+            None if entry.waits() => self.wheel.schedule(id, seen + HOLD_MAX),
+            None if entry.state.lingers() => self.wheel.schedule(id, seen + LINGER),
+            _ => self.wheel.schedule(id, seen + self.timeout),
+        }
+    }
+
+    /// Delays the next sweep, because connections cannot be closed right now.
+    pub(crate) fn postpone_sweep(&mut self, now: Instant) {
+        self.next_sweep = now + SWEEP;
+    }
+
+    /// Returns the oldest connection in a queue, and when it expires.
+    fn end_of(&self, entries: &Entries, queue: ExpiryQueue) -> Option<(u32, Instant)> {
+        let id = self.wheel.first(queue)?;
+        let life = match queue {
+            // A client that got the SYN-ACK relies on the connection. If its ACK is lost, it sends
+            // another for each retransmitted SYN-ACK, after 1, 3, 7 and 15 s (RFC 6298 §2.1, §5.5).
+            ExpiryQueue::HalfOpen => Duration::from_secs(16),
+            // The timeout for half-closed or reset connections (RFC 5382 REQ-5).
+            ExpiryQueue::Over => Duration::from_mins(4),
+            // RFC 4787 REQ-5 requires two minutes for UDP, and recommends five.
+            ExpiryQueue::Exchange => Duration::from_mins(2),
+            ExpiryQueue::IdleUdp => idle_max(Protocol::Udp).max(self.timeout),
+            ExpiryQueue::IdleTcp => idle_max(Protocol::Tcp).max(self.timeout),
+            // Long enough for several elections. After that, the record is presumed lost.
+            ExpiryQueue::Leaving => Duration::from_secs(5),
+        };
+        Some((id, entries[id].seen + life))
+    }
+
+    fn are_running(&self) -> bool {
+        self.active || planted::is(Bug::ExpiryByLocalClock)
+    }
+}
+
 impl Connections {
     /// Returns the connection to evict for a new one, or `None` if there is room or no candidate.
     ///
@@ -62,22 +144,25 @@ impl Connections {
         }
         let max = self.max;
         for queue in [ExpiryQueue::HalfOpen, ExpiryQueue::Exchange] {
-            if self.wheel.len(queue) >= (max / PART).max(1) {
-                return self.wheel.first(queue);
+            if self.timers.wheel.len(queue) >= (max / PART).max(1) {
+                return self.timers.wheel.first(queue);
             }
         }
         let first_of = |queue| {
-            let first = self.wheel.first(queue);
+            let first = self.timers.wheel.first(queue);
             first.filter(|id| self.evictable_idle(*id, now).is_some())
         };
-        if self.wheel.len(ExpiryQueue::Over) > max / PART_OVER
+        if self.timers.wheel.len(ExpiryQueue::Over) > max / PART_OVER
             && let Some(over) = first_of(ExpiryQueue::Over)
         {
             return Some(over);
         }
-        let len = self.len() - self.wheel.len(ExpiryQueue::Leaving);
+        let len = self.entries.len() - self.timers.wheel.len(ExpiryQueue::Leaving);
         let sum = |queues: &[ExpiryQueue]| -> usize {
-            queues.iter().map(|queue| self.wheel.len(*queue)).sum()
+            queues
+                .iter()
+                .map(|queue| self.timers.wheel.len(*queue))
+                .sum()
         };
         let short = [
             ExpiryQueue::HalfOpen,
@@ -101,16 +186,17 @@ impl Connections {
                 return longest;
             }
         }
-        let young = self.wheel.first(ExpiryQueue::HalfOpen).filter(|_| is_full);
-        young.filter(|id| {
-            let entry = self.get(*id);
-            entry.is_some_and(|entry| now.saturating_since(entry.seen) >= GRACE)
-        })
+        let young = self
+            .timers
+            .wheel
+            .first(ExpiryQueue::HalfOpen)
+            .filter(|_| is_full);
+        young.filter(|id| now.saturating_since(self[*id].seen) >= GRACE)
     }
 
     /// Returns how long a connection has been idle, or `None` if it is protected from eviction.
     pub(crate) fn evictable_idle(&self, id: u32, now: Instant) -> Option<Duration> {
-        let entry = self.get(id).filter(|_| !self.scan.is_stale(id))?;
+        let entry = Some(&self[id]).filter(|_| !self.scan.is_stale(id))?;
         let grace = match entry.queue()? {
             ExpiryQueue::HalfOpen => HANDSHAKE,
             ExpiryQueue::Over | ExpiryQueue::Exchange => GRACE,
@@ -127,22 +213,22 @@ impl Connections {
             return Some(self.latest);
         }
         let sticky = self.sticky.poll_timeout();
-        if !self.has_timers() {
+        if !self.timers.are_running() {
             return sticky;
         }
         let ends = ExpiryQueue::ALL
             .into_iter()
-            .filter_map(|queue| self.end_of(queue));
+            .filter_map(|queue| self.timers.end_of(&self.entries, queue));
         let sweep = ends.map(|(_, end)| end).min();
         let sweep = sweep.map(|end| {
             if self.is_too_full() {
-                self.next_sweep
+                self.timers.next_sweep
             } else {
                 end
             }
         });
-        let sweep = sweep.map(|end| end.max(self.next_sweep));
-        [self.wheel.next(), sticky, sweep]
+        let sweep = sweep.map(|end| end.max(self.timers.next_sweep));
+        [self.timers.wheel.next(), sticky, sweep]
             .into_iter()
             .flatten()
             .min()
@@ -151,7 +237,7 @@ impl Connections {
     /// Returns the next expired connection. Each entry examined decrements `budget`.
     ///
     /// The caller must remove it, or call [`leave`](Self::leave) or
-    /// [`postpone_sweep`](Self::postpone_sweep). Otherwise it is returned again.
+    /// [`postpone_sweep`](Timers::postpone_sweep). Otherwise it is returned again.
     pub(crate) fn next_due(
         &mut self,
         now: Instant,
@@ -159,51 +245,53 @@ impl Connections {
         last_use: impl Fn(&FlowKey) -> Option<Instant>,
     ) -> Option<(u32, Expiry)> {
         self.latest = now;
-        if !self.has_timers() || self.scan.is_inheriting() {
+        if !self.timers.are_running() || self.scan.is_inheriting() {
             return None;
         }
         while *budget > 0 {
-            let Some(id) = self.wheel.pop(now) else { break };
+            let Some(id) = self.timers.wheel.pop(now) else {
+                break;
+            };
             *budget -= 1;
             self.sync_last_use(id, now, &last_use);
-            let Some(entry) = self.get(id) else { continue };
+            let entry = &self.entries[id];
             let (waits, over, seen) = (entry.waits(), entry.is_over(), entry.seen);
             if entry.state.lingers() {
                 if seen + LINGER > now {
-                    self.wheel.schedule(id, seen + LINGER);
+                    self.timers.wheel.schedule(id, seen + LINGER);
                 } else {
                     self.set_state(id, FlowState::Closing, seen);
                 }
                 continue;
             }
-            let stays = self.offers.contains(&entry.offer());
+            let stays = self.timers.offers.contains(&entry.offer());
             let limit = match waits {
                 true if self.duties.slot(entry.flow.service()).is_some() => SHARED_HOLD_MAX,
                 true => HOLD_MAX,
-                false => self.timeout,
+                false => self.timers.timeout,
             };
             let end = seen + limit;
             if end > now {
-                self.wheel.schedule(id, end);
+                self.timers.wheel.schedule(id, end);
             } else if waits {
                 return Some((id, Expiry::HoldExpired));
-            } else if !self.active {
+            } else if !self.timers.active {
                 return Some((id, Expiry::Idle));
             } else if !stays {
                 // Check this connection again later, in case the caller cannot queue its close
                 // record now.
-                self.wheel.schedule(id, now + SWEEP);
+                self.timers.wheel.schedule(id, now + SWEEP);
                 return Some((id, if over { Expiry::Over } else { Expiry::Idle }));
             } else {
                 self.set_state(id, FlowState::Idle, seen);
             }
         }
-        if *budget == 0 || now < self.next_sweep {
+        if *budget == 0 || now < self.timers.next_sweep {
             return None;
         }
         let mut ends = ExpiryQueue::ALL
             .into_iter()
-            .filter_map(|queue| Some((queue, self.end_of(queue)?)));
+            .filter_map(|queue| Some((queue, self.timers.end_of(&self.entries, queue)?)));
         let is_too_full = self.is_too_full();
         let is_due = |(queue, (id, end)): &(ExpiryQueue, (u32, Instant))| {
             *end <= now
@@ -212,7 +300,7 @@ impl Connections {
                     && self.evictable_idle(*id, now).is_some())
         };
         let Some((queue, (id, _))) = ends.find(is_due) else {
-            self.next_sweep = now + SWEEP;
+            self.timers.next_sweep = now + SWEEP;
             return None;
         };
         *budget -= 1;
@@ -235,8 +323,8 @@ impl Connections {
         now: Instant,
         last_use: impl Fn(&FlowKey) -> Option<Instant>,
     ) {
-        if let Some(entry) = self.entries.get_mut(id as usize)
-            && entry.is_established()
+        let entry = &mut self.entries[id];
+        if entry.is_established()
             && let Some(used) = self.fast_path.last_use(id, entry.owner(), last_use)
         {
             entry.seen = entry.seen.max(used.min(now));
@@ -248,35 +336,6 @@ impl Connections {
     fn is_too_full(&self) -> bool {
         let max = self.max;
         // The limit is 0 until there is a configuration.
-        max > 0 && self.len() - self.wheel.len(ExpiryQueue::Leaving) > max
-    }
-
-    /// Delays the next sweep, because connections cannot be closed right now.
-    pub(crate) fn postpone_sweep(&mut self, now: Instant) {
-        self.next_sweep = now + SWEEP;
-    }
-
-    /// Returns the initial `budget` for [`next_due`](Self::next_due).
-    pub(crate) const fn expire_budget() -> usize {
-        EXPIRE_BATCH
-    }
-
-    /// Returns the oldest connection in a queue, and when it expires.
-    fn end_of(&self, queue: ExpiryQueue) -> Option<(u32, Instant)> {
-        let id = self.wheel.first(queue)?;
-        let life = match queue {
-            // A client that got the SYN-ACK relies on the connection. If its ACK is lost, it sends
-            // another for each retransmitted SYN-ACK, after 1, 3, 7 and 15 s (RFC 6298 §2.1, §5.5).
-            ExpiryQueue::HalfOpen => Duration::from_secs(16),
-            // The timeout for half-closed or reset connections (RFC 5382 REQ-5).
-            ExpiryQueue::Over => Duration::from_mins(4),
-            // RFC 4787 REQ-5 requires two minutes for UDP, and recommends five.
-            ExpiryQueue::Exchange => Duration::from_mins(2),
-            ExpiryQueue::IdleUdp => idle_max(Protocol::Udp).max(self.timeout),
-            ExpiryQueue::IdleTcp => idle_max(Protocol::Tcp).max(self.timeout),
-            // Long enough for several elections. After that, the record is presumed lost.
-            ExpiryQueue::Leaving => Duration::from_secs(5),
-        };
-        Some((id, self.get(id)?.seen + life))
+        max > 0 && self.entries.len() - self.timers.wheel.len(ExpiryQueue::Leaving) > max
     }
 }

@@ -60,6 +60,14 @@ impl HeldPackets {
         self.len() >= self.max || self.bytes >= self.max * BYTES_EACH
     }
 
+    /// Checks that there is room for another packet.
+    pub(crate) const fn admit(&self) -> Result<(), DropReason> {
+        if self.is_full() {
+            return Err(DropReason::PendingFull);
+        }
+        Ok(())
+    }
+
     pub(crate) const fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
@@ -72,9 +80,7 @@ impl HeldPackets {
         packet: &[u8],
         offload: Offload,
     ) -> Result<SlotId, DropReason> {
-        if self.is_full() {
-            return Err(DropReason::PendingFull);
-        }
+        self.admit()?;
         let (mut last, mut packets, mut bytes) = (None, 0, packet.len());
         let mut at = first;
         while let Some(place) = at {

@@ -8,23 +8,20 @@ use std::time::Duration;
 
 use conf::Protocol;
 use model::Instant;
-use model::connections::Binding;
 use model::ids::{ServerId, VirtualServiceId};
 
-use super::entry::{Flow, FlowState, SegmentKind, SyncState};
+use super::entry::{Flow, FlowState, SegmentKind};
 use super::sequence::{Trust, WINDOW};
-use super::{Connection, Connections, TICK, ticks};
+use super::{Connection, Connections, Entries, SyncState};
 use crate::hashing::ConfigMap;
 
-/// A connection that ends within this time never reaches the log.
-const SHORT: Duration = Duration::from_secs(1);
 /// The log is slow once a packet has waited this long and nothing was committed. This is half of
 /// the time for which a packet is held.
 const SLOW_LOG: Duration = Duration::from_millis(500);
 
 /// The connections at their homes that have no committed record.
 #[derive(Debug, Default)]
-pub(super) struct Unrecorded {
+pub(crate) struct Unrecorded {
     len: usize,
     /// Counts of zero are not stored.
     by_service: ConfigMap<VirtualServiceId, u32>,
@@ -55,110 +52,75 @@ impl Unrecorded {
             self.by_service.remove(&service);
         }
     }
-}
 
-impl Connections {
-    /// Returns the number of connections at their homes that have no committed record.
-    pub(crate) const fn unrecorded(&self) -> usize {
-        self.unrecorded.len
+    pub(crate) const fn len(&self) -> usize {
+        self.len
     }
 
     /// Returns the number of such connections of a service.
-    pub(crate) fn unrecorded_of(&self, service: VirtualServiceId) -> u32 {
-        let count = self.unrecorded.by_service.get(&service);
-        count.copied().unwrap_or(0)
-    }
-
-    /// Returns whether a service has such a connection.
-    pub(crate) fn has_unrecorded(&self, service: VirtualServiceId) -> bool {
-        self.unrecorded.by_service.contains_key(&service)
-    }
-
-    /// Returns the entry with this ID if it is such a connection.
-    pub(crate) fn get_unrecorded(&self, id: u32) -> Option<&Connection> {
-        self.get(id)
-            .filter(|entry| entry.state != FlowState::Gone && entry.record.relies_on_home())
+    pub(crate) fn count(&self, service: VirtualServiceId) -> u32 {
+        self.by_service.get(&service).copied().unwrap_or(0)
     }
 
     /// Returns the first connection, at or after ID `from`, that needs a record once it
-    /// [`is_old`](Self::is_old).
+    /// [`is_old`](Entries::is_old).
     pub(crate) fn lasting_from(&self, from: u32) -> Option<u32> {
-        self.unrecorded.lasting.range(from..).next().copied()
-    }
-
-    /// Returns whether a connection had outlived the short ones at time `at`.
-    pub(crate) fn is_old(&self, id: u32, at: Instant) -> bool {
-        let (Some(entry), Some(begun)) = (self.get(id), self.begun.get(id as usize)) else {
-            return false;
-        };
-        // A SYN with another number restarts the age, and forged ones must not delay the record.
-        entry.trust == Trust::Tentative || TICK * ticks(at).wrapping_sub(*begun) > SHORT
-    }
-
-    /// Notes whether the record of a connection at its home is in flight.
-    pub(crate) fn set_recording(&mut self, id: u32, is_in_flight: bool) {
-        if self.get_unrecorded(id).is_some() {
-            self.entries[id as usize].record = if is_in_flight {
-                SyncState::Recording
-            } else {
-                SyncState::Home
-            };
-            self.update_lasting(id);
-        }
+        self.lasting.range(from..).next().copied()
     }
 
     /// Decides whether a connection at its home needs a record, after its state has changed.
-    pub(super) fn update_lasting(&mut self, id: u32) {
-        let entry = &self.entries[id as usize];
+    pub(super) fn update_lasting(&mut self, entries: &Entries, id: u32) {
+        let entry = &entries[id];
         let lasts = matches!(entry.state, FlowState::Established | FlowState::Idle)
             || entry.may_be_alive()
-            || (entry.state.is_closing() && self.is_old(id, entry.seen));
+            || (entry.state.is_closing() && entries.is_old(id, entry.seen));
         if lasts && entry.record == SyncState::Home {
-            self.unrecorded.lasting.insert(id);
+            self.lasting.insert(id);
         } else {
-            self.unrecorded.lasting.remove(&id);
+            self.lasting.remove(&id);
         }
+    }
+}
+
+impl Connection {
+    /// Returns whether this is a connection at its home that has no committed record.
+    pub(crate) fn is_unrecorded(&self) -> bool {
+        self.state != FlowState::Gone && self.record.relies_on_home()
     }
 
     /// Returns whether a segment fails to complete the handshake of a connection at its home,
     /// because it does not follow the SYN. It then leaves the entry half-open, and costs no record.
     #[inline]
-    pub(crate) fn misses_handshake(&self, id: u32, kind: SegmentKind, sequence: u32) -> bool {
-        self.get(id).is_some_and(|entry| {
-            entry.state == FlowState::HalfOpen
-                && entry.record == SyncState::Home
-                && entry.trust == Trust::Full
-                && matches!(kind, SegmentKind::Ack | SegmentKind::Data(_))
-                && !follows(entry.sequence, sequence)
-        })
+    pub(crate) fn misses_handshake(&self, kind: SegmentKind, sequence: u32) -> bool {
+        self.state == FlowState::HalfOpen
+            && self.record == SyncState::Home
+            && self.trust == Trust::Full
+            && matches!(kind, SegmentKind::Ack | SegmentKind::Data(_))
+            && !follows(self.sequence, sequence)
     }
 
     /// Returns whether a connection at its home was reset within the time for which a segment has
     /// `waited`. The report of that RST may have overtaken the segment (ADR-0034).
     #[inline]
-    pub(crate) fn was_reset_since(&self, id: u32, waited: Duration, now: Instant) -> bool {
-        self.get(id).is_some_and(|entry| {
-            entry.state == FlowState::Reset
-                && entry.record == SyncState::Home
-                && now < entry.seen + waited
-        })
+    pub(crate) fn was_reset_since(&self, waited: Duration, now: Instant) -> bool {
+        self.state == FlowState::Reset && self.record == SyncState::Home && now < self.seen + waited
     }
 
     /// Returns whether a SYN begins a new connection on the entry of a closed one that was never
     /// recorded. A SYN that precedes the FIN is a delayed duplicate, and the server may still send.
-    pub(crate) fn is_reused_home(&self, id: u32, syn: u32) -> bool {
-        self.get(id).is_some_and(|entry| {
-            entry.record == SyncState::Home
-                && entry.is_over()
-                && !entry.may_be_alive()
-                && !(entry.state.is_closing() && follows(syn, entry.sequence))
-        })
+    pub(crate) fn is_reused_home(&self, syn: u32) -> bool {
+        self.record == SyncState::Home
+            && self.is_over()
+            && !self.may_be_alive()
+            && !(self.state.is_closing() && follows(syn, self.sequence))
     }
+}
 
+impl Connections {
     /// Returns whether a connection can be adopted. Forged segments must neither evict other
     /// connections nor take the quarter of the table that is kept free (ADR-0016).
     pub(crate) const fn has_room_to_spare(&self) -> bool {
-        self.len() * 4 < self.max * 3
+        self.entries.len() * 4 < self.max * 3
     }
 
     /// Adds a TCP connection whose SYN this ATM has not tracked. It is half-open if the number of
@@ -184,26 +146,17 @@ impl Connections {
         }
         id
     }
+}
 
-    /// Removes the connections at their homes that have no committed record.
-    pub(super) fn forget_homes(&mut self) {
-        for id in self.slice(0, self.entries.len()) {
-            if self.unrecorded.len == 0 {
-                return;
-            }
-            if self.get_unrecorded(id).is_some() {
-                self.remove(id);
-            }
-        }
-    }
+/// The connections that are waiting for their sync record.
+#[derive(Debug, Default)]
+pub(crate) struct Backlog {
+    pub(crate) pending: usize,
+    /// The time since which packets have been held without any record being committed.
+    pub(super) waiting_since: Option<Instant>,
+}
 
-    /// Applies to a pending connection an open record that a close record follows in the log. The
-    /// connection goes on waiting, because its own record comes after both.
-    pub(crate) fn confirm_closing(&mut self, id: u32, binding: Binding) {
-        self.entries[id as usize].record = SyncState::Reopening;
-        self.set_binding(id, binding);
-    }
-
+impl Backlog {
     /// Returns whether a packet has been held for long, and nothing has been committed since.
     pub(crate) fn is_log_slow(&self, now: Instant) -> bool {
         self.waiting_since
@@ -221,11 +174,6 @@ impl Connections {
         if !self.is_log_slow(now) && self.pending == 0 {
             self.waiting_since = None;
         }
-    }
-
-    /// Returns the most recent time that a caller has passed in.
-    pub(crate) const fn latest(&self) -> Instant {
-        self.latest
     }
 }
 

@@ -22,14 +22,14 @@ pub struct Load {
 
 /// The connection counts by service and server. Counts of zero are not stored.
 #[derive(Debug, Default)]
-pub(super) struct LoadTable(ConfigMap<(VirtualServiceId, ServerId), Load>);
+pub(crate) struct LoadTable(ConfigMap<(VirtualServiceId, ServerId), Load>);
 
 impl LoadTable {
-    pub(super) fn live(&self, service: VirtualServiceId, server: ServerId) -> u32 {
+    pub(crate) fn live(&self, service: VirtualServiceId, server: ServerId) -> u32 {
         self.0.get(&(service, server)).map_or(0, |load| load.live)
     }
 
-    pub(super) fn all(&self) -> BTreeMap<(VirtualServiceId, ServerId), Load> {
+    pub(crate) fn all(&self) -> BTreeMap<(VirtualServiceId, ServerId), Load> {
         #[expect(clippy::disallowed_methods, reason = "a BTreeMap has an order")]
         let all = self.0.iter();
         all.map(|(pair, load)| (*pair, *load)).collect()
@@ -129,8 +129,11 @@ mod tests {
         BTreeMap<u16, u32>,
     ) {
         let (mut loads, mut clients) = (BTreeMap::new(), BTreeMap::new());
-        for id in connections.ids() {
-            let entry = connections.get(id).unwrap();
+        for id in connections.entries.ids() {
+            let entry = &connections[id];
+            if entry.state == FlowState::Gone {
+                continue;
+            }
             assert_eq!(connections.find(entry.flow), Some(id));
             let service = entry.flow.service();
             let load: &mut Load = loads.entry((service, entry.binding.server)).or_default();
@@ -160,17 +163,17 @@ mod tests {
                let limits = Limits { pending_max: 3 };
                let mut connections = Connections::new(&limits, &HashSeed::new(1));
                connections.configure(10, Duration::from_secs(30));
-               connections.count_clients((0..3).map(VirtualServiceId));
+               connections.clients.set_services((0..3).map(VirtualServiceId));
                connections.scan_some();
                let mut now = Instant::BOOT;
                for step in steps {
                    let flow = |port| Flow::new(Ipv4Addr::LOCALHOST.into(), port, VirtualServiceId(port % 3), 80);
                    match step {
                        Step::Open(port, server) if connections.find(flow(port)).is_none() => {
-                           connections.open(flow(port), Protocol::Tcp, ServerId(server).into(), SyncState::Local, now);
+                           connections.open((flow(port), ServerId(server).into()), Protocol::Tcp, SyncState::Local, None, now).unwrap();
                        }
                        Step::OpenHeld(port, server) if connections.find(flow(port)).is_none() => {
-                           connections.open_held(flow(port), Protocol::Tcp, ServerId(server).into(), (b"SYN", Offload::default()), now).ok();
+                           connections.open((flow(port), ServerId(server).into()), Protocol::Tcp, SyncState::Requested, Some((b"SYN", Offload::default())), now).ok();
                        }
                        Step::Adopt(port, server) if connections.find(flow(port)).is_none() => {
                            connections.adopt(flow(port), Protocol::Tcp, ServerId(server).into(), true, now);
@@ -185,7 +188,8 @@ mod tests {
                        Step::Assign(port, server) => {
                            if let Some(id) = connections.find(flow(port)) {
                                drain(&mut connections, id);
-                               connections.assign(id, ServerId(server).into(), now);
+                               connections.confirm(id, ServerId(server).into(), now);
+                               connections.set_binding(id, ServerId(server).into());
                            }
                        }
                        Step::Touch(port, kind) => {
@@ -195,7 +199,7 @@ mod tests {
                        }
                        Step::Leave(port) => {
                            if let Some(id) = connections.find(flow(port))
-                               && !connections.get(id).unwrap().waits()
+                               && !connections[id].waits()
                            {
                                connections.leave(id, now);
                            }
@@ -215,12 +219,12 @@ mod tests {
                            }
                        }
                        Step::Sweep => {
-                           for id in connections.ids() {
+                           for id in connections.entries.ids() {
                                connections.remove_unless_in(id, &Default::default());
                            }
                        }
                        Step::Ownership => {
-                           while let Some((id, _)) = connections.pending_from(0) {
+                           while let Some((id, _)) = connections.held.owner_from(0) {
                                remove(&mut connections, id);
                            }
                            connections.begin_ownership(now);
@@ -228,10 +232,10 @@ mod tests {
                        }
                    }
                    let (loads, clients) = recount(&connections);
-                   prop_assert_eq!(connections.loads(), loads);
+                   prop_assert_eq!(connections.loads.all(), loads);
                    for service in 0..3 {
                        let live = clients.get(&service).copied().unwrap_or(0);
-                       prop_assert_eq!(connections.client_count(flow(service)), live);
+                       prop_assert_eq!(connections.clients.get(flow(service)), live);
                    }
                }
            }

@@ -49,11 +49,6 @@ impl<T> Paged<T> {
         self.len = self.len.checked_sub(1)?;
         self.pages[self.len / PAGE].pop()
     }
-
-    #[cfg(test)]
-    pub(super) fn iter(&self) -> impl Iterator<Item = &T> {
-        self.pages.iter().flatten()
-    }
 }
 
 impl<T> Index<usize> for Paged<T> {

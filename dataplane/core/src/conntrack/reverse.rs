@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use conf::Protocol;
 
-use super::{Connection, Index, Paged};
+use super::{Connection, Entries, Index};
 use crate::conntrack::packed::Packer;
 use crate::{FiveTuple, HashSeed};
 
@@ -42,28 +42,23 @@ impl ReverseIndex {
         unpack(&self.packer, entry)
     }
 
-    pub(super) fn find(&self, peer: &ReverseKey, entries: &Paged<Connection>) -> Option<u32> {
-        self.ids.find(peer, |id| self.get(&entries[id as usize]))
+    pub(super) fn find(&self, peer: &ReverseKey, entries: &Entries) -> Option<u32> {
+        self.ids.find(peer, |id| self.get(&entries[id]))
     }
 
     /// Gives a reverse key to a connection that has none. Returns `false` if the key is taken.
-    pub(super) fn add(
-        &mut self,
-        peer: ReverseKey,
-        id: u32,
-        entries: &mut Paged<Connection>,
-    ) -> bool {
+    pub(super) fn add(&mut self, peer: ReverseKey, id: u32, entries: &mut Entries) -> bool {
         if self.find(&peer, entries).is_some() {
             return false;
         }
-        let key_of = |id: u32| unpack(&self.packer, &entries[id as usize]);
+        let key_of = |id: u32| unpack(&self.packer, &entries[id]);
         self.ids.insert(&peer, id, key_of);
         let tuple = FiveTuple {
             protocol: peer.protocol,
             source: (peer.server, peer.server_port).into(),
             destination: (peer.peer, peer.peer_port).into(),
         };
-        let entry = &mut entries[id as usize];
+        let entry = &mut entries[id];
         entry.reverse_key = Some(self.packer.pack(&tuple, entry.flow.client()));
         true
     }

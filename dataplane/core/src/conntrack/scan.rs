@@ -11,9 +11,9 @@ use model::Instant;
 use model::ids::VirtualServiceId;
 use model::sharing::Users;
 
-use super::entry::{Flow, FlowState, SyncState};
+use super::entry::{Flow, FlowState};
 use super::wheel::ExpiryQueue;
-use super::{Connections, Offers};
+use super::{Connections, Offers, SyncEvent};
 use crate::hashing::ConfigMap;
 
 /// The number of entries visited in one scan step, which takes about 100 µs.
@@ -66,6 +66,12 @@ impl TableScan {
             *bits &= !(1 << (id % 64));
         }
     }
+
+    /// Starts a scan that inherits the entries with these `ids`, which begin at 0.
+    fn mark_stale(&mut self, ids: Range<u32>, now: Instant) {
+        self.stale = vec![u64::MAX; ids.len().div_ceil(64)];
+        (self.left, self.ownership_began) = (ids, now);
+    }
 }
 
 impl Connections {
@@ -81,15 +87,20 @@ impl Connections {
             }
         }
         // They are orphans like any other, because another ATM may have been active meanwhile.
-        self.forget_homes();
-        self.waiting_since = None;
+        for id in self.entries.ids() {
+            if self.unrecorded.len() == 0 {
+                break;
+            }
+            if self[id].is_unrecorded() {
+                self.remove(id);
+            }
+        }
+        self.backlog.waiting_since = None;
         self.sticky.begin_ownership(now);
-        self.active = true;
         self.latest = now;
-        self.next_sweep = now;
-        self.wheel.skip_to(now);
+        self.timers.start(now);
         self.scan.only = None;
-        self.mark_stale(now);
+        self.scan.mark_stale(self.entries.ids(), now);
     }
 
     /// Restarts the timeouts of the entries that have one of these users, because this ATM's duty
@@ -107,13 +118,7 @@ impl Connections {
             *known = known.with(*users);
         }
         self.latest = now;
-        self.mark_stale(now);
-    }
-
-    fn mark_stale(&mut self, now: Instant) {
-        self.scan.stale = vec![u64::MAX; self.entries.len().div_ceil(64)];
-        self.scan.ownership_began = now;
-        self.begin_scan();
+        self.scan.mark_stale(self.entries.ids(), now);
     }
 
     /// Starts removing unreplicated connections, which are lost now that another ATM is active.
@@ -125,7 +130,7 @@ impl Connections {
     /// Removes a connection that is neither committed nor pending. Returns whether it was removed.
     #[cold]
     fn forget_if_unrecorded(&mut self, id: u32) -> bool {
-        let entry = &self.entries[id as usize];
+        let entry = &self.entries[id];
         let goes = !entry.record.is_recorded() && !entry.waits();
         if goes {
             self.remove(id);
@@ -146,15 +151,15 @@ impl Connections {
 
     /// Sets which servers offer which services, and starts a scan if that has changed.
     pub(crate) fn set_offers(&mut self, offers: Offers) {
-        if self.offers != offers {
-            self.offers = offers;
+        if self.timers.offers != offers {
+            self.timers.offers = offers;
             self.begin_scan();
         }
     }
 
     /// Starts a scan from the first entry, even if one is running.
     pub(crate) fn begin_scan(&mut self) {
-        self.scan.left = 0..u32::try_from(self.entries.len()).unwrap_or(u32::MAX);
+        self.scan.left = self.entries.ids();
     }
 
     /// Scans the next slice, and returns the ids of its connections.
@@ -175,15 +180,15 @@ impl Connections {
             }
         }
         let ids: Vec<_> = slice
-            .filter(|id| self.entries[*id as usize].state != FlowState::Gone)
+            .filter(|id| self.entries[*id].state != FlowState::Gone)
             .collect();
         for &id in &ids {
             self.inherit(id);
-            let entry = &self.entries[id as usize];
+            let entry = &self.entries[id];
             let queue = entry.queue().filter(|queue| *queue != ExpiryQueue::Leaving);
-            if self.active
+            if self.timers.active
                 && queue.is_some()
-                && self.wheel.is_queued(id) != self.offers.contains(&entry.offer())
+                && self.timers.wheel.is_queued(id) != self.timers.offers.contains(&entry.offer())
             {
                 self.set_state(id, entry.state, entry.seen);
             }
@@ -208,7 +213,7 @@ impl Connections {
             return;
         }
         self.scan.refresh(id);
-        let entry = &mut self.entries[id as usize];
+        let entry = &self.entries[id];
         let only = self.scan.only.as_ref();
         let users = only.map(|only| only.get(&entry.flow.service()).copied().unwrap_or_default());
         if entry.state == FlowState::Gone
@@ -217,11 +222,10 @@ impl Connections {
         {
             return;
         }
-        // The log refuses the batches of earlier epochs (ADR-0002), but not those of earlier roles.
-        if (entry.record == SyncState::CloseRequested && users.is_none())
-            || (entry.record == SyncState::Joined && users.is_none_or(|users| users == Users::ALL))
-        {
-            entry.record = SyncState::Committed;
+        match users {
+            None => self.sync(id, SyncEvent::NewEpoch),
+            Some(Users::ALL) => self.sync(id, SyncEvent::NewRole),
+            Some(_) => {}
         }
         self.restart(id, self.scan.ownership_began);
     }

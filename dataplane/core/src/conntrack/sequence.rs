@@ -7,8 +7,9 @@
 
 use model::Instant;
 
+use super::Connections;
+use super::entries::TICK;
 use super::entry::{FlowState, SegmentKind};
-use super::{Connections, TICK, ticks};
 
 /// A blind guess falls into this many sequence numbers with a probability of 1 in 4,096. A client
 /// that sends more bytes than this keeps its entry for `ConnectionTimeout` after it has closed.
@@ -30,9 +31,8 @@ pub(super) enum Trust {
 impl Connections {
     /// Records the sequence number of the segment that opened a connection.
     pub(crate) fn set_initial_sequence(&mut self, id: u32, sequence: u32) {
-        if let Some(entry) = self.entries.get_mut(id as usize) {
-            (entry.sequence, entry.trust) = (sequence, Trust::Full);
-        }
+        let entry = &mut self.entries[id];
+        (entry.sequence, entry.trust) = (sequence, Trust::Full);
     }
 
     /// Checks a sequence number of the side that opened the connection. Call this before
@@ -47,20 +47,19 @@ impl Connections {
         now: Instant,
     ) {
         let is_plain = matches!(kind, SegmentKind::Ack | SegmentKind::Data(_));
-        if !is_plain || self.get(id).is_some_and(|entry| !entry.may_offload()) {
+        if !is_plain || !self[id].may_offload() {
             self.update_trust(id, kind, sequence, now);
         }
     }
 
     fn update_trust(&mut self, id: u32, kind: SegmentKind, sequence: u32, now: Instant) {
-        let at = id as usize;
-        let (Some(entry), Some(begun)) = (self.entries.get_mut(at), self.begun.get_mut(at)) else {
-            return;
-        };
-        if entry.trust == Trust::Tentative {
+        let is_tentative = self[id].trust == Trust::Tentative;
+        let is_proven = is_tentative && self.entries.age(id, now) > self.timers.timeout + TICK;
+        let entry = &mut self.entries[id];
+        if is_tentative {
             if kind != SegmentKind::Syn && sequence.wrapping_sub(entry.sequence) >= WINDOW {
                 entry.trust = Trust::None;
-            } else if TICK * ticks(now).wrapping_sub(*begun) > self.timeout + TICK {
+            } else if is_proven {
                 entry.trust = Trust::Full;
             }
         }
@@ -71,10 +70,10 @@ impl Connections {
             }
             SegmentKind::Syn if entry.trust == Trust::None || sequence != entry.sequence => {
                 (entry.sequence, entry.trust) = (sequence, Trust::Tentative);
-                *begun = ticks(now);
                 if entry.state == FlowState::Established {
                     self.fast_path.withdraw(id, entry.owner());
                 }
+                self.entries.restart_age(id, now);
             }
             SegmentKind::Fin(_) | SegmentKind::Reset
                 if !entry.is_over() && sequence.wrapping_sub(entry.sequence) >= WINDOW =>

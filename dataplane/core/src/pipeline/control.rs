@@ -9,7 +9,7 @@ use model::holdings::AddressRole;
 use model::tie_breaker::Request;
 
 use super::Forwarder;
-use crate::conntrack::{Duty, Flow, Offers, SyncState};
+use crate::conntrack::{Duty, Flow, Offers, SyncEvent, SyncState};
 use crate::gate::{LeaseChange, Resolving};
 use crate::{
     Conflict, DropReason, Event, ForwardingTable, Heard, Hop, IfaceId, Lease, MacAddr, OtherAtms,
@@ -38,7 +38,8 @@ impl Forwarder {
         let limited = services.filter(|service| service.max_per_client.is_some());
         self.flows
             .connections
-            .count_clients(limited.map(|service| service.id));
+            .clients
+            .set_services(limited.map(|service| service.id));
         let services = table.services.iter();
         let with_homes = services.filter(|service| {
             let is_shared = matches!(table.role(service.vip), AddressRole::Shared { .. });
@@ -121,7 +122,7 @@ impl Forwarder {
                 self.fast_path().invalidate_all();
                 self.flows
                     .drop_held(&mut self.counters, DropReason::NotActive);
-                self.flows.connections.end_ownership();
+                self.flows.connections.timers.stop();
                 self.flows
                     .end_epoch(&self.routing.table, &mut self.counters, |_| true, now);
                 self.routing.table.forget_outliers();
@@ -169,7 +170,7 @@ impl Forwarder {
         let mut out = Resolving::new(out);
         self.apply_records(changes, now, &mut out);
         if !changes.is_empty() {
-            self.flows.connections.note_commit(now);
+            self.flows.connections.backlog.note_commit(now);
         }
         self.queue_unresolved(out.unresolved);
     }
@@ -207,11 +208,14 @@ impl Forwarder {
                 self.flows.in_doubt.apply_close(flow, now);
                 false
             };
-            let entry = known.and_then(|id| self.flows.connections.get(id));
-            let waits = entry.is_some_and(|entry| entry.waits());
+            let waits = known.is_some_and(|id| self.flows.connections[id].waits());
             match (*change, known) {
                 (ConnectionChange::Open(_, binding), Some(id)) if is_closing && waits => {
-                    self.flows.connections.confirm_closing(id, binding);
+                    // The connection goes on waiting, because its own record follows the close record.
+                    self.flows
+                        .connections
+                        .sync(id, SyncEvent::RecordedWhilePending);
+                    self.flows.connections.set_binding(id, binding);
                     self.flows.link(&self.routing.table, &mut self.counters, id);
                 }
                 (ConnectionChange::Open(_, binding), Some(id)) => {
@@ -224,8 +228,7 @@ impl Forwarder {
                     );
                     self.flows.connections.confirm(id, binding, now);
                     self.flows.link(&self.routing.table, &mut self.counters, id);
-                    let entry = self.flows.connections.get(id);
-                    let is_open = entry.is_some_and(|entry| entry.is_open());
+                    let is_open = self.flows.connections[id].is_open();
                     let sticky = &mut self.flows.connections.sticky;
                     sticky.set(flow, binding.server, true, is_open, now);
                     self.flows.release(
@@ -284,32 +287,18 @@ impl Forwarder {
         let Some(id) = self.flows.connections.find(flow) else {
             return;
         };
-        let Some(entry) = self.flows.connections.get(id) else {
-            return;
-        };
-        match (entry.record, entry.waits()) {
-            (_, true) => {
-                self.flows
-                    .forget_held(&mut self.counters, id, DropReason::RecordRefused);
-                self.flows.connections.note_refusal(now);
+        let entry = &self.flows.connections[id];
+        if entry.waits() {
+            self.flows
+                .forget_held(&mut self.counters, id, DropReason::RecordRefused);
+            self.flows.connections.backlog.note_refusal(now);
+        } else if entry.record.is_requested() {
+            let is_over = entry.record == SyncState::Requested && entry.is_leaving();
+            self.flows.connections.sync(id, SyncEvent::OpenRefused);
+            if is_over {
+                self.flows.connections.remove(id);
             }
-            (SyncState::Requested, false) => {
-                self.flows.connections.forget_record(id);
-                self.flows.in_doubt.note_abandoned(flow, now);
-            }
-            (SyncState::Recording, false) => {
-                self.flows.connections.set_recording(id, false);
-                self.flows.in_doubt.note_abandoned(flow, now);
-            }
-            (
-                SyncState::Local
-                | SyncState::Home
-                | SyncState::Committed
-                | SyncState::CloseRequested
-                | SyncState::Reopening
-                | SyncState::Joined,
-                false,
-            ) => {}
+            self.flows.in_doubt.note_abandoned(flow, now);
         }
     }
 

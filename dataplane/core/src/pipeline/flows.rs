@@ -14,7 +14,9 @@ use super::FlowLabels;
 use super::fragments::FragmentTarget;
 use super::in_doubt::InDoubt;
 use super::shared_records::Waits;
-use crate::conntrack::{Connection, Connections, Duty, Expiry, Flow, LostHandshakes, SyncState};
+use crate::conntrack::{
+    Connection, Connections, Duty, EXPIRE_BATCH, Expiry, Flow, LostHandshakes, SyncEvent, SyncState,
+};
 use crate::fragments::{Bounds, Fragments};
 use crate::gate::{Gate, TxPermit};
 use crate::nat;
@@ -102,10 +104,7 @@ impl FlowTracker {
 
     /// Returns the service and the server of a connection.
     pub(super) fn flow_labels(&self, flow: Flow) -> FlowLabels {
-        let entry = self
-            .connections
-            .find(flow)
-            .and_then(|id| self.connections.get(id));
+        let entry = self.connections.get(flow);
         FlowLabels {
             service: Some(flow.service()),
             server: entry.and_then(Connection::server),
@@ -139,9 +138,7 @@ impl FlowTracker {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> bool {
-        let Some(entry) = self.connections.get(id) else {
-            return true;
-        };
+        let entry = &self.connections[id];
         if entry.is_half_open() && self.connections.vetoes.is_enabled() {
             self.lost_handshakes.insert(entry.flow, now);
         }
@@ -150,7 +147,7 @@ impl FlowTracker {
             return true;
         }
         let (key, seen) = (entry.flow.key(), self.connections.duties.homes_version);
-        let asked = match self.connections.leave_request(id) {
+        let asked = match self.connections.duties.leave_request(entry) {
             Some(leave) => permit.share(key, leave, seen),
             None => permit.close(key),
         };
@@ -170,9 +167,7 @@ impl FlowTracker {
         now: Instant,
         out: &mut S,
     ) {
-        let Some(entry) = self.connections.get(id) else {
-            return;
-        };
+        let entry = &self.connections[id];
         let (flow, binding, record) = (entry.flow, entry.binding, entry.record);
         let lives = entry.is_open() || entry.may_be_alive();
         if record.relies_on_home() {
@@ -193,7 +188,7 @@ impl FlowTracker {
                     counters.count_event(Event::ConnectionReopened);
                     self.connections.reopened(id);
                 } else {
-                    self.connections.forget_record(id);
+                    self.connections.sync(id, SyncEvent::OpenRefused);
                 }
                 return;
             }
@@ -208,7 +203,7 @@ impl FlowTracker {
         now: Instant,
         out: &mut S,
     ) {
-        let mut budget = Connections::expire_budget();
+        let mut budget = EXPIRE_BATCH;
         while let Some(expired) = self.connections.sticky.next_due(now, &mut budget) {
             let key = expired.key;
             let is_ours = self.connections.duties.of(key.service) == Duty::All;
@@ -251,7 +246,7 @@ impl FlowTracker {
                 Err(_) => false,
             };
             match event {
-                _ if !ended => self.connections.postpone_sweep(now),
+                _ if !ended => self.connections.timers.postpone_sweep(now),
                 Some(event) => counters.count_event(event),
                 None => {}
             }
@@ -263,8 +258,8 @@ impl FlowTracker {
         for id in self.connections.scan_some() {
             self.link(table, counters, id);
             // A client whose address has become a VIP is refused, which the kernel cannot do.
-            let owner = self.connections.get(id).map(|entry| entry.owner());
-            if let Some(owner) = owner.filter(|(flow, _)| table.is_vip(flow.client())) {
+            let owner = self.connections[id].owner();
+            if table.is_vip(owner.0.client()) {
                 self.connections.fast_path.withdraw(id, owner);
             }
         }
@@ -272,9 +267,7 @@ impl FlowTracker {
 
     /// Updates the reverse index after a connection's binding or the table has changed.
     pub(super) fn link(&mut self, table: &ServiceTable, counters: &mut Counters, id: u32) {
-        let Some(entry) = self.connections.get(id) else {
-            return;
-        };
+        let entry = &self.connections[id];
         let peer = nat::reverse_key(table, entry.flow, entry.binding);
         if !self.connections.link(id, peer) {
             counters.count_event(Event::NatCollision);
@@ -312,14 +305,12 @@ impl FlowTracker {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<(), DropReason> {
-        let entry = self.connections.get(id);
-        let logged = entry
-            .filter(|it| !it.record.is_local())
-            .map(|it| (it.owner(), it.record));
+        let entry = &self.connections[id];
+        let ((flow, binding), record) = (entry.owner(), entry.record);
         if !self.end(id, now, permit) {
             return Err(DropReason::ReplicatorFull);
         }
-        if let Some(((flow, binding), record)) = logged {
+        if !record.is_local() {
             self.in_doubt.note_evicted(flow, now);
             if record.is_recorded() {
                 self.evicted.insert(flow, binding);

@@ -104,9 +104,7 @@ impl Forwarder {
             Some(server) => server.into(),
             None => {
                 let id = self.flows.connections.find(flow);
-                self.flows
-                    .connections
-                    .binding(id.ok_or(DropReason::NoConnection)?)?
+                self.flows.connections[id.ok_or(DropReason::NoConnection)?].usable_binding()?
             }
         };
         self.path_to_server(flow, binding)

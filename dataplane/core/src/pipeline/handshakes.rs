@@ -27,7 +27,7 @@ impl Forwarder {
         now: Instant,
     ) -> Option<ServerId> {
         let connections = &self.flows.connections;
-        let entry = connections.get(id)?;
+        let entry = &connections[id];
         let (flow, server) = (entry.flow, entry.binding.server);
         let service = self.routing.table.service_mut_of(flow.service()).ok()?;
         match kind {
@@ -46,7 +46,7 @@ impl Forwarder {
                 if !should_move || sticks || entry.record.is_requested() {
                     return None;
                 }
-                let load = |server| connections.load(flow.service(), server);
+                let load = |server| connections.loads.live(flow.service(), server);
                 let other = service.pick_for_trial((flow.client(), flow.port()), load, now)?;
                 service.outliers.begin_trial(flow, server, now);
                 Some(other)

@@ -7,7 +7,7 @@ use model::ids::VirtualServiceId;
 use super::FlowLabels;
 use super::emitter::Emitter;
 use super::flows::FlowTracker;
-use crate::conntrack::Flow;
+use crate::conntrack::{Duty, Flow};
 use crate::gate::TxPermit;
 use crate::routing::{Path, Routing};
 use crate::table::services::ServiceTable;
@@ -24,14 +24,11 @@ impl FlowTracker {
         now: Instant,
         mut permit: Result<TxPermit<'_, S>, DropReason>,
     ) {
-        let Some(flow) = self
-            .connections
-            .get(id)
-            .filter(|entry| entry.has_held())
-            .map(|entry| entry.flow)
-        else {
+        let entry = &self.connections[id];
+        if !entry.has_held() {
             return;
-        };
+        }
+        let flow = entry.flow;
         let labels = self.flow_labels(flow);
         let mut failed = None;
         let mut packet = std::mem::take(&mut self.scratch);
@@ -74,7 +71,7 @@ impl FlowTracker {
         flow: Flow,
         now: Instant,
     ) -> Result<Path, DropReason> {
-        let binding = self.connections.binding(id)?;
+        let binding = self.connections[id].usable_binding()?;
         if routing.table.is_outbound(flow) {
             routing.reverse_path(flow, binding, false, now)
         } else {
@@ -95,10 +92,8 @@ impl FlowTracker {
         flow: Flow,
         committed: Binding,
     ) {
-        let entry = self.connections.get(id);
-        if entry.is_some_and(|entry| entry.waits() && entry.binding != committed)
-            && table.is_outbound(flow)
-        {
+        let entry = &self.connections[id];
+        if entry.waits() && entry.binding != committed && table.is_outbound(flow) {
             self.drop_held_of(
                 counters,
                 id,
@@ -135,12 +130,8 @@ impl FlowTracker {
         reason: DropReason,
     ) {
         let mut from = 0;
-        while let Some((id, next)) = self.connections.pending_from(from) {
-            if self
-                .connections
-                .get(id)
-                .is_some_and(|it| is_over(it.flow.service()))
-            {
+        while let Some((id, next)) = self.connections.held.owner_from(from) {
+            if is_over(self.connections[id].flow.service()) {
                 self.forget_held(counters, id, reason);
             }
             from = next;
@@ -149,17 +140,22 @@ impl FlowTracker {
 
     /// Gives up a pending connection, and drops its held packets and fragments.
     pub(super) fn forget_held(&mut self, counters: &mut Counters, id: u32, reason: DropReason) {
-        let Some(flow) = self.connections.get(id).map(|entry| entry.flow) else {
-            return;
-        };
+        let flow = self.connections[id].flow;
         let labels = self.flow_labels(flow);
         self.drop_held_of(counters, id, labels, reason);
         if self.waits.remove(flow) {
             self.connections.abandon_keeping_record(id);
         } else {
-            self.connections.abandon(id);
-            self.in_doubt
-                .note_abandoned(flow, self.connections.latest());
+            let connections = &mut self.connections;
+            // If an earlier connection with this key is committed, the entry stays until that is closed.
+            if connections[id].record.is_recorded()
+                && connections.duties.of(flow.service()) == Duty::All
+            {
+                connections.leave(id, connections.latest);
+            } else {
+                connections.abandon_keeping_record(id);
+            }
+            self.in_doubt.note_abandoned(flow, self.connections.latest);
         }
         self.drop_fragments(counters, flow, labels, reason);
     }

@@ -91,7 +91,7 @@ impl Forwarder {
         if service.homes.next(flow) != Some(home) && !service.homes.expects_repeated_syns(now) {
             return None;
         }
-        let is_log_slow = self.flows.connections.is_log_slow(now);
+        let is_log_slow = self.flows.connections.backlog.is_log_slow(now);
         service.homes.note_first_packet(is_log_slow, now);
         Some(home)
     }

@@ -176,7 +176,7 @@ impl InDoubt {
             if !is_ours || is_in_flight || now < doubt.since + PATIENCE {
                 continue;
             }
-            match connections.find(flow).and_then(|id| connections.get(id)) {
+            match connections.get(flow) {
                 Some(entry) if entry.record == SyncState::Committed => {
                     self.remove(flow);
                 }

@@ -62,16 +62,13 @@ impl Forwarder {
             .flat_map(|hop| connections.fast_path.on_link(hop.address))
             .collect();
         if new.blocked != old.blocked {
-            let all = connections.slice(0, SEARCH_MAX + 1);
+            let all = connections.entries.slice(0, SEARCH_MAX + 1);
             if all.len() > SEARCH_MAX {
                 return None;
             }
-            ids.extend(all.filter(|id| {
-                let client = connections.get(*id).map(|entry| entry.flow.client());
-                client.is_some_and(|it| new.blocked.contains(it))
-            }));
+            ids.extend(all.filter(|id| new.blocked.contains(connections[*id].flow.client())));
         }
-        let entries = ids.into_iter().filter_map(|id| connections.get(id));
+        let entries = ids.into_iter().map(|id| &connections[id]);
         let labels = entries.map(|entry| (entry.flow.service(), entry.binding.server));
         Some(labels.collect())
     }

@@ -185,13 +185,13 @@ impl Forwarder {
 
     /// Returns the number of connections in the table, including pending ones.
     pub const fn connections(&self) -> usize {
-        self.flows.connections.len()
+        self.flows.connections.entries.len()
     }
 
     /// Returns the connection counts by virtual service and server. An ATM that is not active
     /// cannot tell open connections from closed ones, so it counts all of them as idle.
     pub fn loads(&self) -> BTreeMap<(VirtualServiceId, ServerId), Load> {
-        let mut loads = self.flows.connections.loads();
+        let mut loads = self.flows.connections.loads.all();
         if self.gate.lease().is_none() {
             for load in loads.values_mut() {
                 load.idle += std::mem::take(&mut load.live);
@@ -216,7 +216,7 @@ impl Forwarder {
     /// Lists the connections among `count` entries of the table, except those of a shared address
     /// that only other ATMs forward. Start at 0. One that opens between two calls may be missed.
     pub fn list_connections(&self, from: usize, count: usize) -> crate::Listing {
-        self.flows.connections.list(from, count)
+        self.flows.connections.entries.list(from, count)
     }
 
     /// Returns the MAC address of a next hop towards servers, if it is resolved.
@@ -230,7 +230,7 @@ impl Forwarder {
 
     /// Returns the number of connections that are waiting for their sync record.
     pub const fn pending(&self) -> usize {
-        self.flows.connections.pending()
+        self.flows.connections.backlog.pending
     }
 
     /// The kernel withholds the TCP and UDP packets that would get [`Verdict::Host`] here. If this
@@ -402,7 +402,7 @@ impl Forwarder {
         self.check_allowed(flow, false)?;
         let binding = match self.flows.connections.find(flow) {
             _ if self.is_shared(flow) => self.shared_binding(flow)?,
-            Some(id) => self.flows.connections.binding(id)?,
+            Some(id) => self.flows.connections[id].usable_binding()?,
             None => {
                 let home = self.home_of_unknown(flow, now);
                 home.ok_or(DropReason::NoConnection)?.into()

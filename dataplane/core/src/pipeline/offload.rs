@@ -67,12 +67,9 @@ impl Forwarder {
         packet: &Ip<&mut [u8]>,
         path: &Path,
     ) -> Option<()> {
-        let (flow, binding) = self
-            .flows
-            .connections
-            .get(id)
-            .filter(|entry| entry.is_established() && entry.may_offload())?
-            .owner();
+        let entry = &self.flows.connections[id];
+        let (flow, binding) =
+            (entry.is_established() && entry.may_offload()).then(|| entry.owner())?;
         let service = self.routing.table.service_of(flow.service()).ok()?;
         // If the port has moved to another service, a new connection may have the same five-tuple.
         let owner = self

@@ -14,6 +14,7 @@ use model::ids::{ServerId, VirtualServiceId};
 
 use super::Forwarder;
 use super::emitter::Piece;
+use crate::conntrack::SyncState;
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::TxPermit;
 use crate::rewrite::{self, PlanError};
@@ -118,10 +119,13 @@ impl Forwarder {
         self.counters.count_event(Event::ConnectionOpened);
         let first = (packet.bytes(), frame.offload);
         let protocol = segment.protocol;
-        let id = self
-            .flows
-            .connections
-            .open_held(flow, protocol, binding, first, now)?;
+        let id = self.flows.connections.open(
+            (flow, binding),
+            protocol,
+            SyncState::Requested,
+            Some(first),
+            now,
+        )?;
         self.flows
             .connections
             .set_initial_sequence(id, segment.sequence);
@@ -139,11 +143,7 @@ impl Forwarder {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
-        let entry = self
-            .flows
-            .connections
-            .get(id)
-            .ok_or(DropReason::NoConnection)?;
+        let entry = &self.flows.connections[id];
         let binding = entry.binding;
         self.flows.touch_reverse(id, segment, now);
         if packet.ttl() <= 1 {

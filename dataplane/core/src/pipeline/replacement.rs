@@ -113,7 +113,7 @@ impl FlowTracker {
         with: &mut Replacement,
         now: Instant,
     ) -> bool {
-        let ids = self.connections.slice(with.next, SLICE);
+        let ids = self.connections.entries.slice(with.next, SLICE);
         with.next += SLICE;
         let (connections, is_last) = (&mut self.connections, ids.len() < SLICE);
         match step {
@@ -175,7 +175,8 @@ impl FlowTracker {
             }
         } else if let Some(id) = self.connections.find(flow) {
             self.drop_held_of(counters, id, self.flow_labels(flow), DropReason::NotActive);
-            self.connections.assign(id, binding, now);
+            self.connections.confirm(id, binding, now);
+            self.connections.set_binding(id, binding);
             Some(id)
         } else {
             let protocol = table.protocol_of(flow);
@@ -183,7 +184,7 @@ impl FlowTracker {
         };
         match id {
             Some(id) => {
-                self.connections.set_users(id, users);
+                self.connections.entries[id].users = users;
                 self.link(table, counters, id);
             }
             None => counters.count_event(Event::RecordIgnored),

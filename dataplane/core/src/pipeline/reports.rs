@@ -32,13 +32,13 @@ impl Forwarder {
         };
         let connections = &mut self.flows.connections;
         // A segment that has overtaken its veto says nothing about the entry's server.
-        let Some(id) = id.filter(|id| connections.binding(*id) == Ok(home.into())) else {
+        let Some(id) = id.filter(|id| connections[*id].usable_binding() == Ok(home.into())) else {
             return;
         };
         connections.inherit(id);
         connections.check_sequence(id, segment.kind, segment.sequence, now);
         let service = self.routing.table.service_of(flow.service());
-        if service.is_ok_and(|it| it.observes(segment.kind)) && connections.is_starting(id) {
+        if service.is_ok_and(|it| it.observes(segment.kind)) && connections[id].is_starting() {
             self.observe_handshake(id, segment.kind, false, now);
         }
         self.touch_by_client(id, &segment, now);
@@ -70,7 +70,7 @@ impl Forwarder {
         out: &mut impl Sink,
     ) {
         if let Ok(service) = self.routing.table.service_mut_of(flow.service()) {
-            let is_log_slow = self.flows.connections.is_log_slow(now);
+            let is_log_slow = self.flows.connections.backlog.is_log_slow(now);
             service.homes.note_first_packet(is_log_slow, now);
         }
         if let Ok(mut permit) = self.gate.permit(now, out) {
@@ -80,7 +80,15 @@ impl Forwarder {
         if connections.admit(false).is_err() {
             return self.note_overflow(flow, now);
         }
-        let id = connections.open(flow, Protocol::Tcp, home.into(), SyncState::Home, now);
+        let Ok(id) = connections.open(
+            (flow, home.into()),
+            Protocol::Tcp,
+            SyncState::Home,
+            None,
+            now,
+        ) else {
+            return;
+        };
         connections.set_initial_sequence(id, segment.sequence);
         self.counters.count_event(Event::ConnectionOpened);
         self.counters.count_event(Event::ConnectionAtHome);

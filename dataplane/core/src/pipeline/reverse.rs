@@ -40,7 +40,7 @@ impl Forwarder {
             let id = self.flows.connections.find_reverse(&key);
             let (flow, server) = match id {
                 Some(id) => {
-                    let entry = self.flows.connections.get(id)?;
+                    let entry = &self.flows.connections[id];
                     (entry.flow, entry.binding.server)
                 }
                 None => self.find_unknown_reply(key, frame, now)?,
@@ -117,7 +117,7 @@ impl Forwarder {
                     let opened = self.try_outbound(frame, packet, &segment, now, out)?;
                     if let (Some((key, _)), Ok(Verdict::Held)) = (part, &opened) {
                         let id = self.flows.connections.find_reverse(&peer)?;
-                        let flow = self.flows.connections.get(id)?.flow;
+                        let flow = self.flows.connections[id].flow;
                         self.flows.fragments.first(key, flow.into(), true, now);
                     }
                     return Some(self.relay.relay_if_fenced(
@@ -133,7 +133,7 @@ impl Forwarder {
             }
         };
         self.flows.connections.inherit(id);
-        let entry = self.flows.connections.get(id)?;
+        let entry = &self.flows.connections[id];
         let flow = entry.flow;
         if !self.routing.came_from_server(entry.binding.server, frame) {
             return None;
@@ -269,11 +269,10 @@ impl Forwarder {
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let entry = self.flows.connections.get(id);
-        let (flow, Binding { server, .. }) = entry.ok_or(DropReason::NoConnection)?.owner();
+        let (flow, Binding { server, .. }) = self.flows.connections[id].owner();
         let mut permit = self.permit_for((flow, server), frame, now, out)?;
         let outbound = self.routing.table.is_outbound(flow);
-        let Ok(binding) = self.flows.connections.binding(id) else {
+        let Ok(binding) = self.flows.connections[id].usable_binding() else {
             // A server's further packets on a pending outbound connection are held as well.
             return if outbound {
                 self.hold(id, frame, packet)
@@ -290,7 +289,7 @@ impl Forwarder {
             Some(segment) => self.flows.touch_reverse(id, &segment, now),
             None => {}
         }
-        let is_local = self.flows.connections.is_local(id);
+        let is_local = self.flows.connections[id].is_local;
         let path = self.routing.reverse_path(flow, binding, is_local, now)?;
         let piece = if segment.is_some() {
             Piece::WithHeader
@@ -309,7 +308,7 @@ impl Forwarder {
         }
         if outbound
             && piece == Piece::WithHeader
-            && self.flows.connections.is_starting(id)
+            && self.flows.connections[id].is_starting()
             && self.record_reuse(id, true, frame, packet, now, &mut permit)?
         {
             return Ok(Verdict::Held);
@@ -334,7 +333,7 @@ impl Forwarder {
         let mut permit = self.permit_for((flow, server), frame, now, out)?;
         let connections = &self.flows.connections;
         let (binding, is_local) = match connections.find(flow) {
-            Some(id) => (connections.binding(id)?, connections.is_local(id)),
+            Some(id) => (connections[id].usable_binding()?, connections[id].is_local),
             None => (server.into(), false),
         };
         let reply = nat::reverse_translation(&self.routing.table, flow, binding)?;

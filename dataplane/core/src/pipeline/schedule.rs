@@ -19,7 +19,7 @@ pub(super) fn pick_server(
 ) -> Result<ServerId, DropReason> {
     let service = table.service_mut_of(flow.service())?;
     service.end_ejections(now);
-    let is_log_slow = connections.is_log_slow(now);
+    let is_log_slow = connections.backlog.is_log_slow(now);
     service.homes.note_first_packet(is_log_slow, now);
     if planted::is(Bug::HomeIgnoresNext)
         && service.homes.is_hashing()
@@ -33,7 +33,7 @@ pub(super) fn pick_server(
         return Ok(server);
     }
     let (client, port) = (flow.client(), flow.port());
-    let load = |server| connections.load(flow.service(), server);
+    let load = |server| connections.loads.live(flow.service(), server);
     let picked = service.pick((client, port), load, now)?;
     // Avoid connecting a server to itself through the VIP: a mail server would report a loop.
     let is_itself = table.server(picked)?.address == client;
@@ -61,13 +61,12 @@ pub(super) fn reuses_server(
     server: ServerId,
     now: Instant,
 ) -> bool {
-    let entry = connections.get(id);
-    if entry.is_some_and(|entry| entry.is_busy(now)) {
+    let entry = &connections[id];
+    if entry.is_busy(now) {
         return true;
     }
-    let is_over =
-        entry.is_some_and(|entry| (entry.is_over() && !entry.may_be_alive()) || entry.is_leaving());
-    let sticky = entry.and_then(|entry| connections.sticky.server(entry.flow));
+    let is_over = (entry.is_over() && !entry.may_be_alive()) || entry.is_leaving();
+    let sticky = connections.sticky.server(entry.flow);
     let has_moved = sticky.is_some_and(|sticky| sticky != server && service.is_healthy(sticky));
     service.serves(server) && (!is_over || (service.takes(server) && !has_moved))
 }
@@ -79,7 +78,7 @@ pub(super) fn is_client_full(
     flow: Flow,
 ) -> Result<bool, DropReason> {
     let limit = table.service_of(flow.service())?.max_per_client;
-    Ok(limit.is_some_and(|limit| connections.client_count(flow) >= limit))
+    Ok(limit.is_some_and(|limit| connections.clients.get(flow) >= limit))
 }
 
 /// Returns the server that should receive a client's SYN-ACK: the client's sticky server.

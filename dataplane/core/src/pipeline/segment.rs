@@ -12,7 +12,7 @@ use model::planted::{self, Bug};
 
 use super::emitter::Piece;
 use super::{Forwarder, schedule};
-use crate::conntrack::{Connection, Flow, SegmentKind, SyncState};
+use crate::conntrack::{Flow, SegmentKind, SyncState};
 use crate::fast_path::Direction;
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
@@ -60,7 +60,7 @@ impl Forwarder {
             return self.new_flow(frame, packet, segment, flow, now, permit);
         };
         self.flows.connections.inherit(id);
-        let Ok(binding) = self.flows.connections.binding(id) else {
+        let Ok(binding) = self.flows.connections[id].usable_binding() else {
             // A pending outbound connection has sent nothing yet, so this cannot be a real reply.
             return if self.routing.table.is_outbound(flow) {
                 Err(DropReason::NoConnection)
@@ -85,7 +85,7 @@ impl Forwarder {
             .check_sequence(id, segment.kind, segment.sequence, now);
         let moves = match segment.protocol {
             Protocol::Tcp if segment.opens => {
-                if !self.flows.connections.is_live(id)
+                if !self.flows.connections[id].is_live()
                     && schedule::is_client_full(&self.routing.table, &self.flows.connections, flow)?
                 {
                     return Err(DropReason::ClientFull);
@@ -102,7 +102,7 @@ impl Forwarder {
         let max_per_client = service.max_per_client;
         if service.observes(segment.kind)
             && !moves
-            && self.flows.connections.is_starting(id)
+            && self.flows.connections[id].is_starting()
             && let Some(other) = self.observe_handshake(id, segment.kind, true, now)
         {
             return self.open(frame, packet, flow, other, Some(id), now, permit);
@@ -110,14 +110,9 @@ impl Forwarder {
         if moves && let Some(moved) = self.reschedule(id, frame, packet, flow, now, permit) {
             return moved;
         }
-        let was_open = self.flows.connections.is_open(id);
+        let was_open = self.flows.connections[id].is_open();
         // Refresh the connection even if this packet is later dropped, because the client is alive.
-        if segment.opens
-            || !self
-                .flows
-                .connections
-                .was_reset_since(id, frame.waited, now)
-        {
+        if segment.opens || !self.flows.connections[id].was_reset_since(frame.waited, now) {
             self.touch_by_client(id, segment, now);
         }
         if let Some(limit) = max_per_client {
@@ -142,8 +137,9 @@ impl Forwarder {
                 .icmp
                 .send_time_exceeded(&mut self.routing, packet, frame, now, permit);
         }
-        if self.flows.connections.is_starting(id)
-            || (segment.kind == SegmentKind::Syn && self.flows.connections.is_in_flight(id))
+        if self.flows.connections[id].is_starting()
+            || (segment.kind == SegmentKind::Syn
+                && self.flows.connections[id].record.is_in_flight())
         {
             if self.record_reuse(id, was_open, frame, packet, now, permit)? {
                 return Ok(Verdict::Held);
@@ -180,7 +176,7 @@ impl Forwarder {
     pub(super) fn remove_reused_home(&mut self, id: u32, segment: &Segment) -> bool {
         let connections = &mut self.flows.connections;
         let is_reused =
-            segment.kind == SegmentKind::Syn && connections.is_reused_home(id, segment.sequence);
+            segment.kind == SegmentKind::Syn && connections[id].is_reused_home(segment.sequence);
         if is_reused {
             connections.remove(id);
             self.counters.count_event(Event::ConnectionClosed);
@@ -192,7 +188,7 @@ impl Forwarder {
     #[inline(always)]
     pub(super) fn touch_by_client(&mut self, id: u32, segment: &Segment, now: Instant) {
         let connections = &mut self.flows.connections;
-        if !connections.misses_handshake(id, segment.kind, segment.sequence) {
+        if !connections[id].misses_handshake(segment.kind, segment.sequence) {
             connections.touch(id, segment.kind, now);
         }
     }
@@ -233,7 +229,7 @@ impl Forwarder {
         permit: &mut TxPermit<'_, S>,
     ) -> Result<bool, DropReason> {
         let connections = &mut self.flows.connections;
-        let entry = connections.get(id).ok_or(DropReason::NoConnection)?;
+        let entry = &connections[id];
         let ((flow, binding), record) = (entry.owner(), entry.record);
         if record.relies_on_home() {
             return Ok(false);
@@ -254,7 +250,7 @@ impl Forwarder {
             }
             Replication::Async | Replication::None => return Ok(false),
         }
-        connections.admit_held()?;
+        connections.held.admit()?;
         if !permit.open(flow.key(), binding) {
             return Err(DropReason::ReplicatorFull);
         }
@@ -284,7 +280,7 @@ impl Forwarder {
         {
             return Some(self.forward_datagram(frame, packet, flow, now, permit));
         }
-        let entry = self.flows.connections.get(id)?;
+        let entry = &self.flows.connections[id];
         // Do not reschedule while a sync record is in flight, or the record for the old server
         // could be logged after the record for the new one.
         if entry.record.is_requested() {
@@ -306,7 +302,7 @@ impl Forwarder {
         frame: FrameInfo,
         packet: &Ip<&mut [u8]>,
     ) -> Result<Verdict, DropReason> {
-        let server = self.flows.connections.get(id).and_then(Connection::server);
+        let server = self.flows.connections[id].server();
         self.labels.server = server;
         let held = self
             .flows
@@ -401,7 +397,7 @@ impl Forwarder {
             now,
         )?;
         // The record of a connection that this one replaces or displaces may still be in the log.
-        let displaced_entry = displaced.and_then(|id| self.flows.connections.get(id));
+        let displaced_entry = displaced.map(|id| &self.flows.connections[id]);
         let follows_record =
             before.is_some() || displaced_entry.is_some_and(|entry| !entry.record.is_local());
         let is_at_home = (!follows_record || planted::is(Bug::HomeDespiteRecord))
@@ -455,9 +451,13 @@ impl Forwarder {
         self.counters.count_event(Event::ConnectionOpened);
         let id = if hold {
             let first = (packet.bytes(), frame.offload);
-            self.flows
-                .connections
-                .open_held(flow, protocol, binding, first, now)?
+            self.flows.connections.open(
+                (flow, binding),
+                protocol,
+                SyncState::Requested,
+                Some(first),
+                now,
+            )?
         } else {
             let record = if is_at_home {
                 self.counters.count_event(Event::ConnectionAtHome);
@@ -470,7 +470,7 @@ impl Forwarder {
             };
             self.flows
                 .connections
-                .open(flow, protocol, binding, record, now)
+                .open((flow, binding), protocol, record, None, now)?
         };
         if let Ok(first) = Segment::parse(packet) {
             self.flows

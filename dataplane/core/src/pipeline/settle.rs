@@ -11,7 +11,7 @@ use model::planted::{self, Bug};
 
 use super::Forwarder;
 use crate::Sink;
-use crate::conntrack::Connections;
+use crate::conntrack::{Connections, SyncEvent};
 use crate::gate::TxPermit;
 use crate::table::homes::{ServiceHomes, Settling};
 
@@ -50,19 +50,19 @@ impl Forwarder {
     /// Returns the number of connections that went to their home server and have no committed
     /// record.
     pub const fn unrecorded(&self) -> usize {
-        self.flows.connections.unrecorded()
+        self.flows.connections.unrecorded.len()
     }
 
     /// Returns [`unrecorded`](Self::unrecorded) for each service that has such connections.
     pub fn unrecorded_by_service(&self) -> BTreeMap<VirtualServiceId, u32> {
         let services = self.routing.table.services().iter();
-        let counts = services.map(|it| (it.id, self.flows.connections.unrecorded_of(it.id)));
+        let counts = services.map(|it| (it.id, self.flows.connections.unrecorded.count(it.id)));
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
     /// Returns the services whose scheduler `auto` works like `maglev` at present.
     pub fn hashing(&self, now: Instant) -> BTreeSet<VirtualServiceId> {
-        let is_log_slow = self.flows.connections.is_log_slow(now);
+        let is_log_slow = self.flows.connections.backlog.is_log_slow(now);
         let services = self.routing.table.services().iter();
         let hashing = services.filter(|service| {
             service.homes.role != AddressRole::None && service.homes.auto_hashes(is_log_slow, now)
@@ -76,7 +76,7 @@ impl Forwarder {
         let services = self.routing.table.services().iter();
         let recorded = services.filter(|service| {
             service.homes.is_held()
-                && !self.flows.connections.has_unrecorded(service.id)
+                && self.flows.connections.unrecorded.count(service.id) == 0
                 && !service.homes.has_untracked(now)
         });
         recorded.map(|service| service.id).collect()
@@ -104,7 +104,7 @@ impl Forwarder {
     pub(super) fn poll_homes(&self) -> Option<Instant> {
         self.gate.lease()?;
         let timers = &self.home_timers;
-        let lasting = self.flows.connections.lasting_from(0);
+        let lasting = self.flows.connections.unrecorded.lasting_from(0);
         [
             lasting.map(|_| timers.next_recording),
             timers.next_settling,
@@ -165,19 +165,22 @@ impl Forwarder {
     fn record_some<S: Sink>(&mut self, now: Instant, permit: &mut TxPermit<'_, S>) -> bool {
         let connections = &mut self.flows.connections;
         for _ in 0..RECORD_SLICE {
-            let Some(id) = connections.lasting_from(self.home_timers.record_from) else {
+            let Some(id) = connections
+                .unrecorded
+                .lasting_from(self.home_timers.record_from)
+            else {
                 return true;
             };
             self.home_timers.record_from = id + 1;
-            if let Some((flow, binding)) = connections.get(id).map(|entry| entry.owner())
-                && (connections.is_old(id, now) || planted::is(Bug::ShortRecorded))
+            let (flow, binding) = connections[id].owner();
+            if (connections.entries.is_old(id, now) || planted::is(Bug::ShortRecorded))
                 && !planted::is(Bug::LastingNotRecorded)
                 && self.flows.in_doubt.has_room_for(flow)
             {
                 if connections.duties.slot(flow.service()).is_some() {
-                    connections.keep_unrecorded(id);
+                    connections.sync(id, SyncEvent::KeptAtHome);
                 } else if permit.open(flow.key(), binding) {
-                    connections.set_recording(id, true);
+                    connections.sync(id, SyncEvent::OpenRequested);
                 } else {
                     return true;
                 }
@@ -253,18 +256,19 @@ fn scan(
     from: usize,
     budget: &mut usize,
 ) -> Option<usize> {
-    if !connections.has_unrecorded(service)
+    if connections.unrecorded.count(service) == 0
         || homes.agreed().current == homes.agreed().next
         || planted::is(Bug::SettleBeforeRecords)
     {
         return None;
     }
-    let mut ids = connections.slice(from, *budget);
+    let mut ids = connections.entries.slice(from, *budget);
     let len = ids.len();
     let depending = ids.position(|id| {
-        connections.get_unrecorded(id).is_some_and(|entry| {
-            entry.flow.service() == service && homes.next(entry.flow) != Some(entry.binding.server)
-        })
+        let entry = &connections[id];
+        entry.is_unrecorded()
+            && entry.flow.service() == service
+            && homes.next(entry.flow) != Some(entry.binding.server)
     });
     let passed = depending.unwrap_or(len);
     let is_complete = depending.is_none() && len < *budget;

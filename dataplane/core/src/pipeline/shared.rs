@@ -81,7 +81,7 @@ impl Forwarder {
         }
         let mut found = self.flows.connections.find_current(flow);
         if let Some(id) = found {
-            if self.flows.connections.binding(id).is_err() {
+            if self.flows.connections[id].usable_binding().is_err() {
                 self.flows.waits.note_packet(flow, segment, now);
                 return self.hold(id, frame, packet);
             }
@@ -95,8 +95,8 @@ impl Forwarder {
         }
         let (table, connections) = (&self.routing.table, &self.flows.connections);
         let service = table.service_of(flow.service())?;
-        let begins = segment.opens && !found.is_some_and(|id| connections.is_live(id));
-        let entry = found.and_then(|id| Some((id, connections.get(id)?)));
+        let begins = segment.opens && !found.is_some_and(|id| connections[id].is_live());
+        let entry = found.map(|id| (id, &connections[id]));
         let continues = segment.protocol == Protocol::Udp && entry.is_some();
         if begins && !continues && schedule::is_client_full(table, connections, flow)? {
             return Err(DropReason::ClientFull);
@@ -162,7 +162,7 @@ impl Forwarder {
     /// Returns the binding of a connection without waiting: that of its record, or else its home.
     pub(super) fn shared_binding(&self, flow: Flow) -> Result<Binding, DropReason> {
         let connections = &self.flows.connections;
-        let entry = connections.find(flow).and_then(|id| connections.get(id));
+        let entry = connections.get(flow);
         if let Some(entry) = entry.filter(|entry| entry.record.is_recorded()) {
             return Ok(entry.binding);
         }
@@ -250,7 +250,7 @@ impl Forwarder {
         permit: &mut TxPermit<'_, S>,
     ) -> Option<u32> {
         if let Some(id) = found {
-            if self.flows.connections.binding(id) == Ok(home.into()) {
+            if self.flows.connections[id].usable_binding() == Ok(home.into()) {
                 return found;
             }
             // The entry is of an earlier connection, from before the homes were settled.
@@ -274,7 +274,15 @@ impl Forwarder {
         self.flows.make_room(&mut self.counters, now, permit);
         let connections = &mut self.flows.connections;
         connections.admit(false).ok()?;
-        let id = connections.open(flow, segment.protocol, home.into(), SyncState::Home, now);
+        let id = connections
+            .open(
+                (flow, home.into()),
+                segment.protocol,
+                SyncState::Home,
+                None,
+                now,
+            )
+            .ok()?;
         connections.set_initial_sequence(id, segment.sequence);
         self.counters.count_event(Event::ConnectionOpened);
         self.counters.count_event(Event::ConnectionAtHome);
@@ -299,7 +307,7 @@ impl Forwarder {
         if let Some(id) = id {
             let connections = &mut self.flows.connections;
             connections.check_sequence(id, segment.kind, segment.sequence, now);
-            if segment.opens || !connections.was_reset_since(id, frame.waited, now) {
+            if segment.opens || !connections[id].was_reset_since(frame.waited, now) {
                 self.touch_by_client(id, segment, now);
             }
             let connections = &mut self.flows.connections;
@@ -338,14 +346,14 @@ impl Forwarder {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<(), DropReason> {
-        let entry = found.and_then(|id| self.flows.connections.get(id));
+        let entry = found.map(|id| &self.flows.connections[id]);
         let recorded = entry
             .filter(|it| it.record.is_recorded())
             .map(|it| it.binding.server);
         if wait.intent == Intent::Unknown && !self.shared_quotas.records.take(now) {
             return Err(DropReason::RecordLimited);
         }
-        self.flows.connections.admit_held()?;
+        self.flows.connections.held.admit()?;
         let wish = self.wish(flow, wait.intent, recorded, now)?;
         let first = (packet.bytes(), wait.frame.offload);
         let id = if let (Some(id), Some(_)) = (found, recorded) {
@@ -366,11 +374,15 @@ impl Forwarder {
                 .and_then(Wish::server)
                 .or_else(|| service.homes.current(flow));
             let binding = server.unwrap_or(Connection::NO_SERVER).into();
-            self.flows
-                .connections
-                .open_held(flow, service.protocol, binding, first, now)?
+            self.flows.connections.open(
+                (flow, binding),
+                service.protocol,
+                SyncState::Requested,
+                Some(first),
+                now,
+            )?
         };
-        self.labels.server = self.flows.connections.get(id).and_then(Connection::server);
+        self.labels.server = self.flows.connections[id].server();
         self.flows.waits.insert(flow, wait, recorded);
         self.request(flow, wish, now, permit);
         Ok(())

@@ -160,10 +160,8 @@ impl Forwarder {
         else {
             return;
         };
-        let entry = connections
-            .get(id)
-            .filter(|entry| entry.record.is_recorded());
-        let recorded = entry.map(|entry| entry.binding.server);
+        let entry = &connections[id];
+        let recorded = entry.record.is_recorded().then_some(entry.binding.server);
         // A record that has replaced the old one is that of the new connection.
         let is_replaced = wait.intent == Intent::Move && recorded != wait.recorded;
         let intent = if is_replaced {
@@ -242,7 +240,7 @@ impl Forwarder {
             (ConnectionChange::Shared(key, SharedChange::Record(binding, users)), Duty::All) => {
                 let flow = Flow::from_key(&key);
                 match self.flows.connections.find_current(flow) {
-                    Some(id) => self.flows.connections.set_users(id, users),
+                    Some(id) => self.flows.connections.entries[id].users = users,
                     None => self.apply_record(flow, (binding, users), now),
                 }
                 return Some(ConnectionChange::Open(key, binding));
@@ -314,13 +312,10 @@ impl Forwarder {
         let Some(id) = connections.find_current(flow) else {
             return;
         };
-        match connections
-            .get(id)
-            .filter(|entry| entry.record.is_recorded())
-        {
-            Some(entry) if entry.waits() => connections.reopened(id),
-            Some(_) => connections.remove(id),
-            None => {}
+        match &connections[id] {
+            entry if !entry.record.is_recorded() => {}
+            entry if entry.waits() => connections.reopened(id),
+            _ => connections.remove(id),
         }
     }
 
@@ -336,9 +331,7 @@ impl Forwarder {
         let Some(id) = connections.find(flow) else {
             return;
         };
-        let entry = connections
-            .get(id)
-            .filter(|entry| entry.record == SyncState::Reopening);
+        let entry = Some(&connections[id]).filter(|entry| entry.record == SyncState::Reopening);
         match (outcome, entry.map(|entry| entry.binding.server)) {
             (Outcome::Granted, Some(server)) => {
                 let is_new = wait.recorded != Some(server);
@@ -377,14 +370,13 @@ impl Forwarder {
     fn yield_record(&mut self, flow: Flow, slot: u8, now: Instant, out: &mut impl Sink) {
         let connections = &mut self.flows.connections;
         let found = connections.find_current(flow);
-        let Some(id) = found.filter(|id| connections.is_used_by(*id, slot)) else {
+        let Some(id) = found.filter(|id| connections[*id].is_used_by(slot)) else {
             return;
         };
         connections.sync_last_use(id, now, |key| out.last_use(key));
         let is_tcp = self.routing.table.protocol_of(flow) == Protocol::Tcp;
-        let stays = connections.get(id).is_none_or(|entry| {
-            entry.waits() || entry.is_leaving() || (is_tcp && entry.is_busy(now))
-        });
+        let entry = &connections[id];
+        let stays = entry.waits() || entry.is_leaving() || (is_tcp && entry.is_busy(now));
         if !stays && let Ok(mut permit) = self.gate.permit(now, out) {
             self.flows.end(id, now, &mut permit);
         }

@@ -59,7 +59,7 @@ impl Forwarder {
             Some(server) => server,
             None => {
                 let id = self.flows.connections.find(target.flow)?;
-                self.flows.connections.binding(id).ok()?.server
+                self.flows.connections[id].usable_binding().ok()?.server
             }
         };
         Some((target.flow.service(), server))

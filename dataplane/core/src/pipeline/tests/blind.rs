@@ -96,7 +96,7 @@ impl Target {
         let service = if self.port == NAT { 5 } else { 1 };
         let connections = &self.rig.forwarder.flows.connections;
         let id = connections.find(crate::conntrack::Flow::from_key(&key(1, service)))?;
-        Some(connections.get(id)?.binding.server)
+        Some(connections[id].binding.server)
     }
 
     /// Returns whether the entry outlasts two seconds of silence and a flood.

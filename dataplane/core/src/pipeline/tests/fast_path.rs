@@ -222,7 +222,7 @@ fn no_flow_entry_outlives_its_connection_or_source_port() {
     }
     if KernelOracle::is_there() {
         let (mut rig, frame) = path(1);
-        let (_, mut binding) = rig.forwarder.flows.connections.get(0).unwrap().owner();
+        let (_, mut binding) = rig.forwarder.flows.connections[0].owner();
         let port = binding.source_port.unwrap();
         let reply = nat::from_server((nat::SOURCE, port.get()), nat::FULL, ACK, b"!");
         let reply = reply.frame(nat::SERVER_MAC, ATM);

@@ -1,0 +1,129 @@
+//! The replication status of a connection. [`SyncState::after`] has all of its transitions.
+
+/// The replication status of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SyncState {
+    /// The connection is not replicated. At a shared address, it has lasted at its home.
+    Local,
+    /// The connection's open record has been requested but is not committed yet.
+    Requested,
+    Committed,
+    /// The connection is committed, but a close record may be in flight. Packets can revive the
+    /// connection meanwhile, so [`FlowState::Leaving`] does not show this.
+    CloseRequested,
+    /// An earlier connection with this key is still committed, and this one is pending.
+    Reopening,
+    /// The connection went to its home server, and no record is in flight (ADR-0032).
+    Home,
+    /// As `Home`, but its open record has been requested in the background.
+    Recording,
+    /// The address is shared, and this ATM may forward by the record: its latest request for the
+    /// key was granted (ADR-0037).
+    Joined,
+}
+
+/// A request to the log, or an outcome, that may change a [`SyncState`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum SyncEvent {
+    /// An open record was requested.
+    OpenRequested,
+    /// The open record was rejected, or the queue had no room for it.
+    OpenRefused,
+    /// The connection's own open record was committed.
+    Opened,
+    /// A close record was requested.
+    CloseRequested,
+    /// A close record was committed, and a new open record follows it.
+    Reopened,
+    /// The key has a record, but the pending connection may not use it yet.
+    RecordedWhilePending,
+    /// The key has a record that this ATM has not joined.
+    Recorded,
+    /// The latest request to join the record was granted.
+    Granted,
+    /// The connection stays at its home for good. Its veto then lets it have a flow entry, so that
+    /// the kernel stops reporting its segments (ADR-0034).
+    KeptAtHome,
+    NewEpoch,
+    NewRole,
+}
+
+impl SyncState {
+    pub(super) const fn after(self, event: SyncEvent) -> Self {
+        match (event, self) {
+            (SyncEvent::OpenRequested, Self::Home) => Self::Recording,
+            (SyncEvent::OpenRequested, Self::Local) => Self::Requested,
+            (SyncEvent::OpenRequested, _) if self.is_recorded() => Self::Reopening,
+            (SyncEvent::OpenRefused, _) if self.relies_on_home() => Self::Home,
+            (SyncEvent::OpenRefused, _) | (SyncEvent::KeptAtHome, Self::Home) => Self::Local,
+            (SyncEvent::Opened, Self::CloseRequested) => self,
+            (SyncEvent::Opened | SyncEvent::Recorded, _) => Self::Committed,
+            (SyncEvent::CloseRequested, _) if self.is_recorded() => Self::CloseRequested,
+            (SyncEvent::CloseRequested, Self::Recording) => Self::Requested,
+            (SyncEvent::Reopened, _) => Self::Requested,
+            (SyncEvent::RecordedWhilePending, _) => Self::Reopening,
+            (SyncEvent::Granted, _) => Self::Joined,
+            // The log refuses the batches of earlier epochs (ADR-0002), but not of earlier roles.
+            (SyncEvent::NewEpoch, Self::CloseRequested | Self::Joined)
+            | (SyncEvent::NewRole, Self::Joined) => Self::Committed,
+            (_, _) => self,
+        }
+    }
+
+    /// Returns whether a record that opens or closes the connection may be in flight.
+    pub(crate) const fn is_in_flight(self) -> bool {
+        matches!(self, Self::Requested | Self::CloseRequested)
+    }
+
+    /// Returns whether a successor would find the connection's server only by the hash.
+    pub(crate) const fn relies_on_home(self) -> bool {
+        matches!(self, Self::Home | Self::Recording)
+    }
+
+    /// Returns whether the connection can end without a close record.
+    pub(crate) const fn is_local(self) -> bool {
+        matches!(self, Self::Local | Self::Home)
+    }
+
+    /// Returns whether the connection's first open record is in flight.
+    pub(crate) const fn is_requested(self) -> bool {
+        matches!(self, Self::Requested | Self::Recording)
+    }
+
+    /// Returns whether the replicated state, as far as this ATM has applied it, has the key.
+    pub(crate) const fn is_recorded(self) -> bool {
+        matches!(
+            self,
+            Self::Committed | Self::CloseRequested | Self::Reopening | Self::Joined
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::SyncEvent::*;
+    use super::SyncState::{
+        CloseRequested as X, Committed as C, Home as H, Joined as J, Local as L, Recording as G,
+        Reopening as O, Requested as R,
+    };
+
+    #[test]
+    fn each_event_takes_each_state_to_the_one_in_the_table() {
+        let states = [L, H, G, R, C, X, O, J];
+        for (expected, event) in [
+            ([R, G, G, R, O, O, O, O], OpenRequested),
+            ([L, H, H, L, L, L, L, L], OpenRefused),
+            ([C, C, C, C, C, X, C, C], Opened),
+            ([L, H, R, R, X, X, X, X], CloseRequested),
+            ([R, R, R, R, R, R, R, R], Reopened),
+            ([O, O, O, O, O, O, O, O], RecordedWhilePending),
+            ([C, C, C, C, C, C, C, C], Recorded),
+            ([J, J, J, J, J, J, J, J], Granted),
+            ([L, L, G, R, C, X, O, J], KeptAtHome),
+            ([L, H, G, R, C, C, O, C], NewEpoch),
+            ([L, H, G, R, C, X, O, C], NewRole),
+        ] {
+            assert_eq!(states.map(|it| it.after(event)), expected, "{event:?}");
+        }
+    }
+}
