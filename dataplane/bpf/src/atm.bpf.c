@@ -80,7 +80,7 @@ struct addresses {
 	__u32 source[4], destination[4];
 };
 
-// The layouts of `key` and `flow_entry` must match dataplane/core/src/fast_path.rs.
+// The layouts of `key` and `flow_entry` must match dataplane/core/src/offload/fast_path.rs.
 struct key {
 	struct addresses addresses;
 	__u32 ports;

@@ -7,10 +7,11 @@
 // logger writes to stderr.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
+mod affinity;
 mod announce;
 mod conntrack;
 mod counters;
-mod fast_path;
+mod forwarder;
 mod fragments;
 mod frame;
 mod gate;
@@ -19,6 +20,7 @@ mod icmp;
 mod limiter;
 mod nat;
 mod neighbour;
+mod offload;
 mod outliers;
 mod pipeline;
 mod rewrite;
@@ -42,7 +44,6 @@ pub use counters::traffic::{Traffic, Volume};
 pub use counters::{Counters, Event};
 pub use dataplane_wire::beacon::Rank;
 pub use dataplane_wire::{MacAddr, Malformed};
-pub use fast_path::{FastPath, FlowEntry, FlowKey};
 pub use fragments::DatagramKey;
 pub use frame::{Checksum, FRAME_AGE_MAX, Frame, Gso, Offload, TsoParams};
 pub use hashing::HashSeed;
@@ -51,6 +52,7 @@ pub use nat::five_tuple::{FiveTuple, readdress};
 pub use neighbour::atms::{Claimant, Holders, OtherAtms};
 pub use neighbour::ifaces::{Hop, IfaceId};
 pub use neighbour::probe::Silence;
+pub use offload::fast_path::{FastPath, FlowEntry, FlowKey};
 pub use outliers::Outlier;
 pub use pipeline::{ClusterAddresses, FlowLabels, Forwarder, HomeMaps, Replacement, Report};
 pub use scheduler::home_table::HomeTable;

@@ -10,7 +10,6 @@ mod duties;
 mod entries;
 mod entry;
 mod expiry;
-mod handshakes;
 mod held;
 mod homes;
 mod index;
@@ -22,7 +21,6 @@ mod scan;
 mod sequence;
 mod sticky;
 mod sync;
-mod vetoes;
 mod wheel;
 
 use std::net::IpAddr;
@@ -35,6 +33,7 @@ use model::sharing::Users;
 use model::{Instant, SharedList};
 
 use crate::hashing::ConfigMap;
+use crate::offload::punts::Vetoes;
 use crate::{DropReason, FastPath, FlowKey, HashSeed, Limits, Offload};
 use clients::Clients;
 pub(crate) use duties::{Duties, Duty};
@@ -44,7 +43,6 @@ pub(crate) use entry::{Connection, Flow, SegmentKind};
 use entry::{FlowState, GRACE};
 use expiry::Timers;
 pub(crate) use expiry::{EXPIRE_BATCH, Expiry, idle_max};
-pub(crate) use handshakes::LostHandshakes;
 use held::HeldPackets;
 use homes::{Backlog, Unrecorded};
 use index::Index;
@@ -57,8 +55,6 @@ use scan::TableScan;
 use sequence::Trust;
 pub(crate) use sticky::Sticky;
 pub(crate) use sync::{SyncEvent, SyncState};
-pub(crate) use vetoes::VETOES;
-use vetoes::Vetoes;
 use wheel::ExpiryQueue;
 
 /// The limit on all entries. It leaves room for the largest replicated table, in addition to the

@@ -9,7 +9,7 @@ use model::ids::{ServerId, VirtualServiceId};
 
 use crate::counters::services::{ServiceCount, ServiceCounters};
 use crate::counters::traffic::{Traffic, Volume};
-use crate::fast_path::Direction;
+use crate::offload::fast_path::Direction;
 use crate::{DropReason, FlowLabels, ForwardingTable, Verdict};
 
 /// Totals since the forwarder was created. They are never reset, and at 64 bits they do not

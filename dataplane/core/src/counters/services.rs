@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::ids::{ServerId, VirtualServiceId};
 
 use super::traffic::{Traffic, Volume};
-use crate::fast_path::Direction;
 use crate::hashing::ConfigMap;
+use crate::offload::fast_path::Direction;
 use crate::{Event, FlowLabels, ForwardingTable, Verdict};
 
 /// The maximum number of 48-byte rows: enough for 1,000 servers with 8 services and 8 verdicts

@@ -12,35 +12,36 @@ use model::planted::{self, Bug};
 
 use super::FlowLabels;
 use super::fragments::FragmentTarget;
-use super::in_doubt::InDoubt;
-use super::shared_records::Waits;
+use crate::affinity::ecmp::records::Waits;
+use crate::affinity::exclusive::in_doubt::InDoubt;
 use crate::conntrack::{
-    Connection, Connections, Duty, EXPIRE_BATCH, Expiry, Flow, LostHandshakes, SyncEvent, SyncState,
+    Connection, Connections, Duty, EXPIRE_BATCH, Expiry, Flow, SyncEvent, SyncState,
 };
 use crate::fragments::{Bounds, Fragments};
 use crate::gate::{Gate, TxPermit};
 use crate::nat;
+use crate::offload::handshakes::LostHandshakes;
 use crate::table::services::ServiceTable;
 use crate::transport::Segment;
 use crate::{Counters, DropReason, Event, HashSeed, Limits, Sink};
 
 /// The connection table, together with the packets and fragments held for its connections.
 #[derive(Debug)]
-pub(super) struct FlowTracker {
-    pub(super) connections: Connections,
-    pub(super) in_doubt: InDoubt,
-    pub(super) waits: Waits,
+pub(crate) struct FlowTracker {
+    pub(crate) connections: Connections,
+    pub(crate) in_doubt: InDoubt,
+    pub(crate) waits: Waits,
     /// The committed connections that were evicted, until the next record of their key. The
     /// replicated table still has them, and so bounds their number.
-    pub(super) evicted: BTreeMap<Flow, Binding>,
-    pub(super) lost_handshakes: LostHandshakes,
-    pub(super) fragments: Fragments<FragmentTarget>,
+    pub(crate) evicted: BTreeMap<Flow, Binding>,
+    pub(crate) lost_handshakes: LostHandshakes,
+    pub(crate) fragments: Fragments<FragmentTarget>,
     /// The buffer in which a held packet is rewritten on its way out.
-    pub(super) scratch: Vec<u8>,
+    pub(crate) scratch: Vec<u8>,
 }
 
 impl FlowTracker {
-    pub(super) fn new(limits: &Limits, seed: &HashSeed) -> Self {
+    pub(crate) fn new(limits: &Limits, seed: &HashSeed) -> Self {
         Self {
             connections: Connections::new(limits, seed),
             in_doubt: InDoubt::new(),
@@ -56,7 +57,7 @@ impl FlowTracker {
     /// connection stays with the service on which it was opened. A TCP connection without an entry
     /// is attributed to the first service that may have such connections.
     #[cold]
-    pub(super) fn former_flow(
+    pub(crate) fn former_flow(
         &self,
         table: &ServiceTable,
         client: (IpAddr, u16),
@@ -94,7 +95,7 @@ impl FlowTracker {
 
     /// Updates a connection for a packet from the side that did not open it. An RST from there
     /// acknowledges a sequence number of the other side.
-    pub(super) fn touch_reverse(&mut self, id: u32, segment: &Segment, now: Instant) {
+    pub(crate) fn touch_reverse(&mut self, id: u32, segment: &Segment, now: Instant) {
         if segment.resets() {
             self.connections
                 .check_sequence(id, segment.kind, segment.acknowledgement, now);
@@ -103,7 +104,7 @@ impl FlowTracker {
     }
 
     /// Returns the service and the server of a connection.
-    pub(super) fn flow_labels(&self, flow: Flow) -> FlowLabels {
+    pub(crate) fn flow_labels(&self, flow: Flow) -> FlowLabels {
         let entry = self.connections.get(flow);
         FlowLabels {
             service: Some(flow.service()),
@@ -113,7 +114,7 @@ impl FlowTracker {
 
     /// Evicts connections to make room for a new one. It evicts up to two, so that an overfull
     /// table shrinks.
-    pub(super) fn make_room<S: Sink>(
+    pub(crate) fn make_room<S: Sink>(
         &mut self,
         counters: &mut Counters,
         now: Instant,
@@ -132,7 +133,7 @@ impl FlowTracker {
 
     /// Ends a connection: at once if it is not replicated, otherwise when its close record is
     /// committed. Returns `false` if the replicator's queue is full.
-    pub(super) fn end<S: Sink>(
+    pub(crate) fn end<S: Sink>(
         &mut self,
         id: u32,
         now: Instant,
@@ -159,7 +160,7 @@ impl FlowTracker {
 
     /// Applies a committed close record. If the connection has carried traffic in the meantime, it
     /// is replicated again instead of being cut.
-    pub(super) fn apply_close<S: Sink>(
+    pub(crate) fn apply_close<S: Sink>(
         &mut self,
         gate: &Gate,
         counters: &mut Counters,
@@ -196,7 +197,7 @@ impl FlowTracker {
         self.connections.remove(id);
     }
 
-    pub(super) fn expire<S: Sink>(
+    pub(crate) fn expire<S: Sink>(
         &mut self,
         gate: &Gate,
         counters: &mut Counters,
@@ -254,7 +255,7 @@ impl FlowTracker {
     }
 
     /// Updates the next slice of connections after a failover or a table change.
-    pub(super) fn scan_some(&mut self, table: &ServiceTable, counters: &mut Counters) {
+    pub(crate) fn scan_some(&mut self, table: &ServiceTable, counters: &mut Counters) {
         for id in self.connections.scan_some() {
             self.link(table, counters, id);
             // A client whose address has become a VIP is refused, which the kernel cannot do.
@@ -266,7 +267,7 @@ impl FlowTracker {
     }
 
     /// Updates the reverse index after a connection's binding or the table has changed.
-    pub(super) fn link(&mut self, table: &ServiceTable, counters: &mut Counters, id: u32) {
+    pub(crate) fn link(&mut self, table: &ServiceTable, counters: &mut Counters, id: u32) {
         let entry = &self.connections[id];
         let peer = nat::reverse_key(table, entry.flow, entry.binding);
         if !self.connections.link(id, peer) {
@@ -276,7 +277,7 @@ impl FlowTracker {
 
     /// Gives up the close records in flight, because the epoch of these services is over. Evicted
     /// connections get their entries back, for the next ATM has them and may use them again.
-    pub(super) fn end_epoch(
+    pub(crate) fn end_epoch(
         &mut self,
         table: &ServiceTable,
         counters: &mut Counters,
@@ -299,7 +300,7 @@ impl FlowTracker {
     }
 
     /// Ends a connection and removes it at once, so that a new one can take its key or port.
-    pub(super) fn evict<S: Sink>(
+    pub(crate) fn evict<S: Sink>(
         &mut self,
         id: u32,
         now: Instant,

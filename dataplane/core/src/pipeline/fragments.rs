@@ -17,11 +17,11 @@ use crate::{DropReason, Sink, Verdict};
 
 /// The destination of all fragments of one datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct FragmentTarget {
-    pub(super) flow: Flow,
+pub(crate) struct FragmentTarget {
+    pub(crate) flow: Flow,
     /// The server of the first fragment, if it has no entry: the service is `per-packet`, or the
     /// connection is untracked.
-    pub(super) server: Option<ServerId>,
+    pub(crate) server: Option<ServerId>,
 }
 
 impl From<Flow> for FragmentTarget {
@@ -31,7 +31,7 @@ impl From<Flow> for FragmentTarget {
 }
 
 impl Forwarder {
-    pub(super) fn handle_fragment<S: Sink>(
+    pub(crate) fn handle_fragment<S: Sink>(
         &mut self,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,

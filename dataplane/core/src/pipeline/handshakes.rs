@@ -19,7 +19,7 @@ impl Forwarder {
     /// Observes a client's segment on a half-open connection, before it changes the state. Returns
     /// the server to which the connection should move, if any and if it `may_move`.
     #[cold]
-    pub(super) fn observe_handshake(
+    pub(crate) fn observe_handshake(
         &mut self,
         id: u32,
         kind: SegmentKind,

@@ -15,7 +15,7 @@ use crate::{Counters, DropReason, Sink};
 
 impl FlowTracker {
     /// Sends a connection's held packets in arrival order, now that its record is committed.
-    pub(super) fn release<S: Sink>(
+    pub(crate) fn release<S: Sink>(
         &mut self,
         routing: &mut Routing,
         emitter: &mut Emitter,
@@ -84,7 +84,7 @@ impl FlowTracker {
     ///
     /// Such a record belongs to an earlier connection that was abandoned but committed late. The
     /// server will retransmit, and the new connection is then allocated a different port.
-    pub(super) fn drop_if_rebound(
+    pub(crate) fn drop_if_rebound(
         &mut self,
         table: &ServiceTable,
         counters: &mut Counters,
@@ -104,7 +104,7 @@ impl FlowTracker {
     }
 
     /// Drops the held packets of one connection.
-    pub(super) fn drop_held_of(
+    pub(crate) fn drop_held_of(
         &mut self,
         counters: &mut Counters,
         id: u32,
@@ -117,13 +117,13 @@ impl FlowTracker {
     }
 
     /// Drops all held packets and fragments, and gives up all pending connections.
-    pub(super) fn drop_held(&mut self, counters: &mut Counters, reason: DropReason) {
+    pub(crate) fn drop_held(&mut self, counters: &mut Counters, reason: DropReason) {
         self.drop_held_if(counters, |_| true, reason);
         self.drop_all_fragments(counters, reason);
     }
 
     /// Gives up the pending connections of the services for which `is_over` holds.
-    pub(super) fn drop_held_if(
+    pub(crate) fn drop_held_if(
         &mut self,
         counters: &mut Counters,
         is_over: impl Fn(VirtualServiceId) -> bool,
@@ -139,7 +139,7 @@ impl FlowTracker {
     }
 
     /// Gives up a pending connection, and drops its held packets and fragments.
-    pub(super) fn forget_held(&mut self, counters: &mut Counters, id: u32, reason: DropReason) {
+    pub(crate) fn forget_held(&mut self, counters: &mut Counters, id: u32, reason: DropReason) {
         let flow = self.connections[id].flow;
         let labels = self.flow_labels(flow);
         self.drop_held_of(counters, id, labels, reason);
@@ -182,7 +182,7 @@ impl FlowTracker {
     }
 
     /// Counts the fragments that expired or were evicted while waiting for their first fragment.
-    pub(super) fn count_lost_fragments(&mut self, counters: &mut Counters) {
+    pub(crate) fn count_lost_fragments(&mut self, counters: &mut Counters) {
         let dropped = self.fragments.take_dropped();
         for (count, reason) in [
             (dropped.expired, DropReason::FragmentExpired),

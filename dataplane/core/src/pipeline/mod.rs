@@ -10,31 +10,17 @@
 //! Reference Manual §3.6.4; AMD is similar). A dozen such copies cost a third of the time per
 //! packet.
 
-mod control;
-mod emitter;
-mod floating;
-mod flows;
+pub(crate) mod emitter;
+pub(crate) mod flows;
 mod fragments;
 mod handshakes;
 mod held;
-mod home_maps;
-mod homes;
-mod in_doubt;
-mod invalidation;
 mod neighbours;
-mod offload;
 mod outbound;
 mod relay;
-mod replacement;
 mod reports;
 mod reverse;
-mod roles;
-mod schedule;
 mod segment;
-mod settle;
-mod shared;
-mod shared_records;
-mod strays;
 #[cfg(test)]
 mod tests;
 
@@ -52,9 +38,11 @@ use model::Instant;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
 
+use crate::affinity::settle::HomeTimers;
+use crate::affinity::{ecmp, exclusive};
 use crate::announce::{Announcer, Context};
 use crate::conntrack::{Flow, Load, Progress};
-use crate::fast_path::Direction;
+use crate::forwarder::floating::HostTraffic;
 use crate::fragments::part::FragmentInfo;
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::{Gate, Resolving, TxPermit};
@@ -62,6 +50,8 @@ use crate::icmp::IcmpResponder;
 use crate::limiter::Limiter;
 use crate::nat::NatState;
 use crate::neighbour::ifaces::Nic;
+use crate::offload::fast_path::Direction;
+use crate::offload::home_maps::Published;
 use crate::rewrite::{self, PlanError};
 use crate::routing::{Path, Routing};
 use crate::transport::{Segment, protocol};
@@ -70,15 +60,12 @@ use crate::{
     Sink, Verdict, Volume,
 };
 use emitter::{Emitter, Piece};
-use floating::HostTraffic;
 use flows::FlowTracker;
-use home_maps::Published;
 use relay::Relay;
-use settle::HomeTimers;
 
-pub use home_maps::HomeMaps;
-pub use offload::ClusterAddresses;
-pub use replacement::Replacement;
+pub use crate::forwarder::replacement::Replacement;
+pub use crate::offload::ClusterAddresses;
+pub use crate::offload::home_maps::HomeMaps;
 pub use reports::Report;
 
 /// The virtual service and the server associated with a frame, if known.
@@ -95,27 +82,27 @@ pub struct FlowLabels {
 /// of a VIP only if the lease is valid at that call's `now` (P1).
 #[derive(Debug)]
 pub struct Forwarder {
-    gate: Gate,
-    routing: Routing,
-    flows: FlowTracker,
-    home_timers: HomeTimers,
-    published: Published,
+    pub(crate) gate: Gate,
+    pub(crate) routing: Routing,
+    pub(crate) flows: FlowTracker,
+    pub(crate) home_timers: HomeTimers,
+    pub(crate) published: Published,
     /// The quota for connections that get an entry without a handshake.
-    adoptions: Limiter,
-    shared_quotas: shared::Quotas,
-    strays: strays::Strays,
+    pub(crate) adoptions: Limiter,
+    pub(crate) shared_quotas: ecmp::Quotas,
+    pub(crate) strays: ecmp::unmatched::Strays,
     /// Set from the table of a snapshot until its connections are loaded.
-    is_loading: bool,
-    nat: NatState,
-    announcer: Announcer,
-    icmp: IcmpResponder,
+    pub(crate) is_loading: bool,
+    pub(crate) nat: NatState,
+    pub(crate) announcer: Announcer,
+    pub(crate) icmp: IcmpResponder,
     relay: Relay,
     host_traffic: HostTraffic,
-    emitter: Emitter,
-    labels: FlowLabels,
+    pub(crate) emitter: Emitter,
+    pub(crate) labels: FlowLabels,
     /// The direction of the current frame, for the counters.
     direction: Direction,
-    counters: Counters,
+    pub(crate) counters: Counters,
 }
 
 impl Forwarder {
@@ -128,9 +115,9 @@ impl Forwarder {
             flows: FlowTracker::new(&limits, seed),
             home_timers: HomeTimers::new(),
             published: Published::new(),
-            adoptions: homes::adoption_quota(),
-            shared_quotas: shared::Quotas::new(),
-            strays: strays::Strays::new(),
+            adoptions: exclusive::adoption_quota(),
+            shared_quotas: ecmp::Quotas::new(),
+            strays: ecmp::unmatched::Strays::new(),
             is_loading: false,
             nat: NatState::default(),
             announcer: Announcer::default(),
@@ -418,7 +405,7 @@ impl Forwarder {
 
     /// Rejects a dropped packet with a TCP reset or an ICMP error, unless `reject=silent` applies.
     #[cold]
-    fn refuse_sender<B: Deref<Target = [u8]>, S: Sink>(
+    pub(crate) fn refuse_sender<B: Deref<Target = [u8]>, S: Sink>(
         &mut self,
         packet: &Ip<B>,
         segment: &Segment,
@@ -451,13 +438,17 @@ impl Forwarder {
     /// Returns the path from a connection's client to its server, and labels the frame with that
     /// server.
     #[inline(always)]
-    fn path_to_server(&mut self, flow: Flow, binding: Binding) -> Result<Path, DropReason> {
+    pub(crate) fn path_to_server(
+        &mut self,
+        flow: Flow,
+        binding: Binding,
+    ) -> Result<Path, DropReason> {
         self.labels.server = Some(binding.server);
         self.routing.path(flow, binding)
     }
 
     /// Sends a packet along `path`, or returns an ICMP error to its sender if it is too big.
-    fn transmit<S: Sink>(
+    pub(crate) fn transmit<S: Sink>(
         &mut self,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,

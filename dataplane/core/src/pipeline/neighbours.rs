@@ -13,7 +13,7 @@ use crate::{Event, IfaceId, Sink};
 impl Forwarder {
     /// Queues each frame at the neighbour entry of its next hop.
     #[cold]
-    pub(super) fn queue_unresolved(&mut self, frames: Vec<(IfaceId, Vec<u8>)>) {
+    pub(crate) fn queue_unresolved(&mut self, frames: Vec<(IfaceId, Vec<u8>)>) {
         for (iface, frame) in frames {
             let hop = destination(&frame).and_then(|to| self.routing.hop_to(to, iface));
             let is_queued = hop.is_some_and(|hop| {
@@ -28,7 +28,7 @@ impl Forwarder {
 
     /// Sends the frames whose next hop has replied, and withdraws the flow entries whose next hop
     /// has moved.
-    pub(super) fn apply_neighbour_changes(&mut self, now: Instant, out: &mut impl Sink) {
+    pub(crate) fn apply_neighbour_changes(&mut self, now: Instant, out: &mut impl Sink) {
         for (iface, nic) in self.routing.ifaces.iter_mut() {
             let mut changes = nic.neighbours.take_changes();
             match self.gate.permit(now, out) {
@@ -52,7 +52,7 @@ impl Forwarder {
     }
 
     /// Discards the queued frames, so that none outlives its epoch.
-    pub(super) fn discard_unresolved(&mut self, now: Instant, out: &mut impl Sink) {
+    pub(crate) fn discard_unresolved(&mut self, now: Instant, out: &mut impl Sink) {
         for (_, nic) in self.routing.ifaces.iter_mut() {
             nic.neighbours.discard_queues();
         }

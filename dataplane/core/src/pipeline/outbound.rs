@@ -24,7 +24,7 @@ use crate::{DropReason, Event, Sink, Verdict};
 impl Forwarder {
     /// Tries to open an outbound connection for a server's packet that matches no existing one.
     /// Returns `None` if the packet is not for an external host, or if the server may not use SNAT.
-    pub(super) fn try_outbound<S: Sink>(
+    pub(crate) fn try_outbound<S: Sink>(
         &mut self,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
@@ -134,7 +134,7 @@ impl Forwarder {
     }
 
     /// Forwards a remote host's reply to the server that opened the connection.
-    pub(super) fn forward_outbound_reply<S: Sink>(
+    pub(crate) fn forward_outbound_reply<S: Sink>(
         &mut self,
         id: u32,
         frame: FrameInfo,

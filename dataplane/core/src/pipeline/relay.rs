@@ -30,12 +30,12 @@ const RELAY_BURST: u32 = 1000;
 
 /// Relays frames to the active ATM at a limited rate.
 #[derive(Debug)]
-pub(super) struct Relay {
+pub(crate) struct Relay {
     limit: Limiter,
 }
 
 impl Relay {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self {
             limit: Limiter::new(RELAY_INTERVAL, RELAY_BURST),
         }
@@ -43,7 +43,7 @@ impl Relay {
 
     /// Relays a frame for a VIP to its holder. If it cannot be relayed, `fenced` is returned as
     /// the drop reason.
-    pub(super) fn relay_vip_frame<S: Sink>(
+    pub(crate) fn relay_vip_frame<S: Sink>(
         &mut self,
         routing: &Routing,
         frame: FrameInfo,
@@ -78,7 +78,7 @@ impl Relay {
 
     /// Relays a server's packet if `result` shows that this ATM has no valid lease, which means
     /// that the server has a stale ARP entry for its gateway.
-    pub(super) fn relay_if_fenced<S: Sink>(
+    pub(crate) fn relay_if_fenced<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
         result: Result<Verdict, DropReason>,
@@ -97,7 +97,7 @@ impl Relay {
     }
 
     /// Sends a packet to its holder, or fails with `fenced` if there is none to relay it to.
-    pub(super) fn relay_packet<S: Sink>(
+    pub(crate) fn relay_packet<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
         frame: FrameInfo,

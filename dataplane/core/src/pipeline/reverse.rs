@@ -13,19 +13,19 @@ use super::Forwarder;
 use super::emitter::Piece;
 use super::fragments::FragmentTarget;
 use crate::conntrack::{Flow, ReverseKey, SegmentKind};
-use crate::fast_path::Direction;
 use crate::fragments::part::{FragmentInfo, FragmentKind};
 use crate::fragments::{DatagramKey, LaterFragment};
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::TxPermit;
 use crate::nat;
+use crate::offload::fast_path::Direction;
 use crate::transport::Segment;
 use crate::{DropReason, Sink, Verdict};
 
 impl Forwarder {
     /// Handles a packet that may come from a server behind NAT. Returns `None` if it matches no
     /// connection and opens none.
-    pub(super) fn handle_reverse<S: Sink>(
+    pub(crate) fn handle_reverse<S: Sink>(
         &mut self,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
@@ -348,7 +348,7 @@ impl Forwarder {
     }
 
     /// Labels a server's frame, checks the lease and the frame's age, and returns a permit to send.
-    pub(super) fn permit_for<'a, S: Sink>(
+    pub(crate) fn permit_for<'a, S: Sink>(
         &mut self,
         (flow, server): (Flow, ServerId),
         frame: FrameInfo,

@@ -10,12 +10,13 @@ use model::connections::Binding;
 use model::ids::ServerId;
 use model::planted::{self, Bug};
 
+use super::Forwarder;
 use super::emitter::Piece;
-use super::{Forwarder, schedule};
+use crate::affinity::schedule;
 use crate::conntrack::{Flow, SegmentKind, SyncState};
-use crate::fast_path::Direction;
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
+use crate::offload::fast_path::Direction;
 use crate::rewrite::{self, PlanError};
 use crate::table::services::CompiledService;
 use crate::transport::Segment;
@@ -25,7 +26,7 @@ impl Forwarder {
     /// Returns the flow key of a packet for a VIP, whether or not the connection exists.
     // Inlined to avoid store-forwarding stalls; see `pipeline`.
     #[inline(always)]
-    pub(super) fn packet_flow<B: Deref<Target = [u8]>>(
+    pub(crate) fn packet_flow<B: Deref<Target = [u8]>>(
         &mut self,
         packet: &Ip<B>,
         segment: &Segment,
@@ -36,7 +37,7 @@ impl Forwarder {
         self.lookup_flow(client, (vip, port), segment.protocol, opens)
     }
 
-    pub(super) fn handle_segment<S: Sink>(
+    pub(crate) fn handle_segment<S: Sink>(
         &mut self,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
@@ -156,7 +157,7 @@ impl Forwarder {
     /// Enforces `allow=`. A client outside the ranges may only continue a connection that has an
     /// entry. Its other packets must not go to a home either, for nothing shows that they are old.
     #[inline(never)]
-    pub(super) fn check_allowed(&self, flow: Flow, is_syn: bool) -> Result<(), DropReason> {
+    pub(crate) fn check_allowed(&self, flow: Flow, is_syn: bool) -> Result<(), DropReason> {
         let service = self.routing.table.service_of(flow.service())?;
         let lists = [&service.allow, &service.former_allow];
         let [is_allowed, was_allowed] = lists.map(|it| it.is_empty() || it.contains(flow.client()));
@@ -173,7 +174,7 @@ impl Forwarder {
     /// Removes the entry of a closed connection that was never recorded, if `segment` begins a new
     /// one with its key. Returns whether it did.
     #[inline(always)]
-    pub(super) fn remove_reused_home(&mut self, id: u32, segment: &Segment) -> bool {
+    pub(crate) fn remove_reused_home(&mut self, id: u32, segment: &Segment) -> bool {
         let connections = &mut self.flows.connections;
         let is_reused =
             segment.kind == SegmentKind::Syn && connections[id].is_reused_home(segment.sequence);
@@ -186,7 +187,7 @@ impl Forwarder {
 
     /// Updates a connection's state and idle time for a segment of its client.
     #[inline(always)]
-    pub(super) fn touch_by_client(&mut self, id: u32, segment: &Segment, now: Instant) {
+    pub(crate) fn touch_by_client(&mut self, id: u32, segment: &Segment, now: Instant) {
         let connections = &mut self.flows.connections;
         if !connections[id].misses_handshake(segment.kind, segment.sequence) {
             connections.touch(id, segment.kind, now);
@@ -219,7 +220,7 @@ impl Forwarder {
     /// connection's close record may be in flight, and its sticky client may have expired. Returns
     /// whether the packet is held. `was_open` is the entry's state before this packet.
     #[cold]
-    pub(super) fn record_reuse<S: Sink>(
+    pub(crate) fn record_reuse<S: Sink>(
         &mut self,
         id: u32,
         was_open: bool,
@@ -296,7 +297,7 @@ impl Forwarder {
 
     /// Queues a packet behind the first packet of a pending connection.
     #[cold]
-    pub(super) fn hold(
+    pub(crate) fn hold(
         &mut self,
         id: u32,
         frame: FrameInfo,
@@ -357,7 +358,7 @@ impl Forwarder {
     }
 
     /// Schedules and sends one datagram of a `per-packet` service.
-    pub(super) fn forward_datagram<S: Sink>(
+    pub(crate) fn forward_datagram<S: Sink>(
         &mut self,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
@@ -501,7 +502,7 @@ impl Forwarder {
     /// `opens` is set if the packet requests a new connection.
     // Inlined to avoid store-forwarding stalls; see `pipeline`.
     #[inline(always)]
-    pub(super) fn lookup_flow(
+    pub(crate) fn lookup_flow(
         &mut self,
         client: (IpAddr, u16),
         vip: (IpAddr, u16),

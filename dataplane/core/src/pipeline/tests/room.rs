@@ -4,7 +4,7 @@ use model::SharedList;
 use model::homes::{HomeServer, Homes};
 
 use super::*;
-use crate::fast_path::{Direction, FlowSpec};
+use crate::offload::fast_path::{Direction, FlowSpec};
 use crate::{Event, FastPath, FiveTuple, FlowLabels};
 
 /// Returns [`table`] with more VIPs, whose services have the same servers and homes. As in the

@@ -4,6 +4,8 @@
 //! Invariant: a live connection without a record is at the server that the `current` set of its
 //! service gives for it.
 
+pub(crate) mod in_doubt;
+
 use std::time::Duration;
 
 use conf::Protocol;
@@ -12,13 +14,13 @@ use model::Instant;
 use model::ids::ServerId;
 use model::planted::{self, Bug};
 
-use super::Forwarder;
-use super::emitter::Piece;
 use crate::conntrack::{Flow, ReverseKey};
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::TxPermit;
 use crate::limiter::Limiter;
 use crate::nat;
+use crate::pipeline::Forwarder;
+use crate::pipeline::emitter::Piece;
 use crate::transport::Segment;
 use crate::{DropReason, Event, Sink, Verdict};
 
@@ -28,13 +30,13 @@ const ADOPTION_INTERVAL: Duration = Duration::from_millis(10);
 const ADOPTION_BURST: u32 = 1000;
 
 /// Returns a full quota of adoptions.
-pub(super) const fn adoption_quota() -> Limiter {
+pub(crate) const fn adoption_quota() -> Limiter {
     Limiter::new(ADOPTION_INTERVAL, ADOPTION_BURST)
 }
 
 impl Forwarder {
     /// Returns whether a first packet may go to `server` without waiting for a record.
-    pub(super) fn goes_home(
+    pub(crate) fn goes_home(
         &self,
         flow: Flow,
         server: ServerId,
@@ -54,7 +56,7 @@ impl Forwarder {
 
     /// Returns the server for a datagram that has no entry and may belong to an existing flow. Such
     /// a flow stays on its server as long as that is healthy.
-    pub(super) fn home_of_datagram(
+    pub(crate) fn home_of_datagram(
         &self,
         flow: Flow,
         frame: FrameInfo,
@@ -71,7 +73,7 @@ impl Forwarder {
 
     /// Returns the server for a SYN that has no entry, if it may be a repeated or forged one of an
     /// existing connection. Such a SYN is not scheduled, but counts as a first packet.
-    pub(super) fn home_of_syn(
+    pub(crate) fn home_of_syn(
         &mut self,
         flow: Flow,
         frame: FrameInfo,
@@ -97,7 +99,7 @@ impl Forwarder {
     }
 
     /// Returns the server of a live connection that has no entry, if there may be one.
-    pub(super) fn home_of_unknown(&self, flow: Flow, now: Instant) -> Option<ServerId> {
+    pub(crate) fn home_of_unknown(&self, flow: Flow, now: Instant) -> Option<ServerId> {
         if planted::is(Bug::UnknownPacketRefused) {
             return None;
         }
@@ -128,7 +130,7 @@ impl Forwarder {
 
     /// Sends a first packet to its home without an entry, because the table is full.
     #[cold]
-    pub(super) fn overflow_to_home<S: Sink>(
+    pub(crate) fn overflow_to_home<S: Sink>(
         &mut self,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
@@ -152,7 +154,7 @@ impl Forwarder {
     }
 
     /// Counts a first packet that goes to its home without an entry.
-    pub(super) fn note_overflow(&mut self, flow: Flow, now: Instant) {
+    pub(crate) fn note_overflow(&mut self, flow: Flow, now: Instant) {
         if let Ok(service) = self.routing.table.service_mut_of(flow.service()) {
             service.homes.note_overflow(now);
         }
@@ -163,7 +165,7 @@ impl Forwarder {
 
     /// Handles a client's TCP segment that has no entry and opens no connection.
     #[cold]
-    pub(super) fn handle_unknown_segment<S: Sink>(
+    pub(crate) fn handle_unknown_segment<S: Sink>(
         &mut self,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
@@ -190,7 +192,7 @@ impl Forwarder {
 
     /// Returns the connection without an entry to which a server's packet may belong, and its home.
     #[cold]
-    pub(super) fn find_unknown_reply(
+    pub(crate) fn find_unknown_reply(
         &self,
         reply: ReverseKey,
         frame: FrameInfo,
@@ -215,7 +217,7 @@ impl Forwarder {
     }
 
     /// Adopts the connection of a server's packet if that is allowed, and returns its ID.
-    pub(super) fn adopt_by_reply(
+    pub(crate) fn adopt_by_reply(
         &mut self,
         (flow, home): (Flow, ServerId),
         segment: &Segment,
@@ -240,7 +242,7 @@ impl Forwarder {
     }
 
     /// Sends a server's packet to the client of a connection that has no entry.
-    pub(super) fn send_untracked_reply<S: Sink>(
+    pub(crate) fn send_untracked_reply<S: Sink>(
         &mut self,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
@@ -262,7 +264,7 @@ impl Forwarder {
 
     /// Gives an entry to a TCP connection at its home, unless the quota or the room is used up. One
     /// that is half-open after its `syn` costs no record, and so needs no quota.
-    pub(super) fn adopt(
+    pub(crate) fn adopt(
         &mut self,
         flow: Flow,
         home: ServerId,
@@ -294,7 +296,7 @@ impl Forwarder {
     }
 
     /// Counts a packet without an entry. If it `shows_life`, its connection may go on.
-    pub(super) fn note_untracked(&mut self, flow: Flow, shows_life: bool, now: Instant) {
+    pub(crate) fn note_untracked(&mut self, flow: Flow, shows_life: bool, now: Instant) {
         self.counters.count_event(Event::PacketUntracked);
         let shows_life = shows_life && !planted::is(Bug::UntrackedForgotten);
         if shows_life && let Ok(service) = self.routing.table.service_mut_of(flow.service()) {

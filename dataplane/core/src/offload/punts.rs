@@ -2,7 +2,7 @@
 //!
 //! Invariant: a bit of the kernel's bitmap is set while any such key hashes to it.
 
-use super::Flow;
+use crate::conntrack::Flow;
 use crate::scheduler::hash_client;
 
 /// The number of bits in the kernel's bitmap. It must match `VETOES` in atm.bpf.c.

@@ -4,6 +4,9 @@
 //! Invariant: a packet leaves by a record that this ATM has joined, or for its home if it has no
 //! record and its slot is not watched. An entry without a record never decides on the server.
 
+pub(crate) mod records;
+pub(crate) mod unmatched;
+
 use std::time::Duration;
 
 use conf::Protocol;
@@ -14,14 +17,15 @@ use model::ids::ServerId;
 use model::planted::{self, Bug};
 use model::sharing::{SharedChange, Wish};
 
-use super::emitter::Piece;
-use super::shared_records::Wait;
-use super::{Forwarder, schedule};
+use crate::affinity::ecmp::records::Wait;
+use crate::affinity::schedule;
 use crate::conntrack::{Connection, Flow, SegmentKind, SyncState};
-use crate::fast_path::Direction;
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::limiter::Limiter;
+use crate::offload::fast_path::Direction;
+use crate::pipeline::Forwarder;
+use crate::pipeline::emitter::Piece;
 use crate::transport::Segment;
 use crate::{DropReason, Event, Sink, Verdict};
 
@@ -37,15 +41,15 @@ const POSTPONE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The quotas for connections of which this ATM has seen no first packet.
 #[derive(Debug)]
-pub(super) struct Quotas {
+pub(crate) struct Quotas {
     /// For entries at their homes. A packet beyond it is forwarded untracked.
-    pub(super) entries: Limiter,
+    pub(crate) entries: Limiter,
     /// For requests to the log. A packet beyond it is dropped.
-    pub(super) records: Limiter,
+    pub(crate) records: Limiter,
 }
 
 impl Quotas {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self {
             entries: Limiter::new(QUOTA_INTERVAL, QUOTA_BURST),
             records: Limiter::new(QUOTA_INTERVAL, QUOTA_BURST),
@@ -55,7 +59,7 @@ impl Quotas {
 
 /// The reason why a connection needs a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Intent {
+pub(crate) enum Intent {
     /// A first packet, which follows the record if there is one.
     Open,
     /// A first packet that should not go to the server of its record.
@@ -67,7 +71,7 @@ pub(super) enum Intent {
 }
 
 impl Forwarder {
-    pub(super) fn handle_shared<S: Sink>(
+    pub(crate) fn handle_shared<S: Sink>(
         &mut self,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
@@ -160,7 +164,7 @@ impl Forwarder {
     }
 
     /// Returns the binding of a connection without waiting: that of its record, or else its home.
-    pub(super) fn shared_binding(&self, flow: Flow) -> Result<Binding, DropReason> {
+    pub(crate) fn shared_binding(&self, flow: Flow) -> Result<Binding, DropReason> {
         let connections = &self.flows.connections;
         let entry = connections.get(flow);
         if let Some(entry) = entry.filter(|entry| entry.record.is_recorded()) {
@@ -177,7 +181,7 @@ impl Forwarder {
 
     /// Returns the wish for a connection whose record, if it has one, names `recorded`. Returns
     /// `None` if the wish must wait until every ATM has the version of the homes.
-    pub(super) fn wish(
+    pub(crate) fn wish(
         &mut self,
         flow: Flow,
         intent: Intent,
@@ -220,7 +224,7 @@ impl Forwarder {
 
     /// Tells the address's holder that a connection in a watched slot may still lack its record.
     #[cold]
-    pub(super) fn postpone_settle<S: Sink>(
+    pub(crate) fn postpone_settle<S: Sink>(
         &mut self,
         flow: Flow,
         now: Instant,

@@ -9,10 +9,10 @@ use model::holdings::AddressRole;
 use model::ids::VirtualServiceId;
 use model::planted::{self, Bug};
 
-use super::Forwarder;
 use crate::Sink;
 use crate::conntrack::{Connections, SyncEvent};
 use crate::gate::TxPermit;
+use crate::pipeline::Forwarder;
 use crate::table::homes::{ServiceHomes, Settling};
 
 /// The time between two passes over the lasting connections. The records of one pass share a log
@@ -27,7 +27,7 @@ const SCAN_SLICE: usize = 1024;
 
 /// The timers of the background work.
 #[derive(Debug)]
-pub(super) struct HomeTimers {
+pub(crate) struct HomeTimers {
     next_recording: Instant,
     /// The ID at which the current pass over the lasting connections continues.
     record_from: u32,
@@ -36,7 +36,7 @@ pub(super) struct HomeTimers {
 }
 
 impl HomeTimers {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self {
             next_recording: Instant::BOOT,
             record_from: 0,
@@ -83,7 +83,7 @@ impl Forwarder {
     }
 
     /// Looks at the unsettled services at once, after a new table or at a new epoch.
-    pub(super) fn begin_settling(&mut self, now: Instant) {
+    pub(crate) fn begin_settling(&mut self, now: Instant) {
         let mut services = self.routing.table.services().iter();
         let is_unsettled = services.any(|service| !service.homes.agreed().is_settled());
         self.home_timers.next_settling = is_unsettled.then_some(now);
@@ -93,7 +93,7 @@ impl Forwarder {
     }
 
     /// Starts the requests to mark a service as hashed, if its latest first packet calls for that.
-    pub(super) fn begin_marking(&mut self, service: VirtualServiceId, now: Instant) {
+    pub(crate) fn begin_marking(&mut self, service: VirtualServiceId, now: Instant) {
         let service = self.routing.table.service_of(service);
         if service.is_ok_and(|service| service.homes.needs_mark()) {
             self.home_timers.next_marking.get_or_insert(now);
@@ -101,7 +101,7 @@ impl Forwarder {
     }
 
     /// Returns when [`tend_homes`](Self::tend_homes) is due.
-    pub(super) fn poll_homes(&self) -> Option<Instant> {
+    pub(crate) fn poll_homes(&self) -> Option<Instant> {
         self.gate.lease()?;
         let timers = &self.home_timers;
         let lasting = self.flows.connections.unrecorded.lasting_from(0);
@@ -117,7 +117,7 @@ impl Forwarder {
     }
 
     /// Does a bounded part of the background work that is due.
-    pub(super) fn tend_homes(&mut self, now: Instant, out: &mut impl Sink) {
+    pub(crate) fn tend_homes(&mut self, now: Instant, out: &mut impl Sink) {
         if self.poll_homes().is_none_or(|due| now < due) {
             return;
         }

@@ -12,9 +12,10 @@ use conf::{ForwardingMethod, Protocol};
 use model::ids::{ServerId, VirtualServiceId};
 use model::{Instant, Prefix};
 
-use super::{FlowLabels, Forwarder};
-use crate::conntrack::{Flow, VETOES};
-use crate::fast_path::{self, FlowSpec};
+use super::fast_path::{self, FlowSpec};
+use super::punts::VETOES;
+use crate::conntrack::Flow;
+use crate::pipeline::{FlowLabels, Forwarder};
 use crate::scheduler::PLACES;
 use crate::table::services::CompiledService;
 use crate::{FiveTuple, FlowEntry, FlowKey, IfaceId};
@@ -61,26 +62,26 @@ impl HomeMaps {
 
 /// The action for all segments whose home is one server of one service.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Template {
-    pub(super) service: VirtualServiceId,
-    pub(super) server: ServerId,
+pub(crate) struct Template {
+    pub(crate) service: VirtualServiceId,
+    pub(crate) server: ServerId,
     entry: FlowEntry,
 }
 
 /// The forwarder's view of the kernel's home maps.
 #[derive(Debug)]
-pub(super) struct Published {
+pub(crate) struct Published {
     /// The templates to which reports refer, sorted by service.
-    pub(super) templates: Vec<Template>,
+    pub(crate) templates: Vec<Template>,
     /// Set if a connection has gone to its home since the last review.
-    pub(super) may_grow: bool,
+    pub(crate) may_grow: bool,
     next_review: Instant,
     /// The earliest time for new maps after a withdrawal, because building them takes a while.
     next_build: Instant,
 }
 
 impl Published {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self {
             templates: Vec::new(),
             may_grow: false,

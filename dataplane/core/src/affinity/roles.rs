@@ -9,9 +9,9 @@ use model::holdings::AddressRole;
 use model::ids::VirtualServiceId;
 use model::sharing::Users;
 
-use super::Forwarder;
 use crate::DropReason;
 use crate::conntrack::{Duties, Duty, Flow};
+use crate::pipeline::Forwarder;
 use crate::table::services::ServiceTable;
 
 impl Forwarder {
@@ -22,7 +22,7 @@ impl Forwarder {
     }
 
     /// Succeeds if this ATM may send for `address` at `now`, and otherwise returns why not.
-    pub(super) fn check_role(&self, address: IpAddr, now: Instant) -> Result<(), DropReason> {
+    pub(crate) fn check_role(&self, address: IpAddr, now: Instant) -> Result<(), DropReason> {
         let table = &self.routing.table;
         if table.roles.is_some() && (self.is_loading || table.role(address) == AddressRole::None) {
             return Err(DropReason::NotActive);
@@ -32,7 +32,7 @@ impl Forwarder {
 
     /// As [`check_role`](Self::check_role), for the VIP of a service.
     #[inline]
-    pub(super) fn check_service(
+    pub(crate) fn check_service(
         &self,
         service: VirtualServiceId,
         now: Instant,
@@ -45,7 +45,7 @@ impl Forwarder {
 
     /// As [`check_role`](Self::check_role), for the address through which a server's packet came:
     /// a source address of full NAT, or else the gateway.
-    pub(super) fn check_way_back(
+    pub(crate) fn check_way_back(
         &self,
         destination: IpAddr,
         now: Instant,
@@ -58,13 +58,13 @@ impl Forwarder {
     }
 
     #[inline(always)]
-    pub(super) fn is_shared(&self, flow: Flow) -> bool {
+    pub(crate) fn is_shared(&self, flow: Flow) -> bool {
         self.routing.table.has_shared
             && self.flows.connections.duties.slot(flow.service()).is_some()
     }
 
     /// Applies the differences in the roles between `old` and the installed table.
-    pub(super) fn follow_roles(&mut self, old: &ServiceTable, now: Instant) {
+    pub(crate) fn follow_roles(&mut self, old: &ServiceTable, now: Instant) {
         let new = &self.routing.table;
         if new.roles.is_none() && old.roles.is_none() {
             return;
@@ -141,7 +141,7 @@ impl Forwarder {
 }
 
 /// Returns whether an ATM has done the same for an address, without a break, in both roles.
-pub(super) fn is_same_tenure(old: AddressRole, new: AddressRole) -> bool {
+pub(crate) fn is_same_tenure(old: AddressRole, new: AddressRole) -> bool {
     match (old, new) {
         // The active ATM keeps its addresses when node leases begin or end.
         (AddressRole::Holder { since: old }, AddressRole::Holder { since: new }) => {

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use conf::Protocol;
 use model::ids::{ServerId, VirtualServiceId};
 
-use super::Forwarder;
-use super::roles::is_same_tenure;
+use crate::affinity::roles::is_same_tenure;
+use crate::pipeline::Forwarder;
 use crate::table::services::{CompiledServer, CompiledService, ServiceTable};
 
 /// The most entries of the connection table that are searched for refused clients. Forwarding
@@ -19,7 +19,7 @@ const SEARCH_MAX: usize = 1 << 17;
 impl Forwarder {
     /// Invalidates the flow entries that depend on a difference between `old` and the installed
     /// table.
-    pub(super) fn invalidate_changed(&mut self, old: &ServiceTable) {
+    pub(crate) fn invalidate_changed(&mut self, old: &ServiceTable) {
         if !self.flows.connections.fast_path.is_enabled() {
             return;
         }

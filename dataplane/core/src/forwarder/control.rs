@@ -8,9 +8,9 @@ use model::connections::{ConnectionChange, ConnectionKey};
 use model::holdings::AddressRole;
 use model::tie_breaker::Request;
 
-use super::Forwarder;
 use crate::conntrack::{Duty, Flow, Offers, SyncEvent, SyncState};
 use crate::gate::{LeaseChange, Resolving};
+use crate::pipeline::Forwarder;
 use crate::{
     Conflict, DropReason, Event, ForwardingTable, Heard, Hop, IfaceId, Lease, MacAddr, OtherAtms,
     Rank, Rival, Silence, Sink,

@@ -13,11 +13,11 @@ use model::connections::{Binding, ConnectionChange};
 use model::ids::ServerId;
 use model::sharing::{Outcome, SharedChange, Users, Wish};
 
-use super::shared::Intent;
-use super::{FlowLabels, Forwarder};
+use crate::affinity::ecmp::Intent;
 use crate::conntrack::{Duty, Flow, SegmentKind, SyncState};
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
+use crate::pipeline::{FlowLabels, Forwarder};
 use crate::transport::Segment;
 use crate::{DropReason, Event, Sink};
 
@@ -33,10 +33,10 @@ const RETRY_SLICE: usize = 256;
 
 /// The state of a connection whose packets are held.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wait {
-    pub(super) intent: Intent,
+pub(crate) struct Wait {
+    pub(crate) intent: Intent,
     /// The first held frame.
-    pub(super) frame: FrameInfo,
+    pub(crate) frame: FrameInfo,
     /// The sequence number of the first packet, unless the connection may have begun earlier.
     begins: Option<u32>,
     /// The arrival of the latest held packet.
@@ -49,7 +49,7 @@ pub(super) struct Wait {
 }
 
 impl Wait {
-    pub(super) fn new(intent: Intent, frame: FrameInfo, segment: &Segment, now: Instant) -> Self {
+    pub(crate) fn new(intent: Intent, frame: FrameInfo, segment: &Segment, now: Instant) -> Self {
         let begins = matches!(intent, Intent::Open | Intent::Move);
         Self {
             intent,
@@ -65,7 +65,7 @@ impl Wait {
 
 /// The pending connections of shared addresses. The pool of held packets bounds their number.
 #[derive(Debug, Default)]
-pub(super) struct Waits {
+pub(crate) struct Waits {
     by_flow: BTreeMap<Flow, Wait>,
     /// The connections to decide again, each with its time. The times ascend.
     retries: VecDeque<(Instant, Flow)>,
@@ -73,17 +73,17 @@ pub(super) struct Waits {
 }
 
 impl Waits {
-    pub(super) fn insert(&mut self, flow: Flow, wait: Wait, recorded: Option<ServerId>) {
+    pub(crate) fn insert(&mut self, flow: Flow, wait: Wait, recorded: Option<ServerId>) {
         self.by_flow.insert(flow, Wait { recorded, ..wait });
     }
 
     /// Returns whether the connection was waiting.
-    pub(super) fn remove(&mut self, flow: Flow) -> bool {
+    pub(crate) fn remove(&mut self, flow: Flow) -> bool {
         self.by_flow.remove(&flow).is_some()
     }
 
     /// Notes a further packet of a pending connection.
-    pub(super) fn note_packet(&mut self, flow: Flow, segment: &Segment, now: Instant) {
+    pub(crate) fn note_packet(&mut self, flow: Flow, segment: &Segment, now: Instant) {
         let Some(wait) = self.by_flow.get_mut(&flow) else {
             return;
         };
@@ -95,7 +95,7 @@ impl Waits {
     }
 
     /// Gives up the request in flight, if any, and returns whether the connection is waiting.
-    pub(super) fn retry(&mut self, flow: Flow, now: Instant) -> bool {
+    pub(crate) fn retry(&mut self, flow: Flow, now: Instant) -> bool {
         let Some(wait) = self.by_flow.get_mut(&flow) else {
             return false;
         };
@@ -104,7 +104,7 @@ impl Waits {
         true
     }
 
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.retries.front().map(|(due, _)| *due)
     }
 }
@@ -112,7 +112,7 @@ impl Waits {
 impl Forwarder {
     /// Asks for the record of a pending connection. Without a wish or room in the queue, the
     /// connection is decided again later.
-    pub(super) fn request<S: Sink>(
+    pub(crate) fn request<S: Sink>(
         &mut self,
         flow: Flow,
         wish: Option<Wish>,
@@ -135,7 +135,7 @@ impl Forwarder {
     }
 
     /// Decides again on the next slice of the pending connections that are due.
-    pub(super) fn retry_waits(&mut self, now: Instant, out: &mut impl Sink) {
+    pub(crate) fn retry_waits(&mut self, now: Instant, out: &mut impl Sink) {
         for _ in 0..RETRY_SLICE {
             let waits = &mut self.flows.waits;
             let Some(&(_, flow)) = waits.retries.front().filter(|(due, _)| *due <= now) else {
@@ -229,7 +229,7 @@ impl Forwarder {
     /// Applies a committed change if it concerns a shared address. Otherwise it returns the change
     /// that the rules for a single ATM must apply.
     #[inline]
-    pub(super) fn apply_if_shared(
+    pub(crate) fn apply_if_shared(
         &mut self,
         change: ConnectionChange,
         now: Instant,

@@ -11,7 +11,7 @@ use crate::nat;
 use crate::table::services::{CompiledService, ServiceTable};
 
 /// Returns a sticky client's server if it is healthy, and otherwise the scheduler's choice.
-pub(super) fn pick_server(
+pub(crate) fn pick_server(
     table: &mut ServiceTable,
     connections: &Connections,
     flow: Flow,
@@ -54,7 +54,7 @@ pub(super) fn pick_server(
 /// 5961 §4). One that is known to be closed keeps it only if the server also accepts new
 /// connections, and if the client does not stick to another server by now.
 #[cold]
-pub(super) fn reuses_server(
+pub(crate) fn reuses_server(
     connections: &Connections,
     id: u32,
     service: &CompiledService,
@@ -72,7 +72,7 @@ pub(super) fn reuses_server(
 }
 
 /// Returns whether the client has reached the service's `max-per-client` limit.
-pub(super) fn is_client_full(
+pub(crate) fn is_client_full(
     table: &ServiceTable,
     connections: &Connections,
     flow: Flow,
@@ -85,7 +85,7 @@ pub(super) fn is_client_full(
 ///
 /// Servers may connect to a client from the VIP, as in active-mode FTP. A server behind NAT
 /// connects from its own address instead, so a SYN-ACK for the VIP is never meant for it.
-pub(super) fn server_of_callback(
+pub(crate) fn server_of_callback(
     table: &ServiceTable,
     connections: &Connections,
     flow: Flow,

@@ -3,8 +3,8 @@
 
 use model::Instant;
 
-use super::Flow;
-use super::vetoes::{VETOES, bit_of};
+use super::punts::{VETOES, bit_of};
+use crate::conntrack::Flow;
 use crate::table::homes::SYN_LIFETIME;
 
 /// A filter of client addresses and ports. It has each for at least [`SYN_LIFETIME`], and for at

@@ -6,9 +6,9 @@ use model::ids::ServerId;
 use model::sharing::Users;
 use model::sticky::StickyKey;
 
-use super::Forwarder;
-use super::flows::FlowTracker;
 use crate::conntrack::{Duty, Flow};
+use crate::pipeline::Forwarder;
+use crate::pipeline::flows::FlowTracker;
 use crate::table::services::ServiceTable;
 use crate::{Counters, DropReason, Event};
 

@@ -8,10 +8,10 @@ use model::Instant;
 use model::holdings::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 
-use super::{FlowLabels, Forwarder};
 use crate::conntrack::Flow;
 use crate::gate::Resolving;
 use crate::limiter::Limiter;
+use crate::pipeline::{FlowLabels, Forwarder};
 use crate::{DatagramKey, Sink};
 
 /// The wait before each question. The first outlasts reordering, and the others a first fragment
@@ -28,21 +28,21 @@ const QUESTION_BURST: u32 = 256;
 
 /// The datagrams about which the other ATMs will be asked.
 #[derive(Debug)]
-pub(super) struct Strays {
+pub(crate) struct Strays {
     /// The time of each question, with its index in [`WAITS`].
     due: BTreeSet<(Instant, DatagramKey, usize)>,
     limit: Limiter,
 }
 
 impl Strays {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self {
             due: BTreeSet::new(),
             limit: Limiter::new(QUESTION_INTERVAL, QUESTION_BURST),
         }
     }
 
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.due.first().map(|(due, ..)| *due)
     }
 }
@@ -98,7 +98,7 @@ impl Forwarder {
     }
 
     /// Notes that a fragment other than the first has been held.
-    pub(super) fn note_stray(&mut self, key: DatagramKey, now: Instant) {
+    pub(crate) fn note_stray(&mut self, key: DatagramKey, now: Instant) {
         if matches!(
             self.routing.table.role(key.destination),
             AddressRole::Shared { .. }
@@ -110,7 +110,7 @@ impl Forwarder {
     }
 
     /// Asks about the datagrams that are due and still lack their first fragment.
-    pub(super) fn ask_about_strays(&mut self, now: Instant, out: &mut impl Sink) {
+    pub(crate) fn ask_about_strays(&mut self, now: Instant, out: &mut impl Sink) {
         while self.strays.poll_timeout().is_some_and(|due| due <= now)
             && let Some((_, key, attempt)) = self.strays.due.pop_first()
         {

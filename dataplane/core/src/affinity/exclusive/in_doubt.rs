@@ -29,7 +29,7 @@ const SLICE: usize = 256;
 
 /// The keys in doubt, of the services that have homes.
 #[derive(Debug)]
-pub(super) struct InDoubt {
+pub(crate) struct InDoubt {
     services: ConfigSet<VirtualServiceId>,
     keys: BTreeMap<Flow, Doubt>,
     /// The keys that were added (`true`) or removed, in order, if the vetoes need them.
@@ -50,7 +50,7 @@ struct Doubt {
 }
 
 impl InDoubt {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             services: ConfigSet::default(),
             keys: BTreeMap::new(),
@@ -62,47 +62,47 @@ impl InDoubt {
     }
 
     /// Sets the services that have homes. The keys of other services are never in doubt.
-    pub(super) fn set_services(&mut self, services: impl Iterator<Item = VirtualServiceId>) {
+    pub(crate) fn set_services(&mut self, services: impl Iterator<Item = VirtualServiceId>) {
         self.services = services.collect();
     }
 
     /// Starts collecting the changes for [`take_changes`](Self::take_changes).
-    pub(super) fn keep_changes(&mut self) {
+    pub(crate) fn keep_changes(&mut self) {
         self.changes = Some(Vec::new());
     }
 
     /// Returns the keys that were added (`true`) or removed since the last call, in order.
-    pub(super) fn take_changes(&mut self) -> impl Iterator<Item = (Flow, bool)> {
+    pub(crate) fn take_changes(&mut self) -> impl Iterator<Item = (Flow, bool)> {
         self.changes.iter_mut().flat_map(|all| all.drain(..))
     }
 
-    pub(super) fn contains(&self, flow: Flow) -> bool {
+    pub(crate) fn contains(&self, flow: Flow) -> bool {
         self.keys.contains_key(&flow)
     }
 
     /// Returns whether a record may be requested for this key.
-    pub(super) fn has_room_for(&self, flow: Flow) -> bool {
+    pub(crate) fn has_room_for(&self, flow: Flow) -> bool {
         self.keys.len() < KEYS_MAX
             || !self.services.contains(&flow.service())
             || self.contains(flow)
     }
 
     /// Notes that an open record was given up, although it may still be committed.
-    pub(super) fn note_abandoned(&mut self, flow: Flow, now: Instant) {
+    pub(crate) fn note_abandoned(&mut self, flow: Flow, now: Instant) {
         if let Some(doubt) = self.insert(flow, now) {
             doubt.may_open = true;
         }
     }
 
     /// Notes that an entry was removed while its close record is in flight.
-    pub(super) fn note_evicted(&mut self, flow: Flow, now: Instant) {
+    pub(crate) fn note_evicted(&mut self, flow: Flow, now: Instant) {
         if let Some(doubt) = self.insert(flow, now) {
             (doubt.is_closing, doubt.since) = (true, now);
         }
     }
 
     /// Applies a committed open record. Returns whether a close record of this ATM follows it.
-    pub(super) fn apply_open(&mut self, flow: Flow, now: Instant) -> bool {
+    pub(crate) fn apply_open(&mut self, flow: Flow, now: Instant) -> bool {
         self.last_commit = now;
         let Some(doubt) = self.keys.get(&flow).copied() else {
             return false;
@@ -114,7 +114,7 @@ impl InDoubt {
     }
 
     /// Applies a committed close record.
-    pub(super) fn apply_close(&mut self, flow: Flow, now: Instant) {
+    pub(crate) fn apply_close(&mut self, flow: Flow, now: Instant) {
         self.last_commit = now;
         let Some(doubt) = self.keys.get_mut(&flow).filter(|doubt| doubt.is_closing) else {
             return;
@@ -128,14 +128,14 @@ impl InDoubt {
 
     /// Gives up the close records in flight, because the epoch of these services is over. The keys
     /// stay in doubt.
-    pub(super) fn end_epoch(&mut self, is_over: impl Fn(VirtualServiceId) -> bool) {
+    pub(crate) fn end_epoch(&mut self, is_over: impl Fn(VirtualServiceId) -> bool) {
         for (flow, doubt) in &mut self.keys {
             doubt.is_closing &= !is_over(flow.service());
         }
     }
 
     /// Forgets the keys of the services that have become shared. The log refuses their old records.
-    pub(super) fn forget(&mut self, is_shared: impl Fn(VirtualServiceId) -> bool) {
+    pub(crate) fn forget(&mut self, is_shared: impl Fn(VirtualServiceId) -> bool) {
         let keys = self.keys.keys().copied();
         let shared: Vec<Flow> = keys.filter(|flow| is_shared(flow.service())).collect();
         for flow in shared {
@@ -144,17 +144,17 @@ impl InDoubt {
     }
 
     /// Returns when [`close_some`](Self::close_some) is due.
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         (!self.keys.is_empty()).then_some(self.next_pass)
     }
 
     /// Delays the next pass, because no record can be requested right now.
-    pub(super) fn postpone(&mut self, now: Instant) {
+    pub(crate) fn postpone(&mut self, now: Instant) {
         self.next_pass = now + PASS_INTERVAL;
     }
 
     /// Requests close records for the next slice of keys that have been in doubt for long.
-    pub(super) fn close_some<S: Sink>(
+    pub(crate) fn close_some<S: Sink>(
         &mut self,
         connections: &Connections,
         now: Instant,

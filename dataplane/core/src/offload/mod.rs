@@ -1,16 +1,22 @@
 //! Decides which flows are offloaded to the BPF fast path, and which frames bypass the forwarder.
 
+pub(crate) mod fast_path;
+pub(crate) mod handshakes;
+pub(crate) mod home_maps;
+pub(crate) mod invalidation;
+pub(crate) mod punts;
+
 use std::net::{IpAddr, SocketAddr};
 
 use dataplane_wire::ip::Ip;
 
-use super::Forwarder;
-use crate::fast_path::{Direction, FlowSpec};
 use crate::frame::FrameInfo;
 use crate::neighbour::UNRESOLVED;
+use crate::pipeline::Forwarder;
 use crate::routing::Path;
 use crate::transport::Segment;
 use crate::{FastPath, FiveTuple, Gso};
+use fast_path::{Direction, FlowSpec};
 
 /// The addresses whose TCP and UDP packets the forwarder must receive. It leaves all others to the
 /// host and learns nothing from them, so they may bypass it (ADR-0033).
@@ -60,7 +66,7 @@ impl Forwarder {
 
     /// Offloads this flow to the BPF fast path if it is eligible. Call before rewriting `packet`.
     #[cold]
-    pub(super) fn offload_flow(
+    pub(crate) fn offload_flow(
         &mut self,
         (id, direction): (u32, Direction),
         frame: FrameInfo,
