@@ -15,6 +15,7 @@ use dataplane_wire::beacon::MemberBeacon;
 use dataplane_wire::{ethernet, nd, word};
 use model::Instant;
 use model::connections::{Binding, ConnectionKey};
+use model::holdings::AddressRole;
 use model::ids::{Epoch, VirtualServiceId};
 use model::lease::Lease;
 use model::planted::{self, Bug};
@@ -23,6 +24,7 @@ use model::sticky::StickyKey;
 
 use crate::neighbour::UNRESOLVED;
 use crate::neighbour::ifaces::L2Hop;
+use crate::table::services::ServiceTable;
 use crate::{
     Counters, DatagramKey, DropReason, Event, FlowKey, IfaceId, Interface, MacAddr, Sink, TsoParams,
 };
@@ -44,6 +46,8 @@ pub(crate) struct Gate {
     lease: Option<Lease>,
     /// The newest epoch seen. Leases of older epochs are rejected.
     newest: Option<Epoch>,
+    /// Set from the table of a snapshot until its connections are loaded.
+    pub(crate) is_loading: bool,
 }
 
 impl Gate {
@@ -81,6 +85,47 @@ impl Gate {
         } else {
             Err(DropReason::LeaseExpired)
         }
+    }
+
+    /// Succeeds if this ATM may send for `address` at `now`, and otherwise returns why not.
+    pub(crate) fn check_role(
+        &self,
+        table: &ServiceTable,
+        address: IpAddr,
+        now: Instant,
+    ) -> Result<(), DropReason> {
+        if table.roles.is_some() && (self.is_loading || table.role(address) == AddressRole::None) {
+            return Err(DropReason::NotActive);
+        }
+        self.check_lease(now)
+    }
+
+    /// As [`check_role`](Self::check_role), for the VIP of a service.
+    #[inline]
+    pub(crate) fn check_service(
+        &self,
+        table: &ServiceTable,
+        service: VirtualServiceId,
+        now: Instant,
+    ) -> Result<(), DropReason> {
+        if table.roles.is_none() {
+            return self.check_lease(now);
+        }
+        self.check_role(table, table.service_of(service)?.vip, now)
+    }
+
+    /// As [`check_role`](Self::check_role), for the address through which a server's packet came:
+    /// a source address of full NAT, or else the gateway.
+    pub(crate) fn check_way_back(
+        &self,
+        table: &ServiceTable,
+        destination: IpAddr,
+        now: Instant,
+    ) -> Result<(), DropReason> {
+        let gateway = table
+            .gateway_of(destination)
+            .filter(|_| !table.is_vip(destination));
+        self.check_role(table, gateway.unwrap_or(destination), now)
     }
 
     /// Returns a permit to send during this call, or why this ATM is fenced.

@@ -1,7 +1,220 @@
-//! Keeps each connection on its server (P2).
+//! Keeps each connection on its server (P2), by one of two policies: [`Exclusive`] for an address
+//! that one ATM forwards, and [`Ecmp`] for one that several do.
+//!
+//! A policy decides, and asks the log for records. It sends no packet: `pipeline` does that.
 
 pub(crate) mod ecmp;
 pub(crate) mod exclusive;
 pub(crate) mod roles;
 pub(crate) mod schedule;
-pub(crate) mod settle;
+mod settle;
+
+use conf::Protocol;
+use model::Instant;
+use model::connections::{Binding, ConnectionChange};
+use model::ids::{ServerId, VirtualServiceId};
+use model::sharing::{SharedChange, Users};
+
+use crate::conntrack::{Connections, Duty, Flow};
+use crate::frame::FrameInfo;
+use crate::gate::Gate;
+use crate::pipeline::track::Context;
+use crate::table::services::CompiledService;
+use crate::transport::Segment;
+use crate::{DropReason, Event, Sink};
+use ecmp::{Ecmp, Intent};
+use exclusive::{Exclusive, Opening};
+use settle::Settler;
+
+/// A policy's decision on a client's packet, unless it refuses the packet with a [`DropReason`].
+pub(crate) enum Decision {
+    Forward(Target),
+    /// Open a connection, provided that its first packet can be sent.
+    Open(Opening),
+    /// Hold the packet, and ask to join its connection's record. The connection may have an entry.
+    Request(Option<u32>, Intent),
+    /// Queue the packet behind the first one of this pending connection.
+    Hold(u32),
+    /// Forward a remote host's reply on this outbound connection.
+    OutboundReply(u32),
+}
+
+impl Decision {
+    /// Schedules one datagram of a `per-packet` service.
+    fn per_packet(cx: &mut Context<'_>, flow: Flow, now: Instant) -> Result<Self, DropReason> {
+        schedule::pick_server(cx, flow, now).map(|server| Self::Forward(Target::untracked(server)))
+    }
+}
+
+/// The server of a packet. It includes the service's settings, which saves a second lookup.
+pub(crate) struct Target {
+    /// The connection's entry, if it has one.
+    pub(crate) id: Option<u32>,
+    pub(crate) binding: Binding,
+    /// Set if the client gets an RST instead, because the server is down.
+    pub(crate) resets: bool,
+    pub(crate) max_per_client: Option<u32>,
+    /// Clear if the next packet must be decided again.
+    pub(crate) may_offload: bool,
+}
+
+impl Target {
+    #[inline(always)]
+    fn new(
+        service: &CompiledService,
+        segment: &Segment,
+        id: Option<u32>,
+        binding: Binding,
+    ) -> Self {
+        let is_tcp = segment.protocol == Protocol::Tcp;
+        Self {
+            id,
+            binding,
+            resets: is_tcp && service.resets(binding.server) && !segment.resets(),
+            max_per_client: service.max_per_client,
+            may_offload: true,
+        }
+    }
+
+    fn untracked(server: ServerId) -> Self {
+        Self {
+            id: None,
+            binding: server.into(),
+            resets: false,
+            max_per_client: None,
+            may_offload: false,
+        }
+    }
+}
+
+/// A policy's decision on the held packets of the connection with this ID.
+#[must_use]
+pub(crate) enum Resolution {
+    Release(u32),
+    Drop(u32, DropReason),
+    /// Drop them, and reject the first one, which came in this frame.
+    Refuse(u32, FrameInfo, DropReason),
+}
+
+/// Both policies. It passes each event to the one that is responsible.
+#[derive(Debug)]
+pub(crate) struct Affinity {
+    pub(crate) exclusive: Exclusive,
+    pub(crate) ecmp: Ecmp,
+    settler: Settler,
+}
+
+impl Affinity {
+    pub(crate) fn new() -> Self {
+        Self {
+            exclusive: Exclusive::new(),
+            ecmp: Ecmp::new(),
+            settler: Settler::new(),
+        }
+    }
+
+    /// Applies a committed change.
+    #[inline]
+    pub(crate) fn apply(
+        &mut self,
+        cx: &mut Context<'_>,
+        change: ConnectionChange,
+        now: Instant,
+        out: &mut impl Sink,
+    ) -> Option<Resolution> {
+        use ConnectionChange::{Close, Open, Shared, Stick, Unstick};
+        let (connections, flow) = (&mut cx.flows.connections, Flow::from_key);
+        match (change, connections.duties.of(change.service())) {
+            (Shared(key, SharedChange::Record(binding, users)), Duty::All) => {
+                match connections.find_current(flow(&key)) {
+                    Some(id) => connections.entries[id].users = users,
+                    None => ecmp::records::apply_record(cx, flow(&key), (binding, users), now),
+                }
+                return self.exclusive.apply_open(cx, flow(&key), binding, now);
+            }
+            (Shared(key, change), _) => return self.ecmp.apply(cx, flow(&key), change, now, out),
+            (Open(key, binding), Duty::Shared { .. }) => {
+                ecmp::records::apply_record(cx, flow(&key), (binding, Users::UNSHARED), now);
+            }
+            (Close(key), Duty::Shared { .. }) => ecmp::records::apply_end(cx, flow(&key)),
+            (Open(key, binding), _) => {
+                return self.exclusive.apply_open(cx, flow(&key), binding, now);
+            }
+            (Close(key), _) => self.exclusive.apply_close(cx, flow(&key), now, out),
+            (Stick(client, server), _) => connections.sticky.stick(client, server, now),
+            (Unstick(client), _) => {
+                cx.counters.count_event(Event::ClientForgotten);
+                connections.sticky.unstick(client);
+            }
+        }
+        None
+    }
+
+    /// Notes that a connection's request to the log was rejected or abandoned.
+    pub(crate) fn refuse(&mut self, cx: &mut Context<'_>, flow: Flow, now: Instant) {
+        if !self.ecmp.waits.retry(flow, now)
+            && let Some(id) = cx.flows.connections.find(flow)
+        {
+            self.exclusive.refuse(cx, id, now);
+        }
+    }
+
+    /// Gives up a pending connection, and drops its held packets and fragments.
+    pub(crate) fn give_up(&mut self, cx: &mut Context<'_>, id: u32, reason: DropReason) {
+        cx.flows.drop_pending(cx.counters, id, reason);
+        self.abandon(&mut cx.flows.connections, id);
+    }
+
+    /// Gives up the pending connections of the services for which `is_over` holds.
+    pub(crate) fn give_up_if(
+        &mut self,
+        cx: &mut Context<'_>,
+        is_over: impl Fn(VirtualServiceId) -> bool,
+        reason: DropReason,
+    ) {
+        let mut from = 0;
+        while let Some((id, next)) = cx.flows.connections.held.owner_from(from) {
+            if is_over(cx.flows.connections[id].flow.service()) {
+                self.give_up(cx, id, reason);
+            }
+            from = next;
+        }
+    }
+
+    pub(crate) fn begin_settling(&mut self, cx: &Context<'_>, now: Instant) {
+        self.settler.begin(cx, &mut self.exclusive, now);
+    }
+
+    pub(crate) fn poll_timeout(&self, gate: &Gate, connections: &Connections) -> Option<Instant> {
+        let settling = |_| self.settler.poll_timeout(connections, &self.exclusive);
+        let timers = [
+            connections.poll_timeout(),
+            gate.lease().and_then(settling),
+            self.ecmp.waits.poll_timeout(),
+            self.ecmp.strays.poll_timeout(),
+        ];
+        timers.into_iter().flatten().min()
+    }
+
+    /// Does the work that is due, except for [`Ecmp::retry_waits`].
+    pub(crate) fn handle_timeout(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Instant,
+        out: &mut impl Sink,
+    ) {
+        let abandon = |connections: &mut Connections, id| self.abandon(connections, id);
+        cx.flows.expire(cx.gate, cx.counters, abandon, now, out);
+        self.settler
+            .handle_timeout(cx, &mut self.exclusive, now, out);
+        self.ecmp.strays.ask(cx, now, out);
+    }
+
+    fn abandon(&mut self, connections: &mut Connections, id: u32) {
+        if self.ecmp.waits.remove(connections[id].flow) {
+            connections.abandon_keeping_record(id);
+        } else {
+            self.exclusive.abandon(connections, id);
+        }
+    }
+}

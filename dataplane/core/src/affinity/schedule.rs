@@ -5,18 +5,18 @@ use model::Instant;
 use model::ids::ServerId;
 use model::planted::{self, Bug};
 
-use crate::DropReason;
 use crate::conntrack::{Connections, Flow};
-use crate::nat;
+use crate::pipeline::track::Context;
 use crate::table::services::{CompiledService, ServiceTable};
+use crate::{DropReason, nat};
 
 /// Returns a sticky client's server if it is healthy, and otherwise the scheduler's choice.
-pub(crate) fn pick_server(
-    table: &mut ServiceTable,
-    connections: &Connections,
+pub(super) fn pick_server(
+    cx: &mut Context<'_>,
     flow: Flow,
     now: Instant,
 ) -> Result<ServerId, DropReason> {
+    let (table, connections) = (&mut cx.routing.table, &cx.flows.connections);
     let service = table.service_mut_of(flow.service())?;
     service.end_ejections(now);
     let is_log_slow = connections.backlog.is_log_slow(now);
@@ -54,7 +54,7 @@ pub(crate) fn pick_server(
 /// 5961 §4). One that is known to be closed keeps it only if the server also accepts new
 /// connections, and if the client does not stick to another server by now.
 #[cold]
-pub(crate) fn reuses_server(
+pub(super) fn reuses_server(
     connections: &Connections,
     id: u32,
     service: &CompiledService,
@@ -72,20 +72,16 @@ pub(crate) fn reuses_server(
 }
 
 /// Returns whether the client has reached the service's `max-per-client` limit.
-pub(crate) fn is_client_full(
-    table: &ServiceTable,
-    connections: &Connections,
-    flow: Flow,
-) -> Result<bool, DropReason> {
-    let limit = table.service_of(flow.service())?.max_per_client;
-    Ok(limit.is_some_and(|limit| connections.clients.get(flow) >= limit))
+pub(super) fn is_client_full(cx: &Context<'_>, flow: Flow) -> Result<bool, DropReason> {
+    let limit = cx.service(flow)?.max_per_client;
+    Ok(limit.is_some_and(|limit| cx.flows.connections.clients.get(flow) >= limit))
 }
 
 /// Returns the server that should receive a client's SYN-ACK: the client's sticky server.
 ///
 /// Servers may connect to a client from the VIP, as in active-mode FTP. A server behind NAT
 /// connects from its own address instead, so a SYN-ACK for the VIP is never meant for it.
-pub(crate) fn server_of_callback(
+pub(super) fn server_of_callback(
     table: &ServiceTable,
     connections: &Connections,
     flow: Flow,
@@ -96,4 +92,13 @@ pub(crate) fn server_of_callback(
         ForwardingMethod::Nat => Err(DropReason::NoConnection),
         ForwardingMethod::Tunnel | ForwardingMethod::Direct => Ok(server),
     }
+}
+
+/// Returns the server of a live connection that has no entry, if there may be one.
+pub(crate) fn home_of_unknown(table: &ServiceTable, flow: Flow, now: Instant) -> Option<ServerId> {
+    if planted::is(Bug::UnknownPacketRefused) {
+        return None;
+    }
+    let service = table.service_of(flow.service()).ok()?;
+    service.homes.home_of_unknown(flow, now)
 }

@@ -19,14 +19,14 @@ const DATAGRAMS_MAX: usize = 64;
 
 /// Recognizes the packets that are for the host's own programs.
 #[derive(Debug, Default)]
-pub(crate) struct HostTraffic {
+pub(super) struct HostTraffic {
     /// The latest datagrams whose first fragment was for the host, oldest first.
     datagrams: VecDeque<DatagramKey>,
 }
 
 impl HostTraffic {
     /// Returns whether a packet for the floating address `vip` belongs to no service.
-    pub(crate) fn includes(
+    pub(super) fn includes(
         &mut self,
         table: &ServiceTable,
         vip: IpAddr,

@@ -1,5 +1,301 @@
-//! The interface of the forwarder.
+//! The interface of the crate. [`Forwarder::receive`] classifies each frame, and passes it to the
+//! announcer, the pipeline or the host. `control` handles the replicated state and the clock.
 
-pub(crate) mod control;
-pub(crate) mod floating;
+mod control;
+mod floating;
+mod offload;
 pub(crate) mod replacement;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use dataplane_wire::ethernet::{self, Ethernet};
+use dataplane_wire::ip::Ip;
+use dataplane_wire::{ipv4, ipv6, nd};
+use model::Instant;
+use model::connections::ConnectionKey;
+use model::holdings::AddressRole;
+use model::ids::{ServerId, VirtualServiceId};
+
+use crate::announce::{Announcer, Context};
+use crate::conntrack::{Flow, Load, Progress};
+use crate::frame::FrameInfo;
+use crate::gate::Resolving;
+use crate::neighbour::ifaces::Nic;
+use crate::offload::fast_path::Direction;
+use crate::offload::home_maps::Offloader;
+use crate::pipeline::Pipeline;
+use crate::{
+    Counters, FlowKey, FlowLabels, Frame, HashSeed, IfaceId, Interface, Limits, MacAddr, Outlier,
+    Sink, Verdict, Volume,
+};
+use floating::HostTraffic;
+
+/// Decides what happens to every frame that one ATM receives.
+///
+/// One thread owns it. All output goes to the [`Sink`] passed to each call, and it sends on behalf
+/// of a VIP only if the lease is valid at that call's `now` (P1).
+#[derive(Debug)]
+pub struct Forwarder {
+    pub(crate) pipeline: Pipeline,
+    pub(crate) offloader: Offloader,
+    announcer: Announcer,
+    host_traffic: HostTraffic,
+    /// The direction of the current frame, for the counters.
+    direction: Direction,
+}
+
+impl Forwarder {
+    /// Creates a forwarder with one interface, an empty table and no lease. Until a table is
+    /// installed, every frame is left to the host's kernel.
+    pub fn new(interface: Interface, limits: Limits, seed: &HashSeed) -> Self {
+        Self {
+            pipeline: Pipeline::new(interface, &limits, seed),
+            offloader: Offloader::new(),
+            announcer: Announcer::default(),
+            host_traffic: HostTraffic::default(),
+            direction: Direction::ToServer,
+        }
+    }
+
+    /// Adds another interface, up to 256 in all. Call this before any other method.
+    pub fn add_iface(&mut self, interface: Interface) {
+        self.pipeline.routing.ifaces.add(interface);
+    }
+
+    /// Processes one frame from `iface`, counts it and returns its verdict. `waited` is the time
+    /// that the frame spent in the socket.
+    ///
+    /// The frame's bytes may be modified, even if the verdict is a drop.
+    pub fn receive(
+        &mut self,
+        iface: IfaceId,
+        frame: Frame<'_>,
+        waited: Duration,
+        now: Instant,
+        out: &mut impl Sink,
+    ) -> Verdict {
+        self.pipeline.labels = FlowLabels::default();
+        self.direction = Direction::ToServer;
+        let volume = Volume::of_frame(&frame);
+        let mut out = Resolving::new(out);
+        let verdict = self.classify(iface, frame, waited, now, &mut out);
+        if !out.unresolved.is_empty() {
+            self.pipeline.queue_unresolved(out.unresolved);
+        }
+        self.pipeline
+            .counters
+            .count(verdict, self.pipeline.labels, (self.direction, volume));
+        verdict
+    }
+
+    /// Returns the labels of the frame last passed to [`receive`](Self::receive).
+    pub const fn labels(&self) -> FlowLabels {
+        self.pipeline.labels
+    }
+
+    pub const fn counters(&self) -> &Counters {
+        &self.pipeline.counters
+    }
+
+    /// Returns the number of connections in the table, including pending ones.
+    pub const fn connections(&self) -> usize {
+        self.pipeline.flows.connections.entries.len()
+    }
+
+    /// Returns the connection counts by virtual service and server. An ATM that is not active
+    /// cannot tell open connections from closed ones, so it counts all of them as idle.
+    pub fn loads(&self) -> BTreeMap<(VirtualServiceId, ServerId), Load> {
+        let mut loads = self.pipeline.flows.connections.loads.all();
+        if self.pipeline.gate.lease().is_none() {
+            for load in loads.values_mut() {
+                load.idle += std::mem::take(&mut load.live);
+            }
+        }
+        loads
+    }
+
+    /// Returns the state and age of a connection, if it exists. For `last_use`, see
+    /// [`Sink::last_use`].
+    pub fn progress(
+        &self,
+        key: &ConnectionKey,
+        now: Instant,
+        last_use: impl Fn(&FlowKey) -> Option<Instant>,
+    ) -> Option<Progress> {
+        let connections = &self.pipeline.flows.connections;
+        connections.progress(Flow::from_key(key), now, last_use)
+    }
+
+    /// Lists the connections among `count` entries of the table, except those of a shared address
+    /// that only other ATMs forward. Start at 0. One that opens between two calls may be missed.
+    pub fn list_connections(&self, from: usize, count: usize) -> crate::Listing {
+        self.pipeline.flows.connections.entries.list(from, count)
+    }
+
+    /// Returns the MAC address of a next hop towards servers, if it is resolved.
+    pub fn next_hop(&self, address: IpAddr) -> Option<MacAddr> {
+        let known = |(_, nic): (IfaceId, &Nic)| {
+            let position = nic.neighbours.position(address)?;
+            nic.neighbours.mac(position)
+        };
+        self.pipeline.routing.ifaces.iter().find_map(known)
+    }
+
+    /// Returns the number of connections that are waiting for their sync record.
+    pub const fn pending(&self) -> usize {
+        self.pipeline.flows.connections.backlog.pending
+    }
+
+    /// Returns the number of connections that went to their home server and have no committed
+    /// record.
+    pub const fn unrecorded(&self) -> usize {
+        self.pipeline.flows.connections.unrecorded.len()
+    }
+
+    /// Returns [`unrecorded`](Self::unrecorded) for each service that has such connections.
+    pub fn unrecorded_by_service(&self) -> BTreeMap<VirtualServiceId, u32> {
+        let services = self.pipeline.routing.table.services().iter();
+        let counts = services.map(|it| {
+            (
+                it.id,
+                self.pipeline.flows.connections.unrecorded.count(it.id),
+            )
+        });
+        counts.filter(|(_, count)| *count > 0).collect()
+    }
+
+    /// Returns the services whose scheduler `auto` works like `maglev` at present.
+    pub fn hashing(&self, now: Instant) -> BTreeSet<VirtualServiceId> {
+        let is_log_slow = self.pipeline.flows.connections.backlog.is_log_slow(now);
+        let services = self.pipeline.routing.table.services().iter();
+        let hashing = services.filter(|service| {
+            service.homes.role != AddressRole::None && service.homes.auto_hashes(is_log_slow, now)
+        });
+        hashing.map(|service| service.id).collect()
+    }
+
+    /// Returns the services of which this ATM's latest epoch leaves no connection without a record.
+    /// The result holds only once the ATM has stopped forwarding.
+    pub fn recorded_services(&self, now: Instant) -> Vec<VirtualServiceId> {
+        let services = self.pipeline.routing.table.services().iter();
+        let recorded = services.filter(|service| {
+            service.homes.is_held()
+                && self.pipeline.flows.connections.unrecorded.count(service.id) == 0
+                && !service.homes.has_untracked(now)
+        });
+        recorded.map(|service| service.id).collect()
+    }
+
+    /// Returns the servers at which handshakes do not complete. Only the active ATM has any.
+    pub fn outliers(&self, now: Instant) -> Vec<Outlier> {
+        let services = self.pipeline.routing.table.services().iter();
+        let outliers = services.flat_map(|service| service.outliers.report(service.id, now));
+        outliers.collect()
+    }
+
+    /// The kernel withholds the TCP and UDP packets that would get [`Verdict::Host`] here. If this
+    /// function needs more of them, extend [`cluster_addresses`](Self::cluster_addresses).
+    fn classify(
+        &mut self,
+        iface: IfaceId,
+        frame: Frame<'_>,
+        waited: Duration,
+        now: Instant,
+        out: &mut impl Sink,
+    ) -> Verdict {
+        let pipeline = &mut self.pipeline;
+        let Some((link, packet)) = Ethernet::split(frame.bytes) else {
+            return Verdict::Host;
+        };
+        let frame = FrameInfo {
+            iface,
+            link,
+            offload: frame.offload,
+            waited,
+        };
+        let (source, destination) = match link.ethertype {
+            ethernet::IPV4 => (
+                ipv4::source(packet).map(IpAddr::V4),
+                ipv4::destination(packet).map(IpAddr::V4),
+            ),
+            ethernet::IPV6 if !nd::is_message(packet) => (
+                ipv6::source(packet).map(IpAddr::V6),
+                ipv6::destination(packet).map(IpAddr::V6),
+            ),
+            ethernet::ARP | ethernet::IPV6 => {
+                let mut cx = Context {
+                    ifaces: &mut pipeline.routing.ifaces,
+                    table: &pipeline.routing.table,
+                    gate: &pipeline.gate,
+                    counters: &mut pipeline.counters,
+                };
+                let verdict = self.announcer.receive(&mut cx, frame, packet, now, out);
+                pipeline.apply_neighbour_changes(now, out);
+                return verdict;
+            }
+            _ => return Verdict::Host,
+        };
+        let for_vip =
+            destination.is_some_and(|destination| pipeline.routing.table.is_vip(destination));
+        let to_us = link.destination == pipeline.routing.ifaces.mac(iface);
+        if to_us
+            && pipeline.routing.table.may_be_reverse(source, packet)
+            && let Ok(mut packet) = Ip::parse_mut(packet)
+            && let Some(result) = pipeline.handle_reverse(frame, &mut packet, now, out)
+        {
+            self.direction = Direction::ToClient;
+            return result.unwrap_or_else(Verdict::Drop);
+        }
+        if !for_vip || !(to_us || link.destination.is_group()) {
+            if to_us
+                && pipeline.routing.learn_path_mtu(
+                    &mut pipeline.counters,
+                    source,
+                    destination,
+                    frame,
+                    packet,
+                    now,
+                )
+            {
+                pipeline.flows.connections.fast_path.invalidate_all();
+            }
+            return Verdict::Host;
+        }
+        if let Some(vip) = destination
+            && pipeline.routing.table.is_floating(vip)
+            && pipeline
+                .gate
+                .check_role(&pipeline.routing.table, vip, now)
+                .is_ok()
+            && self
+                .host_traffic
+                .includes(&pipeline.routing.table, vip, packet)
+        {
+            return Verdict::Host;
+        }
+        if pipeline.routing.ifaces.get(iface).neighbours.is_flooded()
+            && let Some(source) = source
+        {
+            pipeline
+                .routing
+                .solicit_sender(&mut pipeline.counters, source, frame, now, out);
+        }
+        let role = match destination {
+            Some(vip) if pipeline.routing.table.roles.is_some() => {
+                pipeline.gate.check_role(&pipeline.routing.table, vip, now)
+            }
+            Some(_) | None => Ok(()),
+        };
+        let decided = match role.and_then(|()| pipeline.gate.permit(now, out)) {
+            Ok(mut permit) => pipeline.handle_vip_packet(frame, packet, now, &mut permit),
+            Err(fenced) => {
+                pipeline
+                    .relay
+                    .relay_vip_frame(&pipeline.routing, frame, packet, fenced, now, out)
+            }
+        };
+        decided.unwrap_or_else(Verdict::Drop)
+    }
+}

@@ -1,13 +1,15 @@
 //! Replaces the connection and sticky tables with those of a Raft snapshot, in slices.
 
+use std::collections::BTreeMap;
+
 use model::Instant;
 use model::connections::{Binding, ConnectionKey, ConnectionTable};
 use model::ids::ServerId;
 use model::sharing::Users;
 use model::sticky::StickyKey;
 
+use super::Forwarder;
 use crate::conntrack::{Duty, Flow};
-use crate::pipeline::Forwarder;
 use crate::pipeline::flows::FlowTracker;
 use crate::table::services::ServiceTable;
 use crate::{Counters, DropReason, Event};
@@ -61,6 +63,12 @@ impl Replacement {
 }
 
 impl Forwarder {
+    /// Announces that the next table belongs to a snapshot. With node leases, this ATM serves no
+    /// address until [`replace_some`](Self::replace_some) has loaded the connections.
+    pub const fn expect_snapshot(&mut self) {
+        self.pipeline.gate.is_loading = true;
+    }
+
     /// Loads the next slice of a snapshot, and returns whether loading is complete. Until it is,
     /// the caller may process frames and timeouts, but must not apply sync records or install
     /// tables.
@@ -70,35 +78,35 @@ impl Forwarder {
     /// others are assigned the server given in the snapshot. Their held packets are dropped,
     /// because an ATM that needs a snapshot is behind and must not send.
     pub fn replace_some(&mut self, with: &mut Replacement, now: Instant) -> bool {
-        if (with.step, with.next) == (0, 0) && self.unrecorded() > 0 {
+        let (affinity, cx) = &mut self.pipeline.split();
+        if (with.step, with.next) == (0, 0) && cx.flows.connections.unrecorded.len() > 0 {
             // These connections lose their entries, and their services may have other IDs by now.
-            for service in self.routing.table.services_mut() {
+            for service in cx.routing.table.services_mut() {
                 service.homes.note_untracked(now);
             }
         }
-        if (with.step, with.next) == (0, 0) && self.routing.table.has_shared {
+        if (with.step, with.next) == (0, 0) && cx.routing.table.has_shared {
             // The snapshot hides the replies to this ATM's requests, and what others have dropped.
-            let table = &mut self.routing.table;
-            let is_shared = |id| table.service_of(id).is_ok_and(|it| it.homes.is_shared());
-            self.flows
-                .drop_held_if(&mut self.counters, is_shared, DropReason::NotActive);
-            for service in table.services_mut() {
+            let shared = cx.shared_services();
+            affinity.give_up_if(cx, |id| shared.contains(&id), DropReason::NotActive);
+            for service in cx.routing.table.services_mut() {
                 service.homes.postpone(now);
             }
         }
         while let Some(step) = STEPS.get(with.step) {
-            if self
+            let (table, evicted) = (&cx.routing.table, &mut affinity.exclusive.evicted);
+            if cx
                 .flows
-                .take_step(&self.routing.table, &mut self.counters, *step, with, now)
+                .take_step(table, cx.counters, evicted, *step, with, now)
             {
                 (with.step, with.next) = (with.step + 1, 0);
-            } else if self.gate.check_lease(now).is_err() {
+            } else if cx.gate.check_lease(now).is_err() {
                 // Pause between slices only if this ATM has no lease. Otherwise forwarded frames
                 // would modify the half-loaded table.
                 return false;
             }
         }
-        self.is_loading = false;
+        self.pipeline.gate.is_loading = false;
         true
     }
 }
@@ -109,6 +117,7 @@ impl FlowTracker {
         &mut self,
         table: &ServiceTable,
         counters: &mut Counters,
+        evicted: &mut BTreeMap<Flow, Binding>,
         step: ReplaceStep,
         with: &mut Replacement,
         now: Instant,
@@ -120,8 +129,7 @@ impl FlowTracker {
             ReplaceStep::Sweep => {
                 ids.for_each(|id| connections.remove_unless_in(id, &with.table));
                 if is_last {
-                    self.evicted
-                        .retain(|flow, binding| with.table.get(&flow.key()) == Some(*binding));
+                    evicted.retain(|flow, binding| with.table.get(&flow.key()) == Some(*binding));
                     // Drop this reference, so that the next step frees the snapshot slice by slice.
                     with.table = ConnectionTable::default();
                 }
@@ -133,7 +141,10 @@ impl FlowTracker {
                     let Some((key, record)) = with.connections.next() else {
                         return true;
                     };
-                    self.assign(table, counters, &key, record, now);
+                    // The close record may follow the snapshot, so nothing may rely on this one.
+                    if !evicted.contains_key(&Flow::from_key(&key)) {
+                        self.assign(table, counters, &key, record, now);
+                    }
                 }
                 return false;
             }
@@ -159,10 +170,6 @@ impl FlowTracker {
         now: Instant,
     ) {
         let flow = Flow::from_key(key);
-        if self.evicted.contains_key(&flow) {
-            // The close record may follow the snapshot, so no new connection may rely on this one.
-            return;
-        }
         let id = if self.connections.duties.of(key.service) != Duty::All {
             let (connections, protocol) = (&mut self.connections, table.protocol_of(flow));
             match connections.find_current(flow) {

@@ -1,5 +1,5 @@
 //! Builds the maps with which the kernel sends the segments of busy services to their homes
-//! (ADR-0034). `reports` tracks those segments.
+//! (ADR-0034). `pipeline` tracks those segments.
 //!
 //! Invariant: a slot has a template only if the forwarder would send a new connection to that
 //! server at once, and without a record.
@@ -9,16 +9,20 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use conf::{ForwardingMethod, Protocol};
+use dataplane_wire::tcp::{self, Tcp};
 use model::ids::{ServerId, VirtualServiceId};
 use model::{Instant, Prefix};
 
 use super::fast_path::{self, FlowSpec};
 use super::punts::VETOES;
 use crate::conntrack::Flow;
-use crate::pipeline::{FlowLabels, Forwarder};
+use crate::pipeline::flows::FlowTracker;
+use crate::pipeline::track::Context;
+use crate::routing::Routing;
 use crate::scheduler::PLACES;
-use crate::table::services::CompiledService;
-use crate::{FiveTuple, FlowEntry, FlowKey, IfaceId};
+use crate::table::services::{CompiledService, ServiceTable};
+use crate::transport::Segment;
+use crate::{FiveTuple, FlowEntry, FlowKey, FlowLabels, IfaceId};
 
 /// The time between two reviews of the maps.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,6 +39,9 @@ const SOURCES_MAX: u32 = 16_384;
 const SLOT_WORDS: u32 = PLACES.div_ceil(4);
 /// The value in [`HomeMaps::sources`] that matches no interface.
 const NOWHERE: u32 = 256;
+
+/// A segment that the kernel has sent to its home, laid out as `struct report` in atm.bpf.c.
+pub type Report = [u8; 40];
 
 /// The contents of the kernel's home maps, laid out as in atm.bpf.c.
 #[derive(Debug, Default)]
@@ -63,92 +70,70 @@ impl HomeMaps {
 /// The action for all segments whose home is one server of one service.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Template {
-    pub(crate) service: VirtualServiceId,
-    pub(crate) server: ServerId,
+    service: VirtualServiceId,
+    server: ServerId,
     entry: FlowEntry,
 }
 
-/// The forwarder's view of the kernel's home maps.
+/// Keeps the kernel's home maps up to date, and reads their reports.
 #[derive(Debug)]
-pub(crate) struct Published {
+pub(crate) struct Offloader {
     /// The templates to which reports refer, sorted by service.
     pub(crate) templates: Vec<Template>,
-    /// Set if a connection has gone to its home since the last review.
-    pub(crate) may_grow: bool,
+    /// Set if the maps were withdrawn since the last review.
+    was_withdrawn: bool,
     next_review: Instant,
     /// The earliest time for new maps after a withdrawal, because building them takes a while.
     next_build: Instant,
 }
 
-impl Published {
+impl Offloader {
     pub(crate) const fn new() -> Self {
         Self {
             templates: Vec::new(),
-            may_grow: false,
+            was_withdrawn: false,
             next_review: Instant::BOOT,
             next_build: Instant::BOOT,
         }
     }
-}
 
-impl Forwarder {
-    /// Enables the home maps. Call this before the first connection is added. From then on, call
-    /// [`take_vetoes`](Self::take_vetoes) after each batch.
-    pub fn enable_home_maps(&mut self) {
-        self.flows.connections.vetoes.enable();
-        self.flows.in_doubt.keep_changes();
+    pub(crate) fn next_review(&self, flows: &FlowTracker) -> Option<Instant> {
+        let is_needed = flows.has_gone_home || self.was_withdrawn || !self.templates.is_empty();
+        (is_needed && flows.connections.vetoes.is_enabled()).then_some(self.next_review)
     }
 
-    /// Returns the bits of the kernel's veto bitmap that have changed, each with its value.
-    pub fn take_vetoes(&mut self) -> impl Iterator<Item = (u32, bool)> {
-        let vetoes = &mut self.flows.connections.vetoes;
-        for (flow, is_in_doubt) in self.flows.in_doubt.take_changes() {
-            vetoes.set(flow, is_in_doubt);
-        }
-        vetoes.take_changes()
+    /// Returns whether the published templates differ from the `wanted` ones.
+    pub(crate) fn review(&mut self, wanted: &[Template], now: Instant) -> bool {
+        (self.was_withdrawn, self.next_review) = (false, now + REVIEW_INTERVAL);
+        wanted != self.templates
     }
 
-    /// Returns when [`review_home_maps`](Self::review_home_maps) should next be called, if at all.
-    pub fn next_review(&self) -> Option<Instant> {
-        let published = &self.published;
-        let is_needed = published.may_grow || !published.templates.is_empty();
-        (is_needed && self.flows.connections.vetoes.is_enabled()).then_some(published.next_review)
-    }
-
-    /// Returns whether the kernel's maps are out of date. If so, withdraw them, replay their
-    /// reports, and publish the result of [`build_home_maps`](Self::build_home_maps).
-    pub fn review_home_maps(&mut self, now: Instant) -> bool {
-        self.published.may_grow = false;
-        self.published.next_review = now + REVIEW_INTERVAL;
-        self.templates(now) != self.published.templates
-    }
-
-    /// Notes that the maps were withdrawn, and that all of their reports have been replayed. That
-    /// must be so before a new table, snapshot or epoch, and before the end of an epoch.
-    pub fn forget_home_maps(&mut self) {
-        if !self.published.templates.is_empty() {
-            self.published.templates.clear();
-            self.published.next_review = self.published.next_build;
-            self.published.may_grow = true;
+    pub(crate) fn forget(&mut self) {
+        if !self.templates.is_empty() {
+            self.templates.clear();
+            (self.was_withdrawn, self.next_review) = (true, self.next_build);
         }
     }
 
-    /// Returns the maps to publish, if any. The previous ones must have been withdrawn, and all of
-    /// their reports replayed.
-    pub fn build_home_maps(&mut self, now: Instant) -> Option<HomeMaps> {
-        self.published.next_build = now + BUILD_INTERVAL;
-        self.published.templates = self.templates(now);
-        let templates = &self.published.templates;
+    pub(crate) fn build(
+        &mut self,
+        routing: &Routing,
+        wanted: Vec<Template>,
+        now: Instant,
+    ) -> Option<HomeMaps> {
+        self.next_build = now + BUILD_INTERVAL;
+        self.templates = wanted;
+        let templates = &self.templates;
         if templates.is_empty() {
             return None;
         }
         let mut maps = HomeMaps {
-            sources: self.special_sources()?,
+            sources: special_sources(routing)?,
             ..HomeMaps::default()
         };
         let by_service = templates.chunk_by(|one, other| one.service == other.service);
         for (first_word, own) in (0..).step_by(SLOT_WORDS as usize).zip(by_service) {
-            let service = self.routing.table.service_of(own[0].service).ok()?;
+            let service = routing.table.service_of(own[0].service).ok()?;
             for port in service.ports.ranges().flatten() {
                 let key = fast_path::key(&from_anywhere(service.vip, port));
                 maps.services.insert(key, first_word);
@@ -172,121 +157,144 @@ impl Forwarder {
         Some(maps)
     }
 
-    fn templates(&mut self, now: Instant) -> Vec<Template> {
-        if self.gate.check_lease(now).is_err() || self.announcer.is_beginning() {
-            return Vec::new();
-        }
-        let services = self.routing.table.services().iter();
-        let services = services.filter(|service| self.suits_kernel(service, now));
-        let candidates: Vec<(VirtualServiceId, Vec<ServerId>)> = services
-            .map(|service| {
-                let homes = service.homes.lasting_servers();
-                let homes = homes.filter(|server| service.is_certain_to_take(*server, now));
-                (service.id, homes.collect())
-            })
-            .collect();
-        let (mut templates, mut services) = (Vec::new(), 0);
-        for (service, servers) in candidates {
-            let before = templates.len();
-            let own = servers.into_iter();
-            let own = own.filter_map(|server| self.template(service, server));
-            templates.extend(own.take(TEMPLATES_MAX as usize - before));
-            services += u32::from(templates.len() > before);
-            if services == SERVICES_MAX {
-                break;
-            }
-        }
-        templates
-    }
-
-    /// Returns whether the kernel can forward a service's segments without their entries.
-    fn suits_kernel(&self, service: &CompiledService, now: Instant) -> bool {
-        let table = &self.routing.table;
-        let mut ports = service.ports.ranges().flatten();
-        // A segment for such a port may belong to a connection of the other service.
-        let has_moved = |port| {
-            let mut former = table.former_services(service.vip, Protocol::Tcp, port);
-            former.next().is_some()
+    /// Returns the connection, the home and the header of a reported segment.
+    pub(crate) fn parse(
+        &self,
+        table: &ServiceTable,
+        report: &Report,
+    ) -> Option<(Flow, ServerId, Segment)> {
+        let [.., a, b, c, d] = *report;
+        let (len, template) = (u16::from_le_bytes([a, b]), u16::from_le_bytes([c, d]));
+        let template = self.templates.get(usize::from(template))?;
+        let client = match table.service_of(template.service).ok()?.vip {
+            IpAddr::V4(_) => IpAddr::from(*report.first_chunk::<4>()?),
+            IpAddr::V6(_) => IpAddr::from(*report.first_chunk::<16>()?),
         };
-        service.homes.is_busy_by_hash(now)
-            && self.check_service(service.id, now).is_ok()
-            && service.protocol == Protocol::Tcp
-            && service.max_per_client.is_none()
-            && service.allow.is_empty()
-            && !service.silent
-            && ports.clone().nth(PORTS_MAX as usize).is_none()
-            && !ports.any(has_moved)
+        // The report lacks the options.
+        let mut header = [0; tcp::MAX_HEADER_LEN];
+        header[..tcp::MIN_HEADER_LEN].copy_from_slice(&report[16..36]);
+        let segment = Segment::from_tcp(&Tcp::parse(&header).ok()?, len.into());
+        let (port, vip_port) = (segment.source_port, segment.destination_port);
+        let flow = Flow::new(client, port, template.service, vip_port);
+        Some((flow, template.server, segment))
     }
+}
 
-    fn template(&mut self, service: VirtualServiceId, server: ServerId) -> Option<Template> {
-        let table = &self.routing.table;
-        let (vip, real) = (
-            table.service_of(service).ok()?.vip,
-            table.server(server).ok()?,
-        );
-        if real.method == ForwardingMethod::Nat || real.uses_snat {
-            return None;
-        }
-        let iface = table.usual_ingress(vip)?;
-        // Without NAT, a path depends only on the family of its client.
-        let flow = Flow::new(vip, 0, service, 0);
-        let egress = self.routing.path(flow, server.into()).ok()?.egress;
-        if self.routing.ifaces.is_own_mac(egress.next_hop?) {
-            return None;
-        }
-        let flow_spec = FlowSpec {
-            epoch: self.gate.lease()?.epoch,
-            labels: FlowLabels {
-                service: Some(service),
-                server: Some(server),
-            },
-            tuple: from_anywhere(vip, 0),
-            iface,
-            ours: self.routing.ifaces.mac(iface),
-            is_on_link: false,
-            no_offload: false,
-            egress,
-            translation: None,
-        };
-        Some(Template {
-            service,
-            server,
-            entry: self.fast_path().template(&flow_spec)?,
+/// Returns the templates that the kernel should have.
+pub(crate) fn templates(cx: &mut Context<'_>, now: Instant) -> Vec<Template> {
+    if cx.gate.check_lease(now).is_err() {
+        return Vec::new();
+    }
+    let services = cx.routing.table.services().iter();
+    let services = services.filter(|service| suits_kernel(cx, service, now));
+    let candidates: Vec<(VirtualServiceId, Vec<ServerId>)> = services
+        .map(|service| {
+            let homes = service.homes.lasting_servers();
+            let homes = homes.filter(|server| service.is_certain_to_take(*server, now));
+            (service.id, homes.collect())
         })
+        .collect();
+    let (mut templates, mut services) = (Vec::new(), 0);
+    for (service, servers) in candidates {
+        let before = templates.len();
+        let own = servers.into_iter();
+        let own = own.filter_map(|server| template(cx, service, server));
+        templates.extend(own.take(TEMPLATES_MAX as usize - before));
+        services += u32::from(templates.len() > before);
+        if services == SERVICES_MAX {
+            break;
+        }
     }
+    templates
+}
 
-    /// Returns the networks whose packets the forwarder may treat differently from those of other
-    /// clients, or `None` if they are unknown or too many.
-    fn special_sources(&self) -> Option<BTreeMap<(u32, [u8; 20]), u32>> {
-        let (table, ifaces) = (&self.routing.table, &self.routing.ifaces);
-        let mut hosts: Vec<IpAddr> = table.special_hosts().collect();
-        for (_, nic) in ifaces.iter() {
-            let interface = &nic.interface;
-            hosts.extend(interface.address6.map(IpAddr::V6));
-            if let Some(own) = interface.address {
-                let broadcast = Prefix::new(own.into(), interface.prefix_len).last();
-                hosts.push(own.into());
-                hosts.extend(interface.is_broadcast(broadcast).then_some(broadcast));
-            }
-        }
-        let networks = MARTIANS.iter().copied().chain(table.blocked.networks());
-        let networks = networks.chain(hosts.into_iter().map(|host| (host, u8::MAX)));
-        let networks = networks.take(SOURCES_MAX as usize + 1);
-        let refused: Vec<_> = networks.collect();
-        let mut sources = BTreeMap::new();
-        if ifaces.is_multihomed() {
-            for (network, IfaceId(iface)) in table.next_hop.on_link()? {
-                // The longest match wins, so leave out a network within a refused one.
-                let address = network.address();
-                let is_refused = table.is_martian(address) || table.blocked.contains(address);
-                let only_on = if is_refused { NOWHERE } else { (*iface).into() };
-                sources.insert(source_key((address, network.length())), only_on);
-            }
-        }
-        let is_complete = refused.len() + sources.len() <= SOURCES_MAX as usize;
-        sources.extend(refused.into_iter().map(|it| (source_key(it), NOWHERE)));
-        is_complete.then_some(sources)
+/// Returns whether the kernel can forward a service's segments without their entries.
+fn suits_kernel(cx: &Context<'_>, service: &CompiledService, now: Instant) -> bool {
+    let table = &cx.routing.table;
+    let mut ports = service.ports.ranges().flatten();
+    // A segment for such a port may belong to a connection of the other service.
+    let has_moved = |port| {
+        let mut former = table.former_services(service.vip, Protocol::Tcp, port);
+        former.next().is_some()
+    };
+    service.homes.is_busy_by_hash(now)
+        && cx.gate.check_service(table, service.id, now).is_ok()
+        && service.protocol == Protocol::Tcp
+        && service.max_per_client.is_none()
+        && service.allow.is_empty()
+        && !service.silent
+        && ports.clone().nth(PORTS_MAX as usize).is_none()
+        && !ports.any(has_moved)
+}
+
+fn template(cx: &mut Context<'_>, service: VirtualServiceId, server: ServerId) -> Option<Template> {
+    let table = &cx.routing.table;
+    let (vip, real) = (
+        table.service_of(service).ok()?.vip,
+        table.server(server).ok()?,
+    );
+    if real.method == ForwardingMethod::Nat || real.uses_snat {
+        return None;
     }
+    let iface = table.usual_ingress(vip)?;
+    // Without NAT, a path depends only on the family of its client.
+    let flow = Flow::new(vip, 0, service, 0);
+    let egress = cx.routing.path(flow, server.into()).ok()?.egress;
+    if cx.routing.ifaces.is_own_mac(egress.next_hop?) {
+        return None;
+    }
+    let flow_spec = FlowSpec {
+        epoch: cx.gate.lease()?.epoch,
+        labels: FlowLabels {
+            service: Some(service),
+            server: Some(server),
+        },
+        tuple: from_anywhere(vip, 0),
+        iface,
+        ours: cx.routing.ifaces.mac(iface),
+        is_on_link: false,
+        no_offload: false,
+        egress,
+        translation: None,
+    };
+    Some(Template {
+        service,
+        server,
+        entry: cx.flows.connections.fast_path.template(&flow_spec)?,
+    })
+}
+
+/// Returns the networks whose packets the forwarder may treat differently from those of other
+/// clients, or `None` if they are unknown or too many.
+fn special_sources(routing: &Routing) -> Option<BTreeMap<(u32, [u8; 20]), u32>> {
+    let (table, ifaces) = (&routing.table, &routing.ifaces);
+    let mut hosts: Vec<IpAddr> = table.special_hosts().collect();
+    for (_, nic) in ifaces.iter() {
+        let interface = &nic.interface;
+        hosts.extend(interface.address6.map(IpAddr::V6));
+        if let Some(own) = interface.address {
+            let broadcast = Prefix::new(own.into(), interface.prefix_len).last();
+            hosts.push(own.into());
+            hosts.extend(interface.is_broadcast(broadcast).then_some(broadcast));
+        }
+    }
+    let networks = MARTIANS.iter().copied().chain(table.blocked.networks());
+    let networks = networks.chain(hosts.into_iter().map(|host| (host, u8::MAX)));
+    let networks = networks.take(SOURCES_MAX as usize + 1);
+    let refused: Vec<_> = networks.collect();
+    let mut sources = BTreeMap::new();
+    if ifaces.is_multihomed() {
+        for (network, IfaceId(iface)) in table.next_hop.on_link()? {
+            // The longest match wins, so leave out a network within a refused one.
+            let address = network.address();
+            let is_refused = table.is_martian(address) || table.blocked.contains(address);
+            let only_on = if is_refused { NOWHERE } else { (*iface).into() };
+            sources.insert(source_key((address, network.length())), only_on);
+        }
+    }
+    let is_complete = refused.len() + sources.len() <= SOURCES_MAX as usize;
+    sources.extend(refused.into_iter().map(|it| (source_key(it), NOWHERE)));
+    is_complete.then_some(sources)
 }
 
 /// The networks of `ServiceTable::is_martian`.

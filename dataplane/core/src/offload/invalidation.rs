@@ -9,69 +9,67 @@ use conf::Protocol;
 use model::ids::{ServerId, VirtualServiceId};
 
 use crate::affinity::roles::is_same_tenure;
-use crate::pipeline::Forwarder;
+use crate::pipeline::track::Context;
 use crate::table::services::{CompiledServer, CompiledService, ServiceTable};
 
 /// The most entries of the connection table that are searched for refused clients. Forwarding
 /// pauses meanwhile, so this must take well under the 11 ms for which the ring has room.
 const SEARCH_MAX: usize = 1 << 17;
 
-impl Forwarder {
-    /// Invalidates the flow entries that depend on a difference between `old` and the installed
-    /// table.
-    pub(crate) fn invalidate_changed(&mut self, old: &ServiceTable) {
-        if !self.flows.connections.fast_path.is_enabled() {
-            return;
-        }
-        let Some(of_clients) = self.changed_for_clients(old) else {
-            return self.fast_path().invalidate_all();
-        };
-        let (new, fast_path) = (&self.routing.table, &mut self.flows.connections.fast_path);
-        let keeps_servers = old
-            .server_ids()
-            .all(|id| old.server(id).ok().map(path_to) == new.server(id).ok().map(path_to));
-        fast_path.invalidate(|service, server| {
-            let Some(server) = server else {
-                let own = (service, ServerId(0))..=(service, ServerId(u16::MAX));
-                return !keeps_servers
-                    || of_clients.range(own).next().is_some()
-                    || !keeps_service(old, new, service);
-            };
-            of_clients.contains(&(service, server))
-                || Forwarding::of(old, service, server) != Forwarding::of(new, service, server)
-        });
+/// Invalidates the flow entries that depend on a difference between `old` and the installed
+/// table.
+pub(crate) fn invalidate_changed(cx: &mut Context<'_>, old: &ServiceTable) {
+    if !cx.flows.connections.fast_path.is_enabled() {
+        return;
     }
+    let Some(of_clients) = changed_for_clients(cx, old) else {
+        return cx.flows.connections.fast_path.invalidate_all();
+    };
+    let (new, fast_path) = (&cx.routing.table, &mut cx.flows.connections.fast_path);
+    let keeps_servers = old
+        .server_ids()
+        .all(|id| old.server(id).ok().map(path_to) == new.server(id).ok().map(path_to));
+    fast_path.invalidate(|service, server| {
+        let Some(server) = server else {
+            let own = (service, ServerId(0))..=(service, ServerId(u16::MAX));
+            return !keeps_servers
+                || of_clients.range(own).next().is_some()
+                || !keeps_service(old, new, service);
+        };
+        of_clients.contains(&(service, server))
+            || Forwarding::of(old, service, server) != Forwarding::of(new, service, server)
+    });
+}
 
-    /// Returns the services and servers of the connections whose client the installed table treats
-    /// differently from `old`. Returns `None` if that may be any client.
-    fn changed_for_clients(
-        &self,
-        old: &ServiceTable,
-    ) -> Option<BTreeSet<(VirtualServiceId, ServerId)>> {
-        let (new, connections) = (&self.routing.table, &self.flows.connections);
-        if !new.next_hop.is_same(&old.next_hop) {
+/// Returns the services and servers of the connections whose client the installed table treats
+/// differently from `old`. Returns `None` if that may be any client.
+fn changed_for_clients(
+    cx: &Context<'_>,
+    old: &ServiceTable,
+) -> Option<BTreeSet<(VirtualServiceId, ServerId)>> {
+    let (new, connections) = (&cx.routing.table, &cx.flows.connections);
+    if !new.next_hop.is_same(&old.next_hop) {
+        return None;
+    }
+    // A client that was a server's next hop has lost its neighbour entry, so nothing would
+    // notice a change of its MAC address.
+    let forgotten = old.next_hops().filter(|hop| {
+        let neighbours = &cx.routing.ifaces.get(hop.iface).neighbours;
+        !neighbours.has(hop.address)
+    });
+    let mut ids: Vec<u32> = forgotten
+        .flat_map(|hop| connections.fast_path.on_link(hop.address))
+        .collect();
+    if new.blocked != old.blocked {
+        let all = connections.entries.slice(0, SEARCH_MAX + 1);
+        if all.len() > SEARCH_MAX {
             return None;
         }
-        // A client that was a server's next hop has lost its neighbour entry, so nothing would
-        // notice a change of its MAC address.
-        let forgotten = old.next_hops().filter(|hop| {
-            let neighbours = &self.routing.ifaces.get(hop.iface).neighbours;
-            !neighbours.has(hop.address)
-        });
-        let mut ids: Vec<u32> = forgotten
-            .flat_map(|hop| connections.fast_path.on_link(hop.address))
-            .collect();
-        if new.blocked != old.blocked {
-            let all = connections.entries.slice(0, SEARCH_MAX + 1);
-            if all.len() > SEARCH_MAX {
-                return None;
-            }
-            ids.extend(all.filter(|id| new.blocked.contains(connections[*id].flow.client())));
-        }
-        let entries = ids.into_iter().map(|id| &connections[id]);
-        let labels = entries.map(|entry| (entry.flow.service(), entry.binding.server));
-        Some(labels.collect())
+        ids.extend(all.filter(|id| new.blocked.contains(connections[*id].flow.client())));
     }
+    let entries = ids.into_iter().map(|id| &connections[id]);
+    let labels = entries.map(|entry| (entry.flow.service(), entry.binding.server));
+    Some(labels.collect())
 }
 
 /// The settings by which a table forwards the connections of one service to one server.

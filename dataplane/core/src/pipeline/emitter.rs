@@ -17,7 +17,7 @@ const V6_HEADERS: u16 = 60;
 
 /// Whether a packet has a transport header for NAT to rewrite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Piece {
+pub(super) enum Piece {
     /// A whole packet or a first fragment.
     WithHeader,
     /// A fragment other than the first.
@@ -37,7 +37,7 @@ impl Emitter {
     /// Translates a packet if its path requires that, and sends it according to `plan`.
     // Inlined to avoid store-forwarding stalls; see `pipeline`.
     #[inline(always)]
-    pub(crate) fn send<S: Sink>(
+    pub(super) fn send<S: Sink>(
         &mut self,
         packet: &mut Ip<&mut [u8]>,
         plan: SendPlan,
@@ -74,7 +74,7 @@ impl Emitter {
 
     /// Forwards an ICMP error, never generating another error in response (RFC 1812 §4.3.2.7).
     /// `translation` holds the rewrites for the outer header and for the quoted packet.
-    pub(crate) fn send_error<S: Sink>(
+    pub(super) fn send_error<S: Sink>(
         &mut self,
         quote: &Quote,
         packet: &mut Ip<&mut [u8]>,
@@ -97,7 +97,7 @@ impl Emitter {
 
     /// Sends a packet that was held. Its `SendPlan` is recomputed, because an older sync record may
     /// have been committed first and assigned a different server.
-    pub(crate) fn send_held<S: Sink>(
+    pub(super) fn send_held<S: Sink>(
         &mut self,
         bytes: &mut [u8],
         offload: Offload,
@@ -110,7 +110,7 @@ impl Emitter {
     }
 
     /// Sends a fragment other than the first.
-    pub(crate) fn send_later_fragment<S: Sink>(
+    pub(super) fn send_later_fragment<S: Sink>(
         &mut self,
         packet: &mut Ip<&mut [u8]>,
         path: &Path,

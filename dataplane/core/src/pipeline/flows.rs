@@ -1,39 +1,28 @@
 //! Manages the life cycle of connections, and keeps replication and the counters in step with the
 //! connection table.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use conf::Protocol;
 use model::Instant;
-use model::connections::Binding;
-use model::ids::VirtualServiceId;
 use model::planted::{self, Bug};
 
 use super::FlowLabels;
 use super::fragments::FragmentTarget;
-use crate::affinity::ecmp::records::Waits;
-use crate::affinity::exclusive::in_doubt::InDoubt;
-use crate::conntrack::{
-    Connection, Connections, Duty, EXPIRE_BATCH, Expiry, Flow, SyncEvent, SyncState,
-};
+use crate::conntrack::{Connection, Connections, Duty, EXPIRE_BATCH, Expiry, Flow};
 use crate::fragments::{Bounds, Fragments};
 use crate::gate::{Gate, TxPermit};
-use crate::nat;
 use crate::offload::handshakes::LostHandshakes;
 use crate::table::services::ServiceTable;
 use crate::transport::Segment;
-use crate::{Counters, DropReason, Event, HashSeed, Limits, Sink};
+use crate::{Counters, DropReason, Event, HashSeed, Limits, Sink, nat};
 
 /// The connection table, together with the packets and fragments held for its connections.
 #[derive(Debug)]
 pub(crate) struct FlowTracker {
     pub(crate) connections: Connections,
-    pub(crate) in_doubt: InDoubt,
-    pub(crate) waits: Waits,
-    /// The committed connections that were evicted, until the next record of their key. The
-    /// replicated table still has them, and so bounds their number.
-    pub(crate) evicted: BTreeMap<Flow, Binding>,
+    /// Set if a connection has gone to its home since the last review of the home maps.
+    pub(crate) has_gone_home: bool,
     pub(crate) lost_handshakes: LostHandshakes,
     pub(crate) fragments: Fragments<FragmentTarget>,
     /// The buffer in which a held packet is rewritten on its way out.
@@ -41,12 +30,10 @@ pub(crate) struct FlowTracker {
 }
 
 impl FlowTracker {
-    pub(crate) fn new(limits: &Limits, seed: &HashSeed) -> Self {
+    pub(super) fn new(limits: &Limits, seed: &HashSeed) -> Self {
         Self {
             connections: Connections::new(limits, seed),
-            in_doubt: InDoubt::new(),
-            waits: Waits::default(),
-            evicted: BTreeMap::new(),
+            has_gone_home: false,
             lost_handshakes: LostHandshakes::default(),
             fragments: Fragments::new(Bounds::default()),
             scratch: Vec::new(),
@@ -57,7 +44,7 @@ impl FlowTracker {
     /// connection stays with the service on which it was opened. A TCP connection without an entry
     /// is attributed to the first service that may have such connections.
     #[cold]
-    pub(crate) fn former_flow(
+    pub(super) fn former_flow(
         &self,
         table: &ServiceTable,
         client: (IpAddr, u16),
@@ -95,7 +82,7 @@ impl FlowTracker {
 
     /// Updates a connection for a packet from the side that did not open it. An RST from there
     /// acknowledges a sequence number of the other side.
-    pub(crate) fn touch_reverse(&mut self, id: u32, segment: &Segment, now: Instant) {
+    pub(super) fn touch_reverse(&mut self, id: u32, segment: &Segment, now: Instant) {
         if segment.resets() {
             self.connections
                 .check_sequence(id, segment.kind, segment.acknowledgement, now);
@@ -158,49 +145,12 @@ impl FlowTracker {
         asked
     }
 
-    /// Applies a committed close record. If the connection has carried traffic in the meantime, it
-    /// is replicated again instead of being cut.
-    pub(crate) fn apply_close<S: Sink>(
-        &mut self,
-        gate: &Gate,
-        counters: &mut Counters,
-        id: u32,
-        now: Instant,
-        out: &mut S,
-    ) {
-        let entry = &self.connections[id];
-        let (flow, binding, record) = (entry.flow, entry.binding, entry.record);
-        let lives = entry.is_open() || entry.may_be_alive();
-        if record.relies_on_home() {
-            // The record closes an older connection with the same key.
-            return;
-        }
-        if entry.waits() {
-            // The record closes an older connection with the same key.
-            return self.connections.reopened(id);
-        }
-        let is_ours = self.connections.duties.of(flow.service()) == Duty::All;
-        if is_ours && let Ok(mut permit) = gate.permit(now, out) {
-            if record == SyncState::Requested {
-                return;
-            }
-            if lives {
-                if permit.open(flow.key(), binding) {
-                    counters.count_event(Event::ConnectionReopened);
-                    self.connections.reopened(id);
-                } else {
-                    self.connections.sync(id, SyncEvent::OpenRefused);
-                }
-                return;
-            }
-        }
-        self.connections.remove(id);
-    }
-
+    /// Expires sticky clients and connections. A pending one is passed to `abandon`.
     pub(crate) fn expire<S: Sink>(
         &mut self,
         gate: &Gate,
         counters: &mut Counters,
+        mut abandon: impl FnMut(&mut Connections, u32),
         now: Instant,
         out: &mut S,
     ) {
@@ -228,7 +178,8 @@ impl FlowTracker {
         {
             let event = match due {
                 Expiry::HoldExpired => {
-                    self.forget_held(counters, id, DropReason::HoldExpired);
+                    self.drop_pending(counters, id, DropReason::HoldExpired);
+                    abandon(&mut self.connections, id);
                     continue;
                 }
                 Expiry::Over => Some(Event::ConnectionClosed),
@@ -273,51 +224,5 @@ impl FlowTracker {
         if !self.connections.link(id, peer) {
             counters.count_event(Event::NatCollision);
         }
-    }
-
-    /// Gives up the close records in flight, because the epoch of these services is over. Evicted
-    /// connections get their entries back, for the next ATM has them and may use them again.
-    pub(crate) fn end_epoch(
-        &mut self,
-        table: &ServiceTable,
-        counters: &mut Counters,
-        is_over: impl Fn(VirtualServiceId) -> bool,
-        now: Instant,
-    ) {
-        self.in_doubt.end_epoch(&is_over);
-        for (flow, binding) in std::mem::take(&mut self.evicted) {
-            if !is_over(flow.service()) {
-                self.evicted.insert(flow, binding);
-                continue;
-            }
-            let protocol = table.protocol_of(flow);
-            if self.connections.find(flow).is_none()
-                && let Some(id) = self.connections.adopt(flow, protocol, binding, false, now)
-            {
-                self.link(table, counters, id);
-            }
-        }
-    }
-
-    /// Ends a connection and removes it at once, so that a new one can take its key or port.
-    pub(crate) fn evict<S: Sink>(
-        &mut self,
-        id: u32,
-        now: Instant,
-        permit: &mut TxPermit<'_, S>,
-    ) -> Result<(), DropReason> {
-        let entry = &self.connections[id];
-        let ((flow, binding), record) = (entry.owner(), entry.record);
-        if !self.end(id, now, permit) {
-            return Err(DropReason::ReplicatorFull);
-        }
-        if !record.is_local() {
-            self.in_doubt.note_evicted(flow, now);
-            if record.is_recorded() {
-                self.evicted.insert(flow, binding);
-            }
-        }
-        self.connections.remove(id);
-        Ok(())
     }
 }

@@ -5,7 +5,7 @@ use dataplane_wire::ip::Ip;
 use model::Instant;
 use model::ids::ServerId;
 
-use super::Forwarder;
+use super::Pipeline;
 use crate::conntrack::Flow;
 use crate::fragments::part::{FragmentInfo, FragmentKind};
 use crate::fragments::{DatagramKey, LaterFragment};
@@ -30,8 +30,8 @@ impl From<Flow> for FragmentTarget {
     }
 }
 
-impl Forwarder {
-    pub(crate) fn handle_fragment<S: Sink>(
+impl Pipeline {
+    pub(super) fn handle_fragment<S: Sink>(
         &mut self,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
@@ -87,7 +87,8 @@ impl Forwarder {
                     self.emitter.send_later_fragment(packet, &path, permit)
                 }
                 LaterFragment::Held => {
-                    self.note_stray(key, now);
+                    let (affinity, cx) = &mut self.split();
+                    affinity.ecmp.strays.note(cx, key, now);
                     Ok(Verdict::Held)
                 }
                 LaterFragment::Full(_bound) => Err(DropReason::FragmentFull),

@@ -4,18 +4,10 @@
 use model::Instant;
 use model::ids::ServerId;
 
-use super::Forwarder;
-use crate::Outlier;
+use super::track::Context;
 use crate::conntrack::SegmentKind;
 
-impl Forwarder {
-    /// Returns the servers at which handshakes do not complete. Only the active ATM has any.
-    pub fn outliers(&self, now: Instant) -> Vec<Outlier> {
-        let services = self.routing.table.services().iter();
-        let outliers = services.flat_map(|service| service.outliers.report(service.id, now));
-        outliers.collect()
-    }
-
+impl Context<'_> {
     /// Observes a client's segment on a half-open connection, before it changes the state. Returns
     /// the server to which the connection should move, if any and if it `may_move`.
     #[cold]

@@ -1,17 +1,77 @@
 //! Sends or drops the packets that waited for their connection's sync record, and counts them.
 
+use dataplane_wire::ip::Ip;
 use model::Instant;
 use model::connections::Binding;
-use model::ids::VirtualServiceId;
 
-use super::FlowLabels;
 use super::emitter::Emitter;
 use super::flows::FlowTracker;
-use crate::conntrack::{Duty, Flow};
+use super::{FlowLabels, Pipeline};
+use crate::affinity::Resolution;
+use crate::conntrack::Flow;
+use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::routing::{Path, Routing};
 use crate::table::services::ServiceTable;
+use crate::transport::Segment;
 use crate::{Counters, DropReason, Sink};
+
+impl Pipeline {
+    /// Carries out a policy's decision on held packets.
+    #[inline]
+    pub(crate) fn resolve(&mut self, resolution: Resolution, now: Instant, out: &mut impl Sink) {
+        let permit = self.gate.permit(now, out);
+        let (id, reason) = match resolution {
+            Resolution::Release(id) => {
+                let (routing, emitter) = (&mut self.routing, &mut self.emitter);
+                return self
+                    .flows
+                    .release(routing, emitter, &mut self.counters, id, now, permit);
+            }
+            Resolution::Drop(id, reason) => (id, reason),
+            Resolution::Refuse(id, frame, reason) => {
+                if let Ok(mut permit) = permit {
+                    self.refuse_held(id, (frame, reason), now, &mut permit);
+                }
+                (id, reason)
+            }
+        };
+        let (affinity, cx) = &mut self.split();
+        affinity.give_up(cx, id, reason);
+    }
+
+    /// Drops all packets and fragments that wait, and gives up all pending connections.
+    pub(crate) fn drop_held(&mut self, reason: DropReason, now: Instant, out: &mut impl Sink) {
+        self.discard_unresolved(now, out);
+        let (affinity, cx) = &mut self.split();
+        affinity.give_up_if(cx, |_| true, reason);
+        cx.flows.drop_all_fragments(cx.counters, reason);
+    }
+
+    /// Drops the first held packet of a connection, and rejects it as if it had just arrived.
+    fn refuse_held<S: Sink>(
+        &mut self,
+        id: u32,
+        (frame, reason): (FrameInfo, DropReason),
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) {
+        let mut bytes = Vec::new();
+        if self.flows.connections.next_held(id, &mut bytes).is_none() {
+            return;
+        }
+        self.labels = FlowLabels {
+            service: Some(self.flows.connections[id].flow.service()),
+            server: None,
+        };
+        self.counters.count_held_dropped(reason, self.labels);
+        if let Ok(packet) = Ip::parse_mut(&mut bytes)
+            && let Ok(segment) = Segment::parse(&packet)
+        {
+            self.refuse_sender(&packet, &segment, frame, now, permit);
+        }
+    }
+}
 
 impl FlowTracker {
     /// Sends a connection's held packets in arrival order, now that its record is committed.
@@ -116,47 +176,11 @@ impl FlowTracker {
         }
     }
 
-    /// Drops all held packets and fragments, and gives up all pending connections.
-    pub(crate) fn drop_held(&mut self, counters: &mut Counters, reason: DropReason) {
-        self.drop_held_if(counters, |_| true, reason);
-        self.drop_all_fragments(counters, reason);
-    }
-
-    /// Gives up the pending connections of the services for which `is_over` holds.
-    pub(crate) fn drop_held_if(
-        &mut self,
-        counters: &mut Counters,
-        is_over: impl Fn(VirtualServiceId) -> bool,
-        reason: DropReason,
-    ) {
-        let mut from = 0;
-        while let Some((id, next)) = self.connections.held.owner_from(from) {
-            if is_over(self.connections[id].flow.service()) {
-                self.forget_held(counters, id, reason);
-            }
-            from = next;
-        }
-    }
-
-    /// Gives up a pending connection, and drops its held packets and fragments.
-    pub(crate) fn forget_held(&mut self, counters: &mut Counters, id: u32, reason: DropReason) {
+    /// Drops the held packets and fragments of a pending connection.
+    pub(crate) fn drop_pending(&mut self, counters: &mut Counters, id: u32, reason: DropReason) {
         let flow = self.connections[id].flow;
         let labels = self.flow_labels(flow);
         self.drop_held_of(counters, id, labels, reason);
-        if self.waits.remove(flow) {
-            self.connections.abandon_keeping_record(id);
-        } else {
-            let connections = &mut self.connections;
-            // If an earlier connection with this key is committed, the entry stays until that is closed.
-            if connections[id].record.is_recorded()
-                && connections.duties.of(flow.service()) == Duty::All
-            {
-                connections.leave(id, connections.latest);
-            } else {
-                connections.abandon_keeping_record(id);
-            }
-            self.in_doubt.note_abandoned(flow, self.connections.latest);
-        }
         self.drop_fragments(counters, flow, labels, reason);
     }
 
@@ -174,7 +198,7 @@ impl FlowTracker {
     }
 
     /// Clears the fragment table when a lease ends. The drops are counted without labels.
-    fn drop_all_fragments(&mut self, counters: &mut Counters, reason: DropReason) {
+    pub(super) fn drop_all_fragments(&mut self, counters: &mut Counters, reason: DropReason) {
         for _part in 0..self.fragments.clear() {
             counters.count_held_dropped(reason, FlowLabels::default());
         }

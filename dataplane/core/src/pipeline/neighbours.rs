@@ -7,10 +7,10 @@ use dataplane_wire::ethernet::{self, Ethernet};
 use dataplane_wire::{ipv4, ipv6};
 use model::Instant;
 
-use super::Forwarder;
+use super::Pipeline;
 use crate::{Event, IfaceId, Sink};
 
-impl Forwarder {
+impl Pipeline {
     /// Queues each frame at the neighbour entry of its next hop.
     #[cold]
     pub(crate) fn queue_unresolved(&mut self, frames: Vec<(IfaceId, Vec<u8>)>) {
@@ -52,7 +52,7 @@ impl Forwarder {
     }
 
     /// Discards the queued frames, so that none outlives its epoch.
-    pub(crate) fn discard_unresolved(&mut self, now: Instant, out: &mut impl Sink) {
+    pub(super) fn discard_unresolved(&mut self, now: Instant, out: &mut impl Sink) {
         for (_, nic) in self.routing.ifaces.iter_mut() {
             nic.neighbours.discard_queues();
         }

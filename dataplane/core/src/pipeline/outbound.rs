@@ -12,19 +12,21 @@ use model::Instant;
 use model::connections::Binding;
 use model::ids::{ServerId, VirtualServiceId};
 
-use super::Forwarder;
+use super::Pipeline;
 use super::emitter::Piece;
+use crate::affinity::Affinity;
+use crate::affinity::exclusive::Opening;
 use crate::conntrack::SyncState;
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::TxPermit;
 use crate::rewrite::{self, PlanError};
 use crate::transport::Segment;
-use crate::{DropReason, Event, Sink, Verdict};
+use crate::{DropReason, Sink, Verdict};
 
-impl Forwarder {
+impl Pipeline {
     /// Tries to open an outbound connection for a server's packet that matches no existing one.
     /// Returns `None` if the packet is not for an external host, or if the server may not use SNAT.
-    pub(crate) fn try_outbound<S: Sink>(
+    pub(super) fn try_outbound<S: Sink>(
         &mut self,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
@@ -58,7 +60,7 @@ impl Forwarder {
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        self.check_service(service, now)?;
+        self.gate.check_service(&self.routing.table, service, now)?;
         let mut permit = self.gate.permit(now, out)?;
         if is_stale(frame.waited) {
             return Err(DropReason::Stale);
@@ -100,41 +102,30 @@ impl Forwarder {
         self.flows.make_room(&mut self.counters, now, &mut permit);
         self.flows.connections.admit(true)?;
         let end = (packet.destination(), segment.destination_port);
-        let (flow, displaced) = self.nat.allocate_snat_port(
-            &self.routing.table,
-            &self.flows.connections,
+        let (Affinity { exclusive, .. }, cx) = &mut self.split();
+        let (flow, displaced) = exclusive.nat.allocate_snat_port(
+            &cx.routing.table,
+            &cx.flows.connections,
             service,
             end,
             segment.source_port,
             now,
         )?;
-        if let Some(displaced) = displaced {
-            self.flows.evict(displaced, now, &mut permit)?;
-            self.counters.count_event(Event::ConnectionDisplaced);
-        }
         // The port must be unique in the cluster, so the packet always waits for the sync record.
-        if !permit.open(flow.key(), binding) {
-            return Err(DropReason::ReplicatorFull);
-        }
-        self.counters.count_event(Event::ConnectionOpened);
+        let opening = Opening {
+            binding,
+            record: SyncState::Requested,
+            holds: true,
+            before: None,
+            displaced,
+        };
         let first = (packet.bytes(), frame.offload);
-        let protocol = segment.protocol;
-        let id = self.flows.connections.open(
-            (flow, binding),
-            protocol,
-            SyncState::Requested,
-            Some(first),
-            now,
-        )?;
-        self.flows
-            .connections
-            .set_initial_sequence(id, segment.sequence);
-        self.flows.link(&self.routing.table, &mut self.counters, id);
+        exclusive.open(cx, (flow, &opening), segment, first, now, &mut permit)?;
         Ok(Verdict::Held)
     }
 
     /// Forwards a remote host's reply to the server that opened the connection.
-    pub(crate) fn forward_outbound_reply<S: Sink>(
+    pub(super) fn forward_outbound_reply<S: Sink>(
         &mut self,
         id: u32,
         frame: FrameInfo,

@@ -35,7 +35,7 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    pub(crate) const fn new() -> Self {
+    pub(super) const fn new() -> Self {
         Self {
             limit: Limiter::new(RELAY_INTERVAL, RELAY_BURST),
         }
@@ -78,7 +78,7 @@ impl Relay {
 
     /// Relays a server's packet if `result` shows that this ATM has no valid lease, which means
     /// that the server has a stale ARP entry for its gateway.
-    pub(crate) fn relay_if_fenced<S: Sink>(
+    pub(super) fn relay_if_fenced<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
         result: Result<Verdict, DropReason>,
@@ -97,7 +97,7 @@ impl Relay {
     }
 
     /// Sends a packet to its holder, or fails with `fenced` if there is none to relay it to.
-    pub(crate) fn relay_packet<S: Sink>(
+    pub(super) fn relay_packet<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
         frame: FrameInfo,

@@ -1,33 +1,38 @@
 //! Tracks the segments that the kernel has sent to their homes (ADR-0034). Each has the effect on
 //! the connection table that it has in `segment`, but its server is already decided.
 
-use std::net::IpAddr;
+use std::time::Duration;
 
-use conf::Protocol;
-use dataplane_wire::tcp::{self, Tcp};
 use model::Instant;
 use model::ids::ServerId;
 
-use super::Forwarder;
-use crate::conntrack::{Flow, SyncState};
+use super::Pipeline;
+use crate::Sink;
+use crate::affinity::schedule;
+use crate::conntrack::Flow;
 use crate::transport::Segment;
-use crate::{Event, Sink};
 
-/// A segment that the kernel has sent to its home, laid out as `struct report` in atm.bpf.c.
-pub type Report = [u8; 40];
-
-impl Forwarder {
-    /// Updates the connection table for a segment that the kernel has sent by the latest
-    /// [`HomeMaps`](super::HomeMaps). This sends no frame, and works without the lease.
-    pub fn replay(&mut self, report: &Report, now: Instant, out: &mut impl Sink) {
-        let Some((flow, home, segment)) = self.parse_report(report) else {
-            return;
-        };
-        let known = self.flows.connections.find(flow);
-        let known = known.filter(|id| !self.remove_reused_home(*id, &segment));
+impl Pipeline {
+    pub(crate) fn replay(
+        &mut self,
+        (flow, home, segment): (Flow, ServerId, Segment),
+        now: Instant,
+        out: &mut impl Sink,
+    ) {
+        let (affinity, cx) = &mut self.split();
+        let known = cx.flows.connections.find(flow);
+        let known = known.filter(|id| !cx.remove_reused_home(*id, &segment));
         let id = match known {
             Some(id) => Some(id),
-            None if segment.opens => return self.replay_syn(flow, home, &segment, now, out),
+            None if segment.opens => {
+                if let Ok(mut permit) = cx.gate.permit(now, out) {
+                    cx.flows.make_room(cx.counters, now, &mut permit);
+                }
+                if cx.open_at_home(flow, home, &segment, now).is_err() {
+                    affinity.exclusive.note_overflow(cx, flow, now);
+                }
+                return;
+            }
             None => self.replay_unknown(flow, home, &segment, now),
         };
         let connections = &mut self.flows.connections;
@@ -39,59 +44,10 @@ impl Forwarder {
         connections.check_sequence(id, segment.kind, segment.sequence, now);
         let service = self.routing.table.service_of(flow.service());
         if service.is_ok_and(|it| it.observes(segment.kind)) && connections[id].is_starting() {
-            self.observe_handshake(id, segment.kind, false, now);
+            self.context()
+                .observe_handshake(id, segment.kind, false, now);
         }
-        self.touch_by_client(id, &segment, now);
-    }
-
-    fn parse_report(&self, report: &Report) -> Option<(Flow, ServerId, Segment)> {
-        let [.., a, b, c, d] = *report;
-        let (len, template) = (u16::from_le_bytes([a, b]), u16::from_le_bytes([c, d]));
-        let template = self.published.templates.get(usize::from(template))?;
-        let client = match self.routing.table.service_of(template.service).ok()?.vip {
-            IpAddr::V4(_) => IpAddr::from(*report.first_chunk::<4>()?),
-            IpAddr::V6(_) => IpAddr::from(*report.first_chunk::<16>()?),
-        };
-        // The report lacks the options.
-        let mut header = [0; tcp::MAX_HEADER_LEN];
-        header[..tcp::MIN_HEADER_LEN].copy_from_slice(&report[16..36]);
-        let segment = Segment::from_tcp(&Tcp::parse(&header).ok()?, len.into());
-        let (port, vip_port) = (segment.source_port, segment.destination_port);
-        let flow = Flow::new(client, port, template.service, vip_port);
-        Some((flow, template.server, segment))
-    }
-
-    fn replay_syn(
-        &mut self,
-        flow: Flow,
-        home: ServerId,
-        segment: &Segment,
-        now: Instant,
-        out: &mut impl Sink,
-    ) {
-        if let Ok(service) = self.routing.table.service_mut_of(flow.service()) {
-            let is_log_slow = self.flows.connections.backlog.is_log_slow(now);
-            service.homes.note_first_packet(is_log_slow, now);
-        }
-        if let Ok(mut permit) = self.gate.permit(now, out) {
-            self.flows.make_room(&mut self.counters, now, &mut permit);
-        }
-        let connections = &mut self.flows.connections;
-        if connections.admit(false).is_err() {
-            return self.note_overflow(flow, now);
-        }
-        let Ok(id) = connections.open(
-            (flow, home.into()),
-            Protocol::Tcp,
-            SyncState::Home,
-            None,
-            now,
-        ) else {
-            return;
-        };
-        connections.set_initial_sequence(id, segment.sequence);
-        self.counters.count_event(Event::ConnectionOpened);
-        self.counters.count_event(Event::ConnectionAtHome);
+        self.context().track(id, &segment, Duration::ZERO, now);
     }
 
     /// Adopts the connection of a segment without an entry if it may be alive, and returns its ID.
@@ -103,12 +59,13 @@ impl Forwarder {
         now: Instant,
     ) -> Option<u32> {
         let may_complete = self.flows.lost_handshakes.contains(flow, now);
-        let may_live =
-            !segment.resets() && (may_complete || self.home_of_unknown(flow, now).is_some());
+        let may_live = !segment.resets()
+            && (may_complete
+                || schedule::home_of_unknown(&self.routing.table, flow, now).is_some());
         if may_live && let Some(id) = self.adopt(flow, home, None, now) {
             return Some(id);
         }
-        self.note_untracked(flow, may_live, now);
+        self.context().note_untracked(flow, may_live, now);
         None
     }
 }

@@ -3,26 +3,29 @@
 //! A packet that matches no connection, not even by its home, is left to the host. Such servers may
 //! have other traffic, which this host's kernel routes.
 
+use conf::Protocol;
 use dataplane_wire::icmp::{self, Icmp, Quote};
 use dataplane_wire::ip::Ip;
 use model::Instant;
 use model::connections::Binding;
 use model::ids::ServerId;
 
-use super::Forwarder;
+use super::Pipeline;
 use super::emitter::Piece;
 use super::fragments::FragmentTarget;
+use crate::affinity::exclusive::records::record_reuse;
+use crate::affinity::schedule;
 use crate::conntrack::{Flow, ReverseKey, SegmentKind};
 use crate::fragments::part::{FragmentInfo, FragmentKind};
 use crate::fragments::{DatagramKey, LaterFragment};
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::TxPermit;
-use crate::nat;
 use crate::offload::fast_path::Direction;
+use crate::offload::offload_flow;
 use crate::transport::Segment;
-use crate::{DropReason, Sink, Verdict};
+use crate::{DropReason, Sink, Verdict, nat};
 
-impl Forwarder {
+impl Pipeline {
     /// Handles a packet that may come from a server behind NAT. Returns `None` if it matches no
     /// connection and opens none.
     pub(crate) fn handle_reverse<S: Sink>(
@@ -162,6 +165,84 @@ impl Forwarder {
         Some(result)
     }
 
+    /// Returns the connection without an entry to which a server's packet may belong, and its home.
+    #[cold]
+    fn find_unknown_reply(
+        &self,
+        reply: ReverseKey,
+        frame: FrameInfo,
+        now: Instant,
+    ) -> Option<(Flow, ServerId)> {
+        let candidates = self.routing.table.reply_sources.candidates(reply);
+        let mut matching = candidates.filter(|(flow, server)| {
+            schedule::home_of_unknown(&self.routing.table, *flow, now) == Some(*server)
+                && self.flows.connections.find(*flow).is_none()
+                && self.routing.came_from_server(*server, frame)
+        });
+        let found = matching.next()?;
+        // Two services may share a port of a home after one has gained ports. Only the client's
+        // next packet then tells which VIP it uses.
+        if matching.next().is_some() {
+            return None;
+        }
+        // The replies to health checks come from the same ports.
+        let is_for_client =
+            !self.routing.is_atm_address(reply.peer) && !self.routing.table.is_martian(reply.peer);
+        (is_for_client
+            && self
+                .gate
+                .check_service(&self.routing.table, found.0.service(), now)
+                .is_ok())
+        .then_some(found)
+    }
+
+    /// Adopts the connection of a server's packet if that is allowed, and returns its ID.
+    fn adopt_by_reply(
+        &mut self,
+        (flow, home): (Flow, ServerId),
+        segment: &Segment,
+        frame: FrameInfo,
+        now: Instant,
+    ) -> Option<u32> {
+        let is_current = !segment.resets() && !is_stale(frame.waited);
+        // The client may repeat its SYN before it gets this SYN-ACK, and must keep its server.
+        let syn = segment
+            .accepts
+            .then(|| segment.acknowledgement.wrapping_sub(1));
+        // A UDP flow gets its entry from the client's next datagram, so that an exchange stays one.
+        if is_current
+            && segment.protocol == Protocol::Tcp
+            && let Some(id) = self.adopt(flow, home, syn, now)
+        {
+            return Some(id);
+        }
+        // A server also answers forged SYNs.
+        self.context()
+            .note_untracked(flow, is_current && !segment.accepts, now);
+        None
+    }
+
+    /// Sends a server's packet to the client of a connection that has no entry.
+    fn send_untracked_reply<S: Sink>(
+        &mut self,
+        frame: FrameInfo,
+        packet: &mut Ip<&mut [u8]>,
+        (flow, home): (Flow, ServerId),
+        piece: Piece,
+        now: Instant,
+        out: &mut S,
+    ) -> Result<Verdict, DropReason> {
+        let mut permit = self.permit_for((flow, home), frame, now, out)?;
+        let path = self.routing.reverse_path(flow, home.into(), false, now)?;
+        if piece == Piece::WithHeader && packet.ttl() <= 1 {
+            let routing = &mut self.routing;
+            return self
+                .icmp
+                .send_time_exceeded(routing, packet, frame, now, &mut permit);
+        }
+        self.transmit(frame, packet, &path, piece, now, &mut permit)
+    }
+
     /// Forwards a reply on a connection that has no entry. If it is the first fragment of
     /// `datagram`, the others follow it.
     #[cold]
@@ -208,7 +289,10 @@ impl Forwarder {
         now: Instant,
         out: &mut S,
     ) -> Option<Result<Verdict, DropReason>> {
-        let fenced = self.check_way_back(peer.peer, now).err()?;
+        let fenced = self
+            .gate
+            .check_way_back(&self.routing.table, peer.peer, now)
+            .err()?;
         let table = &self.routing.table;
         let at_home = table
             .reply_sources
@@ -248,7 +332,10 @@ impl Forwarder {
         if !self.routing.table.is_behind_nat(packet.source())
             || self.routing.is_spoofed(packet.source(), frame)
             || self.routing.is_atm_address(packet.destination())
-            || self.check_way_back(packet.destination(), now).is_err()
+            || self
+                .gate
+                .check_way_back(&self.routing.table, packet.destination(), now)
+                .is_err()
         {
             return None;
         }
@@ -306,15 +393,15 @@ impl Forwarder {
                 &mut permit,
             );
         }
-        if outbound
-            && piece == Piece::WithHeader
-            && self.flows.connections[id].is_starting()
-            && self.record_reuse(id, true, frame, packet, now, &mut permit)?
-        {
-            return Ok(Verdict::Held);
+        if outbound && piece == Piece::WithHeader && self.flows.connections[id].is_starting() {
+            let cx = &mut self.context();
+            if record_reuse(cx, id, true, frame, packet, now, &mut permit)? {
+                return Ok(Verdict::Held);
+            }
         }
         if self.flows.connections.fast_path.is_enabled() && piece == Piece::WithHeader {
-            self.offload_flow((id, Direction::ToClient), frame, packet, &path);
+            let cx = &mut self.context();
+            offload_flow(cx, (id, Direction::ToClient), frame, packet, &path);
         }
         self.transmit(frame, packet, &path, piece, now, &mut permit)
     }
@@ -348,7 +435,7 @@ impl Forwarder {
     }
 
     /// Labels a server's frame, checks the lease and the frame's age, and returns a permit to send.
-    pub(crate) fn permit_for<'a, S: Sink>(
+    pub(super) fn permit_for<'a, S: Sink>(
         &mut self,
         (flow, server): (Flow, ServerId),
         frame: FrameInfo,
@@ -358,7 +445,8 @@ impl Forwarder {
         self.labels.service = Some(flow.service());
         self.labels.server = Some(server);
         if self.routing.table.roles.is_some() {
-            self.check_service(flow.service(), now)?;
+            self.gate
+                .check_service(&self.routing.table, flow.service(), now)?;
         }
         let permit = self.gate.permit(now, out)?;
         if is_stale(frame.waited) {

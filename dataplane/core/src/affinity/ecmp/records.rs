@@ -7,17 +7,17 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use conf::Protocol;
-use dataplane_wire::ip::Ip;
 use model::Instant;
-use model::connections::{Binding, ConnectionChange};
+use model::connections::Binding;
 use model::ids::ServerId;
 use model::sharing::{Outcome, SharedChange, Users, Wish};
 
-use crate::affinity::ecmp::Intent;
-use crate::conntrack::{Duty, Flow, SegmentKind, SyncState};
+use super::{Ecmp, Intent, postpone_settle, wish};
+use crate::affinity::Resolution;
+use crate::conntrack::{Flow, SegmentKind, SyncState};
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
-use crate::pipeline::{FlowLabels, Forwarder};
+use crate::pipeline::track::Context;
 use crate::transport::Segment;
 use crate::{DropReason, Event, Sink};
 
@@ -29,7 +29,7 @@ const REQUESTS_MAX: u8 = 8;
 /// ATM that lagged. This is well below a client's first timeout of 1 s (RFC 6298 §2.1).
 const SYN_AGE_MAX: Duration = Duration::from_millis(250);
 /// The number of connections decided again per call, which takes about 100 µs.
-const RETRY_SLICE: usize = 256;
+pub(crate) const RETRY_SLICE: usize = 256;
 
 /// The state of a connection whose packets are held.
 #[derive(Clone, Copy, Debug)]
@@ -109,20 +109,18 @@ impl Waits {
     }
 }
 
-impl Forwarder {
+impl Ecmp {
     /// Asks for the record of a pending connection. Without a wish or room in the queue, the
     /// connection is decided again later.
-    pub(crate) fn request<S: Sink>(
+    pub(super) fn request<S: Sink>(
         &mut self,
+        cx: &Context<'_>,
         flow: Flow,
         wish: Option<Wish>,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) {
-        let (waits, seen) = (
-            &mut self.flows.waits,
-            self.flows.connections.duties.homes_version,
-        );
+        let (waits, seen) = (&mut self.waits, cx.flows.connections.duties.homes_version);
         let ticket = waits.last_ticket.wrapping_add(1);
         if let (Some(wait), Some(wish)) = (waits.by_flow.get_mut(&flow), wish)
             && permit.share(flow.key(), SharedChange::Take { wish, ticket }, seen)
@@ -134,32 +132,40 @@ impl Forwarder {
         }
     }
 
-    /// Decides again on the next slice of the pending connections that are due.
-    pub(crate) fn retry_waits(&mut self, now: Instant, out: &mut impl Sink) {
-        for _ in 0..RETRY_SLICE {
-            let waits = &mut self.flows.waits;
-            let Some(&(_, flow)) = waits.retries.front().filter(|(due, _)| *due <= now) else {
-                return;
-            };
-            waits.retries.pop_front();
-            if waits
-                .by_flow
-                .get(&flow)
-                .is_some_and(|wait| wait.ticket.is_none())
+    /// Decides again on the pending connections that are due, until one stops waiting. Each one
+    /// decrements `budget`.
+    pub(crate) fn retry_waits(
+        &mut self,
+        cx: &mut Context<'_>,
+        budget: &mut usize,
+        now: Instant,
+        out: &mut impl Sink,
+    ) -> Option<Resolution> {
+        while *budget > 0 && self.waits.poll_timeout()? <= now {
+            *budget -= 1;
+            let (_, flow) = self.waits.retries.pop_front()?;
+            let wait = self.waits.by_flow.get(&flow);
+            if wait.is_some_and(|wait| wait.ticket.is_none())
+                && let Some(resolution) = self.decide_again(cx, flow, false, now, out)
             {
-                self.decide_again(flow, false, now, out);
+                return Some(resolution);
             }
         }
+        None
     }
 
     /// Makes a new request for a pending connection, or gives it up. If it `has_no_record` and
     /// cannot get one, its client is refused.
-    fn decide_again(&mut self, flow: Flow, has_no_record: bool, now: Instant, out: &mut impl Sink) {
-        let connections = &self.flows.connections;
-        let (Some(id), Some(&wait)) = (connections.find(flow), self.flows.waits.by_flow.get(&flow))
-        else {
-            return;
-        };
+    fn decide_again(
+        &mut self,
+        cx: &mut Context<'_>,
+        flow: Flow,
+        has_no_record: bool,
+        now: Instant,
+        out: &mut impl Sink,
+    ) -> Option<Resolution> {
+        let connections = &cx.flows.connections;
+        let (id, wait) = (connections.find(flow)?, *self.waits.by_flow.get(&flow)?);
         let entry = &connections[id];
         let recorded = entry.record.is_recorded().then_some(entry.binding.server);
         // A record that has replaced the old one is that of the new connection.
@@ -169,216 +175,165 @@ impl Forwarder {
         } else {
             wait.intent
         };
-        let mut permit = match self.gate.permit(now, out) {
+        let mut permit = match cx.gate.permit(now, out) {
             Ok(permit) => permit,
-            Err(fenced) => return self.flows.forget_held(&mut self.counters, id, fenced),
+            Err(fenced) => return Some(Resolution::Drop(id, fenced)),
         };
-        let reason = match self.wish(flow, intent, recorded, now) {
+        let reason = match wish(cx, flow, intent, recorded, now) {
             Ok(Some(Wish::Join)) if has_no_record => DropReason::NoConnection,
             Ok(_) if wait.requests >= REQUESTS_MAX => DropReason::RecordRefused,
             Ok(Some(Wish::Open(server)))
-                if now > wait.heard + SYN_AGE_MAX && self.leaves_tcp_home(flow, server) =>
+                if now > wait.heard + SYN_AGE_MAX && leaves_tcp_home(cx, flow, server) =>
             {
                 DropReason::HoldExpired
             }
-            Ok(wish) => return self.request(flow, wish, now, &mut permit),
+            Ok(wish) => {
+                self.request(cx, flow, wish, now, &mut permit);
+                return None;
+            }
             Err(reason) => reason,
         };
         if matches!(reason, DropReason::NoConnection | DropReason::NoServer) {
-            self.refuse_held(id, flow, (wait.frame, reason), now, &mut permit);
-        } else if wait.begins.is_none() {
-            self.postpone_settle(flow, now, &mut permit);
+            return Some(Resolution::Refuse(id, wait.frame, reason));
         }
-        self.flows.forget_held(&mut self.counters, id, reason);
+        if wait.begins.is_none() {
+            postpone_settle(cx, flow, now, &mut permit);
+        }
+        Some(Resolution::Drop(id, reason))
     }
 
-    /// Returns whether a TCP connection has a home other than `server`.
-    fn leaves_tcp_home(&self, flow: Flow, server: ServerId) -> bool {
-        let service = self.routing.table.service_of(flow.service());
-        service.is_ok_and(|service| {
-            let home = service.homes.current(flow);
-            service.protocol == Protocol::Tcp && home.is_some_and(|home| home != server)
-        })
-    }
-
-    /// Drops the first held packet of a connection, and rejects it as if it had just arrived.
-    fn refuse_held<S: Sink>(
+    pub(crate) fn apply(
         &mut self,
-        id: u32,
-        flow: Flow,
-        (frame, reason): (FrameInfo, DropReason),
-        now: Instant,
-        permit: &mut TxPermit<'_, S>,
-    ) {
-        let mut bytes = Vec::new();
-        if self.flows.connections.next_held(id, &mut bytes).is_none() {
-            return;
-        }
-        self.labels = FlowLabels {
-            service: Some(flow.service()),
-            server: None,
-        };
-        self.counters.count_held_dropped(reason, self.labels);
-        if let Ok(packet) = Ip::parse_mut(&mut bytes)
-            && let Ok(segment) = Segment::parse(&packet)
-        {
-            self.refuse_sender(&packet, &segment, frame, now, permit);
-        }
-    }
-
-    /// Applies a committed change if it concerns a shared address. Otherwise it returns the change
-    /// that the rules for a single ATM must apply.
-    #[inline]
-    pub(crate) fn apply_if_shared(
-        &mut self,
-        change: ConnectionChange,
-        now: Instant,
-        out: &mut impl Sink,
-    ) -> Option<ConnectionChange> {
-        let duty = self.flows.connections.duties.of(change.service());
-        match (change, duty) {
-            (ConnectionChange::Shared(key, SharedChange::Record(binding, users)), Duty::All) => {
-                let flow = Flow::from_key(&key);
-                match self.flows.connections.find_current(flow) {
-                    Some(id) => self.flows.connections.entries[id].users = users,
-                    None => self.apply_record(flow, (binding, users), now),
-                }
-                return Some(ConnectionChange::Open(key, binding));
-            }
-            (ConnectionChange::Shared(key, change), _) => {
-                self.apply_shared(Flow::from_key(&key), change, now, out);
-            }
-            (ConnectionChange::Open(key, binding), Duty::Shared { .. }) => {
-                self.apply_record(Flow::from_key(&key), (binding, Users::UNSHARED), now);
-            }
-            (ConnectionChange::Close(key), Duty::Shared { .. }) => {
-                self.apply_end(Flow::from_key(&key))
-            }
-            (change, _) => return Some(change),
-        }
-        None
-    }
-
-    fn apply_shared(
-        &mut self,
+        cx: &mut Context<'_>,
         flow: Flow,
         change: SharedChange,
         now: Instant,
         out: &mut impl Sink,
-    ) {
-        let own = self.flows.connections.duties.slot(flow.service());
+    ) -> Option<Resolution> {
+        let own = cx.flows.connections.duties.slot(flow.service());
         match change {
-            SharedChange::Record(binding, users) => self.apply_record(flow, (binding, users), now),
+            SharedChange::Record(binding, users) => apply_record(cx, flow, (binding, users), now),
             SharedChange::Reply {
                 slot,
                 ticket,
                 outcome,
             } => {
-                let wait = self.flows.waits.by_flow.get(&flow).copied();
+                let wait = self.waits.by_flow.get(&flow).copied();
                 if let Some(wait) = wait.filter(|it| own == Some(slot) && it.ticket == Some(ticket))
                 {
-                    self.apply_reply(flow, wait, outcome, now, out);
+                    return self.apply_reply(cx, flow, wait, outcome, now, out);
                 }
             }
             SharedChange::Contest => {
                 if let Some(slot) = own {
-                    self.yield_record(flow, slot, now, out);
+                    yield_record(cx, flow, slot, now, out);
                 }
             }
             SharedChange::Postpone => {
-                if let Ok(service) = self.routing.table.service_mut_of(flow.service()) {
+                if let Ok(service) = cx.service_mut(flow) {
                     service.homes.postpone(now);
                 }
             }
             SharedChange::Take { .. } | SharedChange::Leave { .. } => {}
         }
-    }
-
-    fn apply_record(&mut self, flow: Flow, record: (Binding, Users), now: Instant) {
-        let connections = &mut self.flows.connections;
-        let protocol = self.routing.table.protocol_of(flow);
-        if let Some(id) = connections.find_current(flow) {
-            connections.apply_shared(id, record, now);
-        } else if connections
-            .adopt_shared(flow, protocol, record, now)
-            .is_none()
-        {
-            self.counters.count_event(Event::RecordIgnored);
-        }
-    }
-
-    fn apply_end(&mut self, flow: Flow) {
-        let connections = &mut self.flows.connections;
-        let Some(id) = connections.find_current(flow) else {
-            return;
-        };
-        match &connections[id] {
-            entry if !entry.record.is_recorded() => {}
-            entry if entry.waits() => connections.reopened(id),
-            _ => connections.remove(id),
-        }
+        None
     }
 
     fn apply_reply(
         &mut self,
+        cx: &mut Context<'_>,
         flow: Flow,
         wait: Wait,
         outcome: Outcome,
         now: Instant,
         out: &mut impl Sink,
-    ) {
-        let connections = &mut self.flows.connections;
-        let Some(id) = connections.find(flow) else {
-            return;
-        };
+    ) -> Option<Resolution> {
+        let connections = &mut cx.flows.connections;
+        let id = connections.find(flow)?;
         let entry = Some(&connections[id]).filter(|entry| entry.record == SyncState::Reopening);
         match (outcome, entry.map(|entry| entry.binding.server)) {
             (Outcome::Granted, Some(server)) => {
                 let is_new = wait.recorded != Some(server);
                 connections.grant(id, wait.begins.filter(|_| is_new), now);
-                self.flows.waits.remove(flow);
+                self.waits.remove(flow);
                 match (is_new, wait.intent) {
-                    (true, Intent::Open) => self.counters.count_event(Event::ConnectionOpened),
+                    (true, Intent::Open) => cx.counters.count_event(Event::ConnectionOpened),
                     (true, Intent::Move) => {
-                        self.counters.count_event(Event::ConnectionMoved);
-                        self.counters.count_event(Event::ConnectionOpened);
+                        cx.counters.count_event(Event::ConnectionMoved);
+                        cx.counters.count_event(Event::ConnectionOpened);
                     }
                     (false, _) | (true, Intent::Known | Intent::Unknown) => {
-                        self.counters.count_event(Event::ConnectionJoined);
+                        cx.counters.count_event(Event::ConnectionJoined);
                     }
                 }
-                let permit = self.gate.permit(now, out);
-                let (routing, emitter) = (&mut self.routing, &mut self.emitter);
-                self.flows
-                    .release(routing, emitter, &mut self.counters, id, now, permit);
+                Some(Resolution::Release(id))
             }
             (Outcome::Retry, _) | (Outcome::Granted, None) => {
-                self.flows.waits.retry(flow, now);
+                self.waits.retry(flow, now);
+                None
             }
-            (Outcome::NoRecord, _) => self.decide_again(flow, true, now, out),
+            (Outcome::NoRecord, _) => self.decide_again(cx, flow, true, now, out),
             (Outcome::Refused, _) => {
-                self.flows
-                    .forget_held(&mut self.counters, id, DropReason::RecordRefused);
-                if let (None, Ok(mut permit)) = (wait.begins, self.gate.permit(now, out)) {
-                    self.postpone_settle(flow, now, &mut permit);
+                if let (None, Ok(mut permit)) = (wait.begins, cx.gate.permit(now, out)) {
+                    postpone_settle(cx, flow, now, &mut permit);
                 }
+                Some(Resolution::Drop(id, DropReason::RecordRefused))
             }
         }
     }
+}
 
-    /// Leaves a record that another ATM wants to replace, unless its TCP connection is busy.
-    fn yield_record(&mut self, flow: Flow, slot: u8, now: Instant, out: &mut impl Sink) {
-        let connections = &mut self.flows.connections;
-        let found = connections.find_current(flow);
-        let Some(id) = found.filter(|id| connections[*id].is_used_by(slot)) else {
-            return;
-        };
-        connections.sync_last_use(id, now, |key| out.last_use(key));
-        let is_tcp = self.routing.table.protocol_of(flow) == Protocol::Tcp;
-        let entry = &connections[id];
-        let stays = entry.waits() || entry.is_leaving() || (is_tcp && entry.is_busy(now));
-        if !stays && let Ok(mut permit) = self.gate.permit(now, out) {
-            self.flows.end(id, now, &mut permit);
-        }
+pub(crate) fn apply_record(
+    cx: &mut Context<'_>,
+    flow: Flow,
+    record: (Binding, Users),
+    now: Instant,
+) {
+    let connections = &mut cx.flows.connections;
+    let protocol = cx.routing.table.protocol_of(flow);
+    if let Some(id) = connections.find_current(flow) {
+        connections.apply_shared(id, record, now);
+    } else if connections
+        .adopt_shared(flow, protocol, record, now)
+        .is_none()
+    {
+        cx.counters.count_event(Event::RecordIgnored);
+    }
+}
+
+pub(crate) fn apply_end(cx: &mut Context<'_>, flow: Flow) {
+    let connections = &mut cx.flows.connections;
+    let Some(id) = connections.find_current(flow) else {
+        return;
+    };
+    match &connections[id] {
+        entry if !entry.record.is_recorded() => {}
+        entry if entry.waits() => connections.reopened(id),
+        _ => connections.remove(id),
+    }
+}
+
+/// Returns whether a TCP connection has a home other than `server`.
+fn leaves_tcp_home(cx: &Context<'_>, flow: Flow, server: ServerId) -> bool {
+    let service = cx.service(flow);
+    service.is_ok_and(|service| {
+        let home = service.homes.current(flow);
+        service.protocol == Protocol::Tcp && home.is_some_and(|home| home != server)
+    })
+}
+
+/// Leaves a record that another ATM wants to replace, unless its TCP connection is busy.
+fn yield_record(cx: &mut Context<'_>, flow: Flow, slot: u8, now: Instant, out: &mut impl Sink) {
+    let connections = &mut cx.flows.connections;
+    let found = connections.find_current(flow);
+    let Some(id) = found.filter(|id| connections[*id].is_used_by(slot)) else {
+        return;
+    };
+    connections.sync_last_use(id, now, |key| out.last_use(key));
+    let is_tcp = cx.routing.table.protocol_of(flow) == Protocol::Tcp;
+    let entry = &connections[id];
+    let stays = entry.waits() || entry.is_leaving() || (is_tcp && entry.is_busy(now));
+    if !stays && let Ok(mut permit) = cx.gate.permit(now, out) {
+        cx.flows.end(id, now, &mut permit);
     }
 }

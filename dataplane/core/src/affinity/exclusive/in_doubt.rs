@@ -50,7 +50,7 @@ struct Doubt {
 }
 
 impl InDoubt {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             services: ConfigSet::default(),
             keys: BTreeMap::new(),
@@ -88,14 +88,14 @@ impl InDoubt {
     }
 
     /// Notes that an open record was given up, although it may still be committed.
-    pub(crate) fn note_abandoned(&mut self, flow: Flow, now: Instant) {
+    pub(super) fn note_abandoned(&mut self, flow: Flow, now: Instant) {
         if let Some(doubt) = self.insert(flow, now) {
             doubt.may_open = true;
         }
     }
 
     /// Notes that an entry was removed while its close record is in flight.
-    pub(crate) fn note_evicted(&mut self, flow: Flow, now: Instant) {
+    pub(super) fn note_evicted(&mut self, flow: Flow, now: Instant) {
         if let Some(doubt) = self.insert(flow, now) {
             (doubt.is_closing, doubt.since) = (true, now);
         }

@@ -1,89 +1,275 @@
-//! Forwards packets to their home server without a record (ADR-0032): first packets, and packets of
-//! connections that have no entry. `settle` records such connections in the background.
+//! Decides on the packets of addresses that one ATM forwards (ADR-0032). A packet follows its
+//! entry, waits for a record, or goes to its home without one. `records` deals with the log.
 //!
 //! Invariant: a live connection without a record is at the server that the `current` set of its
 //! service gives for it.
 
-pub(crate) mod in_doubt;
+mod in_doubt;
+pub(crate) mod records;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use conf::Protocol;
-use dataplane_wire::ip::Ip;
+use conf::{Protocol, Replication};
 use model::Instant;
+use model::connections::Binding;
 use model::ids::ServerId;
 use model::planted::{self, Bug};
 
-use crate::conntrack::{Flow, ReverseKey};
-use crate::frame::{FrameInfo, is_stale};
+use super::{Decision, Target, schedule};
+use crate::conntrack::{Flow, SyncState};
+use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::limiter::Limiter;
-use crate::nat;
-use crate::pipeline::Forwarder;
-use crate::pipeline::emitter::Piece;
+use crate::nat::{self, NatState};
+use crate::pipeline::track::Context;
+use crate::table::services::CompiledService;
 use crate::transport::Segment;
-use crate::{DropReason, Event, Sink, Verdict};
+use crate::{DropReason, Sink};
+use in_doubt::InDoubt;
 
 /// At most 100 TCP connections a second are adopted, after a burst of 1,000. Each costs a record,
 /// and nothing tells a forged segment from a real one.
 const ADOPTION_INTERVAL: Duration = Duration::from_millis(10);
 const ADOPTION_BURST: u32 = 1000;
 
-/// Returns a full quota of adoptions.
-pub(crate) const fn adoption_quota() -> Limiter {
-    Limiter::new(ADOPTION_INTERVAL, ADOPTION_BURST)
+/// The policy for the addresses that this ATM forwards alone.
+#[derive(Debug)]
+pub(crate) struct Exclusive {
+    pub(crate) in_doubt: InDoubt,
+    /// The committed connections that were evicted, until the next record of their key. The
+    /// replicated table still has them, and so bounds their number.
+    pub(crate) evicted: BTreeMap<Flow, Binding>,
+    /// The quota for connections that get an entry without a handshake.
+    pub(crate) adoptions: Limiter,
+    pub(crate) nat: NatState,
+    /// The time of the next request to mark services as hashed.
+    pub(super) next_marking: Option<Instant>,
 }
 
-impl Forwarder {
+/// A connection that has been admitted, and has no entry yet.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Opening {
+    pub(crate) binding: Binding,
+    pub(crate) record: SyncState,
+    /// Set if the first packet waits for the record.
+    pub(crate) holds: bool,
+    /// The entry that has the same key.
+    pub(crate) before: Option<u32>,
+    /// The entry that has the same NAT port.
+    pub(crate) displaced: Option<u32>,
+}
+
+impl Exclusive {
+    pub(super) fn new() -> Self {
+        Self {
+            in_doubt: InDoubt::new(),
+            evicted: BTreeMap::new(),
+            adoptions: Limiter::new(ADOPTION_INTERVAL, ADOPTION_BURST),
+            nat: NatState::default(),
+            next_marking: None,
+        }
+    }
+
+    // Inlined to avoid store-forwarding stalls; see `pipeline`.
+    #[inline(always)]
+    pub(crate) fn decide<S: Sink>(
+        &mut self,
+        cx: &mut Context<'_>,
+        flow: Flow,
+        segment: &Segment,
+        frame: &FrameInfo,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<Decision, DropReason> {
+        let connections = &mut cx.flows.connections;
+        let Some(id) = connections.find(flow) else {
+            return self.decide_new(cx, flow, segment, frame, now, permit);
+        };
+        connections.inherit(id);
+        let Ok(binding) = connections[id].usable_binding() else {
+            // A pending outbound connection has sent nothing yet, so this cannot be a real reply.
+            if cx.routing.table.is_outbound(flow) {
+                return Err(DropReason::NoConnection);
+            }
+            connections.check_sequence(id, segment.kind, segment.sequence, now);
+            return Ok(Decision::Hold(id));
+        };
+        if cx.remove_reused_home(id, segment) {
+            return self.decide_new(cx, flow, segment, frame, now, permit);
+        }
+        let service = cx.routing.table.service_of(flow.service())?;
+        let home = planted::is(Bug::HomeBeforeEntry).then(|| service.homes.current(flow));
+        let binding = home.flatten().map_or(binding, Binding::from);
+        if service.outbound {
+            return Ok(Decision::OutboundReply(id));
+        }
+        let connections = &mut cx.flows.connections;
+        connections.check_sequence(id, segment.kind, segment.sequence, now);
+        let moves = match segment.protocol {
+            Protocol::Tcp if segment.opens => {
+                if !connections[id].is_live() && schedule::is_client_full(cx, flow)? {
+                    return Err(DropReason::ClientFull);
+                }
+                let connections = &mut cx.flows.connections;
+                connections.sync_last_use(id, now, |key| permit.last_use(key));
+                !schedule::reuses_server(connections, id, service, binding.server, now)
+            }
+            Protocol::Tcp => false,
+            Protocol::Udp if service.per_packet => return Decision::per_packet(cx, flow, now),
+            Protocol::Udp => !service.is_healthy(binding.server),
+        };
+        let mut target = Target::new(service, segment, Some(id), binding);
+        target.may_offload = !moves;
+        let other = if moves {
+            reschedule(cx, id, now)?
+        } else if service.observes(segment.kind) && cx.flows.connections[id].is_starting() {
+            cx.observe_handshake(id, segment.kind, true, now)
+        } else {
+            None
+        };
+        match other {
+            Some(server) => self.admit(cx, (flow, server), Some(id), frame, now, permit),
+            None => Ok(Decision::Forward(target)),
+        }
+    }
+
+    /// Decides on a packet that matches no connection.
+    fn decide_new<S: Sink>(
+        &mut self,
+        cx: &mut Context<'_>,
+        flow: Flow,
+        segment: &Segment,
+        frame: &FrameInfo,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<Decision, DropReason> {
+        if segment.accepts {
+            let server =
+                schedule::server_of_callback(&cx.routing.table, &cx.flows.connections, flow)?;
+            return self.admit(cx, (flow, server), None, frame, now, permit);
+        }
+        if !segment.opens {
+            return self.decide_unknown(cx, flow, segment, frame, now, permit);
+        }
+        let service = cx.service(flow)?;
+        if service.outbound {
+            // Only servers open connections on an outbound service.
+            return Err(DropReason::NoService);
+        }
+        if service.per_packet {
+            return Decision::per_packet(cx, flow, now);
+        }
+        if schedule::is_client_full(cx, flow)? {
+            return Err(DropReason::ClientFull);
+        }
+        let server = if let Some(home) = self.home_of_datagram(cx, flow, frame, now) {
+            cx.service_mut(flow)?.homes.restart_scan();
+            home
+        } else if let Some(home) = self.home_of_syn(cx, flow, frame, now) {
+            home
+        } else {
+            schedule::pick_server(cx, flow, now)?
+        };
+        match self.admit(cx, (flow, server), None, frame, now, permit) {
+            Err(DropReason::TableFull) => self.overflow_to_home(cx, flow, frame, now),
+            decided => decided,
+        }
+    }
+
+    /// Admits a connection to `server`. It replaces `before`, a connection with the same flow key.
+    fn admit<S: Sink>(
+        &mut self,
+        cx: &mut Context<'_>,
+        (flow, server): (Flow, ServerId),
+        before: Option<u32>,
+        frame: &FrameInfo,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<Decision, DropReason> {
+        self.begin_marking(cx, flow, now);
+        let (table, connections) = (&cx.routing.table, &cx.flows.connections);
+        let service = cx.service(flow)?;
+        let (binding, displaced) = self.nat.bind(table, connections, flow, server, now)?;
+        // The record of a connection that this one replaces or displaces may still be in the log.
+        let follows_record =
+            before.is_some() || displaced.is_some_and(|id| !connections[id].record.is_local());
+        let is_at_home = (!follows_record || planted::is(Bug::HomeDespiteRecord))
+            && self.goes_home(cx, flow, server, frame, now);
+        let (record, holds) = match replication(service, binding) {
+            _ if is_at_home => (SyncState::Home, false),
+            Replication::None => (SyncState::Local, false),
+            Replication::Async => (SyncState::Requested, false),
+            Replication::Quorum => (SyncState::Requested, true),
+        };
+        if before.is_none() {
+            cx.flows.make_room(cx.counters, now, permit);
+            cx.flows.connections.admit(holds)?;
+        }
+        if holds && !self.in_doubt.has_room_for(flow) {
+            return Err(DropReason::PendingFull);
+        }
+        Ok(Decision::Open(Opening {
+            binding,
+            record,
+            holds,
+            before,
+            displaced,
+        }))
+    }
+
     /// Returns whether a first packet may go to `server` without waiting for a record.
-    pub(crate) fn goes_home(
+    fn goes_home(
         &self,
+        cx: &Context<'_>,
         flow: Flow,
         server: ServerId,
-        frame: FrameInfo,
+        frame: &FrameInfo,
         now: Instant,
     ) -> bool {
-        let Ok(service) = self.routing.table.service_of(flow.service()) else {
+        let Ok(service) = cx.service(flow) else {
             return false;
         };
         let homes = &service.homes;
         let is_hashed_home = homes.may_skip_record()
             && (homes.lasting(flow) == Some(server)
                 || (planted::is(Bug::HomeIgnoresNext) && homes.current(flow) == Some(server)));
-        (is_hashed_home && self.may_go_unrecorded(flow, server, frame, now))
-            || self.home_of_datagram(flow, frame, now) == Some(server)
+        (is_hashed_home && self.may_go_unrecorded(cx, flow, server, frame, now))
+            || self.home_of_datagram(cx, flow, frame, now) == Some(server)
     }
 
     /// Returns the server for a datagram that has no entry and may belong to an existing flow. Such
     /// a flow stays on its server as long as that is healthy.
-    pub(crate) fn home_of_datagram(
+    fn home_of_datagram(
         &self,
+        cx: &Context<'_>,
         flow: Flow,
-        frame: FrameInfo,
+        frame: &FrameInfo,
         now: Instant,
     ) -> Option<ServerId> {
-        let service = self.routing.table.service_of(flow.service()).ok()?;
+        let service = cx.service(flow).ok()?;
         if service.protocol != Protocol::Udp {
             return None;
         }
-        self.home_of_unknown(flow, now).filter(|home| {
-            service.is_healthy(*home) && self.may_go_unrecorded(flow, *home, frame, now)
+        schedule::home_of_unknown(&cx.routing.table, flow, now).filter(|home| {
+            service.is_healthy(*home) && self.may_go_unrecorded(cx, flow, *home, frame, now)
         })
     }
 
     /// Returns the server for a SYN that has no entry, if it may be a repeated or forged one of an
     /// existing connection. Such a SYN is not scheduled, but counts as a first packet.
-    pub(crate) fn home_of_syn(
-        &mut self,
+    fn home_of_syn(
+        &self,
+        cx: &mut Context<'_>,
         flow: Flow,
-        frame: FrameInfo,
+        frame: &FrameInfo,
         now: Instant,
     ) -> Option<ServerId> {
-        let home = self.home_of_unknown(flow, now)?;
-        if !self.may_go_unrecorded(flow, home, frame, now) {
+        let home = schedule::home_of_unknown(&cx.routing.table, flow, now)?;
+        if !self.may_go_unrecorded(cx, flow, home, frame, now) {
             return None;
         }
-        let service = self.routing.table.service_mut_of(flow.service()).ok()?;
+        let service = cx.routing.table.service_mut_of(flow.service()).ok()?;
         service.end_ejections(now);
         if service.protocol != Protocol::Tcp || !service.homes.has_hashed() || !service.takes(home)
         {
@@ -93,35 +279,27 @@ impl Forwarder {
         if service.homes.next(flow) != Some(home) && !service.homes.expects_repeated_syns(now) {
             return None;
         }
-        let is_log_slow = self.flows.connections.backlog.is_log_slow(now);
+        let is_log_slow = cx.flows.connections.backlog.is_log_slow(now);
         service.homes.note_first_packet(is_log_slow, now);
         Some(home)
-    }
-
-    /// Returns the server of a live connection that has no entry, if there may be one.
-    pub(crate) fn home_of_unknown(&self, flow: Flow, now: Instant) -> Option<ServerId> {
-        if planted::is(Bug::UnknownPacketRefused) {
-            return None;
-        }
-        let service = self.routing.table.service_of(flow.service()).ok()?;
-        service.homes.home_of_unknown(flow, now)
     }
 
     /// Returns whether nothing speaks against a new connection to `home` without a record.
     fn may_go_unrecorded(
         &self,
+        cx: &Context<'_>,
         flow: Flow,
         home: ServerId,
-        frame: FrameInfo,
+        frame: &FrameInfo,
         now: Instant,
     ) -> bool {
-        let (table, connections) = (&self.routing.table, &self.flows.connections);
+        let (table, connections) = (&cx.routing.table, &cx.flows.connections);
         // A reply to an ATM's host is never matched by its home: it may be for a health check.
-        let is_from_atm = frame.is_local() || self.routing.is_atm_address(flow.client());
+        let is_from_atm = frame.is_local() || cx.routing.is_atm_address(flow.client());
         if is_from_atm && nat::reverse_key(table, flow, home.into()).is_some() {
             return false;
         }
-        (!self.flows.in_doubt.contains(flow) || planted::is(Bug::HomeDespiteRecord))
+        (!self.in_doubt.contains(flow) || planted::is(Bug::HomeDespiteRecord))
             && table
                 .server(home)
                 .is_ok_and(|server| server.address != flow.client())
@@ -130,194 +308,102 @@ impl Forwarder {
 
     /// Sends a first packet to its home without an entry, because the table is full.
     #[cold]
-    pub(crate) fn overflow_to_home<S: Sink>(
+    fn overflow_to_home(
         &mut self,
-        frame: FrameInfo,
-        packet: &mut Ip<&mut [u8]>,
+        cx: &mut Context<'_>,
         flow: Flow,
+        frame: &FrameInfo,
         now: Instant,
-        permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
-        let service = self.routing.table.service_of(flow.service())?;
-        let home = self.home_of_datagram(flow, frame, now).or_else(|| {
+    ) -> Result<Decision, DropReason> {
+        let service = cx.service(flow)?;
+        let home = self.home_of_datagram(cx, flow, frame, now).or_else(|| {
             let home = service.homes.lasting(flow);
             home.filter(|home| {
-                service.takes(*home) && self.may_go_unrecorded(flow, *home, frame, now)
+                service.takes(*home) && self.may_go_unrecorded(cx, flow, *home, frame, now)
             })
         });
         // A connection without an entry could not be counted towards its client's limit.
-        let home = home.filter(|_| service.max_per_client.is_none() && !self.collides(flow, home));
+        let home = home.filter(|_| service.max_per_client.is_none() && !collides(cx, flow, home));
         let home = home.filter(|_| !planted::is(Bug::OverflowRefused));
         let home = home.ok_or(DropReason::TableFull)?;
-        self.note_overflow(flow, now);
-        self.send_untracked(frame, packet, (flow, home), now, permit)
+        self.note_overflow(cx, flow, now);
+        Ok(Decision::Forward(Target::untracked(home)))
     }
 
     /// Counts a first packet that goes to its home without an entry.
-    pub(crate) fn note_overflow(&mut self, flow: Flow, now: Instant) {
-        if let Ok(service) = self.routing.table.service_mut_of(flow.service()) {
+    pub(crate) fn note_overflow(&mut self, cx: &mut Context<'_>, flow: Flow, now: Instant) {
+        if let Ok(service) = cx.service_mut(flow) {
             service.homes.note_overflow(now);
         }
-        self.published.may_grow = true;
-        self.begin_marking(flow.service(), now);
-        self.note_untracked(flow, true, now);
+        cx.flows.has_gone_home = true;
+        self.begin_marking(cx, flow, now);
+        cx.note_untracked(flow, true, now);
     }
 
-    /// Handles a client's TCP segment that has no entry and opens no connection.
+    /// Starts the requests to mark a service as hashed, if its latest first packet calls for that.
+    fn begin_marking(&mut self, cx: &Context<'_>, flow: Flow, now: Instant) {
+        let service = cx.service(flow);
+        if service.is_ok_and(|service| service.homes.needs_mark()) {
+            self.next_marking.get_or_insert(now);
+        }
+    }
+
+    /// Decides on a client's TCP segment that has no entry and opens no connection.
     #[cold]
-    pub(crate) fn handle_unknown_segment<S: Sink>(
+    #[inline(never)]
+    fn decide_unknown<S: Sink>(
         &mut self,
-        frame: FrameInfo,
-        packet: &mut Ip<&mut [u8]>,
-        segment: &Segment,
+        cx: &mut Context<'_>,
         flow: Flow,
+        segment: &Segment,
+        frame: &FrameInfo,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
-        let home = self.home_of_unknown(flow, now);
-        let home = home.filter(|_| !self.collides(flow, home));
+    ) -> Result<Decision, DropReason> {
+        let home = schedule::home_of_unknown(&cx.routing.table, flow, now);
+        let home = home.filter(|_| !collides(cx, flow, home));
         let home = home.ok_or(DropReason::NoConnection)?;
-        if self.routing.table.service_of(flow.service())?.resets(home) && !segment.resets() {
-            self.labels.server = Some(home);
-            return self
-                .icmp
-                .reset(&mut self.routing, packet, frame, now, permit);
+        let target = Target::new(cx.service(flow)?, segment, None, home.into());
+        if !target.resets {
+            let quota = &mut self.adoptions;
+            if !segment.resets() && cx.adopt(flow, home, None, quota, now).is_some() {
+                return self.decide(cx, flow, segment, frame, now, permit);
+            }
+            cx.note_untracked(flow, !segment.resets(), now);
         }
-        if !segment.resets() && self.adopt(flow, home, None, now).is_some() {
-            return self.handle_segment(frame, packet, segment, now, permit);
-        }
-        self.note_untracked(flow, !segment.resets(), now);
-        self.send_untracked(frame, packet, (flow, home), now, permit)
+        Ok(Decision::Forward(target))
     }
+}
 
-    /// Returns the connection without an entry to which a server's packet may belong, and its home.
-    #[cold]
-    pub(crate) fn find_unknown_reply(
-        &self,
-        reply: ReverseKey,
-        frame: FrameInfo,
-        now: Instant,
-    ) -> Option<(Flow, ServerId)> {
-        let candidates = self.routing.table.reply_sources.candidates(reply);
-        let mut matching = candidates.filter(|(flow, server)| {
-            self.home_of_unknown(*flow, now) == Some(*server)
-                && self.flows.connections.find(*flow).is_none()
-                && self.routing.came_from_server(*server, frame)
-        });
-        let found = matching.next()?;
-        // Two services may share a port of a home after one has gained ports. Only the client's
-        // next packet then tells which VIP it uses.
-        if matching.next().is_some() {
-            return None;
-        }
-        // The replies to health checks come from the same ports.
-        let is_for_client =
-            !self.routing.is_atm_address(reply.peer) && !self.routing.table.is_martian(reply.peer);
-        (is_for_client && self.check_service(found.0.service(), now).is_ok()).then_some(found)
+/// Schedules an existing flow again: for a new TCP connection that reuses its ports, or for a UDP
+/// client whose server is out of rotation. Returns `None` if the flow keeps its server.
+#[cold]
+fn reschedule(cx: &mut Context<'_>, id: u32, now: Instant) -> Result<Option<ServerId>, DropReason> {
+    let entry = &cx.flows.connections[id];
+    // Do not reschedule while a sync record is in flight, or the record for the old server could be
+    // logged after the record for the new one.
+    if entry.record.is_requested() {
+        return Ok(None);
     }
+    let (flow, before) = entry.owner();
+    let server = schedule::pick_server(cx, flow, now)?;
+    Ok((server != before.server).then_some(server))
+}
 
-    /// Adopts the connection of a server's packet if that is allowed, and returns its ID.
-    pub(crate) fn adopt_by_reply(
-        &mut self,
-        (flow, home): (Flow, ServerId),
-        segment: &Segment,
-        frame: FrameInfo,
-        now: Instant,
-    ) -> Option<u32> {
-        let is_current = !segment.resets() && !is_stale(frame.waited);
-        // The client may repeat its SYN before it gets this SYN-ACK, and must keep its server.
-        let syn = segment
-            .accepts
-            .then(|| segment.acknowledgement.wrapping_sub(1));
-        // A UDP flow gets its entry from the client's next datagram, so that an exchange stays one.
-        if is_current
-            && segment.protocol == Protocol::Tcp
-            && let Some(id) = self.adopt(flow, home, syn, now)
-        {
-            return Some(id);
-        }
-        // A server also answers forged SYNs.
-        self.note_untracked(flow, is_current && !segment.accepts, now);
-        None
-    }
+/// Returns whether the replies of `home` on this connection would match another one's entry.
+fn collides(cx: &Context<'_>, flow: Flow, home: Option<ServerId>) -> bool {
+    let reply = home.and_then(|home| nat::reverse_key(&cx.routing.table, flow, home.into()));
+    reply.is_some_and(|reply| cx.flows.connections.find_reverse(&reply).is_some())
+}
 
-    /// Sends a server's packet to the client of a connection that has no entry.
-    pub(crate) fn send_untracked_reply<S: Sink>(
-        &mut self,
-        frame: FrameInfo,
-        packet: &mut Ip<&mut [u8]>,
-        (flow, home): (Flow, ServerId),
-        piece: Piece,
-        now: Instant,
-        out: &mut S,
-    ) -> Result<Verdict, DropReason> {
-        let mut permit = self.permit_for((flow, home), frame, now, out)?;
-        let path = self.routing.reverse_path(flow, home.into(), false, now)?;
-        if piece == Piece::WithHeader && packet.ttl() <= 1 {
-            let routing = &mut self.routing;
-            return self
-                .icmp
-                .send_time_exceeded(routing, packet, frame, now, &mut permit);
-        }
-        self.transmit(frame, packet, &path, piece, now, &mut permit)
-    }
-
-    /// Gives an entry to a TCP connection at its home, unless the quota or the room is used up. One
-    /// that is half-open after its `syn` costs no record, and so needs no quota.
-    pub(crate) fn adopt(
-        &mut self,
-        flow: Flow,
-        home: ServerId,
-        syn: Option<u32>,
-        now: Instant,
-    ) -> Option<u32> {
-        let has_room = self.flows.connections.has_room_to_spare();
-        let quota = if self.is_shared(flow) {
-            &mut self.shared_quotas.entries
-        } else {
-            &mut self.adoptions
-        };
-        if !has_room || (syn.is_none() && !quota.take(now)) {
-            return None;
-        }
-        let service = self.routing.table.service_mut_of(flow.service()).ok()?;
-        service.homes.restart_scan();
-        let id = self.flows.connections.adopt_at_home(flow, home, syn, now);
-        self.flows.link(&self.routing.table, &mut self.counters, id);
-        self.counters.count_event(Event::ConnectionAdopted);
-        self.counters.count_event(Event::ConnectionOpened);
-        Some(id)
-    }
-
-    /// Returns whether the replies of `home` on this connection would match another one's entry.
-    fn collides(&self, flow: Flow, home: Option<ServerId>) -> bool {
-        let reply = home.and_then(|home| nat::reverse_key(&self.routing.table, flow, home.into()));
-        reply.is_some_and(|reply| self.flows.connections.find_reverse(&reply).is_some())
-    }
-
-    /// Counts a packet without an entry. If it `shows_life`, its connection may go on.
-    pub(crate) fn note_untracked(&mut self, flow: Flow, shows_life: bool, now: Instant) {
-        self.counters.count_event(Event::PacketUntracked);
-        let shows_life = shows_life && !planted::is(Bug::UntrackedForgotten);
-        if shows_life && let Ok(service) = self.routing.table.service_mut_of(flow.service()) {
-            service.homes.note_untracked(now);
-        }
-    }
-
-    fn send_untracked<S: Sink>(
-        &mut self,
-        frame: FrameInfo,
-        packet: &mut Ip<&mut [u8]>,
-        (flow, home): (Flow, ServerId),
-        now: Instant,
-        permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
-        let path = self.path_to_server(flow, home.into())?;
-        if path.translation.is_some() && packet.ttl() <= 1 {
-            return self
-                .icmp
-                .send_time_exceeded(&mut self.routing, packet, frame, now, permit);
-        }
-        self.transmit(frame, packet, &path, Piece::WithHeader, now, permit)
+/// Returns how a connection with this binding is replicated.
+fn replication(service: &CompiledService, binding: Binding) -> Replication {
+    if binding.source_port.is_some() {
+        // A NAT port must be unique in the cluster, so the packet always waits for the record.
+        Replication::Quorum
+    } else if planted::is(Bug::ConnectionNotReplicated) {
+        Replication::None
+    } else {
+        service.replication
     }
 }

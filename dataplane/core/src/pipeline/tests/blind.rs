@@ -94,7 +94,7 @@ impl Target {
     /// Returns the server of the connection, or `None` if it has no entry.
     fn server(&self) -> Option<ServerId> {
         let service = if self.port == NAT { 5 } else { 1 };
-        let connections = &self.rig.forwarder.flows.connections;
+        let connections = &self.rig.forwarder.pipeline.flows.connections;
         let id = connections.find(crate::conntrack::Flow::from_key(&key(1, service)))?;
         Some(connections[id].binding.server)
     }

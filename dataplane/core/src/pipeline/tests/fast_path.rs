@@ -215,14 +215,14 @@ fn no_flow_entry_outlives_its_connection_or_source_port() {
         let (mut rig, frame) = path(number);
         rig.replace(Replacement::new(Default::default(), []));
         rig.forwarder.set_lease(None, rig.now, &mut rig.out);
-        rig.forwarder.flows.connections.forget_unrecorded();
+        rig.forwarder.pipeline.flows.connections.forget_unrecorded();
         rig.tick();
         assert!(!rig.is_offloaded(&frame));
         assert_eq!(rig.oracle.rules.len(), 0, "way {number}");
     }
     if KernelOracle::is_there() {
         let (mut rig, frame) = path(1);
-        let (_, mut binding) = rig.forwarder.flows.connections[0].owner();
+        let (_, mut binding) = rig.forwarder.pipeline.flows.connections[0].owner();
         let port = binding.source_port.unwrap();
         let reply = nat::from_server((nat::SOURCE, port.get()), nat::FULL, ACK, b"!");
         let reply = reply.frame(nat::SERVER_MAC, ATM);

@@ -80,12 +80,14 @@ impl Rig {
     pub(super) fn active6() -> Self {
         let mut rig = Self::backup();
         rig.forwarder
+            .pipeline
             .routing
             .ifaces
             .get_mut(IfaceId::FIRST)
             .interface
             .address6 = Some(ATM6);
         rig.forwarder
+            .pipeline
             .routing
             .ifaces
             .get_mut(IfaceId::FIRST)
@@ -193,6 +195,7 @@ fn packet_too_big_reports_the_right_mtu() {
 fn without_an_address_of_our_own_there_is_no_tunnel() {
     let mut rig = Rig::active6();
     rig.forwarder
+        .pipeline
         .routing
         .ifaces
         .get_mut(IfaceId::FIRST)
@@ -445,6 +448,7 @@ fn another_host_that_advertises_the_vip_is_contradicted() {
 fn a_failover_is_announced_to_all_nodes_and_next_hops_are_resolved() {
     let mut rig = Rig::backup();
     rig.forwarder
+        .pipeline
         .routing
         .ifaces
         .get_mut(IfaceId::FIRST)
@@ -493,6 +497,7 @@ fn the_lease_holder_advertises_the_ipv6_gateway_as_a_router() {
     );
     let mut rig = Rig::backup();
     rig.forwarder
+        .pipeline
         .routing
         .ifaces
         .get_mut(IfaceId::FIRST)

@@ -300,6 +300,7 @@ fn local_delivery_needs_a_tunnel() {
         assert_eq!(rig.raw(&frame), drop(DropReason::NotByTunnel), "{name}");
     }
     rig.forwarder
+        .pipeline
         .routing
         .ifaces
         .get_mut(IfaceId::FIRST)

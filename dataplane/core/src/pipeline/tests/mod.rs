@@ -378,7 +378,7 @@ impl Rig {
             ethernet::IPV6 => ipv6::source(packet).map(IpAddr::V6),
             _ => None,
         });
-        let routing = &mut self.forwarder.routing;
+        let routing = &mut self.forwarder.pipeline.routing;
         for client in sender.into_iter().chain([CLIENT.into()]) {
             if routing.table.is_on_link(client, IfaceId::FIRST) {
                 let neighbours = &mut routing.ifaces.get_mut(IfaceId::FIRST).neighbours;

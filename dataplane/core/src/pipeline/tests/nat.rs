@@ -257,8 +257,8 @@ fn a_successor_gives_out_no_port_twice() {
     });
     rig.forwarder.install(nat, rig.now);
     // The previous active ATM has taken the ports at which this epoch starts.
-    rig.forwarder.nat.seed_ports(1);
-    let begin = rig.forwarder.nat.next_port;
+    rig.forwarder.pipeline.affinity.exclusive.nat.seed_ports(1);
+    let begin = rig.forwarder.pipeline.affinity.exclusive.nat.next_port;
     let taken =
         |offset: u16| NonZeroU16::new(begin.wrapping_add(offset)).filter(|p| p.get() >= 1024);
     let changes: Vec<_> = (1..=20_u16)
@@ -375,7 +375,7 @@ fn full_nat_leaves_a_row_of_taken_ports_behind() {
     rig.lease(1, at(3_600_000));
     rig.tick();
     rig.resolve_neighbours();
-    let first = rig.forwarder.nat.next_port;
+    let first = rig.forwarder.pipeline.affinity.exclusive.nat.next_port;
     let taken: Vec<_> = (1..=3000)
         .map(|n| {
             let binding = Binding {

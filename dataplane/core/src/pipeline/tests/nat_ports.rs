@@ -202,7 +202,7 @@ fn both_ports_of_a_host_are_served_by_the_core_and_by_the_kernel() {
         }
         rig.replace(Replacement::new(Default::default(), []));
         rig.forwarder.set_lease(None, rig.now, &mut rig.out);
-        rig.forwarder.flows.connections.forget_unrecorded();
+        rig.forwarder.pipeline.flows.connections.forget_unrecorded();
         rig.tick();
         assert!(!rig.is_offloaded(&variant.first_frame(1, WEB)));
         assert_eq!(rig.oracle.rules.len(), 0, "{variant:?}");
@@ -293,7 +293,7 @@ fn only_the_first_fragment_has_a_port_to_translate() {
 fn a_backup_expects_early_replies_from_the_servers_ports() {
     for variant in variants() {
         let rig = variant.rig();
-        let table = &rig.forwarder.routing.table;
+        let table = &rig.forwarder.pipeline.routing.table;
         let serves = |port| table.serves_port(variant.server, variant.protocol, port);
         assert_eq!([PORTS[0], PORTS[1], WEB].map(serves), [true, true, false]);
     }

@@ -61,7 +61,13 @@ impl KernelOracle {
                 .unwrap();
             self.addresses = Some(all);
         }
-        kernel.set_deadline(forwarder.gate.check_lease(now).map_or(1, |()| u64::MAX));
+        kernel.set_deadline(
+            forwarder
+                .pipeline
+                .gate
+                .check_lease(now)
+                .map_or(1, |()| u64::MAX),
+        );
         kernel.set_interface(0, 1);
         kernel.rehearse_bypass(frame).unwrap()
     }
@@ -99,9 +105,21 @@ impl KernelOracle {
             return Vec::new();
         }
         kernel.set_generation(forwarder.fast_path().generation());
-        kernel.set_epoch(forwarder.gate.lease().map_or(0, |lease| lease.epoch.0));
-        kernel.set_deadline(forwarder.gate.check_lease(now).map_or(1, |()| u64::MAX));
-        for (IfaceId(other), _) in forwarder.routing.ifaces.iter() {
+        kernel.set_epoch(
+            forwarder
+                .pipeline
+                .gate
+                .lease()
+                .map_or(0, |lease| lease.epoch.0),
+        );
+        kernel.set_deadline(
+            forwarder
+                .pipeline
+                .gate
+                .check_lease(now)
+                .map_or(1, |()| u64::MAX),
+        );
+        for (IfaceId(other), _) in forwarder.pipeline.routing.ifaces.iter() {
             kernel.set_interface(other, if other == iface { 1 } else { 2 });
         }
         let sent = kernel.rehearse(frame).unwrap();
@@ -114,7 +132,7 @@ impl KernelOracle {
 /// Brings the home maps up to date without waiting for their review. Returns whether there are any.
 fn update_homes(kernel: &Kernel, forwarder: &mut Forwarder, now: Instant) -> bool {
     let is_stale = forwarder.next_review().is_some() && forwarder.review_home_maps(now);
-    if is_stale || forwarder.published.templates.is_empty() {
+    if is_stale || forwarder.offloader.templates.is_empty() {
         kernel.withdraw_homes();
     }
     if is_stale && let Some(maps) = forwarder.build_home_maps(now) {
@@ -122,7 +140,7 @@ fn update_homes(kernel: &Kernel, forwarder: &mut Forwarder, now: Instant) -> boo
             .publish_homes(&maps.services, &maps.slots, &maps.templates, &maps.sources)
             .unwrap();
     }
-    !forwarder.published.templates.is_empty()
+    !forwarder.offloader.templates.is_empty()
 }
 
 /// Fills `place` from the pool on first use. Returns `None` if BPF is unavailable.

@@ -49,7 +49,7 @@ fn services_share_their_lists_with_each_other_and_with_the_previous_table() {
     let mut lists = Vec::new();
     for vips in [2000, 2001] {
         rig.forwarder.install(large_table(vips), rig.now);
-        let services = rig.forwarder.routing.table.services().iter();
+        let services = rig.forwarder.pipeline.routing.table.services().iter();
         lists.extend(
             services
                 .filter(|it| it.id.0 >= 1000)
@@ -80,6 +80,7 @@ fn a_flow_without_a_counter_of_its_own_is_invalidated_only_with_its_service() {
     let flow = crate::conntrack::Flow::new(CLIENT.into(), 1, VirtualServiceId(1000), QUORUM);
     let egress = rig
         .forwarder
+        .pipeline
         .routing
         .path(flow, ServerId(0).into())
         .unwrap()

@@ -338,7 +338,13 @@ fn forged_arp_replaces_no_client_that_is_in_use() {
         let claim = advertisement(forged(client, number), NEW, true);
         assert_eq!(rig.raw(&claim), Verdict::Host);
     }
-    let neighbours = &rig.forwarder.routing.ifaces.get(IfaceId::FIRST).neighbours;
+    let neighbours = &rig
+        .forwarder
+        .pipeline
+        .routing
+        .ifaces
+        .get(IfaceId::FIRST)
+        .neighbours;
     let kept = (0..10_000).filter(|number| neighbours.has(forged(client, *number)));
     assert_eq!(kept.count(), 4_095);
     rig.assert_reply_goes_to(client, OLD);

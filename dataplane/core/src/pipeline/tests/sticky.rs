@@ -136,12 +136,12 @@ fn a_client_is_forgotten_when_its_time_is_over_since_its_last_connection() {
     pass(&mut rig, 61);
     assert_eq!(rig.out.unstuck, [network()]);
     assert_eq!(
-        rig.forwarder.flows.connections.sticky.len(),
+        rig.forwarder.pipeline.flows.connections.sticky.len(),
         1,
         "until that is recorded"
     );
     rig.commit(&[ConnectionChange::Unstick(network())]);
-    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 0);
+    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 0);
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn a_backup_learns_from_records_and_a_failover_gives_the_full_time() {
     close(&mut rig, CLIENT, 1);
     pass(&mut rig, 300);
     assert_eq!(
-        rig.forwarder.flows.connections.sticky.len(),
+        rig.forwarder.pipeline.flows.connections.sticky.len(),
         1,
         "a backup forgets nothing"
     );
@@ -221,10 +221,10 @@ fn another_mask_forgets_the_clients_of_the_service() {
     open(&mut rig, CLIENT, 1);
     let same = compiled(CONFIG, 3).1;
     rig.forwarder.install(same, rig.now);
-    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 1);
+    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 1);
     let other = CONFIG.replace("mask=24", "mask=32");
     rig.forwarder.install(compiled(&other, 4).1, rig.now);
-    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 0);
+    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 0);
 }
 
 #[test]
@@ -253,9 +253,9 @@ fn new_rules_apply_before_the_scan_is_over() {
     rig.resolve_neighbours();
     assert_eq!(open(&mut rig, CLIENT, 1), ServerId(1));
     assert_eq!(open(&mut rig, FAR_CLIENT, 1), ServerId(2));
-    assert!(rig.forwarder.flows.connections.sticky.len() > 1000);
+    assert!(rig.forwarder.pipeline.flows.connections.sticky.len() > 1000);
     rig.sleep(Duration::ZERO);
-    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 2);
+    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 2);
     assert_eq!(open(&mut rig, FAR_CLIENT, 2), ServerId(2));
 }
 
@@ -269,7 +269,7 @@ fn a_snapshot_brings_them_all() {
     open(&mut rig, CLIENT, 1);
     let all = [(far, ServerId(2))];
     rig.replace(Replacement::new(Default::default(), all));
-    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 1);
+    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 1);
     for port in 1..4 {
         assert_eq!(open(&mut rig, FAR_CLIENT, port), ServerId(2));
     }
@@ -307,11 +307,11 @@ fn the_replicated_state_agrees() {
     }
     let known: Vec<_> = state.sticky().iter().collect();
     assert_eq!(known.len(), 2);
-    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 2);
+    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 2);
     for (key, server) in known {
         let flow = crate::conntrack::Flow::new(key.client, 1, key.service, QUORUM);
         assert_eq!(
-            rig.forwarder.flows.connections.sticky.server(flow),
+            rig.forwarder.pipeline.flows.connections.sticky.server(flow),
             Some(server)
         );
     }
@@ -331,7 +331,7 @@ fn committed_clients_are_kept_whatever_the_limit() {
     };
     let all = (0..50).map(move |number| (client(number), ServerId(1)));
     rig.replace(Replacement::new(Default::default(), all));
-    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 50);
+    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 50);
     // The replicated state refuses further clients, so they must not accumulate here either.
     for number in 50..100 {
         let key = ConnectionKey {
@@ -343,7 +343,7 @@ fn committed_clients_are_kept_whatever_the_limit() {
             ConnectionChange::Unstick(client(number)),
         ]);
     }
-    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 50);
+    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 50);
 }
 
 /// Returns a rig whose client has expired, while its closed connection from port 1 is still there.
@@ -407,7 +407,7 @@ fn a_syn_flood_leaves_room_for_sticky_clients() {
         );
         let expired: Vec<_> = expired.into_iter().map(ConnectionChange::Unstick).collect();
         rig.commit(&expired);
-        assert!(rig.forwarder.flows.connections.sticky.len() < 100);
+        assert!(rig.forwarder.pipeline.flows.connections.sticky.len() < 100);
     }
     assert_eq!(open(&mut rig, CLIENT, 2), home);
 }

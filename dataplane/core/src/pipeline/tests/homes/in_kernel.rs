@@ -27,7 +27,7 @@ fn settled(servers: &[u16]) -> ForwardingTable {
 impl Rig {
     fn burst(&mut self) {
         // The ports of an earlier epoch may still have their records.
-        let epoch = self.forwarder.gate.lease().unwrap().epoch.0;
+        let epoch = self.forwarder.pipeline.gate.lease().unwrap().epoch.0;
         for port in (BURST + 200 * u16::try_from(epoch).unwrap()..).take(70) {
             let _sent_or_held = self.packet(&segment(port, SYN, 0));
         }
@@ -307,7 +307,13 @@ fn a_stray_leaves_no_trace_but_an_orphan_is_adopted() {
     };
     assert!(rig.by_kernel(&segment(7, ACK, 1)).is_some());
     assert_eq!(rig.state(7), None);
-    let service = rig.forwarder.routing.table.service_of(STREAMS).unwrap();
+    let service = rig
+        .forwarder
+        .pipeline
+        .routing
+        .table
+        .service_of(STREAMS)
+        .unwrap();
     assert_eq!(service.homes.unknown_until(), None);
 
     rig.change(&with_orphans(homes(DSR, DSR, 2)));
@@ -332,13 +338,25 @@ fn a_handshake_that_has_lost_its_entry_to_a_flood_is_not_forgotten() {
     assert_eq!(rig.state(1), None);
     // Another client's stray does not count.
     assert!(rig.by_kernel(&segment(700, ACK, 1)).is_some());
-    let service = rig.forwarder.routing.table.service_of(STREAMS).unwrap();
+    let service = rig
+        .forwarder
+        .pipeline
+        .routing
+        .table
+        .service_of(STREAMS)
+        .unwrap();
     assert_eq!(
         (rig.state(700), service.homes.unknown_until()),
         (None, None)
     );
     assert!(rig.by_kernel(&segment(1, ACK, 1)).is_some());
-    let service = rig.forwarder.routing.table.service_of(STREAMS).unwrap();
+    let service = rig
+        .forwarder
+        .pipeline
+        .routing
+        .table
+        .service_of(STREAMS)
+        .unwrap();
     assert!(rig.state(1).is_some() || service.homes.has_untracked(rig.now));
 }
 

@@ -376,7 +376,7 @@ impl Cluster {
 
     /// Returns the client ports whose `current` and `next` homes at the first ATM are these.
     fn ports(&self, current: usize, next: usize) -> Vec<u16> {
-        let table = &self.atms[0].rig.forwarder.routing.table;
+        let table = &self.atms[0].rig.forwarder.pipeline.routing.table;
         let homes = &table.service_of(self.key(0).service).unwrap().homes;
         let is = |home: Option<ServerId>, server: usize| {
             home.is_some_and(|id| table.server(id).unwrap().address == SERVERS[server])

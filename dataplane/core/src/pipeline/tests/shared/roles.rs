@@ -78,7 +78,13 @@ fn connections_survive_sharing_and_its_end() {
 
         cluster.give(VIP, 1, false);
         cluster.run();
-        let role = cluster.atms[1].rig.forwarder.routing.table.role(VIP.into());
+        let role = cluster.atms[1]
+            .rig
+            .forwarder
+            .pipeline
+            .routing
+            .table
+            .role(VIP.into());
         assert!(matches!(role, AddressRole::Holder { .. }), "{role:?}");
         assert_eq!(cluster.at_once(1, &segment(7, ACK)), before);
         assert_eq!(cluster.at_once(1, &segment(8, ACK)), during);

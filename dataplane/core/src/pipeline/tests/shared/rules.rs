@@ -273,7 +273,13 @@ fn homes_are_settled_after_the_longest_silence() {
 fn a_drop_at_any_atm_postpones_settling() {
     let (mut cluster, port) = changed();
     cluster.wait(100 * MINUTE);
-    let quota = &mut cluster.atms[1].rig.forwarder.shared_quotas.records;
+    let quota = &mut cluster.atms[1]
+        .rig
+        .forwarder
+        .pipeline
+        .affinity
+        .ecmp
+        .requests;
     while quota.take(cluster.now) {}
     assert_eq!(
         cluster.receive(1, &segment(port, ACK)),

@@ -1,0 +1,281 @@
+//! Requests the sync records of the addresses that one ATM forwards, and applies them (ADR-0002).
+
+use conf::Replication;
+use dataplane_wire::ip::Ip;
+use model::Instant;
+use model::connections::Binding;
+use model::ids::VirtualServiceId;
+
+use super::{Exclusive, Opening, replication};
+use crate::affinity::Resolution;
+use crate::conntrack::{Connection, Connections, Duty, Flow, SyncEvent, SyncState};
+use crate::frame::FrameInfo;
+use crate::gate::TxPermit;
+use crate::pipeline::track::Context;
+use crate::transport::Segment;
+use crate::{DropReason, Event, Offload, Sink};
+
+impl Exclusive {
+    /// Requests the records of an admitted connection, and returns the ID of its new entry.
+    #[inline(always)]
+    pub(crate) fn open<S: Sink>(
+        &mut self,
+        cx: &mut Context<'_>,
+        (flow, opening): (Flow, &Opening),
+        first: &Segment,
+        packet: (&[u8], Offload),
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<u32, DropReason> {
+        if let Some(before) = opening.before {
+            // The old connection's close record must precede the new open record in the log.
+            self.evict(cx, before, now, permit)?;
+            cx.counters.count_event(Event::ConnectionMoved);
+        }
+        if let Some(displaced) = opening.displaced {
+            self.evict(cx, displaced, now, permit)?;
+            cx.counters.count_event(Event::ConnectionDisplaced);
+        }
+        if opening.record == SyncState::Requested && !permit.open(flow.key(), opening.binding) {
+            return Err(DropReason::ReplicatorFull);
+        }
+        cx.flows.has_gone_home |= opening.record == SyncState::Home;
+        let held = opening.holds.then_some(packet);
+        let id = cx.open((flow, opening.binding), first, opening.record, held, now)?;
+        cx.link(id);
+        Ok(id)
+    }
+
+    /// Applies a committed open record.
+    pub(crate) fn apply_open(
+        &mut self,
+        cx: &mut Context<'_>,
+        flow: Flow,
+        binding: Binding,
+        now: Instant,
+    ) -> Option<Resolution> {
+        if cx.routing.lacks_route_back(flow, binding) {
+            cx.counters.count_event(Event::ClientUnroutable);
+        }
+        self.evicted.remove(&flow);
+        let is_closing = self.in_doubt.apply_open(flow, now);
+        let (table, connections) = (&cx.routing.table, &mut cx.flows.connections);
+        let Some(id) = connections.find_current(flow) else {
+            let is_ours = connections.duties.of(flow.service()) == Duty::All;
+            let first_hand = is_ours && cx.gate.check_lease(now).is_ok();
+            let id = connections.adopt(flow, table.protocol_of(flow), binding, first_hand, now);
+            if let Some(id) = id.filter(|_| is_closing && is_ours) {
+                connections.leave(id, now);
+            }
+            let sticky = &mut connections.sticky;
+            sticky.set(flow, binding.server, true, id.is_some(), now);
+            match id {
+                Some(id) => cx.link(id),
+                None => cx.counters.count_event(Event::RecordIgnored),
+            }
+            return None;
+        };
+        if is_closing && connections[id].waits() {
+            // The connection goes on waiting, because its own record follows the close record.
+            connections.sync(id, SyncEvent::RecordedWhilePending);
+            connections.set_binding(id, binding);
+            cx.link(id);
+            return None;
+        }
+        cx.flows
+            .drop_if_rebound(table, cx.counters, id, flow, binding);
+        cx.flows.connections.confirm(id, binding, now);
+        cx.link(id);
+        let is_open = cx.flows.connections[id].is_open();
+        let sticky = &mut cx.flows.connections.sticky;
+        sticky.set(flow, binding.server, true, is_open, now);
+        Some(Resolution::Release(id))
+    }
+
+    /// Applies a committed close record. If the connection has carried traffic in the meantime, it
+    /// is replicated again instead of being cut.
+    pub(crate) fn apply_close<S: Sink>(
+        &mut self,
+        cx: &mut Context<'_>,
+        flow: Flow,
+        now: Instant,
+        out: &mut S,
+    ) {
+        self.evicted.remove(&flow);
+        self.in_doubt.apply_close(flow, now);
+        let Some(id) = cx.flows.connections.find_current(flow) else {
+            return;
+        };
+        let entry = &cx.flows.connections[id];
+        let (binding, record) = (entry.binding, entry.record);
+        let lives = entry.is_open() || entry.may_be_alive();
+        if record.relies_on_home() {
+            // The record closes an older connection with the same key.
+            return;
+        }
+        if entry.waits() {
+            // The record closes an older connection with the same key.
+            return cx.flows.connections.reopened(id);
+        }
+        let is_ours = cx.flows.connections.duties.of(flow.service()) == Duty::All;
+        if is_ours && let Ok(mut permit) = cx.gate.permit(now, out) {
+            if record == SyncState::Requested {
+                return;
+            }
+            if lives {
+                if permit.open(flow.key(), binding) {
+                    cx.counters.count_event(Event::ConnectionReopened);
+                    cx.flows.connections.reopened(id);
+                } else {
+                    cx.flows.connections.sync(id, SyncEvent::OpenRefused);
+                }
+                return;
+            }
+        }
+        cx.flows.connections.remove(id);
+    }
+
+    /// Gives up an open record. A connection that waits for it is dropped. One at its home asks
+    /// again, and any other continues unreplicated.
+    pub(crate) fn refuse(&mut self, cx: &mut Context<'_>, id: u32, now: Instant) {
+        let connections = &mut cx.flows.connections;
+        let entry = &connections[id];
+        if entry.waits() {
+            cx.flows
+                .drop_pending(cx.counters, id, DropReason::RecordRefused);
+            self.abandon(&mut cx.flows.connections, id);
+            cx.flows.connections.backlog.note_refusal(now);
+        } else if entry.record.is_requested() {
+            self.in_doubt.note_abandoned(entry.flow, now);
+            connections.sync(id, SyncEvent::OpenRefused);
+            if connections[id].record == SyncState::Local && connections[id].is_leaving() {
+                connections.remove(id);
+            }
+        }
+    }
+
+    /// Gives up a pending connection. If an earlier connection with its key is still committed, the
+    /// entry stays until that is closed. The caller must have taken the held packets.
+    pub(crate) fn abandon(&mut self, connections: &mut Connections, id: u32) {
+        let Connection { flow, record, .. } = connections[id];
+        if record.is_recorded() && connections.duties.of(flow.service()) == Duty::All {
+            connections.leave(id, connections.latest);
+        } else {
+            connections.abandon_keeping_record(id);
+        }
+        self.in_doubt.note_abandoned(flow, connections.latest);
+    }
+
+    /// Gives up the close records in flight, because the epoch of these services is over. Evicted
+    /// connections get their entries back, for the next ATM has them and may use them again.
+    pub(crate) fn end_epoch(
+        &mut self,
+        cx: &mut Context<'_>,
+        is_over: impl Fn(VirtualServiceId) -> bool,
+        now: Instant,
+    ) {
+        self.in_doubt.end_epoch(&is_over);
+        for (flow, binding) in std::mem::take(&mut self.evicted) {
+            if !is_over(flow.service()) {
+                self.evicted.insert(flow, binding);
+                continue;
+            }
+            let connections = &mut cx.flows.connections;
+            let protocol = cx.routing.table.protocol_of(flow);
+            if connections.find(flow).is_none()
+                && let Some(id) = connections.adopt(flow, protocol, binding, false, now)
+            {
+                cx.link(id);
+            }
+        }
+    }
+
+    /// Ends a connection and removes it at once, so that a new one can take its key or port.
+    fn evict<S: Sink>(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: u32,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<(), DropReason> {
+        let entry = &cx.flows.connections[id];
+        let ((flow, binding), record) = (entry.owner(), entry.record);
+        if !cx.flows.end(id, now, permit) {
+            return Err(DropReason::ReplicatorFull);
+        }
+        if !record.is_local() {
+            self.in_doubt.note_evicted(flow, now);
+            if record.is_recorded() {
+                self.evicted.insert(flow, binding);
+            }
+        }
+        cx.flows.connections.remove(id);
+        Ok(())
+    }
+}
+
+/// Gives a connection that begins on an existing entry the same records as a new one: the old
+/// connection's close record may be in flight, and its sticky client may have expired. Returns
+/// whether the packet is held. `was_open` is the entry's state before this packet.
+#[cold]
+pub(crate) fn record_reuse<S: Sink>(
+    cx: &mut Context<'_>,
+    id: u32,
+    was_open: bool,
+    frame: FrameInfo,
+    packet: &Ip<&mut [u8]>,
+    now: Instant,
+    permit: &mut TxPermit<'_, S>,
+) -> Result<bool, DropReason> {
+    let connections = &mut cx.flows.connections;
+    let entry = &connections[id];
+    let ((flow, binding), record) = (entry.owner(), entry.record);
+    if record.relies_on_home() {
+        return Ok(false);
+    }
+    let must_stick = !was_open && !connections.sticky.is_recorded(flow, binding.server);
+    if must_stick {
+        connections
+            .sticky
+            .set(flow, binding.server, false, true, now);
+    } else if record == SyncState::Committed {
+        return Ok(false);
+    }
+    match replication(cx.routing.table.service_of(flow.service())?, binding) {
+        Replication::Quorum => {}
+        Replication::Async if must_stick => {
+            let _best_effort = permit.open(flow.key(), binding);
+            return Ok(false);
+        }
+        Replication::Async | Replication::None => return Ok(false),
+    }
+    connections.held.admit()?;
+    if !permit.open(flow.key(), binding) {
+        return Err(DropReason::ReplicatorFull);
+    }
+    cx.counters.count_event(Event::ConnectionReopened);
+    connections.reopen_held(id, (packet.bytes(), frame.offload), now)?;
+    Ok(true)
+}
+
+/// Assigns an expired sticky client again, for a SYN on an entry that may still be in use. The
+/// SYN does not wait for the record, because a pending entry would lose its guaranteed time.
+#[cold]
+pub(crate) fn stick_again<S: Sink>(
+    cx: &mut Context<'_>,
+    flow: Flow,
+    binding: Binding,
+    now: Instant,
+    permit: &mut TxPermit<'_, S>,
+) -> Result<(), DropReason> {
+    let sticky = &mut cx.flows.connections.sticky;
+    if sticky.server(flow).is_none() && !sticky.is_recorded(flow, binding.server) {
+        sticky.set(flow, binding.server, false, true, now);
+        sticky.complete_handshake(flow);
+        let service = cx.service(flow)?;
+        if replication(service, binding) != Replication::None {
+            let _best_effort = permit.open(flow.key(), binding);
+        }
+    }
+    Ok(())
+}

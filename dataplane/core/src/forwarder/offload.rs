@@ -1,0 +1,98 @@
+//! The forwarder's interface to the kernel's fast path.
+
+use model::Instant;
+
+use super::Forwarder;
+use crate::offload::ClusterAddresses;
+use crate::offload::home_maps::{self, HomeMaps, Report, Template};
+use crate::{FastPath, Sink};
+
+impl Forwarder {
+    /// Returns the addresses of the installed table whose packets must not bypass the forwarder.
+    pub fn cluster_addresses(&self) -> ClusterAddresses {
+        let table = &self.pipeline.routing.table;
+        let vips = table.vips.iter().copied();
+        let (floating, balanced) = vips.partition(|vip| {
+            table.is_floating(*vip) && !table.is_mixed(*vip) && table.serves(*vip)
+        });
+        ClusterAddresses {
+            balanced,
+            floating,
+            behind_nat: table.behind_nat().collect(),
+        }
+    }
+
+    /// Counts frames that have bypassed the forwarder, as left to the host.
+    pub fn count_bypassed(&mut self, frames: u64) {
+        self.pipeline.counters.count_bypassed(frames);
+    }
+
+    /// Returns the flow entries for the kernel's fast path.
+    pub const fn fast_path(&mut self) -> &mut FastPath {
+        &mut self.pipeline.flows.connections.fast_path
+    }
+
+    /// Adds the frames that the kernel has forwarded to the counters. `read` returns the frames,
+    /// packets and bytes of the kernel counter with the given index.
+    pub fn count_offloaded(&mut self, read: impl Fn(u32) -> [u64; 3]) {
+        let fast_path = &mut self.pipeline.flows.connections.fast_path;
+        fast_path.count(read, &mut self.pipeline.counters);
+    }
+
+    /// Enables the home maps. Call this before the first connection is added. From then on, call
+    /// [`take_vetoes`](Self::take_vetoes) after each batch.
+    pub fn enable_home_maps(&mut self) {
+        self.pipeline.flows.connections.vetoes.enable();
+        self.pipeline.affinity.exclusive.in_doubt.keep_changes();
+    }
+
+    /// Returns the bits of the kernel's veto bitmap that have changed, each with its value.
+    pub fn take_vetoes(&mut self) -> impl Iterator<Item = (u32, bool)> {
+        let vetoes = &mut self.pipeline.flows.connections.vetoes;
+        for (flow, is_in_doubt) in self.pipeline.affinity.exclusive.in_doubt.take_changes() {
+            vetoes.set(flow, is_in_doubt);
+        }
+        vetoes.take_changes()
+    }
+
+    /// Returns when [`review_home_maps`](Self::review_home_maps) should next be called, if at all.
+    pub fn next_review(&self) -> Option<Instant> {
+        self.offloader.next_review(&self.pipeline.flows)
+    }
+
+    /// Returns whether the kernel's maps are out of date. If so, withdraw them, replay their
+    /// reports, and publish the result of [`build_home_maps`](Self::build_home_maps).
+    pub fn review_home_maps(&mut self, now: Instant) -> bool {
+        self.pipeline.flows.has_gone_home = false;
+        let wanted = self.templates(now);
+        self.offloader.review(&wanted, now)
+    }
+
+    /// Notes that the maps were withdrawn, and that all of their reports have been replayed. That
+    /// must be so before a new table, snapshot or epoch, and before the end of an epoch.
+    pub fn forget_home_maps(&mut self) {
+        self.offloader.forget();
+    }
+
+    /// Returns the maps to publish, if any. The previous ones must have been withdrawn, and all of
+    /// their reports replayed.
+    pub fn build_home_maps(&mut self, now: Instant) -> Option<HomeMaps> {
+        let wanted = self.templates(now);
+        self.offloader.build(&self.pipeline.routing, wanted, now)
+    }
+
+    /// Updates the connection table for a segment that the kernel has sent by the latest
+    /// [`HomeMaps`]. This sends no frame, and works without the lease.
+    pub fn replay(&mut self, report: &Report, now: Instant, out: &mut impl Sink) {
+        if let Some(sent) = self.offloader.parse(&self.pipeline.routing.table, report) {
+            self.pipeline.replay(sent, now, out);
+        }
+    }
+
+    fn templates(&mut self, now: Instant) -> Vec<Template> {
+        if self.announcer.is_beginning() {
+            return Vec::new();
+        }
+        home_maps::templates(&mut self.pipeline.context(), now)
+    }
+}

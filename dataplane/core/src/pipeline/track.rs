@@ -1,0 +1,141 @@
+//! Opens and updates the entries of connections, for both policies and for the kernel's reports.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use model::Instant;
+use model::connections::Binding;
+use model::ids::{ServerId, VirtualServiceId};
+use model::planted::{self, Bug};
+
+use super::flows::FlowTracker;
+use crate::conntrack::{Flow, SegmentKind, SyncState};
+use crate::gate::Gate;
+use crate::limiter::Limiter;
+use crate::routing::Routing;
+use crate::table::services::CompiledService;
+use crate::transport::Segment;
+use crate::{Counters, DropReason, Event, Offload};
+
+/// The state that a policy works on, borrowed from the pipeline for one call.
+pub(crate) struct Context<'a> {
+    pub(crate) gate: &'a Gate,
+    pub(crate) routing: &'a mut Routing,
+    pub(crate) flows: &'a mut FlowTracker,
+    pub(crate) counters: &'a mut Counters,
+}
+
+impl Context<'_> {
+    /// Updates a connection's state and idle time for a segment of its client. The caller must have
+    /// checked the sequence number, because a decision may depend on that.
+    #[inline(always)]
+    pub(super) fn track(&mut self, id: u32, segment: &Segment, waited: Duration, now: Instant) {
+        let entry = &self.flows.connections[id];
+        if (segment.opens || !entry.was_reset_since(waited, now))
+            && !entry.misses_handshake(segment.kind, segment.sequence)
+        {
+            self.flows.connections.touch(id, segment.kind, now);
+        }
+    }
+
+    /// Opens the entry of a connection for its `first` segment, which may be `held` for its record.
+    #[inline(always)]
+    pub(crate) fn open(
+        &mut self,
+        owner: (Flow, Binding),
+        first: &Segment,
+        record: SyncState,
+        held: Option<(&[u8], Offload)>,
+        now: Instant,
+    ) -> Result<u32, DropReason> {
+        self.counters.count_event(Event::ConnectionOpened);
+        if record == SyncState::Home {
+            self.counters.count_event(Event::ConnectionAtHome);
+        }
+        let connections = &mut self.flows.connections;
+        let id = connections.open(owner, first.protocol, record, held, now)?;
+        connections.set_initial_sequence(id, first.sequence);
+        Ok(id)
+    }
+
+    /// Opens an entry for a first packet that goes to its home without being scheduled.
+    pub(crate) fn open_at_home(
+        &mut self,
+        flow: Flow,
+        home: ServerId,
+        first: &Segment,
+        now: Instant,
+    ) -> Result<u32, DropReason> {
+        let is_log_slow = self.flows.connections.backlog.is_log_slow(now);
+        let homes = &mut self.service_mut(flow)?.homes;
+        homes.note_first_packet(is_log_slow, now);
+        self.flows.connections.admit(false)?;
+        self.open((flow, home.into()), first, SyncState::Home, None, now)
+    }
+
+    /// Gives an entry to a TCP connection at its home, unless the quota or the room is used up. One
+    /// that is half-open after its `syn` costs no record, and so needs no quota.
+    pub(crate) fn adopt(
+        &mut self,
+        flow: Flow,
+        home: ServerId,
+        syn: Option<u32>,
+        quota: &mut Limiter,
+        now: Instant,
+    ) -> Option<u32> {
+        let has_room = self.flows.connections.has_room_to_spare();
+        if !has_room || (syn.is_none() && !quota.take(now)) {
+            return None;
+        }
+        let service = self.service_mut(flow).ok()?;
+        service.homes.restart_scan();
+        let id = self.flows.connections.adopt_at_home(flow, home, syn, now);
+        self.link(id);
+        self.counters.count_event(Event::ConnectionAdopted);
+        self.counters.count_event(Event::ConnectionOpened);
+        Some(id)
+    }
+
+    /// Counts a packet without an entry. If it `shows_life`, its connection may go on.
+    pub(crate) fn note_untracked(&mut self, flow: Flow, shows_life: bool, now: Instant) {
+        self.counters.count_event(Event::PacketUntracked);
+        let shows_life = shows_life && !planted::is(Bug::UntrackedForgotten);
+        if shows_life && let Ok(service) = self.service_mut(flow) {
+            service.homes.note_untracked(now);
+        }
+    }
+
+    /// Removes the entry of a closed connection that was never recorded, if `segment` begins a new
+    /// one with its key. Returns whether it did.
+    #[inline(always)]
+    pub(crate) fn remove_reused_home(&mut self, id: u32, segment: &Segment) -> bool {
+        let connections = &mut self.flows.connections;
+        let is_reused =
+            segment.kind == SegmentKind::Syn && connections[id].is_reused_home(segment.sequence);
+        if is_reused {
+            connections.remove(id);
+            self.counters.count_event(Event::ConnectionClosed);
+        }
+        is_reused
+    }
+
+    #[inline(always)]
+    pub(crate) fn service(&self, flow: Flow) -> Result<&CompiledService, DropReason> {
+        self.routing.table.service_of(flow.service())
+    }
+
+    pub(crate) fn service_mut(&mut self, flow: Flow) -> Result<&mut CompiledService, DropReason> {
+        self.routing.table.service_mut_of(flow.service())
+    }
+
+    pub(crate) fn shared_services(&self) -> BTreeSet<VirtualServiceId> {
+        let services = self.routing.table.services().iter();
+        let shared = services.filter(|service| service.homes.is_shared());
+        shared.map(|service| service.id).collect()
+    }
+
+    #[inline(always)]
+    pub(crate) fn link(&mut self, id: u32) {
+        self.flows.link(&self.routing.table, self.counters, id);
+    }
+}
