@@ -74,7 +74,7 @@ pub(crate) enum EngineRequest {
     ExpectSnapshot,
     Replace(Replacement),
     Refuse(ConnectionKey),
-    SendStrays(Vec<(DatagramKey, (VirtualServiceId, ServerId))>),
+    SendUnmatched(Vec<(DatagramKey, (VirtualServiceId, ServerId))>),
     Barrier(oneshot::Sender<()>),
     Relinquish(oneshot::Sender<Vec<VirtualServiceId>>),
     Snapshot(oneshot::Sender<EngineSnapshot>),
@@ -532,9 +532,10 @@ impl Engine {
                     self.replacement = Some(with);
                 }
                 EngineRequest::Refuse(key) => self.forwarder.refuse(key, now),
-                EngineRequest::SendStrays(found) => {
+                EngineRequest::SendUnmatched(found) => {
                     for (key, to) in found {
-                        self.forwarder.send_strays(key, to, now, &mut self.tx_queue);
+                        self.forwarder
+                            .send_unmatched(key, to, now, &mut self.tx_queue);
                     }
                 }
                 EngineRequest::Barrier(reached) => responses.reached.push(reached),

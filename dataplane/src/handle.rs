@@ -488,11 +488,11 @@ impl Handle {
 
     /// Sends the held fragments of these datagrams to the servers that got their first fragments
     /// through other ATMs.
-    pub async fn send_strays(
+    pub async fn send_unmatched(
         &self,
         found: Vec<(DatagramKey, (VirtualServiceId, ServerId))>,
     ) -> Result<(), Gone> {
-        self.send(EngineRequest::SendStrays(found)).await
+        self.send(EngineRequest::SendUnmatched(found)).await
     }
 
     /// Waits until all earlier requests have been applied and their frames have been sent.

@@ -98,11 +98,11 @@ impl KernelOffload {
         self.fast_path()?.reports()
     }
 
-    /// Copies the vetoes that have changed to the kernel.
-    pub(crate) fn write_vetoes(&self, forwarder: &mut Forwarder) {
+    /// Copies the punts that have changed to the kernel.
+    pub(crate) fn write_punts(&self, forwarder: &mut Forwarder) {
         if let Some(kernel) = self.fast_path() {
-            for (bit, is_set) in forwarder.take_vetoes() {
-                kernel.set_veto(bit, is_set);
+            for (bit, is_set) in forwarder.take_punts() {
+                kernel.set_punt(bit, is_set);
             }
         }
     }

@@ -33,7 +33,7 @@ pub(crate) struct Homes {
     keyed: Mutex<Keyed>,
     slots: Mapping,
     templates: Mapping,
-    vetoes: Mapping,
+    punts: Mapping,
     ring: MapData,
     /// The consumer's position. Its lock admits one reader at a time.
     consumer: Mutex<Mapping>,
@@ -61,7 +61,7 @@ impl Homes {
             };
             Mapping::new(map.fd(), 0, *len as usize * each, true)
         };
-        let (slots, vetoes) = (array("atm_slots", 8)?, array("atm_vetoes", 8)?);
+        let (slots, punts) = (array("atm_slots", 8)?, array("atm_vetoes", 8)?);
         let templates = array("atm_templates", size_of::<FlowEntryBytes>())?;
         let mut map = |name| object.take_map(name).ok_or(io::ErrorKind::NotFound);
         let Map::RingBuf(ring) = map("atm_reports")? else {
@@ -78,7 +78,7 @@ impl Homes {
             }),
             slots,
             templates,
-            vetoes,
+            punts,
             consumer: Mutex::new(Mapping::new(ring.fd(), 0, page, true)?),
             producer: Mapping::new(ring.fd(), page, page, false)?,
             records: Mapping::new(ring.fd(), 2 * page, RING_LEN as usize, false)?,
@@ -100,10 +100,10 @@ impl Kernel {
         Some(self.homes.as_ref()?.ring.fd().as_fd())
     }
 
-    /// Sets or clears a bit of the veto bitmap.
-    pub fn set_veto(&self, bit: u32, is_set: bool) {
+    /// Sets or clears a bit of the punt bitmap.
+    pub fn set_punt(&self, bit: u32, is_set: bool) {
         if let Some(homes) = &self.homes {
-            let (word, mask) = (homes.vetoes.word(bit as usize / 64), 1 << (bit % 64));
+            let (word, mask) = (homes.punts.word(bit as usize / 64), 1 << (bit % 64));
             if is_set {
                 word.fetch_or(mask, Ordering::Release);
             } else {

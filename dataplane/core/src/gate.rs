@@ -116,7 +116,7 @@ impl Gate {
 
     /// As [`check_role`](Self::check_role), for the address through which a server's packet came:
     /// a source address of full NAT, or else the gateway.
-    pub(crate) fn check_way_back(
+    pub(crate) fn check_reverse_path(
         &self,
         table: &ServiceTable,
         destination: IpAddr,

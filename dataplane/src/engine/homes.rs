@@ -70,7 +70,7 @@ impl Engine {
         self.forwarder.next_review().filter(|_| may_publish)
     }
 
-    /// Writes this batch's vetoes to the kernel, and new maps if they are due.
+    /// Writes this batch's punts to the kernel, and new maps if they are due.
     pub(super) fn update_homes(&mut self, now: Instant) {
         let is_due = self.next_review().is_some_and(|due| due <= now);
         let is_stale = is_due && self.forwarder.review_home_maps(now);
@@ -81,7 +81,7 @@ impl Engine {
             kernel.withdraw_homes();
             self.replay_reports(now);
         }
-        self.offload.write_vetoes(&mut self.forwarder);
+        self.offload.write_punts(&mut self.forwarder);
         if is_stale && let Some(maps) = self.forwarder.build_home_maps(now) {
             self.offload.publish_homes(&maps);
         }

@@ -15,7 +15,7 @@ use model::connections::{Binding, ConnectionChange};
 use model::ids::{ServerId, VirtualServiceId};
 use model::sharing::{SharedChange, Users};
 
-use crate::conntrack::{Connections, Duty, Flow};
+use crate::conntrack::{Connections, ExpiryOwner, Flow};
 use crate::frame::FrameInfo;
 use crate::gate::Gate;
 use crate::pipeline::track::Context;
@@ -124,8 +124,8 @@ impl Affinity {
     ) -> Option<Resolution> {
         use ConnectionChange::{Close, Open, Shared, Stick, Unstick};
         let (connections, flow) = (&mut cx.flows.connections, Flow::from_key);
-        match (change, connections.duties.of(change.service())) {
-            (Shared(key, SharedChange::Record(binding, users)), Duty::All) => {
+        match (change, connections.owners.of(change.service())) {
+            (Shared(key, SharedChange::Record(binding, users)), ExpiryOwner::Local) => {
                 match connections.find_current(flow(&key)) {
                     Some(id) => connections.entries[id].users = users,
                     None => ecmp::records::apply_record(cx, flow(&key), (binding, users), now),
@@ -133,10 +133,10 @@ impl Affinity {
                 return self.exclusive.apply_open(cx, flow(&key), binding, now);
             }
             (Shared(key, change), _) => return self.ecmp.apply(cx, flow(&key), change, now, out),
-            (Open(key, binding), Duty::Shared { .. }) => {
+            (Open(key, binding), ExpiryOwner::Shared { .. }) => {
                 ecmp::records::apply_record(cx, flow(&key), (binding, Users::UNSHARED), now);
             }
-            (Close(key), Duty::Shared { .. }) => ecmp::records::apply_end(cx, flow(&key)),
+            (Close(key), ExpiryOwner::Shared { .. }) => ecmp::records::apply_end(cx, flow(&key)),
             (Open(key, binding), _) => {
                 return self.exclusive.apply_open(cx, flow(&key), binding, now);
             }
@@ -191,7 +191,7 @@ impl Affinity {
             connections.poll_timeout(),
             gate.lease().and_then(settling),
             self.ecmp.waits.poll_timeout(),
-            self.ecmp.strays.poll_timeout(),
+            self.ecmp.unmatched.poll_timeout(),
         ];
         timers.into_iter().flatten().min()
     }
@@ -207,7 +207,7 @@ impl Affinity {
         cx.flows.expire(cx.gate, cx.counters, abandon, now, out);
         self.settler
             .handle_timeout(cx, &mut self.exclusive, now, out);
-        self.ecmp.strays.ask(cx, now, out);
+        self.ecmp.unmatched.ask(cx, now, out);
     }
 
     fn abandon(&mut self, connections: &mut Connections, id: u32) {

@@ -11,7 +11,7 @@ use model::sharing::Users;
 
 use super::Affinity;
 use crate::DropReason;
-use crate::conntrack::{Duties, Duty};
+use crate::conntrack::{ExpiryOwner, ExpiryOwners};
 use crate::pipeline::track::Context;
 use crate::table::services::ServiceTable;
 
@@ -28,25 +28,28 @@ impl Affinity {
         if new.roles.is_none() && old.roles.is_none() {
             return Vec::new();
         }
-        let before = std::mem::replace(&mut cx.flows.connections.duties, duties(new));
+        let before = std::mem::replace(&mut cx.flows.connections.owners, owners(new));
         let (mut changed, mut moved) = (Vec::new(), BTreeSet::new());
         for service in new.services() {
             let Ok(earlier) = old.service_of(service.id) else {
                 continue;
             };
-            if !is_same_tenure(earlier.homes.role, service.homes.role) {
+            if !is_same_ownership(earlier.homes.role, service.homes.role) {
                 moved.insert(service.id);
                 changed.push((service.id, Users::ALL));
-            } else if let (Duty::Shared { users: had, .. }, Duty::Shared { users: has, .. }) = (
+            } else if let (
+                ExpiryOwner::Shared { users: had, .. },
+                ExpiryOwner::Shared { users: has, .. },
+            ) = (
                 before.of(service.id),
-                cx.flows.connections.duties.of(service.id),
+                cx.flows.connections.owners.of(service.id),
             ) && had != has
             {
                 changed.push((service.id, had.without(has).with(has.without(had))));
             }
         }
         let is_moved =
-            |vip: &IpAddr| old.is_vip(*vip) && !is_same_tenure(old.role(*vip), new.role(*vip));
+            |vip: &IpAddr| old.is_vip(*vip) && !is_same_ownership(old.role(*vip), new.role(*vip));
         let has_come = |vip: &IpAddr| matches!(new.role(*vip), AddressRole::Holder { .. });
         let come = new.vips.iter().filter(|vip| is_moved(vip) && has_come(vip));
         let come: Vec<IpAddr> = come.copied().collect();
@@ -102,7 +105,7 @@ impl Affinity {
 }
 
 /// Returns whether an ATM has done the same for an address, without a break, in both roles.
-pub(crate) fn is_same_tenure(old: AddressRole, new: AddressRole) -> bool {
+pub(crate) fn is_same_ownership(old: AddressRole, new: AddressRole) -> bool {
     match (old, new) {
         // The active ATM keeps its addresses when node leases begin or end.
         (AddressRole::Holder { since: old }, AddressRole::Holder { since: new }) => {
@@ -115,28 +118,28 @@ pub(crate) fn is_same_tenure(old: AddressRole, new: AddressRole) -> bool {
     }
 }
 
-fn duties(table: &ServiceTable) -> Duties {
+fn owners(table: &ServiceTable) -> ExpiryOwners {
     let Some(roles) = &table.roles else {
-        return Duties::default();
+        return ExpiryOwners::default();
     };
-    let duty = |role| match role {
-        AddressRole::None => Duty::None,
-        AddressRole::Holder { .. } => Duty::All,
+    let owner = |role| match role {
+        AddressRole::None => ExpiryOwner::Other,
+        AddressRole::Holder { .. } => ExpiryOwner::Local,
         AddressRole::Shared { slot, is_holder } => {
             let closed = if is_holder {
                 Users::ALL.without(roles.open_slots)
             } else {
                 Users::NONE
             };
-            Duty::Shared {
+            ExpiryOwner::Shared {
                 slot,
                 users: closed.with(Users::only(slot)),
             }
         }
     };
     let services = table.services().iter();
-    Duties {
-        by_service: Some(services.map(|it| (it.id, duty(it.homes.role))).collect()),
+    ExpiryOwners {
+        by_service: Some(services.map(|it| (it.id, owner(it.homes.role))).collect()),
         last_epoch: roles.last_epoch,
         homes_version: roles.homes_version,
     }

@@ -15,10 +15,10 @@ use crate::gate::TxPermit;
 use crate::pipeline::track::Context;
 use crate::table::homes::{ServiceHomes, Settling};
 
-/// The time between two passes over the lasting connections. The records of one pass share a log
-/// entry.
+/// The time between two passes over the long-lived connections. The records of one pass share a
+/// log entry.
 const RECORD_INTERVAL: Duration = Duration::from_millis(250);
-/// The number of lasting connections examined per call, which takes about 100 µs.
+/// The number of long-lived connections examined per call, which takes about 100 µs.
 const RECORD_SLICE: usize = 512;
 /// The time after which a waiting scan looks again, and a request is repeated.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ const SCAN_SLICE: usize = 1024;
 #[derive(Debug)]
 pub(super) struct Settler {
     next_recording: Instant,
-    /// The ID at which the current pass over the lasting connections continues.
+    /// The ID at which the current pass over the long-lived connections continues.
     record_from: u32,
     next_settling: Option<Instant>,
 }
@@ -59,9 +59,9 @@ impl Settler {
         connections: &Connections,
         exclusive: &Exclusive,
     ) -> Option<Instant> {
-        let lasting = connections.unrecorded.lasting_from(0);
+        let long_lived = connections.unrecorded.long_lived_from(0);
         [
-            lasting.map(|_| self.next_recording),
+            long_lived.map(|_| self.next_recording),
             self.next_settling,
             exclusive.next_marking,
             exclusive.in_doubt.poll_timeout(),
@@ -115,8 +115,8 @@ impl Settler {
         }
     }
 
-    /// Requests the records of the next slice of lasting connections. Returns whether the pass is
-    /// over.
+    /// Requests the records of the next slice of long-lived connections. Returns whether the pass
+    /// is over.
     fn record_some<S: Sink>(
         &mut self,
         cx: &mut Context<'_>,
@@ -126,16 +126,16 @@ impl Settler {
     ) -> bool {
         let connections = &mut cx.flows.connections;
         for _ in 0..RECORD_SLICE {
-            let Some(id) = connections.unrecorded.lasting_from(self.record_from) else {
+            let Some(id) = connections.unrecorded.long_lived_from(self.record_from) else {
                 return true;
             };
             self.record_from = id + 1;
             let (flow, binding) = connections[id].owner();
             if (connections.entries.is_old(id, now) || planted::is(Bug::ShortRecorded))
                 && !planted::is(Bug::LastingNotRecorded)
-                && exclusive.in_doubt.has_room_for(flow)
+                && exclusive.in_doubt.has_capacity_for(flow)
             {
-                if connections.duties.slot(flow.service()).is_some() {
+                if connections.owners.slot(flow.service()).is_some() {
                     connections.sync(id, SyncEvent::KeptAtHome);
                 } else if permit.open(flow.key(), binding) {
                     connections.sync(id, SyncEvent::OpenRequested);

@@ -266,7 +266,7 @@ impl Connections {
             }
             let stays = self.timers.offers.contains(&entry.offer());
             let limit = match waits {
-                true if self.duties.slot(entry.flow.service()).is_some() => SHARED_HOLD_MAX,
+                true if self.owners.slot(entry.flow.service()).is_some() => SHARED_HOLD_MAX,
                 true => HOLD_MAX,
                 false => self.timers.timeout,
             };

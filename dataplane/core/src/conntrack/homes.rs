@@ -26,7 +26,7 @@ pub(crate) struct Unrecorded {
     /// Counts of zero are not stored.
     by_service: ConfigMap<VirtualServiceId, u32>,
     /// The IDs of those whose record must be requested when they are old enough.
-    lasting: BTreeSet<u32>,
+    long_lived: BTreeSet<u32>,
 }
 
 impl Unrecorded {
@@ -44,7 +44,7 @@ impl Unrecorded {
             return;
         }
         self.len -= 1;
-        self.lasting.remove(&id);
+        self.long_lived.remove(&id);
         let service = entry.flow.service();
         let count = self.by_service.entry(service).or_default();
         *count -= 1;
@@ -64,20 +64,20 @@ impl Unrecorded {
 
     /// Returns the first connection, at or after ID `from`, that needs a record once it
     /// [`is_old`](Entries::is_old).
-    pub(crate) fn lasting_from(&self, from: u32) -> Option<u32> {
-        self.lasting.range(from..).next().copied()
+    pub(crate) fn long_lived_from(&self, from: u32) -> Option<u32> {
+        self.long_lived.range(from..).next().copied()
     }
 
     /// Decides whether a connection at its home needs a record, after its state has changed.
-    pub(super) fn update_lasting(&mut self, entries: &Entries, id: u32) {
+    pub(super) fn update_long_lived(&mut self, entries: &Entries, id: u32) {
         let entry = &entries[id];
         let lasts = matches!(entry.state, FlowState::Established | FlowState::Idle)
             || entry.may_be_alive()
             || (entry.state.is_closing() && entries.is_old(id, entry.seen));
         if lasts && entry.record == SyncState::Home {
-            self.lasting.insert(id);
+            self.long_lived.insert(id);
         } else {
-            self.lasting.remove(&id);
+            self.long_lived.remove(&id);
         }
     }
 }
@@ -119,7 +119,7 @@ impl Connection {
 impl Connections {
     /// Returns whether a connection can be adopted. Forged segments must neither evict other
     /// connections nor take the quarter of the table that is kept free (ADR-0016).
-    pub(crate) const fn has_room_to_spare(&self) -> bool {
+    pub(crate) const fn has_spare_capacity(&self) -> bool {
         self.entries.len() * 4 < self.max * 3
     }
 

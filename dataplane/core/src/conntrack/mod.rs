@@ -6,7 +6,6 @@
 //! This module knows nothing of packet formats, the sink or the lease.
 
 mod clients;
-mod duties;
 mod entries;
 mod entry;
 mod expiry;
@@ -14,6 +13,7 @@ mod held;
 mod homes;
 mod index;
 mod loads;
+mod owners;
 pub(crate) mod packed;
 mod paged;
 mod reverse;
@@ -33,10 +33,9 @@ use model::sharing::Users;
 use model::{Instant, SharedList};
 
 use crate::hashing::ConfigMap;
-use crate::offload::punts::Vetoes;
+use crate::offload::punts::Punts;
 use crate::{DropReason, FastPath, FlowKey, HashSeed, Limits, Offload};
 use clients::Clients;
-pub(crate) use duties::{Duties, Duty};
 use entries::Entries;
 pub use entries::Listing;
 pub(crate) use entry::{Connection, Flow, SegmentKind};
@@ -48,6 +47,7 @@ use homes::{Backlog, Unrecorded};
 use index::Index;
 pub use loads::Load;
 use loads::LoadTable;
+pub(crate) use owners::{ExpiryOwner, ExpiryOwners};
 use paged::Paged;
 use reverse::ReverseIndex;
 pub(crate) use reverse::ReverseKey;
@@ -98,12 +98,12 @@ pub(crate) struct Connections {
     pub(crate) sticky: Sticky,
     pub(crate) fast_path: FastPath,
     /// Has the key of every entry that does not rely on its home.
-    pub(crate) vetoes: Vetoes,
+    pub(crate) punts: Punts,
     /// The most recent timestamp that a caller has passed in.
     pub(crate) latest: Instant,
     /// `NumConnections`. It limits the connections that this ATM admits, but not committed ones.
     max: usize,
-    pub(crate) duties: Duties,
+    pub(crate) owners: ExpiryOwners,
     scan: TableScan,
 }
 
@@ -122,10 +122,10 @@ impl Connections {
             by_reverse_key: ReverseIndex::new(seed),
             sticky: Sticky::new(),
             fast_path: FastPath::default(),
-            vetoes: Vetoes::default(),
+            punts: Punts::default(),
             latest: Instant::BOOT,
             max: 0,
-            duties: Duties::default(),
+            owners: ExpiryOwners::default(),
             scan: TableScan::OVER,
         }
     }
@@ -253,7 +253,7 @@ impl Connections {
             FlowState::Established
         };
         let id = self.insert(flow, protocol, binding, state, SyncState::Committed, now);
-        if self.duties.of(flow.service()) != Duty::All {
+        if self.owners.of(flow.service()) != ExpiryOwner::Local {
             self.restart(id, now);
         }
         Some(id)
@@ -277,17 +277,17 @@ impl Connections {
         }
     }
 
-    /// Changes a connection's [`SyncState`], and the counts and vetoes that depend on it.
+    /// Changes a connection's [`SyncState`], and the counts and punts that depend on it.
     #[inline]
     pub(crate) fn sync(&mut self, id: u32, event: SyncEvent) {
         let entry = &mut self.entries[id];
         let after = entry.record.after(event);
         if entry.record.relies_on_home() && !after.relies_on_home() {
             self.unrecorded.remove(id, entry);
-            self.vetoes.set(entry.flow, true);
+            self.punts.set(entry.flow, true);
         }
         if std::mem::replace(&mut entry.record, after) != after && after.relies_on_home() {
-            self.unrecorded.update_lasting(&self.entries, id);
+            self.unrecorded.update_long_lived(&self.entries, id);
         }
     }
 
@@ -405,7 +405,7 @@ impl Connections {
         entry.state = FlowState::Gone;
         self.unrecorded.remove(id, entry);
         if !entry.record.relies_on_home() {
-            self.vetoes.set(flow, false);
+            self.punts.set(flow, false);
         }
         self.by_reverse_key.remove(id, entry);
         self.fast_path.remove(id, entry.owner());
@@ -453,7 +453,7 @@ impl Connections {
         };
         self.unrecorded.add(&entry);
         if !record.relies_on_home() {
-            self.vetoes.set(flow, true);
+            self.punts.set(flow, true);
         }
         let id = self.entries.insert(entry, now);
         self.latest = now;
@@ -473,7 +473,7 @@ impl Connections {
             self.fast_path.withdraw(id, entry.owner());
         }
         if entry.record == SyncState::Home {
-            self.unrecorded.update_lasting(&self.entries, id);
+            self.unrecorded.update_long_lived(&self.entries, id);
         }
         if state == FlowState::Pending {
             self.backlog.waiting_since.get_or_insert(seen);

@@ -103,8 +103,8 @@ impl Connections {
         self.scan.mark_stale(self.entries.ids(), now);
     }
 
-    /// Restarts the timeouts of the entries that have one of these users, because this ATM's duty
-    /// for them has changed. All other entries stay as they are.
+    /// Restarts the timeouts of the entries that have one of these users, because their expiry
+    /// owner has changed. All other entries stay as they are.
     pub(crate) fn inherit_some(&mut self, changed: &[(VirtualServiceId, Users)], now: Instant) {
         if self.scan.is_inheriting() && self.scan.only.is_none() {
             // Finish the new epoch first, so that its new entries are not inherited again.

@@ -41,8 +41,8 @@ pub(crate) enum SyncEvent {
     Recorded,
     /// The latest request to join the record was granted.
     Granted,
-    /// The connection stays at its home for good. Its veto then lets it have a flow entry, so that
-    /// the kernel stops reporting its segments (ADR-0034).
+    /// The connection stays at its home for good. Its punt bit then lets it have a flow entry, so
+    /// that the kernel stops reporting its segments (ADR-0034).
     KeptAtHome,
     NewEpoch,
     NewRole,

@@ -203,7 +203,7 @@ impl Forwarder {
 
     /// Sends the held fragments of a datagram to the server that another ATM has named. The answer
     /// is not kept, because the sender may soon use the identification for another connection.
-    pub fn send_strays(
+    pub fn send_unmatched(
         &mut self,
         key: DatagramKey,
         (service, server): (VirtualServiceId, ServerId),
@@ -219,7 +219,7 @@ impl Forwarder {
         }
         let mut out = Resolving::new(out);
         if let Ok(mut permit) = pipeline.gate.permit(now, &mut out) {
-            let parts = pipeline.flows.fragments.take_strays(key);
+            let parts = pipeline.flows.fragments.take_unmatched(key);
             let labels = FlowLabels {
                 service: Some(service),
                 server: Some(server),

@@ -40,19 +40,19 @@ impl Forwarder {
     }
 
     /// Enables the home maps. Call this before the first connection is added. From then on, call
-    /// [`take_vetoes`](Self::take_vetoes) after each batch.
+    /// [`take_punts`](Self::take_punts) after each batch.
     pub fn enable_home_maps(&mut self) {
-        self.pipeline.flows.connections.vetoes.enable();
+        self.pipeline.flows.connections.punts.enable();
         self.pipeline.affinity.exclusive.in_doubt.keep_changes();
     }
 
-    /// Returns the bits of the kernel's veto bitmap that have changed, each with its value.
-    pub fn take_vetoes(&mut self) -> impl Iterator<Item = (u32, bool)> {
-        let vetoes = &mut self.pipeline.flows.connections.vetoes;
+    /// Returns the bits of the kernel's punt bitmap that have changed, each with its value.
+    pub fn take_punts(&mut self) -> impl Iterator<Item = (u32, bool)> {
+        let punts = &mut self.pipeline.flows.connections.punts;
         for (flow, is_in_doubt) in self.pipeline.affinity.exclusive.in_doubt.take_changes() {
-            vetoes.set(flow, is_in_doubt);
+            punts.set(flow, is_in_doubt);
         }
-        vetoes.take_changes()
+        punts.take_changes()
     }
 
     /// Returns when [`review_home_maps`](Self::review_home_maps) should next be called, if at all.

@@ -9,7 +9,7 @@ use model::sharing::Users;
 use model::sticky::StickyKey;
 
 use super::Forwarder;
-use crate::conntrack::{Duty, Flow};
+use crate::conntrack::{ExpiryOwner, Flow};
 use crate::pipeline::flows::FlowTracker;
 use crate::table::services::ServiceTable;
 use crate::{Counters, DropReason, Event};
@@ -170,7 +170,7 @@ impl FlowTracker {
         now: Instant,
     ) {
         let flow = Flow::from_key(key);
-        let id = if self.connections.duties.of(key.service) != Duty::All {
+        let id = if self.connections.owners.of(key.service) != ExpiryOwner::Local {
             let (connections, protocol) = (&mut self.connections, table.protocol_of(flow));
             match connections.find_current(flow) {
                 Some(id) => {

@@ -293,15 +293,15 @@ impl<D: Copy> Fragments<D> {
     }
 
     /// Returns the number of fragments that wait for the first fragment of a datagram.
-    pub(crate) fn strays(&self, key: DatagramKey) -> usize {
+    pub(crate) fn unmatched(&self, key: DatagramKey) -> usize {
         let datagram = self.datagrams.get(&key);
         let undecided = datagram.filter(|it| matches!(it.state, DatagramState::Undecided));
         undecided.map_or(0, |datagram| datagram.held.len())
     }
 
     /// Removes and returns the fragments that wait for the first fragment of a datagram.
-    pub(crate) fn take_strays(&mut self, key: DatagramKey) -> Vec<Box<[u8]>> {
-        if self.strays(key) == 0 {
+    pub(crate) fn take_unmatched(&mut self, key: DatagramKey) -> Vec<Box<[u8]>> {
+        if self.unmatched(key) == 0 {
             return Vec::new();
         }
         self.take(key).map(|it| it.held).unwrap_or_default()

@@ -3,7 +3,7 @@
 
 use model::Instant;
 
-use super::punts::{VETOES, bit_of};
+use super::punts::{PUNT_BITS, bit_of};
 use crate::conntrack::Flow;
 use crate::table::homes::SYN_LIFETIME;
 
@@ -21,7 +21,7 @@ impl LostHandshakes {
         if let Some(full) = newer.take_if(|(since, _)| now >= *since + SYN_LIFETIME) {
             *older = Some(full);
         }
-        let (_, bits) = newer.get_or_insert_with(|| (now, vec![0; VETOES as usize / 64]));
+        let (_, bits) = newer.get_or_insert_with(|| (now, vec![0; PUNT_BITS as usize / 64]));
         let bit = bit_of(flow);
         bits[bit as usize / 64] |= 1 << (bit % 64);
     }

@@ -14,7 +14,7 @@ use model::ids::{ServerId, VirtualServiceId};
 use model::{Instant, Prefix};
 
 use super::fast_path::{self, FlowSpec};
-use super::punts::VETOES;
+use super::punts::PUNT_BITS;
 use crate::conntrack::Flow;
 use crate::pipeline::flows::FlowTracker;
 use crate::pipeline::track::Context;
@@ -63,7 +63,7 @@ impl HomeMaps {
         ("atm_slots", SERVICES_MAX * SLOT_WORDS),
         ("atm_templates", TEMPLATES_MAX),
         ("atm_sources", SOURCES_MAX),
-        ("atm_vetoes", VETOES / 64),
+        ("atm_vetoes", PUNT_BITS / 64),
     ];
 }
 
@@ -99,7 +99,7 @@ impl Offloader {
 
     pub(crate) fn next_review(&self, flows: &FlowTracker) -> Option<Instant> {
         let is_needed = flows.has_gone_home || self.was_withdrawn || !self.templates.is_empty();
-        (is_needed && flows.connections.vetoes.is_enabled()).then_some(self.next_review)
+        (is_needed && flows.connections.punts.is_enabled()).then_some(self.next_review)
     }
 
     /// Returns whether the published templates differ from the `wanted` ones.

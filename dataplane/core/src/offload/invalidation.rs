@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use conf::Protocol;
 use model::ids::{ServerId, VirtualServiceId};
 
-use crate::affinity::roles::is_same_tenure;
+use crate::affinity::roles::is_same_ownership;
 use crate::pipeline::track::Context;
 use crate::table::services::{CompiledServer, CompiledService, ServiceTable};
 
@@ -122,7 +122,7 @@ fn forwards_alike(one: &CompiledService, other: &CompiledService) -> bool {
     // At a shared address, a flow without a record must stop when its slot becomes watched.
     let keeps_homes = !one.homes.is_shared()
         || (sets.current == other_sets.current && sets.next == other_sets.next);
-    is_same_tenure(one.homes.role, other.homes.role)
+    is_same_ownership(one.homes.role, other.homes.role)
         && keeps_homes
         && settings(one) == settings(other)
         && one.ports == other.ports

@@ -1,4 +1,5 @@
-//! Counts the keys whose segments the kernel must not send to their homes (ADR-0034).
+//! Counts the keys whose segments the kernel must punt to user space, and not send to their homes.
+//! ADR-0034 calls them vetoes.
 //!
 //! Invariant: a bit of the kernel's bitmap is set while any such key hashes to it.
 
@@ -6,21 +7,21 @@ use crate::conntrack::Flow;
 use crate::scheduler::hash_client;
 
 /// The number of bits in the kernel's bitmap. It must match `VETOES` in atm.bpf.c.
-pub(crate) const VETOES: u32 = 1 << 22;
+pub(crate) const PUNT_BITS: u32 = 1 << 22;
 
 /// A counting filter. It counts nothing until it is enabled.
 #[derive(Debug, Default)]
-pub(crate) struct Vetoes {
+pub(crate) struct Punts {
     /// A count that has reached its maximum stays there.
     counts: Vec<u8>,
     /// The bits that may differ from the kernel's.
     changed: Vec<u32>,
 }
 
-impl Vetoes {
+impl Punts {
     /// Starts counting. No key must have been added yet.
     pub(crate) fn enable(&mut self) {
-        self.counts = vec![0; VETOES as usize];
+        self.counts = vec![0; PUNT_BITS as usize];
     }
 
     pub(crate) const fn is_enabled(&self) -> bool {
@@ -28,7 +29,7 @@ impl Vetoes {
     }
 
     /// Adds a key, or removes one that was added.
-    pub(crate) fn set(&mut self, flow: Flow, is_vetoed: bool) {
+    pub(crate) fn set(&mut self, flow: Flow, is_punted: bool) {
         if !self.is_enabled() {
             return;
         }
@@ -36,7 +37,7 @@ impl Vetoes {
         let count = &mut self.counts[bit as usize];
         let before = *count;
         if before < u8::MAX {
-            *count = if is_vetoed { before + 1 } else { before - 1 };
+            *count = if is_punted { before + 1 } else { before - 1 };
         }
         if before == 0 || *count == 0 {
             self.changed.push(bit);
@@ -53,7 +54,7 @@ impl Vetoes {
 
 #[expect(clippy::cast_possible_truncation, reason = "only the low bits count")]
 pub(super) fn bit_of(flow: Flow) -> u32 {
-    hash_client(flow.client(), flow.port()) as u32 % VETOES
+    hash_client(flow.client(), flow.port()) as u32 % PUNT_BITS
 }
 
 #[cfg(test)]
@@ -67,15 +68,15 @@ mod tests {
         // The hash ignores the service, so these keys share a bit.
         let flow = |service| Flow::new([192, 0, 2, 1].into(), 1, VirtualServiceId(service), 80);
         for (keys, at_last) in [(2, Some(false)), (254, Some(false)), (300, None)] {
-            let mut vetoes = Vetoes::default();
-            vetoes.enable();
-            let mut set = |service, is_vetoed| {
-                vetoes.set(flow(service), is_vetoed);
-                vetoes.take_changes().last().map(|(_, is_set)| is_set)
+            let mut punts = Punts::default();
+            punts.enable();
+            let mut set = |service, is_punted| {
+                punts.set(flow(service), is_punted);
+                punts.take_changes().last().map(|(_, is_set)| is_set)
             };
             assert_eq!(set(0, true), Some(true));
-            for is_vetoed in [true, false] {
-                assert!((1..keys).all(|service| set(service, is_vetoed).is_none()));
+            for is_punted in [true, false] {
+                assert!((1..keys).all(|service| set(service, is_punted).is_none()));
             }
             assert_eq!(set(0, false), at_last);
         }

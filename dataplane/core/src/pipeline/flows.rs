@@ -9,7 +9,7 @@ use model::planted::{self, Bug};
 
 use super::FlowLabels;
 use super::fragments::FragmentTarget;
-use crate::conntrack::{Connection, Connections, Duty, EXPIRE_BATCH, Expiry, Flow};
+use crate::conntrack::{Connection, Connections, EXPIRE_BATCH, Expiry, ExpiryOwner, Flow};
 use crate::fragments::{Bounds, Fragments};
 use crate::gate::{Gate, TxPermit};
 use crate::offload::handshakes::LostHandshakes;
@@ -127,15 +127,15 @@ impl FlowTracker {
         permit: &mut TxPermit<'_, S>,
     ) -> bool {
         let entry = &self.connections[id];
-        if entry.is_half_open() && self.connections.vetoes.is_enabled() {
+        if entry.is_half_open() && self.connections.punts.is_enabled() {
             self.lost_handshakes.insert(entry.flow, now);
         }
         if entry.record.is_local() {
             self.connections.remove(id);
             return true;
         }
-        let (key, seen) = (entry.flow.key(), self.connections.duties.homes_version);
-        let asked = match self.connections.duties.leave_request(entry) {
+        let (key, seen) = (entry.flow.key(), self.connections.owners.homes_version);
+        let asked = match self.connections.owners.leave_request(entry) {
             Some(leave) => permit.share(key, leave, seen),
             None => permit.close(key),
         };
@@ -157,7 +157,7 @@ impl FlowTracker {
         let mut budget = EXPIRE_BATCH;
         while let Some(expired) = self.connections.sticky.next_due(now, &mut budget) {
             let key = expired.key;
-            let is_ours = self.connections.duties.of(key.service) == Duty::All;
+            let is_ours = self.connections.owners.of(key.service) == ExpiryOwner::Local;
             match gate.permit(now, out) {
                 // The assignment was never replicated, so it can be removed locally.
                 _ if !expired.recorded => self.connections.sticky.forget(key),

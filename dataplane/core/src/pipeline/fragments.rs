@@ -88,7 +88,7 @@ impl Pipeline {
                 }
                 LaterFragment::Held => {
                     let (affinity, cx) = &mut self.split();
-                    affinity.ecmp.strays.note(cx, key, now);
+                    affinity.ecmp.unmatched.note(cx, key, now);
                     Ok(Verdict::Held)
                 }
                 LaterFragment::Full(_bound) => Err(DropReason::FragmentFull),

@@ -102,7 +102,7 @@ impl Pipeline {
     #[inline(always)]
     pub(crate) fn is_shared(&self, flow: Flow) -> bool {
         self.routing.table.has_shared
-            && self.flows.connections.duties.slot(flow.service()).is_some()
+            && self.flows.connections.owners.slot(flow.service()).is_some()
     }
 
     pub(crate) fn handle_vip_packet<S: Sink>(

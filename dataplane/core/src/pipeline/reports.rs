@@ -36,7 +36,7 @@ impl Pipeline {
             None => self.replay_unknown(flow, home, &segment, now),
         };
         let connections = &mut self.flows.connections;
-        // A segment that has overtaken its veto says nothing about the entry's server.
+        // A segment that has overtaken its punt bit says nothing about the entry's server.
         let Some(id) = id.filter(|id| connections[*id].usable_binding() == Ok(home.into())) else {
             return;
         };

@@ -291,7 +291,7 @@ impl Pipeline {
     ) -> Option<Result<Verdict, DropReason>> {
         let fenced = self
             .gate
-            .check_way_back(&self.routing.table, peer.peer, now)
+            .check_reverse_path(&self.routing.table, peer.peer, now)
             .err()?;
         let table = &self.routing.table;
         let at_home = table
@@ -334,7 +334,7 @@ impl Pipeline {
             || self.routing.is_atm_address(packet.destination())
             || self
                 .gate
-                .check_way_back(&self.routing.table, packet.destination(), now)
+                .check_reverse_path(&self.routing.table, packet.destination(), now)
                 .is_err()
         {
             return None;

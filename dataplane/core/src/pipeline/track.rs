@@ -83,7 +83,7 @@ impl Context<'_> {
         quota: &mut Limiter,
         now: Instant,
     ) -> Option<u32> {
-        let has_room = self.flows.connections.has_room_to_spare();
+        let has_room = self.flows.connections.has_spare_capacity();
         if !has_room || (syn.is_none() && !quota.take(now)) {
             return None;
         }

@@ -52,7 +52,7 @@ pub(crate) async fn ask(node: &Node, engine: &Handle, mut questions: mpsc::Recei
             });
             let found: Vec<_> = found.take(DATAGRAMS_MAX).collect();
             missing = missing.saturating_sub(found.len());
-            if !found.is_empty() && engine.send_strays(found).await.is_err() {
+            if !found.is_empty() && engine.send_unmatched(found).await.is_err() {
                 return;
             }
         }

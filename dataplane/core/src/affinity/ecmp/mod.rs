@@ -25,7 +25,7 @@ use crate::pipeline::track::Context;
 use crate::transport::Segment;
 use crate::{DropReason, Event, Sink};
 use records::{Wait, Waits};
-use unmatched::Strays;
+use unmatched::UnmatchedFragments;
 
 /// Each quota allows 2,000 connections a second, after a burst of 10,000. A rehash brings many
 /// unknown connections at once, but nothing tells them from forged segments.
@@ -41,7 +41,7 @@ const POSTPONE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Ecmp {
     pub(super) waits: Waits,
-    pub(crate) strays: Strays,
+    pub(crate) unmatched: UnmatchedFragments,
     /// The quota for entries of unknown connections. A packet beyond it is forwarded untracked.
     pub(crate) adoptions: Limiter,
     /// The quota for their requests to the log. A packet beyond it is dropped.
@@ -65,7 +65,7 @@ impl Ecmp {
     pub(super) fn new() -> Self {
         Self {
             waits: Waits::default(),
-            strays: Strays::new(),
+            unmatched: UnmatchedFragments::new(),
             adoptions: Limiter::new(QUOTA_INTERVAL, QUOTA_BURST),
             requests: Limiter::new(QUOTA_INTERVAL, QUOTA_BURST),
         }
@@ -302,7 +302,7 @@ pub(crate) fn postpone_settle<S: Sink>(
     now: Instant,
     permit: &mut TxPermit<'_, S>,
 ) {
-    let seen = cx.flows.connections.duties.homes_version;
+    let seen = cx.flows.connections.owners.homes_version;
     if let Ok(service) = cx.service_mut(flow)
         && service.homes.current(flow) != service.homes.lasting(flow)
         && service

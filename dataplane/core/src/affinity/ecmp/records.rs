@@ -120,7 +120,7 @@ impl Ecmp {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) {
-        let (waits, seen) = (&mut self.waits, cx.flows.connections.duties.homes_version);
+        let (waits, seen) = (&mut self.waits, cx.flows.connections.owners.homes_version);
         let ticket = waits.last_ticket.wrapping_add(1);
         if let (Some(wait), Some(wish)) = (waits.by_flow.get_mut(&flow), wish)
             && permit.share(flow.key(), SharedChange::Take { wish, ticket }, seen)
@@ -210,7 +210,7 @@ impl Ecmp {
         now: Instant,
         out: &mut impl Sink,
     ) -> Option<Resolution> {
-        let own = cx.flows.connections.duties.slot(flow.service());
+        let own = cx.flows.connections.owners.slot(flow.service());
         match change {
             SharedChange::Record(binding, users) => apply_record(cx, flow, (binding, users), now),
             SharedChange::Reply {

@@ -25,13 +25,13 @@ const QUESTION_BURST: u32 = 256;
 
 /// The datagrams about which the other ATMs will be asked.
 #[derive(Debug)]
-pub(crate) struct Strays {
+pub(crate) struct UnmatchedFragments {
     /// The time of each question, with its index in [`WAITS`].
     due: BTreeSet<(Instant, DatagramKey, usize)>,
     limit: Limiter,
 }
 
-impl Strays {
+impl UnmatchedFragments {
     pub(crate) const fn new() -> Self {
         Self {
             due: BTreeSet::new(),
@@ -48,7 +48,7 @@ impl Strays {
         if matches!(
             cx.routing.table.role(key.destination),
             AddressRole::Shared { .. }
-        ) && cx.flows.fragments.strays(key) == 1
+        ) && cx.flows.fragments.unmatched(key) == 1
             && self.limit.take(now)
         {
             self.due.insert((now + WAITS[0], key, 0));
@@ -60,7 +60,7 @@ impl Strays {
         while self.poll_timeout().is_some_and(|due| due <= now)
             && let Some((_, key, attempt)) = self.due.pop_first()
         {
-            if cx.flows.fragments.strays(key) > 0
+            if cx.flows.fragments.unmatched(key) > 0
                 && let Ok(mut permit) = cx.gate.permit(now, out)
             {
                 let _asked_again = permit.find_datagram(key);

@@ -13,7 +13,7 @@ use model::Instant;
 use model::ids::VirtualServiceId;
 
 use crate::Sink;
-use crate::conntrack::{Connections, Duty, Flow, SyncState};
+use crate::conntrack::{Connections, ExpiryOwner, Flow, SyncState};
 use crate::gate::TxPermit;
 use crate::hashing::ConfigSet;
 
@@ -32,7 +32,7 @@ const SLICE: usize = 256;
 pub(crate) struct InDoubt {
     services: ConfigSet<VirtualServiceId>,
     keys: BTreeMap<Flow, Doubt>,
-    /// The keys that were added (`true`) or removed, in order, if the vetoes need them.
+    /// The keys that were added (`true`) or removed, in order, if the punts need them.
     changes: Option<Vec<(Flow, bool)>>,
     last_commit: Instant,
     next_pass: Instant,
@@ -81,7 +81,7 @@ impl InDoubt {
     }
 
     /// Returns whether a record may be requested for this key.
-    pub(crate) fn has_room_for(&self, flow: Flow) -> bool {
+    pub(crate) fn has_capacity_for(&self, flow: Flow) -> bool {
         self.keys.len() < KEYS_MAX
             || !self.services.contains(&flow.service())
             || self.contains(flow)
@@ -172,7 +172,7 @@ impl InDoubt {
             self.cursor = Bound::Excluded(flow);
             // While the log hangs, the last close record is late rather than lost.
             let is_in_flight = doubt.is_closing && self.last_commit <= doubt.since;
-            let is_ours = connections.duties.of(flow.service()) == Duty::All;
+            let is_ours = connections.owners.of(flow.service()) == ExpiryOwner::Local;
             if !is_ours || is_in_flight || now < doubt.since + PATIENCE {
                 continue;
             }

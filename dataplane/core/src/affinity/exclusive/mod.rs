@@ -206,7 +206,7 @@ impl Exclusive {
             cx.flows.make_room(cx.counters, now, permit);
             cx.flows.connections.admit(holds)?;
         }
-        if holds && !self.in_doubt.has_room_for(flow) {
+        if holds && !self.in_doubt.has_capacity_for(flow) {
             return Err(DropReason::PendingFull);
         }
         Ok(Decision::Open(Opening {

@@ -8,7 +8,7 @@ use model::ids::VirtualServiceId;
 
 use super::{Exclusive, Opening, replication};
 use crate::affinity::Resolution;
-use crate::conntrack::{Connection, Connections, Duty, Flow, SyncEvent, SyncState};
+use crate::conntrack::{Connection, Connections, ExpiryOwner, Flow, SyncEvent, SyncState};
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::pipeline::track::Context;
@@ -61,7 +61,7 @@ impl Exclusive {
         let is_closing = self.in_doubt.apply_open(flow, now);
         let (table, connections) = (&cx.routing.table, &mut cx.flows.connections);
         let Some(id) = connections.find_current(flow) else {
-            let is_ours = connections.duties.of(flow.service()) == Duty::All;
+            let is_ours = connections.owners.of(flow.service()) == ExpiryOwner::Local;
             let first_hand = is_ours && cx.gate.check_lease(now).is_ok();
             let id = connections.adopt(flow, table.protocol_of(flow), binding, first_hand, now);
             if let Some(id) = id.filter(|_| is_closing && is_ours) {
@@ -117,7 +117,7 @@ impl Exclusive {
             // The record closes an older connection with the same key.
             return cx.flows.connections.reopened(id);
         }
-        let is_ours = cx.flows.connections.duties.of(flow.service()) == Duty::All;
+        let is_ours = cx.flows.connections.owners.of(flow.service()) == ExpiryOwner::Local;
         if is_ours && let Ok(mut permit) = cx.gate.permit(now, out) {
             if record == SyncState::Requested {
                 return;
@@ -158,7 +158,7 @@ impl Exclusive {
     /// entry stays until that is closed. The caller must have taken the held packets.
     pub(crate) fn abandon(&mut self, connections: &mut Connections, id: u32) {
         let Connection { flow, record, .. } = connections[id];
-        if record.is_recorded() && connections.duties.of(flow.service()) == Duty::All {
+        if record.is_recorded() && connections.owners.of(flow.service()) == ExpiryOwner::Local {
             connections.leave(id, connections.latest);
         } else {
             connections.abandon_keeping_record(id);

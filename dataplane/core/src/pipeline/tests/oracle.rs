@@ -31,7 +31,7 @@ pub(super) struct KernelOracle {
     /// The counters whose offset has been set.
     offsets: BTreeSet<u32>,
     addresses: Option<ClusterAddresses>,
-    vetoes: BTreeSet<u32>,
+    punts: BTreeSet<u32>,
     /// The reports of the last run: one for each frame that went to its home.
     pub(super) reports: Vec<Report>,
 }
@@ -95,9 +95,9 @@ impl KernelOracle {
                 None => self.rules.remove(&key),
             };
         }
-        for (bit, is_set) in forwarder.take_vetoes() {
-            kernel.set_veto(bit, is_set);
-            self.vetoes.insert(bit);
+        for (bit, is_set) in forwarder.take_punts() {
+            kernel.set_punt(bit, is_set);
+            self.punts.insert(bit);
         }
         let has_homes = update_homes(kernel, forwarder, now);
         self.reports.clear();
@@ -167,8 +167,8 @@ impl Drop for KernelOracle {
             for counter in &self.offsets {
                 kernel.set_offset(*counter, 0).unwrap();
             }
-            for bit in &self.vetoes {
-                kernel.set_veto(*bit, false);
+            for bit in &self.punts {
+                kernel.set_punt(*bit, false);
             }
             kernel.withdraw_homes();
             kernel.read_reports(|_| ());

@@ -143,7 +143,7 @@ fn ipv6_clients_have_the_same_homes_in_the_kernel() {
 }
 
 #[test]
-fn a_key_with_a_record_is_vetoed_until_that_is_closed() {
+fn a_key_with_a_record_is_punted_until_that_is_closed() {
     let Some(mut rig) = busy(settled(ALL)) else {
         return;
     };
@@ -164,7 +164,7 @@ fn a_key_with_a_record_is_vetoed_until_that_is_closed() {
 }
 
 #[test]
-fn a_key_in_doubt_is_vetoed() {
+fn a_key_in_doubt_is_punted() {
     let Some(mut rig) = busy(table_with(Scheduler::Maglev, &homes(FEWER, ALL, 1))) else {
         return;
     };

@@ -33,7 +33,7 @@ fn an_unwatched_slot_needs_no_log_at_any_atm() {
     assert_eq!(
         cluster.atms[0].rig.forwarder.unrecorded(),
         0,
-        "lasting flows are vetoed"
+        "lasting flows are punted"
     );
 }
 
@@ -385,7 +385,8 @@ fn fragments_follow_a_first_one_that_another_atm_has_forwarded() {
     assert_eq!(other, None);
     cluster.sent(1);
     let rig = &mut cluster.atms[1].rig;
-    rig.forwarder.send_strays(key, found, rig.now, &mut rig.out);
+    rig.forwarder
+        .send_unmatched(key, found, rig.now, &mut rig.out);
     assert_eq!(cluster.sent(1), [server]);
     cluster.wait(SECOND);
     assert_eq!(cluster.atms[1].rig.out.datagrams, []);

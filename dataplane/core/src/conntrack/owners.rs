@@ -1,7 +1,7 @@
 //! Decides which entries this ATM expires, and keeps the users of shared records (ADR-0037).
 //!
-//! Invariant: an entry has a timer only if this ATM has the duty to end it. The timer has run from
-//! the time at which the duty began, or later.
+//! Invariant: an entry has a timer only if this ATM must end it. The timer has run from the time at
+//! which this ATM became responsible, or later.
 
 use conf::Protocol;
 use model::Instant;
@@ -15,13 +15,13 @@ use super::{Connection, Connections, ENTRIES_MAX, SyncEvent, SyncState};
 use crate::DropReason;
 use crate::hashing::ConfigMap;
 
-/// The entries of one service that this ATM must expire.
+/// The ATM that must expire the entries of one service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Duty {
-    /// None, because another ATM has the address.
-    None,
-    All,
-    /// Those without a record, and those with one of `users`: this ATM's `slot` and, on the
+pub(crate) enum ExpiryOwner {
+    /// Another ATM, which has the address.
+    Other,
+    Local,
+    /// This ATM, for those without a record and those with one of `users`: its `slot` and, on the
     /// address's holder, all slots without an open lease.
     Shared {
         slot: u8,
@@ -29,36 +29,38 @@ pub(crate) enum Duty {
     },
 }
 
-/// This ATM's duties under the installed table.
+/// The expiry owner of each service under the installed table.
 #[derive(Debug, Default)]
-pub(crate) struct Duties {
+pub(crate) struct ExpiryOwners {
     /// `None` if the active ATM has all addresses.
-    pub(crate) by_service: Option<ConfigMap<VirtualServiceId, Duty>>,
+    pub(crate) by_service: Option<ConfigMap<VirtualServiceId, ExpiryOwner>>,
     /// See [`Roles::last_epoch`](crate::Roles::last_epoch).
     pub(crate) last_epoch: u32,
     /// See [`Roles::homes_version`](crate::Roles::homes_version).
     pub(crate) homes_version: u32,
 }
 
-impl Duties {
+impl ExpiryOwners {
     #[inline]
-    pub(crate) fn of(&self, service: VirtualServiceId) -> Duty {
-        self.by_service.as_ref().map_or(Duty::All, |duties| {
-            duties.get(&service).copied().unwrap_or(Duty::None)
-        })
+    pub(crate) fn of(&self, service: VirtualServiceId) -> ExpiryOwner {
+        self.by_service
+            .as_ref()
+            .map_or(ExpiryOwner::Local, |owners| {
+                owners.get(&service).copied().unwrap_or(ExpiryOwner::Other)
+            })
     }
 
     /// Returns this ATM's slot if it shares the service with others.
     pub(crate) fn slot(&self, service: VirtualServiceId) -> Option<u8> {
         match self.of(service) {
-            Duty::Shared { slot, .. } => Some(slot),
-            Duty::None | Duty::All => None,
+            ExpiryOwner::Shared { slot, .. } => Some(slot),
+            ExpiryOwner::Other | ExpiryOwner::Local => None,
         }
     }
 
     /// Returns the request that ends this ATM's part in a record, if its address is shared.
     pub(crate) fn leave_request(&self, entry: &Connection) -> Option<SharedChange> {
-        let Duty::Shared { users, .. } = self.of(entry.flow.service()) else {
+        let ExpiryOwner::Shared { users, .. } = self.of(entry.flow.service()) else {
             return None;
         };
         Some(SharedChange::Leave {
@@ -70,9 +72,9 @@ impl Duties {
     fn must_expire(&self, entry: &Connection) -> bool {
         match self.of(entry.flow.service()) {
             _ if !entry.record.is_recorded() => true,
-            Duty::None => false,
-            Duty::All => true,
-            Duty::Shared { users, .. } => entry.users.overlaps(users),
+            ExpiryOwner::Other => false,
+            ExpiryOwner::Local => true,
+            ExpiryOwner::Shared { users, .. } => entry.users.overlaps(users),
         }
     }
 }
@@ -97,7 +99,7 @@ impl Connections {
         let entry = &self.entries[id];
         let is_same = entry.record.is_recorded() && entry.binding == binding;
         let own = self
-            .duties
+            .owners
             .slot(entry.flow.service())
             .map_or(Users::NONE, Users::only);
         let (waits, is_joined) = (entry.waits(), entry.record == SyncState::Joined);
@@ -114,7 +116,7 @@ impl Connections {
         let was_trusted =
             users != own && std::mem::replace(&mut entry.trust, Trust::None) != Trust::None;
         let (state, seen) = (entry.state, entry.seen);
-        if !is_same || (state == FlowState::Remote) == self.duties.must_expire(&self[id]) {
+        if !is_same || (state == FlowState::Remote) == self.owners.must_expire(&self[id]) {
             self.restart(id, now);
         } else if was_trusted {
             self.set_state(id, state, seen);
@@ -127,7 +129,7 @@ impl Connections {
         self.sync(id, SyncEvent::Granted);
         let entry = &mut self.entries[id];
         entry.trust = Trust::None;
-        let own = self.duties.slot(entry.flow.service()).map(Users::only);
+        let own = self.owners.slot(entry.flow.service()).map(Users::only);
         match begins.filter(|_| Some(entry.users) == own) {
             Some(sequence) => {
                 let first = FlowState::first(entry.protocol);
@@ -190,7 +192,7 @@ impl Connections {
     /// not show when that user last forwarded.
     pub(crate) fn restart_for_others(&mut self, id: u32, now: Instant) {
         let entry = &self.entries[id];
-        if let Duty::Shared { slot, users } = self.duties.of(entry.flow.service())
+        if let ExpiryOwner::Shared { slot, users } = self.owners.of(entry.flow.service())
             && entry.users.overlaps(users.without(Users::only(slot)))
         {
             self.restart(id, now);
@@ -199,7 +201,7 @@ impl Connections {
 
     /// Gives an entry its whole idle time from `now` on, or no timer if others expire it.
     pub(super) fn restart(&mut self, id: u32, now: Instant) {
-        let must_expire = self.duties.must_expire(&self[id]);
+        let must_expire = self.owners.must_expire(&self[id]);
         let entry = &mut self.entries[id];
         // Another connection may have taken these ports while this ATM did not see them.
         entry.trust = Trust::None;
