@@ -60,7 +60,7 @@ impl Waits {
 }
 
 fn waits(state: &State) -> BTreeSet<Wait> {
-    let holdings = state.holdings();
+    let holdings = state.leases().holdings();
     let moves = holdings.filter_map(|(at, it)| Some(Wait::Move(at, it.moving.as_ref()?.since)));
     let services = state.services().keys();
     let homes = services.filter_map(|service| unconfirmed_homes(state, *service));
@@ -74,7 +74,8 @@ fn unchanged(state: &State) -> Wait {
 fn unconfirmed_homes(state: &State, service: VirtualServiceId) -> Option<Wait> {
     let holding = state.holding(state.services().get(&service)?.vip)?;
     let version = state.homes(service)?.version;
-    (holding.is_shared && !state.is_known(version)).then_some(Wait::Homes(service, version))
+    (holding.is_shared && !state.leases().is_known(version))
+        .then_some(Wait::Homes(service, version))
 }
 
 /// Returns the `node_lease` of an ATM's status.
@@ -96,7 +97,7 @@ pub(super) fn lease_state(state: &State, atm: &str) -> &'static str {
 pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits: &Waits) {
     let leader = status.active.as_ref().unwrap_or(&status.heard_active);
     status.forwarders_unchanged_ms = waits.age_ms(unchanged(state));
-    let name_of = |epoch: Epoch| Some(state.node_lease(epoch)?.name.clone());
+    let name_of = |epoch: Epoch| Some(state.leases().node_lease(epoch)?.name.clone());
     let mut announcers = BTreeMap::<IpAddr, Vec<String>>::new();
     for atm in &status.atms {
         let routes = atm.bgp.iter().flat_map(|session| &session.routes);
@@ -127,7 +128,7 @@ pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits:
             let holding = state.holding(*address);
             let moving = holding.and_then(|it| it.moving.as_ref());
             let awaited = moving.into_iter().flat_map(|it| &it.waits_for);
-            let owner = state.assignment().owner(*address);
+            let owner = state.leases().owner(*address);
             let holder = match owner {
                 Owner::Nobody => None,
                 Owner::Leader => Some(leader.clone()),

@@ -150,6 +150,7 @@ fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
         let takes_turns = entry.protocol == Protocol::Tcp
             && !is_shared
             && state
+                .catalog()
                 .settings(*service)
                 .is_some_and(|it| it.scheduler == Scheduler::Auto);
         let homes = state.homes(*service);
@@ -162,7 +163,7 @@ fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
 fn is_named(state: &State, key: &OverrideKey, service: VirtualServiceId, server: ServerId) -> bool {
     let server = state.servers().get(&server);
     server.is_some_and(|known| known.name == key.server)
-        && (key.service == HOST || state.offered_as(service) == key.service)
+        && (key.service == HOST || state.catalog().offered_as(service) == key.service)
 }
 
 #[cfg(test)]

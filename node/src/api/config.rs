@@ -51,8 +51,8 @@ pub(super) async fn apply_config(
     })?;
     check_ipv4(node, &file)?;
     node.read(|state| {
-        state.check_parts(file.resolved())?;
-        state.check_part_agents(file.resolved())
+        state.catalog().check_parts(file.resolved())?;
+        state.catalog().check_part_agents(file.resolved())
     })
     .map_err(|refusal| refusal_status(Outcome::Refused(refusal)))?;
     let mut warnings: Vec<_> = found.iter().map(convert::warning).collect();

@@ -226,6 +226,7 @@ pub(super) fn virtual_hosts(
     }
     let mut accepting = PerList::default();
     let statuses = state
+        .availability()
         .rotations()
         .filter(|(_, entry, _)| entry.configured)
         .map(|(id, entry, rotation)| {
@@ -290,9 +291,10 @@ fn virtual_service(
     accepting: &[ServerId],
     servers_up: usize,
 ) -> v1::VirtualServiceStatus {
-    let settings = state.settings(id);
-    let configured = state.server_group(id).map_or(0, |group| {
-        let is_selected = |it: &&(ServerId, u16)| !state.is_unselected(it.0, &group.name);
+    let settings = state.catalog().settings(id);
+    let configured = state.catalog().server_group(id).map_or(0, |group| {
+        let is_selected =
+            |it: &&(ServerId, u16)| !state.availability().is_unselected(it.0, &group.name);
         match group.is_selective {
             true => group.weights.iter().filter(is_selected).count(),
             false => group.weights.len(),
@@ -310,7 +312,7 @@ fn virtual_service(
         homes: homes(state, id),
         auto_mode: String::new(),
         members: Vec::new(),
-        offered_as: match state.offered_as(id) {
+        offered_as: match state.catalog().offered_as(id) {
             shared if shared != entry.name => shared.to_owned(),
             _ => String::new(),
         },
@@ -388,13 +390,13 @@ pub(super) fn servers(
         let mut services: Vec<v1::ServerServiceStatus> = Vec::new();
         let mut places: BTreeMap<&str, usize> = BTreeMap::new();
         for (service_id, usage) in uses.get(id).into_iter().flatten() {
-            let name = state.offered_as(*service_id);
+            let name = state.catalog().offered_as(*service_id);
             if name.is_empty() {
                 continue;
             }
             let (connections, idle_connections) = (usage.load.live.into(), usage.load.idle.into());
             // Such a server is listed like a removed one: only while it has connections.
-            let is_unselected = state.is_unselected(*id, name);
+            let is_unselected = state.availability().is_unselected(*id, name);
             if is_unselected && (connections, idle_connections) == (0, 0) {
                 continue;
             }
@@ -405,22 +407,24 @@ pub(super) fn servers(
                 known.idle_connections += idle_connections;
                 continue;
             }
-            let (mode, set_weight) = state.admin_state(&entry.name, name);
+            let (mode, set_weight) = state.health().admin_state(&entry.name, name);
             let fallback = usage.is_fallback && usage.weight.is_none();
             let configured = usage.weight.unwrap_or(u16::from(fallback));
-            let role = match state.role(*id, name) {
-                Some(Role::Primary) if state.writer(*service_id) != Some(*id) => SECOND_PRIMARY,
+            let role = match state.health().role(*id, name) {
+                Some(Role::Primary) if state.availability().writer(*service_id) != Some(*id) => {
+                    SECOND_PRIMARY
+                }
                 role => role.map_or("", Role::as_str),
             };
             let lacks_role = role.is_empty()
                 && usage.weight.is_some()
-                && state.is_single_writer(name)
-                && state.is_healthy(*id, name);
+                && state.catalog().is_single_writer(name)
+                && state.availability().is_healthy(*id, name);
             services.push(v1::ServerServiceStatus {
                 role: role.into(),
                 traffic: None,
                 name: name.to_owned(),
-                healthy: state.is_healthy(*id, checked),
+                healthy: state.availability().is_healthy(*id, checked),
                 weight: set_weight.unwrap_or(configured).into(),
                 connections,
                 idle_connections,
@@ -465,7 +469,7 @@ fn uses_by_server(
     loads: &Loads,
 ) -> BTreeMap<ServerId, BTreeMap<VirtualServiceId, ServerUse>> {
     let mut uses: BTreeMap<_, BTreeMap<_, ServerUse>> = BTreeMap::new();
-    for group in state.server_groups() {
+    for group in state.catalog().server_groups() {
         let Some(&service) = group.services.first() else {
             continue;
         };
@@ -493,7 +497,7 @@ fn finding(
     server: ServerId,
     service: &str,
 ) -> Option<v1::CheckFailure> {
-    let (target, found) = state.outage(server, service)?;
+    let (target, found) = state.health().outage(server, service)?;
     let (reason, changed_ms) = match health.reasons.get(target) {
         Some((latest, changed_ms)) => (latest.describe(), *changed_ms),
         None => (found.reason, 0),

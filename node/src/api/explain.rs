@@ -124,9 +124,9 @@ pub(super) async fn explain_server(
         };
         facts.extend(handshake_facts(&state, (*id, service), &now.outliers));
         let facts = with_others(facts, own_name, service, &others);
-        let is_chosen = state.rotations().any(|(at, _, rotation)| {
+        let is_chosen = state.availability().rotations().any(|(at, _, rotation)| {
             let mut share = rotation.share.iter();
-            state.offered_as(at) == service
+            state.catalog().offered_as(at) == service
                 && share.any(|(server, weight)| server == id && *weight > 0)
         });
         let all = whole.iter().chain(&facts);
@@ -147,10 +147,11 @@ pub(super) async fn explain_server(
 fn forwarders_to<'s>(state: &'s State, server: &str) -> BTreeSet<&'s str> {
     let is_named = |id: ServerId| state.servers().get(&id).is_some_and(|it| it.name == server);
     let services = state.services().iter().filter(|(id, _)| {
-        let offered = state.offered(**id).into_iter().map(|(server, _)| server);
-        offered.chain(state.fallback(**id)).any(is_named)
+        let offered = state.catalog().offered(**id).into_iter();
+        let offered = offered.map(|(server, _)| server);
+        offered.chain(state.catalog().fallback(**id)).any(is_named)
     });
-    let atms = services.flat_map(|(_, entry)| state.assignment().forwarders_of(entry.vip));
+    let atms = services.flat_map(|(_, entry)| state.leases().forwarders_of(entry.vip));
     atms.collect()
 }
 
@@ -356,7 +357,7 @@ fn handshake_facts(
             false => (Effect::Limits, "so it is only tried from time to time"),
         };
         let text = format!("they do not complete at {}, {result}", entry.vip);
-        (state.offered_as(outlier.service) == service)
+        (state.catalog().offered_as(outlier.service) == service)
             .then(|| fact(service, "handshakes", effect, text))
     });
     facts.collect()
@@ -393,7 +394,7 @@ impl FrameCounts {
             let name = row
                 .labels
                 .service
-                .map(|id: VirtualServiceId| state.offered_as(id));
+                .map(|id: VirtualServiceId| state.catalog().offered_as(id));
             row.labels.server == Some(server) && name == Some(service)
         };
         let forwarded = |rows: &[ServiceCount]| -> u64 {

@@ -43,14 +43,14 @@ impl FanOut {
 
     /// Returns the other ATMs that may be forwarding.
     pub(super) fn other_forwarders(&self, state: &State) -> Vec<String> {
-        let mut names = state.assignment().forwarders();
+        let mut names = state.leases().forwarders();
         names.remove(self.node.local.name.as_str());
         names.into_iter().map(str::to_owned).collect()
     }
 
     /// Returns true if this ATM may be forwarding.
     pub(super) fn is_forwarder(&self, state: &State) -> bool {
-        let names = state.assignment().forwarders();
+        let names = state.leases().forwarders();
         names.contains(self.node.local.name.as_str())
     }
 

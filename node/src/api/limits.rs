@@ -90,7 +90,7 @@ fn table_limits(state: &State, loads: &Loads) -> [v1::Limit; 3] {
             *ports.entry(target).or_insert(0) += u64::from(load.live);
         }
     }
-    let most = state.connections_max() as u64;
+    let most = state.catalog().connections_max() as u64;
     [
         limit("connections", convert::sum(loads).0, most, "NumConnections"),
         limit(

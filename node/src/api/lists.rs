@@ -128,7 +128,7 @@ async fn scan_engine(
 ) -> Result<Vec<(ConnectionKey, ServerId)>, Status> {
     let (lease, services) = (api.node.own_lease(state), state.services().iter());
     let served: BTreeSet<VirtualServiceId> = services
-        .filter(|(_, it)| state.address_role(it.vip, lease) != AddressRole::None)
+        .filter(|(_, it)| state.leases().address_role(it.vip, lease) != AddressRole::None)
         .map(|(id, _)| *id)
         .collect();
     let (mut found, mut next) = (Vec::new(), Some(0));

@@ -90,12 +90,13 @@ fn members<'s>(
     let own = loads.range((id, ServerId(0))..=(id, ServerId(u16::MAX)));
     let used = own.filter(|(_, load)| load.live > 0 || load.idle > 0);
     weights.extend(used.map(|((_, server), _)| (*server, None)));
-    weights.extend(state.fallback(id).map(|server| (server, Some(1))));
-    let service = state.offered_as(id);
-    let offered = state.offered(id).into_iter();
-    let offered = offered.filter(|(server, _)| !state.is_unselected(*server, service));
+    weights.extend(state.catalog().fallback(id).map(|server| (server, Some(1))));
+    let service = state.catalog().offered_as(id);
+    let offered = state.catalog().offered(id).into_iter();
+    let offered =
+        offered.filter(|(server, _)| !state.availability().is_unselected(*server, service));
     weights.extend(offered.map(|(server, weight)| (server, Some(weight))));
-    let healthy = BTreeSet::from_iter(state.healthy_servers(id));
+    let healthy = BTreeSet::from_iter(state.availability().healthy_servers(id));
     let accepting = BTreeSet::from_iter(convert::accepting(state, id));
     weights.into_iter().filter_map(move |(server, configured)| {
         let name = state.servers().get(&server)?.name.as_str();
@@ -103,7 +104,7 @@ fn members<'s>(
             return None;
         }
         let load = loads.get(&(id, server)).copied().unwrap_or_default();
-        let weight = configured.map(|it| state.admin_state(name, service).1.unwrap_or(it));
+        let weight = configured.map(|it| state.health().admin_state(name, service).1.unwrap_or(it));
         let member = v1::Member {
             server: name.to_owned(),
             up: healthy.contains(&server),

@@ -97,7 +97,7 @@ impl StatusSources {
         warnings.extend(view.warnings());
         let unconfirmed = unconfirmed(&self.node, state);
         notices.extend(unconfirmed.map(|it| unconfirmed_notice(it, is_alone)));
-        let holder = |address| match state.assignment().owner(address) {
+        let holder = |address| match state.leases().owner(address) {
             Owner::Leader => {
                 let has_it = is_active && !self.node.floating.borrow().absent.contains(&address);
                 has_it.then(|| self.node.local.name.clone())
@@ -123,7 +123,7 @@ impl StatusSources {
             servers,
             connections,
             idle_connections,
-            connections_max: state.connections_max() as u64,
+            connections_max: state.catalog().connections_max() as u64,
             unreplicated_connections: total.unreplicated,
             unrecorded_connections: match is_active || self.node.is_forwarding() {
                 true => unrecorded,
@@ -176,7 +176,7 @@ impl StatusSources {
             .filter(|_| is_current);
         let routes_sent = *self.node.routes_sent.borrow();
         let first_routes = routes_sent.filter(|(epoch, _)| *epoch == timeline.epoch);
-        let has_nothing_to_announce = state.assignment().owning_leader().is_none()
+        let has_nothing_to_announce = state.leases().owning_leader().is_none()
             || state
                 .current()
                 .is_none_or(|it| it.config.virtual_hosts.is_empty());

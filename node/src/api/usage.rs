@@ -55,13 +55,13 @@ impl Part {
         let mut loads = snapshot.loads.clone();
         loads.retain(|(service, _), _| {
             let entry = state.services().get(service);
-            entry.is_some_and(|it| state.address_role(it.vip, lease) != AddressRole::None)
+            entry.is_some_and(|it| state.leases().address_role(it.vip, lease) != AddressRole::None)
         });
         let recorded = state.connections().counts();
         let is_alone = node.is_alone();
         let at_risk = at_risk(&loads, |service| {
             let entry = state.services().get(&service);
-            let role = entry.map(|it| state.address_role(it.vip, lease));
+            let role = entry.map(|it| state.leases().address_role(it.vip, lease));
             let at_home = snapshot.unrecorded.get(&service).copied().unwrap_or(0);
             let paths = recorded.range((service, ServerId(0))..=(service, ServerId(u16::MAX)));
             match role {
@@ -251,7 +251,7 @@ pub(super) fn add_traffic(
         let name = service.name.as_str();
         let total = by_service.entry((service.vip.to_string(), name));
         let total = total.or_default();
-        if let Some(group) = state.server_group(*id) {
+        if let Some(group) = state.catalog().server_group(*id) {
             let bypasses = || {
                 group
                     .weights
@@ -264,7 +264,7 @@ pub(super) fn add_traffic(
         for ((_, server), more) in paths {
             total.include(more);
             by_server
-                .entry((*server, state.offered_as(*id)))
+                .entry((*server, state.catalog().offered_as(*id)))
                 .or_default()
                 .include(more);
         }

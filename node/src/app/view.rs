@@ -111,7 +111,11 @@ impl AtmView {
     /// Returns this ATM's role for an address by the state in use, even if its lease has expired.
     pub fn address_role(&self, address: IpAddr) -> AddressRole {
         let role = self.leases.get().and_then(|leases| {
-            self.state_in_use(|state| state.address_role(address, leases.own_lease(state)))
+            self.state_in_use(|state| {
+                state
+                    .leases()
+                    .address_role(address, leases.own_lease(state))
+            })
         });
         role.unwrap_or(AddressRole::None)
     }

@@ -312,7 +312,7 @@ impl Members {
             return (1..).map(NodeId).find(free).unwrap_or_default();
         }
         let last = view.members.last_key_value().map_or(0, |(id, _)| id.0);
-        let next = self.node.read_group(|state| state.next_node());
+        let next = self.node.read_group(|state| state.roster().next_node());
         next.max(NodeId(last + 1))
     }
 

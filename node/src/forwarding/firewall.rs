@@ -231,7 +231,7 @@ pub(super) fn nat_servers(state: &State) -> Vec<NatServer> {
             }
         }
     };
-    for group in state.server_groups() {
+    for group in state.catalog().server_groups() {
         let mut ports = ServicePorts::default();
         group
             .services
@@ -243,7 +243,7 @@ pub(super) fn nat_servers(state: &State) -> Vec<NatServer> {
             .for_each(|(id, _)| add_server(*id, &ports));
     }
     let mut by_set = PerList::default();
-    for (id, set) in state.homes_in_use() {
+    for (id, set) in state.usage().homes_in_use() {
         add_service(by_set.get(set, ServicePorts::default), id);
     }
     for (set, ports) in by_set.into_entries() {

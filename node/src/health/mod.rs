@@ -279,7 +279,7 @@ impl HealthTask {
     /// Starts and stops checks to match the current configuration.
     fn follow_config(&mut self) {
         let changed = self.node.read(|state| {
-            let (generation, plan) = (state.generation(), state.check_plan());
+            let (generation, plan) = (state.generation(), state.catalog().check_plan());
             self.generation = Some(generation);
             if self.plan.as_ref().is_some_and(|(known, _)| *known == plan) {
                 return None;
@@ -294,7 +294,7 @@ impl HealthTask {
             // A witness checks nothing, and may not even have a route to the servers.
             let targets = match state.ineligibility(&self.node.local.name) {
                 Some(Ineligibility::Witness) => BTreeMap::new(),
-                Some(_) | None => state.targets(),
+                Some(_) | None => state.catalog().targets(),
             };
             Some((targets, state.pending().clone()))
         });
@@ -426,7 +426,8 @@ impl HealthTask {
         let verdicts: Vec<_> = self.node.read(|state| {
             let all = judgement.verdicts.into_iter();
             let new = all.filter(|(target, verdict)| {
-                state.is_down(target) != verdict.down.is_some() || state.pending().contains(target)
+                state.health().is_down(target) != verdict.down.is_some()
+                    || state.pending().contains(target)
             });
             let new = new.map(|(target, majority)| HealthVerdict {
                 target,
@@ -455,7 +456,8 @@ impl HealthTask {
         let mut roles = self.role_votes.count(&self.fresh_for, atms, now);
         self.node.read(|state| {
             roles.retain(|(server, service, role)| {
-                state.is_healthy(*server, service) && state.role(*server, service) != Some(*role)
+                state.availability().is_healthy(*server, service)
+                    && state.health().role(*server, service) != Some(*role)
             });
         });
         for (server, service, role) in roles {
@@ -477,7 +479,7 @@ impl HealthTask {
         let found = self.node.read(|state| {
             scripts.next(
                 state.script_runs(),
-                |run| state.is_obsolete(run),
+                |run| state.availability().is_obsolete(run),
                 ownership,
                 now,
             )

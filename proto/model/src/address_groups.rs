@@ -9,6 +9,8 @@ use std::net::IpAddr;
 use conf::{Active, ForwardingMethod, VirtualHost};
 
 use crate::PerList;
+use crate::catalog::Catalog;
+use crate::homes::Usage;
 use crate::ids::ServerId;
 use crate::state::{ServiceEntry, State};
 
@@ -54,7 +56,19 @@ impl State {
     /// connections that an earlier version has left link addresses too, until they end.
     #[must_use]
     pub fn address_groups(&self) -> Vec<AddressGroup> {
-        let Some(current) = self.current() else {
+        self.catalog.address_groups(self.usage())
+    }
+
+    /// Returns the addresses of all address groups.
+    pub(crate) fn all_addresses(&self) -> BTreeSet<IpAddr> {
+        let groups = self.address_groups().into_iter();
+        groups.flat_map(|group| group.addresses).collect()
+    }
+}
+
+impl Catalog {
+    fn address_groups(&self, usage: Usage<'_>) -> Vec<AddressGroup> {
+        let Some(current) = self.current.as_ref() else {
             return Vec::new();
         };
         let config = &current.config;
@@ -84,7 +98,7 @@ impl State {
             set.insert(service.vip);
             set.extend(addresses);
         };
-        for (service, server) in self.connections.counts().keys().take_while(|_| has_nat) {
+        for (service, server) in usage.connections.counts().keys().take_while(|_| has_nat) {
             if let Some(service) = self.services.get(service) {
                 link(
                     service,
@@ -93,7 +107,7 @@ impl State {
             }
         }
         let mut by_set = PerList::<_, BTreeSet<IpAddr>>::default();
-        for (service, set) in self.homes_in_use().take_while(|_| has_nat) {
+        for (service, set) in usage.homes_in_use().take_while(|_| has_nat) {
             let addresses = by_set.get(set, || {
                 set.iter()
                     .flat_map(|it| replies_to(it.server, false))
@@ -129,7 +143,7 @@ impl State {
 
     /// Returns true if one of `addresses` is a gateway or a source address.
     fn has_reply_address(&self, addresses: &BTreeSet<IpAddr>) -> bool {
-        let nat = self.current().and_then(|it| it.config.nat.as_ref());
+        let nat = self.current.as_ref().and_then(|it| it.config.nat.as_ref());
         let gateways = nat.into_iter().flat_map(conf::Nat::gateways);
         let sources = self.servers.values().filter_map(|server| server.source);
         gateways.chain(sources).any(|it| addresses.contains(&it))

@@ -7,10 +7,10 @@ use std::net::Ipv4Addr;
 use conf::{ALLOWED_NETWORKS_MAX, Ports};
 
 use crate::Prefix;
+use crate::catalog::Catalog;
 use crate::ids::VirtualServiceId;
-use crate::state::State;
 
-impl State {
+impl Catalog {
     /// Returns the clients that a service admits on all of `ports`. Empty allows all.
     pub(crate) fn allowed_on(&self, id: VirtualServiceId, ports: &Ports) -> Vec<Prefix> {
         let Some(entry) = self.services.get(&id).filter(|_| !ports.is_empty()) else {

@@ -3,12 +3,10 @@
 //! The state has no clock. Each block stores its expiry time, and the active ATM proposes an
 //! `EndBlocks` command once that time has passed.
 
-use std::collections::BTreeMap;
-
 use crate::Prefix;
 use crate::command::{Refusal, Response};
-use crate::health::EventKind;
-use crate::state::State;
+use crate::health::{EventKind, Events};
+use crate::state::Access;
 
 /// Maximum number of blocked networks. Each takes about 50 bytes in a snapshot, and looking up a
 /// client among 4096 takes 12 comparisons per packet.
@@ -25,14 +23,14 @@ pub struct Block {
     pub at_ms: u64,
 }
 
-impl State {
-    /// Returns the blocked client networks, which may overlap.
-    pub fn blocks(&self) -> &BTreeMap<Prefix, Block> {
-        &self.blocks
-    }
-
+impl Access {
     /// Blocks a network, replacing any earlier block of the same network.
-    pub(crate) fn block(&mut self, clients: Prefix, block: Block) -> Result<Response, Refusal> {
+    pub(crate) fn block(
+        &mut self,
+        events: &mut Events,
+        clients: Prefix,
+        block: Block,
+    ) -> Result<Response, Refusal> {
         if self.blocks.len() >= BLOCKS_MAX && !self.blocks.contains_key(&clients) {
             return Err(Refusal::TooManyBlocks);
         }
@@ -42,7 +40,7 @@ impl State {
         let before = self.blocks.insert(clients, block);
         let changed = before.is_none_or(|before| before.until_ms != until_ms);
         if changed {
-            self.add_event(at_ms, EventKind::ClientsBlocked, text);
+            events.add(at_ms, EventKind::ClientsBlocked, ("", ""), text);
         }
         Ok(Response::Changed(changed))
     }
@@ -50,6 +48,7 @@ impl State {
     /// Unblocks a network and all blocked networks inside it. Fails if a wider network is blocked.
     pub(crate) fn unblock(
         &mut self,
+        events: &mut Events,
         clients: Prefix,
         by: &str,
         at_ms: u64,
@@ -61,17 +60,17 @@ impl State {
         let ended = self.end_blocks(|blocked, _| clients.covers(blocked));
         if !ended.is_empty() {
             let text = format!("by {by}: {}", ended.join(" "));
-            self.add_event(at_ms, EventKind::ClientsUnblocked, text);
+            events.add(at_ms, EventKind::ClientsUnblocked, ("", ""), text);
         }
         Ok(Response::Changed(!ended.is_empty()))
     }
 
     /// Removes the blocks that have expired by `at_ms`.
-    pub(crate) fn end_old_blocks(&mut self, at_ms: u64) -> Response {
+    pub(crate) fn end_old_blocks(&mut self, events: &mut Events, at_ms: u64) -> Response {
         let ended = self.end_blocks(|_, block| block.until_ms <= at_ms);
         if !ended.is_empty() {
             let text = format!("the time is over: {}", ended.join(" "));
-            self.add_event(at_ms, EventKind::ClientsUnblocked, text);
+            events.add(at_ms, EventKind::ClientsUnblocked, ("", ""), text);
         }
         Response::Changed(!ended.is_empty())
     }
@@ -82,15 +81,12 @@ impl State {
             .extract_if(.., |clients, block| ends(*clients, block));
         ended.map(|(clients, _)| clients.to_string()).collect()
     }
-
-    fn add_event(&mut self, at_ms: u64, kind: EventKind, text: String) {
-        self.health.events.add(at_ms, kind, ("", ""), text);
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::State;
 
     fn network(text: &str) -> Prefix {
         text.parse().unwrap()
@@ -102,7 +98,9 @@ mod tests {
             by: "atm1".to_owned(),
             at_ms: 1_000,
         };
-        state.block(network(clients), block)
+        state
+            .access
+            .block(&mut state.health.events, network(clients), block)
     }
 
     const CHANGED: Response = Response::Changed(true);
@@ -115,9 +113,10 @@ mod tests {
         assert_eq!(block(&mut state, "192.0.2.9/24", 9_000), Ok(UNCHANGED));
         assert_eq!(block(&mut state, "192.0.2.0/24", 5_000), Ok(CHANGED));
         assert_eq!(block(&mut state, "2001:db8::/32", 5_001), Ok(CHANGED));
-        assert_eq!(state.end_old_blocks(4_999), UNCHANGED);
-        assert_eq!(state.end_old_blocks(5_000), CHANGED);
-        assert_eq!(state.end_old_blocks(5_000), UNCHANGED);
+        let mut end_at = |at_ms| state.access.end_old_blocks(&mut state.health.events, at_ms);
+        assert_eq!(end_at(4_999), UNCHANGED);
+        assert_eq!(end_at(5_000), CHANGED);
+        assert_eq!(end_at(5_000), UNCHANGED);
         let left: Vec<_> = state.blocks().keys().copied().collect();
         assert_eq!(left, [network("2001:db8::/32")]);
         let events = state.events().since(0);
@@ -142,7 +141,11 @@ mod tests {
         for clients in ["192.0.2.0/24", "192.0.2.7", "192.0.3.0/24"] {
             assert_eq!(block(&mut state, clients, 9_000), Ok(CHANGED));
         }
-        let mut unblock = |clients| state.unblock(network(clients), "atm2", 2_000);
+        let mut unblock = |clients| {
+            state
+                .access
+                .unblock(&mut state.health.events, network(clients), "atm2", 2_000)
+        };
         let wider = Refusal::BlockedWith(network("192.0.2.0/24"));
         assert_eq!(unblock("192.0.2.7"), Err(wider.clone()));
         assert_eq!(unblock("192.0.2.8"), Err(wider));

@@ -1,13 +1,36 @@
 //! Applies batches of connection sync records to the replicated state.
 
+use crate::catalog::Catalog;
 use crate::command::{Refusal, Response};
-use crate::connections::{Binding, ConnectionChange, ConnectionKey};
+use crate::connections::{Binding, ConnectionChange, ConnectionKey, ConnectionTable};
+use crate::health::Availability;
 use crate::holdings::AddressRole;
+use crate::homes::HomeTable;
 use crate::ids::{Epoch, ServerId};
+use crate::node_leases::LeaseTable;
 use crate::sharing::{Proposer, SharedChange, Users};
-use crate::source_ports::ServerTuple;
-use crate::state::{ServerEntry, State};
-use crate::sticky::StickyKey;
+use crate::source_ports::{ServerTuple, SourcePorts};
+use crate::state::State;
+use crate::sticky::{StickyKey, StickyTable};
+
+/// The records of connections and sticky clients.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Records {
+    pub(crate) connections: ConnectionTable,
+    /// The five-tuples that full NAT uses. This index is derived from `connections` and is not
+    /// stored in snapshots.
+    pub(crate) source_ports: SourcePorts,
+    pub(crate) sticky: StickyTable,
+}
+
+/// Changes the records, as far as the other tables allow.
+pub(crate) struct RecordEditor<'a> {
+    pub(crate) records: &'a mut Records,
+    pub(crate) catalog: &'a Catalog,
+    pub(crate) leases: &'a LeaseTable,
+    pub(crate) homes: &'a HomeTable,
+    pub(crate) availability: Availability<'a>,
+}
 
 impl State {
     /// Applies a batch of changes in order. Refuses the whole batch unless `epoch` is current and
@@ -21,16 +44,38 @@ impl State {
         changes: Vec<ConnectionChange>,
     ) -> Result<Response, Refusal> {
         if batch == 0 {
-            self.current_ownership(epoch)?;
+            self.leases.current_ownership(epoch)?;
         } else {
-            self.take_batch(epoch, batch)?;
+            self.leases.take_batch(epoch, batch)?;
         }
-        let checks_roles = batch > 0 && self.has_node_leases();
+        let mut editor = RecordEditor {
+            records: &mut self.records,
+            catalog: &self.catalog,
+            leases: &self.leases,
+            homes: &self.homes,
+            availability: self.health.availability(&self.catalog),
+        };
+        Ok(editor.apply(epoch, batch, seen, changes))
+    }
+}
+
+impl RecordEditor<'_> {
+    fn apply(
+        &mut self,
+        epoch: Epoch,
+        batch: u64,
+        seen: u32,
+        changes: Vec<ConnectionChange>,
+    ) -> Response {
+        let checks_roles = batch > 0 && self.leases.has_node_leases();
         let mut accepted = Vec::with_capacity(changes.len());
         let mut refused = Vec::new();
         let mut not_stuck = 0_u32;
         for change in changes {
-            let role = checks_roles.then(|| self.writer_role(epoch, change.service()));
+            let role = checks_roles.then(|| {
+                self.leases
+                    .writer_role(self.catalog, epoch, change.service())
+            });
             match (role, change) {
                 (None | Some(Ok(AddressRole::Holder { .. })), _) => {}
                 (
@@ -52,7 +97,7 @@ impl State {
                 {
                     match self.open(key, binding) {
                         Ok(()) => {
-                            self.connections.set_users(&key, users);
+                            self.records.connections.set_users(&key, users);
                             accepted.push(change);
                         }
                         Err(refusal) => refused.push((key, refusal)),
@@ -65,23 +110,26 @@ impl State {
                         continue;
                     }
                     accepted.push(change);
-                    if let Err(client) = self.stick(key, binding) {
+                    if let Some(client) = self.catalog.sticky_rules.key(key.service, key.client)
+                        && !self.bind_client(client, binding.server)
+                    {
                         accepted.push(ConnectionChange::Unstick(client));
                         not_stuck += 1;
                     }
                 }
                 // Closing is idempotent, so a duplicate is not an error.
                 ConnectionChange::Close(key) => {
-                    self.close(&key);
+                    self.records.close(self.catalog, &key);
                     accepted.push(change);
                 }
                 ConnectionChange::Unstick(client) => {
-                    self.sticky.remove(&client);
+                    self.records.sticky.remove(&client);
                     accepted.push(change);
                 }
                 ConnectionChange::Stick(client, server) => {
-                    let is_masked = self.sticky_key(client.service, client.client) == Some(client);
-                    accepted.push(if is_masked && self.bind_client(client, server).is_ok() {
+                    let is_masked = self.catalog.sticky_rules.key(client.service, client.client)
+                        == Some(client);
+                    accepted.push(if is_masked && self.bind_client(client, server) {
                         change
                     } else {
                         ConnectionChange::Unstick(client)
@@ -89,60 +137,65 @@ impl State {
                 }
             }
         }
-        Ok(Response::Connections {
+        Response::Connections {
             accepted,
             refused,
             not_stuck,
-        })
+        }
     }
 
     fn open(&mut self, key: ConnectionKey, binding: Binding) -> Result<(), Refusal> {
-        match self.connections.get(&key) {
+        match self.records.connections.get(&key) {
             Some(known) if known == binding => return Ok(()),
             Some(known) if known.server == binding.server => return Err(Refusal::OtherSourcePort),
             Some(_) => return Err(Refusal::OtherServer),
             None => {}
         }
-        self.check_binding(&key, binding)?;
-        if self.connections.len() >= self.connections_max() {
+        self.records.check_binding(self.catalog, &key, binding)?;
+        if self.records.connections.len() >= self.catalog.connections_max() {
             return Err(Refusal::TableFull);
         }
-        self.insert_connection(key, binding);
+        self.records.insert_connection(self.catalog, key, binding);
         Ok(())
     }
 
+    /// Binds a sticky client to the server of its newest connection. Forgets the client and returns
+    /// false if the sticky table is full or the server no longer offers the service.
+    fn bind_client(&mut self, client: StickyKey, server: ServerId) -> bool {
+        let has_room = self.records.sticky.get(&client).is_some()
+            || self.records.sticky.len() < self.catalog.connections_max();
+        if has_room && self.catalog.sticky_rules.allows(client.service, server) {
+            self.records.sticky.set(client, server);
+            true
+        } else {
+            self.records.sticky.remove(&client);
+            false
+        }
+    }
+}
+
+impl Records {
     /// Checks that the server, the service and its port exist, and that the source port fits.
     pub(crate) fn check_binding(
         &self,
+        catalog: &Catalog,
         key: &ConnectionKey,
         binding: Binding,
     ) -> Result<(), Refusal> {
-        let server = self.servers.get(&binding.server).ok_or(Refusal::Unknown)?;
-        let service = self.services.get(&key.service).ok_or(Refusal::Unknown)?;
+        let server = catalog
+            .servers
+            .get(&binding.server)
+            .ok_or(Refusal::Unknown)?;
+        let service = catalog.services.get(&key.service).ok_or(Refusal::Unknown)?;
         if !service.had_port(key.vip_port) {
             return Err(Refusal::Unknown);
         }
-        if !service.is_outbound() {
-            self.check_source_port(server, key, binding)?;
-        } else if binding.source_port.is_none() {
-            return Err(Refusal::NoSourcePort);
-        }
-        Ok(())
-    }
-
-    /// Checks that the binding has a source port if and only if the server uses full NAT, and that
-    /// the port is free.
-    fn check_source_port(
-        &self,
-        server: &ServerEntry,
-        key: &ConnectionKey,
-        binding: Binding,
-    ) -> Result<(), Refusal> {
-        match (server.source, binding.source_port) {
-            (None, None) => Ok(()),
-            (None, Some(_)) => Err(Refusal::NeedlessSourcePort),
-            (Some(_), None) => Err(Refusal::NoSourcePort),
-            (Some(_), Some(_)) => match self.server_tuple(key, binding) {
+        let has_port = service.is_outbound() || server.source.is_some();
+        match (has_port, binding.source_port) {
+            (false, None) => Ok(()),
+            (false, Some(_)) => Err(Refusal::NeedlessSourcePort),
+            (true, None) => Err(Refusal::NoSourcePort),
+            (true, Some(_)) => match catalog.server_tuple(key, binding) {
                 Some(tuple) if self.source_ports.is_taken(&tuple) => Err(Refusal::SourcePortTaken),
                 Some(_) | None => Ok(()),
             },
@@ -150,21 +203,38 @@ impl State {
     }
 
     /// Inserts a connection without validating it. The key must not be in the table yet.
-    pub(crate) fn insert_connection(&mut self, key: ConnectionKey, binding: Binding) {
-        if let Some(tuple) = self.server_tuple(&key, binding) {
+    pub(crate) fn insert_connection(
+        &mut self,
+        catalog: &Catalog,
+        key: ConnectionKey,
+        binding: Binding,
+    ) {
+        if let Some(tuple) = catalog.server_tuple(&key, binding) {
             self.source_ports.take(tuple);
         }
         self.connections.insert(key, binding);
     }
 
-    pub(crate) fn close(&mut self, key: &ConnectionKey) {
+    pub(crate) fn close(&mut self, catalog: &Catalog, key: &ConnectionKey) {
         if let Some(binding) = self.connections.remove(key)
-            && let Some(tuple) = self.server_tuple(key, binding)
+            && let Some(tuple) = catalog.server_tuple(key, binding)
         {
             self.source_ports.release(&tuple);
         }
     }
 
+    /// Returns the change that gives an engine the record of `key`, or its absence.
+    pub(crate) fn record_of(&self, key: ConnectionKey) -> ConnectionChange {
+        match self.connections.record(&key) {
+            Some((binding, users)) => {
+                ConnectionChange::Shared(key, SharedChange::Record(binding, users))
+            }
+            None => ConnectionChange::Close(key),
+        }
+    }
+}
+
+impl Catalog {
     /// Returns the five-tuple that the server sees for a full-NAT connection.
     ///
     /// Returns `None` without full NAT, and for outbound connections, whose allocated port is part
@@ -184,26 +254,5 @@ impl State {
             protocol: service.protocol,
             port,
         })
-    }
-
-    /// Binds a sticky client to the server of its newest connection. Fails with the client's key if
-    /// the sticky table is full or the server no longer offers the service.
-    fn stick(&mut self, key: ConnectionKey, binding: Binding) -> Result<(), StickyKey> {
-        let Some(client) = self.sticky_rules.key(key.service, key.client) else {
-            return Ok(());
-        };
-        self.bind_client(client, binding.server)
-    }
-
-    fn bind_client(&mut self, client: StickyKey, server: ServerId) -> Result<(), StickyKey> {
-        let has_room =
-            self.sticky.get(&client).is_some() || self.sticky.len() < self.connections_max();
-        if has_room && self.sticky_rules.allows(client.service, server) {
-            self.sticky.set(client, server);
-            Ok(())
-        } else {
-            self.sticky.remove(&client);
-            Err(client)
-        }
     }
 }

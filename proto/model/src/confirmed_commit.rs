@@ -31,7 +31,7 @@ impl ConfirmedCommit {
 impl State {
     /// Returns the pending confirmed commit, if the current version awaits confirmation.
     pub const fn confirmed_commit(&self) -> Option<&ConfirmedCommit> {
-        self.confirmed_commit.as_ref()
+        self.catalog.confirmed_commit.as_ref()
     }
 
     pub(crate) fn try_config(
@@ -42,10 +42,10 @@ impl State {
         within_ms: u64,
     ) -> Result<Response, Refusal> {
         let until_ms = version.at_ms.saturating_add(within_ms);
-        let confirmed_commit = self.confirmed_commit.clone().or_else(|| {
+        let confirmed_commit = self.catalog.confirmed_commit.clone().or_else(|| {
             let current = self.current()?;
             let before = (
-                self.versions.get(&current.number)?.clone(),
+                self.catalog.versions.get(&current.number)?.clone(),
                 Arc::clone(&current.file),
             );
             Some(ConfirmedCommit {
@@ -55,7 +55,7 @@ impl State {
             })
         });
         let applied = self.apply_config(version, config, expected)?;
-        self.confirmed_commit = confirmed_commit.map(|confirmed_commit| ConfirmedCommit {
+        self.catalog.confirmed_commit = confirmed_commit.map(|confirmed_commit| ConfirmedCommit {
             until_ms,
             ..confirmed_commit
         });
@@ -72,37 +72,20 @@ impl State {
         if expected != current {
             return Err(Refusal::OtherVersion { expected, current });
         }
-        let Some(ConfirmedCommit {
-            reverts_to,
-            before: (version, config),
-            ..
-        }) = self.confirmed_commit.clone()
-        else {
+        let Some(commit) = self.catalog.confirmed_commit.clone() else {
             return Ok(Response::Noted(false));
         };
         let (response, kind, text) = if let Some(by) = confirmed_by {
-            self.confirmed_commit = None;
-            (
-                Response::Noted(true),
-                EventKind::ConfigConfirmed,
-                format!("version {current}, by {by}"),
-            )
+            self.catalog.confirmed_commit = None;
+            let text = format!("version {current}, by {by}");
+            (Response::Noted(true), EventKind::ConfigConfirmed, text)
         } else {
-            let by = format!("the revert to version {reverts_to}");
-            let applied = self.apply_config(
-                ConfigVersion {
-                    by,
-                    at_ms,
-                    ..version
-                },
-                config,
-                None,
-            )?;
-            (
-                applied,
-                EventKind::ConfigReverted,
-                format!("nobody confirmed version {current} in time"),
-            )
+            let (mut version, config) = commit.before;
+            version.by = format!("the revert to version {}", commit.reverts_to);
+            version.at_ms = at_ms;
+            let applied = self.apply_config(version, config, None)?;
+            let text = format!("nobody confirmed version {current} in time");
+            (applied, EventKind::ConfigReverted, text)
         };
         self.health.events.add(at_ms, kind, ("", ""), text);
         Ok(response)
@@ -149,7 +132,7 @@ mod tests {
             apply(state, change);
         }
         assert_eq!(
-            (state.connections_max(), state.confirmed_commit()),
+            (state.catalog().connections_max(), state.confirmed_commit()),
             (2000, None)
         );
         apply(state, version(3000, 5));
@@ -164,7 +147,7 @@ mod tests {
             Response::Refused(_)
         ));
         assert_eq!(
-            (state.connections_max(), state.confirmed_commit()),
+            (state.catalog().connections_max(), state.confirmed_commit()),
             (2000, None)
         );
     }

@@ -34,7 +34,7 @@ impl Fork {
         state.homes.add_orphans(|_, homes| !homes.has_orphans);
         Self {
             first_event: state.events().last(),
-            first_blocks: state.blocks.clone(),
+            first_blocks: state.access.blocks.clone(),
             administered: BTreeSet::new(),
             state,
         }
@@ -63,7 +63,7 @@ impl Fork {
             && next.node == own.node
             && epoch_of(&command) == Some(next.epoch)
         {
-            self.state.ownership = Some(next.clone());
+            self.state.leases.ownership = Some(next.clone());
         }
         // A proposal that was in flight at the fork comes from the log, and then from its proposer.
         if let Command::Control(Control::Note { at_ms, kind, text }) = &command
@@ -131,10 +131,10 @@ impl Fork {
             events,
             ..
         } = *saved;
-        self.state.replace_overrides(&administered, overrides);
-        self.state.health.events.merge(events, 0);
-        self.state.choose_writers();
-        self.state.update_homes();
+        let (health, catalog) = (&mut self.state.health, &self.state.catalog);
+        health.replace_overrides(catalog, &administered, overrides);
+        health.events.merge(events, 0);
+        self.state.reconcile();
         self.keep_orphans();
         self.administered = administered;
         true

@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use crate::catalog::Catalog;
 use crate::command::{Refusal, Response};
 use crate::ids::{Epoch, VirtualServiceId};
-use crate::node_leases::NodeLease;
+use crate::node_leases::{LeaseEditor, LeaseTable};
 use crate::planted::{self, Bug};
-use crate::state::State;
 
 /// The ATMs that serve one address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub enum AddressRole {
     },
     /// Forwarding by the shared rules. The holder also does the housekeeping.
     Shared {
-        /// [`NodeLease::slot`] of this ATM's lease.
+        /// The slot of this ATM's lease.
         slot: u8,
         is_holder: bool,
     },
@@ -67,22 +67,17 @@ impl Holding {
     }
 }
 
-impl State {
+impl LeaseTable {
     /// Returns the holding of an address. An address without one is served by nobody, except in a
     /// plain cluster.
     pub fn holding(&self, address: IpAddr) -> Option<&Holding> {
-        self.leases.holdings.get(&address)
+        self.holdings.get(&address)
     }
 
     /// Returns all holdings, in the order of their addresses.
     pub fn holdings(&self) -> impl Iterator<Item = (IpAddr, &Holding)> {
-        let holdings = self.leases.holdings.iter();
+        let holdings = self.holdings.iter();
         holdings.map(|(address, holding)| (*address, holding))
-    }
-
-    /// Returns the lease of an address's holder, which may be revoked.
-    pub fn holder_of(&self, address: IpAddr) -> Option<&NodeLease> {
-        self.node_lease(self.holding(address)?.holder?)
     }
 
     /// Returns the role of the process whose node lease has the epoch `lease`. In a plain cluster,
@@ -111,31 +106,25 @@ impl State {
     /// current ownership of a plain cluster, or an unrevoked lease that has a role.
     pub(crate) fn writer_role(
         &self,
+        catalog: &Catalog,
         epoch: Epoch,
         service: VirtualServiceId,
     ) -> Result<AddressRole, Refusal> {
         if !self.has_node_leases() {
-            let owned = self.ownership();
-            let current = owned.map(|it| it.epoch).unwrap_or_default();
-            return match owned {
-                Some(it) if it.epoch == epoch && !it.ended => {
-                    Ok(AddressRole::Holder { since: None })
-                }
-                Some(_) | None => Err(Refusal::StaleEpoch {
-                    given: epoch,
-                    current,
-                }),
-            };
+            self.current_ownership(epoch)?;
+            return Ok(AddressRole::Holder { since: None });
         }
         self.usable_lease(epoch)?;
-        let vip = self.services.get(&service).ok_or(Refusal::Unknown)?.vip;
+        let vip = catalog.services.get(&service).ok_or(Refusal::Unknown)?.vip;
         let role = self.address_role(vip, Some(epoch));
         if role == AddressRole::None {
             return Err(Refusal::NotHolder(vip));
         }
         Ok(role)
     }
+}
 
+impl LeaseEditor<'_> {
     /// Applies a `Move`. Fails unless `epoch` is the current ownership and `to` is unrevoked.
     pub(crate) fn begin_move(
         &mut self,
@@ -144,8 +133,8 @@ impl State {
         to: Epoch,
         is_shared: bool,
     ) -> Result<Response, Refusal> {
-        self.current_ownership(epoch)?;
-        self.usable_lease(to)?;
+        self.leases.current_ownership(epoch)?;
+        self.leases.usable_lease(to)?;
         let is_changed = self.move_addresses(addresses, Some(to), is_shared);
         Ok(Response::Changed(is_changed))
     }
@@ -159,13 +148,13 @@ impl State {
         is_shared: bool,
     ) -> bool {
         addresses.retain(|address| {
-            let holding = self.holding(*address);
+            let holding = self.leases.holding(*address);
             holding.map_or((None, false), Holding::target) != (to, is_shared)
         });
         if addresses.is_empty() {
             return false;
         }
-        let since = self.take_epoch();
+        let since = self.leases.take_epoch();
         let open: BTreeSet<Epoch> = self.leases.open.keys().copied().collect();
         for address in &addresses {
             let holding = self.leases.holdings.entry(*address).or_default();
@@ -215,13 +204,14 @@ impl State {
     }
 
     /// Gives every address to the first lease, whose ATM has served them all until now.
-    pub(crate) fn hold_all(&mut self, lease: Epoch) {
+    pub(crate) fn hold_all(&mut self, lease: Epoch, addresses: BTreeSet<IpAddr>) {
+        self.leases.known = self.homes.last_version.wrapping_sub(1);
         let holding = Holding {
             holder: Some(lease),
-            epoch: self.last_epoch(),
+            epoch: self.leases.last_epoch(),
             ..Holding::default()
         };
-        let addresses = self.all_addresses().into_iter();
+        let addresses = addresses.into_iter();
         self.leases.holdings = addresses.map(|it| (it, holding.clone())).collect();
         self.homes.add_orphans(|_, _| true);
     }
@@ -242,15 +232,9 @@ impl State {
         self.finish_moves();
     }
 
-    /// Returns the addresses of all address groups.
-    pub(crate) fn all_addresses(&self) -> BTreeSet<IpAddr> {
-        let groups = self.address_groups().into_iter();
-        groups.flat_map(|group| group.addresses).collect()
-    }
-
     /// Ends the moves that wait for nobody, and forgets the addresses that nobody serves.
     fn finish_moves(&mut self) {
-        let next = Epoch(self.last_epoch().0.saturating_add(1));
+        let next = Epoch(self.leases.last_epoch().0.saturating_add(1));
         let mut finished = BTreeSet::new();
         self.leases.holdings.retain(|address, holding| {
             if let Some(moving) = holding.moving.take_if(|it| it.waits_for.is_empty()) {
@@ -269,7 +253,7 @@ impl State {
     }
 
     fn add_orphans_at(&mut self, addresses: &BTreeSet<IpAddr>) {
-        let services = &self.services;
+        let services = &self.catalog.services;
         self.homes.add_orphans(|id, _| {
             let service = services.get(&id);
             service.is_some_and(|service| addresses.contains(&service.vip))

@@ -10,12 +10,15 @@ use std::sync::Arc;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler, Service};
 
+use crate::catalog::Catalog;
 use crate::command::{Refusal, Response};
-use crate::health::Rotation;
+use crate::connections::ConnectionTable;
+use crate::health::{Availability, Rotation};
 use crate::holdings::AddressRole;
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
+use crate::node_leases::LeaseTable;
 use crate::planted::{self, Bug};
-use crate::state::{ServerEntry, ServiceEntry, State};
+use crate::state::{ServerEntry, ServiceEntry};
 use crate::{ListInterner, PerList, SharedList};
 
 /// One server of a set.
@@ -55,12 +58,27 @@ impl Homes {
     }
 }
 
+type ServiceSet = (VirtualServiceId, SharedList<HomeServer>);
+
 /// The homes of all services. A service whose sets are both empty has no entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HomeTable {
     pub(crate) services: BTreeMap<VirtualServiceId, Homes>,
     /// The version that was given out last.
     pub(crate) last_version: u32,
+}
+
+/// Says which servers and services may have live connections, with or without records.
+#[derive(Clone, Copy)]
+pub struct Usage<'a> {
+    pub(crate) connections: &'a ConnectionTable,
+    /// `None` until a connection can depend on them.
+    homes: Option<&'a HomeTable>,
+}
+
+fn advance(version: &mut u32) -> u32 {
+    *version = version.wrapping_add(1);
+    *version
 }
 
 impl HomeTable {
@@ -77,96 +95,30 @@ impl HomeTable {
             }
         }
     }
-}
-
-fn advance(version: &mut u32) -> u32 {
-    *version = version.wrapping_add(1);
-    *version
-}
-
-impl State {
-    /// Returns the server sets of a virtual service, or `None` if both are empty.
-    pub fn homes(&self, service: VirtualServiceId) -> Option<&Homes> {
-        self.homes.services.get(&service)
-    }
-
-    /// Returns the version that was last given to the homes of any service.
-    pub const fn homes_version(&self) -> u32 {
-        self.homes.last_version
-    }
-
-    /// Returns each service and server that may have a live connection between them: those with a
-    /// record, and those of the `current` sets. A pair may come twice.
-    pub fn in_use(&self) -> impl Iterator<Item = (VirtualServiceId, ServerId)> {
-        let homes = self
-            .homes_in_use()
-            .flat_map(|(id, set)| set.iter().map(move |it| (id, it.server)));
-        self.connections.counts().keys().copied().chain(homes)
-    }
-
-    /// Returns the `current` sets on which a live connection may depend.
-    pub fn homes_in_use(
-        &self,
-    ) -> impl Iterator<Item = (VirtualServiceId, &SharedList<HomeServer>)> {
-        let services = self.homes.services.iter().filter(|_| self.has_used_homes());
-        services.map(|(id, homes)| (*id, &homes.current))
-    }
-
-    fn has_used_homes(&self) -> bool {
-        self.ownership.is_some() && !planted::is(Bug::HomeServerDropped)
-    }
-
-    /// Returns the servers that [`in_use`](Self::in_use) pairs with one service.
-    pub(crate) fn servers_used_by(
-        &self,
-        service: VirtualServiceId,
-    ) -> impl Iterator<Item = ServerId> {
-        let own = (service, ServerId(0))..=(service, ServerId(u16::MAX));
-        let recorded = self
-            .connections
-            .counts()
-            .range(own)
-            .map(|((_, server), _)| *server);
-        let homes = self.homes(service).filter(|_| self.has_used_homes());
-        recorded.chain(
-            homes
-                .into_iter()
-                .flat_map(|it| &it.current)
-                .map(|it| it.server),
-        )
-    }
-
-    pub(crate) fn is_service_in_use(&self, service: VirtualServiceId) -> bool {
-        self.servers_used_by(service).next().is_some()
-    }
-
-    /// Returns all servers of [`in_use`](Self::in_use).
-    pub(crate) fn servers_in_use(&self) -> BTreeSet<ServerId> {
-        let sets = SharedList::distinct(self.homes_in_use().map(|(_, set)| set));
-        let recorded = self.connections.counts().keys().map(|(_, server)| *server);
-        recorded.chain(sets.flatten().map(|it| it.server)).collect()
-    }
 
     /// Makes `next` the `current` set of each service whose version is still the given one. Fails
     /// unless `epoch` is current. With node leases, it skips the services of other holders.
+    /// Returns the sets that were replaced.
     pub(crate) fn settle(
         &mut self,
+        catalog: &Catalog,
+        leases: &LeaseTable,
         epoch: Epoch,
         services: Vec<(VirtualServiceId, u32)>,
-    ) -> Result<Response, Refusal> {
-        if !self.has_node_leases() {
-            self.current_ownership(epoch)?;
+    ) -> Result<Vec<ServiceSet>, Refusal> {
+        if !leases.has_node_leases() {
+            leases.current_ownership(epoch)?;
         }
         let mut released = Vec::new();
         for (id, version) in services {
-            let is_shared = match self.writer_role(epoch, id) {
+            let is_shared = match leases.writer_role(catalog, epoch, id) {
                 Ok(AddressRole::Holder { .. }) => false,
                 Ok(AddressRole::Shared {
                     is_holder: true, ..
                 }) => true,
                 Ok(AddressRole::Shared { .. } | AddressRole::None) | Err(_) => continue,
             };
-            if let Some(homes) = self.homes.services.get_mut(&id)
+            if let Some(homes) = self.services.get_mut(&id)
                 && (homes.version == version || planted::is(Bug::SettleAnyVersion))
                 && !homes.is_settled()
             {
@@ -175,27 +127,28 @@ impl State {
                 homes.has_orphans = false;
                 if is_shared {
                     // A wish for an old home must not become a record any more (ADR-0037).
-                    homes.version = advance(&mut self.homes.last_version);
+                    homes.version = advance(&mut self.last_version);
                 }
             }
         }
-        self.drop_removed(&released);
-        Ok(Response::Changed(!released.is_empty()))
+        Ok(released)
     }
 
     /// Sets [`Homes::is_hashed`] of each service that has homes. Fails unless `epoch` is current.
     pub(crate) fn mark_hashed(
         &mut self,
+        catalog: &Catalog,
+        leases: &LeaseTable,
         epoch: Epoch,
         services: &[VirtualServiceId],
     ) -> Result<Response, Refusal> {
-        if !self.has_node_leases() {
-            self.current_ownership(epoch)?;
+        if !leases.has_node_leases() {
+            leases.current_ownership(epoch)?;
         }
         let mut is_changed = false;
         for id in services {
-            if matches!(self.writer_role(epoch, *id), Ok(AddressRole::Holder { .. }))
-                && let Some(homes) = self.homes.services.get_mut(id)
+            if let Ok(AddressRole::Holder { .. }) = leases.writer_role(catalog, epoch, *id)
+                && let Some(homes) = self.services.get_mut(id)
             {
                 is_changed |= !std::mem::replace(&mut homes.is_hashed, true);
             }
@@ -203,35 +156,11 @@ impl State {
         Ok(Response::Changed(is_changed))
     }
 
-    /// Drops those of the given services and servers that are neither configured nor in use.
-    fn drop_removed(&mut self, released: &[(VirtualServiceId, SharedList<HomeServer>)]) {
-        for (service, _) in released {
-            let is_removed = self.services.get(service).is_some_and(|it| !it.configured);
-            if is_removed && !self.is_service_in_use(*service) {
-                Arc::make_mut(&mut self.services).remove(service);
-            }
-        }
-        let in_use = self.servers_in_use();
-        for HomeServer { server, .. } in
-            SharedList::distinct(released.iter().map(|(_, set)| set)).flatten()
-        {
-            let is_removed = self.servers.get(server).is_some_and(|it| !it.configured);
-            if is_removed && !in_use.contains(server) {
-                self.servers.remove(server);
-            }
-        }
-    }
-
     /// Brings the `next` sets up to date after a change of the configuration, the health, the admin
-    /// states or the `current` sets.
-    pub(crate) fn update_homes(&mut self) {
-        // No connection can depend on a set before the first epoch.
-        let is_unused = self.ownership.is_none();
-        let wanted = self.wanted_homes(is_unused);
-        let HomeTable {
-            services,
-            last_version,
-        } = &mut self.homes;
+    /// states or the `current` sets. If the table `is_unused`, the `current` sets follow at once.
+    pub(crate) fn update_homes(&mut self, availability: Availability<'_>, is_unused: bool) {
+        let wanted = self.wanted_homes(availability, is_unused);
+        let (services, last_version) = (&mut self.services, &mut self.last_version);
         // Equal sets become one list, so that the comparisons here and elsewhere are quick.
         let (mut sets, empty) = (ListInterner::default(), SharedList::default());
         for homes in services.values_mut() {
@@ -259,62 +188,59 @@ impl State {
     /// served the clients, so the connections without a record are at its homes.
     pub(crate) fn merge_homes(
         &mut self,
+        availability: Availability<'_>,
         mut sets: BTreeMap<VirtualServiceId, Vec<HomeServer>>,
         fork_version: u32,
     ) {
         sets.retain(|id, set| {
-            let is_new = self.homes(*id).is_none_or(|homes| homes.current != *set);
-            is_new && !set.is_empty() && self.is_valid_set(*id, set)
+            let known = self.services.get(id);
+            let is_new = known.is_none_or(|homes| homes.current != *set);
+            is_new && !set.is_empty() && availability.catalog.is_valid_set(*id, set)
         });
-        self.homes.last_version = self.homes.last_version.max(fork_version);
+        self.last_version = self.last_version.max(fork_version);
         for (id, set) in &sets {
-            let homes = self.homes.services.entry(*id).or_default();
+            let homes = self.services.entry(*id).or_default();
             homes.current = set.clone().into();
         }
-        self.update_homes();
+        self.update_homes(availability, false);
         // A `Settle` that was meant for the fork may still reach the group.
-        self.homes.add_orphans(|id, homes| {
+        self.add_orphans(|id, homes| {
             !homes.has_orphans || homes.version <= fork_version || sets.contains_key(&id)
         });
-    }
-
-    /// Returns true if a set is sorted, has no weight of 0, and names only known IDs.
-    pub(crate) fn is_valid_set(&self, service: VirtualServiceId, set: &[HomeServer]) -> bool {
-        let is_valid = |it: &HomeServer| it.weight > 0 && self.servers.contains_key(&it.server);
-        self.services.contains_key(&service)
-            && set.iter().all(is_valid)
-            && set.is_sorted_by(|one, other| one.server < other.server)
     }
 
     /// Returns the `next` sets that are not empty.
     fn wanted_homes(
         &self,
+        availability: Availability<'_>,
         ignores_current: bool,
     ) -> BTreeMap<VirtualServiceId, SharedList<HomeServer>> {
+        let catalog = availability.catalog;
         let mut endpoints = match ignores_current {
             true => NatEndpoints::default(),
-            false => self.current_endpoints(),
+            false => self.current_endpoints(catalog),
         };
         let (mut shared, mut wanted) = (PerList::default(), Vec::new());
-        for (id, service, Rotation { share, .. }) in self.rotations() {
-            let Some(group) = self.server_group(id) else {
+        for (id, service, Rotation { share, .. }) in availability.rotations() {
+            let Some(group) = catalog.server_group(id) else {
                 continue;
             };
-            if !self.settings(id).is_some_and(may_have_homes) {
+            if !catalog.settings(id).is_some_and(may_have_homes) {
                 continue;
             }
             let needs_endpoint = |(server, _): &(ServerId, u16)| {
-                let server = self.servers.get(server);
+                let server = catalog.servers.get(server);
                 server.is_some_and(|it| it.method == ForwardingMethod::Nat && it.source.is_none())
             };
             // A `nat` server is no home of a pooled service, or each would need a set of its own.
             let common: &Option<SharedList<HomeServer>> = shared.get(&share, || {
                 let is_common = group.is_pooled || !share.iter().any(needs_endpoint);
-                is_common
-                    .then(|| self.home_set(&share, |server| server.method != ForwardingMethod::Nat))
+                is_common.then(|| {
+                    catalog.home_set(&share, |server| server.method != ForwardingMethod::Nat)
+                })
             });
             let set = common.clone().unwrap_or_else(|| {
-                self.home_set(&share, |server| {
+                catalog.home_set(&share, |server| {
                     let is_free = endpoints.is_free(id, service, server);
                     if is_free {
                         endpoints.add(id, service, server);
@@ -327,6 +253,107 @@ impl State {
             }
         }
         wanted.into_iter().collect()
+    }
+
+    /// Returns the ports that the `current` sets have taken.
+    fn current_endpoints(&self, catalog: &Catalog) -> NatEndpoints {
+        let (mut endpoints, mut by_set) = (NatEndpoints::default(), PerList::default());
+        for (id, homes) in &self.services {
+            let servers: &Vec<&ServerEntry> = by_set.get(&homes.current, || {
+                let homes = homes.current.iter().filter(|it| it.is_home);
+                let servers = homes.filter_map(|it| catalog.servers.get(&it.server));
+                servers
+                    .filter(|it| it.method == ForwardingMethod::Nat)
+                    .collect::<Vec<_>>()
+            });
+            for server in servers {
+                if let Some(service) = catalog.services.get(id) {
+                    endpoints.add(*id, service, server);
+                }
+            }
+        }
+        endpoints
+    }
+}
+
+impl<'a> Usage<'a> {
+    pub(crate) fn new(
+        connections: &'a ConnectionTable,
+        homes: &'a HomeTable,
+        leases: &LeaseTable,
+    ) -> Self {
+        let is_used = leases.ownership.is_some() && !planted::is(Bug::HomeServerDropped);
+        let homes = is_used.then_some(homes);
+        Self { connections, homes }
+    }
+
+    /// Returns each service and server that may have a live connection between them: those with a
+    /// record, and those of the `current` sets. A pair may come twice.
+    pub fn in_use(self) -> impl Iterator<Item = (VirtualServiceId, ServerId)> {
+        let homes = self
+            .homes_in_use()
+            .flat_map(|(id, set)| set.iter().map(move |it| (id, it.server)));
+        self.connections.counts().keys().copied().chain(homes)
+    }
+
+    /// Returns the `current` sets on which a live connection may depend.
+    pub fn homes_in_use(
+        self,
+    ) -> impl Iterator<Item = (VirtualServiceId, &'a SharedList<HomeServer>)> {
+        let services = self.homes.into_iter().flat_map(|it| &it.services);
+        services.map(|(id, homes)| (*id, &homes.current))
+    }
+
+    /// Returns the servers that [`in_use`](Self::in_use) pairs with one service.
+    pub(crate) fn servers_used_by(
+        self,
+        service: VirtualServiceId,
+    ) -> impl Iterator<Item = ServerId> {
+        let own = (service, ServerId(0))..=(service, ServerId(u16::MAX));
+        let recorded = self.connections.counts().range(own).map(|(key, _)| key.1);
+        let homes = self.homes.and_then(|it| it.services.get(&service));
+        let homes = homes.into_iter().flat_map(|it| &it.current);
+        recorded.chain(homes.map(|it| it.server))
+    }
+
+    pub(crate) fn is_service_in_use(self, service: VirtualServiceId) -> bool {
+        self.servers_used_by(service).next().is_some()
+    }
+
+    /// Returns all servers of [`in_use`](Self::in_use).
+    pub(crate) fn servers_in_use(self) -> BTreeSet<ServerId> {
+        let sets = SharedList::distinct(self.homes_in_use().map(|(_, set)| set));
+        let recorded = self.connections.counts().keys().map(|(_, server)| *server);
+        recorded.chain(sets.flatten().map(|it| it.server)).collect()
+    }
+}
+
+impl Catalog {
+    /// Drops those of the given services and servers that are neither configured nor in use.
+    pub(crate) fn drop_removed(&mut self, usage: Usage<'_>, released: &[ServiceSet]) {
+        for (service, _) in released {
+            let is_removed = self.services.get(service).is_some_and(|it| !it.configured);
+            if is_removed && !usage.is_service_in_use(*service) {
+                Arc::make_mut(&mut self.services).remove(service);
+            }
+        }
+        let in_use = usage.servers_in_use();
+        for HomeServer { server, .. } in
+            SharedList::distinct(released.iter().map(|(_, set)| set)).flatten()
+        {
+            let is_removed = self.servers.get(server).is_some_and(|it| !it.configured);
+            if is_removed && !in_use.contains(server) {
+                self.servers.remove(server);
+            }
+        }
+    }
+
+    /// Returns true if a set is sorted, has no weight of 0, and names only known IDs.
+    pub(crate) fn is_valid_set(&self, service: VirtualServiceId, set: &[HomeServer]) -> bool {
+        let is_valid = |it: &HomeServer| it.weight > 0 && self.servers.contains_key(&it.server);
+        self.services.contains_key(&service)
+            && set.iter().all(is_valid)
+            && set.is_sorted_by(|one, other| one.server < other.server)
     }
 
     /// Returns the set of the servers in `share` that have a weight. `is_home` is asked about
@@ -352,26 +379,6 @@ impl State {
         }
         set.sort_unstable_by_key(|it| it.server);
         set.into()
-    }
-
-    /// Returns the ports that the `current` sets have taken.
-    fn current_endpoints(&self) -> NatEndpoints {
-        let (mut endpoints, mut by_set) = (NatEndpoints::default(), PerList::default());
-        for (id, homes) in &self.homes.services {
-            let servers: &Vec<&ServerEntry> = by_set.get(&homes.current, || {
-                let homes = homes.current.iter().filter(|it| it.is_home);
-                let servers = homes.filter_map(|it| self.servers.get(&it.server));
-                servers
-                    .filter(|it| it.method == ForwardingMethod::Nat)
-                    .collect::<Vec<_>>()
-            });
-            for server in servers {
-                if let Some(service) = self.services.get(id) {
-                    endpoints.add(*id, service, server);
-                }
-            }
-        }
-        endpoints
     }
 }
 

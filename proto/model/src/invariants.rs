@@ -6,9 +6,9 @@ use std::net::IpAddr;
 
 use crate::PerList;
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
-use crate::node_leases::SLOTS;
+use crate::node_leases::{LeaseTable, SLOTS};
 use crate::planted::{self, Bug};
-use crate::state::{ServiceEntry, State};
+use crate::state::State;
 
 /// A broken invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,64 +45,64 @@ impl State {
     /// The check is cheap, because it does not iterate over connections or sticky clients.
     pub fn violations(&self) -> Vec<Violation> {
         let mut found = Vec::new();
-        let with_source_port = self.connections.with_source_port();
-        for ((service, server), count) in self.connections.counts() {
+        let with_source_port = self.records.connections.with_source_port();
+        for ((service, server), count) in self.records.connections.counts() {
             let ported = with_source_port.get(&(*service, *server)).unwrap_or(&0);
-            match self.servers.get(server) {
+            match self.catalog.servers.get(server) {
                 None => found.push(Violation::UnknownServer(*server)),
                 Some(entry) => {
-                    let has_ports = entry.source.is_some() || self.is_outbound(*service);
+                    let has_ports = entry.source.is_some() || self.catalog.is_outbound(*service);
                     let wanted = if has_ports { *count } else { 0 };
                     if *ported != wanted {
                         found.push(Violation::SourcePorts(*server));
                     }
                 }
             }
-            if !self.services.contains_key(service) {
+            if !self.catalog.services.contains_key(service) {
                 found.push(Violation::UnknownService(*service));
             }
         }
-        if total(self.connections.counts()) != self.connections.len() as u64
-            || total(self.sticky.counts()) != self.sticky.len() as u64
+        if total(self.records.connections.counts()) != self.records.connections.len() as u64
+            || total(self.records.sticky.counts()) != self.records.sticky.len() as u64
         {
             found.push(Violation::Miscounted);
         }
         let given_out = with_source_port.iter();
-        let given_out = given_out.filter(|((service, _), _)| !self.is_outbound(*service));
-        if given_out.map(|(_, count)| count).sum::<u64>() != self.source_ports.len() as u64 {
+        let given_out = given_out.filter(|((service, _), _)| !self.catalog.is_outbound(*service));
+        if given_out.map(|(_, count)| count).sum::<u64>() != self.records.source_ports.len() as u64
+        {
             found.push(Violation::SourcePortTwice);
         }
-        for (service, server) in self.sticky.counts().keys() {
-            if !self.sticky_rules.allows(*service, *server) {
+        for (service, server) in self.records.sticky.counts().keys() {
+            if !self.catalog.sticky_rules.allows(*service, *server) {
                 found.push(Violation::Sticky(*service, *server));
             }
         }
         let mut valid = PerList::default();
         for (id, homes) in &self.homes.services {
             let is_valid = !homes.current.is_empty()
-                && self.services.contains_key(id)
+                && self.catalog.services.contains_key(id)
                 && [&homes.current, &homes.next]
                     .into_iter()
-                    .all(|set| *valid.get(set, || self.is_valid_set(*id, set)));
+                    .all(|set| *valid.get(set, || self.catalog.is_valid_set(*id, set)));
             if !is_valid && !planted::is(Bug::HomeServerDropped) {
                 found.push(Violation::Homes(*id));
             }
         }
-        if self.current.as_ref().map(|current| current.number)
-            != self.versions.keys().next_back().copied()
+        if self.catalog.current.as_ref().map(|current| current.number)
+            != self.catalog.versions.keys().next_back().copied()
         {
             found.push(Violation::CurrentNotNewest);
         }
-        let without_block = self
-            .parts
-            .by_name
-            .keys()
-            .filter(|it| self.part(it).is_none());
+        let parts = self.catalog.parts.by_name.keys();
+        let without_block = parts.filter(|it| self.catalog.part(it).is_none());
         found.extend(without_block.cloned().map(Violation::PartWithoutBlock));
-        self.check_leases(&mut found);
+        self.leases.check_leases(&mut found);
         found
     }
+}
 
+impl LeaseTable {
     fn check_leases(&self, found: &mut Vec<Violation>) {
         let (mut nodes, mut slots) = (BTreeSet::new(), BTreeSet::new());
         for lease in self.node_leases() {
@@ -125,11 +125,6 @@ impl State {
                 found.push(Violation::Holding(address));
             }
         }
-    }
-
-    fn is_outbound(&self, service: VirtualServiceId) -> bool {
-        let service = self.services.get(&service);
-        service.is_some_and(ServiceEntry::is_outbound)
     }
 }
 

@@ -11,9 +11,9 @@ use std::str::FromStr;
 use conf::{Config, Document, HostAddr, NewServer};
 
 use crate::command::{Refusal, Response};
-use crate::health::EventKind;
+use crate::health::{EventKind, Events};
 use crate::server::{Names, Resolved};
-use crate::state::State;
+use crate::state::Access;
 
 /// The maximum number of unexpired tokens. It allows one for each of the default `NumServers`.
 pub const TOKENS_MAX: usize = 1024;
@@ -67,14 +67,14 @@ pub struct JoinToken {
     pub at_ms: u64,
 }
 
-impl State {
-    /// Returns the tokens that have not been revoked, keyed by ID. Some may have expired.
-    pub fn tokens(&self) -> &BTreeMap<String, JoinToken> {
-        &self.tokens
-    }
-
+impl Access {
     /// Adds a token unless its ID is in use, and drops the expired ones.
-    pub(crate) fn add_token(&mut self, id: String, token: JoinToken) -> Result<Response, Refusal> {
+    pub(crate) fn add_token(
+        &mut self,
+        events: &mut Events,
+        id: String,
+        token: JoinToken,
+    ) -> Result<Response, Refusal> {
         if self.tokens.contains_key(&id) {
             return Ok(Response::Noted(false));
         }
@@ -83,16 +83,21 @@ impl State {
             return Err(Refusal::TooManyTokens);
         }
         let text = format!("{id} for the role {}, by {}", token.role, token.by);
-        let events = &mut self.health.events;
         events.add(token.at_ms, EventKind::TokenCreated, ("", ""), text);
         self.tokens.insert(id, token);
         Ok(Response::Noted(true))
     }
 
-    pub(crate) fn revoke_token(&mut self, id: &str, by: &str, at_ms: u64) -> Response {
+    pub(crate) fn revoke_token(
+        &mut self,
+        events: &mut Events,
+        id: &str,
+        by: &str,
+        at_ms: u64,
+    ) -> Response {
         let is_known = self.tokens.remove(id).is_some();
         if is_known {
-            let (events, text) = (&mut self.health.events, format!("{id}, by {by}"));
+            let text = format!("{id}, by {by}");
             events.add(at_ms, EventKind::TokenRevoked, ("", ""), text);
         }
         Response::Noted(is_known)
@@ -358,23 +363,23 @@ EndAtmPool
 
     #[test]
     fn the_tokens_are_bounded_and_expired_ones_make_room() {
-        let mut state = State::default();
+        let (mut access, events) = (Access::default(), &mut Events::default());
         for id in 0..TOKENS_MAX {
-            let added = state.add_token(id.to_string(), token(HostRole::Atm, ""));
+            let added = access.add_token(events, id.to_string(), token(HostRole::Atm, ""));
             assert_eq!(added, Ok(Response::Noted(true)));
         }
         let mut more = token(HostRole::Server, "");
-        let refused = state.add_token("more".to_owned(), more.clone());
+        let refused = access.add_token(events, "more".to_owned(), more.clone());
         assert_eq!(refused, Err(Refusal::TooManyTokens));
         more.at_ms = 10;
-        state.add_token("more".to_owned(), more).unwrap();
-        assert_eq!(state.tokens().len(), 1);
+        access.add_token(events, "more".to_owned(), more).unwrap();
+        assert_eq!(access.tokens.len(), 1);
         assert_eq!(
-            state.revoke_token("more", "root", 11),
+            access.revoke_token(events, "more", "root", 11),
             Response::Noted(true)
         );
         assert_eq!(
-            state.revoke_token("more", "root", 11),
+            access.revoke_token(events, "more", "root", 11),
             Response::Noted(false)
         );
     }

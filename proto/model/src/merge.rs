@@ -71,8 +71,8 @@ impl Merger {
     pub fn new(fork: &State, group: &State) -> Self {
         Self {
             version: ConfigNumber(group.generation()),
-            servers: Ids::new(&fork.servers, &group.servers),
-            services: Ids::new(&fork.services, &group.services),
+            servers: Ids::new(fork.servers(), group.servers()),
+            services: Ids::new(fork.services(), group.services()),
         }
     }
 
@@ -92,11 +92,11 @@ impl Merger {
                 ..target.clone()
             })
         };
-        let outages = state.down.iter().filter_map(|down| {
+        let outages = state.health.down.iter().filter_map(|down| {
             let outage = state.health.outages.get(down).cloned();
             Some((target(down)?, outage.unwrap_or_default()))
         });
-        let checked = state.targets().into_keys();
+        let checked = state.catalog().targets().into_keys();
         let judged = checked.filter(|known| !state.pending().contains(known));
         let judged = judged.filter_map(|known| target(&known));
         let roles = state.health.roles.iter();
@@ -105,12 +105,12 @@ impl Merger {
         });
         let first_blocks = fork.first_blocks();
         let unblocked = first_blocks.keys().copied();
-        let mut blocks = state.blocks.clone();
+        let mut blocks = state.blocks().clone();
         blocks.retain(|clients, block| first_blocks.get(clients) != Some(&*block));
         Command::Control(Control::Merge(Box::new(Merge {
             epoch,
             version: self.version,
-            servers: self.servers.differing(&state.servers, &group.servers),
+            servers: self.servers.differing(state.servers(), group.servers()),
             services: self.differing_services(state, group),
             homes: self.homes(state, group),
             homes_version: state.homes.last_version,
@@ -122,7 +122,7 @@ impl Merger {
             administered: fork.administered().clone(),
             overrides: fork.new_overrides(),
             unblocked: unblocked
-                .filter(|clients| !state.blocks.contains_key(clients))
+                .filter(|clients| !state.blocks().contains_key(clients))
                 .collect(),
             blocks,
             events: fork.new_events().cloned().collect(),
@@ -145,7 +145,7 @@ impl Merger {
         // Opening a connection also binds its client, perhaps to another server than in the fork.
         let mut rebound = BTreeSet::new();
         for key in keys {
-            let (known, wanted) = (group.connections.record(&key), self.record(fork, key));
+            let (known, wanted) = (group.connections().record(&key), self.record(fork, key));
             if known == wanted {
                 continue;
             }
@@ -165,7 +165,7 @@ impl Merger {
                 ));
             } else {
                 opened.push(ConnectionChange::Open(key, binding));
-                rebound.extend(group.sticky_key(key.service, key.client));
+                rebound.extend(group.sticky_rules().key(key.service, key.client));
             }
         }
         // Removals come first, because they free room and source ports.
@@ -174,7 +174,7 @@ impl Merger {
         let mut stuck = Vec::new();
         for client in clients {
             let wanted = self.sticky_server(fork, group, client);
-            if wanted != group.sticky.get(&client) || rebound.contains(&client) {
+            if wanted != group.sticky().get(&client) || rebound.contains(&client) {
                 match wanted {
                     Some(server) => stuck.push(ConnectionChange::Stick(client, server)),
                     None => records.push(ConnectionChange::Unstick(client)),
@@ -217,16 +217,16 @@ impl Merger {
             Some(StickyKey { service, ..key })
         };
         if let Some(merged) = merged {
-            let keys = merged.connections.changed_keys(&fork.connections);
-            let clients = merged.sticky.changed_keys(&fork.sticky).into_iter();
+            let keys = merged.connections().changed_keys(fork.connections());
+            let clients = merged.sticky().changed_keys(fork.sticky()).into_iter();
             let clients = clients.filter_map(client).collect();
             return (keys.filter_map(key).collect(), clients);
         }
-        let keys = fork.connections.iter().filter_map(|(own, _)| key(own));
-        let gone = group.connections.iter().map(|(key, _)| key);
+        let keys = fork.connections().iter().filter_map(|(own, _)| key(own));
+        let gone = group.connections().iter().map(|(key, _)| key);
         let gone = gone.filter(|key| self.record(fork, *key).is_none());
-        let clients = fork.sticky.iter().filter_map(|(own, _)| client(own));
-        let clients = clients.chain(group.sticky.iter().map(|(client, _)| client));
+        let clients = fork.sticky().iter().filter_map(|(own, _)| client(own));
+        let clients = clients.chain(group.sticky().iter().map(|(client, _)| client));
         (keys.chain(gone).collect(), clients.collect())
     }
 
@@ -237,10 +237,12 @@ impl Merger {
         fork: &State,
         group: &State,
     ) -> BTreeMap<VirtualServiceId, ServiceEntry> {
-        let mut services = self.services.differing(&fork.services, &group.services);
+        let mut services = self.services.differing(fork.services(), group.services());
         for (id, entry) in &mut services {
             if let Some(own) = self.services.in_fork(*id) {
-                entry.former_allow = fork.allowed_on(own, &entry.ports.with(&entry.former_ports));
+                entry.former_allow = fork
+                    .catalog
+                    .allowed_on(own, &entry.ports.with(&entry.former_ports));
             }
         }
         services
@@ -249,7 +251,9 @@ impl Merger {
     /// Looks up a connection in the fork. The key and the result have the group's IDs.
     fn record(&self, fork: &State, key: ConnectionKey) -> Option<(Binding, Users)> {
         let service = self.services.in_fork(key.service)?;
-        let (binding, users) = fork.connections.record(&ConnectionKey { service, ..key })?;
+        let (binding, users) = fork
+            .connections()
+            .record(&ConnectionKey { service, ..key })?;
         let server = self.servers.in_group(binding.server)?;
         Some((Binding { server, ..binding }, users))
     }
@@ -258,10 +262,10 @@ impl Merger {
     /// forgotten if the group's rules would not have bound it like that.
     fn sticky_server(&self, fork: &State, group: &State, client: StickyKey) -> Option<ServerId> {
         let service = self.services.in_fork(client.service)?;
-        let server = fork.sticky.get(&StickyKey { service, ..client })?;
+        let server = fork.sticky().get(&StickyKey { service, ..client })?;
         let server = self.servers.in_group(server)?;
-        let rule = group.sticky_rules.get(client.service)?;
-        let is_same_mask = rule.mask == fork.sticky_rules.get(service)?.mask;
+        let rule = group.sticky_rules().get(client.service)?;
+        let is_same_mask = rule.mask == fork.sticky_rules().get(service)?.mask;
         (is_same_mask && rule.servers.contains(&server)).then_some(server)
     }
 }
@@ -345,7 +349,7 @@ impl<I: Copy + Ord + From<u16>> Ids<I> {
 impl State {
     /// Applies a [`Merge`]. Fails unless its epoch and its configuration version are current.
     pub(crate) fn merge(&mut self, merge: Merge) -> Result<Response, Refusal> {
-        self.current_ownership(merge.epoch)?;
+        self.leases.current_ownership(merge.epoch)?;
         let (expected, current) = (merge.version, ConfigNumber(self.generation()));
         if expected != current {
             return Err(Refusal::OtherVersion { expected, current });
@@ -353,53 +357,46 @@ impl State {
         // Servers and services that the configuration lacks stay for their connections (P8).
         for (id, mut entry) in merge.servers {
             entry.retire();
-            self.servers.entry(id).or_insert(entry);
+            self.catalog.servers.entry(id).or_insert(entry);
         }
         for (id, mut entry) in merge.services {
             entry.retire();
             let (had, allowed) = (entry.removed_ports(), entry.former_allow.clone());
-            let known = Arc::make_mut(&mut self.services).entry(id).or_insert(entry);
+            let known = Arc::make_mut(&mut self.catalog.services)
+                .entry(id)
+                .or_insert(entry);
             let former_ports = known.former_ports.with(&had).without(&known.ports);
             if former_ports != known.former_ports {
                 known.former_allow = intersect(&known.former_allow, &allowed);
             }
             known.former_ports = former_ports;
         }
+        let (catalog, health) = (&self.catalog, &mut self.health);
         for target in merge.judged.iter().chain(merge.outages.keys()) {
-            self.health.pending.remove(target);
+            health.pending.remove(target);
         }
-        self.down = merge.outages.keys().cloned().collect();
-        self.health.outages = merge.outages;
-        self.drop_stale_verdicts();
-        self.health.roles = merge.roles;
-        self.drop_stale_roles();
+        health.down = merge.outages.keys().cloned().collect();
+        health.outages = merge.outages;
+        health.drop_stale_verdicts(catalog);
+        health.roles = merge.roles;
+        health.drop_stale_roles(catalog);
         let advance = |own: u64, other: u64| other.clamp(own, own.saturating_add(ADVANCE_MAX));
-        self.health.runs = merge.runs.into_iter().take(RUNS_MAX).collect();
-        self.health.next_run = advance(self.health.next_run, merge.next_run);
-        self.replace_overrides(&merge.administered, merge.overrides);
-        self.merge_homes(merge.homes, merge.homes_version);
+        health.runs = merge.runs.into_iter().take(RUNS_MAX).collect();
+        health.next_run = advance(health.next_run, merge.next_run);
+        health.replace_overrides(catalog, &merge.administered, merge.overrides);
+        let availability = health.availability(catalog);
+        self.homes
+            .merge_homes(availability, merge.homes, merge.homes_version);
         for clients in &merge.unblocked {
-            self.blocks.remove(clients);
+            self.access.blocks.remove(clients);
         }
         for (clients, block) in merge.blocks {
-            if self.blocks.len() < BLOCKS_MAX || self.blocks.contains_key(&clients) {
-                self.blocks.insert(clients, block);
+            if self.access.blocks.len() < BLOCKS_MAX || self.access.blocks.contains_key(&clients) {
+                self.access.blocks.insert(clients, block);
             }
         }
-        let last_event = advance(self.events().last(), merge.last_event);
-        self.health.events.merge(merge.events, last_event);
+        let last_event = advance(health.events.last(), merge.last_event);
+        health.events.merge(merge.events, last_event);
         Ok(Response::Changed(true))
-    }
-
-    /// Replaces the admin states of the named servers, as far as the configuration has them.
-    pub(crate) fn replace_overrides(
-        &mut self,
-        servers: &BTreeSet<String>,
-        mut overrides: BTreeMap<OverrideKey, Override>,
-    ) {
-        overrides.retain(|key, _| self.is_configured(key));
-        let known = &mut self.health.overrides;
-        known.retain(|key, _| !servers.contains(&key.server));
-        known.append(&mut overrides);
     }
 }

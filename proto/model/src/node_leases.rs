@@ -10,10 +10,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use crate::catalog::Catalog;
 use crate::command::{Refusal, Response};
 use crate::holdings::Holding;
+use crate::homes::HomeTable;
 use crate::ids::{Epoch, NodeId};
-use crate::state::State;
+use crate::roster::Roster;
+use crate::sharing::Users;
+use crate::state::{Ownership, State};
 
 /// The most leases that can be open. A connection's record has one bit for each.
 pub const SLOTS: u8 = 7;
@@ -64,9 +68,10 @@ pub enum LeaseChange {
     },
 }
 
-/// The leases and the addresses that they hold.
+/// The leader's epoch, the node leases and the addresses that they hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LeaseTable {
+pub struct LeaseTable {
+    pub(crate) ownership: Option<Ownership>,
     pub(crate) open: BTreeMap<Epoch, NodeLease>,
     pub(crate) holdings: BTreeMap<IpAddr, Holding>,
     /// The last epoch that was given to a lease or a holding. An ownership may have a later one.
@@ -77,26 +82,70 @@ pub(crate) struct LeaseTable {
     pub(crate) known: u32,
 }
 
+/// Changes the leases, and tells the homes which services may have orphans as a result.
+pub(crate) struct LeaseEditor<'a> {
+    pub(crate) leases: &'a mut LeaseTable,
+    pub(crate) homes: &'a mut HomeTable,
+    pub(crate) catalog: &'a Catalog,
+}
+
 impl State {
+    /// Applies a change. Fails unless `epoch` is the current ownership.
+    pub(crate) fn change_leases(
+        &mut self,
+        epoch: Epoch,
+        change: LeaseChange,
+    ) -> Result<Response, Refusal> {
+        let owner = self.leases.current_ownership(epoch)?.node;
+        let is_changed = match change {
+            LeaseChange::Open {
+                node,
+                start,
+                length,
+            } => {
+                let is_first = !self.has_node_leases();
+                self.leases
+                    .open_lease(&self.roster, (owner, epoch), node, start, length)?;
+                if is_first {
+                    // The first lease has the owner's epoch.
+                    let addresses = self.all_addresses();
+                    self.edit_leases().hold_all(epoch, addresses);
+                }
+                true
+            }
+            LeaseChange::Revoke(lease) => {
+                let lease = self.leases.open.get_mut(&lease);
+                lease.is_some_and(|lease| !std::mem::replace(&mut lease.is_revoked, true))
+            }
+            LeaseChange::Close(lease) => self.edit_leases().close_lease(lease),
+            LeaseChange::Reached { lease, last_epoch } => {
+                self.edit_leases().pass_barrier(lease, last_epoch)
+            }
+            LeaseChange::Release(addresses) => {
+                self.edit_leases().move_addresses(addresses, None, false)
+            }
+            LeaseChange::End { above } => {
+                self.has_node_leases() && self.edit_leases().end_leases(above)
+            }
+        };
+        Ok(Response::Changed(is_changed))
+    }
+}
+
+impl LeaseTable {
     /// Returns false in a plain cluster, whose active ATM has all addresses.
     pub fn has_node_leases(&self) -> bool {
-        !self.leases.open.is_empty()
-    }
-
-    /// Returns true if the current configuration needs node leases.
-    pub fn needs_node_leases(&self) -> bool {
-        self.current()
-            .is_some_and(|current| current.config.needs_node_leases())
+        !self.open.is_empty()
     }
 
     /// Returns the open leases, oldest first. Revoked ones are included.
     pub fn node_leases(&self) -> impl Iterator<Item = &NodeLease> {
-        self.leases.open.values()
+        self.open.values()
     }
 
     /// Returns the open lease with this epoch.
     pub fn node_lease(&self, epoch: Epoch) -> Option<&NodeLease> {
-        self.leases.open.get(&epoch)
+        self.open.get(&epoch)
     }
 
     /// Returns a member's open lease, which may be revoked or belong to an earlier run.
@@ -107,13 +156,13 @@ impl State {
     /// Returns the highest epoch of any ownership, node lease or holding so far. In a plain cluster
     /// it is the fencing token of all addresses.
     pub fn last_epoch(&self) -> Epoch {
-        let owned = self.ownership().map(|ownership| ownership.epoch);
-        self.leases.last_epoch.max(owned.unwrap_or_default())
+        let owned = self.ownership.as_ref().map(|ownership| ownership.epoch);
+        self.last_epoch.max(owned.unwrap_or_default())
     }
 
     /// Returns true if every ATM that may forward has this version of the homes, or a later one.
     pub fn is_known(&self, version: u32) -> bool {
-        !self.has_node_leases() || is_at_least(self.leases.known, version)
+        !self.has_node_leases() || is_at_least(self.known, version)
     }
 
     /// Accepts the next batch of connection changes of a proposer. Fails unless `epoch` is the
@@ -125,46 +174,10 @@ impl State {
         if batch <= self.usable_lease(epoch)?.last_batch {
             return Err(Refusal::StaleBatch(batch));
         }
-        if let Some(lease) = self.leases.open.get_mut(&epoch) {
+        if let Some(lease) = self.open.get_mut(&epoch) {
             lease.last_batch = batch;
         }
         Ok(())
-    }
-
-    /// Applies a change. Fails unless `epoch` is the current ownership.
-    pub(crate) fn change_leases(
-        &mut self,
-        epoch: Epoch,
-        change: LeaseChange,
-    ) -> Result<Response, Refusal> {
-        let owner = self.current_ownership(epoch)?.node;
-        let is_changed = match change {
-            LeaseChange::Open {
-                node,
-                start,
-                length,
-            } => self.open_lease((owner, epoch), node, start, length)?,
-            LeaseChange::Revoke(lease) => {
-                let lease = self.leases.open.get_mut(&lease);
-                lease.is_some_and(|lease| !std::mem::replace(&mut lease.is_revoked, true))
-            }
-            LeaseChange::Close(lease) => self.close_lease(lease),
-            LeaseChange::Reached { lease, last_epoch } => self.pass_barrier(lease, last_epoch),
-            LeaseChange::Release(addresses) => self.move_addresses(addresses, None, false),
-            LeaseChange::End { above } => self.has_node_leases() && self.end_leases(above),
-        };
-        Ok(Response::Changed(is_changed))
-    }
-
-    /// Records that every open lease has `version` of the homes. Fails unless `epoch` is the
-    /// current ownership.
-    pub(crate) fn set_known(&mut self, epoch: Epoch, version: u32) -> Result<Response, Refusal> {
-        self.current_ownership(epoch)?;
-        let is_new = !self.is_known(version) && is_at_least(self.homes.last_version, version);
-        if is_new {
-            self.leases.known = version;
-        }
-        Ok(Response::Changed(is_new))
     }
 
     /// Returns the open lease with this epoch, unless it is revoked.
@@ -175,19 +188,20 @@ impl State {
 
     /// Returns an epoch that is higher than all earlier ones.
     pub(crate) fn take_epoch(&mut self) -> Epoch {
-        self.leases.last_epoch = Epoch(self.last_epoch().0.saturating_add(1));
-        self.leases.last_epoch
+        self.last_epoch = Epoch(self.last_epoch().0.saturating_add(1));
+        self.last_epoch
     }
 
     fn open_lease(
         &mut self,
+        roster: &Roster,
         (owner, owned): (NodeId, Epoch),
         node: NodeId,
         start: String,
         length: Duration,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<(), Refusal> {
         let is_first = !self.has_node_leases();
-        let member = self.members.get(&node).filter(|it| it.start == start);
+        let member = roster.members.get(&node).filter(|it| it.start == start);
         let name = member.map(|member| member.name.clone());
         let slot = (0..SLOTS).find(|slot| self.node_leases().all(|it| it.slot != *slot));
         let (Some(name), Some(slot)) = (name, slot) else {
@@ -197,8 +211,8 @@ impl State {
             return Err(Refusal::LeaseNotOpened(node));
         }
         // The active ATM's engine then stays in its epoch, both now and when the leases end.
-        let epoch = if node == owner && (is_first || owned > self.leases.last_shared_epoch) {
-            self.leases.last_shared_epoch = owned;
+        let epoch = if node == owner && (is_first || owned > self.last_shared_epoch) {
+            self.last_shared_epoch = owned;
             owned
         } else {
             self.take_epoch()
@@ -213,19 +227,41 @@ impl State {
             start,
             last_batch: 0,
         };
-        self.leases.open.insert(epoch, lease);
-        if is_first {
-            self.leases.known = self.homes.last_version.wrapping_sub(1);
-            self.hold_all(epoch);
+        self.open.insert(epoch, lease);
+        Ok(())
+    }
+
+    /// Returns the slots of the open node leases.
+    pub fn open_slots(&self) -> Users {
+        let slots = self.node_leases().map(|lease| Users::only(lease.slot));
+        slots.fold(Users::NONE, Users::with)
+    }
+
+    /// Returns the value for `SharedChange::Leave`, which changes whenever a lease is opened.
+    #[expect(clippy::cast_possible_truncation, reason = "it is only compared")]
+    pub fn last_epoch_bits(&self) -> u32 {
+        self.last_epoch().0 as u32
+    }
+}
+
+impl LeaseEditor<'_> {
+    /// Records that every open lease has `version` of the homes. Fails unless `epoch` is the
+    /// current ownership.
+    pub(crate) fn set_known(&mut self, epoch: Epoch, version: u32) -> Result<Response, Refusal> {
+        self.leases.current_ownership(epoch)?;
+        let is_new =
+            !self.leases.is_known(version) && is_at_least(self.homes.last_version, version);
+        if is_new {
+            self.leases.known = version;
         }
-        Ok(true)
+        Ok(Response::Changed(is_new))
     }
 
     fn close_lease(&mut self, lease: Epoch) -> bool {
         if self.leases.open.remove(&lease).is_none() {
             return false;
         }
-        if !self.has_node_leases() {
+        if !self.leases.has_node_leases() {
             return self.end_leases(Epoch(0));
         }
         self.drop_holder(lease);
@@ -236,7 +272,7 @@ impl State {
         self.leases.open.clear();
         self.leases.holdings.clear();
         self.leases.last_epoch = self.leases.last_epoch.max(above);
-        self.take_epoch();
+        self.leases.take_epoch();
         self.homes.add_orphans(|_, _| true);
         true
     }

@@ -11,8 +11,9 @@ use std::net::IpAddr;
 use conf::{Config, ForwardingMethod, HostAddr, Service};
 
 use crate::SharedList;
+use crate::catalog::Catalog;
 use crate::ids::{ServerId, VirtualServiceId};
-use crate::state::{ServerEntry, ServiceEntry, State};
+use crate::state::{ServerEntry, ServiceEntry};
 
 /// The offers of the current configuration. They are derived, and not stored in snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -96,13 +97,6 @@ pub(crate) fn service_positions(config: &Config) -> BTreeMap<&str, usize> {
 }
 
 impl Offers {
-    /// Indexes the state's current configuration under the state's IDs.
-    pub(crate) fn compile(state: &State) -> Self {
-        state.current().map_or_else(Self::default, |current| {
-            Self::new(&current.config, state.servers(), state.services())
-        })
-    }
-
     /// Indexes `config` under the IDs of `servers` and `services`.
     pub(crate) fn new(
         config: &Config,
@@ -255,11 +249,6 @@ impl Offers {
         self.group(service).map_or(&[], |group| &group.weights)
     }
 
-    /// Returns the server that is used when no other server of the service is available.
-    pub(crate) fn fallback(&self, service: VirtualServiceId) -> Option<ServerId> {
-        self.group(service)?.fallback
-    }
-
     /// Returns the services of a server, or `None` if the server is not configured.
     pub(crate) fn of_server(&self, server: ServerId) -> Option<&ServerOffers> {
         self.by_server.get(&server)
@@ -307,7 +296,7 @@ impl Offers {
     }
 }
 
-impl State {
+impl Catalog {
     /// Returns the servers of all configured virtual services, once for those that share them.
     pub fn server_groups(&self) -> &[ServerGroup] {
         &self.offers.groups
@@ -330,7 +319,7 @@ impl State {
     /// Returns the settings of a virtual service. A removed one has those of the `Service` line
     /// with its name, if there still is one.
     pub fn settings(&self, service: VirtualServiceId) -> Option<&Service> {
-        let config = &self.current()?.config;
+        let config = &self.current.as_ref()?.config;
         let Some(settings) = self.offers.settings.get(&service) else {
             let name = &self.services.get(&service)?.name;
             return config.services.iter().find(|it| it.name == *name);

@@ -1,10 +1,8 @@
 //! Certificates that were revoked with `atmctl pki revoke`.
 
-use std::collections::BTreeMap;
-
 use crate::command::{Refusal, Response};
-use crate::health::EventKind;
-use crate::state::State;
+use crate::health::{EventKind, Events};
+use crate::state::Access;
 
 /// Maximum number of revoked certificates that have not expired yet. A cluster that needs more
 /// should replace its certificate authority.
@@ -23,15 +21,15 @@ pub struct RevokedKey {
     pub at_ms: u64,
 }
 
-impl State {
-    /// Returns the revoked certificates, keyed by hexadecimal serial number.
-    pub fn revoked(&self) -> &BTreeMap<String, RevokedKey> {
-        &self.revoked
-    }
-
+impl Access {
     /// Revokes a certificate permanently. Expired entries are dropped only when the list is full,
     /// so that a fast clock cannot lift a revocation early.
-    pub(crate) fn revoke(&mut self, serial: String, key: RevokedKey) -> Result<Response, Refusal> {
+    pub(crate) fn revoke(
+        &mut self,
+        events: &mut Events,
+        serial: String,
+        key: RevokedKey,
+    ) -> Result<Response, Refusal> {
         if self.revoked.contains_key(&serial) {
             return Ok(Response::Changed(false));
         }
@@ -42,7 +40,6 @@ impl State {
             return Err(Refusal::TooManyRevoked);
         }
         let text = format!("{serial} of {}, by {}", key.holder, key.by);
-        let events = &mut self.health.events;
         events.add(key.at_ms, EventKind::KeyRevoked, ("", ""), text);
         self.revoked.insert(serial, key);
         Ok(Response::Changed(true))
@@ -55,7 +52,7 @@ mod tests {
 
     #[test]
     fn a_key_stays_revoked_until_it_has_expired_and_room_is_needed() {
-        let mut state = State::default();
+        let (mut access, events) = (Access::default(), &mut Events::default());
         let mut revoke = |serial: &str, at_ms, until_ms| {
             let key = RevokedKey {
                 holder: "eve (admin)".to_owned(),
@@ -63,7 +60,7 @@ mod tests {
                 by: "root at atm1".to_owned(),
                 at_ms,
             };
-            state.revoke(serial.to_owned(), key)
+            access.revoke(events, serial.to_owned(), key)
         };
         assert_eq!(revoke("a", 1, 10), Ok(Response::Changed(true)));
         assert_eq!(revoke("a", 99, 100), Ok(Response::Changed(false)));
@@ -72,6 +69,6 @@ mod tests {
         }
         assert_eq!(revoke("b", 9, 20), Err(Refusal::TooManyRevoked));
         assert_eq!(revoke("b", 10, 20), Ok(Response::Changed(true)));
-        assert!(!state.revoked.contains_key("a"));
+        assert!(!access.revoked.contains_key("a"));
     }
 }

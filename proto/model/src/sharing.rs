@@ -6,10 +6,11 @@
 
 use conf::Protocol;
 
+use crate::changes::RecordEditor;
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
+use crate::health::Availability;
 use crate::ids::ServerId;
 use crate::planted::{self, Bug};
-use crate::state::State;
 
 /// A set of node leases, with one bit for each slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -112,19 +113,7 @@ pub(crate) struct Proposer {
     pub(crate) seen: u32,
 }
 
-impl State {
-    /// Returns the slots of the open node leases.
-    pub fn open_slots(&self) -> Users {
-        let slots = self.node_leases().map(|lease| Users::only(lease.slot));
-        slots.fold(Users::NONE, Users::with)
-    }
-
-    /// Returns the value for [`SharedChange::Leave`], which changes whenever a lease is opened.
-    #[expect(clippy::cast_possible_truncation, reason = "it is only compared")]
-    pub fn last_epoch_bits(&self) -> u32 {
-        self.last_epoch().0 as u32
-    }
-
+impl RecordEditor<'_> {
     /// Applies a request, and appends its effects to `effects`.
     pub(crate) fn change_shared(
         &mut self,
@@ -139,7 +128,7 @@ impl State {
             SharedChange::Take { wish, ticket } => {
                 let outcome = self.take(proposer, key, wish, effects);
                 if outcome == Outcome::Granted {
-                    effects.push(self.record_of(key));
+                    effects.push(self.records.record_of(key));
                 }
                 effects.push(shared(SharedChange::Reply {
                     slot,
@@ -148,13 +137,13 @@ impl State {
                 }));
             }
             SharedChange::Leave { users, last_epoch } => {
-                let is_current = last_epoch == self.last_epoch_bits();
-                let closed = users.without(self.open_slots());
+                let is_current = last_epoch == self.leases.last_epoch_bits();
+                let closed = users.without(self.leases.open_slots());
                 self.leave(
                     key,
                     Users::only(slot).with(if is_current { closed } else { Users::NONE }),
                 );
-                effects.push(self.record_of(key));
+                effects.push(self.records.record_of(key));
             }
             SharedChange::Postpone => effects.push(shared(change)),
             SharedChange::Record(..) | SharedChange::Reply { .. } | SharedChange::Contest => {}
@@ -169,25 +158,25 @@ impl State {
         effects: &mut Vec<ConnectionChange>,
     ) -> Outcome {
         let own = Users::only(proposer.slot);
-        let record = self.connections.record(&key);
+        let record = self.records.connections.record(&key);
         if let Some((binding, users)) = record {
             let moves = wish.server().is_some_and(|server| server != binding.server);
             let is_forced = moves && planted::is(Bug::LastRecordWins);
             let replaces = moves
                 && matches!(wish, Wish::Replace(_))
-                && (users == own || self.is_given_up(key, binding.server));
+                && (users == own || self.availability.is_given_up(key, binding.server));
             if !replaces && !is_forced {
-                self.connections.set_users(&key, users.with(own));
+                self.records.connections.set_users(&key, users.with(own));
                 return Outcome::Granted;
             }
             // A user that lags behind would send the new connection to the old server.
-            if users.without(own).overlaps(self.open_slots()) && !is_forced {
+            if users.without(own).overlaps(self.leases.open_slots()) && !is_forced {
                 effects.push(ConnectionChange::Shared(key, SharedChange::Contest));
                 return Outcome::Retry;
             }
         }
         let is_newer = |version: u32| version.wrapping_sub(proposer.seen).cast_signed() > 0;
-        let homes = self.homes(key.service);
+        let homes = self.homes.services.get(&key.service);
         if homes.is_some_and(|it| is_newer(it.version)) && !planted::is(Bug::WishUnfenced) {
             return Outcome::Retry;
         }
@@ -196,47 +185,43 @@ impl State {
         };
         let has_room = match wish {
             _ if record.is_some() => true,
-            Wish::Adopt(_) => self.connections.len() * 4 < self.connections_max() * 3,
+            Wish::Adopt(_) => {
+                self.records.connections.len() * 4 < self.catalog.connections_max() * 3
+            }
             Wish::Join | Wish::Open(_) | Wish::Replace(_) => {
-                self.connections.len() < self.connections_max()
+                self.records.connections.len() < self.catalog.connections_max()
             }
         };
-        if !has_room || self.check_binding(&key, server.into()).is_err() {
+        let (records, catalog) = (&mut *self.records, self.catalog);
+        if !has_room || records.check_binding(catalog, &key, server.into()).is_err() {
             return Outcome::Refused;
         }
-        self.close(&key);
-        self.insert_connection(key, server.into());
-        self.connections.set_users(&key, own);
+        records.close(catalog, &key);
+        records.insert_connection(catalog, key, server.into());
+        records.connections.set_users(&key, own);
         Outcome::Granted
     }
 
-    /// Returns true if a first packet should not follow a record to this server.
-    fn is_given_up(&self, key: ConnectionKey, server: ServerId) -> bool {
-        match self.services.get(&key.service).map(|it| it.protocol) {
-            Some(Protocol::Udp) => self.share(key.service).iter().all(|(id, _)| *id != server),
-            Some(Protocol::Tcp) | None => !self.serving(key.service).contains(&server),
-        }
-    }
-
     fn leave(&mut self, key: ConnectionKey, leaving: Users) {
-        let Some((_, users)) = self.connections.record(&key) else {
+        let Some((_, users)) = self.records.connections.record(&key) else {
             return;
         };
         let left = users.without(leaving);
         if left == Users::NONE || planted::is(Bug::AnyUserCloses) {
-            self.close(&key);
+            self.records.close(self.catalog, &key);
         } else {
-            self.connections.set_users(&key, left);
+            self.records.connections.set_users(&key, left);
         }
     }
+}
 
-    /// Returns the change that gives an engine the record of `key`, or its absence.
-    pub(crate) fn record_of(&self, key: ConnectionKey) -> ConnectionChange {
-        match self.connections.record(&key) {
-            Some((binding, users)) => {
-                ConnectionChange::Shared(key, SharedChange::Record(binding, users))
-            }
-            None => ConnectionChange::Close(key),
+impl Availability<'_> {
+    /// Returns true if a first packet should not follow a record to this server.
+    fn is_given_up(self, key: ConnectionKey, server: ServerId) -> bool {
+        let service = self.catalog.services.get(&key.service);
+        match service.map(|it| it.protocol) {
+            Some(Protocol::Udp) => self.share(key.service).iter().all(|(id, _)| *id != server),
+            Some(Protocol::Tcp) | None => !self.serving(key.service).contains(&server),
         }
     }
 }

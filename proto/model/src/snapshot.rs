@@ -6,6 +6,8 @@
 
 use sha2::{Digest, Sha256};
 
+use crate::catalog::Catalog;
+use crate::changes::Records;
 use crate::connections::{BadRecord, CHANGE_LEN, SnapshotRecord};
 use crate::invariants::Violation;
 use crate::level::{Level, UnknownLevel};
@@ -50,15 +52,15 @@ impl State {
     /// Streams the canonical encoding to `write` in pieces, without buffering all of it.
     pub fn encode_to(self, write: &mut dyn FnMut(&[u8])) {
         let head = self.to_bytes();
-        write(&[self.level.0]);
+        write(&[self.roster.level.0]);
         write(&(head.len() as u64).to_be_bytes());
         write(&head);
         let left_out = usize::from(planted::is(Bug::SnapshotMissingAnEntry));
-        let carried = self.connections.len().saturating_sub(left_out);
-        for (key, (binding, users)) in self.connections.into_records().take(carried) {
+        let carried = self.records.connections.len().saturating_sub(left_out);
+        for (key, (binding, users)) in self.records.connections.into_records().take(carried) {
             write(&SnapshotRecord::Connection(key, binding, users).encode());
         }
-        for (key, server) in self.sticky.iter() {
+        for (key, server) in self.records.sticky.iter() {
             write(&SnapshotRecord::Sticky(key, server).encode());
         }
     }
@@ -72,11 +74,12 @@ impl State {
         let len = usize::try_from(u64::from_be_bytes(*len)).map_err(|_| truncated())?;
         let (head, records) = rest.split_at_checked(len).ok_or_else(truncated)?;
         let mut state = Self::from_bytes(head)?;
-        if state.level != level {
+        if state.level() != level {
             return Err(MalformedRecord::Field("format_level").into());
         }
         let (records, odd) = records.as_chunks::<CHANGE_LEN>();
-        state.load_records(records.iter().map(SnapshotRecord::decode))?;
+        let records = records.iter().map(SnapshotRecord::decode);
+        state.records.load_records(&state.catalog, records)?;
         if !odd.is_empty() {
             return Err(truncated());
         }
@@ -88,8 +91,18 @@ impl State {
         }
     }
 
+    /// Returns the SHA-256 digest of the canonical encoding. Equal digests mean equal states.
+    pub fn digest(&self) -> [u8; 32] {
+        let mut digest = Sha256::new();
+        self.clone().encode_to(&mut |part| digest.update(part));
+        digest.finalize().into()
+    }
+}
+
+impl Records {
     fn load_records(
         &mut self,
+        catalog: &Catalog,
         entries: impl Iterator<Item = Result<SnapshotRecord, BadRecord>>,
     ) -> Result<(), BadSnapshot> {
         for (position, entry) in entries.enumerate() {
@@ -97,12 +110,12 @@ impl State {
                 SnapshotRecord::Connection(key, binding, users)
                     if self.connections.get(&key).is_none() && users != Users::NONE =>
                 {
-                    self.insert_connection(key, binding);
+                    self.insert_connection(catalog, key, binding);
                     self.connections.set_users(&key, users);
                 }
                 SnapshotRecord::Sticky(key, server)
                     if self.sticky.get(&key).is_none()
-                        && self.sticky_key(key.service, key.client) == Some(key) =>
+                        && catalog.sticky_rules.key(key.service, key.client) == Some(key) =>
                 {
                     self.sticky.set(key, server);
                 }
@@ -112,12 +125,5 @@ impl State {
             }
         }
         Ok(())
-    }
-
-    /// Returns the SHA-256 digest of the canonical encoding. Equal digests mean equal states.
-    pub fn digest(&self) -> [u8; 32] {
-        let mut digest = Sha256::new();
-        self.clone().encode_to(&mut |part| digest.update(part));
-        digest.finalize().into()
     }
 }

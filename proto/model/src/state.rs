@@ -12,22 +12,26 @@ use std::time::Duration;
 
 use crate::Prefix;
 use crate::blocks::Block;
+use crate::catalog::Catalog;
+use crate::changes::Records;
 use crate::command::{Command, Control, Refusal, Response};
-use crate::confirmed_commit::ConfirmedCommit;
 use crate::connections::ConnectionTable;
-use crate::health::{CheckPlan, CheckTarget, EventKind, Health};
-use crate::homes::HomeTable;
+use crate::health::{
+    Availability, CheckPlan, CheckTarget, Events, Health, Override, OverrideKey, ScriptRun,
+};
+use crate::holdings::Holding;
+use crate::homes::{HomeTable, Homes, Usage};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::joining::JoinToken;
 use crate::level::Level;
-use crate::node_leases::LeaseTable;
+use crate::node_leases::{LeaseEditor, LeaseTable, NodeLease};
 use crate::numbering::{keeps_number, renumber};
 use crate::offers::Offers;
-use crate::parts::Parts;
 use crate::revoked::RevokedKey;
+use crate::roster::Roster;
 use crate::server::Resolved;
 use crate::source_ports::SourcePorts;
-use crate::sticky::{StickyKey, StickyRule, StickyRules, StickyTable};
+use crate::sticky::{StickyRules, StickyTable};
 use crate::version::{wanted_servers, wanted_services};
 use conf::{Config, ForwardingMethod, HostAddr, Ports, Protocol};
 
@@ -35,44 +39,25 @@ use conf::{Config, ForwardingMethod, HostAddr, Ports, Protocol};
 /// history adds little to a snapshot.
 pub const VERSIONS_MAX: usize = 64;
 
-/// The state that Raft replicates to all ATMs.
+/// The state that Raft replicates to all ATMs. It dispatches commands to its tables, and orders
+/// the steps of those that change several.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct State {
-    /// The format level at which commands and snapshots are written.
-    pub(crate) level: Level,
-    pub(crate) versions: BTreeMap<ConfigNumber, ConfigVersion>,
-    /// The current configuration, or `None` until the first one is applied.
-    pub(crate) current: Option<Current>,
-    /// The number of changes of `current` that were not versions.
-    pub(crate) amendments: u64,
-    pub(crate) confirmed_commit: Option<ConfirmedCommit>,
-    pub(crate) ownership: Option<Ownership>,
+    pub(crate) catalog: Catalog,
+    pub(crate) roster: Roster,
     pub(crate) leases: LeaseTable,
-    /// The highest node ID ever assigned.
-    pub(crate) last_node: NodeId,
-    /// The latest registration of each member.
-    pub(crate) members: BTreeMap<NodeId, MemberEntry>,
-    /// Maps the name of each disabled ATM to the operator who disabled it.
-    pub(crate) disabled_atms: BTreeMap<String, String>,
-    pub(crate) servers: BTreeMap<ServerId, ServerEntry>,
-    pub(crate) services: Arc<BTreeMap<VirtualServiceId, ServiceEntry>>,
-    pub(crate) offers: Arc<Offers>,
-    pub(crate) homes: HomeTable,
-    /// The configured check targets that are failing their health checks.
-    pub(crate) down: BTreeSet<CheckTarget>,
     pub(crate) health: Health,
+    pub(crate) homes: HomeTable,
+    pub(crate) records: Records,
+    pub(crate) access: Access,
+}
+
+/// The blocked clients, the revoked certificates and the join tokens.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Access {
     pub(crate) blocks: BTreeMap<Prefix, Block>,
     pub(crate) revoked: BTreeMap<String, RevokedKey>,
     pub(crate) tokens: BTreeMap<String, JoinToken>,
-    pub(crate) parts: Parts,
-    pub(crate) connections: ConnectionTable,
-    /// The five-tuples that full NAT uses. This index is derived from `connections` and is not
-    /// stored in snapshots.
-    pub(crate) source_ports: SourcePorts,
-    pub(crate) sticky: StickyTable,
-    /// The sticky settings of each virtual service. They are derived from the current configuration
-    /// and are not stored in snapshots.
-    pub(crate) sticky_rules: StickyRules,
 }
 
 /// The source text and metadata of a configuration version. The parsed form is kept separately, in
@@ -255,104 +240,128 @@ impl State {
                 seen,
                 changes,
             } => self.change_connections((epoch, batch), seen, changes),
-            Command::Control(Control::ApplyConfig {
-                version,
-                config,
-                expected,
-            }) => self.apply_config(version, config, expected),
-            Command::Control(Control::TryConfig {
-                version,
-                config,
-                expected,
-                within_ms,
-            }) => self.try_config(version, config, expected, within_ms),
-            Command::Control(Control::EndConfirmedCommit {
-                version,
-                confirmed_by,
-                at_ms,
-            }) => self.end_confirmed_commit(version, confirmed_by, at_ms),
-            Command::Control(Control::ChangePart(change)) => self.change_part(&change),
-            Command::Control(Control::AtRevision(expected, change)) => self
-                .check_revision(expected)
-                .map(|()| self.apply(Command::Control(*change))),
-            Command::Control(Control::BeginEpoch {
-                node,
-                name,
-                term,
-                lease,
-                above,
-            }) => self.begin_epoch(node, name, term, lease, above),
-            Command::Control(Control::EndEpoch { epoch, recorded }) => {
-                self.end_epoch(epoch, recorded)
-            }
-            Command::Control(Control::Settle { epoch, services }) => self.settle(epoch, services),
-            Command::Control(Control::MarkHashed { epoch, services }) => {
-                self.mark_hashed(epoch, &services)
-            }
-            Command::Control(Control::Lease { epoch, change }) => self.change_leases(epoch, change),
-            Command::Control(Control::Move {
-                epoch,
-                addresses,
-                to,
-                is_shared,
-            }) => self.begin_move(epoch, addresses, to, is_shared),
-            Command::Control(Control::Known { epoch, version }) => self.set_known(epoch, version),
-            Command::Control(Control::Register { node, member }) => self.register(node, member),
-            Command::Control(Control::SetAtmState {
-                name,
-                enabled,
-                by,
-                at_ms,
-            }) => self.set_atm_state(name, enabled, by, at_ms),
-            Command::Control(Control::Verdicts {
-                epoch,
-                verdicts,
-                at_ms,
-            }) => self.apply_verdicts(epoch, verdicts, at_ms),
-            Command::Control(Control::SetRole {
-                epoch,
-                server,
-                service,
-                role,
-                at_ms,
-            }) => self.set_role(epoch, (server, service), role, at_ms),
-            Command::Control(Control::SetAdminState {
-                key,
-                action,
-                by,
-                at_ms,
-            }) => self.set_admin_state(key, action, by, at_ms),
-            Command::Control(Control::Script {
-                epoch,
-                run,
-                step,
-                at_ms,
-            }) => self.script(epoch, run, step, at_ms),
-            Command::Control(Control::Block { clients, block }) => self.block(clients, block),
-            Command::Control(Control::Unblock { clients, by, at_ms }) => {
-                self.unblock(clients, &by, at_ms)
-            }
-            Command::Control(Control::EndBlocks { at_ms }) => Ok(self.end_old_blocks(at_ms)),
-            Command::Control(Control::Revoke { serial, key }) => self.revoke(serial, key),
-            Command::Control(Control::AddToken { id, token }) => self.add_token(id, token),
-            Command::Control(Control::RevokeToken { id, by, at_ms }) => {
-                Ok(self.revoke_token(&id, &by, at_ms))
-            }
-            Command::Control(Control::Merge(merge)) => self.merge(*merge),
-            Command::Control(Control::Note { at_ms, kind, text }) => {
-                self.health.events.add(at_ms, kind, ("", ""), text);
-                Ok(Response::Noted(true))
-            }
+            Command::Control(control) => self.dispatch(control),
         };
         if matches!(
             response,
             Ok(Response::Applied(_) | Response::PartChanged(_) | Response::Changed(true))
         ) {
-            self.choose_writers();
-            self.update_homes();
+            self.reconcile();
         }
         debug_assert_eq!(self.violations(), []);
         response.unwrap_or_else(Response::Refused)
+    }
+
+    fn dispatch(&mut self, control: Control) -> Result<Response, Refusal> {
+        let (catalog, leases, roster) = (&self.catalog, &self.leases, &mut self.roster);
+        let events = &mut self.health.events;
+        match control {
+            Control::ApplyConfig {
+                version,
+                config,
+                expected,
+            } => self.apply_config(version, config, expected),
+            Control::TryConfig {
+                version,
+                config,
+                expected,
+                within_ms,
+            } => self.try_config(version, config, expected, within_ms),
+            Control::EndConfirmedCommit {
+                version,
+                confirmed_by,
+                at_ms,
+            } => self.end_confirmed_commit(version, confirmed_by, at_ms),
+            Control::ChangePart(change) => self.change_part(&change),
+            Control::AtRevision(expected, change) => self
+                .check_revision(expected)
+                .map(|()| self.apply(Command::Control(*change))),
+            Control::BeginEpoch {
+                node,
+                name,
+                term,
+                lease,
+                above,
+            } => self
+                .edit_leases()
+                .begin_epoch(node, name, term, lease, above),
+            Control::EndEpoch { epoch, recorded } => self.edit_leases().end_epoch(epoch, recorded),
+            Control::Settle { epoch, services } => {
+                let released = self.homes.settle(catalog, leases, epoch, services)?;
+                let usage = Usage::new(&self.records.connections, &self.homes, leases);
+                self.catalog.drop_removed(usage, &released);
+                Ok(Response::Changed(!released.is_empty()))
+            }
+            Control::MarkHashed { epoch, services } => {
+                self.homes.mark_hashed(catalog, leases, epoch, &services)
+            }
+            Control::Lease { epoch, change } => self.change_leases(epoch, change),
+            Control::Move {
+                epoch,
+                addresses,
+                to,
+                is_shared,
+            } => self
+                .edit_leases()
+                .begin_move(epoch, addresses, to, is_shared),
+            Control::Known { epoch, version } => self.edit_leases().set_known(epoch, version),
+            Control::Register { node, member } => roster.register(catalog, node, member),
+            Control::SetAtmState {
+                name,
+                enabled,
+                by,
+                at_ms,
+            } => roster.set_atm_state(catalog, events, name, enabled, by, at_ms),
+            Control::Verdicts {
+                epoch,
+                verdicts,
+                at_ms,
+            } => {
+                leases.current_ownership(epoch)?;
+                self.health.apply_verdicts(catalog, verdicts, at_ms)
+            }
+            Control::SetRole {
+                epoch,
+                server,
+                service,
+                role,
+                at_ms,
+            } => {
+                leases.current_ownership(epoch)?;
+                self.health
+                    .set_role(catalog, (server, service), role, at_ms)
+            }
+            Control::SetAdminState {
+                key,
+                action,
+                by,
+                at_ms,
+            } => self.health.set_admin_state(catalog, key, action, by, at_ms),
+            Control::Script {
+                epoch,
+                run,
+                step,
+                at_ms,
+            } => {
+                let owner = leases.current_ownership(epoch)?;
+                Ok(Response::Noted(self.health.script(owner, run, step, at_ms)))
+            }
+            Control::Block { clients, block } => self.access.block(events, clients, block),
+            Control::Unblock { clients, by, at_ms } => {
+                self.access.unblock(events, clients, &by, at_ms)
+            }
+            Control::EndBlocks { at_ms } => Ok(self.access.end_old_blocks(events, at_ms)),
+            Control::Revoke { serial, key } => self.access.revoke(events, serial, key),
+            Control::AddToken { id, token } => self.access.add_token(events, id, token),
+            Control::RevokeToken { id, by, at_ms } => {
+                Ok(self.access.revoke_token(events, &id, &by, at_ms))
+            }
+            Control::Merge(merge) => self.merge(*merge),
+            Control::Note { at_ms, kind, text } => {
+                events.add(at_ms, kind, ("", ""), text);
+                Ok(Response::Noted(true))
+            }
+        }
     }
 
     /// Fails if an operator has changed anything since revision `expected`. A revision is an event
@@ -365,22 +374,90 @@ impl State {
             .ok_or(Refusal::OtherRevision { expected, current })
     }
 
-    /// Returns the current configuration, or `None` until the first one is applied.
-    pub fn current(&self) -> Option<&Current> {
-        self.current.as_ref()
+    /// Applies a Raft membership change. This is not a [`Command`], because Raft has its own log
+    /// entries for membership.
+    pub fn set_members(&mut self, members: &BTreeSet<NodeId>) {
+        let last = members.last().copied().unwrap_or_default();
+        self.roster.last_node = self.roster.last_node.max(last);
+        self.roster.members.retain(|node, _| members.contains(node));
+        self.roster.agree_on_level(&self.catalog);
     }
 
-    /// Returns the number of the current configuration version, or 0 if there is none.
+    pub const fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    pub const fn roster(&self) -> &Roster {
+        &self.roster
+    }
+
+    pub const fn leases(&self) -> &LeaseTable {
+        &self.leases
+    }
+
+    pub const fn health(&self) -> &Health {
+        &self.health
+    }
+
+    pub const fn availability(&self) -> Availability<'_> {
+        self.health.availability(&self.catalog)
+    }
+
+    pub fn usage(&self) -> Usage<'_> {
+        Usage::new(self.connections(), &self.homes, &self.leases)
+    }
+
+    /// See [`Catalog::config_number`].
     pub fn config_number(&self) -> ConfigNumber {
-        self.current
-            .as_ref()
-            .map_or(ConfigNumber(0), |current| current.number)
+        self.catalog.config_number()
+    }
+
+    /// See [`Roster::ineligibility`].
+    pub fn ineligibility(&self, name: &str) -> Option<Ineligibility> {
+        self.roster.ineligibility(&self.catalog, name)
+    }
+
+    /// See [`LeaseTable::has_node_leases`].
+    pub fn has_node_leases(&self) -> bool {
+        self.leases.has_node_leases()
+    }
+
+    /// See [`LeaseTable::node_leases`].
+    pub fn node_leases(&self) -> impl Iterator<Item = &NodeLease> {
+        self.leases.node_leases()
+    }
+
+    /// See [`LeaseTable::holding`].
+    pub fn holding(&self, address: IpAddr) -> Option<&Holding> {
+        self.leases.holding(address)
+    }
+
+    /// Returns the lease of an address's holder, which may be revoked.
+    pub fn holder_of(&self, address: IpAddr) -> Option<&NodeLease> {
+        self.leases.node_lease(self.holding(address)?.holder?)
+    }
+
+    /// See [`LeaseTable::last_epoch`].
+    pub fn last_epoch(&self) -> Epoch {
+        self.leases.last_epoch()
+    }
+
+    /// See [`Availability::share`].
+    pub fn share(&self, service: VirtualServiceId) -> Vec<(ServerId, u16)> {
+        self.availability().share(service)
+    }
+
+    /// Returns the current configuration, or `None` until the first one is applied.
+    pub fn current(&self) -> Option<&Current> {
+        self.catalog.current.as_ref()
     }
 
     /// Returns a number that rises with every change of the current configuration, whether or not
     /// that is a new version. IDs may mean something else in another generation.
     pub fn generation(&self) -> u64 {
-        self.config_number().0.saturating_add(self.amendments)
+        self.config_number()
+            .0
+            .saturating_add(self.catalog.amendments)
     }
 
     /// Returns a lightweight copy for the dataplane, with connection counts but no connections or
@@ -388,132 +465,118 @@ impl State {
     /// copied on its next write.
     #[must_use]
     pub fn for_forwarding(&self) -> Self {
-        Self {
-            level: self.level,
-            versions: BTreeMap::new(),
-            confirmed_commit: None,
-            connections: self.connections.counts_only(),
-            current: self.current.clone(),
-            amendments: self.amendments,
-            ownership: self.ownership.clone(),
+        let mut copy = Self {
+            catalog: self.catalog.for_forwarding(),
+            roster: self.roster.clone(),
             leases: self.leases.clone(),
-            last_node: self.last_node,
-            members: self.members.clone(),
-            disabled_atms: self.disabled_atms.clone(),
-            servers: self.servers.clone(),
-            services: Arc::clone(&self.services),
-            offers: Arc::clone(&self.offers),
             homes: self.homes.clone(),
-            down: self.down.clone(),
             health: self.health.for_forwarding(),
-            blocks: self.blocks.clone(),
-            revoked: BTreeMap::new(),
-            tokens: BTreeMap::new(),
-            parts: Parts::default(),
-            source_ports: Default::default(),
-            sticky: StickyTable::default(),
-            sticky_rules: self.sticky_rules.clone(),
-        }
+            ..Self::default()
+        };
+        copy.access.blocks.clone_from(&self.access.blocks);
+        copy.records.connections = self.records.connections.counts_only();
+        copy
     }
 
     /// Returns the latest configuration versions, at most [`VERSIONS_MAX`].
     pub fn versions(&self) -> &BTreeMap<ConfigNumber, ConfigVersion> {
-        &self.versions
+        &self.catalog.versions
     }
 
     /// Returns the record of the latest epoch, which may have ended.
     pub fn ownership(&self) -> Option<&Ownership> {
-        self.ownership.as_ref()
+        self.leases.ownership.as_ref()
     }
 
     /// Returns the latest registration of each member. Members that never registered are absent.
     pub fn members(&self) -> &BTreeMap<NodeId, MemberEntry> {
-        &self.members
-    }
-
-    /// Returns true if `node` is or ever was a member. Node IDs are never reused.
-    pub fn was_member(&self, node: NodeId) -> bool {
-        (1..=self.last_node.0).contains(&node.0)
-    }
-
-    /// Returns the ID for the next new member.
-    pub const fn next_node(&self) -> NodeId {
-        NodeId(self.last_node.0 + 1)
-    }
-
-    /// Applies a Raft membership change. This is not a [`Command`], because Raft has its own log
-    /// entries for membership.
-    pub fn set_members(&mut self, members: &BTreeSet<NodeId>) {
-        self.last_node = self
-            .last_node
-            .max(members.last().copied().unwrap_or_default());
-        self.members.retain(|node, _| members.contains(node));
-        self.agree_on_level();
-    }
-
-    /// Returns the reason why the named ATM may not become active. Returns `None` if it may, or if
-    /// it is not configured.
-    pub fn ineligibility(&self, name: &str) -> Option<Ineligibility> {
-        let atms = &self.current.as_ref()?.config.atm_pool.atms;
-        let atm = atms.iter().find(|atm| atm.host.to_string() == name)?;
-        if atm.witness {
-            return Some(Ineligibility::Witness);
-        }
-        let by = self.disabled_atms.get(name)?;
-        Some(Ineligibility::Disabled(by.clone()))
+        &self.roster.members
     }
 
     /// Returns the cluster's format level.
     pub const fn level(&self) -> Level {
-        self.level
+        self.roster.level
     }
 
     /// Returns the servers that are configured or may still have connections.
     pub fn servers(&self) -> &BTreeMap<ServerId, ServerEntry> {
-        &self.servers
+        &self.catalog.servers
     }
 
     /// Returns the virtual services that are configured or may still have connections.
     pub fn services(&self) -> &BTreeMap<VirtualServiceId, ServiceEntry> {
-        &self.services
+        &self.catalog.services
     }
 
     pub fn connections(&self) -> &ConnectionTable {
-        &self.connections
+        &self.records.connections
     }
 
     /// Returns the five-tuples that full NAT has allocated.
     pub fn source_ports(&self) -> &SourcePorts {
-        &self.source_ports
+        &self.records.source_ports
     }
 
     /// Returns the table of sticky clients. Unlike a connection, a sticky entry does not keep a
     /// removed server in [`servers`](Self::servers).
     pub fn sticky(&self) -> &StickyTable {
-        &self.sticky
+        &self.records.sticky
     }
 
     /// Returns the sticky rules of the current configuration.
     pub fn sticky_rules(&self) -> &StickyRules {
-        &self.sticky_rules
+        &self.catalog.sticky_rules
     }
 
-    /// Returns a client's key in the sticky table, or `None` if the service is not sticky.
-    pub fn sticky_key(&self, service: VirtualServiceId, client: IpAddr) -> Option<StickyKey> {
-        self.sticky_rules.key(service, client)
+    /// Returns the blocked client networks, which may overlap.
+    pub fn blocks(&self) -> &BTreeMap<Prefix, Block> {
+        &self.access.blocks
     }
 
-    /// Returns the connection limit (`NumConnections`), or 0 if there is no configuration yet.
-    pub fn connections_max(&self) -> usize {
-        self.current.as_ref().map_or(0, |current| {
-            current.config.atm_pool.num_connections as usize
-        })
+    /// Returns the admin states, by server and service.
+    pub fn overrides(&self) -> &BTreeMap<OverrideKey, Override> {
+        &self.health.overrides
     }
 
-    /// Returns the servers that offer `service` in the current configuration, with their weights,
-    /// in file order.
-    pub fn offered(&self, service: VirtualServiceId) -> Vec<(ServerId, u16)> {
-        self.offers.weights(service).to_vec()
+    /// Returns the targets of new servers that have not had a verdict yet.
+    pub fn pending(&self) -> &BTreeSet<CheckTarget> {
+        &self.health.pending
+    }
+
+    /// Returns the pending and running scripts, oldest first.
+    pub fn script_runs(&self) -> &BTreeMap<u64, ScriptRun> {
+        &self.health.runs
+    }
+
+    /// Returns the event log.
+    pub fn events(&self) -> &Events {
+        &self.health.events
+    }
+
+    /// Returns the server sets of a virtual service, or `None` if both are empty.
+    pub fn homes(&self, service: VirtualServiceId) -> Option<&Homes> {
+        self.homes.services.get(&service)
+    }
+
+    /// Returns the version that was last given to the homes of any service.
+    pub const fn homes_version(&self) -> u32 {
+        self.homes.last_version
+    }
+
+    /// Returns the tokens that have not been revoked, keyed by ID. Some may have expired.
+    pub fn tokens(&self) -> &BTreeMap<String, JoinToken> {
+        &self.access.tokens
+    }
+
+    /// Returns true if the current configuration needs node leases.
+    pub fn needs_node_leases(&self) -> bool {
+        self.current()
+            .is_some_and(|current| current.config.needs_node_leases())
+    }
+
+    /// Returns the revoked certificates, keyed by hexadecimal serial number.
+    pub fn revoked(&self) -> &BTreeMap<String, RevokedKey> {
+        &self.access.revoked
     }
 
     pub(crate) fn apply_config(
@@ -522,29 +585,24 @@ impl State {
         config: Arc<Config>,
         expected: Option<ConfigNumber>,
     ) -> Result<Response, Refusal> {
-        let number = self.config_number();
-        if let Some(expected) = expected
-            && expected != number
-        {
-            return Err(Refusal::OtherVersion {
-                expected,
-                current: number,
-            });
+        let current = self.config_number();
+        if let Some(expected) = expected.filter(|it| *it != current) {
+            return Err(Refusal::OtherVersion { expected, current });
         }
-        self.check_parts(Resolved {
+        self.catalog.check_parts(Resolved {
             config: &config,
             hosts: &version.hosts,
         })?;
         let current = Current {
-            number: ConfigNumber(number.0 + 1),
-            config: self.parts.effective(&config, None),
+            number: ConfigNumber(current.0 + 1),
+            config: self.catalog.parts.effective(&config, None),
             file: config,
             hosts: Arc::new(version.hosts.clone()),
         };
         let number = current.number;
         self.set_current(current, Some(version))?;
-        self.confirmed_commit = None;
-        self.drop_stale_parts();
+        self.catalog.confirmed_commit = None;
+        self.catalog.drop_stale_parts();
         Ok(Response::Applied(number))
     }
 
@@ -555,236 +613,66 @@ impl State {
         current: Current,
         version: Option<ConfigVersion>,
     ) -> Result<(), Refusal> {
-        let servers = {
-            let in_use = LazyCell::new(|| self.servers_in_use());
-            renumber(&self.servers, wanted_servers(&current), |id| {
-                in_use.contains(&id)
-            })?
-        };
-        let mut services = renumber(&self.services, wanted_services(&current), |id| {
-            self.is_service_in_use(id)
-        })?;
+        let (catalog, health) = (&mut self.catalog, &mut self.health);
+        let usage = Usage::new(&self.records.connections, &self.homes, &self.leases);
+        let in_use = LazyCell::new(|| usage.servers_in_use());
+        let is_used = |id: ServerId| in_use.contains(&id);
+        let servers = renumber(&catalog.servers, wanted_servers(&current), is_used)?;
+        let is_used = |id| usage.is_service_in_use(id);
+        let mut services = renumber(&catalog.services, wanted_services(&current), is_used)?;
         for (id, entry) in &mut services {
-            entry.former_allow = self.allowed_on(*id, &entry.removed_ports());
+            entry.former_allow = catalog.allowed_on(*id, &entry.removed_ports());
         }
         let offers = Arc::new(Offers::new(&current.config, &servers, &services));
-        let kept = servers.keys().copied();
-        let kept: BTreeSet<ServerId> = kept
-            .filter(|id| keeps_number(&self.servers, &servers, *id))
-            .collect();
-        let has_other_checks = self.check_plan() != CheckPlan::new(Some(&current), &offers);
-        let before = has_other_checks.then(|| (self.offered_so_far(), self.failing()));
-        self.down.retain(|down| kept.contains(&down.server));
-        self.health
-            .roles
-            .retain(|(server, _), _| kept.contains(server));
-        self.sticky.retain(|service, server| {
-            keeps_number(&self.services, &services, service) && kept.contains(&server)
+        let is_kept = |id: &ServerId| keeps_number(&catalog.servers, &servers, *id);
+        let kept: BTreeSet<ServerId> = servers.keys().copied().filter(is_kept).collect();
+        let has_other_checks = catalog.check_plan() != CheckPlan::new(Some(&current), &offers);
+        let old = health.availability(catalog);
+        let before = has_other_checks.then(|| (health.offered_so_far(catalog), old.failing()));
+        health.down.retain(|down| kept.contains(&down.server));
+        health.roles.retain(|(server, _), _| kept.contains(server));
+        let sticky = &mut self.records.sticky;
+        sticky.retain(|service, server| {
+            keeps_number(&catalog.services, &services, service) && kept.contains(&server)
         });
-        self.servers = servers;
-        self.services = Arc::new(services);
-        self.offers = offers;
+        catalog.servers = servers;
+        catalog.services = Arc::new(services);
+        catalog.offers = offers;
         match version {
-            Some(version) => self.add_version(current.number, version),
-            None => self.amendments = self.amendments.saturating_add(1),
+            Some(version) => catalog.add_version(&mut health.events, current.number, version),
+            None => catalog.amendments = catalog.amendments.saturating_add(1),
         }
-        self.current = Some(current);
-        self.drop_stale_disabled_atms();
+        catalog.current = Some(current);
+        self.roster.drop_stale_disabled_atms(catalog);
         if let Some((offered, mut failing)) = before {
             failing.retain(|((server, _), _)| kept.contains(server));
-            self.keep_down(failing);
-            self.drop_stale_verdicts();
-            self.drop_stale_roles();
-            self.mark_pending(&offered, |id| kept.contains(&id));
-            self.drop_stale_overrides();
+            health.keep_down(catalog, failing);
+            health.drop_stale_verdicts(catalog);
+            health.drop_stale_roles(catalog);
+            health.mark_pending(catalog, &offered, |id| kept.contains(&id));
+            health.drop_stale_overrides(catalog);
         }
-        let before = std::mem::take(&mut self.sticky_rules);
-        let rules = self.compile_sticky_rules();
-        self.sticky
-            .retain(|service, server| rules.keeps(&before, service, server));
-        self.sticky_rules = rules;
-        self.agree_on_level();
+        let rules = catalog.compile_sticky_rules();
+        sticky.retain(|service, server| rules.keeps(&catalog.sticky_rules, service, server));
+        catalog.sticky_rules = rules;
+        self.roster.agree_on_level(catalog);
         Ok(())
     }
 
-    fn add_version(&mut self, number: ConfigNumber, version: ConfigVersion) {
-        let text = format!("version {number}, by {}", version.by);
-        let kind = EventKind::ConfigApplied;
-        self.health.events.add(version.at_ms, kind, ("", ""), text);
-        self.versions.insert(number, version);
-        while self.versions.len() > VERSIONS_MAX {
-            self.versions.pop_first();
-        }
+    /// Updates the writers and the homes, which follow from the other tables.
+    pub(crate) fn reconcile(&mut self) {
+        self.health.choose_writers(&self.catalog);
+        // No connection can depend on a set before the first epoch.
+        let is_unused = self.ownership().is_none();
+        let availability = self.health.availability(&self.catalog);
+        self.homes.update_homes(availability, is_unused);
     }
 
-    /// Builds the rules for the sticky services of the current configuration.
-    pub(crate) fn compile_sticky_rules(&self) -> StickyRules {
-        let mut rules = BTreeMap::new();
-        for group in self.server_groups() {
-            let servers: LazyCell<Arc<BTreeSet<ServerId>>, _> =
-                LazyCell::new(|| Arc::new(group.weights.iter().map(|it| it.0).collect()));
-            for id in &group.services {
-                if let Some(service) = self.settings(*id).filter(|it| it.sticky) {
-                    rules.insert(*id, StickyRule::new(service, Arc::clone(&*servers)));
-                }
-            }
-        }
-        StickyRules::new(rules)
-    }
-
-    fn begin_epoch(
-        &mut self,
-        node: NodeId,
-        name: String,
-        term: u64,
-        lease: Duration,
-        above: Epoch,
-    ) -> Result<Response, Refusal> {
-        let longest_older_lease = match &self.ownership {
-            None => Duration::ZERO,
-            Some(last) if term < last.term => {
-                return Err(Refusal::StaleTerm {
-                    given: term,
-                    current: last.term,
-                });
-            }
-            Some(last) if last.ended => Duration::ZERO,
-            Some(last) => last.lease.max(last.longest_older_lease),
-        };
-        // With node leases, the addresses stay with their holders.
-        if !self.has_node_leases() {
-            if self.ownership.as_ref().is_some_and(|last| !last.ended) {
-                self.homes.add_orphans(|_, _| true);
-            }
-            for homes in self.homes.services.values_mut() {
-                homes.is_hashed &= homes.has_orphans;
-            }
-        }
-        let epoch = Epoch(self.last_epoch().max(above).0.saturating_add(1));
-        self.ownership = Some(Ownership {
-            epoch,
-            node,
-            name,
-            term,
-            lease,
-            ended: false,
-            longest_older_lease,
-        });
-        Ok(Response::EpochBegun {
-            epoch,
-            longest_older_lease,
-        })
-    }
-
-    fn end_epoch(
-        &mut self,
-        epoch: Epoch,
-        mut recorded: Vec<VirtualServiceId>,
-    ) -> Result<Response, Refusal> {
-        let ownership = self.current_ownership(epoch)?;
-        ownership.ended = true;
-        recorded.sort_unstable();
-        if !self.has_node_leases() {
-            self.homes
-                .add_orphans(|id, _| recorded.binary_search(&id).is_err());
-        }
-        Ok(Response::EpochEnded)
-    }
-
-    pub(crate) fn current_ownership(&mut self, given: Epoch) -> Result<&mut Ownership, Refusal> {
-        let current = self
-            .ownership
-            .as_ref()
-            .map_or(Epoch(0), |ownership| ownership.epoch);
-        self.ownership
-            .as_mut()
-            .filter(|ownership| ownership.epoch == given && !ownership.ended)
-            .ok_or(Refusal::StaleEpoch { given, current })
-    }
-
-    fn register(&mut self, node: NodeId, member: MemberEntry) -> Result<Response, Refusal> {
-        if member.reads < self.level {
-            return Err(Refusal::OldSoftware {
-                node,
-                reads: member.reads,
-                level: self.level,
-            });
-        }
-        if self.is_old_copy(node, member.starts, &member.start) {
-            return Err(Refusal::OldCopy(node));
-        }
-        self.members.insert(node, member);
-        self.agree_on_level();
-        Ok(Response::Registered)
-    }
-
-    /// Returns true if a member's start count and token show that it started from an outdated copy
-    /// of its data directory.
-    pub fn is_old_copy(&self, node: NodeId, starts: u64, start: &str) -> bool {
-        let known = self.members.get(&node);
-        known.is_some_and(|known| {
-            starts < known.starts || (starts == known.starts && start != known.start)
-        })
-    }
-
-    /// Raises the format level to the newest one that every ATM can read. Does nothing until as
-    /// many ATMs have registered as are configured.
-    fn agree_on_level(&mut self) {
-        let Some(current) = &self.current else { return };
-        let lowest = self.members.values().map(|member| member.reads).min();
-        if self.members.len() >= current.config.atm_pool.atms.len()
-            && let Some(lowest) = lowest
-        {
-            self.level = self.level.max(lowest);
-        }
-    }
-
-    fn set_atm_state(
-        &mut self,
-        name: String,
-        enabled: bool,
-        by: String,
-        at_ms: u64,
-    ) -> Result<Response, Refusal> {
-        let atms = self
-            .current
-            .iter()
-            .flat_map(|current| &current.config.atm_pool.atms);
-        let names: Vec<String> = atms.map(|atm| atm.host.to_string()).collect();
-        if !names.contains(&name) {
-            return Err(Refusal::UnknownAtm(name));
-        }
-        if self.ineligibility(&name) == Some(Ineligibility::Witness) {
-            return Err(Refusal::Witness(name));
-        }
-        if self.disabled_atms.contains_key(&name) != enabled {
-            return Ok(Response::Noted(false));
-        }
-        let mut others = names.iter().filter(|other| **other != name);
-        if !enabled && !others.any(|other| self.ineligibility(other).is_none()) {
-            return Err(Refusal::LastAtm(name));
-        }
-        let order = if enabled { "enabled" } else { "disabled" };
-        let text = format!("{name} {order}, by {by}");
-        let kind = EventKind::AtmStateSet;
-        self.health.events.add(at_ms, kind, ("", ""), text);
-        if enabled {
-            self.disabled_atms.remove(&name);
-        } else {
-            self.disabled_atms.insert(name, by);
-        }
-        Ok(Response::Noted(true))
-    }
-
-    /// Forgets disabled ATMs that are no longer configured. Re-enables all ATMs if none could
-    /// become active otherwise.
-    fn drop_stale_disabled_atms(&mut self) {
-        let Some(current) = &self.current else { return };
-        let atms = &current.config.atm_pool.atms;
-        let names: Vec<String> = atms.iter().map(|atm| atm.host.to_string()).collect();
-        self.disabled_atms.retain(|name, _| names.contains(name));
-        if names.iter().all(|name| self.ineligibility(name).is_some()) {
-            self.disabled_atms.clear();
+    pub(crate) fn edit_leases(&mut self) -> LeaseEditor<'_> {
+        LeaseEditor {
+            leases: &mut self.leases,
+            homes: &mut self.homes,
+            catalog: &self.catalog,
         }
     }
 }

@@ -33,12 +33,12 @@ impl ForwardingTable {
             .filter(|host| host.silent)
             .map(|host| host.host.to_string())
             .collect();
-        for (id, entry, rotation) in state.rotations() {
+        for (id, entry, rotation) in state.availability().rotations() {
             let silent_host = silent_hosts.contains(&entry.virtual_host);
             if silent_host {
                 silent_vips.insert(entry.vip);
             }
-            let settings = state.settings(id);
+            let settings = state.catalog().settings(id);
             // The settings of a removed service are at best those of another with its name.
             let (ports, allow) = match settings {
                 _ if !entry.configured => (Ports::default(), Vec::new()),
@@ -144,14 +144,14 @@ impl ForwardingTable {
             .chain(ifaces.flat_map(|iface| iface.addresses.iter().copied()))
             .collect();
         let roles = state.has_node_leases().then(|| {
-            let role = |vip: &IpAddr| (*vip, state.address_role(*vip, lease));
+            let role = |vip: &IpAddr| (*vip, state.leases().address_role(*vip, lease));
             let spreading = services
                 .iter()
-                .filter(|it| !state.is_known(it.homes.version));
+                .filter(|it| !state.leases().is_known(it.homes.version));
             Roles {
                 addresses: vips.iter().map(role).collect(),
-                open_slots: state.open_slots(),
-                last_epoch: state.last_epoch_bits(),
+                open_slots: state.leases().open_slots(),
+                last_epoch: state.leases().last_epoch_bits(),
                 homes_version: state.homes_version(),
                 spreading: spreading.map(|service| service.id).collect(),
             }

@@ -29,7 +29,7 @@ pub(super) async fn get_part(
     let name = choose_part(request.part, access::original_caller().as_ref())?;
     await_linearizable(node).await?;
     let found = node.read(|state| {
-        let (block, part) = state.part(&name)?;
+        let (block, part) = state.catalog().part(&name)?;
         Some((summary(state, block, &part), part))
     });
     let (summary, part) = found.ok_or_else(|| refused(Refusal::UnknownPart(name)))?;
@@ -49,7 +49,7 @@ pub(super) async fn change_part(
     let change = objects::change_from(request, by, node.unix_ms())?;
     // A program that repeats itself, or that is refused, must not fill the log.
     await_linearizable(node).await?;
-    let preview = node.read(|state| state.preview_part(&change));
+    let preview = node.read(|state| state.catalog().preview_part(&change));
     let (version, alters) = preview.map_err(refused)?;
     let (version, index, unchanged) = if alters && !is_dry_run {
         let (outcome, index) = commit(node, Control::ChangePart(Box::new(change)), LATE).await?;
@@ -91,7 +91,7 @@ fn refused(refusal: Refusal) -> Status {
 /// Describes each part of the current version, in file order.
 pub(super) fn summaries(state: &State) -> Vec<v1::PartSummary> {
     let blocks = state.current().into_iter().flat_map(|it| &it.file.parts);
-    let parts = blocks.filter_map(|block| state.part(&block.name));
+    let parts = blocks.filter_map(|block| state.catalog().part(&block.name));
     parts
         .map(|(block, part)| summary(state, block, &part))
         .collect()
@@ -134,7 +134,7 @@ pub(super) fn part_of(server: &str) -> String {
 /// empty for a virtual host of the file.
 pub(super) fn owners(state: &State, virtual_host: &str) -> (String, String) {
     let owners = owner_of(virtual_host).and_then(|(name, host)| {
-        let (_, part) = state.part(name)?;
+        let (_, part) = state.catalog().part(name)?;
         Some((name.to_owned(), part.hosts.get(host)?.owner.clone()))
     });
     owners.unwrap_or_default()

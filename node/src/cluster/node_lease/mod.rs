@@ -69,7 +69,7 @@ impl Node {
         self.lease.sent_table.send_modify(|_| {});
         let mut states = self.state_machine.watch();
         let closed = async {
-            while self.read(|state| state.lease_of(self.id).is_some())
+            while self.read(|state| state.leases().lease_of(self.id).is_some())
                 && !self.is_alone()
                 && states.changed().await.is_ok()
             {}

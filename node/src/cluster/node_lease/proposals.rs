@@ -63,7 +63,7 @@ impl Node {
         let command = command.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let epoch = member_epoch(&command)
             .ok_or_else(|| Status::invalid_argument("only the active ATM may propose this"))?;
-        match self.read_group(|state| state.node_lease(epoch).map(|lease| lease.node)) {
+        match self.read_group(|state| state.leases().node_lease(epoch).map(|lease| lease.node)) {
             Some(node) if node == from => {}
             Some(_) => return Err(Status::invalid_argument("the lease is another ATM's")),
             // A new leader may not have applied the lease yet.

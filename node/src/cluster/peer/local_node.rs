@@ -424,9 +424,11 @@ impl Participation {
             return MemberStatus::Removed;
         }
         let node = NodeId(request.node);
-        let is_older = self
-            .state_machine
-            .read_group(|state| state.is_old_copy(node, request.start_count, &request.start_id));
+        let is_older = self.state_machine.read_group(|state| {
+            state
+                .roster()
+                .is_old_copy(node, request.start_count, &request.start_id)
+        });
         let is_shorter = request.last_log_index.is_some_and(|end| {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();

@@ -259,7 +259,7 @@ impl StateMachine {
     /// Returns true if `node` is a former member. An ATM that lags may not know of the removal yet.
     pub(crate) fn has_left(&self, node: u64) -> bool {
         let core = self.core();
-        core.state.was_member(NodeId(node)) && core.membership.get_node(&node).is_none()
+        core.state.roster().was_member(NodeId(node)) && core.membership.get_node(&node).is_none()
     }
 
     /// Returns a copy of the state in use, and Raft's applied index. The connection table is
@@ -315,7 +315,7 @@ impl StateMachine {
         let me = me.ok_or_else(|| io::Error::other("this ATM was not a member of its group"))?;
         let (node, last) = {
             let mut core = self.core();
-            let node = core.state.next_node();
+            let node = core.state.roster().next_node();
             let members = Membership::new(
                 vec![BTreeSet::from([node.0])],
                 BTreeMap::from([(node.0, me)]),

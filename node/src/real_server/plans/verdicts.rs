@@ -26,12 +26,13 @@ pub(super) fn services(state: &State, address: Option<IpAddr>) -> Vec<v1::Servic
         let offers = lines.flat_map(|line| &line.offers);
         let weights: BTreeMap<&String, u16> = offers.map(|it| (&it.service, it.weight)).collect();
         found.extend(weights.into_iter().map(|(service, configured)| {
-            let (mode, weight) = state.admin_state(&server.name, service);
-            let outage = (state.outage(*id, HOST)).or_else(|| state.outage(*id, service));
+            let (mode, weight) = state.health().admin_state(&server.name, service);
+            let outage =
+                (state.health().outage(*id, HOST)).or_else(|| state.health().outage(*id, service));
             v1::ServiceState {
                 server: server.name.clone(),
                 name: service.clone(),
-                healthy: state.is_healthy(*id, service),
+                healthy: state.availability().is_healthy(*id, service),
                 failure: outage.map(|(_, outage)| outage.reason),
                 mode: mode.as_str().to_owned(),
                 weight: weight.unwrap_or(configured).into(),

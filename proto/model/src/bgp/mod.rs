@@ -51,6 +51,7 @@ impl Addresses {
             vip.is_some_and(|vip| found.balanced.contains(&vip) || found.floating.contains(&vip))
         };
         let groups = state
+            .catalog()
             .server_groups()
             .iter()
             .filter(|it| it.services.iter().any(is_routed));
@@ -59,14 +60,14 @@ impl Addresses {
             .services()
             .iter()
             .filter(|(id, it)| it.is_outbound() && is_routed(id));
-        servers.extend(outbound.flat_map(|(id, _)| state.offering(*id)));
+        servers.extend(outbound.flat_map(|(id, _)| state.catalog().offering(*id)));
         let recorded = state
             .connections()
             .counts()
             .keys()
             .filter(|(id, _)| is_routed(id));
         servers.extend(recorded.map(|(_, server)| *server));
-        let homes = state.homes_in_use().filter(|(id, _)| is_routed(id));
+        let homes = state.usage().homes_in_use().filter(|(id, _)| is_routed(id));
         servers.extend(
             SharedList::distinct(homes.map(|(_, set)| set))
                 .flatten()
@@ -93,7 +94,10 @@ impl Addresses {
     /// rotation, or that may still have connections.
     #[must_use]
     pub fn with_server(&self, state: &State) -> BTreeSet<IpAddr> {
-        let services = state.rotations().take_while(|_| !self.balanced.is_empty());
+        let services = state
+            .availability()
+            .rotations()
+            .take_while(|_| !self.balanced.is_empty());
         let served = services.filter(|(id, service, rotation)| {
             self.balanced.contains(&service.vip) && needs_route(state, *id, service, rotation)
         });
@@ -111,6 +115,7 @@ fn needs_route(
     // The state cannot tell whether such a service has connections.
     let is_unreplicated = || {
         state
+            .catalog()
             .settings(id)
             .is_some_and(|it| it.replication == Replication::None)
     };
@@ -119,6 +124,7 @@ fn needs_route(
             || !rotation.share.is_empty()
             || is_unreplicated()
             || state
+                .usage()
                 .servers_used_by(id)
                 .any(|server| healthy.binary_search(&server).is_ok()))
 }

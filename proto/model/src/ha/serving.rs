@@ -151,7 +151,7 @@ impl Serving {
             Some(_) | None => epoch,
         };
         let own = cx.leases.own_lease(state).filter(|own| Some(*own) == lease);
-        let status = |address: IpAddr| match (lease, state.address_role(address, own)) {
+        let status = |address: IpAddr| match (lease, state.leases().address_role(address, own)) {
             (None, _) | (_, AddressRole::None) => Status::NotOwner,
             _ if drops_all || dropped.contains(&address) => Status::Dropped,
             (Some(lease), AddressRole::Holder { since }) => {
@@ -167,7 +167,7 @@ impl Serving {
             }
         };
         let listed = cx.groups.iter().flat_map(|it| &it.addresses).copied();
-        let listed = listed.chain(state.holdings().map(|(address, _)| address));
+        let listed = listed.chain(state.leases().holdings().map(|(address, _)| address));
         Self {
             lease,
             leader_token: cx.leader_epoch().filter(|_| !drops_all).map(token),

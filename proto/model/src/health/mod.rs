@@ -29,6 +29,7 @@ pub use verdicts::HealthVerdict;
 pub use writers::Role;
 pub(crate) use writers::{RoleEntry, Standing};
 
+use crate::catalog::Catalog;
 use crate::ids::ServerId;
 
 /// The service name that stands for the whole server in a [`CheckTarget`].
@@ -64,9 +65,11 @@ pub struct Outage {
     pub reason: String,
 }
 
-/// The replicated health state, except for the set of targets that are down.
+/// The replicated health state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
+    /// The configured check targets that are failing their health checks.
+    pub(crate) down: BTreeSet<CheckTarget>,
     /// Details for the targets that are down. Old snapshots may lack an entry.
     pub(crate) outages: BTreeMap<CheckTarget, Outage>,
     /// The targets of new servers that have not had a verdict yet.
@@ -81,10 +84,23 @@ pub struct Health {
     pub(crate) roles: BTreeMap<(ServerId, String), RoleEntry>,
 }
 
+/// Says which servers can take connections, given the configuration and their health.
+#[derive(Clone, Copy)]
+pub struct Availability<'a> {
+    pub(crate) catalog: &'a Catalog,
+    health: &'a Health,
+}
+
 impl Health {
+    pub(crate) const fn availability<'a>(&'a self, catalog: &'a Catalog) -> Availability<'a> {
+        let health = self;
+        Availability { catalog, health }
+    }
+
     /// Returns a copy with only the parts that the forwarding table needs.
     pub(crate) fn for_forwarding(&self) -> Self {
         Self {
+            down: self.down.clone(),
             pending: self.pending.clone(),
             overrides: self.overrides.clone(),
             roles: self.roles.clone(),

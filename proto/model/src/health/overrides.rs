@@ -4,9 +4,11 @@
 //! An admin state applies to a whole server or to one of its services, and the more specific one
 //! wins. It lasts until it is changed, or until its server or service leaves the configuration.
 
-use super::{EventKind, HOST};
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{EventKind, HOST, Health};
+use crate::catalog::Catalog;
 use crate::command::{Refusal, Response};
-use crate::state::State;
 
 /// The server, and optionally the service, that an admin state applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,20 +88,15 @@ impl AdminState {
     }
 }
 
-impl State {
-    /// Returns the admin states, by server and service.
-    pub fn overrides(&self) -> &std::collections::BTreeMap<OverrideKey, Override> {
-        &self.health.overrides
-    }
-
+impl Health {
     /// Returns the effective mode of a server's service, and the weight if an operator has set one.
     #[must_use]
     pub fn admin_state(&self, server: &str, service: &str) -> (Mode, Option<u16>) {
-        if self.health.overrides.is_empty() {
+        if self.overrides.is_empty() {
             return (Mode::Enabled, None);
         }
         let lookup = |service: &str| {
-            self.health.overrides.get(&OverrideKey {
+            self.overrides.get(&OverrideKey {
                 server: server.to_owned(),
                 service: service.to_owned(),
             })
@@ -115,21 +112,22 @@ impl State {
 
     pub(crate) fn set_admin_state(
         &mut self,
+        catalog: &Catalog,
         key: OverrideKey,
         action: AdminState,
         by: String,
         at_ms: u64,
     ) -> Result<Response, Refusal> {
-        if !self.is_configured(&key) {
+        if !catalog.is_configured(&key) {
             return Err(Refusal::UnknownServer(match key.service.as_str() {
                 HOST => key.server,
                 service => format!("{} with service {service}", key.server),
             }));
         }
-        let before = self.health.overrides.clone();
+        let before = self.overrides.clone();
         if action == AdminState::Enable && key.service == HOST {
             // Enabling a whole server also clears the modes of its individual services.
-            for (other, present) in &mut self.health.overrides {
+            for (other, present) in &mut self.overrides {
                 if other.server == key.server {
                     present.mode = None;
                 }
@@ -140,78 +138,57 @@ impl State {
                 service: HOST.to_owned(),
             };
             let exception = self
-                .health
                 .overrides
                 .get(&of_server)
                 .is_some_and(|present| present.mode.is_some());
-            let present = self.health.overrides.entry(key.clone()).or_default();
+            let present = self.overrides.entry(key.clone()).or_default();
             match action {
                 AdminState::Enable => present.mode = exception.then_some(Mode::Enabled),
                 AdminState::Drain { sticky } => present.mode = Some(Mode::Draining { sticky }),
                 AdminState::Disable => present.mode = Some(Mode::Disabled),
                 AdminState::Weight(weight) => present.weight = weight,
             }
-            if self.health.overrides.get(&key) != before.get(&key)
-                && let Some(present) = self.health.overrides.get_mut(&key)
+            if self.overrides.get(&key) != before.get(&key)
+                && let Some(present) = self.overrides.get_mut(&key)
             {
                 present.by.clone_from(&by);
                 present.at_ms = at_ms;
             }
         }
-        self.health
-            .overrides
+        self.overrides
             .retain(|_, present| present.mode.is_some() || present.weight.is_some());
-        let changed = self.health.overrides != before;
+        let changed = self.overrides != before;
         if changed {
             let text = format!("{}, by {by}", action.describe());
             let target = (key.server.as_str(), key.service.as_str());
-            self.health
-                .events
+            self.events
                 .add(at_ms, EventKind::AdminStateSet, target, text);
         }
         Ok(Response::Changed(changed))
     }
 
     /// Removes the admin states of servers and services that have left the configuration.
-    pub(crate) fn drop_stale_overrides(&mut self) {
-        let number = self.config_number();
-        let stale: Vec<OverrideKey> = self
-            .health
-            .overrides
-            .keys()
-            .filter(|key| !self.is_configured(key))
-            .cloned()
-            .collect();
-        for key in stale {
-            self.health.overrides.remove(&key);
+    pub(crate) fn drop_stale_overrides(&mut self, catalog: &Catalog) {
+        let number = catalog.config_number();
+        let is_stale = |key: &OverrideKey, _: &mut Override| !catalog.is_configured(key);
+        for (key, _) in self.overrides.extract_if(.., is_stale) {
             let target = (key.server.as_str(), key.service.as_str());
             let text = format!("version {number} no longer has it");
-            self.health
-                .events
+            self.events
                 .add(0, EventKind::AdminStateCleared, target, text);
         }
     }
 
-    /// Returns true if the configuration has the server and, if one is named, the service on it.
-    pub(crate) fn is_configured(&self, key: &OverrideKey) -> bool {
-        let Some(current) = &self.current else {
-            return false;
-        };
-        let config = &current.config;
-        let known = config
-            .servers
-            .iter()
-            .any(|server| server.name == key.server);
-        let offers = |service: &str| {
-            let pools = config.server_pools.iter().flat_map(|pool| &pool.servers);
-            let mut offers = pools
-                .filter(|added| added.server == key.server)
-                .flat_map(|added| &added.offers);
-            offers.any(|offer| offer.service == service)
-                || config.services.iter().any(|known| {
-                    known.name == service && known.fallback.as_deref() == Some(&key.server)
-                })
-        };
-        known && (key.service == HOST || offers(&key.service))
+    /// Replaces the admin states of the named servers, as far as the configuration has them.
+    pub(crate) fn replace_overrides(
+        &mut self,
+        catalog: &Catalog,
+        servers: &BTreeSet<String>,
+        mut overrides: BTreeMap<OverrideKey, Override>,
+    ) {
+        overrides.retain(|key, _| catalog.is_configured(key));
+        let known = &mut self.overrides;
+        known.retain(|key, _| !servers.contains(&key.server));
+        known.append(&mut overrides);
     }
 }

@@ -5,28 +5,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{CheckTarget, HOST};
+use super::{CheckTarget, HOST, Health};
+use crate::catalog::Catalog;
 use crate::ids::ServerId;
-use crate::state::State;
 
 /// Each server's service names and [`HOST`], each with whether it is pending.
 pub(crate) type Offered = BTreeMap<ServerId, BTreeMap<String, bool>>;
 
-impl State {
-    /// Returns the targets of new servers that have not had a verdict yet.
-    pub fn pending(&self) -> &BTreeSet<CheckTarget> {
-        &self.health.pending
-    }
-
+impl Health {
     fn pending_of(&self, server: ServerId) -> impl Iterator<Item = &CheckTarget> {
-        let from_first = self.pending().range(CheckTarget::new(server, HOST)..);
+        let from_first = self.pending.range(CheckTarget::new(server, HOST)..);
         from_first.take_while(move |target| target.server == server)
     }
 
     /// Returns the offers of the current version, for [`mark_pending`](Self::mark_pending).
-    pub(crate) fn offered_so_far(&self) -> Offered {
-        let offers = self.servers.keys().filter_map(|id| {
-            let mut names = self.services_of(*id);
+    pub(crate) fn offered_so_far(&self, catalog: &Catalog) -> Offered {
+        let offers = catalog.servers.keys().filter_map(|id| {
+            let mut names = catalog.services_of(*id);
             names.first()?;
             names.insert(HOST.to_owned());
             let names = names.into_iter().map(|name| {
@@ -40,7 +35,12 @@ impl State {
 
     /// Determines the pending targets of a new version. `before` has the offers of the previous
     /// version, and `is_kept` tells whether an ID still means the same server.
-    pub(crate) fn mark_pending(&mut self, before: &Offered, is_kept: impl Fn(ServerId) -> bool) {
+    pub(crate) fn mark_pending(
+        &mut self,
+        catalog: &Catalog,
+        before: &Offered,
+        is_kept: impl Fn(ServerId) -> bool,
+    ) {
         let known: BTreeSet<&String> = before.values().flat_map(BTreeMap::keys).collect();
         let is_pending = |target: &CheckTarget| {
             let own = before
@@ -49,14 +49,14 @@ impl State {
             match own.and_then(|own| own.get(&target.service)) {
                 Some(was_pending) => *was_pending,
                 None if target.service == HOST => {
-                    let services = self.services_of(target.server);
+                    let services = catalog.services_of(target.server);
                     services.iter().any(|name| known.contains(name))
                 }
                 None => known.contains(&target.service),
             }
         };
-        let targets = self.targets().into_keys();
+        let targets = catalog.targets().into_keys();
         let pending = targets.filter(|target| !self.is_down(target) && is_pending(target));
-        self.health.pending = pending.collect();
+        self.pending = pending.collect();
     }
 }

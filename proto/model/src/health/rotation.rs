@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use super::Availability;
 use crate::SharedList;
 use crate::ids::{ServerId, VirtualServiceId};
-use crate::state::{ServiceEntry, State};
+use crate::state::ServiceEntry;
 
-/// The servers of a virtual service. Each field has the result of the [`State`] method of its name.
+/// The servers of a virtual service. Each field has the result of the method of its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rotation {
     pub share: SharedList<(ServerId, u16)>,
@@ -17,16 +18,16 @@ pub struct Rotation {
     pub reset: SharedList<ServerId>,
 }
 
-impl State {
+impl<'a> Availability<'a> {
     /// Returns every virtual service with its servers, sorted by ID. The services of one
     /// [`ServerGroup`](crate::ServerGroup) get clones of the same lists, except at a VIP where a
     /// check fails or is pending.
-    pub fn rotations(&self) -> impl Iterator<Item = (VirtualServiceId, &ServiceEntry, Rotation)> {
-        let targets = self.down.iter().chain(self.pending());
+    pub fn rotations(self) -> impl Iterator<Item = (VirtualServiceId, &'a ServiceEntry, Rotation)> {
+        let targets = self.health.down.iter().chain(&self.health.pending);
         let special: BTreeSet<IpAddr> = targets.filter_map(|target| target.vip).collect();
         let mut known = BTreeMap::new();
-        self.services.iter().map(move |(id, entry)| {
-            let Some(group) = self.offers.position(*id) else {
+        self.catalog.services.iter().map(move |(id, entry)| {
+            let Some(group) = self.catalog.offers.position(*id) else {
                 return (*id, entry, self.rotation(*id));
             };
             let rotation = known.entry((group, special.get(&entry.vip).copied()));
@@ -35,15 +36,15 @@ impl State {
         })
     }
 
-    fn rotation(&self, id: VirtualServiceId) -> Rotation {
+    fn rotation(self, id: VirtualServiceId) -> Rotation {
         let healthy_servers = SharedList::from(self.healthy_servers(id));
         Rotation {
             share: self.share(id).into(),
-            offering: match self.server_group(id) {
+            offering: match self.catalog.server_group(id) {
                 Some(group) => group.servers.clone(),
-                None => self.offering(id).into(),
+                None => self.catalog.offering(id).into(),
             },
-            serving: match self.is_single_writer(self.offered_as(id)) {
+            serving: match self.catalog.is_single_writer(self.catalog.offered_as(id)) {
                 true => self.serving(id).into(),
                 false => healthy_servers.clone(),
             },

@@ -8,10 +8,10 @@
 
 use std::net::IpAddr;
 
-use super::{EventKind, HOST};
-use crate::command::{Refusal, Response};
+use super::{Availability, EventKind, HOST, Health};
+use crate::catalog::Catalog;
 use crate::ids::{Epoch, NodeId, ServerId};
-use crate::state::State;
+use crate::state::Ownership;
 use conf::{Agent, Program, Protocol};
 
 /// The maximum number of pending and running scripts. Each may be a process that restarts a
@@ -52,45 +52,38 @@ pub enum ScriptStep {
     End(String),
 }
 
-impl State {
-    /// Returns the pending and running scripts, oldest first.
-    pub fn script_runs(&self) -> &std::collections::BTreeMap<u64, ScriptRun> {
-        &self.health.runs
-    }
-
+impl Availability<'_> {
     /// Returns true if the service's health has changed back since the run was created. For
     /// example, a `Down` script must not restart a service that has recovered.
     #[must_use]
-    pub fn is_obsolete(&self, run: &ScriptRun) -> bool {
-        let servers = &mut self.servers().iter();
+    pub fn is_obsolete(self, run: &ScriptRun) -> bool {
+        let servers = &mut self.catalog.servers.iter();
         let server = servers.find(|(_, server)| server.configured && server.name == run.server);
         server.is_some_and(|(id, _)| self.fails(*id, &run.service) == run.up)
     }
+}
 
-    /// Records the start or end of a script run. Fails unless `epoch` is current.
+impl Health {
+    /// Records the start or end of a script run. Returns false for a duplicate.
     pub(crate) fn script(
         &mut self,
-        epoch: Epoch,
+        owner: &Ownership,
         number: u64,
         step: ScriptStep,
         at_ms: u64,
-    ) -> Result<Response, Refusal> {
-        let ownership = self.current_ownership(epoch)?;
-        let (node, name) = (ownership.node, ownership.name.clone());
-        let Some(run) = self.health.runs.get_mut(&number) else {
-            return Ok(Response::Noted(false));
+    ) -> bool {
+        let (epoch, node, name) = (owner.epoch, owner.node, &owner.name);
+        let Some(run) = self.runs.get_mut(&number) else {
+            return false;
         };
-        let what = format!(
-            "{} {}",
-            if run.up { "Up" } else { "Down" },
-            run.program.path
-        );
+        let direction = if run.up { "Up" } else { "Down" };
+        let what = format!("{direction} {}", run.program.path);
         let (kind, text) = match step {
             ScriptStep::Begin => {
                 let before = run.begun.replace(Begun { epoch, node });
                 match before {
                     None => (EventKind::ScriptStarted, format!("{what} on {name}")),
-                    Some(before) if before.epoch == epoch => return Ok(Response::Noted(false)),
+                    Some(before) if before.epoch == epoch => return false,
                     Some(before) => (
                         EventKind::ScriptRestarted,
                         format!(
@@ -102,39 +95,41 @@ impl State {
             }
             ScriptStep::End(how) => (EventKind::ScriptEnded, format!("{what}: {how}")),
         };
-        let target = (run.server.clone(), run.service.clone());
+        let target = (run.server.as_str(), run.service.as_str());
+        self.events.add(at_ms, kind, target, text);
         if kind == EventKind::ScriptEnded {
-            self.health.runs.remove(&number);
+            self.runs.remove(&number);
         }
-        let target = (target.0.as_str(), target.1.as_str());
-        self.health.events.add(at_ms, kind, target, text);
-        Ok(Response::Noted(true))
+        true
     }
 
     /// Queues the service's `Up` or `Down` script, if its `UserCheck` block defines one.
-    pub(crate) fn want_script(&mut self, server: ServerId, service: &str, up: bool, at_ms: u64) {
-        debug_assert_ne!(service, HOST);
-        let Some((run, target)) = self.script_for(server, service, up) else {
-            return;
-        };
-        if self.health.runs.len() >= RUNS_MAX {
-            let target = (target.0.as_str(), target.1.as_str());
-            let text = format!("{}: {RUNS_MAX} others wait", run.program.path);
-            self.health
-                .events
-                .add(at_ms, EventKind::ScriptRefused, target, text);
-            return;
-        }
-        self.health.next_run += 1;
-        self.health.runs.insert(self.health.next_run, run);
-    }
-
-    fn script_for(
-        &self,
+    pub(crate) fn want_script(
+        &mut self,
+        catalog: &Catalog,
         server: ServerId,
         service: &str,
         up: bool,
-    ) -> Option<(ScriptRun, (String, String))> {
+        at_ms: u64,
+    ) {
+        debug_assert_ne!(service, HOST);
+        let Some(run) = catalog.script_for(server, service, up) else {
+            return;
+        };
+        if self.runs.len() >= RUNS_MAX {
+            let target = (run.server.as_str(), service);
+            let text = format!("{}: {RUNS_MAX} others wait", run.program.path);
+            self.events
+                .add(at_ms, EventKind::ScriptRefused, target, text);
+            return;
+        }
+        self.next_run += 1;
+        self.runs.insert(self.next_run, run);
+    }
+}
+
+impl Catalog {
+    fn script_for(&self, server: ServerId, service: &str, up: bool) -> Option<ScriptRun> {
         let config = &self.current.as_ref()?.config;
         let known = self.servers.get(&server)?;
         let service = config.services.iter().find(|s| s.name == service)?;
@@ -143,7 +138,7 @@ impl State {
         };
         let agent = config.user_checks.iter().find(|user| user.name == *agent)?;
         let program = if up { &agent.up } else { &agent.down };
-        let run = ScriptRun {
+        Some(ScriptRun {
             program: program.clone()?,
             up,
             server: known.name.clone(),
@@ -152,7 +147,6 @@ impl State {
             port: service.checked_port(known.port),
             protocol: service.protocol,
             begun: None,
-        };
-        Some((run, (known.name.clone(), service.name.clone())))
+        })
     }
 }

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{CheckTarget, HOST};
+use crate::catalog::Catalog;
 use crate::ids::ServerId;
 use crate::offers::Offers;
-use crate::state::{Current, State};
+use crate::state::Current;
 use conf::{Agent, AgentOptions, CheckTls, ForwardingMethod, Program, Protocol, ServerPool};
 
 /// The kind of check for a target.
@@ -110,11 +111,11 @@ impl PartialEq for CheckPlan {
     }
 }
 
-impl State {
+impl Catalog {
     /// Returns the inputs of [`targets`](Self::targets).
     #[must_use]
     pub fn check_plan(&self) -> CheckPlan {
-        CheckPlan::new(self.current(), &self.offers)
+        CheckPlan::new(self.current.as_ref(), &self.offers)
     }
 
     /// Returns all check targets with their parameters.

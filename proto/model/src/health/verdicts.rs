@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::{CheckTarget, EventKind, Events, HOST, Health, Mode, Outage, bounded};
+use super::{Availability, CheckTarget, EventKind, HOST, Health, Mode, Outage, bounded};
+use crate::catalog::Catalog;
 use crate::command::{Refusal, Response};
-use crate::ids::{Epoch, ServerId, VirtualServiceId};
-use crate::state::State;
+use crate::ids::{ServerId, VirtualServiceId};
 use conf::OnDown;
 
 /// A virtual service as its checks and admin states see it.
@@ -42,75 +42,45 @@ pub struct HealthVerdict {
     pub reason: String,
 }
 
-impl State {
-    /// Returns the event log.
-    pub fn events(&self) -> &Events {
-        &self.health.events
-    }
-
-    pub fn is_down(&self, target: &CheckTarget) -> bool {
-        self.down.contains(target)
-    }
-
-    /// Returns the first failing check target of `service` on `server`, and its outage. Pass
-    /// [`HOST`] to query the server itself.
-    pub fn outage(&self, server: ServerId, service: &str) -> Option<(&CheckTarget, Outage)> {
-        let target = self.failures(server, service).next()?;
-        let outage = self.health.outages.get(target).cloned();
-        Some((target, outage.unwrap_or_default()))
-    }
-
-    /// Returns the failing check targets of `service` on `server`.
-    fn failures(&self, server: ServerId, service: &str) -> impl Iterator<Item = &CheckTarget> {
-        let from_first = self.down.range(CheckTarget::new(server, service)..);
-        from_first.take_while(move |down| down.server == server && down.service == service)
-    }
-
-    fn checked_service(&self, service: VirtualServiceId) -> Option<CheckedService<'_>> {
-        Some(CheckedService {
-            vip: self.services.get(&service)?.vip,
-            name: self.offered_as(service),
-        })
-    }
-
+impl Availability<'_> {
     /// Returns true if the server is up and the service passes its checks at one or more VIPs.
     /// Targets that were never checked count as up.
-    pub fn is_healthy(&self, server: ServerId, service: &str) -> bool {
+    pub fn is_healthy(self, server: ServerId, service: &str) -> bool {
         !self.fails(server, HOST) && !self.fails(server, service)
     }
 
     /// Returns true if the server fails a selective check, and so does not have that service now.
-    pub fn is_unselected(&self, server: ServerId, service: &str) -> bool {
-        self.offers.is_selective(server, service) && self.fails(server, service)
+    pub fn is_unselected(self, server: ServerId, service: &str) -> bool {
+        self.catalog.offers.is_selective(server, service) && self.fails(server, service)
     }
 
     /// Returns true if `service` fails its checks at every checked address. Pass [`HOST`] to query
     /// the server itself.
-    pub(crate) fn fails(&self, server: ServerId, service: &str) -> bool {
+    pub(crate) fn fails(self, server: ServerId, service: &str) -> bool {
         let mut vips = 0;
-        for failure in self.failures(server, service) {
+        for failure in self.health.failures(server, service) {
             if failure.vip.is_none() {
                 return true;
             }
             vips += 1;
         }
-        vips > 0 && vips >= self.offers.vips(server, service).len()
+        vips > 0 && vips >= self.catalog.offers.vips(server, service).len()
     }
 
     /// Returns true if a server passes the checks that apply to a virtual service.
-    fn serves(&self, server: ServerId, service: CheckedService<'_>) -> bool {
-        !service.is_among(&self.down, server)
+    fn serves(self, server: ServerId, service: CheckedService<'_>) -> bool {
+        !service.is_among(&self.health.down, server)
     }
 
     /// Returns the servers that get new connections of a virtual service, with their weights, in
     /// configuration order. A server with weight 0 gets only its sticky clients.
     ///
     /// A new server that awaits its first verdict is left out, unless no other can take clients.
-    pub fn share(&self, service: VirtualServiceId) -> Vec<(ServerId, u16)> {
-        let Some(entry) = self.checked_service(service) else {
+    pub fn share(self, service: VirtualServiceId) -> Vec<(ServerId, u16)> {
+        let Some(entry) = self.catalog.checked_service(service) else {
             return Vec::new();
         };
-        let is_checked = |server| !entry.is_among(self.pending(), server);
+        let is_checked = |server| !entry.is_among(&self.health.pending, server);
         let checked = self.share_among(service, entry, is_checked);
         if checked.iter().any(|(_, weight)| *weight > 0) {
             return checked;
@@ -119,23 +89,24 @@ impl State {
     }
 
     fn share_among(
-        &self,
+        self,
         service: VirtualServiceId,
         entry: CheckedService<'_>,
         is_eligible: impl Fn(ServerId) -> bool,
     ) -> Vec<(ServerId, u16)> {
         let mut share: Vec<_> = self
+            .catalog
             .offered(service)
             .into_iter()
             .filter(|(server, _)| is_eligible(*server))
             .filter_map(|(server, weight)| self.effective_weight(server, entry, weight))
             .collect();
-        if self.is_single_writer(entry.name) {
+        if self.catalog.is_single_writer(entry.name) {
             let writer = self.writer(service);
             share.retain(|(server, _)| Some(*server) == writer);
         }
         if share.iter().all(|(_, weight)| *weight == 0)
-            && let Some(fallback) = self.fallback(service)
+            && let Some(fallback) = self.catalog.fallback(service)
             && is_eligible(fallback)
             && let Some(taken) = self.effective_weight(fallback, entry, 1)
         {
@@ -145,38 +116,12 @@ impl State {
         share
     }
 
-    /// Returns the servers that offer a virtual service, healthy or not, sorted.
-    pub fn offering(&self, service: VirtualServiceId) -> Vec<ServerId> {
-        let Some(entry) = self.services.get(&service) else {
-            return Vec::new();
-        };
-        if entry.is_outbound() {
-            return self.outbound_from(entry.vip);
-        }
-        self.server_group(service)
-            .map_or_else(Vec::new, |group| group.servers.to_vec())
-    }
-
-    /// Returns the servers whose outbound connections are translated to this VIP (SNAT), sorted.
-    pub fn outbound_from(&self, vip: IpAddr) -> Vec<ServerId> {
-        let nat = self
-            .current
-            .iter()
-            .filter_map(|current| current.config.nat.as_ref());
-        let lines = nat
-            .flat_map(|nat| &nat.outbound)
-            .filter(|line| line.from == vip);
-        let names: BTreeSet<&String> = lines.flat_map(|line| &line.servers).collect();
-        let servers = self.servers.iter();
-        let named = servers.filter(|(_, known)| known.configured && names.contains(&known.name));
-        named.map(|(id, _)| *id).collect()
-    }
-
     /// Returns the servers that may keep clients of a virtual service, regardless of admin state,
     /// sorted. These are the healthy ones, but only the writer if the service has a single one.
-    pub fn serving(&self, service: VirtualServiceId) -> Vec<ServerId> {
+    pub fn serving(self, service: VirtualServiceId) -> Vec<ServerId> {
         let mut servers = self.healthy_servers(service);
-        if self.is_single_writer(self.offered_as(service)) {
+        let name = self.catalog.offered_as(service);
+        if self.catalog.is_single_writer(name) {
             let writer = self.writer(service);
             servers.retain(|server| Some(*server) == writer);
         }
@@ -185,23 +130,25 @@ impl State {
 
     /// Returns the healthy servers of a virtual service, regardless of admin state and role,
     /// sorted.
-    pub fn healthy_servers(&self, service: VirtualServiceId) -> Vec<ServerId> {
-        let mut servers = self.offering(service);
-        let entry = self.checked_service(service);
+    pub fn healthy_servers(self, service: VirtualServiceId) -> Vec<ServerId> {
+        let mut servers = self.catalog.offering(service);
+        let entry = self.catalog.checked_service(service);
         servers.retain(|server| entry.is_some_and(|entry| self.serves(*server, entry)));
         servers
     }
 
     /// Returns the servers whose connections to this service must be reset, sorted.
-    pub fn reset(&self, service: VirtualServiceId) -> Vec<ServerId> {
+    pub fn reset(self, service: VirtualServiceId) -> Vec<ServerId> {
         let mut servers = self.not_writers(service);
         servers.extend(self.reset_on_down(service));
         servers.into_iter().collect()
     }
 
     /// Returns the servers that are down, if the service has `on-down=reset`.
-    fn reset_on_down(&self, service: VirtualServiceId) -> Vec<ServerId> {
-        let (Some(entry), Some(current)) = (self.checked_service(service), &self.current) else {
+    fn reset_on_down(self, service: VirtualServiceId) -> Vec<ServerId> {
+        let (Some(entry), Some(current)) =
+            (self.catalog.checked_service(service), &self.catalog.current)
+        else {
             return Vec::new();
         };
         let config = &current.config;
@@ -212,20 +159,16 @@ impl State {
         if !resets {
             return Vec::new();
         }
-        let mut servers: BTreeSet<ServerId> = self.down.iter().map(|down| down.server).collect();
+        let mut servers: BTreeSet<ServerId> =
+            self.health.down.iter().map(|down| down.server).collect();
         servers.retain(|server| !self.serves(*server, entry));
         servers.into_iter().collect()
-    }
-
-    /// Returns the service's fallback server, which is used when no other server is available.
-    pub fn fallback(&self, service: VirtualServiceId) -> Option<ServerId> {
-        self.offers.fallback(service)
     }
 
     /// Returns the server with its effective weight, or `None` if it gets no connections of the
     /// service.
     fn effective_weight(
-        &self,
+        self,
         server: ServerId,
         service: CheckedService<'_>,
         weight: u16,
@@ -233,8 +176,8 @@ impl State {
         if !self.serves(server, service) {
             return None;
         }
-        let name = self.servers.get(&server)?.name.as_str();
-        let (mode, override_weight) = self.admin_state(name, service.name);
+        let name = self.catalog.servers.get(&server)?.name.as_str();
+        let (mode, override_weight) = self.health.admin_state(name, service.name);
         match mode {
             Mode::Enabled => Some((server, override_weight.unwrap_or(weight))),
             Mode::Draining { sticky: true } => Some((server, 0)),
@@ -242,25 +185,54 @@ impl State {
         }
     }
 
-    /// Returns the services that a server offers, or is the fallback for, on any virtual host.
-    pub fn services_of(&self, server: ServerId) -> BTreeSet<String> {
-        let groups = self.offers.groups_of(server);
-        groups.map(|group| group.name.clone()).collect()
+    /// Returns the services that fail at all their addresses, with their outages.
+    pub(crate) fn failing(self) -> Vec<((ServerId, String), Outage)> {
+        let services = self.health.down.iter().filter(|down| down.service != HOST);
+        let mut pairs: Vec<_> = services
+            .map(|down| (down.server, down.service.clone()))
+            .collect();
+        pairs.dedup();
+        let failing = pairs.into_iter().filter_map(|(server, service)| {
+            let (_, outage) = self.health.outage(server, &service)?;
+            let fails = self.fails(server, &service);
+            fails.then_some(((server, service), outage))
+        });
+        failing.collect()
+    }
+}
+
+impl Health {
+    pub fn is_down(&self, target: &CheckTarget) -> bool {
+        self.down.contains(target)
+    }
+
+    /// Returns the first failing check target of `service` on `server`, and its outage. Pass
+    /// [`HOST`] to query the server itself.
+    pub fn outage(&self, server: ServerId, service: &str) -> Option<(&CheckTarget, Outage)> {
+        let target = self.failures(server, service).next()?;
+        let outage = self.outages.get(target).cloned();
+        Some((target, outage.unwrap_or_default()))
+    }
+
+    /// Returns the failing check targets of `service` on `server`.
+    fn failures(&self, server: ServerId, service: &str) -> impl Iterator<Item = &CheckTarget> {
+        let from_first = self.down.range(CheckTarget::new(server, service)..);
+        from_first.take_while(move |down| down.server == server && down.service == service)
     }
 
     /// Applies health verdicts, and skips those for targets that are not checked. Fails if that
-    /// leaves none, or unless `epoch` is current.
+    /// leaves none.
     pub(crate) fn apply_verdicts(
         &mut self,
-        epoch: Epoch,
+        catalog: &Catalog,
+
         mut verdicts: Vec<HealthVerdict>,
         at_ms: u64,
     ) -> Result<Response, Refusal> {
-        self.current_ownership(epoch)?;
         let mut by_server = BTreeMap::new();
         verdicts.retain(|HealthVerdict { target, .. }| {
             let targets = by_server.entry(target.server);
-            let targets = targets.or_insert_with(|| self.targets_of(target.server));
+            let targets = targets.or_insert_with(|| catalog.targets_of(target.server));
             targets.contains_key(target)
         });
         if verdicts.is_empty() {
@@ -268,14 +240,14 @@ impl State {
         }
         let mut is_changed = false;
         for verdict in verdicts {
-            is_changed |= self.apply_verdict(verdict, at_ms);
+            is_changed |= self.apply_verdict(catalog, verdict, at_ms);
         }
         Ok(Response::Changed(is_changed))
     }
 
     /// Records a verdict and its event, and queues any `Up` or `Down` scripts. Returns whether the
     /// state has changed.
-    fn apply_verdict(&mut self, verdict: HealthVerdict, at_ms: u64) -> bool {
+    fn apply_verdict(&mut self, catalog: &Catalog, verdict: HealthVerdict, at_ms: u64) -> bool {
         let HealthVerdict {
             target,
             healthy,
@@ -283,16 +255,16 @@ impl State {
         } = verdict;
         let (server, service) = (target.server, target.service.clone());
         let services = match service.as_str() {
-            HOST => self.services_of(server),
+            HOST => catalog.services_of(server),
             _ => BTreeSet::from([service.clone()]),
         };
-        let health = |state: &Self| -> Vec<(String, bool)> {
-            let healthy = |name: &String| state.is_healthy(server, name);
+        let health = |table: &Self| -> Vec<(String, bool)> {
+            let healthy = |name: &String| table.availability(catalog).is_healthy(server, name);
             let all = services.iter();
             all.map(|name| (name.clone(), healthy(name))).collect()
         };
         let before = health(self);
-        let was_pending = self.health.pending.remove(&target);
+        let was_pending = self.pending.remove(&target);
         if !self.set_down(target.clone(), !healthy) && !was_pending {
             return false;
         }
@@ -303,26 +275,23 @@ impl State {
             (_, true) => EventKind::ServiceUp,
             (_, false) => EventKind::ServiceDown,
         };
-        let name = self.servers.get(&server).map_or("", |known| &known.name);
-        let check_target = (name, service.as_str());
+        let check_target = (catalog.server_name(server), service.as_str());
         let text = match target.vip {
-            Some(vip) if self.offers.vips(server, &service).len() > 1 => {
+            Some(vip) if catalog.offers.vips(server, &service).len() > 1 => {
                 format!("at {vip}: {reason}")
             }
             _ => reason.clone(),
         };
-        if !self.offers.is_selective(server, &service) {
-            self.health.events.add(at_ms, kind, check_target, text);
+        if !catalog.offers.is_selective(server, &service) {
+            self.events.add(at_ms, kind, check_target, text);
         }
         if !healthy {
             let since_ms = at_ms;
-            self.health
-                .outages
-                .insert(target, Outage { since_ms, reason });
+            self.outages.insert(target, Outage { since_ms, reason });
         }
         for ((name, was), (_, is)) in before.into_iter().zip(health(self)) {
             if was != is {
-                self.want_script(server, &name, is, at_ms);
+                self.want_script(catalog, server, &name, is, at_ms);
             }
         }
         true
@@ -332,57 +301,48 @@ impl State {
         if down {
             self.down.insert(target)
         } else {
-            self.health.outages.remove(&target);
+            self.outages.remove(&target);
             self.down.remove(&target)
         }
     }
 
-    /// Returns the services that fail at all their addresses, with their outages.
-    pub(crate) fn failing(&self) -> Vec<((ServerId, String), Outage)> {
-        let services = self.down.iter().filter(|down| down.service != HOST);
-        let mut pairs: Vec<_> = services
-            .map(|down| (down.server, down.service.clone()))
-            .collect();
-        pairs.dedup();
-        let failing = pairs.into_iter().filter_map(|(server, service)| {
-            let (_, outage) = self.outage(server, &service)?;
-            let fails = self.fails(server, &service);
-            fails.then_some(((server, service), outage))
-        });
-        failing.collect()
-    }
-
     /// Marks a failing service as down at newly configured VIPs too, until a check passes there.
-    pub(crate) fn keep_down(&mut self, failing: Vec<((ServerId, String), Outage)>) {
+    pub(crate) fn keep_down(
+        &mut self,
+        catalog: &Catalog,
+        failing: Vec<((ServerId, String), Outage)>,
+    ) {
         let failing = BTreeMap::from_iter(failing);
         let servers: BTreeSet<ServerId> = failing.keys().map(|(server, _)| *server).collect();
         for server in servers {
-            for target in self.targets_of(server).into_keys() {
+            for target in catalog.targets_of(server).into_keys() {
                 let Some(outage) = failing.get(&(server, target.service.clone())) else {
                     continue;
                 };
                 if self.set_down(target.clone(), true) {
-                    self.health.outages.insert(target, outage.clone());
+                    self.outages.insert(target, outage.clone());
                 }
             }
         }
     }
 
     /// Removes the verdicts for targets that the new configuration no longer checks.
-    pub(crate) fn drop_stale_verdicts(&mut self) {
-        let mut stale = self.down.clone();
+    pub(crate) fn drop_stale_verdicts(&mut self, catalog: &Catalog) {
         let mut by_server = BTreeMap::new();
-        stale.retain(|target| {
+        self.down.retain(|target| {
             let targets = by_server.entry(target.server);
-            !targets
-                .or_insert_with(|| self.targets_of(target.server))
-                .contains_key(target)
+            let targets = targets.or_insert_with(|| catalog.targets_of(target.server));
+            targets.contains_key(target)
         });
-        for target in stale {
-            self.set_down(target, false);
-        }
-        let Self { down, health, .. } = self;
-        let Health { outages, .. } = health;
-        outages.retain(|target, _| down.contains(target));
+        self.outages.retain(|target, _| self.down.contains(target));
+    }
+}
+
+impl Catalog {
+    fn checked_service(&self, service: VirtualServiceId) -> Option<CheckedService<'_>> {
+        Some(CheckedService {
+            vip: self.services.get(&service)?.vip,
+            name: self.offered_as(service),
+        })
     }
 }

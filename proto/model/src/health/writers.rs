@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{EventKind, Mode};
+use super::{Availability, EventKind, Health, Mode};
+use crate::catalog::Catalog;
 use crate::command::{Refusal, Response};
-use crate::ids::{Epoch, ServerId, VirtualServiceId};
-use crate::state::State;
+use crate::ids::{ServerId, VirtualServiceId};
 
 /// The role that a server reports to the check of a single-writer service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,23 +59,10 @@ pub(crate) struct RoleEntry {
     pub(crate) confirmed: bool,
 }
 
-impl State {
-    /// Returns true if the named service sends all connections to one server.
-    pub fn is_single_writer(&self, service: &str) -> bool {
-        let mut services = self.current.iter().flat_map(|it| &it.config.services);
-        services.any(|known| known.is_single_writer() && known.name == service)
-    }
-
-    /// Returns a server's role in a service, or `None` if the server is down or has not reported
-    /// one since it came up.
-    pub fn role(&self, server: ServerId, service: &str) -> Option<Role> {
-        let entry = self.health.roles.get(&(server, service.to_owned()))?;
-        entry.confirmed.then_some(entry.standing.role())
-    }
-
+impl Availability<'_> {
     /// Returns the server that gets the connections of a single-writer service, or `None` if no
     /// primary is available.
-    pub fn writer(&self, service: VirtualServiceId) -> Option<ServerId> {
+    pub fn writer(self, service: VirtualServiceId) -> Option<ServerId> {
         let (server, entry) = self.chosen(service)?;
         entry.confirmed.then_some(server)
     }
@@ -85,29 +72,30 @@ impl State {
     ///
     /// Without a writer, these are only the servers known not to be the next one, so that adding
     /// `standby=` to a running service does not reset the connections of its primary.
-    pub(super) fn not_writers(&self, service: VirtualServiceId) -> BTreeSet<ServerId> {
+    pub(super) fn not_writers(self, service: VirtualServiceId) -> BTreeSet<ServerId> {
         let chosen = self.chosen(service);
-        let Some(writer) = chosen.and_then(|(server, _)| self.servers.get(&server)) else {
+        let Some(writer) = chosen.and_then(|(server, _)| self.catalog.servers.get(&server)) else {
             let roles = self.roles(service).into_iter();
             let others = roles.filter(|(_, entry)| entry.standing != Standing::Waiting);
             return others.map(|(server, _)| server).collect();
         };
         // Compare endpoints, because a server gets a new ID if its name or its method changes.
-        let port = self.services.get(&service).map_or(0, |it| it.ports.first());
-        let servers = self.servers.iter();
+        let entry = self.catalog.services.get(&service);
+        let port = entry.map_or(0, |it| it.ports.first());
+        let servers = self.catalog.servers.iter();
         let others = servers.filter(|(_, server)| server.endpoint(port) != writer.endpoint(port));
         others.map(|(id, _)| *id).collect()
     }
 
     /// Returns the writer of a virtual service, even if it is down.
-    fn chosen(&self, service: VirtualServiceId) -> Option<(ServerId, RoleEntry)> {
+    fn chosen(self, service: VirtualServiceId) -> Option<(ServerId, RoleEntry)> {
         let first = self.roles(service).into_iter().next();
         first.filter(|(_, entry)| entry.standing == Standing::Writer)
     }
 
     /// Returns the known roles of a virtual service's servers, in order of precedence.
-    fn roles(&self, service: VirtualServiceId) -> Vec<(ServerId, RoleEntry)> {
-        let entry = self.services.get(&service);
+    fn roles(self, service: VirtualServiceId) -> Vec<(ServerId, RoleEntry)> {
+        let entry = self.catalog.services.get(&service);
         let Some(entry) = entry.filter(|_| !self.health.roles.is_empty()) else {
             return Vec::new();
         };
@@ -115,80 +103,14 @@ impl State {
             let role = self.health.roles.get(&(*server, entry.name.clone()))?;
             Some((*server, *role))
         };
-        let mut roles: Vec<_> = self
-            .offers
-            .weights(service)
-            .iter()
-            .filter_map(role)
-            .collect();
+        let weights = self.catalog.offers.weights(service);
+        let mut roles: Vec<_> = weights.iter().filter_map(role).collect();
         roles.sort_by_key(|(_, role)| (role.standing, role.since_event));
         roles
     }
 
-    /// Records a server's role, unless the server is down. Fails unless `epoch` is current.
-    pub(crate) fn set_role(
-        &mut self,
-        epoch: Epoch,
-        (server, service): (ServerId, String),
-        role: Role,
-        at_ms: u64,
-    ) -> Result<Response, Refusal> {
-        self.current_ownership(epoch)?;
-        if !self.has_role(server, &service) {
-            return Err(Refusal::Unknown);
-        }
-        if !self.is_healthy(server, &service) || self.role(server, &service) == Some(role) {
-            return Ok(Response::Changed(false));
-        }
-        self.add_role_event(
-            at_ms,
-            EventKind::RoleChanged,
-            (server, &service),
-            role.as_str(),
-        );
-        let new = RoleEntry {
-            standing: match role {
-                Role::Primary => Standing::Waiting,
-                Role::Standby => Standing::Standby,
-            },
-            since_event: self.events().last(),
-            confirmed: true,
-        };
-        let entry = self.health.roles.entry((server, service)).or_insert(new);
-        if entry.standing.role() == role {
-            entry.confirmed = true;
-        } else {
-            *entry = new;
-        }
-        Ok(Response::Changed(true))
-    }
-
-    /// Brings the writers up to date after a change of roles, health, admin states or the
-    /// configuration.
-    pub(crate) fn choose_writers(&mut self) {
-        if self.health.roles.is_empty() {
-            return;
-        }
-        // A server may come back in another role, so it has to report again.
-        let mut roles = std::mem::take(&mut self.health.roles);
-        for ((server, service), entry) in &mut roles {
-            entry.confirmed &= self.is_healthy(*server, service);
-        }
-        self.health.roles = roles;
-        let services = self.services.iter();
-        let services: Vec<_> = services
-            .filter(|(_, entry)| self.is_single_writer(&entry.name))
-            .map(|(id, entry)| (*id, entry.name.clone()))
-            .collect();
-        for (id, name) in services {
-            if let Some(successor) = self.successor(id, &name) {
-                self.change_writer(id, &name, successor);
-            }
-        }
-    }
-
     /// Returns the server that should become the writer, or `None` if nothing should change.
-    fn successor(&self, service: VirtualServiceId, name: &str) -> Option<ServerId> {
+    fn successor(self, service: VirtualServiceId, name: &str) -> Option<ServerId> {
         let mut roles = self.roles(service);
         roles.retain(|(server, _)| self.is_in_rotation(*server, service, name));
         let (best, _) = roles.into_iter().find(|(server, entry)| {
@@ -205,9 +127,9 @@ impl State {
 
     /// Returns true if the service has a writer in rotation at any VIP that `server` serves. A
     /// standing holds for all VIPs, so a promotion at one of them would displace that writer.
-    fn has_writer_beside(&self, server: ServerId, name: &str) -> bool {
-        let mut services = self.services.iter().filter(|(_, it)| it.name == name);
-        services.any(|(id, _)| {
+    fn has_writer_beside(self, server: ServerId, name: &str) -> bool {
+        let services = self.catalog.services.iter();
+        services.filter(|(_, it)| it.name == name).any(|(id, _)| {
             let roles = self.roles(*id);
             roles.iter().any(|(other, _)| *other == server)
                 && roles.iter().any(|(other, it)| {
@@ -217,19 +139,96 @@ impl State {
     }
 
     /// Returns true unless the server is drained or disabled, or has weight 0.
-    fn is_in_rotation(&self, server: ServerId, service: VirtualServiceId, name: &str) -> bool {
-        let mut offers = self.offers.weights(service).iter();
+    fn is_in_rotation(self, server: ServerId, service: VirtualServiceId, name: &str) -> bool {
+        let mut offers = self.catalog.offers.weights(service).iter();
         let offer = offers.find(|(offering, _)| *offering == server);
-        let (Some(known), Some((_, configured))) = (self.servers.get(&server), offer) else {
+        let (Some(known), Some((_, configured))) = (self.catalog.servers.get(&server), offer)
+        else {
             return false;
         };
-        let (mode, weight) = self.admin_state(&known.name, name);
+        let (mode, weight) = self.health.admin_state(&known.name, name);
         mode == Mode::Enabled && weight.unwrap_or(*configured) > 0
     }
+}
 
-    fn change_writer(&mut self, service: VirtualServiceId, name: &str, successor: ServerId) {
-        for (server, _) in self.roles(service) {
-            let Some(entry) = self.health.roles.get_mut(&(server, name.to_owned())) else {
+impl Health {
+    /// Returns a server's role in a service, or `None` if the server is down or has not reported
+    /// one since it came up.
+    pub fn role(&self, server: ServerId, service: &str) -> Option<Role> {
+        let entry = self.roles.get(&(server, service.to_owned()))?;
+        entry.confirmed.then_some(entry.standing.role())
+    }
+
+    /// Records a server's role, unless the server is down.
+    pub(crate) fn set_role(
+        &mut self,
+        catalog: &Catalog,
+
+        (server, service): (ServerId, String),
+        role: Role,
+        at_ms: u64,
+    ) -> Result<Response, Refusal> {
+        if !catalog.has_role(server, &service) {
+            return Err(Refusal::Unknown);
+        }
+        if !self.availability(catalog).is_healthy(server, &service)
+            || self.role(server, &service) == Some(role)
+        {
+            return Ok(Response::Changed(false));
+        }
+        let (kind, name) = (EventKind::RoleChanged, catalog.server_name(server));
+        self.events
+            .add(at_ms, kind, (name, &service), role.as_str());
+        let new = RoleEntry {
+            standing: match role {
+                Role::Primary => Standing::Waiting,
+                Role::Standby => Standing::Standby,
+            },
+            since_event: self.events.last(),
+            confirmed: true,
+        };
+        let entry = self.roles.entry((server, service)).or_insert(new);
+        if entry.standing.role() == role {
+            entry.confirmed = true;
+        } else {
+            *entry = new;
+        }
+        Ok(Response::Changed(true))
+    }
+
+    /// Brings the writers up to date after a change of roles, health, admin states or the
+    /// configuration.
+    pub(crate) fn choose_writers(&mut self, catalog: &Catalog) {
+        if self.roles.is_empty() {
+            return;
+        }
+        // A server may come back in another role, so it has to report again.
+        let mut roles = std::mem::take(&mut self.roles);
+        for ((server, service), entry) in &mut roles {
+            entry.confirmed &= self.availability(catalog).is_healthy(*server, service);
+        }
+        self.roles = roles;
+        let services = catalog.services.iter();
+        let services: Vec<_> = services
+            .filter(|(_, entry)| catalog.is_single_writer(&entry.name))
+            .map(|(id, entry)| (*id, entry.name.clone()))
+            .collect();
+        for (id, name) in services {
+            if let Some(successor) = self.availability(catalog).successor(id, &name) {
+                self.change_writer(catalog, id, &name, successor);
+            }
+        }
+    }
+
+    fn change_writer(
+        &mut self,
+        catalog: &Catalog,
+        service: VirtualServiceId,
+        name: &str,
+        successor: ServerId,
+    ) {
+        for (server, _) in self.availability(catalog).roles(service) {
+            let Some(entry) = self.roles.get_mut(&(server, name.to_owned())) else {
                 continue;
             };
             if server == successor {
@@ -239,30 +238,16 @@ impl State {
             }
         }
         // The change that led here has just added its own event.
-        let at_ms = self.events().last_at_ms();
+        let at_ms = self.events.last_at_ms();
         let text = "gets all connections; those to other servers are reset";
-        self.add_role_event(at_ms, EventKind::WriterChanged, (successor, name), text);
-    }
-
-    fn add_role_event(
-        &mut self,
-        at_ms: u64,
-        kind: EventKind,
-        (server, service): (ServerId, &str),
-        text: &str,
-    ) {
-        let name = self.servers.get(&server).map_or("", |known| &known.name);
-        self.health.events.add(at_ms, kind, (name, service), text);
+        let target = (catalog.server_name(successor), name);
+        self.events
+            .add(at_ms, EventKind::WriterChanged, target, text);
     }
 
     /// Removes the roles of servers and services that the new configuration no longer has.
-    pub(crate) fn drop_stale_roles(&mut self) {
-        let mut roles = std::mem::take(&mut self.health.roles);
-        roles.retain(|(server, service), _| self.has_role(*server, service));
-        self.health.roles = roles;
-    }
-
-    fn has_role(&self, server: ServerId, service: &str) -> bool {
-        self.is_single_writer(service) && self.offers.vips(server, service).next().is_some()
+    pub(crate) fn drop_stale_roles(&mut self, catalog: &Catalog) {
+        self.roles
+            .retain(|(server, service), _| catalog.has_role(*server, service));
     }
 }

@@ -107,7 +107,8 @@ impl Grantor {
     ) -> Reply {
         let is_wanted = renewal.lease.is_some_and(|epoch| {
             let is_unapplied = state.has_node_leases() && epoch > state.last_epoch();
-            state.node_lease(epoch).map_or(is_unapplied, |lease| {
+            let lease = state.leases().node_lease(epoch);
+            lease.map_or(is_unapplied, |lease| {
                 lease.node == renewal.node && !lease.is_revoked
             })
         });
@@ -199,7 +200,7 @@ impl ForwardingRules {
     /// Returns the epoch of this process's unrevoked lease in `state`.
     #[must_use]
     pub fn own_lease(&self, state: &State) -> Option<Epoch> {
-        let lease = state.lease_of(self.me)?;
+        let lease = state.leases().lease_of(self.me)?;
         (lease.start == self.start && !lease.is_revoked).then_some(lease.epoch)
     }
 
@@ -209,7 +210,9 @@ impl ForwardingRules {
         self.ownership = state.ownership().map(|it| it.epoch).unwrap_or_default();
         self.ending_in
             .take_if(|epoch| *epoch != self.ownership || !state.has_node_leases());
-        let own = self.own_lease(state).and_then(|it| state.node_lease(it));
+        let own = self
+            .own_lease(state)
+            .and_then(|it| state.leases().node_lease(it));
         if own.map(|it| it.epoch) != self.own.as_ref().map(|it| it.epoch) {
             self.own = own.map(|lease| OwnLease {
                 epoch: lease.epoch,

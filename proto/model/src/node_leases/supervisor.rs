@@ -120,7 +120,7 @@ impl Supervisor {
         }
         self.observed = now;
         self.last_grants
-            .retain(|lease, _| state.node_lease(*lease).is_some());
+            .retain(|lease, _| state.leases().node_lease(*lease).is_some());
         let current = Progress::from_state(state);
         for report in self.reports.values_mut() {
             let renewal = &report.renewal;
@@ -182,7 +182,7 @@ impl Supervisor {
         } else if due.is_some_and(|(.., since)| now >= since.max(self.awake_since) + LAG_MAX) {
             Some(Cause::Lagging)
         } else {
-            let has_role = state.holdings().any(|(_, it)| {
+            let has_role = state.leases().holdings().any(|(_, it)| {
                 it.is_shared || it.moving.is_some() || it.holder == Some(lease.epoch)
             });
             (!state.needs_node_leases() && !has_role).then_some(Cause::Unneeded)
@@ -197,7 +197,7 @@ impl Supervisor {
             return None;
         }
         let wanted = state.all_addresses();
-        let unwanted = state.holdings().filter(|(address, holding)| {
+        let unwanted = state.leases().holdings().filter(|(address, holding)| {
             !wanted.contains(address) && holding.target() != (None, false)
         });
         let addresses: Vec<IpAddr> = unwanted.map(|(address, _)| address).collect();
@@ -217,7 +217,7 @@ impl Supervisor {
             state.needs_node_leases() || state.has_node_leases()
         } else {
             // Until its engine has its first lease, the active ATM serves every address.
-            let own = state.lease_of(self.me)?;
+            let own = state.leases().lease_of(self.me)?;
             state.needs_node_leases() && self.report(own)?.renewal.lease == Some(own.epoch)
         };
         let is_ready = !renewal.is_leaving
@@ -225,7 +225,8 @@ impl Supervisor {
             && now < *at + self.detection
             && renewal.progress.covers(Progress::from_state(state))
             && state.members().get(&node)?.start == renewal.start;
-        let has_room = state.lease_of(node).is_none() && state.node_leases().count() < SLOTS.into();
+        let has_room =
+            state.leases().lease_of(node).is_none() && state.node_leases().count() < SLOTS.into();
         (is_needed && is_ready && has_room).then(|| LeaseChange::Open {
             node,
             start: renewal.start.clone(),
@@ -249,10 +250,11 @@ impl Supervisor {
     }
 
     fn passed_barrier(&self, state: &State) -> Option<LeaseChange> {
-        let mut moves = state.holdings().filter_map(|(_, it)| it.moving.as_ref());
+        let holdings = state.leases().holdings();
+        let mut moves = holdings.filter_map(|(_, it)| it.moving.as_ref());
         moves.find_map(|moving| {
             moving.waits_for.iter().find_map(|lease| {
-                let report = self.report(state.node_lease(*lease)?)?;
+                let report = self.report(state.leases().node_lease(*lease)?)?;
                 let (lease, last_epoch) = (*lease, report.renewal.progress.last_epoch);
                 (last_epoch >= moving.since).then_some(LeaseChange::Reached { lease, last_epoch })
             })
@@ -261,7 +263,7 @@ impl Supervisor {
 
     /// Returns the command for the latest version of the homes that all open leases have.
     fn known(&self, state: &State, epoch: Epoch) -> Option<Control> {
-        state.holdings().find(|(_, holding)| holding.is_shared)?;
+        state.leases().holdings().find(|(_, it)| it.is_shared)?;
         let last = state.homes.last_version;
         let mut behind = 0;
         for lease in state.node_leases() {
@@ -271,16 +273,16 @@ impl Supervisor {
             }
         }
         let version = last.wrapping_sub(behind.cast_unsigned());
-        (!state.is_known(version)).then_some(Control::Known { epoch, version })
+        (!state.leases().is_known(version)).then_some(Control::Known { epoch, version })
     }
 
     /// Returns the next step back to a plain cluster, if the configuration asks for one.
     fn way_back(&self, state: &State, epoch: Epoch) -> Option<Control> {
-        let own = state.lease_of(self.me);
+        let own = state.leases().lease_of(self.me);
         let to = own
             .filter(|it| !it.is_revoked && !state.needs_node_leases())?
             .epoch;
-        let elsewhere = state.holdings().filter(|(_, holding)| {
+        let elsewhere = state.leases().holdings().filter(|(_, holding)| {
             let (holder, is_shared) = holding.target();
             is_shared || holder.is_some_and(|holder| holder != to)
         });

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use conf::{ForwardingMethod, Prefix, Protocol, Scheduler};
 
+use crate::catalog::Catalog;
 use crate::command::{Refusal, Response};
 use crate::server::Resolved;
 use crate::state::{Current, State};
@@ -165,6 +166,22 @@ impl PartState {
 }
 
 impl State {
+    pub(crate) fn change_part(&mut self, change: &PartChange) -> Result<Response, Refusal> {
+        let (version, next) = self.catalog.parts_after(change)?;
+        let (Some(parts), Some(current)) = (next, &self.catalog.current) else {
+            return Ok(Response::PartUnchanged(version));
+        };
+        let current = Current {
+            config: parts.effective(&current.file, Some((&self.catalog.parts, &current.config))),
+            ..current.clone()
+        };
+        self.set_current(current, None)?;
+        self.catalog.parts = parts;
+        Ok(Response::PartChanged(self.catalog.parts.last_version))
+    }
+}
+
+impl Catalog {
     /// Returns the `Part` block of this name and the part's objects, or `None` without a block.
     pub fn part(&self, name: &str) -> Option<(&conf::Part, Arc<PartState>)> {
         let block = self.current.as_ref()?.file.part(name)?;
@@ -195,20 +212,6 @@ impl State {
             hosts: &current.hosts,
         };
         rules::check_agents(&self.parts, before, file).map_err(Refusal::PartInUse)
-    }
-
-    pub(crate) fn change_part(&mut self, change: &PartChange) -> Result<Response, Refusal> {
-        let (version, next) = self.parts_after(change)?;
-        let (Some(parts), Some(current)) = (next, &self.current) else {
-            return Ok(Response::PartUnchanged(version));
-        };
-        let current = Current {
-            config: parts.effective(&current.file, Some((&self.parts, &current.config))),
-            ..current.clone()
-        };
-        self.set_current(current, None)?;
-        self.parts = parts;
-        Ok(Response::PartChanged(self.parts.last_version))
     }
 
     /// Forgets the parts whose blocks are gone. They have no objects.

@@ -139,8 +139,8 @@ fn the_objects_of_a_part_serve_clients_and_are_no_version() {
     assert_eq!((state.versions().len(), state.events().last()), (1, events));
     let offered: Vec<String> = (state.services().iter())
         .flat_map(|(id, service)| {
-            assert_eq!(state.settings(*id).unwrap().allow.len(), 1);
-            let servers = state.offered(*id).into_iter();
+            assert_eq!(state.catalog().settings(*id).unwrap().allow.len(), 1);
+            let servers = state.catalog().offered(*id).into_iter();
             let servers = servers.map(|(id, weight)| (state.servers()[&id].address, weight));
             servers.map(move |(server, weight)| format!("{} {server}/{weight}", service.vip))
         })
@@ -152,7 +152,7 @@ fn the_objects_of_a_part_serve_clients_and_are_no_version() {
         "fd00::80 10.1.0.12/0",
     ];
     assert_eq!(offered, expected);
-    let targets = state.targets();
+    let targets = state.catalog().targets();
     let mut checks = targets.values();
     assert!(checks.any(|check| check.frequency == Duration::from_secs(17)));
 }
@@ -271,7 +271,10 @@ fn a_request_cannot_drop_the_line_that_gives_a_server_its_vips() {
         (ForwardingMethod::Nat, false),
     ] {
         change(&mut state, put_server("x", "10.1.0.12", method));
-        assert_eq!(state.check_part_agents(without).is_err(), is_refused);
+        assert_eq!(
+            state.catalog().check_part_agents(without).is_err(),
+            is_refused
+        );
     }
 }
 

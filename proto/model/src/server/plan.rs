@@ -149,7 +149,7 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
     // Keep the former ports of a service whatever the counts say. They do not tell ports apart, and
     // they leave out unreplicated connections.
     for (id, service) in state.services() {
-        let servers = (!service.former_ports.is_empty()).then(|| state.offering(*id));
+        let servers = (!service.former_ports.is_empty()).then(|| state.catalog().offering(*id));
         let servers = servers.iter().flatten();
         for server in servers.filter_map(|id| state.servers().get(id)) {
             if server.method != ForwardingMethod::Nat {
@@ -161,17 +161,21 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
     draining
 }
 
-/// Returns the pairs of [`State::in_use`] whose server is not in the service's group.
+/// Returns the pairs of [`crate::homes::Usage::in_use`] whose server is not in the service's group.
 fn no_longer_offered(state: &State) -> Vec<(VirtualServiceId, ServerId)> {
     let none = SharedList::default();
-    let offering =
-        |id: VirtualServiceId| state.server_group(id).map_or(&none, |group| &group.servers);
+    let catalog = state.catalog();
+    let offering = |id: VirtualServiceId| {
+        catalog
+            .server_group(id)
+            .map_or(&none, |group| &group.servers)
+    };
     let recorded = state.connections().counts().keys().copied();
     let mut pairs: Vec<_> = recorded
         .filter(|(id, server)| offering(*id).binary_search(server).is_err())
         .collect();
     let mut by_set = PerList::<_, PerList<_, Vec<ServerId>>>::default();
-    for (id, set) in state.homes_in_use() {
+    for (id, set) in state.usage().homes_in_use() {
         let offering = offering(id);
         let gone = by_set.get(set, PerList::default).get(offering, || {
             let servers = set.iter().map(|it| it.server);

@@ -42,6 +42,8 @@ impl Stored for LeaseTable {
         });
         let open = from_forms::<NodeLease>(form.open)?.into_iter();
         Ok(Self {
+            // The snapshot has a field of its own for this.
+            ownership: None,
             open: open.map(|lease| (lease.epoch, lease)).collect(),
             holdings: holdings.collect::<Result<_, MalformedRecord>>()?,
             last_epoch: Epoch(form.last_epoch),

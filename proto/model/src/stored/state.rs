@@ -16,6 +16,7 @@ use super::{
     MalformedRecord, Named, Stored, address, forms, from_forms, nanos, narrow, port_ranges, ports,
     required, to_bytes,
 };
+use crate::catalog::Catalog;
 use crate::confirmed_commit::ConfirmedCommit;
 use crate::health::{
     Begun, CheckTarget, ClusterEvent, Events, Health, Mode, Outage, Override, OverrideKey,
@@ -28,8 +29,10 @@ use crate::merge::Merge;
 use crate::node_leases::LeaseTable;
 use crate::offers::Offers;
 use crate::parts::Parts;
+use crate::roster::Roster;
 use crate::state::{
-    ConfigVersion, Current, IfaceEntry, MemberEntry, Ownership, ServerEntry, ServiceEntry, State,
+    Access, ConfigVersion, Current, IfaceEntry, MemberEntry, Ownership, ServerEntry, ServiceEntry,
+    State,
 };
 use conf::Config;
 
@@ -38,6 +41,7 @@ impl Stored for State {
 
     fn to_form(&self) -> store::State {
         let Health {
+            down,
             outages,
             pending,
             overrides,
@@ -46,28 +50,29 @@ impl Stored for State {
             next_run,
             roles,
         } = &self.health;
-        let versions = self.versions.iter();
-        let members = self.members.iter();
+        let versions = self.catalog.versions.iter();
+        let members = self.roster.members.iter();
         store::State {
-            format_level: self.level.0.into(),
+            format_level: self.roster.level.0.into(),
             versions: versions
                 .map(|(number, version)| store::NumberedVersion {
                     number: number.0,
                     version: Some(version.to_form()),
                 })
                 .collect(),
-            config: self.current.as_ref().map(|current| current.file.to_form()),
-            ownership: self.ownership.as_ref().map(Stored::to_form),
+            config: self.current().map(|current| current.file.to_form()),
+            ownership: self.ownership().map(Stored::to_form),
             members: members
                 .map(|(node, member)| store::NumberedMember {
                     node: node.0,
                     member: Some(member.to_form()),
                 })
                 .collect(),
-            node_leases: (self.leases != LeaseTable::default()).then(|| self.leases.to_form()),
-            last_node: self.last_node.0,
-            confirmed_commit: self.confirmed_commit.as_ref().map(Stored::to_form),
+            node_leases: Some(self.leases.to_form()).filter(|form| *form != Default::default()),
+            last_node: self.roster.last_node.0,
+            confirmed_commit: self.confirmed_commit().map(Stored::to_form),
             disabled_atms: self
+                .roster
                 .disabled_atms
                 .iter()
                 .map(|(name, by)| store::DisabledAtm {
@@ -75,12 +80,12 @@ impl Stored for State {
                     by: by.clone(),
                 })
                 .collect(),
-            servers: self.servers.iter().map(server).collect(),
-            services: self.services.iter().map(service).collect(),
+            servers: self.catalog.servers.iter().map(server).collect(),
+            services: self.catalog.services.iter().map(service).collect(),
             homes: homes(&self.homes.services),
-            amendments: self.amendments,
+            amendments: self.catalog.amendments,
             homes_version: self.homes.last_version,
-            down: self.down.iter().map(Stored::to_form).collect(),
+            down: down.iter().map(Stored::to_form).collect(),
             pending: pending.iter().map(Stored::to_form).collect(),
             outages: outages.iter().map(outage).collect(),
             overrides: overrides.iter().map(override_to_form).collect(),
@@ -89,11 +94,11 @@ impl Stored for State {
             next_run: *next_run,
             runs: runs.iter().map(run).collect(),
             roles: roles.iter().map(role).collect(),
-            blocks: self.blocks.iter().map(stored_block).collect(),
-            revoked: self.revoked.iter().map(stored_revoked).collect(),
-            tokens: self.tokens.iter().map(stored_token).collect(),
-            parts: parts(&self.parts.by_name),
-            last_part_version: self.parts.last_version,
+            blocks: self.access.blocks.iter().map(stored_block).collect(),
+            revoked: self.access.revoked.iter().map(stored_revoked).collect(),
+            tokens: self.access.tokens.iter().map(stored_token).collect(),
+            parts: parts(&self.catalog.parts.by_name),
+            last_part_version: self.catalog.parts.last_version,
         }
     }
 
@@ -124,35 +129,41 @@ impl Stored for State {
             let member = required::<MemberEntry>(numbered.member, "member")?;
             Ok((NodeId(numbered.node), member))
         });
-        let mut state = Self {
-            level: Level(narrow(form.format_level, "format_level")?),
+        let confirmed_commit = form.confirmed_commit.map(ConfirmedCommit::from_form);
+        let mut catalog = Catalog {
             current,
             versions,
-            ownership: form.ownership.map(Ownership::from_form).transpose()?,
-            leases: LeaseTable::from_form(form.node_leases.unwrap_or_default())?,
-            last_node: NodeId(form.last_node),
-            confirmed_commit: form
-                .confirmed_commit
-                .map(ConfirmedCommit::from_form)
-                .transpose()?,
-            members: members.collect::<Result<_, MalformedRecord>>()?,
-            disabled_atms: form
-                .disabled_atms
-                .into_iter()
-                .map(|disabled| (disabled.name, disabled.by))
-                .collect(),
+            amendments: form.amendments,
+            confirmed_commit: confirmed_commit.transpose()?,
             servers: all(form.servers, server_from)?,
             services: Arc::new(all(form.services, service_from)?),
-            amendments: form.amendments,
+            parts,
+            ..Catalog::default()
+        };
+        if let Some(Current { config, .. }) = &catalog.current {
+            catalog.offers = Arc::new(Offers::new(config, &catalog.servers, &catalog.services));
+        }
+        catalog.sticky_rules = catalog.compile_sticky_rules();
+        let disabled_atms = form.disabled_atms.into_iter();
+        Ok(Self {
+            catalog,
+            roster: Roster {
+                level: Level(narrow(form.format_level, "format_level")?),
+                last_node: NodeId(form.last_node),
+                members: members.collect::<Result<_, MalformedRecord>>()?,
+                disabled_atms: disabled_atms.map(|it| (it.name, it.by)).collect(),
+            },
+            leases: LeaseTable {
+                ownership: form.ownership.map(Ownership::from_form).transpose()?,
+                ..LeaseTable::from_form(form.node_leases.unwrap_or_default())?
+            },
             homes: HomeTable {
                 services: homes_from(form.homes)?,
                 last_version: form.homes_version,
             },
-            down: from_forms::<CheckTarget>(form.down)?.into_iter().collect(),
             health: Health {
-                pending: from_forms::<CheckTarget>(form.pending)?
-                    .into_iter()
-                    .collect(),
+                down: from_forms(form.down)?.into_iter().collect(),
+                pending: from_forms(form.pending)?.into_iter().collect(),
                 outages: all(form.outages, outage_from)?,
                 overrides: all(form.overrides, override_from_form)?,
                 events: Events::restored(form.last_event, from_forms(form.events)?),
@@ -160,15 +171,13 @@ impl Stored for State {
                 next_run: form.next_run,
                 roles: all(form.roles, role_from)?,
             },
-            blocks: all(form.blocks, block_from)?,
-            revoked: all(form.revoked, revoked_from)?,
-            tokens: all(form.tokens, token_from)?,
-            parts,
+            access: Access {
+                blocks: all(form.blocks, block_from)?,
+                revoked: all(form.revoked, revoked_from)?,
+                tokens: all(form.tokens, token_from)?,
+            },
             ..Self::default()
-        };
-        state.offers = Arc::new(Offers::compile(&state));
-        state.sticky_rules = state.compile_sticky_rules();
-        Ok(state)
+        })
     }
 }
 

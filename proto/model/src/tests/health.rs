@@ -64,7 +64,7 @@ fn example() -> State {
 
 /// Applies a verdict for the service at its first VIP.
 fn verdict(state: &mut State, server: ServerId, service: &str, healthy: bool) -> Response {
-    let targets = state.targets().into_keys();
+    let targets = state.catalog().targets().into_keys();
     let mut targets = targets.filter(|target| target.server == server);
     let target = targets.find(|target| target.service == service);
     let target = target.unwrap_or_else(|| CheckTarget::new(server, service));
@@ -135,7 +135,7 @@ fn a_verdict_takes_out_of_rotation_and_back() {
     );
     assert_eq!(state.share(SMTP), [(S2, 1)]);
     assert_eq!(state.share(IMAP), [(S1, 1)], "another service of it");
-    let (_, found) = state.outage(S1, "smtp").unwrap();
+    let (_, found) = state.health().outage(S1, "smtp").unwrap();
     assert_eq!((found.since_ms, found.reason.as_str()), (1_000, "said so"));
     assert_eq!(
         verdict(&mut state, S1, "smtp", true),
@@ -157,8 +157,8 @@ fn a_server_that_answers_no_ping_is_down_with_all_its_services() {
     );
     assert_eq!(state.share(SMTP), [(S2, 1)]);
     assert_eq!(state.share(IMAP), []);
-    assert_eq!(state.reset(SMTP), [S1], "on-down=reset");
-    assert_eq!(state.reset(IMAP), [], "on-down=keep");
+    assert_eq!(state.availability().reset(SMTP), [S1], "on-down=reset");
+    assert_eq!(state.availability().reset(IMAP), [], "on-down=keep");
     verdict(&mut state, S1, "smtp", false);
     verdict(&mut state, S1, HOST, true);
     assert_eq!(
@@ -191,14 +191,17 @@ fn a_server_serves_the_vips_at_which_it_answers() {
     verdict_of(&mut state, at(vip6), false);
     assert_eq!(state.share(smtp4), [(S1, 2), (S2, 1)]);
     assert_eq!(state.share(smtp6), [(S2, 1)]);
-    assert_eq!((state.reset(smtp4), state.reset(smtp6)), (vec![], vec![S1]));
-    assert!(state.is_healthy(S1, "smtp") && state.outage(S1, "smtp").is_some());
+    assert_eq!(state.availability().reset(smtp4), []);
+    assert_eq!(state.availability().reset(smtp6), [S1]);
+    assert!(
+        state.availability().is_healthy(S1, "smtp") && state.health().outage(S1, "smtp").is_some()
+    );
     assert_eq!(state.script_runs().len(), 0, "it still works");
     let event = state.events().since(0).last().unwrap();
     assert_eq!(event.text, "at fd00::100: said so");
 
     verdict_of(&mut state, at(vip4), false);
-    assert!(!state.is_healthy(S1, "smtp"));
+    assert!(!state.availability().is_healthy(S1, "smtp"));
     assert_eq!(state.script_runs().len(), 1);
 
     // A service that is down at all of its VIPs also starts as down at a new VIP.
@@ -207,11 +210,11 @@ fn a_server_serves_the_vips_at_which_it_answers() {
         &mut state,
         &FILE.replace("VirtualHost 10.0.0.100\n", &three),
     );
-    assert!(!state.is_healthy(S1, "smtp"));
-    assert!(state.is_down(&at("10.0.0.101")));
+    assert!(!state.availability().is_healthy(S1, "smtp"));
+    assert!(state.health().is_down(&at("10.0.0.101")));
     let own = FILE.replace("tcp:25 mail", "tcp:25 mail check=server");
     config(&mut state, &own);
-    assert!(state.is_down(&CheckTarget::new(S1, "smtp")));
+    assert!(state.health().is_down(&CheckTarget::new(S1, "smtp")));
 }
 
 #[test]
@@ -247,7 +250,7 @@ fn verdicts_in_one_entry_have_the_effect_of_one_entry_each() {
     let unknown = CheckTarget::new(ServerId(9), "smtp");
     let targets: Vec<_> = [unknown]
         .into_iter()
-        .chain(apart.targets().into_keys())
+        .chain(apart.catalog().targets().into_keys())
         .collect();
     for target in &targets {
         verdict_of(&mut apart, target.clone(), false);
@@ -263,11 +266,8 @@ fn verdicts_in_one_entry_have_the_effect_of_one_entry_each() {
         at_ms: 1_000,
     };
     assert_eq!(apply(&mut together, all.clone()), Response::Changed(true));
-    assert!(!together.is_healthy(S1, "smtp"));
-    assert_eq!(
-        (&together.down, &together.health),
-        (&apart.down, &apart.health)
-    );
+    assert!(!together.availability().is_healthy(S1, "smtp"));
+    assert_eq!(together.health, apart.health);
     assert_eq!(apply(&mut together, all), Response::Changed(false));
 }
 
@@ -311,15 +311,15 @@ fn a_draining_server_keeps_its_connections() {
     let mut state = example();
     order(&mut state, "s1", HOST, AdminState::Disable);
     assert_eq!(state.share(SMTP), [(S2, 1)]);
-    assert_eq!(state.serving(SMTP), [S1, S2, SORRY]);
+    assert_eq!(state.availability().serving(SMTP), [S1, S2, SORRY]);
     verdict(&mut state, S1, "smtp", false);
-    assert_eq!(state.serving(SMTP), [S2, SORRY]);
-    assert_eq!(state.offering(SMTP), [S1, S2, SORRY]);
+    assert_eq!(state.availability().serving(SMTP), [S2, SORRY]);
+    assert_eq!(state.catalog().offering(SMTP), [S1, S2, SORRY]);
     config(
         &mut state,
         &FILE.replace("AddServer s1 smtp/2 imap/1", "AddServer s1 imap/1"),
     );
-    assert_eq!(state.offering(SMTP), [S2, SORRY]);
+    assert_eq!(state.catalog().offering(SMTP), [S2, SORRY]);
 }
 
 #[test]
@@ -338,7 +338,7 @@ fn the_admin_state_of_a_service_overrides_that_of_its_server() {
     order(&mut state, "s1", "imap", AdminState::Enable);
     assert_eq!(state.share(IMAP), [(S1, 1)]);
     assert_eq!(
-        state.admin_state("s1", "smtp").0,
+        state.health().admin_state("s1", "smtp").0,
         Mode::Draining { sticky: true }
     );
     order(&mut state, "s1", "smtp", AdminState::Weight(Some(7)));
@@ -472,7 +472,7 @@ fn scripts_that_wait_are_bounded() {
 #[test]
 fn everything_is_checked_as_its_pool_says() {
     let state = example();
-    let targets = state.targets();
+    let targets = state.catalog().targets();
     let checked: Vec<_> = targets
         .keys()
         .map(|target| (target.server.0, target.service.as_str()))

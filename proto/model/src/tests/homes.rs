@@ -313,7 +313,7 @@ fn a_nat_port_is_a_home_of_one_service_at_a_time() {
 fn a_snapshot_with_an_unknown_home_is_refused() {
     let mut state = active(web(&["a", "b"], &[100]));
     apply(&mut state, web(&["b"], &[100]));
-    state.servers.remove(&ServerId(1));
+    state.catalog.servers.remove(&ServerId(1));
     match State::decode(&state.encode()) {
         Err(BadSnapshot::Inconsistent(found)) => assert_eq!(found, [Violation::Homes(WEB)]),
         other => panic!("{other:?}"),

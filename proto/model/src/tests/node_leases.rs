@@ -139,15 +139,18 @@ fn a_removed_address_that_returns_still_waits_for_its_last_holder() {
 fn batches_are_fenced_by_their_lease_and_their_number() {
     let mut state = three_leases();
     let service = *state.services().keys().next().unwrap();
-    assert_eq!(state.take_batch(LEASES[1], 5), Ok(()));
-    assert_eq!(state.take_batch(LEASES[1], 5), Err(Refusal::StaleBatch(5)));
+    assert_eq!(state.leases.take_batch(LEASES[1], 5), Ok(()));
     assert_eq!(
-        state.writer_role(LEASES[1], service),
+        state.leases.take_batch(LEASES[1], 5),
+        Err(Refusal::StaleBatch(5))
+    );
+    assert_eq!(
+        state.leases.writer_role(&state.catalog, LEASES[1], service),
         Err(Refusal::NotHolder(VIP))
     );
     change(&mut state, LeaseChange::Revoke(LEASES[1]));
     assert_eq!(
-        state.take_batch(LEASES[1], 6),
+        state.leases.take_batch(LEASES[1], 6),
         Err(Refusal::NoLease(LEASES[1]))
     );
 }
@@ -214,7 +217,7 @@ fn a_lagging_atm_is_revoked_but_none_for_the_supervisors_own_pause() {
     let state = three_leases();
     let stale = renewal(&state, 2);
     let mut supervisor = Supervisor::new(NodeId(1), 2 * LENGTH, ms(0));
-    let lease = state.node_lease(LEASES[1]).unwrap();
+    let lease = state.leases().node_lease(LEASES[1]).unwrap();
     let mut cause = |now, renews: bool| {
         if renews {
             supervisor.renewal_received(stale.clone(), now);
@@ -324,7 +327,7 @@ fn reached(state: &mut State, lease: usize, last_epoch: Epoch) {
 }
 
 fn roles(state: &State) -> [AddressRole; 3] {
-    LEASES.map(|lease| state.address_role(VIP, Some(lease)))
+    LEASES.map(|lease| state.leases().address_role(VIP, Some(lease)))
 }
 
 fn renewal(state: &State, node: u64) -> Renewal {

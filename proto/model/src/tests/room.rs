@@ -114,9 +114,9 @@ fn sets(state: &State) -> usize {
 #[test]
 fn services_with_the_same_check_share_it_and_their_lists() {
     let state = cluster(SERVICES);
-    assert_eq!(state.server_groups().len(), 3);
-    assert_eq!(state.targets().len(), 100 * (1 + 3));
-    let shares: Vec<_> = state.rotations().map(|(.., it)| it.share).collect();
+    assert_eq!(state.catalog().server_groups().len(), 3);
+    assert_eq!(state.catalog().targets().len(), 100 * (1 + 3));
+    let shares = Vec::from_iter(state.availability().rotations().map(|(.., it)| it.share));
     assert_eq!(SharedList::distinct(shares.iter()).count(), 3);
     assert_eq!((state.homes.services.len(), sets(&state)), (2000, 1));
     let homes = &state.homes(VirtualServiceId(1)).unwrap().current;
@@ -143,7 +143,8 @@ fn one_verdict_takes_a_server_from_all_services_with_that_check() {
         at_ms: 0,
     };
     apply(&mut state, verdicts);
-    let without = state.rotations().filter(|(id, _, rotation)| {
+    let rotations = state.availability().rotations();
+    let without = rotations.filter(|(id, _, rotation)| {
         assert!(id.0 % 100 != 0 || rotation.share == state.share(*id));
         rotation.share.len() == 99
     });
@@ -160,11 +161,12 @@ fn a_new_service_leaves_the_checks_and_homes_of_the_others_alone() {
     change(&mut state, put([host(SERVICES)]));
     assert_eq!(state.generation(), before.generation() + 1);
     assert_eq!(state.homes_version(), before.homes_version() + 1);
-    assert!(state.check_plan() == before.check_plan());
-    assert_eq!((state.targets(), sets(&state)), (before.targets(), 1));
+    assert!(state.catalog().check_plan() == before.catalog().check_plan());
+    assert_eq!(state.catalog().targets(), before.catalog().targets());
+    assert_eq!(sets(&state), 1);
 
     change(&mut state, put([host(2999)]));
-    assert!(state.check_plan() != before.check_plan());
+    assert!(state.catalog().check_plan() != before.catalog().check_plan());
 }
 
 #[test]
@@ -238,11 +240,11 @@ fn the_removed_services_of_a_part_cannot_use_up_the_ids() {
             Arc::make_mut(host).services[0].server_port = Some(round);
         }
         let change = PartChange {
-            part: state.parts.by_name.keys().next()?.clone(),
+            part: state.catalog.parts.by_name.keys().next()?.clone(),
             ..put(hosts)
         };
         state.change_part(&change).err().or_else(|| {
-            state.update_homes();
+            state.reconcile();
             None
         })
     });

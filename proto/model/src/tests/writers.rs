@@ -29,7 +29,7 @@ impl Cluster {
             lease: Duration::from_secs(1),
             above: Default::default(),
         });
-        for target in cluster.0.targets().into_keys() {
+        for target in cluster.0.catalog().targets().into_keys() {
             cluster.verdict(target, true);
         }
         cluster
@@ -99,8 +99,9 @@ impl Cluster {
         for service in state.services().keys().copied() {
             let share = state.share(service).into_iter().map(|it| it.0).collect();
             assert_eq!(numbers(share), writer, "new connections");
-            assert_eq!(numbers(state.serving(service)), writer, "reused ports");
-            assert_eq!(numbers(state.reset(service)), reset, "resets");
+            let servers = state.availability();
+            assert_eq!(numbers(servers.serving(service)), writer, "reused ports");
+            assert_eq!(numbers(servers.reset(service)), reset, "resets");
         }
     }
 }
@@ -123,7 +124,7 @@ fn a_standby_on_another_port_of_the_writers_host_is_reset() {
 fn a_switchover_moves_new_connections_and_resets_the_old_ones() {
     let mut cluster = Cluster::running();
     cluster.expect(&[1], &[2, 3]);
-    assert!(cluster.0.is_healthy(ServerId(2), "db"));
+    assert!(cluster.0.availability().is_healthy(ServerId(2), "db"));
     cluster.role(1, Standby).expect(&[], &[1, 2, 3]);
     cluster.role(2, Primary).expect(&[2], &[1, 3]);
 }
@@ -150,7 +151,7 @@ fn a_replaced_primary_does_not_return_by_way_of_a_vip_of_its_own() {
     cluster.role(2, Primary).health(1, true).role(1, Primary);
     let mut services = cluster.0.services().iter();
     let (shared, _) = services.find(|(_, it)| it.virtual_host == "db").unwrap();
-    assert_eq!(cluster.0.serving(*shared), [ServerId(2)]);
+    assert_eq!(cluster.0.availability().serving(*shared), [ServerId(2)]);
 }
 
 /// <https://github.com/haproxy/haproxy/issues/51>
@@ -195,6 +196,12 @@ fn making_a_service_single_writer_spares_the_connections_of_its_primary() {
     cluster.role(2, Standby).expect(&[], &[2]);
     cluster.role(1, Primary).expect(&[1], &[2, 3]);
     cluster.configure(&plain);
-    assert_eq!(cluster.0.role(ServerId(1), "db"), None);
-    assert_eq!(cluster.0.reset(crate::ids::VirtualServiceId(1)), []);
+    assert_eq!(cluster.0.health().role(ServerId(1), "db"), None);
+    assert_eq!(
+        cluster
+            .0
+            .availability()
+            .reset(crate::ids::VirtualServiceId(1)),
+        []
+    );
 }

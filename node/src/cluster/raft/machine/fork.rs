@@ -379,7 +379,7 @@ mod tests {
         assert_eq!(machine.read_group(ports), [1, 2, 9]);
 
         let restarted = start(None, Arc::default()).await;
-        let mode = |state: &State| state.admin_state("a", "web").0;
+        let mode = |state: &State| state.health().admin_state("a", "web").0;
         assert_eq!(restarted.read(ports), [1, 2, 9]);
         assert_eq!(restarted.read(mode), Mode::Enabled);
         restarted.fork(&store).await.unwrap();

@@ -111,7 +111,11 @@ impl<'a> Context<'a> {
     /// Returns the epoch of a member's node lease, unless that is revoked or, for this ATM, belongs
     /// to an earlier run.
     pub(super) fn node_lease(&self, id: NodeId) -> Option<Epoch> {
-        let lease = self.state().lease_of(id).filter(|it| !it.is_revoked)?;
+        let lease = self
+            .state()
+            .leases()
+            .lease_of(id)
+            .filter(|it| !it.is_revoked)?;
         let is_usable = id != self.settings.me || self.leases.own_lease(self.state()).is_some();
         is_usable.then_some(lease.epoch)
     }

@@ -83,7 +83,7 @@ impl Moves {
         let find = |id: NodeId| candidates.iter().find(|it| it.id == id).copied();
         // The group's addresses may be on different ATMs after a change of the configuration.
         let mut leases = group.addresses.iter().filter_map(|it| target(it)?.0);
-        let owner = leases.find_map(|lease| find(state.node_lease(lease)?.node));
+        let owner = leases.find_map(|lease| find(state.leases().node_lease(lease)?.node));
         let (from, mut proposed) = (owner.map(|it| it.id), Proposed::default());
         let to = if group.is_default() || is_shared {
             // Any ATM can coordinate an ECMP address, and a move would add orphans.

@@ -105,11 +105,14 @@ fn describe(cx: &Context<'_>, control: &Control) -> Option<Report> {
             format!("{} has a lease", state.members().get(node)?.name)
         }
         LeaseChange::Revoke(lease) => {
-            let lease = state.node_lease(*lease)?;
+            let lease = state.leases().node_lease(*lease)?;
             let cause = cx.leases.supervisor.cause(state, lease, cx.now)?;
             format!("{} loses its lease: {cause}", lease.name)
         }
-        LeaseChange::Close(it) => format!("the lease of {} is closed", state.node_lease(*it)?.name),
+        LeaseChange::Close(it) => format!(
+            "the lease of {} is closed",
+            state.leases().node_lease(*it)?.name
+        ),
         LeaseChange::End { .. } => "all leases are closed".to_owned(),
         LeaseChange::Reached { .. } | LeaseChange::Release(_) => return None,
     };

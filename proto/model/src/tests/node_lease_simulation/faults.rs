@@ -212,7 +212,7 @@ impl World {
                 .as_ref()
                 .is_some_and(|it| it.forwarding.is_leaving());
             let is_late = self.now >= FAULTS_UNTIL;
-            if is_leaving && (is_late || self.truth.lease_of(node_id(me)).is_none()) {
+            if is_leaving && (is_late || self.truth.leases().lease_of(node_id(me)).is_none()) {
                 self.crash(me, self.now + 50 * MS);
             }
         }

@@ -146,7 +146,7 @@ impl Process {
             self.write_cell(now);
             let lease = self.forwarding.own_lease(&self.state);
             self.sent.push_back(Table {
-                roles: ADDRESSES.map(|it| self.state.address_role(IpAddr::V4(it), lease)),
+                roles: ADDRESSES.map(|it| self.state.leases().address_role(IpAddr::V4(it), lease)),
                 progress: Progress::from_state(&self.state),
                 lease,
             });

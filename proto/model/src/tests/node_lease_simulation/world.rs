@@ -482,7 +482,7 @@ impl World {
             let is_active = self.valid(me, |process| process.active).is_some();
             if let Some(Lease { epoch, .. }) = lease
                 && !is_active
-                && self.truth.node_lease(epoch).is_none()
+                && self.truth.leases().node_lease(epoch).is_none()
             {
                 return Err(Violation::ClosedLease(me, epoch));
             }

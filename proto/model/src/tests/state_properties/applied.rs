@@ -214,7 +214,7 @@ fn next_sets_follow_the_shares(before: &State, after: &State) -> Checked {
 fn health_is_of_the_server(before: &State, after: &State, command: &Command) -> Checked {
     for (id, entry) in after.servers() {
         for service in ["smtp", "imap", "dns"] {
-            if after.is_healthy(*id, service) {
+            if after.availability().is_healthy(*id, service) {
                 continue;
             }
             let is_meant = |it: &crate::health::HealthVerdict| {
@@ -228,7 +228,7 @@ fn health_is_of_the_server(before: &State, after: &State, command: &Command) -> 
                 (&known.name, known.address, known.method, known.source)
                     == (&entry.name, entry.address, entry.method, entry.source)
             });
-            let failed = [service, HOST].map(|scope| before.outage(*id, scope).is_some());
+            let failed = [service, HOST].map(|scope| before.health().outage(*id, scope).is_some());
             prop_assert!(
                 judged || was && failed.contains(&true),
                 "{} of {:?} was never found down",
@@ -297,7 +297,8 @@ fn traffic_is_left_alone(before: &State, after: &State, command: &Command) -> Ch
 /// Checks that a full table refuses new connections, and that lowering the limit evicts none (P6).
 fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Checked {
     let len = after.connections().len();
-    prop_assert!(len <= after.connections_max().max(before.connections().len()));
+    let limit = after.catalog().connections_max();
+    prop_assert!(len <= limit.max(before.connections().len()));
     prop_assert_eq!(after.connections().iter().count(), len);
     let homes = || {
         let services = after.homes.services.values();
@@ -306,7 +307,8 @@ fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Che
     if !matches!(response, Response::Applied(_)) {
         // Only removed entries that were homes may go, because they have been settled away.
         let (mut servers, mut services) = (before.servers().clone(), before.services().clone());
-        let (used_services, used_servers): (BTreeSet<_>, BTreeSet<_>) = after.in_use().unzip();
+        let (used_services, used_servers): (BTreeSet<_>, BTreeSet<_>) =
+            after.usage().in_use().unzip();
         for (id, old) in &before.homes.services {
             if after.homes(*id).is_none() && !used_services.contains(id) {
                 services.retain(|known, entry| known != id || entry.configured);
@@ -385,7 +387,7 @@ fn no_port_is_given_out_twice(state: &State) -> Checked {
 /// removes only entries that it invalidates, and that the table stays bounded.
 fn clients_stick(before: &State, after: &State, response: &Response) -> Checked {
     let (old, new) = (sticky(before), sticky(after));
-    prop_assert!(new.len() <= after.connections_max().max(old.len()));
+    prop_assert!(new.len() <= after.catalog().connections_max().max(old.len()));
     prop_assert_eq!(after.sticky().len(), new.len());
     let mut expected = old;
     if let Response::Connections {
@@ -397,7 +399,7 @@ fn clients_stick(before: &State, after: &State, response: &Response) -> Checked 
         for change in accepted {
             match change {
                 ConnectionChange::Open(key, binding) => {
-                    if let Some(client) = after.sticky_key(key.service, key.client) {
+                    if let Some(client) = after.sticky_rules().key(key.service, key.client) {
                         expected.insert(client, binding.server);
                     }
                 }
@@ -431,7 +433,7 @@ fn same_server(before: &State, after: &State, id: ServerId) -> bool {
 }
 
 fn offered(state: &State, service: VirtualServiceId) -> Vec<ServerId> {
-    let offered = state.offered(service).into_iter();
+    let offered = state.catalog().offered(service).into_iter();
     offered.map(|(server, _)| server).collect()
 }
 

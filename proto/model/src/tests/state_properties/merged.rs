@@ -93,7 +93,8 @@ proptest! {
         prop_assert!(Merger::new(fork.state(), &group).keeps_ids());
         let refused = merge(&mut fork, &mut group, &meanwhile);
         // A smaller limit in a later version leaves the table overfull, with no room to reopen.
-        prop_assume!(fork.state().connections().len().max(fork.state().sticky().len()) <= group.connections_max());
+        let len = fork.state().connections().len().max(fork.state().sticky().len());
+        prop_assume!(len <= group.catalog().connections_max());
         prop_assert_eq!(refused, 0);
         let own = fork.state();
         prop_assert_eq!(group.connections(), own.connections());
@@ -102,7 +103,7 @@ proptest! {
         for (id, homes) in &own.homes.services {
             prop_assert_eq!(group.homes(*id).map(|it| &it.current), Some(&homes.current));
         }
-        prop_assert_eq!(&group.down, &own.down);
+        prop_assert_eq!(&group.health.down, &own.health.down);
         prop_assert_eq!(&group.health.outages, &own.health.outages);
         prop_assert_eq!(group.script_runs(), own.script_runs());
         prop_assert!(group.pending().is_subset(own.pending()));
@@ -144,7 +145,7 @@ proptest! {
         if refused == 0 {
             prop_assert_eq!(described(&group), described(fork.state()));
         } else {
-            prop_assert!(group.connections_max() < 100, "only a full table refuses");
+            prop_assert!(group.catalog().connections_max() < 100, "only a full table refuses");
             prop_assert!(described(&group).is_subset(&described(fork.state())));
         }
     }
@@ -185,8 +186,9 @@ fn the_orders_of_both_sides_survive_and_no_event_is_recorded_twice() {
     fork.apply(order("a", AdminState::Weight(Some(7))), &group);
     group.apply(order("b", AdminState::Weight(Some(3))));
     merge(&mut fork, &mut group, &[]);
-    assert_eq!(group.admin_state("a", "web"), (Mode::Disabled, Some(7)));
-    assert_eq!(group.admin_state("b", "web"), (Mode::Enabled, Some(3)));
+    let health = group.health();
+    assert_eq!(health.admin_state("a", "web"), (Mode::Disabled, Some(7)));
+    assert_eq!(health.admin_state("b", "web"), (Mode::Enabled, Some(3)));
     let orders = group.events().since(0);
     let orders = orders.filter(|event| event.kind == EventKind::AdminStateSet);
     assert_eq!(orders.count(), 2);
@@ -218,7 +220,7 @@ fn saved_orders_are_restored_only_until_the_group_moves_on() {
     assert!(restarted.restore(&saved));
     assert_eq!(restarted.state(), fork.state());
     merge(&mut restarted, &mut group, &[]);
-    assert_eq!(group.admin_state("a", "web").0, Mode::Disabled);
+    assert_eq!(group.health().admin_state("a", "web").0, Mode::Disabled);
 
     group.apply(order("a", AdminState::Enable));
     assert!(!Fork::new(group).restore(&saved));

@@ -326,7 +326,7 @@ fn service_name(service: usize) -> String {
 
 /// Picks a check target for the service. Some targets are deliberately not configured.
 fn target(state: &State, server: ServerId, service: &str, vip: usize) -> CheckTarget {
-    let all = state.targets().into_keys();
+    let all = state.catalog().targets().into_keys();
     let mut found: Vec<_> = all
         .filter(|target| target.server == server && target.service == service)
         .collect();

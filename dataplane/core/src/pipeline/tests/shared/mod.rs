@@ -136,7 +136,7 @@ impl Cluster {
         rig.now = self.now;
         let mut started = Atm {
             rig,
-            lease: self.state.lease_of(node).unwrap().epoch,
+            lease: self.state.leases().lease_of(node).unwrap().epoch,
             applied: 0,
             reached: (Epoch(0), 0),
             batch: 0,
@@ -211,6 +211,7 @@ impl Cluster {
             .unwrap();
         let targets: Vec<CheckTarget> = self
             .state
+            .catalog()
             .targets()
             .into_keys()
             .filter(|it| it.server == *id)
@@ -230,7 +231,7 @@ impl Cluster {
 
     /// Commits what the active ATM learns from the renewals.
     fn supervise(&mut self) {
-        let is_open = |atm: &&Atm| self.state.node_lease(atm.lease).is_some();
+        let is_open = |atm: &&Atm| self.state.leases().node_lease(atm.lease).is_some();
         let open = self.atms.iter().filter(is_open);
         let reports: Vec<_> = open.map(|atm| (atm.lease, atm.reached)).collect();
         for &(lease, (last_epoch, _)) in &reports {
