@@ -20,9 +20,9 @@ use dataplane_core::{
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
+use model::ha::tie_breaker::Request;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
-use model::tie_breaker::Request;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot, watch};

@@ -1,10 +1,10 @@
 //! The bounded queue through which the engine requests sync records.
 
 use dataplane_core::DatagramKey;
+use model::connections::ecmp::SharedChange;
+use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{Epoch, VirtualServiceId};
-use model::sharing::SharedChange;
-use model::sticky::StickyKey;
 use tokio::sync::mpsc;
 
 /// A change that the engine asks the node to replicate.

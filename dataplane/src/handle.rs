@@ -14,8 +14,8 @@ use dataplane_core::{
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
+use model::ha::tie_breaker::Request;
 use model::ids::{ServerId, VirtualServiceId};
-use model::tie_breaker::Request;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::info;

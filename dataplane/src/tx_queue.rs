@@ -10,11 +10,11 @@ use std::sync::Arc;
 use dataplane_bpf::{Kernel, TX_MARK};
 use dataplane_core::{DatagramKey, FlowKey, IfaceId, Lease, MacAddr, Sink, TsoParams};
 use model::Instant;
+use model::connections::ecmp::SharedChange;
+use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{Epoch, VirtualServiceId};
 use model::planted::{self, Bug};
-use model::sharing::SharedChange;
-use model::sticky::StickyKey;
 use rustix::io::Errno;
 use tracing::warn;
 

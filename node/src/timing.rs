@@ -10,7 +10,7 @@ use crate::host::LogLimits;
 /// HeartBeatDelay, plus a fifth of a heartbeat up to this cap, before it suspects the leader.
 const ALLOWANCE_MAX: Duration = Duration::from_millis(50);
 
-/// Bounds on the head start that a backup's early election (`model::suspicion`) gets over
+/// Bounds on the head start that a backup's early election (`model::ha::suspicion`) gets over
 /// openraft's election timeout. The head start is a quarter of the detection time, enough for two
 /// round trips and two syncs.
 const HEAD_START_MIN: Duration = Duration::from_millis(20);
@@ -118,7 +118,7 @@ pub(crate) fn unix_ms(clock: &dyn dataplane::Clock) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::lease::lease_wait;
+    use model::ha::lease::lease_wait;
 
     #[test]
     fn a_lease_is_waited_out_before_the_first_election() {

@@ -21,8 +21,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane_core::Interface;
-use model::holdings::AddressRole;
-use model::lease::Lease;
+use model::ha::lease::Lease;
+use model::ha::ownership::AddressRole;
 use node::RaftRole;
 use rand::prelude::*;
 use rand_pcg::Pcg64;

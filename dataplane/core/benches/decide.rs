@@ -33,9 +33,9 @@ use dataplane_core::{
     NextHop, Offload, RealServer, Sink, Verdict, VirtualService,
 };
 use model::Instant;
+use model::connections::sticky::{StickyKey, StickyRules};
 use model::connections::{Binding, ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
-use model::sticky::{StickyKey, StickyRules};
 
 const ATM: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xa]);
 const ROUTER: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xc]);

@@ -14,13 +14,13 @@ use dataplane_wire::arp::{Arp, Operation};
 use dataplane_wire::beacon::MemberBeacon;
 use dataplane_wire::{ethernet, nd, word};
 use model::Instant;
+use model::connections::ecmp::SharedChange;
+use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
-use model::holdings::AddressRole;
+use model::ha::lease::Lease;
+use model::ha::ownership::AddressRole;
 use model::ids::{Epoch, VirtualServiceId};
-use model::lease::Lease;
 use model::planted::{self, Bug};
-use model::sharing::SharedChange;
-use model::sticky::StickyKey;
 
 use crate::neighbour::UNRESOLVED;
 use crate::neighbour::ifaces::L2Hop;

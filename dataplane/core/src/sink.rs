@@ -1,10 +1,10 @@
 //! The output interface of the forwarder.
 
 use model::Instant;
+use model::connections::ecmp::SharedChange;
+use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::VirtualServiceId;
-use model::sharing::SharedChange;
-use model::sticky::StickyKey;
 
 use crate::{DatagramKey, FlowKey, IfaceId, TsoParams};
 

@@ -14,10 +14,10 @@ use dataplane_core::{
 use dataplane_wire::summary::Summary;
 use model::Instant;
 use model::command::{BATCH_CHANGES_MAX, Command, Response};
+use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::state::State;
-use model::sticky::StickyKey;
 
 use crate::capture::Captured;
 use crate::network::SimulatedHosts;

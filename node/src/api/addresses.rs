@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::assignment::Owner;
+use model::ha::assignment::Owner;
 use model::ids::{Epoch, VirtualServiceId};
 use model::state::{Ineligibility, State};
 use parking_lot::{Mutex, MutexGuard};

@@ -4,13 +4,13 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use model::Prefix;
-use model::blocks::Block;
+use model::access::blocks::Block;
 use model::command::{BATCH_CHANGES_MAX, Command, Control, Response as Outcome};
 use model::connections::ConnectionChange;
+use model::connections::sticky::StickyKey;
 use model::health::EventKind;
 use model::ids::VirtualServiceId;
 use model::state::State;
-use model::sticky::StickyKey;
 use proto::admin::v1;
 use tonic::Status;
 

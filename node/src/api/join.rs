@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use model::joining::HostRole;
+use model::access::joining::HostRole;
 use model::server::{Names, Resolved};
 use proto::admin::v1::admin_service_server::AdminService as _;
 use proto::admin::v1::{AdmitHostRequest, AdmitHostResponse};

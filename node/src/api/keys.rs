@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use model::access::revoked::RevokedKey;
 use model::command::{Control, Response as Outcome};
-use model::revoked::RevokedKey;
 use proto::admin::v1;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Status};

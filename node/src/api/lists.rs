@@ -9,10 +9,10 @@ use dataplane_core::Progress;
 use futures_util::{Stream, StreamExt, stream};
 use model::Prefix;
 use model::connections::ConnectionKey;
-use model::holdings::AddressRole;
+use model::connections::sticky::StickyKey;
+use model::ha::ownership::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::State;
-use model::sticky::StickyKey;
 use proto::admin::v1;
 use tonic::Status;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::assignment::Owner;
+use model::ha::assignment::Owner;
 use model::state::State;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use model::access::joining::{Applicant, HostRole, JoinToken, Place, last_member};
 use model::command::{Control, Response as Outcome};
 use model::health::{ClusterEvent, EventKind};
-use model::joining::{Applicant, HostRole, JoinToken, Place, last_member};
 use model::server::Resolved;
 use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1;

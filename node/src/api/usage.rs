@@ -10,7 +10,7 @@ use conf::ForwardingMethod;
 use dataplane::EngineSnapshot;
 use dataplane_core::{Event, FlowLabels, Load, Verdict};
 use model::PerList;
-use model::holdings::AddressRole;
+use model::ha::ownership::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::State;
 use proto::admin::v1;

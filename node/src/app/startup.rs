@@ -6,8 +6,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use conf::TieBreaker;
+use model::ha::members::PeerAddr;
 use model::ids::{Epoch, NodeId};
-use model::members::PeerAddr;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use proto::admin::v1::admin_service_server::AdminServiceServer;

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use model::command::{BATCH_CHANGES_MAX, Command, Control, Response};
 use model::connections::ConnectionChange;
-use model::fork::{Fork, administered_by};
 use model::ids::Epoch;
-use model::merge::Merger;
 use model::planted::{self, Bug};
+use model::state::fork::{Fork, administered_by};
+use model::state::merge::Merger;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout_at};
 use tracing::{info, warn};

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use dataplane::{Clock, LeaseCell};
 use model::Instant;
+use model::ha::lease::{Lease, LeaseRules, LoneReport, Round, Term, Voters};
 use model::ha::leases::{Leases, SentTable};
+use model::ha::node_leases::rules::Renewal;
 use model::ids::{Epoch, NodeId};
-use model::lease::{Lease, LeaseRules, LoneReport, Round, Term, Voters};
-use model::node_leases::rules::Renewal;
 use model::state::State;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};

@@ -1,5 +1,5 @@
 //! Planned stops in a group of two voters (ADR-0019). The ATM that stops gives up its vote first,
-//! so that the other still has a quorum. [`model::members`] plans the change.
+//! so that the other still has a quorum. [`model::ha::members`] plans the change.
 //!
 //! Invariant: the leader releases an ATM only from the task that changes the membership, and after
 //! it has planned with the news of the stop. So no promotion of that ATM is under way, or follows.
@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use model::ha::lease::Voters;
+use model::ha::members::MembershipView;
 use model::ids::NodeId;
-use model::lease::Voters;
-use model::members::MembershipView;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::{Mutex, MutexGuard};
 use proto::peer::v1;

@@ -492,7 +492,7 @@ impl Dataplane {
             services: table.services.len(),
             servers: table.servers.len(),
         };
-        let floating = model::floating::addresses(&last.state).into_iter();
+        let floating = model::ha::floating::addresses(&last.state).into_iter();
         let spec = FirewallSpec {
             vips: table.vips.clone(),
             floating: floating.map(|it| (it.address, it.ports)).collect(),

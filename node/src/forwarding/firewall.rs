@@ -12,7 +12,7 @@ use conf::{ForwardingMethod, Ports, Protocol};
 use dataplane::{FirewallSpec, NatServer};
 use dataplane_core::{AwaitingFirewall, ForwardingTable, RealServer};
 use model::PerList;
-use model::holdings::AddressRole;
+use model::ha::ownership::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 use model::server::ServicePorts;
 use model::state::{ServerEntry, State};

@@ -14,8 +14,8 @@ use dataplane_core::DatagramKey;
 use futures_util::future::join4;
 use model::command::{BATCH_CHANGES_MAX, Command, Control, Response};
 use model::connections::ConnectionChange;
+use model::connections::ecmp::SharedChange;
 use model::ids::{Epoch, VirtualServiceId};
-use model::sharing::SharedChange;
 use tokio::sync::mpsc;
 use tracing::debug;
 

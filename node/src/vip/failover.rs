@@ -10,13 +10,13 @@ use std::sync::Arc;
 use dataplane_core::{Heard, Hop};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-pub(crate) use model::failover::{SwitchedOver, SwitchoverError, Timeline};
 use model::ha::controller::{
     self, Action, Controller, Event, Member, Observation, Settings, Step, Task,
 };
+pub(crate) use model::ha::failover::{SwitchedOver, SwitchoverError, Timeline};
 use model::ha::fitness::{Check, Fitness, Need};
+use model::ha::tie_breaker::Request;
 use model::ids::NodeId;
-use model::tie_breaker::Request;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use proto::peer::v1;

@@ -148,7 +148,7 @@ async fn reconcile(
 
 /// Returns the addresses whose balanced ports the kernel would reset, for lack of their rules.
 fn find_awaiting(state: &State, firewall: &Coverage) -> BTreeSet<IpAddr> {
-    let all = model::floating::addresses(state).into_iter();
+    let all = model::ha::floating::addresses(state).into_iter();
     let balanced = all.filter(|it| it.ports != ServicePorts::default());
     let addresses = balanced.map(|it| it.address);
     addresses.filter(|it| !firewall.has_vip(*it)).collect()
@@ -161,7 +161,7 @@ fn spec(state: &State, inputs: &Inputs, awaiting: &BTreeSet<IpAddr>) -> Floating
     let config = &current.config;
     let serving = &inputs.serving;
     let is_active = serving.lease.is_some() && !serving.drops_all;
-    let addresses = model::floating::addresses(state).into_iter();
+    let addresses = model::ha::floating::addresses(state).into_iter();
     let addresses = addresses.map(|floating| {
         // A server on this host also replies to the checks of the other ATMs.
         let mut server_ports = floating.ports;

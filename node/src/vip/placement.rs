@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use model::address_groups::AddressGroup;
+use model::ha::address_groups::AddressGroup;
 use model::state::State;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{sleep, timeout};

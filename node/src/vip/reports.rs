@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use model::failover::{StopReason, Timeline};
 use model::ha::controller::Report;
+use model::ha::failover::{StopReason, Timeline};
 use model::ha::leases::Leases;
+use model::ha::tie_breaker::Change;
 use model::health::EventKind;
 use model::ids::Epoch;
-use model::tie_breaker::Change;
 use tracing::{info, trace, warn};
 
 use super::failover::{Driver, Responder};

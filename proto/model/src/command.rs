@@ -9,18 +9,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Prefix;
-use crate::blocks::{BLOCKS_MAX, Block};
+use crate::access::blocks::{BLOCKS_MAX, Block};
+use crate::access::joining::{JoinToken, TOKENS_MAX};
+use crate::access::revoked::{REVOKED_MAX, RevokedKey};
+use crate::config::parts::PartChange;
 use crate::connections::{BadRecord, CHANGE_LEN, ConnectionChange, ConnectionKey};
+use crate::ha::node_leases::LeaseChange;
 use crate::health::{AdminState, EventKind, HealthVerdict, OverrideKey, Role, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
-use crate::joining::{JoinToken, TOKENS_MAX};
-use crate::level::{Level, UnknownLevel};
-use crate::merge::Merge;
-use crate::node_leases::LeaseChange;
-use crate::parts::PartChange;
-use crate::revoked::{REVOKED_MAX, RevokedKey};
+use crate::state::level::{Level, UnknownLevel};
+use crate::state::merge::Merge;
+use crate::state::stored::{MalformedRecord, Stored};
 use crate::state::{ConfigVersion, MemberEntry};
-use crate::stored::{MalformedRecord, Stored};
 use conf::Config;
 
 /// Maximum number of changes in one log entry. A full batch has 56 KiB of records, small enough

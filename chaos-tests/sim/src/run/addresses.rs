@@ -6,7 +6,7 @@
 //! - An ATM has a route only while it has a lease.
 //! - While the only faults are crashes of a minority, no other ATM loses its node lease.
 
-use model::holdings::AddressRole;
+use model::ha::ownership::AddressRole;
 use model::ids::Epoch;
 use model::state::State;
 

@@ -1,6 +1,6 @@
 //! Observes the cluster after every simulated millisecond, and decides whether it has recovered.
 
-use model::holdings::AddressRole;
+use model::ha::ownership::AddressRole;
 use model::state::State;
 use node::AtmView;
 

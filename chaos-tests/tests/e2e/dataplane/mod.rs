@@ -27,8 +27,8 @@ use dataplane::{
 };
 use dataplane_core::{ForwardingTable, Limits, NextHop, RealServer, VirtualService};
 use model::connections::ConnectionChange;
+use model::connections::sticky::StickyRules;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
-use model::sticky::StickyRules;
 
 use crate::bare_lab::{BareLab, SERVER, VIP, block_on};
 

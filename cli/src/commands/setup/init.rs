@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, UdpSocket};
 
-use model::joining::HostRole;
+use model::access::joining::HostRole;
 use proto::admin::v1;
 use serde_json::json;
 use tokio::time::{Instant, sleep};

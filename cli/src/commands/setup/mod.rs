@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueHint};
-use model::joining::HostRole;
+use model::access::joining::HostRole;
 
 use crate::args::Comment;
 use crate::endpoint::Endpoint;

@@ -11,9 +11,9 @@ mod settle;
 
 use conf::Protocol;
 use model::Instant;
+use model::connections::ecmp::{SharedChange, Users};
 use model::connections::{Binding, ConnectionChange};
 use model::ids::{ServerId, VirtualServiceId};
-use model::sharing::{SharedChange, Users};
 
 use crate::conntrack::{Connections, ExpiryOwner, Flow};
 use crate::frame::FrameInfo;

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use model::Instant;
-use model::holdings::AddressRole;
+use model::connections::ecmp::Users;
+use model::ha::ownership::AddressRole;
 use model::ids::VirtualServiceId;
-use model::sharing::Users;
 
 use super::Affinity;
 use crate::DropReason;

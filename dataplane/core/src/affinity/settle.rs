@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use model::Instant;
-use model::holdings::AddressRole;
+use model::ha::ownership::AddressRole;
 use model::ids::VirtualServiceId;
 use model::planted::{self, Bug};
 

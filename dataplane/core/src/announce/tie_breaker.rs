@@ -1,4 +1,4 @@
-//! Sends and receives the frames of the lease by tie-breaker (ADR-0031). `model::tie_breaker` makes
+//! Sends and receives the frames of the lease by tie-breaker (ADR-0031). `model::ha::tie_breaker` makes
 //! the decisions.
 //!
 //! Invariant: the tie-breaker is asked last, so its reply follows all other frames of a request.
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use dataplane_wire::beacon::{MemberBeacon, NOBODY, Rank};
 use model::Instant;
+use model::ha::tie_breaker::{Beacon, Role};
 use model::ids::{Epoch, NodeId};
-use model::tie_breaker::{Beacon, Role};
 
 use crate::frame::FrameInfo;
 use crate::neighbour::ifaces::Ifaces;

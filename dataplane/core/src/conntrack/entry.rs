@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use conf::Protocol;
 use model::Instant;
+use model::connections::ecmp::Users;
 use model::connections::{Binding, ConnectionKey};
+use model::ha::node_leases::supervisor::LAG_MAX;
 use model::ids::{ServerId, VirtualServiceId};
-use model::node_leases::supervisor::LAG_MAX;
-use model::sharing::Users;
 
 use super::held::SlotId;
 use super::sequence::Trust;

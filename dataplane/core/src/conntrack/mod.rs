@@ -27,9 +27,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use conf::Protocol;
+use model::connections::ecmp::Users;
 use model::connections::{Binding, ConnectionTable};
 use model::ids::{ServerId, VirtualServiceId};
-use model::sharing::Users;
 use model::{Instant, SharedList};
 
 use crate::hashing::ConfigMap;

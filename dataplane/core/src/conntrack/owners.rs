@@ -6,8 +6,8 @@
 use conf::Protocol;
 use model::Instant;
 use model::connections::Binding;
+use model::connections::ecmp::{SharedChange, Users};
 use model::ids::VirtualServiceId;
-use model::sharing::{SharedChange, Users};
 
 use super::entry::{Flow, FlowState};
 use super::sequence::Trust;

@@ -8,8 +8,8 @@
 use std::ops::Range;
 
 use model::Instant;
+use model::connections::ecmp::Users;
 use model::ids::VirtualServiceId;
-use model::sharing::Users;
 
 use super::entry::{Flow, FlowState};
 use super::wheel::ExpiryQueue;

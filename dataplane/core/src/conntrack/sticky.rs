@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use model::Instant;
+use model::connections::sticky::{StickyKey, StickyRules};
 use model::ids::{ServerId, VirtualServiceId};
-use model::sticky::{StickyKey, StickyRules};
 
 use super::Flow;
 

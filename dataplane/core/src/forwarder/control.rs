@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
-use model::holdings::AddressRole;
+use model::ha::ownership::AddressRole;
+use model::ha::tie_breaker::Request;
 use model::ids::{ServerId, VirtualServiceId};
-use model::tie_breaker::Request;
 
 use super::Forwarder;
 use crate::affinity::ecmp::records::RETRY_SLICE;

@@ -15,7 +15,7 @@ use dataplane_wire::ip::Ip;
 use dataplane_wire::{ipv4, ipv6, nd};
 use model::Instant;
 use model::connections::ConnectionKey;
-use model::holdings::AddressRole;
+use model::ha::ownership::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 
 use crate::announce::{Announcer, Context};

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use model::Instant;
+use model::connections::ecmp::Users;
+use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey, ConnectionTable};
 use model::ids::ServerId;
-use model::sharing::Users;
-use model::sticky::StickyKey;
 
 use super::Forwarder;
 use crate::conntrack::{ExpiryOwner, Flow};

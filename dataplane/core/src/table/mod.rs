@@ -15,11 +15,11 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
-use model::holdings::AddressRole;
-use model::homes::Homes;
+use model::connections::ecmp::Users;
+use model::connections::homes::Homes;
+use model::connections::sticky::StickyRules;
+use model::ha::ownership::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
-use model::sharing::Users;
-use model::sticky::StickyRules;
 use model::{Prefix, SharedList};
 
 use crate::{Hop, IfaceId, MacAddr};

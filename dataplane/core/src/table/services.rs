@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use dataplane_wire::icmp;
-use model::holdings::AddressRole;
+use model::ha::ownership::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 use model::server::ServicePorts;
 use model::{Instant, PerList, SharedList};

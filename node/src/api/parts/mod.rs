@@ -5,7 +5,7 @@ mod objects;
 use std::fmt;
 
 use model::command::{Control, Refusal, Response as Outcome};
-use model::parts::{PartState, owner_of};
+use model::config::parts::{PartState, owner_of};
 use model::state::State;
 use proto::admin::v1;
 use tonic::Status;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conf::{ForwardingMethod, Prefix, Protocol, Scheduler};
-use model::parts::{PartChange, PartCheck, PartHost, PartPool, PartServer, PartService};
+use model::config::parts::{PartChange, PartCheck, PartHost, PartPool, PartServer, PartService};
 use proto::admin::v1;
 use tonic::Status;
 

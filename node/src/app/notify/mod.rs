@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use agents::program::{Call, Privileges, ProgramExit, ProgramLimits};
 use conf::{Config, NotifyState};
-use model::demotion::RUN_MAX;
+use model::ha::demotion::RUN_MAX;
 use model::health::ClusterEvent;
 use model::ids::Epoch;
 use serde_json::json;

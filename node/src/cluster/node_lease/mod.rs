@@ -1,5 +1,5 @@
 //! Renews and returns this ATM's node lease, and replies to the others' renewals (ADR-0036).
-//! [`model::node_leases`] makes the decisions.
+//! [`model::ha::node_leases`] makes the decisions.
 //!
 //! Invariant: a plain cluster sends no message and proposes no command from here.
 
@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::Handle;
+use model::ha::lease::Lease;
 use model::ids::Epoch;
-use model::lease::Lease;
 use model::state::State;
 use tracing::warn;
 

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use model::command::{Command, Control, Response};
+use model::ha::node_leases::supervisor::LAG_MAX;
 use model::ids::{Epoch, NodeId};
-use model::node_leases::supervisor::LAG_MAX;
 use model::state::State;
 use openraft::async_runtime::WatchReceiver;
 use proto::peer::v1;

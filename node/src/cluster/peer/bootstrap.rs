@@ -10,8 +10,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use model::level::{Level, UnknownLevel};
-use model::members::PeerAddr;
+use model::ha::members::PeerAddr;
+use model::state::level::{Level, UnknownLevel};
 use prost::bytes::Bytes;
 use proto::peer::v1;
 use proto::peer::v1::hello_response::MemberStatus;

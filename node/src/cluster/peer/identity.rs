@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use model::ids::{Epoch, NodeId};
-use model::level::{Level, UnknownLevel};
+use model::state::level::{Level, UnknownLevel};
 use prost::bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tracing::warn;

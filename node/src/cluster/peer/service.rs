@@ -11,9 +11,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
+use model::ha::suspicion::Candidacy;
 use model::ids::NodeId;
 use model::planted::{self, Bug};
-use model::suspicion::Candidacy;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use prost::Message;

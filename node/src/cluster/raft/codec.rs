@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use model::ha::lease::LoneReport;
+use model::ha::suspicion::LogEnd;
 use model::ids::Epoch;
-use model::lease::LoneReport;
-use model::suspicion::LogEnd;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::raft::{

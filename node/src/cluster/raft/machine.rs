@@ -25,9 +25,9 @@ use futures_util::future::BoxFuture;
 use futures_util::{Stream, TryStreamExt};
 use model::command::{Command, Control, Response};
 use model::connections::ConnectionChange;
-use model::fork::Fork;
+use model::ha::lease::Voters;
 use model::ids::{ConfigNumber, Epoch, NodeId};
-use model::lease::Voters;
+use model::state::fork::Fork;
 use model::state::{Ownership, State};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -620,7 +620,7 @@ impl Core {
     fn from_snapshot(
         meta: SnapshotMeta,
         bytes: &[u8],
-    ) -> Result<Self, model::snapshot::BadSnapshot> {
+    ) -> Result<Self, model::state::snapshot::BadSnapshot> {
         Ok(Self::new(State::decode(bytes)?, meta))
     }
 }

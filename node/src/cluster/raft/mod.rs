@@ -17,8 +17,8 @@ mod unanswered;
 use std::fmt;
 
 use model::command::Response;
+use model::ha::members::PeerAddr;
 use model::ids::NodeId;
-use model::members::PeerAddr;
 use openraft_rt::deterministic_rng::DeterministicRng;
 
 pub(crate) use log_store::{LogStore, QUEUE_MAX, StoreError};
@@ -142,11 +142,11 @@ impl fmt::Display for StoredCommand {
 }
 
 /// Converts the voter sets of a membership to the model's type.
-pub(crate) fn voters(membership: &StoredMembership) -> model::lease::Voters {
+pub(crate) fn voters(membership: &StoredMembership) -> model::ha::lease::Voters {
     joint_voters(membership.membership())
 }
 
-fn joint_voters(membership: &Membership) -> model::lease::Voters {
+fn joint_voters(membership: &Membership) -> model::ha::lease::Voters {
     membership
         .get_joint_config()
         .iter()

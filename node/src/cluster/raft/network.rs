@@ -11,8 +11,8 @@ use std::time::Duration;
 use dataplane::Clock;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
 use model::Instant;
+use model::ha::lease::Round;
 use model::ids::NodeId;
-use model::lease::Round;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::entry::RaftEntry;
 use openraft::errors::{

@@ -13,8 +13,8 @@ use std::sync::atomic::{self, AtomicU64};
 use std::time::Duration;
 
 use model::command::{BadCommand, Command};
-use model::snapshot::BadSnapshot;
 use model::state::State;
+use model::state::snapshot::BadSnapshot;
 use openraft::async_runtime::WatchReceiver;
 use openraft::entry::RaftEntry;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};

@@ -1,7 +1,7 @@
 //! Leader failure detection (ADR-0007). A follower suspects the leader if its heartbeats stop or
 //! its host refuses connections. A quorum of suspicions starts an election.
 //!
-//! `model::suspicion` makes the decisions. This module connects it to the clock, the network and
+//! `model::ha::suspicion` makes the decisions. This module connects it to the clock, the network and
 //! openraft.
 
 use std::collections::BTreeMap;
@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::Instant;
+use model::ha::suspicion::{Candidacy, FailureDetector, LogEnd};
 use model::ids::NodeId;
-use model::suspicion::{Candidacy, FailureDetector, LogEnd};
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::raft::TransferLeaderRequest;

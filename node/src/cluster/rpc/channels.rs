@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::members::PeerAddr;
+use model::ha::members::PeerAddr;
 use parking_lot::{Mutex, MutexGuard};
 use proto::admin::v1::admin_service_client::AdminServiceClient;
 use proto::peer::v1::peer_service_client::PeerServiceClient;

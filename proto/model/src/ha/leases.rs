@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::Instant;
+use crate::ha::lease::{Lease, LeaseRules, Voters};
+use crate::ha::node_leases::rules::{ForwardingRules, Grantor, Progress, Renewal, Reply};
+use crate::ha::node_leases::supervisor::Supervisor;
 use crate::ids::{Epoch, NodeId};
-use crate::lease::{Lease, LeaseRules, Voters};
-use crate::node_leases::rules::{ForwardingRules, Grantor, Progress, Renewal, Reply};
-use crate::node_leases::supervisor::Supervisor;
 use crate::state::State;
 
 /// The most membership entries that are remembered. Each change of the voters takes two, and the

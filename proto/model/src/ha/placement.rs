@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::rank::{Candidate, PoolOrder, rank};
 use crate::Instant;
-use crate::address_groups::AddressGroup;
+use crate::ha::address_groups::AddressGroup;
+use crate::ha::preemption::{self, Preemption};
 use crate::ids::NodeId;
-use crate::preemption::{self, Preemption};
 
 /// After a fault that all ATMs had, the owner gets this long to notice that it has recovered, too.
 /// It checks itself every 500 ms.

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::fitness::{Fitness, Need};
-use crate::address_groups::AddressGroup;
+use crate::ha::address_groups::AddressGroup;
 use crate::ids::NodeId;
 
 /// An ATM that owns a group, or could.

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use super::controller::Context;
 use crate::Instant;
-use crate::address_groups::AddressGroup;
-use crate::holdings::AddressRole;
+use crate::ha::address_groups::AddressGroup;
+use crate::ha::ownership::AddressRole;
 use crate::ids::Epoch;
 
 /// The time for which an outranked ATM keeps its ECMP routes. If all ATMs fail at once, each has

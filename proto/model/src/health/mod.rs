@@ -29,7 +29,7 @@ pub use verdicts::HealthVerdict;
 pub use writers::Role;
 pub(crate) use writers::{RoleEntry, Standing};
 
-use crate::catalog::Catalog;
+use crate::config::catalog::Catalog;
 use crate::ids::ServerId;
 
 /// The service name that stands for the whole server in a [`CheckTarget`].

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{EventKind, HOST, Health};
-use crate::catalog::Catalog;
 use crate::command::{Refusal, Response};
+use crate::config::catalog::Catalog;
 
 /// The server, and optionally the service, that an admin state applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

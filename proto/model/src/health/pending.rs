@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{CheckTarget, HOST, Health};
-use crate::catalog::Catalog;
+use crate::config::catalog::Catalog;
 use crate::ids::ServerId;
 
 /// Each server's service names and [`HOST`], each with whether it is pending.

@@ -9,7 +9,7 @@
 use std::net::IpAddr;
 
 use super::{Availability, EventKind, HOST, Health};
-use crate::catalog::Catalog;
+use crate::config::catalog::Catalog;
 use crate::ids::{Epoch, NodeId, ServerId};
 use crate::state::Ownership;
 use conf::{Agent, Program, Protocol};

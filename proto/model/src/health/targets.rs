@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{CheckTarget, HOST};
-use crate::catalog::Catalog;
+use crate::config::catalog::Catalog;
+use crate::config::offers::Offers;
 use crate::ids::ServerId;
-use crate::offers::Offers;
 use crate::state::Current;
 use conf::{Agent, AgentOptions, CheckTls, ForwardingMethod, Program, Protocol, ServerPool};
 

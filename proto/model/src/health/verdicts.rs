@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::{Availability, CheckTarget, EventKind, HOST, Health, Mode, Outage, bounded};
-use crate::catalog::Catalog;
 use crate::command::{Refusal, Response};
+use crate::config::catalog::Catalog;
 use crate::ids::{ServerId, VirtualServiceId};
 use conf::OnDown;
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use super::{Availability, EventKind, Health, Mode};
-use crate::catalog::Catalog;
 use crate::command::{Refusal, Response};
+use crate::config::catalog::Catalog;
 use crate::ids::{ServerId, VirtualServiceId};
 
 /// The role that a server reports to the check of a single-writer service.

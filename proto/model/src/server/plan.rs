@@ -161,7 +161,7 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
     draining
 }
 
-/// Returns the pairs of [`crate::homes::Usage::in_use`] whose server is not in the service's group.
+/// Returns the pairs of [`crate::connections::homes::Usage::in_use`] whose server is not in the service's group.
 fn no_longer_offered(state: &State) -> Vec<(VirtualServiceId, ServerId)> {
     let none = SharedList::default();
     let catalog = state.catalog();

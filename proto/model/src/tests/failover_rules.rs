@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use crate::Instant;
 use crate::command::{Control, Refusal, Response};
-use crate::failover::{Action, ActionResult, Failover, Observation, StopReason, SwitchoverError};
+use crate::ha::failover::{
+    Action, ActionResult, Failover, Observation, StopReason, SwitchoverError,
+};
 use crate::ids::{Epoch, NodeId};
 
 const LEASE: Duration = Duration::from_millis(270);

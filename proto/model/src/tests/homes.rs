@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::command::{Command, Control, Refusal, Response};
+use crate::connections::homes::HomeServer;
 use crate::connections::{ConnectionChange, ConnectionKey};
-use crate::fork::Fork;
 use crate::health::{AdminState, HOST, OverrideKey};
-use crate::homes::HomeServer;
 use crate::ids::{Epoch, NodeId, ServerId, VirtualServiceId};
-use crate::invariants::Violation;
-use crate::merge::Merger;
 use crate::server::draining;
-use crate::snapshot::BadSnapshot;
 use crate::state::State;
+use crate::state::fork::Fork;
+use crate::state::invariants::Violation;
+use crate::state::merge::Merger;
+use crate::state::snapshot::BadSnapshot;
 
 const WEB: VirtualServiceId = VirtualServiceId(1);
 const OTHER: VirtualServiceId = VirtualServiceId(2);

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use crate::Instant;
 use crate::command::{Command, Control, Refusal, Response};
-use crate::fork::Fork;
-use crate::holdings::AddressRole;
+use crate::ha::lease::{Lease, lease_wait};
+use crate::ha::node_leases::LeaseChange;
+use crate::ha::node_leases::rules::{ForwardingRules, Grantor, Progress, Renewal};
+use crate::ha::node_leases::supervisor::{Cause, LAG_MAX, Supervisor};
+use crate::ha::ownership::AddressRole;
 use crate::ids::{Epoch, NodeId};
-use crate::lease::{Lease, lease_wait};
-use crate::level::Level;
-use crate::node_leases::LeaseChange;
-use crate::node_leases::rules::{ForwardingRules, Grantor, Progress, Renewal};
-use crate::node_leases::supervisor::{Cause, LAG_MAX, Supervisor};
+use crate::state::fork::Fork;
+use crate::state::level::Level;
 use crate::state::{MemberEntry, State};
 
 pub(super) const ADDRESSES: [Ipv4Addr; 2] =

@@ -8,9 +8,9 @@ use conf::{ForwardingMethod, Protocol, Scheduler};
 
 use crate::SharedList;
 use crate::command::{Command, Control, Response};
+use crate::config::parts::{PartChange, PartCheck, PartHost, PartServer, PartService};
 use crate::health::{CheckTarget, HealthVerdict};
 use crate::ids::{Epoch, NodeId, ServerId, VirtualServiceId};
-use crate::parts::{PartChange, PartCheck, PartHost, PartServer, PartService};
 use crate::server::{Resolved, ServerPart, draining};
 use crate::state::State;
 

@@ -6,18 +6,18 @@ use std::fmt::Write;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::blocks::Block;
+use crate::access::blocks::Block;
+use crate::access::joining::{HostRole, JoinToken};
+use crate::access::revoked::RevokedKey;
 use crate::command::{Command, Control, Response};
+use crate::connections::sticky::StickyKey;
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::health::{
     AdminState, CheckTarget, EventKind, HOST, HealthVerdict, OverrideKey, ScriptStep,
 };
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
-use crate::joining::{HostRole, JoinToken};
-use crate::level::Level;
-use crate::revoked::RevokedKey;
+use crate::state::level::Level;
 use crate::state::{IfaceEntry, MemberEntry, State};
-use crate::sticky::StickyKey;
 
 /// A configuration that uses every directive and option of a load balancer.
 const CONFIG: &str = "\
@@ -348,7 +348,7 @@ fn the_first_level_is_written_and_read_as_ever() {
         line(&mut written, "lease", &bytes);
     }
     line(&mut written, "leases", &state.encode());
-    let (change, state) = crate::parts::tests::stored_examples();
+    let (change, state) = crate::config::parts::tests::stored_examples();
     let change = Command::Control(change);
     let bytes = change.encode(Level::FIRST);
     assert_eq!(Command::decode(&bytes).unwrap(), change);

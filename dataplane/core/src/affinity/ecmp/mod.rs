@@ -13,9 +13,9 @@ use conf::Protocol;
 use dataplane_wire::ip::Ip;
 use model::Instant;
 use model::connections::Binding;
+use model::connections::ecmp::{SharedChange, Wish};
 use model::ids::ServerId;
 use model::planted::{self, Bug};
-use model::sharing::{SharedChange, Wish};
 
 use super::{Decision, Target, schedule};
 use crate::conntrack::{Connection, Flow, SegmentKind, SyncState};

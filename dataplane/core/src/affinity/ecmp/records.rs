@@ -9,8 +9,8 @@ use std::time::Duration;
 use conf::Protocol;
 use model::Instant;
 use model::connections::Binding;
+use model::connections::ecmp::{Outcome, SharedChange, Users, Wish};
 use model::ids::ServerId;
-use model::sharing::{Outcome, SharedChange, Users, Wish};
 
 use super::{Ecmp, Intent, postpone_settle, wish};
 use crate::affinity::Resolution;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use model::Instant;
-use model::holdings::AddressRole;
+use model::ha::ownership::AddressRole;
 
 use crate::limiter::Limiter;
 use crate::pipeline::track::Context;

@@ -11,10 +11,10 @@ use std::sync::{LazyLock, Mutex};
 use std::thread;
 
 use model::Instant;
+use model::connections::ecmp::SharedChange;
+use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::VirtualServiceId;
-use model::sharing::SharedChange;
-use model::sticky::StickyKey;
 use pcap_file::DataLink;
 use pcap_file::pcapng::PcapNgWriter;
 use pcap_file::pcapng::blocks::enhanced_packet::{EnhancedPacketBlock, EnhancedPacketOption};

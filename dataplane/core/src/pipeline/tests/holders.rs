@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use model::holdings::AddressRole;
+use model::ha::ownership::AddressRole;
 
 use super::relay::{ACTIVE_ADDRESS, THIRD, THIRD_ADDRESS, claim, learn_mac, others};
 use super::rivals::{answers, has_claimed};

@@ -53,9 +53,9 @@ use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use model::Instant;
+use model::connections::sticky::StickyRules;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
-use model::sticky::StickyRules;
 use pnet_packet::arp::{ArpOperations, ArpPacket};
 use pnet_packet::ipv4::Ipv4Packet;
 

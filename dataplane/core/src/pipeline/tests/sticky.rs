@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use model::command::{Command, Control, Response};
+use model::connections::sticky::StickyKey;
 use model::state::State;
-use model::sticky::StickyKey;
 
 use super::*;
 use crate::testing::FIN;

@@ -2,8 +2,8 @@
 
 use std::net::Ipv6Addr;
 
+use model::ha::tie_breaker::{Beacon, Request, Role};
 use model::ids::NodeId;
-use model::tie_breaker::{Beacon, Request, Role};
 
 use super::*;
 use crate::testing::neighbour;

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use model::command::{Command, Response};
-use model::fork::Fork;
 use model::ids::NodeId;
 use model::planted::{self, Bug};
 use model::state::State;
+use model::state::fork::Fork;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Action, Member, Observation, Report, Settings, Step, Task};
 use crate::Instant;
-use crate::address_groups::AddressGroup;
+use crate::ha::address_groups::AddressGroup;
 use crate::ha::leases::Leases;
 use crate::ha::rank::{Candidate, PoolOrder};
 use crate::ids::{Epoch, NodeId};

@@ -7,9 +7,9 @@ use super::successor::{StepDown, Successors};
 use super::{Action, Context, Outcome, Report, Settings, Task};
 use crate::Instant;
 use crate::command::{Control, Response};
-use crate::failover::{Action as Next, ActionResult, Failover, Observation};
+use crate::ha::failover::{Action as Next, ActionResult, Failover, Observation};
+use crate::ha::node_leases::LeaseChange;
 use crate::ids::{Epoch, VirtualServiceId};
-use crate::node_leases::LeaseChange;
 use crate::planted::{self, Bug};
 
 #[derive(Debug)]

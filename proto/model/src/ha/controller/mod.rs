@@ -26,11 +26,11 @@ use super::leases::Leases;
 use super::serving::Serving;
 use crate::Instant;
 use crate::command::{Control, Response};
-use crate::failover::{StopReason, SwitchedOver, SwitchoverError, Timeline};
+use crate::ha::failover::{StopReason, SwitchedOver, SwitchoverError, Timeline};
+use crate::ha::lease::Term;
+use crate::ha::tie_breaker::{Beacon, Change, Request, TieBreakerRules};
 use crate::ids::{Epoch, NodeId, VirtualServiceId};
-use crate::lease::Term;
 use crate::state::State;
-use crate::tie_breaker::{Beacon, Change, Request, TieBreakerRules};
 pub(super) use context::Context;
 
 /// The time for which the address groups of one version are reused. Deriving them is slow, and

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use super::{Action, Context, Outcome, Report, Task};
 use crate::Instant;
-use crate::address_groups::AddressGroup;
 use crate::command::{Control, Response};
+use crate::ha::address_groups::AddressGroup;
+use crate::ha::ownership::Holding;
 use crate::ha::placement::{Placement, Reason};
 use crate::ha::rank::Candidate;
-use crate::holdings::Holding;
 use crate::ids::{Epoch, NodeId};
 
 /// The pause after a move was not committed.

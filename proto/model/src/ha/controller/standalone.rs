@@ -8,9 +8,9 @@ use std::time::Duration;
 use super::{Action, Context, Outcome, Report, Settings, Task};
 use crate::Instant;
 use crate::command::{Control, Response};
-use crate::failover::Timeline;
+use crate::ha::failover::Timeline;
+use crate::ha::tie_breaker::{self, Beacon, Change, Observation, TieBreakerRules, next_epoch};
 use crate::ids::Epoch;
-use crate::tie_breaker::{self, Beacon, Change, Observation, TieBreakerRules, next_epoch};
 
 /// The state is forked if no entry has been applied for this long, although some are waiting. That
 /// happens if either disk of a pair hangs.

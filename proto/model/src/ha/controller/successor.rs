@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use super::{Context, Member, Report, SwitchoverRequest};
 use crate::Instant;
-use crate::address_groups::AddressGroup;
-use crate::failover::{Failover, SwitchedOver, SwitchoverError};
+use crate::ha::address_groups::AddressGroup;
+use crate::ha::failover::{Failover, SwitchedOver, SwitchoverError};
+use crate::ha::lease::Term;
 use crate::ha::placement::{Placement, Reason};
+use crate::ha::preemption::preferred;
 use crate::ha::rank::{Candidate, rank};
 use crate::ids::NodeId;
-use crate::lease::Term;
 use crate::planted::{self, Bug};
-use crate::preemption::preferred;
 
 /// The pause after a switchover for a fault, and after any that this ATM began in vain. It limits
 /// flapping between two ATMs with bad links.

@@ -8,9 +8,9 @@ use std::time::Duration;
 use super::{Action, Context, Outcome, Report, Task};
 use crate::Instant;
 use crate::command::{Control, Response};
+use crate::ha::node_leases::LeaseChange;
+use crate::ha::node_leases::supervisor::Supervisor;
 use crate::ids::Epoch;
-use crate::node_leases::LeaseChange;
-use crate::node_leases::supervisor::Supervisor;
 
 /// The interval at which addresses that the cluster no longer has are looked for.
 const LEFTOVERS_INTERVAL: Duration = Duration::from_secs(2);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::command::Command;
 use crate::ha::fitness::Need;
-use crate::tie_breaker::Role;
+use crate::ha::tie_breaker::Role;
 
 const LEASE: Duration = Duration::from_millis(900);
 const TICK: Duration = Duration::from_millis(10);

@@ -1,8 +1,8 @@
 //! The safety properties that must hold at every instant of true time.
 
 use crate::command::Response;
+use crate::ha::lease::{Lease, Term};
 use crate::ids::Epoch;
-use crate::lease::{Lease, Term};
 
 use super::raft::Entry;
 

@@ -4,7 +4,7 @@ use rand::prelude::*;
 use rand_pcg::Pcg64;
 
 use crate::Instant;
-use crate::lease::CLOCK_RATE_ERROR_PERCENT;
+use crate::ha::lease::CLOCK_RATE_ERROR_PERCENT;
 
 /// Nanoseconds of true time since the start of the run. Processes see only their own clocks.
 pub(crate) type TrueTime = u64;

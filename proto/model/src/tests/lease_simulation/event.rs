@@ -5,8 +5,8 @@ use std::collections::BinaryHeap;
 use std::time::Duration;
 
 use crate::Instant;
-use crate::failover::ActionResult;
-use crate::lease::{Round, Term};
+use crate::ha::failover::ActionResult;
+use crate::ha::lease::{Round, Term};
 
 use super::clock::TrueTime;
 use super::raft::{Append, Set, VoteRequest};

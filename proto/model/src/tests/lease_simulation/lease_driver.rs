@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::Instant;
+use crate::ha::lease::{Lease, LeaseRules, Round, Term, Voters};
 use crate::ids::{Epoch, NodeId};
-use crate::lease::{Lease, LeaseRules, Round, Term, Voters};
 
 use super::fault::Planted;
 

@@ -1,4 +1,4 @@
-//! Drives the failover state machine of [`crate::failover`], as the daemon's tasks do.
+//! Drives the failover state machine of [`crate::ha::failover`], as the daemon's tasks do.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use rand::prelude::*;
 
 use crate::Instant;
 use crate::command::{Control, Response};
-use crate::failover::{Action, ActionResult};
+use crate::ha::failover::{Action, ActionResult};
+use crate::ha::lease::Term;
 use crate::ids::Epoch;
-use crate::lease::Term;
 
 use super::checker::Violation;
 use super::clock::{MS, TrueTime};

@@ -7,9 +7,9 @@ use rand_pcg::Pcg64;
 
 use crate::Instant;
 use crate::command::Response;
-use crate::failover::{Failover, Observation};
+use crate::ha::failover::{Failover, Observation};
+use crate::ha::lease::Term;
 use crate::ids::Epoch;
-use crate::lease::Term;
 use crate::state::State;
 
 use super::clock::{Clock, TrueTime};

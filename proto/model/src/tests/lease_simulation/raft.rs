@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::command::{Command, Control};
+use crate::ha::lease::{Term, Voters};
 use crate::ids::{Epoch, NodeId};
-use crate::lease::{Term, Voters};
 use crate::state::MemberEntry;
 
 pub(crate) const PROCESSES_MAX: usize = 5;

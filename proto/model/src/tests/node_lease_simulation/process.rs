@@ -7,11 +7,11 @@ use std::time::Duration;
 use super::Omitted;
 use crate::Instant;
 use crate::command::{Command, Control, Response};
-use crate::holdings::AddressRole;
+use crate::ha::lease::{Lease, Voters};
+use crate::ha::node_leases::rules::{ForwardingRules, Grantor, Progress, Renewal, Reply};
+use crate::ha::node_leases::supervisor::Supervisor;
+use crate::ha::ownership::AddressRole;
 use crate::ids::{Epoch, NodeId};
-use crate::lease::{Lease, Voters};
-use crate::node_leases::rules::{ForwardingRules, Grantor, Progress, Renewal, Reply};
-use crate::node_leases::supervisor::Supervisor;
 use crate::state::State;
 use crate::tests::lease_simulation::clock::{Clock, TrueTime};
 use crate::tests::node_leases::ADDRESSES;
@@ -203,7 +203,7 @@ impl Process {
             if self.omitted == Omitted::Wait {
                 *age += 2 * LENGTH;
             } else if self.omitted == Omitted::ClockFactor {
-                *age += crate::lease::lease_wait(LENGTH) - LENGTH;
+                *age += crate::ha::lease::lease_wait(LENGTH) - LENGTH;
             }
         }
         self.supervisor.renewal_received(renewal, now);

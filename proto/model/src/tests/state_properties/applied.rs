@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 
 use crate::command::{Command, Control, Refusal, Response};
+use crate::connections::source_ports::ServerTuple;
+use crate::connections::sticky::StickyKey;
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::health::HOST;
 use crate::ids::{ConfigNumber, Epoch, ServerId, VirtualServiceId};
-use crate::source_ports::ServerTuple;
 use crate::state::{State, VERSIONS_MAX};
-use crate::sticky::StickyKey;
 use conf::{ForwardingMethod, Protocol};
 use proptest::prelude::*;
 

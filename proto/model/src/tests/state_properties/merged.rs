@@ -11,11 +11,11 @@ use proptest::prelude::*;
 use super::script::{Step, history, step};
 use crate::command::{BATCH_CHANGES_MAX, Command, Control, Response};
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
-use crate::fork::Fork;
 use crate::health::{AdminState, EventKind, HOST, Mode, OverrideKey};
 use crate::ids::{Epoch, NodeId, ServerId, VirtualServiceId};
-use crate::merge::Merger;
 use crate::state::State;
+use crate::state::fork::Fork;
+use crate::state::merge::Merger;
 
 /// Random records are mostly refused, so these choose among the servers and services that exist.
 #[derive(Clone, Debug)]

@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 
 use crate::command::{Command, Refusal, Response};
+use crate::connections::sticky::StickyKey;
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
-use crate::invariants::Violation;
-use crate::snapshot::BadSnapshot;
 use crate::state::State;
-use crate::sticky::StickyKey;
+use crate::state::invariants::Violation;
+use crate::state::snapshot::BadSnapshot;
 
 use super::stored::{begin, config};
 

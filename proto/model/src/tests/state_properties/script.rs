@@ -6,17 +6,17 @@ use std::num::NonZeroU16;
 use std::time::Duration;
 
 use crate::Prefix;
-use crate::blocks::Block;
+use crate::access::blocks::Block;
+use crate::access::revoked::RevokedKey;
 use crate::command::{Command, Control};
+use crate::connections::sticky::StickyKey;
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::health::{
     AdminState, CheckTarget, EventKind, HOST, HealthVerdict, OverrideKey, ScriptStep,
 };
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
-use crate::level::Level;
-use crate::revoked::RevokedKey;
+use crate::state::level::Level;
 use crate::state::{MemberEntry, State};
-use crate::sticky::StickyKey;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::command::{BATCH_CHANGES_MAX, Command, Control};
 use crate::connections::{CHANGE_LEN, ConnectionChange};
 use crate::ids::{Epoch, NodeId};
-use crate::level::Level;
 use crate::state::State;
+use crate::state::level::Level;
 use proptest::collection::vec;
 use proptest::prelude::*;
 

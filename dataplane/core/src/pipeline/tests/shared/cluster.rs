@@ -126,7 +126,7 @@ impl History {
         let atm = &mut self.cluster.atms[atm];
         if let Some(Command::Connections { changes, .. }) = atm.proposed.front() {
             let opening = changes.iter().filter(|it| {
-                use model::sharing::SharedChange::Take;
+                use model::connections::ecmp::SharedChange::Take;
                 matches!(
                     it,
                     ConnectionChange::Open(..) | ConnectionChange::Shared(_, Take { .. })

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem::take;
 
 use model::command::{Command, Control, Response};
+use model::connections::ecmp::Users;
+use model::ha::node_leases::LeaseChange;
+use model::ha::ownership::AddressRole;
 use model::health::{CheckTarget, HealthVerdict};
-use model::holdings::AddressRole;
 use model::ids::NodeId;
-use model::node_leases::LeaseChange;
-use model::sharing::Users;
 use model::state::{MemberEntry, State};
 
 use super::blind::numbered;

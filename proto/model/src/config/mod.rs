@@ -1,0 +1,9 @@
+//! The configuration in effect: its versions and parts, and the IDs and indexes derived from it.
+
+pub(crate) mod allow;
+pub mod catalog;
+pub mod confirmed_commit;
+pub(crate) mod numbering;
+pub(crate) mod offers;
+pub mod parts;
+pub(crate) mod version;

@@ -1,0 +1,350 @@
+//! Indexes which servers offer which virtual services.
+//!
+//! The configuration links them by name, through virtual hosts and pools. The links are resolved
+//! once for each configuration, and only once for all virtual services that have the same ones. So
+//! the index grows with the sum of the services and the servers, not their product (ADR-0042).
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use conf::{Config, ForwardingMethod, HostAddr, Service};
+
+use crate::SharedList;
+use crate::config::catalog::Catalog;
+use crate::ids::{ServerId, VirtualServiceId};
+use crate::state::{ServerEntry, ServiceEntry};
+
+/// The offers of the current configuration. They are derived, and not stored in snapshots.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Offers {
+    /// Sorted by name.
+    groups: Vec<ServerGroup>,
+    /// The position in `groups` of each configured virtual service.
+    group_of: BTreeMap<VirtualServiceId, usize>,
+    settings: BTreeMap<VirtualServiceId, Settings>,
+    by_server: BTreeMap<ServerId, ServerOffers>,
+}
+
+/// The servers of all virtual services that use the same pools under the same name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServerGroup {
+    /// The name under which the servers offer these services, and are checked for them.
+    pub name: String,
+    /// The servers in the pools, with their weights, in file order.
+    pub weights: Vec<(ServerId, u16)>,
+    /// The server that is used when no other is available.
+    pub fallback: Option<ServerId>,
+    /// The servers of `weights` and `fallback`, sorted.
+    pub servers: SharedList<ServerId>,
+    /// The virtual services, sorted. There is at least one.
+    pub services: Vec<VirtualServiceId>,
+    pub(crate) vips: BTreeSet<IpAddr>,
+    pub(crate) is_checked_at_vips: bool,
+    /// True if the services are [`conf::PooledService`]s.
+    pub(crate) is_pooled: bool,
+    /// True if the check of each of the services is selective.
+    pub is_selective: bool,
+}
+
+/// The position of a virtual service's settings in the configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Settings {
+    Named(usize),
+    Pooled { host: usize, service: usize },
+}
+
+/// The services of one configured server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ServerOffers {
+    /// The positions of the groups that have the server, sorted.
+    groups: Vec<usize>,
+    /// The position of the first pool that lists the server.
+    pub(crate) pool: Option<usize>,
+    pub(crate) is_pinged: bool,
+}
+
+/// Identifies a [`ServerGroup`].
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey<'a> {
+    name: &'a str,
+    pools: &'a [String],
+    /// For pooled services, whether the VIPs are IPv4 addresses.
+    is_ipv4: Option<bool>,
+}
+
+/// The offers of each pool: by service name, the servers' names and their weights, in file order.
+pub(crate) type PoolOffers<'a> = BTreeMap<&'a str, BTreeMap<&'a str, Vec<(&'a str, u16)>>>;
+
+pub(crate) fn pool_offers(config: &Config) -> PoolOffers<'_> {
+    let mut pools = PoolOffers::new();
+    for pool in &config.server_pools {
+        let services = pools.entry(pool.name.as_str()).or_default();
+        for added in &pool.servers {
+            for offer in &added.offers {
+                let servers = services.entry(offer.service.as_str()).or_default();
+                servers.push((added.server.as_str(), offer.weight));
+            }
+        }
+    }
+    pools
+}
+
+/// Returns the position of each entry of `config.services`, by its name.
+pub(crate) fn service_positions(config: &Config) -> BTreeMap<&str, usize> {
+    let names = config.services.iter().map(|service| service.name.as_str());
+    names.zip(0..).collect()
+}
+
+impl Offers {
+    /// Indexes `config` under the IDs of `servers` and `services`.
+    pub(crate) fn new(
+        config: &Config,
+        servers: &BTreeMap<ServerId, ServerEntry>,
+        services: &BTreeMap<VirtualServiceId, ServiceEntry>,
+    ) -> Self {
+        let mut offers = Self::default();
+        let configured = servers.iter().filter(|(_, entry)| entry.configured);
+        let ids: BTreeMap<&str, ServerId> = configured
+            .map(|(id, entry)| (entry.name.as_str(), *id))
+            .collect();
+        offers.add_servers(config, &ids);
+        let (pools, positions) = (pool_offers(config), service_positions(config));
+        for (key, members) in offers.add_services(config, &pools, &positions, services) {
+            let Some(service) = positions.get(key.name).map(|at| &config.services[*at]) else {
+                continue;
+            };
+            let can_serve = |server: &ServerEntry| {
+                let is_ipv4 = server.address.is_ipv4();
+                server.method == ForwardingMethod::Tunnel
+                    || key.is_ipv4.is_none_or(|wanted| wanted == is_ipv4)
+            };
+            let listed = key.pools.iter();
+            let listed = listed.filter_map(|pool| pools.get(pool.as_str())?.get(key.name));
+            let listed = listed.flatten();
+            let listed = listed.filter_map(|(name, weight)| Some((*ids.get(name)?, *weight)));
+            let weights = merged(listed.filter(|(id, _)| servers.get(id).is_some_and(can_serve)));
+            let fallback = service.fallback.as_deref();
+            let fallback = fallback.and_then(|name| ids.get(name).copied());
+            let all: BTreeSet<ServerId> = weights.iter().map(|it| it.0).chain(fallback).collect();
+            let entries = members.iter().filter_map(|id| services.get(id));
+            let is_selective = members.iter().all(|id| match offers.settings.get(id) {
+                Some(Settings::Pooled { host, service }) => {
+                    config.virtual_hosts[*host].services[*service].is_selective
+                }
+                Some(Settings::Named(_)) | None => false,
+            });
+            offers.add_group(ServerGroup {
+                is_selective,
+                name: key.name.to_owned(),
+                weights,
+                fallback,
+                servers: all.into_iter().collect(),
+                vips: entries.map(|entry| entry.vip).collect(),
+                services: members,
+                is_checked_at_vips: config.is_checked_at_vips(service),
+                is_pooled: key.is_ipv4.is_some(),
+            });
+        }
+        offers
+    }
+
+    fn add_servers(&mut self, config: &Config, ids: &BTreeMap<&str, ServerId>) {
+        for server in &config.servers {
+            if let Some(id) = ids.get(server.name.as_str()) {
+                self.by_server.entry(*id).or_default().is_pinged = !server.noping;
+            }
+        }
+        for (position, pool) in config.server_pools.iter().enumerate() {
+            for added in &pool.servers {
+                if let Some(id) = ids.get(added.server.as_str()) {
+                    let server = self.by_server.entry(*id).or_default();
+                    server.pool.get_or_insert(position);
+                }
+            }
+        }
+    }
+
+    /// Finds the settings of each configured service, and returns them by their group. The removed
+    /// ones are left out, because they come and go while the configuration stays.
+    fn add_services<'a>(
+        &mut self,
+        config: &'a Config,
+        pools: &PoolOffers<'_>,
+        positions: &BTreeMap<&str, usize>,
+        services: &'a BTreeMap<VirtualServiceId, ServiceEntry>,
+    ) -> BTreeMap<GroupKey<'a>, Vec<VirtualServiceId>> {
+        let names = config.virtual_hosts.iter().map(|host| match &host.host {
+            HostAddr::Name(name) => Cow::from(name),
+            HostAddr::Address(address) => address.to_string().into(),
+        });
+        let mut hosts = Vec::from_iter(names.zip(0_usize..));
+        hosts.sort();
+        let mut members = BTreeMap::<_, Vec<_>>::new();
+        for (id, entry) in services.iter().filter(|(_, entry)| entry.configured) {
+            let named = positions.get(entry.name.as_str());
+            self.settings
+                .extend(named.map(|at| (*id, Settings::Named(*at))));
+            // Several blocks may have the same name.
+            let has_service = |at: &&usize| {
+                let host = &config.virtual_hosts[**at];
+                let mut own = host
+                    .server_pools
+                    .iter()
+                    .filter_map(|it| pools.get(it.as_str()));
+                own.any(|offered| offered.contains_key(entry.name.as_str()))
+                    && (host.addresses.is_empty() || host.addresses.contains(&entry.vip))
+            };
+            let rest = &hosts[hosts.partition_point(|it| *it.0 < *entry.virtual_host)..];
+            let same = rest.iter().take_while(|it| it.0 == entry.virtual_host);
+            let same = same.map(|(_, at)| at);
+            let Some(&host) = same.clone().find(has_service).or_else(|| same.last()) else {
+                continue;
+            };
+            let own = &config.virtual_hosts[host];
+            let mut pooled = own.services.iter().enumerate();
+            let key = match pooled.find(|(_, it)| it.service.name == entry.name) {
+                Some((service, pooled)) => {
+                    self.settings
+                        .insert(*id, Settings::Pooled { host, service });
+                    GroupKey {
+                        name: &pooled.offered_as,
+                        pools: std::slice::from_ref(&pooled.pool),
+                        is_ipv4: Some(entry.vip.is_ipv4()),
+                    }
+                }
+                None => GroupKey {
+                    name: &entry.name,
+                    pools: &own.server_pools,
+                    is_ipv4: None,
+                },
+            };
+            members.entry(key).or_default().push(*id);
+        }
+        members
+    }
+
+    fn add_group(&mut self, group: ServerGroup) {
+        let position = self.groups.len();
+        for server in &group.servers {
+            let server = self.by_server.entry(*server).or_default();
+            server.groups.push(position);
+        }
+        let services = group.services.iter();
+        self.group_of.extend(services.map(|id| (*id, position)));
+        self.groups.push(group);
+    }
+
+    /// Returns the position of a configured service's group among all groups.
+    pub(crate) fn position(&self, service: VirtualServiceId) -> Option<usize> {
+        self.group_of.get(&service).copied()
+    }
+
+    fn group(&self, service: VirtualServiceId) -> Option<&ServerGroup> {
+        self.groups.get(self.position(service)?)
+    }
+
+    /// Returns the servers in the pools of a virtual service, with their weights, in file order.
+    pub(crate) fn weights(&self, service: VirtualServiceId) -> &[(ServerId, u16)] {
+        self.group(service).map_or(&[], |group| &group.weights)
+    }
+
+    /// Returns the services of a server, or `None` if the server is not configured.
+    pub(crate) fn of_server(&self, server: ServerId) -> Option<&ServerOffers> {
+        self.by_server.get(&server)
+    }
+
+    /// Returns the groups that have a server, sorted by name.
+    pub(crate) fn groups_of(&self, server: ServerId) -> impl Iterator<Item = &ServerGroup> {
+        let positions = self.of_server(server).into_iter().flat_map(|it| &it.groups);
+        positions.map(|at| &self.groups[*at])
+    }
+
+    /// Returns the groups in which a server offers a service.
+    fn groups_named(&self, server: ServerId, service: &str) -> impl Iterator<Item = &ServerGroup> {
+        let positions = self.of_server(server).map_or(&[][..], |it| &it.groups);
+        let first = positions.partition_point(|at| self.groups[*at].name.as_str() < service);
+        let groups = positions[first..].iter().map(|at| &self.groups[*at]);
+        groups.take_while(move |group| group.name == service)
+    }
+
+    /// Returns true if the server's check of a service only tells whether it has that service.
+    pub(crate) fn is_selective(&self, server: ServerId, service: &str) -> bool {
+        let mut groups = self.groups_named(server, service).peekable();
+        groups.peek().is_some() && groups.all(|group| group.is_selective)
+    }
+
+    /// Returns the VIPs at which a server offers a service, sorted.
+    pub(crate) fn vips(
+        &self,
+        server: ServerId,
+        service: &str,
+    ) -> impl ExactSizeIterator<Item = IpAddr> {
+        let groups = self.groups_named(server, service);
+        BTreeSet::from_iter(groups.flat_map(|group| &group.vips).copied()).into_iter()
+    }
+
+    /// Returns true if the same servers offer the same names in both, and at the same VIPs if
+    /// they are checked there.
+    pub(crate) fn has_targets_of(&self, other: &Self) -> bool {
+        let is_same = |(one, other): (&ServerGroup, &ServerGroup)| {
+            one.name == other.name && (!one.is_checked_at_vips || one.vips == other.vips)
+        };
+        self.by_server == other.by_server
+            && self.groups.len() == other.groups.len()
+            && self.groups.iter().zip(&other.groups).all(is_same)
+    }
+}
+
+impl Catalog {
+    /// Returns the servers of all configured virtual services, once for those that share them.
+    pub fn server_groups(&self) -> &[ServerGroup] {
+        &self.offers.groups
+    }
+
+    /// Returns the servers of a virtual service, or `None` if it is removed or outbound.
+    pub fn server_group(&self, service: VirtualServiceId) -> Option<&ServerGroup> {
+        self.offers.group(service)
+    }
+
+    /// Returns the name by which verdicts and admin states refer to a virtual service. It differs
+    /// from the service's own only for a [`conf::PooledService`].
+    pub fn offered_as(&self, service: VirtualServiceId) -> &str {
+        match self.server_group(service) {
+            Some(group) => &group.name,
+            None => self.services.get(&service).map_or("", |entry| &entry.name),
+        }
+    }
+
+    /// Returns the settings of a virtual service. A removed one has those of the `Service` line
+    /// with its name, if there still is one.
+    pub fn settings(&self, service: VirtualServiceId) -> Option<&Service> {
+        let config = &self.current.as_ref()?.config;
+        let Some(settings) = self.offers.settings.get(&service) else {
+            let name = &self.services.get(&service)?.name;
+            return config.services.iter().find(|it| it.name == *name);
+        };
+        match *settings {
+            Settings::Named(at) => config.services.get(at),
+            Settings::Pooled { host, service } => {
+                let pooled = config.virtual_hosts.get(host)?.services.get(service);
+                pooled.map(|pooled| &pooled.service)
+            }
+        }
+    }
+}
+
+/// Keeps the first place of each server. A server that is in two pools of one virtual host gets the
+/// sum of its weights.
+fn merged(listed: impl Iterator<Item = (ServerId, u16)>) -> Vec<(ServerId, u16)> {
+    let mut weights: Vec<(ServerId, u16)> = Vec::new();
+    let mut places = BTreeMap::new();
+    for (server, weight) in listed {
+        let place = *places.entry(server).or_insert(weights.len());
+        match weights.get_mut(place) {
+            Some((_, sum)) => *sum = sum.saturating_add(weight),
+            None => weights.push((server, weight)),
+        }
+    }
+    weights
+}

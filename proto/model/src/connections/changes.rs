@@ -1,0 +1,258 @@
+//! Applies batches of connection sync records to the replicated state.
+
+use crate::command::{Refusal, Response};
+use crate::config::catalog::Catalog;
+use crate::connections::ecmp::{Proposer, SharedChange, Users};
+use crate::connections::homes::HomeTable;
+use crate::connections::source_ports::{ServerTuple, SourcePorts};
+use crate::connections::sticky::{StickyKey, StickyTable};
+use crate::connections::{Binding, ConnectionChange, ConnectionKey, ConnectionTable};
+use crate::ha::node_leases::LeaseTable;
+use crate::ha::ownership::AddressRole;
+use crate::health::Availability;
+use crate::ids::{Epoch, ServerId};
+use crate::state::State;
+
+/// The records of connections and sticky clients.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Records {
+    pub(crate) connections: ConnectionTable,
+    /// The five-tuples that full NAT uses. This index is derived from `connections` and is not
+    /// stored in snapshots.
+    pub(crate) source_ports: SourcePorts,
+    pub(crate) sticky: StickyTable,
+}
+
+/// Changes the records, as far as the other tables allow.
+pub(crate) struct RecordEditor<'a> {
+    pub(crate) records: &'a mut Records,
+    pub(crate) catalog: &'a Catalog,
+    pub(crate) leases: &'a LeaseTable,
+    pub(crate) homes: &'a HomeTable,
+    pub(crate) availability: Availability<'a>,
+}
+
+impl State {
+    /// Applies a batch of changes in order. Refuses the whole batch unless `epoch` is current and
+    /// the batch is new, and skips the changes for addresses that the proposer does not serve.
+    ///
+    /// A batch without a number is the active ATM's, and may change the records of any address.
+    pub(crate) fn change_connections(
+        &mut self,
+        (epoch, batch): (Epoch, u64),
+        seen: u32,
+        changes: Vec<ConnectionChange>,
+    ) -> Result<Response, Refusal> {
+        if batch == 0 {
+            self.leases.current_ownership(epoch)?;
+        } else {
+            self.leases.take_batch(epoch, batch)?;
+        }
+        let mut editor = RecordEditor {
+            records: &mut self.records,
+            catalog: &self.catalog,
+            leases: &self.leases,
+            homes: &self.homes,
+            availability: self.health.availability(&self.catalog),
+        };
+        Ok(editor.apply(epoch, batch, seen, changes))
+    }
+}
+
+impl RecordEditor<'_> {
+    fn apply(
+        &mut self,
+        epoch: Epoch,
+        batch: u64,
+        seen: u32,
+        changes: Vec<ConnectionChange>,
+    ) -> Response {
+        let checks_roles = batch > 0 && self.leases.has_node_leases();
+        let mut accepted = Vec::with_capacity(changes.len());
+        let mut refused = Vec::new();
+        let mut not_stuck = 0_u32;
+        for change in changes {
+            let role = checks_roles.then(|| {
+                self.leases
+                    .writer_role(self.catalog, epoch, change.service())
+            });
+            match (role, change) {
+                (None | Some(Ok(AddressRole::Holder { .. })), _) => {}
+                (
+                    Some(Ok(AddressRole::Shared { slot, .. })),
+                    ConnectionChange::Shared(key, change),
+                ) => {
+                    self.change_shared(Proposer { slot, seen }, key, change, &mut accepted);
+                    continue;
+                }
+                (Some(_), ConnectionChange::Open(key, _)) => {
+                    refused.push((key, Refusal::OtherRole));
+                    continue;
+                }
+                (Some(_), _) => continue,
+            }
+            match change {
+                ConnectionChange::Shared(key, SharedChange::Record(binding, users))
+                    if batch == 0 && users != Users::NONE =>
+                {
+                    match self.open(key, binding) {
+                        Ok(()) => {
+                            self.records.connections.set_users(&key, users);
+                            accepted.push(change);
+                        }
+                        Err(refusal) => refused.push((key, refusal)),
+                    }
+                }
+                ConnectionChange::Shared(..) => {}
+                ConnectionChange::Open(key, binding) => {
+                    if let Err(refusal) = self.open(key, binding) {
+                        refused.push((key, refusal));
+                        continue;
+                    }
+                    accepted.push(change);
+                    if let Some(client) = self.catalog.sticky_rules.key(key.service, key.client)
+                        && !self.bind_client(client, binding.server)
+                    {
+                        accepted.push(ConnectionChange::Unstick(client));
+                        not_stuck += 1;
+                    }
+                }
+                // Closing is idempotent, so a duplicate is not an error.
+                ConnectionChange::Close(key) => {
+                    self.records.close(self.catalog, &key);
+                    accepted.push(change);
+                }
+                ConnectionChange::Unstick(client) => {
+                    self.records.sticky.remove(&client);
+                    accepted.push(change);
+                }
+                ConnectionChange::Stick(client, server) => {
+                    let is_masked = self.catalog.sticky_rules.key(client.service, client.client)
+                        == Some(client);
+                    accepted.push(if is_masked && self.bind_client(client, server) {
+                        change
+                    } else {
+                        ConnectionChange::Unstick(client)
+                    });
+                }
+            }
+        }
+        Response::Connections {
+            accepted,
+            refused,
+            not_stuck,
+        }
+    }
+
+    fn open(&mut self, key: ConnectionKey, binding: Binding) -> Result<(), Refusal> {
+        match self.records.connections.get(&key) {
+            Some(known) if known == binding => return Ok(()),
+            Some(known) if known.server == binding.server => return Err(Refusal::OtherSourcePort),
+            Some(_) => return Err(Refusal::OtherServer),
+            None => {}
+        }
+        self.records.check_binding(self.catalog, &key, binding)?;
+        if self.records.connections.len() >= self.catalog.connections_max() {
+            return Err(Refusal::TableFull);
+        }
+        self.records.insert_connection(self.catalog, key, binding);
+        Ok(())
+    }
+
+    /// Binds a sticky client to the server of its newest connection. Forgets the client and returns
+    /// false if the sticky table is full or the server no longer offers the service.
+    fn bind_client(&mut self, client: StickyKey, server: ServerId) -> bool {
+        let has_room = self.records.sticky.get(&client).is_some()
+            || self.records.sticky.len() < self.catalog.connections_max();
+        if has_room && self.catalog.sticky_rules.allows(client.service, server) {
+            self.records.sticky.set(client, server);
+            true
+        } else {
+            self.records.sticky.remove(&client);
+            false
+        }
+    }
+}
+
+impl Records {
+    /// Checks that the server, the service and its port exist, and that the source port fits.
+    pub(crate) fn check_binding(
+        &self,
+        catalog: &Catalog,
+        key: &ConnectionKey,
+        binding: Binding,
+    ) -> Result<(), Refusal> {
+        let server = catalog
+            .servers
+            .get(&binding.server)
+            .ok_or(Refusal::Unknown)?;
+        let service = catalog.services.get(&key.service).ok_or(Refusal::Unknown)?;
+        if !service.had_port(key.vip_port) {
+            return Err(Refusal::Unknown);
+        }
+        let has_port = service.is_outbound() || server.source.is_some();
+        match (has_port, binding.source_port) {
+            (false, None) => Ok(()),
+            (false, Some(_)) => Err(Refusal::NeedlessSourcePort),
+            (true, None) => Err(Refusal::NoSourcePort),
+            (true, Some(_)) => match catalog.server_tuple(key, binding) {
+                Some(tuple) if self.source_ports.is_taken(&tuple) => Err(Refusal::SourcePortTaken),
+                Some(_) | None => Ok(()),
+            },
+        }
+    }
+
+    /// Inserts a connection without validating it. The key must not be in the table yet.
+    pub(crate) fn insert_connection(
+        &mut self,
+        catalog: &Catalog,
+        key: ConnectionKey,
+        binding: Binding,
+    ) {
+        if let Some(tuple) = catalog.server_tuple(&key, binding) {
+            self.source_ports.take(tuple);
+        }
+        self.connections.insert(key, binding);
+    }
+
+    pub(crate) fn close(&mut self, catalog: &Catalog, key: &ConnectionKey) {
+        if let Some(binding) = self.connections.remove(key)
+            && let Some(tuple) = catalog.server_tuple(key, binding)
+        {
+            self.source_ports.release(&tuple);
+        }
+    }
+
+    /// Returns the change that gives an engine the record of `key`, or its absence.
+    pub(crate) fn record_of(&self, key: ConnectionKey) -> ConnectionChange {
+        match self.connections.record(&key) {
+            Some((binding, users)) => {
+                ConnectionChange::Shared(key, SharedChange::Record(binding, users))
+            }
+            None => ConnectionChange::Close(key),
+        }
+    }
+}
+
+impl Catalog {
+    /// Returns the five-tuple that the server sees for a full-NAT connection.
+    ///
+    /// Returns `None` without full NAT, and for outbound connections, whose allocated port is part
+    /// of their key. The result is stable for the life of the connection, because server and
+    /// service IDs are not reused while connections refer to them.
+    fn server_tuple(&self, key: &ConnectionKey, binding: Binding) -> Option<ServerTuple> {
+        let server = self.servers.get(&binding.server)?;
+        let service = self.services.get(&key.service)?;
+        if service.is_outbound() {
+            return None;
+        }
+        let (address, port) = server.endpoint(service.server_port.unwrap_or(key.vip_port));
+        Some(ServerTuple {
+            source: server.source?,
+            source_port: binding.source_port?,
+            server: address,
+            protocol: service.protocol,
+            port,
+        })
+    }
+}

@@ -1,0 +1,227 @@
+//! The records of addresses that several ATMs forward at once (ADR-0037).
+//!
+//! Invariants: the first record of a key wins. An ATM's bit is cleared only at its own request, or
+//! after its lease has been closed. A record is created only for a proposer that knew the current
+//! homes of its service.
+
+use conf::Protocol;
+
+use crate::connections::changes::RecordEditor;
+use crate::connections::{Binding, ConnectionChange, ConnectionKey};
+use crate::health::Availability;
+use crate::ids::ServerId;
+use crate::planted::{self, Bug};
+
+/// A set of node leases, with one bit for each slot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Users(pub(crate) u8);
+
+impl Users {
+    pub const NONE: Self = Self(0);
+    pub const ALL: Self = Self(u8::MAX);
+    /// The user of a record that was made while its address was not shared. No lease has this slot.
+    pub const UNSHARED: Self = Self(0x80);
+
+    /// Returns the set that has only the lease in `slot`, which is below 7.
+    #[must_use]
+    pub const fn only(slot: u8) -> Self {
+        Self(1 << (slot % 8))
+    }
+
+    #[must_use]
+    pub const fn with(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    #[must_use]
+    pub const fn without(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
+    }
+
+    #[must_use]
+    pub const fn common(self, other: Self) -> Self {
+        Self(self.0 & other.0)
+    }
+
+    /// Returns true if a lease is in both sets.
+    #[must_use]
+    pub const fn overlaps(self, other: Self) -> bool {
+        self.0 & other.0 != 0
+    }
+}
+
+/// The server that an ATM asks for, in case a connection has no record yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wish {
+    /// None: the ATM only wants to use an existing record.
+    Join,
+    /// The home of a packet that may be forged. It gets no room in the last quarter of the table.
+    Adopt(ServerId),
+    Open(ServerId),
+    /// As `Open`, and it also replaces a record that only this ATM uses, or whose server is down.
+    Replace(ServerId),
+}
+
+impl Wish {
+    pub const fn server(self) -> Option<ServerId> {
+        match self {
+            Self::Join => None,
+            Self::Adopt(server) | Self::Open(server) | Self::Replace(server) => Some(server),
+        }
+    }
+}
+
+/// The result of [`SharedChange::Take`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The proposer uses the record, and may forward by it until it asks to leave.
+    Granted,
+    /// The homes have changed, or other ATMs must leave first. The proposer decides again.
+    Retry,
+    /// There is no record to join.
+    NoRecord,
+    /// The table is full, or the server or the service is unknown.
+    Refused,
+}
+
+/// A request for the record of a shared address, or an effect of one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SharedChange {
+    /// Asks to become a user. The reply repeats the ticket.
+    Take { wish: Wish, ticket: u16 },
+    /// Removes the proposer from the users. Those of `users` that are closed leases go as well, if
+    /// no lease has been opened since: `last_epoch` has the low bits of the proposer's last epoch.
+    Leave { users: Users, last_epoch: u32 },
+    /// Says that a packet was dropped for want of a record, so `Settle` must wait.
+    Postpone,
+    /// The record as it is now. Only the merge of a fork may propose this.
+    Record(Binding, Users),
+    /// The reply to the `Take` of the lease in `slot`. It follows the `Record`, if there is one.
+    Reply {
+        slot: u8,
+        ticket: u16,
+        outcome: Outcome,
+    },
+    /// Asks the users to leave, because a new connection needs another server.
+    Contest,
+}
+
+/// The lease that has proposed a batch, and the last version of the homes that it knew.
+#[derive(Clone, Copy)]
+pub(crate) struct Proposer {
+    pub(crate) slot: u8,
+    pub(crate) seen: u32,
+}
+
+impl RecordEditor<'_> {
+    /// Applies a request, and appends its effects to `effects`.
+    pub(crate) fn change_shared(
+        &mut self,
+        proposer: Proposer,
+        key: ConnectionKey,
+        change: SharedChange,
+        effects: &mut Vec<ConnectionChange>,
+    ) {
+        let slot = proposer.slot;
+        let shared = |change| ConnectionChange::Shared(key, change);
+        match change {
+            SharedChange::Take { wish, ticket } => {
+                let outcome = self.take(proposer, key, wish, effects);
+                if outcome == Outcome::Granted {
+                    effects.push(self.records.record_of(key));
+                }
+                effects.push(shared(SharedChange::Reply {
+                    slot,
+                    ticket,
+                    outcome,
+                }));
+            }
+            SharedChange::Leave { users, last_epoch } => {
+                let is_current = last_epoch == self.leases.last_epoch_bits();
+                let closed = users.without(self.leases.open_slots());
+                self.leave(
+                    key,
+                    Users::only(slot).with(if is_current { closed } else { Users::NONE }),
+                );
+                effects.push(self.records.record_of(key));
+            }
+            SharedChange::Postpone => effects.push(shared(change)),
+            SharedChange::Record(..) | SharedChange::Reply { .. } | SharedChange::Contest => {}
+        }
+    }
+
+    fn take(
+        &mut self,
+        proposer: Proposer,
+        key: ConnectionKey,
+        wish: Wish,
+        effects: &mut Vec<ConnectionChange>,
+    ) -> Outcome {
+        let own = Users::only(proposer.slot);
+        let record = self.records.connections.record(&key);
+        if let Some((binding, users)) = record {
+            let moves = wish.server().is_some_and(|server| server != binding.server);
+            let is_forced = moves && planted::is(Bug::LastRecordWins);
+            let replaces = moves
+                && matches!(wish, Wish::Replace(_))
+                && (users == own || self.availability.is_given_up(key, binding.server));
+            if !replaces && !is_forced {
+                self.records.connections.set_users(&key, users.with(own));
+                return Outcome::Granted;
+            }
+            // A user that lags behind would send the new connection to the old server.
+            if users.without(own).overlaps(self.leases.open_slots()) && !is_forced {
+                effects.push(ConnectionChange::Shared(key, SharedChange::Contest));
+                return Outcome::Retry;
+            }
+        }
+        let is_newer = |version: u32| version.wrapping_sub(proposer.seen).cast_signed() > 0;
+        let homes = self.homes.services.get(&key.service);
+        if homes.is_some_and(|it| is_newer(it.version)) && !planted::is(Bug::WishUnfenced) {
+            return Outcome::Retry;
+        }
+        let Some(server) = wish.server() else {
+            return Outcome::NoRecord;
+        };
+        let has_room = match wish {
+            _ if record.is_some() => true,
+            Wish::Adopt(_) => {
+                self.records.connections.len() * 4 < self.catalog.connections_max() * 3
+            }
+            Wish::Join | Wish::Open(_) | Wish::Replace(_) => {
+                self.records.connections.len() < self.catalog.connections_max()
+            }
+        };
+        let (records, catalog) = (&mut *self.records, self.catalog);
+        if !has_room || records.check_binding(catalog, &key, server.into()).is_err() {
+            return Outcome::Refused;
+        }
+        records.close(catalog, &key);
+        records.insert_connection(catalog, key, server.into());
+        records.connections.set_users(&key, own);
+        Outcome::Granted
+    }
+
+    fn leave(&mut self, key: ConnectionKey, leaving: Users) {
+        let Some((_, users)) = self.records.connections.record(&key) else {
+            return;
+        };
+        let left = users.without(leaving);
+        if left == Users::NONE || planted::is(Bug::AnyUserCloses) {
+            self.records.close(self.catalog, &key);
+        } else {
+            self.records.connections.set_users(&key, left);
+        }
+    }
+}
+
+impl Availability<'_> {
+    /// Returns true if a first packet should not follow a record to this server.
+    fn is_given_up(self, key: ConnectionKey, server: ServerId) -> bool {
+        let service = self.catalog.services.get(&key.service);
+        match service.map(|it| it.protocol) {
+            Some(Protocol::Udp) => self.share(key.service).iter().all(|(id, _)| *id != server),
+            Some(Protocol::Tcp) | None => !self.serving(key.service).contains(&server),
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! Sticky sessions, which send a client's new connections to the server of its previous one.
+//!
+//! Each `Open` record binds the client to that connection's server. The binding lasts until
+//! `persist=` has elapsed since the client's last connection, or until the server or service is
+//! removed. Only the expiry needs a sync record of its own
+//! ([`Unstick`](crate::connections::ConnectionChange::Unstick)).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::connections::sharded::{Fnv, ShardKey, Sharded};
+use crate::connections::{count_down, to_ipv6_bytes};
+use crate::ids::{ServerId, VirtualServiceId};
+use conf::{PERSIST_DEFAULT, Service};
+use conf::{Prefix, mask_address};
+
+/// A key in the sticky table. Clients of a service share a key if their addresses match under
+/// `mask=`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct StickyKey {
+    pub service: VirtualServiceId,
+    /// The client's address, with the service's mask applied.
+    pub client: IpAddr,
+}
+
+impl StickyKey {
+    /// Returns a sort key that matches the table's iteration order, which is the same on every ATM.
+    pub fn rank(self) -> impl Ord {
+        (crate::connections::sharded::shard(&self), self)
+    }
+}
+
+impl ShardKey for StickyKey {
+    fn feed(&self, hash: Fnv) -> Fnv {
+        hash.bytes(&self.service.0.to_be_bytes())
+            .bytes(&to_ipv6_bytes(self.client))
+    }
+}
+
+/// The prefix length (`mask=`) that groups clients for stickiness: 1 to 128 bits, capped at 32 for
+/// IPv4.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClientMask(u8);
+
+impl ClientMask {
+    /// Returns the service's mask, which defaults to the whole address.
+    #[must_use]
+    pub fn for_service(service: &Service) -> Self {
+        Self(service.mask.unwrap_or(128))
+    }
+
+    /// Clears the host bits of `client`. An IPv4-mapped address is first converted to IPv4.
+    #[must_use]
+    pub fn apply(self, client: IpAddr) -> IpAddr {
+        mask_address(client.to_canonical(), self.0)
+    }
+}
+
+/// The sticky settings of one virtual service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StickyRule {
+    pub mask: ClientMask,
+    pub persist: Duration,
+    /// The servers that clients may stick to: all that offer the service, even if they are down or
+    /// have weight 0.
+    pub servers: Arc<BTreeSet<ServerId>>,
+}
+
+impl StickyRule {
+    pub(crate) fn new(service: &Service, servers: Arc<BTreeSet<ServerId>>) -> Self {
+        Self {
+            mask: ClientMask::for_service(service),
+            persist: service.persist.unwrap_or(PERSIST_DEFAULT),
+            servers,
+        }
+    }
+
+    /// Returns the network of all clients that share a sticky entry with `client`.
+    #[must_use]
+    pub fn network(&self, client: IpAddr) -> Prefix {
+        let longest = if client.is_ipv4() { 32 } else { 128 };
+        Prefix::new(client, self.mask.0.min(longest))
+    }
+}
+
+/// The sticky settings of all virtual services in one configuration version. Cloning only
+/// increments a reference count.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StickyRules(Arc<BTreeMap<VirtualServiceId, StickyRule>>);
+
+impl StickyRules {
+    pub(crate) fn new(rules: BTreeMap<VirtualServiceId, StickyRule>) -> Self {
+        Self(Arc::new(rules))
+    }
+
+    /// Returns the rule for `service`, or `None` if it is not sticky.
+    #[must_use]
+    pub fn get(&self, service: VirtualServiceId) -> Option<&StickyRule> {
+        self.0.get(&service)
+    }
+
+    /// Iterates over the sticky services and their rules.
+    pub fn iter(&self) -> impl Iterator<Item = (VirtualServiceId, &StickyRule)> {
+        self.0.iter().map(|(service, rule)| (*service, rule))
+    }
+
+    /// Returns a client's key in the sticky table, or `None` if the service is not sticky.
+    #[must_use]
+    pub fn key(&self, service: VirtualServiceId, client: IpAddr) -> Option<StickyKey> {
+        let client = self.get(service)?.mask.apply(client);
+        Some(StickyKey { service, client })
+    }
+
+    /// Returns true if clients of `service` may stick to `server`.
+    #[must_use]
+    pub fn allows(&self, service: VirtualServiceId, server: ServerId) -> bool {
+        self.get(service)
+            .is_some_and(|rule| rule.servers.contains(&server))
+    }
+
+    /// Returns true if sticky entries that were created under the previous rules (`before`) remain
+    /// valid: `service` is still sticky with the same mask, and `server` still offers it.
+    #[must_use]
+    pub fn keeps(&self, before: &Self, service: VirtualServiceId, server: ServerId) -> bool {
+        let mask = |rules: &Self| rules.get(service).map(|rule| rule.mask);
+        self.allows(service, server) && mask(self) == mask(before)
+    }
+}
+
+/// The replicated table that maps sticky clients to servers. Cloning is cheap, because shards are
+/// copied on write.
+#[derive(Clone, Debug, Default)]
+pub struct StickyTable {
+    servers: Sharded<StickyKey, ServerId>,
+    /// Number of clients per service and server. Entries are removed when they reach zero.
+    counts: BTreeMap<(VirtualServiceId, ServerId), u64>,
+}
+
+impl StickyTable {
+    pub fn len(&self) -> usize {
+        self.servers.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the server that a sticky client is bound to.
+    pub fn get(&self, key: &StickyKey) -> Option<ServerId> {
+        self.servers.get(key)
+    }
+
+    /// Iterates over all entries. The order depends only on their keys.
+    pub fn iter(&self) -> impl Iterator<Item = (StickyKey, ServerId)> + '_ {
+        self.servers.iter()
+    }
+
+    /// Iterates in the same order as [`iter`](Self::iter), freeing each shard once it has been
+    /// read.
+    pub fn into_servers(self) -> impl Iterator<Item = (StickyKey, ServerId)> {
+        self.servers.into_shards().flatten()
+    }
+
+    /// Returns the clients that are in only one of the tables, or have different servers.
+    pub(crate) fn changed_keys(&self, other: &Self) -> Vec<StickyKey> {
+        self.servers.changed_keys(&other.servers)
+    }
+
+    /// Returns the number of sticky clients per service and server.
+    pub fn counts(&self) -> &BTreeMap<(VirtualServiceId, ServerId), u64> {
+        &self.counts
+    }
+
+    /// Binds a sticky client to `server`, replacing any previous entry.
+    pub(crate) fn set(&mut self, key: StickyKey, server: ServerId) {
+        if let Some(old) = self.servers.insert(key, server) {
+            count_down(&mut self.counts, (key.service, old));
+        }
+        *self.counts.entry((key.service, server)).or_default() += 1;
+    }
+
+    pub(crate) fn remove(&mut self, key: &StickyKey) {
+        if let Some(server) = self.servers.remove(key) {
+            count_down(&mut self.counts, (key.service, server));
+        }
+    }
+
+    /// Keeps only the clients whose service and server satisfy `keep`. Skips the scan if no client
+    /// needs to be removed.
+    pub(crate) fn retain(&mut self, keep: impl Fn(VirtualServiceId, ServerId) -> bool) {
+        let all = self.counts.len();
+        self.counts
+            .retain(|(service, server), _| keep(*service, *server));
+        if self.counts.len() < all {
+            self.servers.retain(|key, server| keep(key.service, server));
+        }
+    }
+}
+
+impl PartialEq for StickyTable {
+    fn eq(&self, other: &Self) -> bool {
+        self.servers == other.servers
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn masks_cut_addresses() {
+        for (bits, client, masked) in [
+            (24, "192.0.2.77", "192.0.2.0"),
+            (32, "192.0.2.77", "192.0.2.77"),
+            (128, "192.0.2.77", "192.0.2.77"),
+            (64, "192.0.2.77", "192.0.2.77"),
+            (1, "192.0.2.77", "128.0.0.0"),
+            (64, "2001:db8:1:2:3:4:5:6", "2001:db8:1:2::"),
+            (24, "2001:db8::1", "2001:d00::"),
+            (1, "8001::1", "8000::"),
+            (128, "2001:db8::1", "2001:db8::1"),
+            (24, "::ffff:192.0.2.77", "192.0.2.0"),
+            (0, "192.0.2.77", "0.0.0.0"),
+            (0, "2001:db8::1", "::"),
+        ] {
+            let found = ClientMask(bits).apply(client.parse().unwrap());
+            assert_eq!(found, masked.parse::<IpAddr>().unwrap(), "{client}/{bits}");
+            assert_eq!(
+                ClientMask(bits).apply(found),
+                found,
+                "{client}/{bits} twice"
+            );
+        }
+    }
+
+    #[test]
+    fn the_latest_server_counts() {
+        let key = |last| StickyKey {
+            service: VirtualServiceId(1),
+            client: [192, 0, 2, last].into(),
+        };
+        let pair = |server| (VirtualServiceId(1), ServerId(server));
+        let mut table = StickyTable::default();
+        table.set(key(1), ServerId(1));
+        table.set(key(2), ServerId(1));
+        let before = table.clone();
+        table.set(key(1), ServerId(2));
+        assert_eq!((table.len(), table.get(&key(1))), (2, Some(ServerId(2))));
+        assert_eq!(
+            table.counts(),
+            &BTreeMap::from([(pair(1), 1), (pair(2), 1)])
+        );
+        table.retain(|_, server| server == ServerId(1));
+        assert_eq!(table.iter().collect::<Vec<_>>(), [(key(2), ServerId(1))]);
+        table.remove(&key(2));
+        table.remove(&key(2));
+        assert!(table.is_empty() && table.counts().is_empty());
+        assert_eq!(before.counts(), &BTreeMap::from([(pair(1), 2)]));
+    }
+}

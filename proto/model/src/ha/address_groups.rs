@@ -1,0 +1,248 @@
+//! Derives the groups of addresses that move between ATMs together (ADR-0040).
+//!
+//! Invariant: every address for which an ATM replies or sends is in exactly one group, and a NAT
+//! connection has its VIP and its reply address in the same group.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use conf::{Active, ForwardingMethod, VirtualHost};
+
+use crate::PerList;
+use crate::config::catalog::Catalog;
+use crate::connections::homes::Usage;
+use crate::ids::ServerId;
+use crate::state::{ServiceEntry, State};
+
+/// Addresses that are always on the same ATMs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AddressGroup {
+    /// VIPs, floating addresses, gateways and source addresses. The set is not empty.
+    pub addresses: BTreeSet<IpAddr>,
+    /// The names of its virtual hosts, in file order.
+    pub virtual_hosts: Vec<String>,
+    /// True with `active=all`.
+    pub is_shared: bool,
+    /// The ATMs of `prefer=`, the most preferred first.
+    pub prefer: Vec<String>,
+    /// The names of its own tracked checks, as [`conf::Track`] displays them.
+    pub tracks: BTreeSet<String>,
+}
+
+impl AddressGroup {
+    /// Returns true for the group without options of its own, which follows the active ATM.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        !self.is_shared && self.prefer.is_empty() && self.tracks.is_empty()
+    }
+
+    /// Returns the name of its first virtual host, or an empty name for the default group.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        let first = self.virtual_hosts.first().filter(|_| !self.is_default());
+        first.map_or("", String::as_str)
+    }
+
+    fn has_options_of(&self, other: &Self) -> bool {
+        (self.is_shared, &self.prefer, &self.tracks)
+            == (other.is_shared, &other.prefer, &other.tracks)
+    }
+}
+
+impl State {
+    /// Returns the address groups, in the order of their first virtual hosts.
+    ///
+    /// Virtual hosts are in one group if they share an address or have the same options. The
+    /// connections that an earlier version has left link addresses too, until they end.
+    #[must_use]
+    pub fn address_groups(&self) -> Vec<AddressGroup> {
+        self.catalog.address_groups(self.usage())
+    }
+
+    /// Returns the addresses of all address groups.
+    pub(crate) fn all_addresses(&self) -> BTreeSet<IpAddr> {
+        let groups = self.address_groups().into_iter();
+        groups.flat_map(|group| group.addresses).collect()
+    }
+}
+
+impl Catalog {
+    fn address_groups(&self, usage: Usage<'_>) -> Vec<AddressGroup> {
+        let Some(current) = self.current.as_ref() else {
+            return Vec::new();
+        };
+        let config = &current.config;
+        // The first sets are those of the virtual hosts.
+        let mut sets = config.nat_addresses(&current.hosts);
+        for (set, host) in sets.iter_mut().zip(&config.virtual_hosts) {
+            let vips = host.virtual_addresses();
+            set.extend(vips.filter_map(|vip| current.address(&vip)));
+        }
+        let gateways = config.reply_addresses(ForwardingMethod::Nat, None);
+        sets.push(gateways.into_iter().collect());
+        let sources = self.servers.values().filter_map(|server| server.source);
+        let vips = self.services.values().map(|service| service.vip);
+        let others: BTreeSet<IpAddr> = sources.chain(vips).collect();
+        sets.extend(others.into_iter().map(|address| BTreeSet::from([address])));
+        let mut in_use = BTreeMap::<IpAddr, BTreeSet<IpAddr>>::new();
+        let has_nat = config.nat.is_some() || self.servers.values().any(|it| it.source.is_some());
+        let replies_to = |server: ServerId, is_outbound: bool| {
+            let server = self.servers.get(&server).into_iter();
+            server.flat_map(move |server| match is_outbound {
+                true => config.reply_addresses(ForwardingMethod::Nat, server.source),
+                false => config.reply_addresses(server.method, server.source),
+            })
+        };
+        let mut link = |service: &ServiceEntry, addresses: &BTreeSet<IpAddr>| {
+            let set = in_use.entry(service.vip).or_default();
+            set.insert(service.vip);
+            set.extend(addresses);
+        };
+        for (service, server) in usage.connections.counts().keys().take_while(|_| has_nat) {
+            if let Some(service) = self.services.get(service) {
+                link(
+                    service,
+                    &replies_to(*server, service.is_outbound()).collect(),
+                );
+            }
+        }
+        let mut by_set = PerList::<_, BTreeSet<IpAddr>>::default();
+        for (service, set) in usage.homes_in_use().take_while(|_| has_nat) {
+            let addresses = by_set.get(set, || {
+                set.iter()
+                    .flat_map(|it| replies_to(it.server, false))
+                    .collect()
+            });
+            if let Some(service) = self.services.get(&service) {
+                link(service, addresses);
+            }
+        }
+        sets.extend(in_use.into_values());
+
+        let mut groups: Vec<AddressGroup> = Vec::new();
+        for members in conf::linked(&sets) {
+            let hosts = members
+                .iter()
+                .filter_map(|it| config.virtual_hosts.get(*it));
+            let mut group = without_addresses(&hosts.collect::<Vec<_>>());
+            let addresses = members.iter().filter_map(|it| sets.get(*it));
+            group.addresses.extend(addresses.flatten());
+            // NAT connections from before `active=all` keep the VIP on one ATM.
+            group.is_shared = group.is_shared && !self.has_reply_address(&group.addresses);
+            match groups.iter_mut().find(|it| it.has_options_of(&group)) {
+                Some(same) => {
+                    same.addresses.extend(group.addresses);
+                    same.virtual_hosts.append(&mut group.virtual_hosts);
+                }
+                None => groups.push(group),
+            }
+        }
+        groups.retain(|group| !group.addresses.is_empty());
+        groups
+    }
+
+    /// Returns true if one of `addresses` is a gateway or a source address.
+    fn has_reply_address(&self, addresses: &BTreeSet<IpAddr>) -> bool {
+        let nat = self.current.as_ref().and_then(|it| it.config.nat.as_ref());
+        let gateways = nat.into_iter().flat_map(conf::Nat::gateways);
+        let sources = self.servers.values().filter_map(|server| server.source);
+        gateways.chain(sources).any(|it| addresses.contains(&it))
+    }
+}
+
+/// Combines the options of virtual hosts that must be on the same ATM.
+fn without_addresses(hosts: &[&VirtualHost]) -> AddressGroup {
+    let is_shared = !hosts.is_empty() && hosts.iter().all(|host| host.active == Active::All);
+    let preferring = hosts.iter().find(|it| !is_shared && !it.prefer.is_empty());
+    let tracks = hosts.iter().flat_map(|host| &host.tracks);
+    AddressGroup {
+        addresses: BTreeSet::new(),
+        virtual_hosts: hosts.iter().map(|host| host.host.to_string()).collect(),
+        is_shared,
+        prefer: preferring.map(|it| it.prefer.clone()).unwrap_or_default(),
+        tracks: tracks.map(ToString::to_string).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::command::{Command, Control, Response};
+    use crate::ids::{Epoch, NodeId};
+
+    const FARM: &str = "\
+        NAT\n Gateway 10.0.1.1\nEndNAT\n\
+        Services\n Service web tcp:80 none\nEndServices\n\
+        Servers\n Server n 10.0.1.11 nat\n Server s 10.0.1.12 nat source=10.0.1.2\n\
+        Server t 10.0.1.13 tunnel\nEndServers\n\
+        ServerPool n\n AddServer n web\nEndServerPool\nServerPool s\n AddServer s web\nEndServerPool\n\
+        ServerPool t\n AddServer t web\nEndServerPool\n\
+        AtmPool\n AddAtm 10.0.0.1\n AddAtm 10.0.0.2\n AddAtm 10.0.0.3\nEndAtmPool\n";
+
+    /// Applies virtual hosts with the addresses 10.0.0.101 and so on, each with its options and pool.
+    fn apply(state: &mut State, hosts: &[(&str, &str)]) {
+        let blocks = (101..).zip(hosts).map(|(n, (options, pool))| {
+            format!("VirtualHost 10.0.0.{n} {options}\n AddServerPool {pool}\nEndVirtualHost\n")
+        });
+        let text = FARM.to_owned() + &blocks.collect::<Vec<_>>().concat();
+        let version = Control::apply_text(text, BTreeMap::new(), None, "test").unwrap();
+        let applied = state.apply(Command::Control(version));
+        assert!(matches!(applied, Response::Applied(_)), "{applied:?}");
+    }
+
+    /// Describes each group by its kind and the ends of its addresses.
+    fn groups(state: &State) -> Vec<String> {
+        let describe = |group: AddressGroup| {
+            let kind = match (group.is_default(), group.is_shared) {
+                (true, _) => "default",
+                (_, true) => "shared",
+                _ => "own",
+            };
+            format!("{kind} {:?}", group.addresses).replace("10.0.", "")
+        };
+        state.address_groups().into_iter().map(describe).collect()
+    }
+
+    /// kube-vip#947: two services of one address were elected to different nodes.
+    #[test]
+    fn virtual_hosts_with_a_common_address_or_equal_options_are_one_group() {
+        let mut state = State::default();
+        let hosts = [
+            ("prefer=10.0.0.2", "n"),
+            ("", "n"),
+            ("prefer=10.0.0.3", "s"),
+            ("prefer=10.0.0.3", "t"),
+            ("announce=bgp active=all", "t"),
+            ("", "t"),
+        ];
+        apply(&mut state, &hosts);
+        let expected = [
+            "own {0.101, 0.102, 1.1}",
+            "own {0.103, 0.104, 1.2}",
+            "shared {0.105}",
+            "default {0.106}",
+        ];
+        assert_eq!(groups(&state), expected);
+    }
+
+    #[test]
+    fn a_vip_stays_with_the_gateway_while_nat_connections_may_be_left() {
+        let mut state = State::default();
+        apply(&mut state, &[("", "n")]);
+        let _begun = state.apply(Command::Control(Control::BeginEpoch {
+            node: NodeId(1),
+            name: "10.0.0.1".to_owned(),
+            term: 1,
+            lease: Duration::from_secs(1),
+            above: Epoch(0),
+        }));
+        let shared = [("announce=bgp active=all", "t")];
+        apply(&mut state, &shared);
+        assert_eq!(groups(&state), ["default {0.101, 1.1, 1.2}"]);
+        let mut fresh = State::default();
+        apply(&mut fresh, &shared);
+        assert_eq!(groups(&fresh), ["shared {0.101}", "default {1.1, 1.2}"]);
+    }
+}

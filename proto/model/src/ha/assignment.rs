@@ -1,0 +1,137 @@
+//! Says which ATMs should serve each address, in the same terms for every kind of cluster.
+//!
+//! The assignment is derived from the state, and is not stored. It knows nothing of time: an owner
+//! serves only while its lease is valid.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::command::{Refusal, Response};
+use crate::ha::node_leases::{LeaseEditor, LeaseTable};
+use crate::ha::ownership::AddressRole;
+use crate::ids::{Epoch, NodeId, VirtualServiceId};
+use crate::state::Ownership;
+
+/// The ATMs that should serve one address. A node lease is named by its epoch, and may be revoked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Owner {
+    /// The address is new, is moving, or has lost its owner.
+    Nobody,
+    /// The ATM that has the leader lease.
+    Leader,
+    /// The ATM with this node lease.
+    Node(Epoch),
+    /// Every ATM with a node lease. During a move, only the coordinator forwards.
+    All { coordinator: Option<Epoch> },
+}
+
+impl LeaseTable {
+    /// Returns the owner of one of the cluster's addresses. Groups have no owners, because a new
+    /// version can regroup addresses before they have moved.
+    #[must_use]
+    pub fn owner(&self, address: IpAddr) -> Owner {
+        match self.holding(address) {
+            Some(holding) if holding.is_shared => Owner::All {
+                coordinator: holding.holder,
+            },
+            Some(holding) => holding.holder.map_or(Owner::Nobody, Owner::Node),
+            None if self.has_node_leases() => Owner::Nobody,
+            None => Owner::Leader,
+        }
+    }
+
+    /// Returns the names of the ATMs that may be forwarding. A revoked lease counts until it is
+    /// closed, and a leader until its epoch ends or the next one begins.
+    #[must_use]
+    pub fn forwarders(&self) -> BTreeSet<&str> {
+        let names = self.node_leases().map(|lease| lease.name.as_str());
+        names.chain(self.owning_leader()).collect()
+    }
+
+    /// Returns the names of the ATMs that have a role for an address.
+    pub fn forwarders_of(&self, address: IpAddr) -> impl Iterator<Item = &str> {
+        let leases = self.node_leases().filter(move |lease| {
+            self.address_role(address, Some(lease.epoch)) != AddressRole::None
+        });
+        let names = leases.map(|lease| lease.name.as_str());
+        names.chain(self.owning_leader())
+    }
+
+    /// Returns the name of the latest leader, if the addresses belong to [`Owner::Leader`] and its
+    /// epoch has not ended.
+    #[must_use]
+    pub fn owning_leader(&self) -> Option<&str> {
+        let leader = self.ownership.as_ref()?;
+        (!leader.ended && !self.has_node_leases()).then_some(&leader.name)
+    }
+
+    pub(crate) fn current_ownership(&self, given: Epoch) -> Result<&Ownership, Refusal> {
+        let last = self.ownership.as_ref();
+        let current = last.map_or(Epoch(0), |it| it.epoch);
+        last.filter(|it| it.epoch == given && !it.ended)
+            .ok_or(Refusal::StaleEpoch { given, current })
+    }
+}
+
+impl LeaseEditor<'_> {
+    pub(crate) fn begin_epoch(
+        &mut self,
+        node: NodeId,
+        name: String,
+        term: u64,
+        lease: Duration,
+        above: Epoch,
+    ) -> Result<Response, Refusal> {
+        let longest_older_lease = match &self.leases.ownership {
+            None => Duration::ZERO,
+            Some(last) if term < last.term => {
+                return Err(Refusal::StaleTerm {
+                    given: term,
+                    current: last.term,
+                });
+            }
+            Some(last) if last.ended => Duration::ZERO,
+            Some(last) => last.lease.max(last.longest_older_lease),
+        };
+        // With node leases, the addresses stay with their holders.
+        if !self.leases.has_node_leases() {
+            if self.leases.owning_leader().is_some() {
+                self.homes.add_orphans(|_, _| true);
+            }
+            for homes in self.homes.services.values_mut() {
+                homes.is_hashed &= homes.has_orphans;
+            }
+        }
+        let epoch = Epoch(self.leases.last_epoch().max(above).0.saturating_add(1));
+        self.leases.ownership = Some(Ownership {
+            epoch,
+            node,
+            name,
+            term,
+            lease,
+            ended: false,
+            longest_older_lease,
+        });
+        Ok(Response::EpochBegun {
+            epoch,
+            longest_older_lease,
+        })
+    }
+
+    pub(crate) fn end_epoch(
+        &mut self,
+        epoch: Epoch,
+        mut recorded: Vec<VirtualServiceId>,
+    ) -> Result<Response, Refusal> {
+        let mut ownership = self.leases.current_ownership(epoch)?.clone();
+        ownership.ended = true;
+        self.leases.ownership = Some(ownership);
+        recorded.sort_unstable();
+        if !self.leases.has_node_leases() {
+            self.homes
+                .add_orphans(|id, _| recorded.binary_search(&id).is_err());
+        }
+        Ok(Response::EpochEnded)
+    }
+}

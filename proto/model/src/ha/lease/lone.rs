@@ -1,0 +1,292 @@
+//! The lease of an ATM that has no quorum, and how it excludes the leases of the group (ADR-0031).
+//! [`crate::ha::tie_breaker`] decides when such a lease begins and ends.
+//!
+//! Invariant: while this process holds a lease from the tie-breaker, each of its acknowledgements
+//! says so, and extends no other lease.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Lease, LeaseRules, Round, lease_wait};
+use crate::Instant;
+use crate::ids::{Epoch, NodeId};
+use crate::planted::{self, Bug};
+
+/// The most ATMs whose renewals or acknowledgements are remembered. A group has at most seven.
+const ATMS_MAX: usize = 16;
+
+/// The most that one beacon can raise the used epochs. Beacons are not authenticated, and a forger
+/// must not be able to use up all epochs.
+const EPOCH_STEP_MAX: u64 = 1 << 16;
+
+/// The part of an acknowledgement that describes the sender's use of the tie-breaker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LoneReport {
+    /// The epoch in which the sender holds a lease from the tie-breaker.
+    pub serving: Option<Epoch>,
+    /// The highest epoch that the sender has begun alone, or 0.
+    pub begun: Epoch,
+}
+
+/// The latest sign that another ATM serves without a quorum.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Renewal {
+    pub(crate) at: Instant,
+    pub(crate) epoch: Epoch,
+    /// The length of that ATM's lease, or zero if it is unknown.
+    length: Duration,
+    /// The last time that it said so in an acknowledgement.
+    reported: Option<Instant>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Lone {
+    /// The lease that the tie-breaker renews. It may have expired.
+    pub(super) lease: Option<Lease>,
+    /// The latest lease of either kind that the dataplane has been given.
+    pub(super) held: Option<Lease>,
+    /// True if a sole voter is not its own quorum.
+    pub(super) needs_second: bool,
+    /// The arrival time of the latest append after which another ATM may have served.
+    pub(super) successor_heard: Option<Instant>,
+    begun: Epoch,
+    /// No lease of the group is valid in this epoch or an earlier one.
+    used: Epoch,
+    is_revoked: bool,
+    /// For each ATM, the send time of the latest round of any term and age that it acknowledged.
+    acknowledged: BTreeMap<NodeId, Instant>,
+    renewals: BTreeMap<NodeId, Renewal>,
+}
+
+impl LeaseRules {
+    /// Returns the report for an acknowledgement. Call this after [`Self::append_received`].
+    pub fn lone_report(&self, now: Instant) -> LoneReport {
+        let serving = self.lone.lease.filter(|lease| now < lease.until);
+        LoneReport {
+            serving: serving.map(|lease| lease.epoch),
+            begun: self.lone.begun,
+        }
+    }
+
+    /// Records that `from` acknowledged `round` with `report`. The round counts for the lease only
+    /// if that ATM does not serve alone.
+    pub fn response_received(
+        &mut self,
+        round: Round,
+        from: NodeId,
+        report: LoneReport,
+        now: Instant,
+    ) {
+        let lone = &mut self.lone;
+        let sent = lone.acknowledged.entry(from).or_default();
+        *sent = round.sent.max(*sent);
+        evict(&mut lone.acknowledged, |sent| *sent);
+        if !planted::is(Bug::EpochReused) {
+            lone.used = lone.used.max(report.begun);
+        }
+        let heard = lone.renewals.get(&from).copied();
+        match report.serving {
+            Some(epoch) if !planted::is(Bug::LoneVoterIgnored) => {
+                let renewal = Renewal {
+                    at: now,
+                    epoch,
+                    length: heard.map_or(Duration::ZERO, |heard| heard.length),
+                    reported: Some(now),
+                };
+                lone.renewals.insert(from, renewal);
+                evict(&mut lone.renewals, |renewal| renewal.at);
+            }
+            Some(_) | None => {
+                if heard.is_some_and(|heard| heard.at < round.sent) {
+                    lone.renewals.remove(&from);
+                }
+                self.round_acknowledged(round, from);
+            }
+        }
+    }
+
+    /// Returns the ATM that has said in an acknowledgement of the last `within` that it serves
+    /// alone. A leader passes the leadership to it, instead of claiming the VIPs.
+    pub fn lone_member(&self, within: Duration, now: Instant) -> Option<NodeId> {
+        let mut renewals = self.lone.renewals.iter();
+        let found = renewals.find(|(_, it)| it.reported.is_some_and(|at| now < at + within));
+        found.map(|(id, _)| *id)
+    }
+
+    /// Returns the highest epoch that an ATM may have used without the group. The next `BeginEpoch`
+    /// must be above it.
+    pub const fn used_epoch(&self) -> Epoch {
+        self.lone.used
+    }
+
+    /// Records that this ATM has saved `epoch` on its disk, to use it alone.
+    pub fn epoch_saved(&mut self, epoch: Epoch) {
+        self.lone.begun = self.lone.begun.max(epoch);
+        self.lone.used = self.lone.used.max(epoch);
+    }
+
+    /// Records that the engine takes no lease of `epoch` any more, so the group must begin another.
+    pub fn epoch_spent(&mut self, epoch: Epoch) {
+        self.lone.used = self.lone.used.max(epoch);
+    }
+
+    /// Sets whether a sole voter needs another member's acknowledgements for its lease.
+    pub const fn set_needs_second(&mut self, needs_second: bool) {
+        self.lone.needs_second = needs_second;
+    }
+
+    /// Returns true once after this ATM has yielded. The caller must then revoke the lease that the
+    /// dataplane has.
+    pub const fn take_revocation(&mut self) -> bool {
+        std::mem::replace(&mut self.lone.is_revoked, false)
+    }
+
+    /// Returns the send time of the latest round that a Raft quorum acknowledged, whether or not
+    /// it extended a lease. For a sole voter, that is `now`.
+    pub fn quorum_contact(&self, now: Instant) -> Option<Instant> {
+        self.latest_of_quorum(&self.lone.acknowledged, now)
+    }
+
+    /// Returns the last time that any other member is known to have been in touch.
+    pub(crate) fn member_contact(&self) -> Option<Instant> {
+        let acknowledged = self.lone.acknowledged.values().copied().max();
+        acknowledged.max(self.last_append)
+    }
+
+    /// Returns the last time at which the group may have supported a lease, as far as this process
+    /// took part in that. It lies in the future while this process holds one.
+    pub(crate) fn group_contact(&self, now: Instant) -> Instant {
+        let acknowledged = if self.lone.needs_second && self.is_sole_voter() {
+            self.member_contact()
+        } else {
+            self.quorum_contact(now)
+        };
+        let latest = acknowledged.max(self.last_append).unwrap_or_default();
+        latest.max(self.held_until())
+    }
+
+    /// Returns true if this process wants to be active, and a quorum of several ATMs that do not
+    /// serve alone has acknowledged a round in the last `within`.
+    pub(crate) fn has_majority(&self, within: Duration, now: Instant) -> bool {
+        let leading = self.leading.as_ref().filter(|it| it.term >= self.fence);
+        let sent = leading.and_then(|leading| self.quorum_sent(leading, now));
+        (self.lone.needs_second || !self.is_sole_voter())
+            && sent.is_some_and(|sent| now < sent + within)
+    }
+
+    /// Returns the valid lease of either kind, if there is one.
+    pub(crate) fn held(&self, now: Instant) -> Option<Lease> {
+        self.lone.held.filter(|lease| now < lease.until)
+    }
+
+    pub(crate) fn held_until(&self) -> Instant {
+        self.lone.held.map_or(Instant::BOOT, |lease| lease.until)
+    }
+
+    pub(crate) const fn successor_heard(&self) -> Option<Instant> {
+        self.lone.successor_heard
+    }
+
+    pub(crate) const fn lone_lease(&self) -> Option<Lease> {
+        self.lone.lease
+    }
+
+    pub(crate) fn renewals(&self) -> impl Iterator<Item = (NodeId, Renewal)> {
+        self.lone.renewals.iter().map(|(id, it)| (*id, *it))
+    }
+
+    /// Records a beacon of an ATM that serves `epoch` without a quorum, with leases of `length`.
+    pub(crate) fn renewal_heard(
+        &mut self,
+        from: NodeId,
+        epoch: Epoch,
+        length: Duration,
+        now: Instant,
+    ) {
+        let before = self.lone.renewals.get(&from);
+        let renewal = Renewal {
+            at: now,
+            epoch,
+            length,
+            reported: before.and_then(|before| before.reported),
+        };
+        self.lone.renewals.insert(from, renewal);
+        evict(&mut self.lone.renewals, |renewal| renewal.at);
+    }
+
+    /// Records the epoch of a beacon. An active ATM ignores it, so that no forger can depose it.
+    pub(crate) fn epoch_heard(&mut self, epoch: Epoch, now: Instant) {
+        if self.held(now).is_none() && !planted::is(Bug::EpochReused) {
+            let most = Epoch(self.lone.used.0.saturating_add(EPOCH_STEP_MAX));
+            self.lone.used = self.lone.used.max(epoch.min(most));
+        }
+    }
+
+    /// Lets the tie-breaker renew the current lease of the group. Returns false if that lease has
+    /// expired, or if this process may already have acknowledged a later leader.
+    pub(crate) fn continue_alone(&mut self, now: Instant) -> bool {
+        let leading = self.leading.as_ref();
+        let leading =
+            leading.filter(|it| it.term >= self.fence && self.last_append <= Some(it.since));
+        let owned = leading.and_then(|leading| leading.ownership);
+        let held = self.held(now);
+        self.lone.lease = held.filter(|held| owned.is_some_and(|it| it.epoch == held.epoch));
+        self.lone.lease.is_some()
+    }
+
+    /// Begins or extends the lease of `epoch` after a reply to the renewal sent at `sent`.
+    pub(crate) fn renewed(&mut self, epoch: Epoch, sent: Instant, length: Duration) {
+        let before = self.lone.lease.map_or(Instant::BOOT, |lease| lease.until);
+        let until = before.max(sent + length);
+        self.lone.lease = Some(Lease { epoch, until });
+        self.lone.held = self.lone.lease;
+        self.support(sent);
+    }
+
+    /// Stops renewing by the tie-breaker. The rest of the lease stays valid.
+    pub(crate) const fn stop_renewing(&mut self) {
+        self.lone.lease = None;
+    }
+
+    /// Ends the lease at once, and never lets its epoch resume.
+    pub(crate) fn give_up(&mut self, now: Instant) {
+        if let Some(held) = &mut self.lone.held {
+            held.until = held.until.min(now);
+            self.lone.used = self.lone.used.max(held.epoch);
+        }
+        self.lone.lease = None;
+        self.lone.is_revoked = true;
+    }
+
+    /// Returns the lease from the tie-breaker. It continues in a later epoch that the group has
+    /// given to this process.
+    pub(super) fn lone_lease_in_latest_epoch(&self) -> Option<Lease> {
+        let lease = self.lone.lease?;
+        let owned = self.leading.as_ref().and_then(|leading| leading.ownership);
+        let epoch = owned.map_or(lease.epoch, |owned| owned.epoch.max(lease.epoch));
+        Some(Lease { epoch, ..lease })
+    }
+
+    /// Returns false if the group must not give this process a lease of `epoch` now: the epoch has
+    /// been used, or the lease would begin before a lone lease of another ATM has expired.
+    pub(super) fn may_hold(&self, epoch: Epoch, length: Duration, now: Instant) -> bool {
+        let has_expired = |it: &Renewal| it.at + lease_wait(length.max(it.length)) <= now;
+        epoch > self.lone.used
+            && (self.held(now).is_some()
+                || self.lone.renewals.values().all(has_expired)
+                || planted::is(Bug::LoneVoterIgnored))
+    }
+
+    pub(super) fn is_sole_voter(&self) -> bool {
+        self.is_quorum(|id| id == self.me)
+    }
+}
+
+/// Removes the oldest entry of a map that has grown beyond [`ATMS_MAX`].
+fn evict<T>(map: &mut BTreeMap<NodeId, T>, time: impl Fn(&T) -> Instant) {
+    if map.len() > ATMS_MAX
+        && let Some((&oldest, _)) = map.iter().min_by_key(|(_, it)| time(it))
+    {
+        map.remove(&oldest);
+    }
+}

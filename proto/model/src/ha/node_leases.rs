@@ -1,0 +1,284 @@
+//! The leases of single ATMs in the replicated state (ADR-0036). [`rules`] decides how long each is
+//! valid, and [`supervisor`] when the active ATM opens, revokes and closes them.
+//!
+//! Invariant: each member has at most one open lease, and a lease belongs to one run of atmd.
+
+pub mod rules;
+pub mod supervisor;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::command::{Refusal, Response};
+use crate::config::catalog::Catalog;
+use crate::connections::ecmp::Users;
+use crate::connections::homes::HomeTable;
+use crate::ha::ownership::Holding;
+use crate::ha::roster::Roster;
+use crate::ids::{Epoch, NodeId};
+use crate::state::{Ownership, State};
+
+/// The most leases that can be open. A connection's record has one bit for each.
+pub const SLOTS: u8 = 7;
+
+/// One ATM's permission to forward, as long as a majority renews it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeLease {
+    pub node: NodeId,
+    /// The ATM's name in `AtmPool`.
+    pub name: String,
+    pub epoch: Epoch,
+    /// A number below [`SLOTS`] that no other open lease has.
+    pub slot: u8,
+    /// The time for which the lease is valid after a renewal was sent.
+    pub length: Duration,
+    /// True once the voters no longer renew it. It may be valid until it is closed.
+    pub is_revoked: bool,
+    /// The token of the run of atmd that has the lease, as in [`crate::state::MemberEntry`].
+    pub start: String,
+    /// The number of the last batch of connection changes that was accepted.
+    pub last_batch: u64,
+}
+
+/// A change that the active ATM makes to the leases. Leases are named by their epochs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LeaseChange {
+    /// Opens a lease for the registered run of a member. The first lease must be the active ATM's,
+    /// and holds all addresses.
+    Open {
+        node: NodeId,
+        start: String,
+        length: Duration,
+    },
+    /// Tells the voters to stop renewing a lease.
+    Revoke(Epoch),
+    /// Records that a lease can never be valid again.
+    Close(Epoch),
+    /// Records that a lease's engine and kernel have followed the log up to `last_epoch`. The moves
+    /// that began until then no longer wait for it.
+    Reached { lease: Epoch, last_epoch: Epoch },
+    /// Takes addresses that the cluster no longer has away from their holders.
+    Release(Vec<IpAddr>),
+    /// Closes all leases, so that the active ATM has all addresses. No other ATM's lease may still
+    /// be valid.
+    End {
+        /// The last epoch afterwards is higher than this one, which a fork has used.
+        above: Epoch,
+    },
+}
+
+/// The leader's epoch, the node leases and the addresses that they hold.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LeaseTable {
+    pub(crate) ownership: Option<Ownership>,
+    pub(crate) open: BTreeMap<Epoch, NodeLease>,
+    pub(crate) holdings: BTreeMap<IpAddr, Holding>,
+    /// The last epoch that was given to a lease or a holding. An ownership may have a later one.
+    pub(crate) last_epoch: Epoch,
+    /// The last ownership whose epoch a lease has taken.
+    pub(crate) last_shared_epoch: Epoch,
+    /// The version of the homes that every open lease has reported.
+    pub(crate) known: u32,
+}
+
+/// Changes the leases, and tells the homes which services may have orphans as a result.
+pub(crate) struct LeaseEditor<'a> {
+    pub(crate) leases: &'a mut LeaseTable,
+    pub(crate) homes: &'a mut HomeTable,
+    pub(crate) catalog: &'a Catalog,
+}
+
+impl State {
+    /// Applies a change. Fails unless `epoch` is the current ownership.
+    pub(crate) fn change_leases(
+        &mut self,
+        epoch: Epoch,
+        change: LeaseChange,
+    ) -> Result<Response, Refusal> {
+        let owner = self.leases.current_ownership(epoch)?.node;
+        let is_changed = match change {
+            LeaseChange::Open {
+                node,
+                start,
+                length,
+            } => {
+                let is_first = !self.has_node_leases();
+                self.leases
+                    .open_lease(&self.roster, (owner, epoch), node, start, length)?;
+                if is_first {
+                    // The first lease has the owner's epoch.
+                    let addresses = self.all_addresses();
+                    self.edit_leases().hold_all(epoch, addresses);
+                }
+                true
+            }
+            LeaseChange::Revoke(lease) => {
+                let lease = self.leases.open.get_mut(&lease);
+                lease.is_some_and(|lease| !std::mem::replace(&mut lease.is_revoked, true))
+            }
+            LeaseChange::Close(lease) => self.edit_leases().close_lease(lease),
+            LeaseChange::Reached { lease, last_epoch } => {
+                self.edit_leases().pass_barrier(lease, last_epoch)
+            }
+            LeaseChange::Release(addresses) => {
+                self.edit_leases().move_addresses(addresses, None, false)
+            }
+            LeaseChange::End { above } => {
+                self.has_node_leases() && self.edit_leases().end_leases(above)
+            }
+        };
+        Ok(Response::Changed(is_changed))
+    }
+}
+
+impl LeaseTable {
+    /// Returns false in a plain cluster, whose active ATM has all addresses.
+    pub fn has_node_leases(&self) -> bool {
+        !self.open.is_empty()
+    }
+
+    /// Returns the open leases, oldest first. Revoked ones are included.
+    pub fn node_leases(&self) -> impl Iterator<Item = &NodeLease> {
+        self.open.values()
+    }
+
+    /// Returns the open lease with this epoch.
+    pub fn node_lease(&self, epoch: Epoch) -> Option<&NodeLease> {
+        self.open.get(&epoch)
+    }
+
+    /// Returns a member's open lease, which may be revoked or belong to an earlier run.
+    pub fn lease_of(&self, node: NodeId) -> Option<&NodeLease> {
+        self.node_leases().find(|lease| lease.node == node)
+    }
+
+    /// Returns the highest epoch of any ownership, node lease or holding so far. In a plain cluster
+    /// it is the fencing token of all addresses.
+    pub fn last_epoch(&self) -> Epoch {
+        let owned = self.ownership.as_ref().map(|ownership| ownership.epoch);
+        self.last_epoch.max(owned.unwrap_or_default())
+    }
+
+    /// Returns true if every ATM that may forward has this version of the homes, or a later one.
+    pub fn is_known(&self, version: u32) -> bool {
+        !self.has_node_leases() || is_at_least(self.known, version)
+    }
+
+    /// Accepts the next batch of connection changes of a proposer. Fails unless `epoch` is the
+    /// current ownership of a plain cluster, or an unrevoked lease whose last batch is older.
+    pub(crate) fn take_batch(&mut self, epoch: Epoch, batch: u64) -> Result<(), Refusal> {
+        if !self.has_node_leases() {
+            return self.current_ownership(epoch).map(drop);
+        }
+        if batch <= self.usable_lease(epoch)?.last_batch {
+            return Err(Refusal::StaleBatch(batch));
+        }
+        if let Some(lease) = self.open.get_mut(&epoch) {
+            lease.last_batch = batch;
+        }
+        Ok(())
+    }
+
+    /// Returns the open lease with this epoch, unless it is revoked.
+    pub(crate) fn usable_lease(&self, epoch: Epoch) -> Result<&NodeLease, Refusal> {
+        let lease = self.node_lease(epoch).filter(|lease| !lease.is_revoked);
+        lease.ok_or(Refusal::NoLease(epoch))
+    }
+
+    /// Returns an epoch that is higher than all earlier ones.
+    pub(crate) fn take_epoch(&mut self) -> Epoch {
+        self.last_epoch = Epoch(self.last_epoch().0.saturating_add(1));
+        self.last_epoch
+    }
+
+    fn open_lease(
+        &mut self,
+        roster: &Roster,
+        (owner, owned): (NodeId, Epoch),
+        node: NodeId,
+        start: String,
+        length: Duration,
+    ) -> Result<(), Refusal> {
+        let is_first = !self.has_node_leases();
+        let member = roster.members.get(&node).filter(|it| it.start == start);
+        let name = member.map(|member| member.name.clone());
+        let slot = (0..SLOTS).find(|slot| self.node_leases().all(|it| it.slot != *slot));
+        let (Some(name), Some(slot)) = (name, slot) else {
+            return Err(Refusal::LeaseNotOpened(node));
+        };
+        if self.lease_of(node).is_some() || (is_first && node != owner) {
+            return Err(Refusal::LeaseNotOpened(node));
+        }
+        // The active ATM's engine then stays in its epoch, both now and when the leases end.
+        let epoch = if node == owner && (is_first || owned > self.last_shared_epoch) {
+            self.last_shared_epoch = owned;
+            owned
+        } else {
+            self.take_epoch()
+        };
+        let lease = NodeLease {
+            node,
+            name,
+            epoch,
+            slot,
+            length,
+            is_revoked: false,
+            start,
+            last_batch: 0,
+        };
+        self.open.insert(epoch, lease);
+        Ok(())
+    }
+
+    /// Returns the slots of the open node leases.
+    pub fn open_slots(&self) -> Users {
+        let slots = self.node_leases().map(|lease| Users::only(lease.slot));
+        slots.fold(Users::NONE, Users::with)
+    }
+
+    /// Returns the value for `SharedChange::Leave`, which changes whenever a lease is opened.
+    #[expect(clippy::cast_possible_truncation, reason = "it is only compared")]
+    pub fn last_epoch_bits(&self) -> u32 {
+        self.last_epoch().0 as u32
+    }
+}
+
+impl LeaseEditor<'_> {
+    /// Records that every open lease has `version` of the homes. Fails unless `epoch` is the
+    /// current ownership.
+    pub(crate) fn set_known(&mut self, epoch: Epoch, version: u32) -> Result<Response, Refusal> {
+        self.leases.current_ownership(epoch)?;
+        let is_new =
+            !self.leases.is_known(version) && is_at_least(self.homes.last_version, version);
+        if is_new {
+            self.leases.known = version;
+        }
+        Ok(Response::Changed(is_new))
+    }
+
+    fn close_lease(&mut self, lease: Epoch) -> bool {
+        if self.leases.open.remove(&lease).is_none() {
+            return false;
+        }
+        if !self.leases.has_node_leases() {
+            return self.end_leases(Epoch(0));
+        }
+        self.drop_holder(lease);
+        true
+    }
+
+    fn end_leases(&mut self, above: Epoch) -> bool {
+        self.leases.open.clear();
+        self.leases.holdings.clear();
+        self.leases.last_epoch = self.leases.last_epoch.max(above);
+        self.leases.take_epoch();
+        self.homes.add_orphans(|_, _| true);
+        true
+    }
+}
+
+/// Returns true if `version` is `other` or later. Versions wrap around (RFC 1982, section 3.2).
+pub(crate) const fn is_at_least(version: u32, other: u32) -> bool {
+    version.wrapping_sub(other) < 1 << 31
+}

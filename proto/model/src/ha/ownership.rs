@@ -1,0 +1,262 @@
+//! The holder of each address, and the moves between holders (ADR-0036).
+//!
+//! Invariant: a lease gets a role for an address only after every lease whose earlier role excludes
+//! it has reported the end of that role, or is closed.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crate::command::{Refusal, Response};
+use crate::config::catalog::Catalog;
+use crate::ha::node_leases::{LeaseEditor, LeaseTable};
+use crate::ids::{Epoch, VirtualServiceId};
+use crate::planted::{self, Bug};
+
+/// The ATMs that serve one address.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Holding {
+    /// The holder's node lease.
+    pub holder: Option<Epoch>,
+    /// True if the address is forwarded by the shared rules.
+    pub is_shared: bool,
+    /// Rises whenever the holder changes. It is the fencing token for `Notify` programs.
+    pub epoch: Epoch,
+    /// The move that is under way. Until it ends, only `holder` has a role.
+    pub moving: Option<PendingMove>,
+}
+
+/// A move that waits for ATMs to give up their earlier roles.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PendingMove {
+    /// The next holder's node lease, or `None` if the address will have no holder.
+    pub to: Option<Epoch>,
+    /// True if the address will be shared.
+    pub is_shared: bool,
+    /// The state's last epoch when the move began.
+    pub since: Epoch,
+    /// The open leases that have not reported `since` yet. It is never empty.
+    pub waits_for: BTreeSet<Epoch>,
+}
+
+/// The things that an ATM may do for an address while its forwarding lease is valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AddressRole {
+    /// Nothing but what a backup does.
+    None,
+    /// Everything that the active ATM of a plain cluster does.
+    Holder {
+        /// [`Holding::epoch`], or `None` in a plain cluster.
+        since: Option<Epoch>,
+    },
+    /// Forwarding by the shared rules. The holder also does the housekeeping.
+    Shared {
+        /// The slot of this ATM's lease.
+        slot: u8,
+        is_holder: bool,
+    },
+}
+
+impl Holding {
+    /// Returns the holder and the sharing that the address has once no move is under way.
+    #[must_use]
+    pub const fn target(&self) -> (Option<Epoch>, bool) {
+        match &self.moving {
+            Some(moving) => (moving.to, moving.is_shared),
+            None => (self.holder, self.is_shared),
+        }
+    }
+}
+
+impl LeaseTable {
+    /// Returns the holding of an address. An address without one is served by nobody, except in a
+    /// plain cluster.
+    pub fn holding(&self, address: IpAddr) -> Option<&Holding> {
+        self.holdings.get(&address)
+    }
+
+    /// Returns all holdings, in the order of their addresses.
+    pub fn holdings(&self) -> impl Iterator<Item = (IpAddr, &Holding)> {
+        let holdings = self.holdings.iter();
+        holdings.map(|(address, holding)| (*address, holding))
+    }
+
+    /// Returns the role of the process whose node lease has the epoch `lease`. In a plain cluster,
+    /// every process is the holder of every address, and only the lease tells them apart.
+    pub fn address_role(&self, address: IpAddr, lease: Option<Epoch>) -> AddressRole {
+        if !self.has_node_leases() {
+            return AddressRole::Holder { since: None };
+        }
+        let lease = lease.and_then(|epoch| self.usable_lease(epoch).ok());
+        let (Some(lease), Some(holding)) = (lease, self.holding(address)) else {
+            return AddressRole::None;
+        };
+        let is_holder = holding.holder == Some(lease.epoch);
+        if holding.is_shared && (is_holder || holding.moving.is_none()) {
+            let slot = lease.slot;
+            AddressRole::Shared { slot, is_holder }
+        } else if is_holder {
+            let since = Some(holding.epoch);
+            AddressRole::Holder { since }
+        } else {
+            AddressRole::None
+        }
+    }
+
+    /// Returns the role of the proposer with `epoch` for a service. Fails unless that is the
+    /// current ownership of a plain cluster, or an unrevoked lease that has a role.
+    pub(crate) fn writer_role(
+        &self,
+        catalog: &Catalog,
+        epoch: Epoch,
+        service: VirtualServiceId,
+    ) -> Result<AddressRole, Refusal> {
+        if !self.has_node_leases() {
+            self.current_ownership(epoch)?;
+            return Ok(AddressRole::Holder { since: None });
+        }
+        self.usable_lease(epoch)?;
+        let vip = catalog.services.get(&service).ok_or(Refusal::Unknown)?.vip;
+        let role = self.address_role(vip, Some(epoch));
+        if role == AddressRole::None {
+            return Err(Refusal::NotHolder(vip));
+        }
+        Ok(role)
+    }
+}
+
+impl LeaseEditor<'_> {
+    /// Applies a `Move`. Fails unless `epoch` is the current ownership and `to` is unrevoked.
+    pub(crate) fn begin_move(
+        &mut self,
+        epoch: Epoch,
+        addresses: Vec<IpAddr>,
+        to: Epoch,
+        is_shared: bool,
+    ) -> Result<Response, Refusal> {
+        self.leases.current_ownership(epoch)?;
+        self.leases.usable_lease(to)?;
+        let is_changed = self.move_addresses(addresses, Some(to), is_shared);
+        Ok(Response::Changed(is_changed))
+    }
+
+    /// Ends the roles that exclude the wanted ones, and finishes the moves that need no wait.
+    /// Returns false if every address has that target already.
+    pub(crate) fn move_addresses(
+        &mut self,
+        mut addresses: Vec<IpAddr>,
+        to: Option<Epoch>,
+        is_shared: bool,
+    ) -> bool {
+        addresses.retain(|address| {
+            let holding = self.leases.holding(*address);
+            holding.map_or((None, false), Holding::target) != (to, is_shared)
+        });
+        if addresses.is_empty() {
+            return false;
+        }
+        let since = self.leases.take_epoch();
+        let open: BTreeSet<Epoch> = self.leases.open.keys().copied().collect();
+        for address in &addresses {
+            let holding = self.leases.holdings.entry(*address).or_default();
+            let earlier = holding.moving.take();
+            let is_open_to_all = holding.is_shared && earlier.is_none();
+            let mut waits_for = earlier.map(|it| it.waits_for).unwrap_or_default();
+            if is_shared {
+                // The holder goes on, but the others must not start before it has the shared rules.
+                if !holding.is_shared {
+                    waits_for.extend(holding.holder);
+                    holding.is_shared = true;
+                }
+            } else if is_open_to_all {
+                // The next holder forwards already, and keeps the shared rules until it is alone.
+                waits_for.extend(open.iter().filter(|lease| Some(**lease) != to));
+                if holding.holder != to {
+                    (holding.holder, holding.epoch) = (to, since);
+                }
+            } else if holding.holder != to {
+                waits_for.extend(holding.holder.take());
+            }
+            if planted::is(Bug::MoveWithoutBarrier) {
+                waits_for.clear();
+            }
+            holding.moving = Some(PendingMove {
+                to,
+                is_shared,
+                since,
+                waits_for,
+            });
+        }
+        self.add_orphans_at(&addresses.into_iter().collect());
+        self.finish_moves();
+        true
+    }
+
+    /// Stops waiting for `lease` in the moves that began up to `last_epoch`. Returns true if one
+    /// waited for it.
+    pub(crate) fn pass_barrier(&mut self, lease: Epoch, last_epoch: Epoch) -> bool {
+        let holdings = self.leases.holdings.values_mut();
+        let mut is_changed = false;
+        for moving in holdings.filter_map(|holding| holding.moving.as_mut()) {
+            is_changed |= moving.since <= last_epoch && moving.waits_for.remove(&lease);
+        }
+        self.finish_moves();
+        is_changed
+    }
+
+    /// Gives every address to the first lease, whose ATM has served them all until now.
+    pub(crate) fn hold_all(&mut self, lease: Epoch, addresses: BTreeSet<IpAddr>) {
+        self.leases.known = self.homes.last_version.wrapping_sub(1);
+        let holding = Holding {
+            holder: Some(lease),
+            epoch: self.leases.last_epoch(),
+            ..Holding::default()
+        };
+        let addresses = addresses.into_iter();
+        self.leases.holdings = addresses.map(|it| (it, holding.clone())).collect();
+        self.homes.add_orphans(|_, _| true);
+    }
+
+    /// Removes a lease that has been closed from all holdings and moves.
+    pub(crate) fn drop_holder(&mut self, lease: Epoch) {
+        let mut served = BTreeSet::new();
+        for (address, holding) in &mut self.leases.holdings {
+            if holding.holder.take_if(|it| *it == lease).is_some() || holding.is_shared {
+                served.insert(*address);
+            }
+            if let Some(moving) = &mut holding.moving {
+                moving.to.take_if(|it| *it == lease);
+                moving.waits_for.remove(&lease);
+            }
+        }
+        self.add_orphans_at(&served);
+        self.finish_moves();
+    }
+
+    /// Ends the moves that wait for nobody, and forgets the addresses that nobody serves.
+    fn finish_moves(&mut self) {
+        let next = Epoch(self.leases.last_epoch().0.saturating_add(1));
+        let mut finished = BTreeSet::new();
+        self.leases.holdings.retain(|address, holding| {
+            if let Some(moving) = holding.moving.take_if(|it| it.waits_for.is_empty()) {
+                if holding.holder != moving.to {
+                    (holding.holder, holding.epoch) = (moving.to, next);
+                }
+                holding.is_shared = moving.is_shared;
+                finished.insert(*address);
+            }
+            holding.holder.is_some() || holding.is_shared || holding.moving.is_some()
+        });
+        if !finished.is_empty() {
+            self.leases.last_epoch = next;
+            self.add_orphans_at(&finished);
+        }
+    }
+
+    fn add_orphans_at(&mut self, addresses: &BTreeSet<IpAddr>) {
+        let services = &self.catalog.services;
+        self.homes.add_orphans(|id, _| {
+            let service = services.get(&id);
+            service.is_some_and(|service| addresses.contains(&service.vip))
+        });
+    }
+}

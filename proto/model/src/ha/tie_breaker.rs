@@ -1,0 +1,573 @@
+//! Decides when an ATM without a quorum serves, with a lease from its tie-breaker. The numbered
+//! rules and the safety argument are in docs/adr/0031-two-machines.md.
+//!
+//! The caller passes on what the dataplane has heard, calls [`TieBreakerRules::step`], and does
+//! what that returns. It holds the lock on the [`LeaseRules`] throughout.
+//!
+//! Invariant: a lease begins only after a whole lease wait in which the tie-breaker replied and no
+//! other ATM was heard to serve. A reply never extends a lease that has expired.
+
+mod hearing;
+mod requests;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::Instant;
+use crate::ha::lease::{LeaseRules, lease_wait};
+use crate::ids::{Epoch, NodeId};
+use crate::planted::{self, Bug};
+pub use hearing::Hearing;
+use requests::Requests;
+
+/// The interval between requests while nothing depends on them.
+pub const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a beacon describes its sender. This allows for the loss of one.
+pub const BEACON_VALIDITY: Duration = Duration::from_millis(2500);
+
+/// The time, beyond one lease, that Raft gets to elect a leader after a start.
+const START_GRACE: Duration = Duration::from_secs(1);
+
+/// The number of probes for the VIPs that must go unanswered (RFC 5227 §1.1, `PROBE_NUM`).
+const PROBES: u8 = 3;
+
+/// The time between two probes. A host on the link replies much faster, and each adds to a
+/// failover.
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A beacon can make the lease wait at most this many times longer, because it may be forged.
+const LEASE_FACTOR_MAX: u32 = 10;
+
+/// The role that an ATM states in its beacon.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    Standby,
+    /// It has lost its group, and is waiting to take over.
+    Wants,
+    /// It holds a lease without a majority, or will once the tie-breaker replies.
+    Serves,
+    /// It is the leader of a majority.
+    Leads,
+}
+
+/// The broadcast with which an ATM tells the others of its group what it does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Beacon {
+    pub node: NodeId,
+    pub role: Role,
+    /// The epoch in which the ATM serves, or else the highest that it has begun alone.
+    pub epoch: Epoch,
+    /// The length of its leases.
+    pub lease: Duration,
+    /// True if it may become active, has no fault, and gets replies from its tie-breaker.
+    pub is_ready: bool,
+}
+
+/// A beacon to broadcast, followed by a request to the tie-breaker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Request {
+    pub beacon: Beacon,
+    /// True if the VIPs are to be asked for, too.
+    pub probes_vips: bool,
+    /// True if the VIPs are to be announced again, because another ATM has served them.
+    pub announces_vips: bool,
+}
+
+/// The local conditions that the caller passes to each [`TieBreakerRules::step`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Observation {
+    /// The address of the tie-breaker, if one is configured and known.
+    pub tie_breaker: Option<IpAddr>,
+    /// Whether a tie-breaker is configured, and another member could take over by it.
+    pub has_peer: bool,
+    /// Whether another member's beacons are known not to arrive (rule 12).
+    pub is_deaf: bool,
+    /// Whether the other members could form a majority without this ATM.
+    pub can_be_outvoted: bool,
+    /// Whether all interfaces have a carrier.
+    pub has_link: bool,
+    /// Whether this ATM may become active.
+    pub is_eligible: bool,
+    /// Whether this ATM knows that it cannot serve clients.
+    pub has_fault: bool,
+    /// Whether the state is forked.
+    pub is_forked: bool,
+    /// Whether entries have been waiting too long for their commit.
+    pub is_stalled: bool,
+    /// Whether an earlier [`Task`] is still running.
+    pub is_busy: bool,
+    /// The longest lease that the last owner in the replicated state may hold.
+    pub longest_lease: Duration,
+}
+
+/// Work on the state, which the caller runs beside further steps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Task {
+    Fork,
+    /// Fork the state, save an epoch from [`next_epoch`], begin it in the fork, pass the catch-up
+    /// barrier, and call [`TieBreakerRules::prepared`].
+    Prepare,
+    /// Drop the fork, because another ATM serves.
+    Discard,
+}
+
+/// A change that operators are told about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    TookOver(Epoch),
+    /// The lease has expired.
+    Lapsed,
+    /// This ATM has ended its lease in favour of another.
+    Yielded(NodeId, YieldReason),
+}
+
+/// The reason why an ATM yields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum YieldReason {
+    #[error("it leads a majority")]
+    Majority,
+    #[error("it serves in a later epoch")]
+    LaterEpoch,
+    #[error("it serves too, and does not hear this ATM")]
+    Unheard,
+    #[error("this ATM has a fault, and that one has none")]
+    Fault,
+}
+
+/// The result of a [`TieBreakerRules::step`].
+#[derive(Clone, Copy, Debug)]
+pub struct Step {
+    /// To be sent now.
+    pub request: Option<Request>,
+    pub task: Option<Task>,
+    pub change: Option<Change>,
+    /// The latest time for the next step.
+    pub wake: Instant,
+}
+
+/// The progress of a takeover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Takeover {
+    None,
+    Preparing,
+    /// The last `clear` probes have had a reply from the tie-breaker, and none for a VIP.
+    Probing {
+        epoch: Epoch,
+        clear: u8,
+    },
+}
+
+/// The state machine with which one process uses its tie-breaker.
+#[derive(Clone, Debug)]
+pub struct TieBreakerRules {
+    me: NodeId,
+    heartbeat: Duration,
+    lease: Duration,
+    seen: Observation,
+    requests: Requests,
+    takeover: Takeover,
+    /// The lease wait counts from this instant at the earliest.
+    listening_since: Instant,
+    /// The last beacon of a leader, and the last of an ATM that takes over before this one.
+    leader_heard: Instant,
+    better_heard: Instant,
+    /// The last beacon of an ATM that wants to serve.
+    wish_heard: Option<Instant>,
+    /// The last standby that could take over, and the time of its beacon.
+    ready_peer: Option<(NodeId, Instant)>,
+    /// The lease length in the latest beacon.
+    peer_lease: Duration,
+    /// True if a host has answered for a VIP since the last request.
+    is_vip_taken: bool,
+    /// The first and the last time that an ATM which should yield was heard to serve.
+    contested: Option<(Instant, Instant)>,
+    change: Option<Change>,
+}
+
+/// Returns the lowest epoch above `used` that the member at `position` among `members` may begin
+/// alone. No two members get the same epoch, even if they know nothing of each other (rule 9).
+pub fn next_epoch(used: Epoch, position: u64, members: u64) -> Epoch {
+    if planted::is(Bug::EpochReused) {
+        return used.max(Epoch(1));
+    }
+    let (next, members) = (used.0.saturating_add(1), members.max(1));
+    Epoch(next.saturating_add((position % members + members - next % members) % members))
+}
+
+impl TieBreakerRules {
+    /// Creates the rules for a process that starts `now`, with `HeartBeatDelay` and its lease
+    /// length.
+    pub fn new(me: NodeId, heartbeat: Duration, lease: Duration, now: Instant) -> Self {
+        Self {
+            me,
+            heartbeat,
+            lease,
+            seen: Observation::default(),
+            requests: Requests::default(),
+            takeover: Takeover::None,
+            listening_since: now + START_GRACE + lease,
+            leader_heard: Instant::BOOT,
+            better_heard: Instant::BOOT,
+            wish_heard: None,
+            ready_peer: None,
+            peer_lease: Duration::ZERO,
+            is_vip_taken: false,
+            contested: None,
+            change: None,
+        }
+    }
+
+    /// Returns true if the tie-breaker has replied to one of the last few requests.
+    pub const fn answers(&self) -> bool {
+        self.requests.answers()
+    }
+
+    /// Returns true while a takeover is waiting only for the VIPs to be free.
+    pub const fn is_probing(&self) -> bool {
+        matches!(self.takeover, Takeover::Probing { .. })
+    }
+
+    /// Records a beacon of another ATM of this group.
+    pub fn beacon_received(&mut self, lease: &mut LeaseRules, beacon: Beacon, now: Instant) {
+        let from = beacon.node;
+        if from == self.me {
+            return;
+        }
+        self.peer_lease = beacon.lease.min(self.lease * LEASE_FACTOR_MAX);
+        lease.epoch_heard(beacon.epoch, now);
+        self.ready_peer = self.ready_peer.filter(|(id, _)| *id != from);
+        match beacon.role {
+            Role::Standby => {}
+            Role::Wants => {
+                self.wish_heard = Some(now);
+                let own = lease.lone_report(now).begun;
+                if (beacon.is_ready, beacon.epoch, Reverse(from))
+                    > (self.is_ready(), own, Reverse(self.me))
+                {
+                    self.better_heard = now;
+                }
+            }
+            Role::Serves | Role::Leads
+                if planted::is(Bug::RenewalsIgnored) && lease.held(now).is_none() => {}
+            Role::Serves => lease.renewal_heard(from, beacon.epoch, self.peer_lease, now),
+            Role::Leads => {
+                self.leader_heard = now;
+                self.give_way(lease, from, YieldReason::Majority, now);
+            }
+        }
+        if beacon.is_ready && matches!(beacon.role, Role::Standby | Role::Wants) {
+            self.ready_peer = Some((from, now));
+        }
+    }
+
+    /// Records that another host has answered for a VIP, or announced one.
+    pub fn vip_claimed(&mut self) {
+        self.is_vip_taken = !planted::is(Bug::NoAddressProbe);
+    }
+
+    /// Records a reply of the tie-breaker that reached this host at `arrived`. Pass on all beacons
+    /// and claims that came before it first.
+    pub fn reply_received(&mut self, lease: &mut LeaseRules, arrived: Instant, now: Instant) {
+        let Some((sent, role)) = self.requests.reply_received(arrived) else {
+            return;
+        };
+        if let Some(held) = lease.lone_lease() {
+            let is_valid = now < held.until || planted::is(Bug::RenewalAfterLapse);
+            if role == Role::Serves && is_valid {
+                lease.renewed(held.epoch, sent, self.lease);
+            }
+        } else if let Takeover::Probing { epoch, clear } = self.takeover
+            && !self.is_vip_taken
+        {
+            if role != Role::Serves {
+                let clear = clear.saturating_add(1);
+                self.takeover = Takeover::Probing { epoch, clear };
+            } else if self.quiet_until(lease, now) <= now && now < sent + self.lease {
+                lease.renewed(epoch, sent, self.lease);
+                self.takeover = Takeover::None;
+                self.change = Some(Change::TookOver(epoch));
+            }
+        }
+    }
+
+    /// Reports the end of [`Task::Prepare`], with the new epoch if it succeeded.
+    pub fn prepared(&mut self, epoch: Option<Epoch>, now: Instant) {
+        match epoch {
+            Some(epoch) if self.takeover == Takeover::Preparing => {
+                self.takeover = Takeover::Probing { epoch, clear: 0 };
+                self.is_vip_taken = false;
+                self.requests.forget_open();
+            }
+            Some(_) => {}
+            None => {
+                self.takeover = Takeover::None;
+                self.listening_since = self.listening_since.max(now);
+            }
+        }
+    }
+
+    /// Advances the state machine.
+    pub fn step(&mut self, lease: &mut LeaseRules, seen: Observation, now: Instant) -> Step {
+        if seen.tie_breaker != self.seen.tie_breaker {
+            self.requests = Requests::default();
+        }
+        self.seen = seen;
+        lease.set_needs_second(self.needs_second(lease, now));
+        // A sole voter extends its own lease only when it is asked for it.
+        lease.lease(now);
+        self.follow_lease(lease, now);
+        self.resolve_contest(lease, now);
+        let request = self.next_request(lease, now);
+        if request.is_some() && planted::is(Bug::NoTieBreaker) {
+            self.reply_received(lease, now, now);
+        }
+        let task = self.next_task(lease, now);
+        Step {
+            request,
+            task,
+            change: self.change.take(),
+            wake: self.wake(lease, now),
+        }
+    }
+
+    /// Returns true if this ATM, as a sole voter, must not be its own quorum (rule 11).
+    fn needs_second(&self, lease: &LeaseRules, now: Instant) -> bool {
+        // Without a carrier, the host may only have lost its default route.
+        let is_usable = match self.seen.tie_breaker {
+            Some(_) => !self.requests.is_dead(),
+            None => !self.seen.has_link,
+        };
+        let mut renewals = lease.renewals();
+        let is_contested = renewals.any(|(_, renewal)| now < renewal.at + self.wait());
+        self.seen.has_peer && (is_usable || is_contested) && !planted::is(Bug::SoleVoterUnchecked)
+    }
+
+    /// Starts and stops the renewals of a lease (rules 2, 3 and 10).
+    fn follow_lease(&mut self, lease: &mut LeaseRules, now: Instant) {
+        let needs_renewals = self.seen.is_forked || self.renewals_due(lease, now) <= now;
+        // The other ATM of a pair takes over only if it hears this one. A majority does not ask.
+        let is_unsafe = self.seen.is_deaf && self.seen.can_be_outvoted;
+        match lease.lone_lease() {
+            Some(held) if held.until <= now && !planted::is(Bug::RenewalAfterLapse) => {
+                lease.stop_renewing();
+                self.change = Some(Change::Lapsed);
+            }
+            Some(_) if !needs_renewals => lease.stop_renewing(),
+            None if needs_renewals && self.seen.tie_breaker.is_some() && !is_unsafe => {
+                if lease.continue_alone(now) {
+                    self.requests.hurry();
+                }
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    /// Returns the time from which the quorum's lease is too old to rely on.
+    fn renewals_due(&self, lease: &LeaseRules, now: Instant) -> Instant {
+        lease
+            .quorum_lease(now)
+            .map_or(Instant::BOOT, |(_, sent)| sent + self.heartbeat * 135 / 100)
+    }
+
+    /// Yields to another ATM that serves, or that would serve better (rule 6).
+    fn resolve_contest(&mut self, lease: &mut LeaseRules, now: Instant) {
+        let recent = 2 * self.heartbeat;
+        self.contested = self.contested.filter(|(_, last)| now < *last + recent);
+        let Some(own) = lease.lone_lease() else {
+            return;
+        };
+        let others = lease.renewals().filter(|(_, it)| now < it.at + recent);
+        if let Some((id, other)) = others.max_by_key(|(id, it)| (it.epoch, Reverse(*id))) {
+            let first = self.contested.map_or(other.at, |(first, _)| first);
+            self.contested = Some((first, other.at));
+            if (other.epoch, Reverse(id)) > (own.epoch, Reverse(self.me)) {
+                self.give_way(lease, id, YieldReason::LaterEpoch, now);
+            } else if other.at >= first + self.wait() {
+                self.give_way(lease, id, YieldReason::Unheard, now);
+            }
+        } else if let Some((id, at)) = self.ready_peer
+            && now < at + BEACON_VALIDITY
+            && self.seen.has_fault
+            // An orderly switchover is better, if the other ATM can be reached.
+            && lease.member_contact().unwrap_or_default() + self.wait() <= now
+        {
+            self.give_way(lease, id, YieldReason::Fault, now);
+        }
+    }
+
+    fn give_way(&mut self, lease: &mut LeaseRules, to: NodeId, why: YieldReason, now: Instant) {
+        if lease.lone_lease().is_some() && !planted::is(Bug::NoYield) {
+            lease.give_up(now);
+            self.change = Some(Change::Yielded(to, why));
+        }
+    }
+
+    fn next_task(&mut self, lease: &LeaseRules, now: Instant) -> Option<Task> {
+        let seen = self.seen;
+        let may_take_over = self.is_listening(lease, now)
+            && self.requests.was_answered()
+            && self.quiet_until(lease, now) <= now;
+        if !may_take_over {
+            self.takeover = Takeover::None;
+        }
+        if seen.is_busy {
+            return None;
+        }
+        if may_take_over && self.takeover == Takeover::None {
+            self.takeover = Takeover::Preparing;
+            return Some(Task::Prepare);
+        }
+        if lease.held(now).is_some() {
+            let contact = lease.quorum_contact(now).unwrap_or_default();
+            let is_cut_off = lease.lone_lease().is_some() && contact + self.lease <= now;
+            let is_stuck = seen.is_stalled && self.answers();
+            return (!seen.is_forked && (is_cut_off || is_stuck)).then_some(Task::Fork);
+        }
+        // After a lapse, the fork is kept for the next takeover, unless another ATM has served.
+        let other = self.other_heard(lease).max(lease.successor_heard());
+        let is_replaced = other.is_some_and(|at| at > lease.held_until());
+        (seen.is_forked && is_replaced && !may_take_over).then_some(Task::Discard)
+    }
+
+    fn next_request(&mut self, lease: &LeaseRules, now: Instant) -> Option<Request> {
+        if self.request_due(lease, now)? > now {
+            return None;
+        }
+        // Time in which this ATM may have been deaf does not count for the lease wait (rule 4).
+        let heard = self.last_heard(lease, now);
+        let awake_until = self.requests.last_sent().max(heard) + self.silence() + self.interval();
+        if now > awake_until || self.requests.is_open_since(heard) {
+            self.listening_since = self.listening_since.max(now);
+            self.takeover = Takeover::None;
+        }
+        let contact = lease.member_contact();
+        let is_in_touch = contact.is_some_and(|at| now < at + self.silence());
+        self.requests.count_miss(contact);
+        if std::mem::take(&mut self.is_vip_taken)
+            && let Takeover::Probing { clear, .. } = &mut self.takeover
+        {
+            *clear = 0;
+        }
+        let (role, epoch) = self.role(lease, now);
+        self.requests.sent(role, is_in_touch, self.lease / 2, now);
+        let is_contested = lease
+            .renewals()
+            .any(|(_, it)| now < it.at + self.interval());
+        Some(Request {
+            beacon: Beacon {
+                node: self.me,
+                role,
+                epoch,
+                lease: self.lease,
+                is_ready: self.is_ready(),
+            },
+            probes_vips: self.is_probing(),
+            announces_vips: is_contested && lease.held(now).is_some(),
+        })
+    }
+
+    fn role(&self, lease: &LeaseRules, now: Instant) -> (Role, Epoch) {
+        let (held, begun) = (lease.held(now), lease.lone_report(now).begun);
+        let leads = lease.has_majority(self.lease, now);
+        match (lease.lone_lease(), held, self.takeover) {
+            (Some(own), ..) => (Role::Serves, own.epoch),
+            (None, Some(own), _) if leads => (Role::Leads, own.epoch),
+            (None, Some(own), _) => (Role::Serves, own.epoch),
+            (None, None, Takeover::Probing { epoch, clear }) if clear >= PROBES => {
+                (Role::Serves, epoch)
+            }
+            _ if leads && lease.lone_member(self.wait(), now).is_none() => (Role::Leads, begun),
+            _ if self.is_listening(lease, now) && self.requests.was_answered() => {
+                (Role::Wants, begun)
+            }
+            _ => (Role::Standby, begun),
+        }
+    }
+
+    /// Returns when the next request is to be sent, or `None` without a tie-breaker.
+    fn request_due(&self, lease: &LeaseRules, now: Instant) -> Option<Instant> {
+        self.seen.tie_breaker?;
+        let is_recent = |at: Instant| now < at + self.wait();
+        // A leader has to tell an ATM that has lost touch with it not to serve.
+        let is_challenged = self.wish_heard.is_some_and(is_recent)
+            || lease.renewals().any(|(_, it)| is_recent(it.at));
+        let leads = lease.held(now).is_some() || lease.has_majority(self.lease, now);
+        let interval = if self.is_probing() && !self.is_vip_taken && !self.requests.is_open() {
+            PROBE_INTERVAL.min(self.interval())
+        } else if lease.lone_lease().is_some()
+            || self.is_listening(lease, now)
+            || (leads && is_challenged)
+            || self.requests.is_in_doubt()
+        {
+            self.interval()
+        } else {
+            IDLE_INTERVAL
+        };
+        Some(self.requests.due(interval))
+    }
+
+    fn wake(&self, lease: &LeaseRules, now: Instant) -> Instant {
+        let deadlines = [
+            self.request_due(lease, now),
+            Some(self.renewals_due(lease, now)),
+            Some(self.last_heard(lease, now) + self.silence()),
+            Some(self.quiet_until(lease, now)),
+            lease.lone_lease().map(|lease| lease.until),
+        ];
+        let ahead = deadlines.into_iter().flatten().filter(|at| *at > now);
+        ahead.fold(now + self.interval(), Instant::min)
+    }
+
+    /// Returns true if this ATM could take over, and has not heard of an active ATM for a while.
+    fn is_listening(&self, lease: &LeaseRules, now: Instant) -> bool {
+        self.may_serve()
+            && lease.lone_lease().is_none()
+            && self.last_heard(lease, now) + self.silence() <= now
+    }
+
+    /// Returns the end of the lease wait.
+    fn quiet_until(&self, lease: &LeaseRules, now: Instant) -> Instant {
+        let since = self.listening_since.max(self.better_heard);
+        since.max(self.last_heard(lease, now)) + self.wait()
+    }
+
+    /// Returns the last time at which any lease may have been renewed.
+    fn last_heard(&self, lease: &LeaseRules, now: Instant) -> Instant {
+        let other = self.other_heard(lease).unwrap_or_default();
+        other.max(lease.group_contact(now))
+    }
+
+    /// Returns the last time that another ATM said that it serves or leads.
+    fn other_heard(&self, lease: &LeaseRules) -> Option<Instant> {
+        let renewals = lease.renewals().map(|(_, renewal)| renewal.at);
+        renewals.chain([self.leader_heard]).max()
+    }
+
+    /// Returns true if this ATM may take over. Silence proves nothing to a deaf one (rule 12).
+    const fn may_serve(&self) -> bool {
+        self.seen.is_eligible && !self.seen.is_deaf
+    }
+
+    const fn is_ready(&self) -> bool {
+        self.may_serve() && !self.seen.has_fault && self.requests.was_answered()
+    }
+
+    fn wait(&self) -> Duration {
+        lease_wait(self.lease.max(self.peer_lease).max(self.seen.longest_lease))
+    }
+
+    /// Returns the silence after which a backup begins to test its link. That must be before the
+    /// active ATM begins its renewals.
+    fn silence(&self) -> Duration {
+        self.heartbeat * 110 / 100
+    }
+
+    /// Returns the time between two requests on which a lease depends.
+    fn interval(&self) -> Duration {
+        self.heartbeat / 2
+    }
+}

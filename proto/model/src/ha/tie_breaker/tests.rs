@@ -1,0 +1,490 @@
+//! Runs the rules of two ATMs on one clock, in steps of a millisecond. Each step checks that at
+//! most one of them holds a lease, unless the test allows both.
+
+use std::collections::BTreeSet;
+
+use super::*;
+use crate::ha::lease::{Lease, LoneReport};
+
+const HEARTBEAT: Duration = Duration::from_millis(100);
+const LEASE: Duration = Duration::from_millis(270);
+const A: usize = 0;
+const B: usize = 1;
+
+struct Atm {
+    lease: LeaseRules,
+    rules: TieBreakerRules,
+    seen: Observation,
+    is_running: bool,
+    reaches_tie_breaker: bool,
+    hears_beacons: bool,
+    /// The arrival time of a reply that has not been read.
+    reply: Option<Instant>,
+    beacons: Vec<Beacon>,
+    changes: Vec<Change>,
+}
+
+struct Pair {
+    atms: [Atm; 2],
+    now: Instant,
+    /// True while B acknowledges A's heartbeats.
+    is_connected: bool,
+    is_vip_taken: bool,
+    may_split: bool,
+}
+
+fn id(at: usize) -> NodeId {
+    NodeId(at as u64 + 1)
+}
+
+impl Atm {
+    fn start(at: usize, voters: &[usize], now: Instant) -> Self {
+        let voters: BTreeSet<NodeId> = voters.iter().copied().map(id).collect();
+        Self {
+            lease: LeaseRules::new(id(at), vec![voters], now),
+            rules: TieBreakerRules::new(id(at), HEARTBEAT, LEASE, now),
+            seen: Observation {
+                tie_breaker: Some(IpAddr::from([10, 0, 0, 254])),
+                has_peer: true,
+                has_link: true,
+                is_eligible: true,
+                ..Observation::default()
+            },
+            is_running: true,
+            reaches_tie_breaker: true,
+            hears_beacons: true,
+            reply: None,
+            beacons: Vec::new(),
+            changes: Vec::new(),
+        }
+    }
+}
+
+impl Pair {
+    fn cold(voters: &[usize]) -> Self {
+        let now = Instant::BOOT + Duration::from_secs(100);
+        Self {
+            atms: [A, B].map(|at| Atm::start(at, voters, now)),
+            now,
+            is_connected: false,
+            is_vip_taken: false,
+            may_split: false,
+        }
+    }
+
+    /// Returns a pair in which A is active in epoch 1.
+    fn active(voters: &[usize]) -> Self {
+        let mut pair = Self::cold(voters);
+        pair.atms[A].lease.elected(1, pair.now);
+        pair.atms[A].lease.ownership_begun(1, Epoch(1), LEASE);
+        pair.is_connected = true;
+        pair.run(1500);
+        assert_eq!(pair.epochs(), [Some(1), None]);
+        pair
+    }
+
+    fn epochs(&self) -> [Option<u64>; 2] {
+        let epoch = |lease: Lease| lease.epoch.0;
+        [A, B].map(|at| self.atms[at].lease.held(self.now).map(epoch))
+    }
+
+    fn cut(&mut self, at: usize, is_cut: bool) {
+        self.is_connected = false;
+        self.atms[at].reaches_tie_breaker = !is_cut;
+        self.atms[at].hears_beacons = !is_cut;
+        self.atms[1 - at].hears_beacons = !is_cut;
+    }
+
+    fn pause(&mut self, at: usize) {
+        self.is_connected = false;
+        self.atms[at].is_running = false;
+    }
+
+    fn run(&mut self, ms: u32) {
+        (0..ms).for_each(|_| self.tick());
+    }
+
+    /// Runs, and checks after each step that the leases are in these epochs.
+    fn keeps(&mut self, ms: u32, epochs: [Option<u64>; 2]) {
+        for _ in 0..ms {
+            self.tick();
+            assert_eq!(self.epochs(), epochs, "at {:?}", self.now);
+        }
+    }
+
+    fn tick(&mut self) {
+        self.now = self.now + Duration::from_millis(1);
+        let now = self.now;
+        if self.is_connected && now.as_nanos().is_multiple_of(100_000_000) {
+            let round = self.atms[A].lease.start_round(1, now);
+            self.atms[B].lease.append_received(round.age, now);
+            let report = self.atms[B].lease.lone_report(now);
+            self.atms[A]
+                .lease
+                .response_received(round, id(B), report, now);
+        }
+        for at in [A, B] {
+            let beacon = self.step(at).map(|request| request.beacon);
+            let other = &mut self.atms[1 - at];
+            other.beacons.extend(beacon.filter(|_| other.hears_beacons));
+        }
+        let both = self.epochs().iter().all(Option::is_some);
+        assert!(self.may_split || !both, "split brain at {now:?}");
+    }
+
+    fn step(&mut self, at: usize) -> Option<Request> {
+        let (atm, now) = (&mut self.atms[at], self.now);
+        if !atm.is_running {
+            return None;
+        }
+        for beacon in atm.beacons.drain(..) {
+            atm.rules.beacon_received(&mut atm.lease, beacon, now);
+        }
+        if let Some(arrived) = atm.reply.take() {
+            atm.rules.reply_received(&mut atm.lease, arrived, now);
+        }
+        let step = atm.rules.step(&mut atm.lease, atm.seen, now);
+        assert!(step.wake > now);
+        atm.changes.extend(step.change);
+        if let Some(task) = step.task {
+            atm.seen.is_forked = task != Task::Discard;
+        }
+        if step.task == Some(Task::Prepare) {
+            let epoch = next_epoch(atm.lease.used_epoch().max(Epoch(1)), at as u64, 2);
+            atm.lease.epoch_saved(epoch);
+            atm.rules.prepared(Some(epoch), now);
+        }
+        let request = step.request?;
+        atm.reply = atm.reaches_tie_breaker.then_some(now);
+        if request.probes_vips && self.is_vip_taken {
+            atm.rules.vip_claimed();
+        }
+        Some(request)
+    }
+}
+
+#[test]
+fn the_loss_of_the_backup_leaves_no_gap() {
+    let mut pair = Pair::active(&[A, B]);
+    pair.pause(B);
+    pair.keeps(5000, [Some(1), None]);
+    assert!(pair.atms[A].seen.is_forked);
+}
+
+#[test]
+fn a_late_heartbeat_causes_no_fork() {
+    let mut pair = Pair::active(&[A, B]);
+    pair.is_connected = false;
+    pair.keeps(190, [Some(1), None]);
+    assert!(pair.atms[A].lease.lone_lease().is_some());
+    pair.is_connected = true;
+    pair.keeps(1000, [Some(1), None]);
+    assert!(!pair.atms[A].seen.is_forked);
+    assert_eq!(pair.atms[A].lease.lone_lease(), None);
+}
+
+#[test]
+fn the_backup_takes_over_one_lease_wait_after_a_crash() {
+    let mut pair = Pair::active(&[A, B]);
+    pair.pause(A);
+    pair.run(298);
+    assert_eq!(pair.epochs(), [None, None]);
+    pair.run(50);
+    pair.keeps(5000, [None, Some(3)]);
+}
+
+#[test]
+fn a_deaf_backup_never_takes_over_and_a_majority_ends_a_deaf_lease() {
+    for (can_be_outvoted, epoch) in [(false, Some(1)), (true, None)] {
+        let mut pair = Pair::active(&[A, B]);
+        for atm in &mut pair.atms {
+            (atm.hears_beacons, atm.seen.is_deaf) = (false, true);
+            atm.seen.can_be_outvoted = can_be_outvoted;
+        }
+        pair.is_connected = false;
+        pair.run(300);
+        pair.keeps(20_000, [epoch, None]);
+    }
+}
+
+#[test]
+fn a_blocked_peer_port_changes_nothing() {
+    let mut pair = Pair::active(&[A, B]);
+    pair.is_connected = false;
+    pair.keeps(20_000, [Some(1), None]);
+}
+
+#[test]
+fn a_reply_that_waited_during_a_pause_renews_nothing() {
+    for paused_ms in (200..420).step_by(17) {
+        let mut pair = Pair::active(&[A, B]);
+        pair.is_connected = false;
+        pair.run(1000);
+        while pair.atms[A].reply.is_none() {
+            pair.tick();
+        }
+        pair.pause(A);
+        pair.atms[A].hears_beacons = false;
+        pair.run(paused_ms);
+        pair.atms[A].is_running = true;
+        pair.run(60);
+        pair.atms[A].hears_beacons = true;
+        pair.run(2000);
+        assert_eq!(pair.epochs().iter().flatten().count(), 1, "{paused_ms}");
+    }
+}
+
+#[test]
+fn a_flapping_link_is_never_a_split_brain() {
+    for (at, down_ms) in [A, B].into_iter().flat_map(|at| {
+        let lengths = (10..600).step_by(43);
+        lengths.map(move |ms| (at, ms))
+    }) {
+        let mut pair = Pair::active(&[A, B]);
+        for up_ms in [30, 170, 420, 1000] {
+            pair.cut(at, true);
+            pair.run(down_ms);
+            pair.cut(at, false);
+            pair.run(up_ms);
+        }
+        assert_eq!(pair.epochs().iter().flatten().count(), 1, "{at} {down_ms}");
+    }
+}
+
+#[test]
+fn nobody_serves_alone_without_the_tie_breaker() {
+    let mut pair = Pair::active(&[A, B]);
+    for atm in &mut pair.atms {
+        atm.reaches_tie_breaker = false;
+    }
+    pair.keeps(3000, [Some(1), None]);
+    assert!(!pair.atms[A].rules.answers() && !pair.atms[B].rules.answers());
+    pair.is_connected = false;
+    pair.run(270);
+    pair.keeps(3000, [None, None]);
+    pair.atms[B].reaches_tie_breaker = true;
+    pair.run(500);
+    assert_eq!(pair.epochs(), [None, Some(3)]);
+}
+
+#[test]
+fn a_vip_is_taken_only_when_nobody_answers_for_it() {
+    let mut pair = Pair::active(&[A, B]);
+    pair.is_vip_taken = true;
+    pair.pause(A);
+    pair.run(270);
+    pair.keeps(3000, [None, None]);
+    pair.is_vip_taken = false;
+    pair.run(150);
+    assert_eq!(pair.epochs(), [None, Some(3)]);
+}
+
+#[test]
+fn of_two_that_start_together_the_one_without_a_fault_serves() {
+    for (faulty, epochs) in [(None, [Some(2), None]), (Some(A), [None, Some(3)])] {
+        let mut pair = Pair::cold(&[A, B]);
+        if let Some(at) = faulty {
+            pair.atms[at].seen.has_fault = true;
+        }
+        pair.run(2000);
+        pair.keeps(3000, epochs);
+    }
+}
+
+#[test]
+fn of_two_that_serve_the_earlier_epoch_stops_within_a_heartbeat() {
+    let mut pair = split();
+    pair.atms.iter_mut().for_each(|it| it.hears_beacons = true);
+    pair.run(100);
+    pair.keeps(3000, [None, Some(3)]);
+    assert!(pair.atms[A].lease.take_revocation());
+    assert!(!pair.atms[A].seen.is_forked);
+}
+
+#[test]
+fn the_later_epoch_stops_if_the_other_does_not_hear_it() {
+    let mut pair = split();
+    pair.atms[B].hears_beacons = true;
+    pair.run(500);
+    pair.keeps(3000, [Some(1), None]);
+    let yielded = Change::Yielded(id(A), YieldReason::Unheard);
+    assert_eq!(pair.atms[B].changes.last(), Some(&yielded));
+}
+
+fn split() -> Pair {
+    let mut pair = Pair::active(&[A, B]);
+    (pair.is_connected, pair.may_split) = (false, true);
+    pair.atms.iter_mut().for_each(|it| it.hears_beacons = false);
+    pair.run(1000);
+    assert_eq!(pair.epochs(), [Some(1), Some(3)]);
+    pair
+}
+
+#[test]
+fn a_lone_atm_with_a_fault_yields_only_to_a_peer_without_one() {
+    let mut pair = Pair::active(&[A, B]);
+    pair.atms.iter_mut().for_each(|it| it.seen.has_fault = true);
+    pair.run(1100);
+    pair.is_connected = false;
+    pair.keeps(3000, [Some(1), None]);
+    pair.atms[B].seen.has_fault = false;
+    pair.run(2000);
+    pair.keeps(3000, [None, Some(3)]);
+}
+
+#[test]
+fn a_leader_that_returns_in_its_old_term_gets_no_lease() {
+    let mut pair = Pair::active(&[A, B]);
+    pair.cut(A, true);
+    pair.run(1000);
+    // The Peer port returns before any beacon does.
+    pair.is_connected = true;
+    pair.keeps(1000, [None, Some(3)]);
+    let leader = &pair.atms[A].lease;
+    assert_eq!(leader.lone_member(LEASE, pair.now), Some(id(B)));
+    // Its epoch stays dead when the other has stopped.
+    pair.atms[B].reaches_tie_breaker = false;
+    pair.run(270);
+    pair.keeps(1000, [None, None]);
+    assert_eq!(pair.atms[A].lease.used_epoch(), Epoch(3));
+}
+
+#[test]
+fn the_lease_continues_in_the_next_epoch_of_the_group() {
+    let mut pair = Pair::active(&[A, B]);
+    pair.is_connected = false;
+    pair.run(1000);
+    pair.atms[A].lease.ownership_begun(1, Epoch(2), LEASE);
+    pair.keeps(500, [Some(2), None]);
+    pair.is_connected = true;
+    pair.keeps(200, [Some(2), None]);
+    pair.atms[A].seen.is_forked = false;
+    pair.atms[A].reaches_tie_breaker = false;
+    pair.keeps(2000, [Some(2), None]);
+}
+
+#[test]
+fn a_switchover_keeps_the_fork_until_another_atm_leads() {
+    let mut pair = Pair::active(&[A, B]);
+    let as_backup = Instant::BOOT + Duration::from_secs(50);
+    pair.atms[A]
+        .lease
+        .append_received(Duration::ZERO, as_backup);
+    pair.is_connected = false;
+    pair.run(1000);
+    pair.is_connected = true;
+    pair.run(200);
+    pair.atms[A].lease.ownership_ended(pair.now);
+    pair.keeps(1000, [None, None]);
+    assert!(pair.atms[A].seen.is_forked);
+    pair.atms[A].lease.append_received(Duration::ZERO, pair.now);
+    pair.tick();
+    assert!(!pair.atms[A].seen.is_forked);
+}
+
+#[test]
+fn an_atm_that_has_voted_for_another_does_not_begin_to_renew() {
+    let mut pair = Pair::active(&[A, B]);
+    pair.atms[A].lease.vote_granted(2, pair.now);
+    pair.pause(B);
+    pair.run(270);
+    assert_eq!(pair.epochs(), [None, None]);
+}
+
+#[test]
+fn a_sole_voter_and_its_learner_never_both_serve() {
+    let mut pair = Pair::active(&[A]);
+    pair.pause(B);
+    pair.keeps(2000, [Some(1), None]);
+    assert!(!pair.atms[A].seen.is_forked);
+    pair.cut(A, true);
+    pair.atms[B] = Atm::start(B, &[A], pair.now);
+    pair.atms[B].hears_beacons = false;
+    pair.run(3000);
+    pair.cut(A, false);
+    pair.keeps(3000, [None, Some(3)]);
+}
+
+#[test]
+fn a_sole_voter_does_without_a_tie_breaker_that_it_knows_to_be_dead() {
+    let mut pair = Pair::active(&[A]);
+    pair.atms[A].reaches_tie_breaker = false;
+    pair.keeps(1500, [Some(1), None]);
+    pair.pause(B);
+    pair.keeps(5000, [Some(1), None]);
+}
+
+#[test]
+fn a_majority_waits_for_a_lone_lease_to_expire() {
+    let start = Instant::BOOT + Duration::from_secs(100);
+    let mut atm = Atm::start(A, &[0, 1, 2], start);
+    atm.lease.elected(1, start);
+    atm.lease.ownership_begun(1, Epoch(9), LEASE);
+    atm.lease.renewal_heard(id(2), Epoch(5), LEASE, start);
+    for (after_ms, holds) in [(10, false), (290, false), (300, true)] {
+        let now = start + Duration::from_millis(after_ms);
+        let round = atm.lease.start_round(1, now);
+        atm.lease
+            .response_received(round, id(B), LoneReport::default(), now);
+        assert_eq!(atm.lease.lease(now).is_some(), holds, "{after_ms}");
+        let (role, _) = atm.rules.role(&atm.lease, now);
+        assert_eq!(role, Role::Leads);
+    }
+}
+
+#[test]
+fn a_lone_atm_yields_to_a_majority() {
+    let mut pair = Pair::active(&[A, B]);
+    pair.pause(B);
+    pair.run(1000);
+    pair.atms[A].beacons.push(Beacon {
+        node: id(2),
+        role: Role::Leads,
+        epoch: Epoch(0),
+        lease: LEASE,
+        is_ready: true,
+    });
+    pair.keeps(200, [None, None]);
+}
+
+#[test]
+fn a_forged_beacon_does_not_end_the_lease_of_a_quorum() {
+    let mut pair = Pair::active(&[A, B]);
+    for role in [Role::Serves, Role::Leads, Role::Wants] {
+        pair.atms[A].beacons.push(Beacon {
+            node: id(7),
+            role,
+            epoch: Epoch(u64::MAX),
+            lease: Duration::from_secs(1_000_000),
+            is_ready: true,
+        });
+        pair.keeps(1000, [Some(1), None]);
+    }
+}
+
+#[test]
+fn no_two_members_begin_the_same_epoch() {
+    for members in 2..=7 {
+        for used in 0..20 {
+            let next = (0..members).map(|at| next_epoch(Epoch(used), at, members).0);
+            let next: BTreeSet<u64> = next.collect();
+            assert_eq!(next, (used + 1..=used + members).collect());
+            assert_eq!(next_epoch(Epoch(used), 1, members).0 % members, 1);
+        }
+    }
+}
+
+#[test]
+fn a_lapsed_fork_outlasts_a_leader_that_does_not_claim() {
+    let mut pair = Pair::active(&[A, B]);
+    pair.pause(A);
+    pair.run(1000);
+    pair.cut(B, true);
+    pair.run(1000);
+    assert_eq!(pair.epochs(), [None, None]);
+    for (age, is_kept) in [(LEASE, true), (Duration::ZERO, false)] {
+        pair.atms[B].lease.append_received(age, pair.now);
+        pair.run(10);
+        assert_eq!(pair.atms[B].seen.is_forked, is_kept, "{age:?}");
+    }
+}

@@ -1,0 +1,133 @@
+//! Invariants of the replicated state. Debug builds check them after each `apply`, as do tests and
+//! simulations.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crate::PerList;
+use crate::ha::node_leases::{LeaseTable, SLOTS};
+use crate::ids::{Epoch, ServerId, VirtualServiceId};
+use crate::planted::{self, Bug};
+use crate::state::State;
+
+/// A broken invariant.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Violation {
+    /// A connection refers to a server that is not in the server table.
+    UnknownServer(ServerId),
+    /// A connection refers to a service that is not in the service table.
+    UnknownService(VirtualServiceId),
+    /// The per-server counts of connections or sticky clients do not add up to the size of their
+    /// table.
+    Miscounted,
+    /// A connection to this server has a missing or unexpected source port. Only full-NAT and
+    /// outbound connections have a source port.
+    SourcePorts(ServerId),
+    /// Two connections share a five-tuple on the server side.
+    SourcePortTwice,
+    /// Sticky clients of this service are bound to a server that the sticky rules do not allow.
+    Sticky(VirtualServiceId, ServerId),
+    /// A server set of this service is malformed or has an unknown ID, or its current set is empty.
+    Homes(VirtualServiceId),
+    /// This node lease shares its member or its slot, or has an epoch that was not given out.
+    NodeLease(Epoch),
+    /// The holding of this address names a lease that is not open, or its move is malformed.
+    Holding(IpAddr),
+    /// The current configuration version is not the newest one in the history.
+    CurrentNotNewest,
+    /// A part has no block in the current version.
+    PartWithoutBlock(String),
+}
+
+impl State {
+    /// Returns all broken invariants. The list is empty for any state that `apply` can reach.
+    ///
+    /// The check is cheap, because it does not iterate over connections or sticky clients.
+    pub fn violations(&self) -> Vec<Violation> {
+        let mut found = Vec::new();
+        let with_source_port = self.records.connections.with_source_port();
+        for ((service, server), count) in self.records.connections.counts() {
+            let ported = with_source_port.get(&(*service, *server)).unwrap_or(&0);
+            match self.catalog.servers.get(server) {
+                None => found.push(Violation::UnknownServer(*server)),
+                Some(entry) => {
+                    let has_ports = entry.source.is_some() || self.catalog.is_outbound(*service);
+                    let wanted = if has_ports { *count } else { 0 };
+                    if *ported != wanted {
+                        found.push(Violation::SourcePorts(*server));
+                    }
+                }
+            }
+            if !self.catalog.services.contains_key(service) {
+                found.push(Violation::UnknownService(*service));
+            }
+        }
+        if total(self.records.connections.counts()) != self.records.connections.len() as u64
+            || total(self.records.sticky.counts()) != self.records.sticky.len() as u64
+        {
+            found.push(Violation::Miscounted);
+        }
+        let given_out = with_source_port.iter();
+        let given_out = given_out.filter(|((service, _), _)| !self.catalog.is_outbound(*service));
+        if given_out.map(|(_, count)| count).sum::<u64>() != self.records.source_ports.len() as u64
+        {
+            found.push(Violation::SourcePortTwice);
+        }
+        for (service, server) in self.records.sticky.counts().keys() {
+            if !self.catalog.sticky_rules.allows(*service, *server) {
+                found.push(Violation::Sticky(*service, *server));
+            }
+        }
+        let mut valid = PerList::default();
+        for (id, homes) in &self.homes.services {
+            let is_valid = !homes.current.is_empty()
+                && self.catalog.services.contains_key(id)
+                && [&homes.current, &homes.next]
+                    .into_iter()
+                    .all(|set| *valid.get(set, || self.catalog.is_valid_set(*id, set)));
+            if !is_valid && !planted::is(Bug::HomeServerDropped) {
+                found.push(Violation::Homes(*id));
+            }
+        }
+        if self.catalog.current.as_ref().map(|current| current.number)
+            != self.catalog.versions.keys().next_back().copied()
+        {
+            found.push(Violation::CurrentNotNewest);
+        }
+        let parts = self.catalog.parts.by_name.keys();
+        let without_block = parts.filter(|it| self.catalog.part(it).is_none());
+        found.extend(without_block.cloned().map(Violation::PartWithoutBlock));
+        self.leases.check_leases(&mut found);
+        found
+    }
+}
+
+impl LeaseTable {
+    fn check_leases(&self, found: &mut Vec<Violation>) {
+        let (mut nodes, mut slots) = (BTreeSet::new(), BTreeSet::new());
+        for lease in self.node_leases() {
+            let is_unique = nodes.insert(lease.node) && slots.insert(lease.slot);
+            if !is_unique || lease.slot >= SLOTS || lease.epoch > self.last_epoch() {
+                found.push(Violation::NodeLease(lease.epoch));
+            }
+        }
+        let is_open = |lease: &Epoch| self.node_lease(*lease).is_some();
+        for (address, holding) in self.holdings() {
+            let is_valid = self.has_node_leases()
+                && holding.holder.iter().all(is_open)
+                && holding.epoch <= self.last_epoch()
+                && holding.moving.as_ref().is_none_or(|moving| {
+                    !moving.waits_for.is_empty()
+                        && moving.waits_for.iter().chain(&moving.to).all(is_open)
+                        && (holding.is_shared || holding.holder.is_none())
+                });
+            if !is_valid {
+                found.push(Violation::Holding(address));
+            }
+        }
+    }
+}
+
+fn total(counts: &BTreeMap<(VirtualServiceId, ServerId), u64>) -> u64 {
+    counts.values().sum()
+}

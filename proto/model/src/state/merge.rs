@@ -1,0 +1,402 @@
+//! Brings the changes of a [`Fork`] back to the group, as ordinary commands (ADR-0031).
+//!
+//! The group decides the configuration and the members. The fork decides the connections, the
+//! sticky clients, the homes and the health, because it has served the clients. Of the admin states
+//! and the blocks, it decides only those that an operator has changed in it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::Prefix;
+use crate::access::blocks::{BLOCKS_MAX, Block};
+use crate::command::{Command, Control, Refusal, Response};
+use crate::config::allow::intersect;
+use crate::config::numbering::Numbered;
+use crate::connections::ecmp::{SharedChange, Users};
+use crate::connections::homes::HomeServer;
+use crate::connections::sticky::StickyKey;
+use crate::connections::{Binding, ConnectionChange, ConnectionKey};
+use crate::health::{
+    CheckTarget, ClusterEvent, Outage, Override, OverrideKey, RUNS_MAX, RoleEntry, ScriptRun,
+};
+use crate::ids::{ConfigNumber, Epoch, ServerId, VirtualServiceId};
+use crate::state::fork::Fork;
+use crate::state::{ServerEntry, ServiceEntry, State};
+
+/// The most by which a merge advances the numbers of events and script runs. No fork gets near it,
+/// and a malformed command cannot make them overflow (P9).
+const ADVANCE_MAX: u64 = 1 << 32;
+
+/// The changes of a fork, except for connections and sticky clients, under the group's IDs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Merge {
+    pub(crate) epoch: Epoch,
+    /// The generation of the group's configuration. The IDs are valid only while it is current.
+    pub(crate) version: ConfigNumber,
+    /// The entries that are removed, that the group lacks, or that have other ports there.
+    pub(crate) servers: BTreeMap<ServerId, ServerEntry>,
+    pub(crate) services: BTreeMap<VirtualServiceId, ServiceEntry>,
+    /// The fork's current server sets, where the group has others.
+    pub(crate) homes: BTreeMap<VirtualServiceId, Vec<HomeServer>>,
+    /// The last version that the fork has given to a server set.
+    pub(crate) homes_version: u32,
+    /// The targets that the group has as pending, but for which the fork has a verdict.
+    pub(crate) judged: Vec<CheckTarget>,
+    /// All targets that are down.
+    pub(crate) outages: BTreeMap<CheckTarget, Outage>,
+    pub(crate) roles: BTreeMap<(ServerId, String), RoleEntry>,
+    pub(crate) runs: BTreeMap<u64, ScriptRun>,
+    pub(crate) next_run: u64,
+    /// The names of the servers whose admin states `overrides` replaces.
+    pub(crate) administered: BTreeSet<String>,
+    pub(crate) overrides: BTreeMap<OverrideKey, Override>,
+    pub(crate) unblocked: Vec<Prefix>,
+    pub(crate) blocks: BTreeMap<Prefix, Block>,
+    pub(crate) events: Vec<ClusterEvent>,
+    pub(crate) last_event: u64,
+}
+
+/// Computes the commands that merge one fork into the group. It is valid until the group's
+/// configuration changes.
+#[derive(Clone, Debug)]
+pub struct Merger {
+    version: ConfigNumber,
+    servers: Ids<ServerId>,
+    services: Ids<VirtualServiceId>,
+}
+
+impl Merger {
+    /// Matches the servers and services of a fork's state with those of the group. Their IDs may
+    /// differ if one of the two logs had a configuration version that the other lacked.
+    pub fn new(fork: &State, group: &State) -> Self {
+        Self {
+            version: ConfigNumber(group.generation()),
+            servers: Ids::new(fork.servers(), group.servers()),
+            services: Ids::new(fork.services(), group.services()),
+        }
+    }
+
+    /// Returns true if every ID of the fork means the same in the group.
+    pub fn keeps_ids(&self) -> bool {
+        self.servers.is_identity() && self.services.is_identity()
+    }
+
+    /// Returns the command that merges everything but connections and sticky clients. It must be
+    /// committed before the [`records`](Self::records), which may need its servers and services.
+    pub fn command(&self, fork: &Fork, group: &State, epoch: Epoch) -> Command {
+        let state = fork.state();
+        let target = |target: &CheckTarget| {
+            let server = self.servers.in_group(target.server)?;
+            Some(CheckTarget {
+                server,
+                ..target.clone()
+            })
+        };
+        let outages = state.health.down.iter().filter_map(|down| {
+            let outage = state.health.outages.get(down).cloned();
+            Some((target(down)?, outage.unwrap_or_default()))
+        });
+        let checked = state.catalog().targets().into_keys();
+        let judged = checked.filter(|known| !state.pending().contains(known));
+        let judged = judged.filter_map(|known| target(&known));
+        let roles = state.health.roles.iter();
+        let roles = roles.filter_map(|((server, service), role)| {
+            Some(((self.servers.in_group(*server)?, service.clone()), *role))
+        });
+        let first_blocks = fork.first_blocks();
+        let unblocked = first_blocks.keys().copied();
+        let mut blocks = state.blocks().clone();
+        blocks.retain(|clients, block| first_blocks.get(clients) != Some(&*block));
+        Command::Control(Control::Merge(Box::new(Merge {
+            epoch,
+            version: self.version,
+            servers: self.servers.differing(state.servers(), group.servers()),
+            services: self.differing_services(state, group),
+            homes: self.homes(state, group),
+            homes_version: state.homes.last_version,
+            judged: judged.filter(|it| group.pending().contains(it)).collect(),
+            outages: outages.collect(),
+            roles: roles.collect(),
+            runs: state.health.runs.clone(),
+            next_run: state.health.next_run,
+            administered: fork.administered().clone(),
+            overrides: fork.new_overrides(),
+            unblocked: unblocked
+                .filter(|clients| !state.blocks().contains_key(clients))
+                .collect(),
+            blocks,
+            events: fork.new_events().cloned().collect(),
+            last_event: state.events().last(),
+        })))
+    }
+
+    /// Returns the sync records that give `group` the connections and sticky clients of `fork`.
+    ///
+    /// `merged` is the earlier state of the fork whose records the group has applied last, if any.
+    /// The time then depends only on the changes since, and not on the size of the tables.
+    pub fn records(
+        &self,
+        fork: &State,
+        group: &State,
+        merged: Option<&State>,
+    ) -> Vec<ConnectionChange> {
+        let (keys, mut clients) = self.candidates(fork, group, merged);
+        let (mut records, mut opened) = (Vec::new(), Vec::new());
+        // Opening a connection also binds its client, perhaps to another server than in the fork.
+        let mut rebound = BTreeSet::new();
+        for key in keys {
+            let (known, wanted) = (group.connections().record(&key), self.record(fork, key));
+            if known == wanted {
+                continue;
+            }
+            let is_same = known.map(|it| it.0) == wanted.map(|it| it.0);
+            records.extend(
+                known
+                    .filter(|_| !is_same)
+                    .map(|_| ConnectionChange::Close(key)),
+            );
+            let Some((binding, users)) = wanted else {
+                continue;
+            };
+            if is_same || users != Users::UNSHARED {
+                opened.push(ConnectionChange::Shared(
+                    key,
+                    SharedChange::Record(binding, users),
+                ));
+            } else {
+                opened.push(ConnectionChange::Open(key, binding));
+                rebound.extend(group.sticky_rules().key(key.service, key.client));
+            }
+        }
+        // Removals come first, because they free room and source ports.
+        records.append(&mut opened);
+        clients.extend(&rebound);
+        let mut stuck = Vec::new();
+        for client in clients {
+            let wanted = self.sticky_server(fork, group, client);
+            if wanted != group.sticky().get(&client) || rebound.contains(&client) {
+                match wanted {
+                    Some(server) => stuck.push(ConnectionChange::Stick(client, server)),
+                    None => records.push(ConnectionChange::Unstick(client)),
+                }
+            }
+        }
+        records.append(&mut stuck);
+        records
+    }
+
+    /// Returns the fork's current server sets that differ from the group's, under the group's IDs.
+    fn homes(&self, fork: &State, group: &State) -> BTreeMap<VirtualServiceId, Vec<HomeServer>> {
+        let home = |home: &HomeServer| {
+            let server = self.servers.in_group(home.server)?;
+            Some(HomeServer { server, ..*home })
+        };
+        let sets = fork.homes.services.iter().filter_map(|(own, homes)| {
+            let id = self.services.in_group(*own)?;
+            let mut set: Vec<_> = homes.current.iter().map(home).collect::<Option<_>>()?;
+            set.sort_unstable_by_key(|it| it.server);
+            let differs = group.homes(id).is_none_or(|known| known.current != set);
+            differs.then_some((id, set))
+        });
+        sets.collect()
+    }
+
+    /// Returns the connections and sticky clients that may differ, under the group's IDs.
+    fn candidates(
+        &self,
+        fork: &State,
+        group: &State,
+        merged: Option<&State>,
+    ) -> (Vec<ConnectionKey>, BTreeSet<StickyKey>) {
+        let key = |key: ConnectionKey| {
+            let service = self.services.in_group(key.service)?;
+            Some(ConnectionKey { service, ..key })
+        };
+        let client = |key: StickyKey| {
+            let service = self.services.in_group(key.service)?;
+            Some(StickyKey { service, ..key })
+        };
+        if let Some(merged) = merged {
+            let keys = merged.connections().changed_keys(fork.connections());
+            let clients = merged.sticky().changed_keys(fork.sticky()).into_iter();
+            let clients = clients.filter_map(client).collect();
+            return (keys.filter_map(key).collect(), clients);
+        }
+        let keys = fork.connections().iter().filter_map(|(own, _)| key(own));
+        let gone = group.connections().iter().map(|(key, _)| key);
+        let gone = gone.filter(|key| self.record(fork, *key).is_none());
+        let clients = fork.sticky().iter().filter_map(|(own, _)| client(own));
+        let clients = clients.chain(group.sticky().iter().map(|(client, _)| client));
+        (keys.chain(gone).collect(), clients.collect())
+    }
+
+    /// Returns the services for a [`Merge`]. The group may lack any of their ports, so each carries
+    /// the `allow=` of all.
+    fn differing_services(
+        &self,
+        fork: &State,
+        group: &State,
+    ) -> BTreeMap<VirtualServiceId, ServiceEntry> {
+        let mut services = self.services.differing(fork.services(), group.services());
+        for (id, entry) in &mut services {
+            if let Some(own) = self.services.in_fork(*id) {
+                entry.former_allow = fork
+                    .catalog
+                    .allowed_on(own, &entry.ports.with(&entry.former_ports));
+            }
+        }
+        services
+    }
+
+    /// Looks up a connection in the fork. The key and the result have the group's IDs.
+    fn record(&self, fork: &State, key: ConnectionKey) -> Option<(Binding, Users)> {
+        let service = self.services.in_fork(key.service)?;
+        let (binding, users) = fork
+            .connections()
+            .record(&ConnectionKey { service, ..key })?;
+        let server = self.servers.in_group(binding.server)?;
+        Some((Binding { server, ..binding }, users))
+    }
+
+    /// Looks up a sticky client in the fork. As after a change of the configuration, a client is
+    /// forgotten if the group's rules would not have bound it like that.
+    fn sticky_server(&self, fork: &State, group: &State, client: StickyKey) -> Option<ServerId> {
+        let service = self.services.in_fork(client.service)?;
+        let server = fork.sticky().get(&StickyKey { service, ..client })?;
+        let server = self.servers.in_group(server)?;
+        let rule = group.sticky_rules().get(client.service)?;
+        let is_same_mask = rule.mask == fork.sticky_rules().get(service)?.mask;
+        (is_same_mask && rule.servers.contains(&server)).then_some(server)
+    }
+}
+
+/// A one-to-one mapping from the IDs of a fork to those of the group.
+#[derive(Clone, Debug)]
+struct Ids<I> {
+    in_group: BTreeMap<I, I>,
+    in_fork: BTreeMap<I, I>,
+}
+
+impl<I: Copy + Ord + From<u16>> Ids<I> {
+    /// Maps each entry to the group's entry for the same thing, or else to a free ID. An entry
+    /// keeps its ID whenever it can.
+    fn new<T: Numbered>(fork: &BTreeMap<I, T>, group: &BTreeMap<I, T>) -> Self {
+        let mut ids = Self {
+            in_group: BTreeMap::new(),
+            in_fork: BTreeMap::new(),
+        };
+        ids.assign(fork, |id, entry, _| {
+            let known = group.get(&id);
+            known.is_some_and(|it| it.is_same(entry)).then_some(id)
+        });
+        ids.assign(fork, |_, entry, taken| {
+            let same = group.iter();
+            let same = same.filter(|(id, it)| it.is_same(entry) && !taken.contains_key(*id));
+            let best = same.min_by_key(|(_, it)| it.is_configured() != entry.is_configured());
+            best.map(|(id, _)| *id)
+        });
+        ids.assign(fork, |id, _, _| (!group.contains_key(&id)).then_some(id));
+        ids.assign(fork, |_, _, taken| {
+            let mut all = (1..=u16::MAX).map(I::from);
+            all.find(|id| !group.contains_key(id) && !taken.contains_key(id))
+        });
+        ids
+    }
+
+    /// Maps the entries that are still unmapped to the IDs that `choose` returns for them.
+    fn assign<T>(
+        &mut self,
+        fork: &BTreeMap<I, T>,
+        choose: impl Fn(I, &T, &BTreeMap<I, I>) -> Option<I>,
+    ) {
+        for (own, entry) in fork {
+            if !self.in_group.contains_key(own)
+                && let Some(id) = choose(*own, entry, &self.in_fork)
+            {
+                self.in_group.insert(*own, id);
+                self.in_fork.insert(id, *own);
+            }
+        }
+    }
+
+    fn in_group(&self, id: I) -> Option<I> {
+        self.in_group.get(&id).copied()
+    }
+
+    fn in_fork(&self, id: I) -> Option<I> {
+        self.in_fork.get(&id).copied()
+    }
+
+    fn is_identity(&self) -> bool {
+        self.in_group.iter().all(|(own, other)| own == other)
+    }
+
+    /// Returns the fork's entries that the group does not have in the same form. Removed entries
+    /// always count, because a `Settle` that is still in the group's log may drop them.
+    fn differing<T: Numbered + PartialEq>(
+        &self,
+        fork: &BTreeMap<I, T>,
+        group: &BTreeMap<I, T>,
+    ) -> BTreeMap<I, T> {
+        let mapped = fork.iter();
+        let mapped = mapped.filter_map(|(own, entry)| Some((self.in_group(*own)?, entry)));
+        let differing =
+            mapped.filter(|(id, entry)| !entry.is_configured() || group.get(id) != Some(*entry));
+        differing.map(|(id, entry)| (id, entry.clone())).collect()
+    }
+}
+
+impl State {
+    /// Applies a [`Merge`]. Fails unless its epoch and its configuration version are current.
+    pub(crate) fn merge(&mut self, merge: Merge) -> Result<Response, Refusal> {
+        self.leases.current_ownership(merge.epoch)?;
+        let (expected, current) = (merge.version, ConfigNumber(self.generation()));
+        if expected != current {
+            return Err(Refusal::OtherVersion { expected, current });
+        }
+        // Servers and services that the configuration lacks stay for their connections (P8).
+        for (id, mut entry) in merge.servers {
+            entry.retire();
+            self.catalog.servers.entry(id).or_insert(entry);
+        }
+        for (id, mut entry) in merge.services {
+            entry.retire();
+            let (had, allowed) = (entry.removed_ports(), entry.former_allow.clone());
+            let known = Arc::make_mut(&mut self.catalog.services)
+                .entry(id)
+                .or_insert(entry);
+            let former_ports = known.former_ports.with(&had).without(&known.ports);
+            if former_ports != known.former_ports {
+                known.former_allow = intersect(&known.former_allow, &allowed);
+            }
+            known.former_ports = former_ports;
+        }
+        let (catalog, health) = (&self.catalog, &mut self.health);
+        for target in merge.judged.iter().chain(merge.outages.keys()) {
+            health.pending.remove(target);
+        }
+        health.down = merge.outages.keys().cloned().collect();
+        health.outages = merge.outages;
+        health.drop_stale_verdicts(catalog);
+        health.roles = merge.roles;
+        health.drop_stale_roles(catalog);
+        let advance = |own: u64, other: u64| other.clamp(own, own.saturating_add(ADVANCE_MAX));
+        health.runs = merge.runs.into_iter().take(RUNS_MAX).collect();
+        health.next_run = advance(health.next_run, merge.next_run);
+        health.replace_overrides(catalog, &merge.administered, merge.overrides);
+        let availability = health.availability(catalog);
+        self.homes
+            .merge_homes(availability, merge.homes, merge.homes_version);
+        for clients in &merge.unblocked {
+            self.access.blocks.remove(clients);
+        }
+        for (clients, block) in merge.blocks {
+            if self.access.blocks.len() < BLOCKS_MAX || self.access.blocks.contains_key(&clients) {
+                self.access.blocks.insert(clients, block);
+            }
+        }
+        let last_event = advance(health.events.last(), merge.last_event);
+        health.events.merge(merge.events, last_event);
+        Ok(Response::Changed(true))
+    }
+}

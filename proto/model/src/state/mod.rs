@@ -1,0 +1,685 @@
+//! The replicated state machine.
+//!
+//! Invariant: applying the same commands in the same order yields the same bytes
+//! ([`State::encode`]) on every ATM (P4).
+
+pub mod fork;
+pub mod invariants;
+pub mod level;
+pub mod merge;
+pub mod snapshot;
+pub mod stored;
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::Prefix;
+use crate::access::blocks::Block;
+use crate::access::joining::JoinToken;
+use crate::access::revoked::RevokedKey;
+use crate::command::{Command, Control, Refusal, Response};
+use crate::config::catalog::Catalog;
+use crate::config::numbering::{keeps_number, renumber};
+use crate::config::offers::Offers;
+use crate::config::version::{wanted_servers, wanted_services};
+use crate::connections::ConnectionTable;
+use crate::connections::changes::Records;
+use crate::connections::homes::{HomeTable, Homes, Usage};
+use crate::connections::source_ports::SourcePorts;
+use crate::connections::sticky::{StickyRules, StickyTable};
+use crate::ha::node_leases::{LeaseEditor, LeaseTable, NodeLease};
+use crate::ha::ownership::Holding;
+use crate::ha::roster::Roster;
+use crate::health::{
+    Availability, CheckPlan, CheckTarget, Events, Health, Override, OverrideKey, ScriptRun,
+};
+use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
+use crate::server::Resolved;
+use crate::state::level::Level;
+use conf::{Config, ForwardingMethod, HostAddr, Ports, Protocol};
+
+/// Number of configuration versions kept for `config show --version`. Each takes a few KiB, so the
+/// history adds little to a snapshot.
+pub const VERSIONS_MAX: usize = 64;
+
+/// The state that Raft replicates to all ATMs. It dispatches commands to its tables, and orders
+/// the steps of those that change several.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct State {
+    pub(crate) catalog: Catalog,
+    pub(crate) roster: Roster,
+    pub(crate) leases: LeaseTable,
+    pub(crate) health: Health,
+    pub(crate) homes: HomeTable,
+    pub(crate) records: Records,
+    pub(crate) access: Access,
+}
+
+/// The blocked clients, the revoked certificates and the join tokens.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Access {
+    pub(crate) blocks: BTreeMap<Prefix, Block>,
+    pub(crate) revoked: BTreeMap<String, RevokedKey>,
+    pub(crate) tokens: BTreeMap<String, JoinToken>,
+}
+
+/// The source text and metadata of a configuration version. The parsed form is kept separately, in
+/// [`Current`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigVersion {
+    /// The text of the file, including comments.
+    pub source: String,
+    /// The resolved addresses of the host names in the file.
+    pub hosts: BTreeMap<String, IpAddr>,
+    /// The requesting user (or the ATM's name if there is none), with an optional comment.
+    pub by: String,
+    /// Time of the proposal, in Unix milliseconds on the proposing ATM's wall clock. Zero if
+    /// unknown.
+    pub at_ms: u64,
+}
+
+/// The information that a member registered when it last started.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemberEntry {
+    /// The start count stored in the member's data directory. An outdated copy of the directory has
+    /// a lower count.
+    pub starts: u64,
+    /// A random token that identifies this start of atmd. It detects a copied data directory that
+    /// has the same start count.
+    pub start: String,
+    /// The member's atmd version.
+    pub software: String,
+    /// The newest format level that the member can read.
+    pub reads: Level,
+    /// The member's name in `AtmPool`.
+    pub name: String,
+    pub ifaces: Vec<IfaceEntry>,
+}
+
+/// A network interface on which a member forwards packets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IfaceEntry {
+    pub interface: String,
+    /// The member's own IPv4 and IPv6 addresses on the interface.
+    pub addresses: Vec<IpAddr>,
+}
+
+/// The reason why an ATM may not become active.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Ineligibility {
+    /// The ATM is configured as a witness.
+    Witness,
+    /// The named operator has disabled the ATM.
+    Disabled(String),
+}
+
+impl fmt::Display for Ineligibility {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Witness => f.write_str("it is a witness"),
+            Self::Disabled(by) => write!(f, "it is disabled, by {by}"),
+        }
+    }
+}
+
+/// The current configuration version, in parsed form.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Current {
+    pub number: ConfigNumber,
+    /// The operator's file.
+    pub file: Arc<Config>,
+    /// The configuration in effect: the file with the objects of the parts. It is derived, and not
+    /// stored in snapshots.
+    pub config: Arc<Config>,
+    /// The resolved addresses of the host names in the configuration.
+    pub hosts: Arc<BTreeMap<String, IpAddr>>,
+}
+
+impl Current {
+    /// Returns the address of `host` in this version.
+    pub fn address(&self, host: &HostAddr) -> Option<IpAddr> {
+        host.address(&self.hosts)
+    }
+
+    /// Returns the effective forwarding method for the server at `address`, given its configured
+    /// `method`.
+    pub fn reached_by(&self, method: ForwardingMethod, address: IpAddr) -> ForwardingMethod {
+        self.config.reached_by(method, address, &self.hosts)
+    }
+}
+
+/// The record of one epoch, during which one ATM owns the VIPs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ownership {
+    pub epoch: Epoch,
+    pub node: NodeId,
+    /// The owner's name in `AtmPool`.
+    pub name: String,
+    /// The Raft term in which the owner was leader.
+    pub term: u64,
+    /// Duration of the owner's lease.
+    pub lease: Duration,
+    /// Whether the owner stopped forwarding and committed `EndEpoch`.
+    pub ended: bool,
+    /// Duration of the longest lease that an earlier owner may still have held when this epoch
+    /// began. The value carries over to later epochs until one ends cleanly, which proves that its
+    /// owner completed the lease wait.
+    pub longest_older_lease: Duration,
+}
+
+/// A real server. The entry is kept while the server is configured or may have connections.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ServerEntry {
+    pub name: String,
+    pub address: IpAddr,
+    pub method: ForwardingMethod,
+    /// The source address for full NAT. If it is set, each connection to the server has a source
+    /// port.
+    pub source: Option<IpAddr>,
+    /// The port on which the server listens, if NAT replaces the port of the service.
+    pub port: Option<u16>,
+    /// Whether the server is in the current configuration.
+    pub configured: bool,
+}
+
+impl ServerEntry {
+    /// Returns the address and port at which the server gets connections to `vip_port`.
+    pub fn endpoint(&self, vip_port: u16) -> (IpAddr, u16) {
+        (self.address, self.port.unwrap_or(vip_port))
+    }
+}
+
+/// A virtual service. The entry is kept while the service is configured or may have connections.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ServiceEntry {
+    pub vip: IpAddr,
+    pub protocol: Protocol,
+    pub ports: Ports,
+    /// Ports that were removed from the service but may still have live connections.
+    pub former_ports: Ports,
+    /// The clients that were allowed on all [removed ports](Self::removed_ports), at most
+    /// [`conf::ALLOWED_NETWORKS_MAX`] networks. Empty allows all.
+    pub former_allow: Vec<Prefix>,
+    /// The port on which `nat` servers without a `port=` listen, if it is not the service's.
+    pub server_port: Option<u16>,
+    /// The service's name in the configuration.
+    pub name: String,
+    /// The virtual host's name in the configuration.
+    pub virtual_host: String,
+    /// Whether the service is in the current configuration.
+    pub configured: bool,
+}
+
+impl ServiceEntry {
+    /// Returns true if this service holds the connections that servers open to outside hosts. The
+    /// outside host is recorded as the client.
+    pub const fn is_outbound(&self) -> bool {
+        self.virtual_host.is_empty()
+    }
+
+    /// Returns the ports that the configuration no longer gives to this service.
+    pub fn removed_ports(&self) -> Ports {
+        if self.configured {
+            self.former_ports.clone()
+        } else {
+            self.ports.with(&self.former_ports)
+        }
+    }
+
+    /// Returns true if `port` is a current or former port of the service.
+    pub fn had_port(&self, port: u16) -> bool {
+        self.ports.contains(port) || self.former_ports.contains(port)
+    }
+}
+
+impl State {
+    /// Applies one committed command. This is deterministic and always returns a response. A
+    /// refused command leaves the state unchanged.
+    pub fn apply(&mut self, command: Command) -> Response {
+        let response = match command {
+            Command::Connections {
+                epoch,
+                batch,
+                seen,
+                changes,
+            } => self.change_connections((epoch, batch), seen, changes),
+            Command::Control(control) => self.dispatch(control),
+        };
+        if matches!(
+            response,
+            Ok(Response::Applied(_) | Response::PartChanged(_) | Response::Changed(true))
+        ) {
+            self.reconcile();
+        }
+        debug_assert_eq!(self.violations(), []);
+        response.unwrap_or_else(Response::Refused)
+    }
+
+    fn dispatch(&mut self, control: Control) -> Result<Response, Refusal> {
+        let (catalog, leases, roster) = (&self.catalog, &self.leases, &mut self.roster);
+        let events = &mut self.health.events;
+        match control {
+            Control::ApplyConfig {
+                version,
+                config,
+                expected,
+            } => self.apply_config(version, config, expected),
+            Control::TryConfig {
+                version,
+                config,
+                expected,
+                within_ms,
+            } => self.try_config(version, config, expected, within_ms),
+            Control::EndConfirmedCommit {
+                version,
+                confirmed_by,
+                at_ms,
+            } => self.end_confirmed_commit(version, confirmed_by, at_ms),
+            Control::ChangePart(change) => self.change_part(&change),
+            Control::AtRevision(expected, change) => self
+                .check_revision(expected)
+                .map(|()| self.apply(Command::Control(*change))),
+            Control::BeginEpoch {
+                node,
+                name,
+                term,
+                lease,
+                above,
+            } => self
+                .edit_leases()
+                .begin_epoch(node, name, term, lease, above),
+            Control::EndEpoch { epoch, recorded } => self.edit_leases().end_epoch(epoch, recorded),
+            Control::Settle { epoch, services } => {
+                let released = self.homes.settle(catalog, leases, epoch, services)?;
+                let usage = Usage::new(&self.records.connections, &self.homes, leases);
+                self.catalog.drop_removed(usage, &released);
+                Ok(Response::Changed(!released.is_empty()))
+            }
+            Control::MarkHashed { epoch, services } => {
+                self.homes.mark_hashed(catalog, leases, epoch, &services)
+            }
+            Control::Lease { epoch, change } => self.change_leases(epoch, change),
+            Control::Move {
+                epoch,
+                addresses,
+                to,
+                is_shared,
+            } => self
+                .edit_leases()
+                .begin_move(epoch, addresses, to, is_shared),
+            Control::Known { epoch, version } => self.edit_leases().set_known(epoch, version),
+            Control::Register { node, member } => roster.register(catalog, node, member),
+            Control::SetAtmState {
+                name,
+                enabled,
+                by,
+                at_ms,
+            } => roster.set_atm_state(catalog, events, name, enabled, by, at_ms),
+            Control::Verdicts {
+                epoch,
+                verdicts,
+                at_ms,
+            } => {
+                leases.current_ownership(epoch)?;
+                self.health.apply_verdicts(catalog, verdicts, at_ms)
+            }
+            Control::SetRole {
+                epoch,
+                server,
+                service,
+                role,
+                at_ms,
+            } => {
+                leases.current_ownership(epoch)?;
+                self.health
+                    .set_role(catalog, (server, service), role, at_ms)
+            }
+            Control::SetAdminState {
+                key,
+                action,
+                by,
+                at_ms,
+            } => self.health.set_admin_state(catalog, key, action, by, at_ms),
+            Control::Script {
+                epoch,
+                run,
+                step,
+                at_ms,
+            } => {
+                let owner = leases.current_ownership(epoch)?;
+                Ok(Response::Noted(self.health.script(owner, run, step, at_ms)))
+            }
+            Control::Block { clients, block } => self.access.block(events, clients, block),
+            Control::Unblock { clients, by, at_ms } => {
+                self.access.unblock(events, clients, &by, at_ms)
+            }
+            Control::EndBlocks { at_ms } => Ok(self.access.end_old_blocks(events, at_ms)),
+            Control::Revoke { serial, key } => self.access.revoke(events, serial, key),
+            Control::AddToken { id, token } => self.access.add_token(events, id, token),
+            Control::RevokeToken { id, by, at_ms } => {
+                Ok(self.access.revoke_token(events, &id, &by, at_ms))
+            }
+            Control::Merge(merge) => self.merge(*merge),
+            Control::Note { at_ms, kind, text } => {
+                events.add(at_ms, kind, ("", ""), text);
+                Ok(Response::Noted(true))
+            }
+        }
+    }
+
+    /// Fails if an operator has changed anything since revision `expected`. A revision is an event
+    /// number.
+    pub fn check_revision(&self, expected: u64) -> Result<(), Refusal> {
+        let current = self.events().last();
+        (self.events().last_admin_change()..=current)
+            .contains(&expected)
+            .then_some(())
+            .ok_or(Refusal::OtherRevision { expected, current })
+    }
+
+    /// Applies a Raft membership change. This is not a [`Command`], because Raft has its own log
+    /// entries for membership.
+    pub fn set_members(&mut self, members: &BTreeSet<NodeId>) {
+        let last = members.last().copied().unwrap_or_default();
+        self.roster.last_node = self.roster.last_node.max(last);
+        self.roster.members.retain(|node, _| members.contains(node));
+        self.roster.agree_on_level(&self.catalog);
+    }
+
+    pub const fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    pub const fn roster(&self) -> &Roster {
+        &self.roster
+    }
+
+    pub const fn leases(&self) -> &LeaseTable {
+        &self.leases
+    }
+
+    pub const fn health(&self) -> &Health {
+        &self.health
+    }
+
+    pub const fn availability(&self) -> Availability<'_> {
+        self.health.availability(&self.catalog)
+    }
+
+    pub fn usage(&self) -> Usage<'_> {
+        Usage::new(self.connections(), &self.homes, &self.leases)
+    }
+
+    /// See [`Catalog::config_number`].
+    pub fn config_number(&self) -> ConfigNumber {
+        self.catalog.config_number()
+    }
+
+    /// See [`Roster::ineligibility`].
+    pub fn ineligibility(&self, name: &str) -> Option<Ineligibility> {
+        self.roster.ineligibility(&self.catalog, name)
+    }
+
+    /// See [`LeaseTable::has_node_leases`].
+    pub fn has_node_leases(&self) -> bool {
+        self.leases.has_node_leases()
+    }
+
+    /// See [`LeaseTable::node_leases`].
+    pub fn node_leases(&self) -> impl Iterator<Item = &NodeLease> {
+        self.leases.node_leases()
+    }
+
+    /// See [`LeaseTable::holding`].
+    pub fn holding(&self, address: IpAddr) -> Option<&Holding> {
+        self.leases.holding(address)
+    }
+
+    /// Returns the lease of an address's holder, which may be revoked.
+    pub fn holder_of(&self, address: IpAddr) -> Option<&NodeLease> {
+        self.leases.node_lease(self.holding(address)?.holder?)
+    }
+
+    /// See [`LeaseTable::last_epoch`].
+    pub fn last_epoch(&self) -> Epoch {
+        self.leases.last_epoch()
+    }
+
+    /// See [`Availability::share`].
+    pub fn share(&self, service: VirtualServiceId) -> Vec<(ServerId, u16)> {
+        self.availability().share(service)
+    }
+
+    /// Returns the current configuration, or `None` until the first one is applied.
+    pub fn current(&self) -> Option<&Current> {
+        self.catalog.current.as_ref()
+    }
+
+    /// Returns a number that rises with every change of the current configuration, whether or not
+    /// that is a new version. IDs may mean something else in another generation.
+    pub fn generation(&self) -> u64 {
+        self.config_number()
+            .0
+            .saturating_add(self.catalog.amendments)
+    }
+
+    /// Returns a lightweight copy for the dataplane, with connection counts but no connections or
+    /// version history. Holding a full clone would force every shard of the connection table to be
+    /// copied on its next write.
+    #[must_use]
+    pub fn for_forwarding(&self) -> Self {
+        let mut copy = Self {
+            catalog: self.catalog.for_forwarding(),
+            roster: self.roster.clone(),
+            leases: self.leases.clone(),
+            homes: self.homes.clone(),
+            health: self.health.for_forwarding(),
+            ..Self::default()
+        };
+        copy.access.blocks.clone_from(&self.access.blocks);
+        copy.records.connections = self.records.connections.counts_only();
+        copy
+    }
+
+    /// Returns the latest configuration versions, at most [`VERSIONS_MAX`].
+    pub fn versions(&self) -> &BTreeMap<ConfigNumber, ConfigVersion> {
+        &self.catalog.versions
+    }
+
+    /// Returns the record of the latest epoch, which may have ended.
+    pub fn ownership(&self) -> Option<&Ownership> {
+        self.leases.ownership.as_ref()
+    }
+
+    /// Returns the latest registration of each member. Members that never registered are absent.
+    pub fn members(&self) -> &BTreeMap<NodeId, MemberEntry> {
+        &self.roster.members
+    }
+
+    /// Returns the cluster's format level.
+    pub const fn level(&self) -> Level {
+        self.roster.level
+    }
+
+    /// Returns the servers that are configured or may still have connections.
+    pub fn servers(&self) -> &BTreeMap<ServerId, ServerEntry> {
+        &self.catalog.servers
+    }
+
+    /// Returns the virtual services that are configured or may still have connections.
+    pub fn services(&self) -> &BTreeMap<VirtualServiceId, ServiceEntry> {
+        &self.catalog.services
+    }
+
+    pub fn connections(&self) -> &ConnectionTable {
+        &self.records.connections
+    }
+
+    /// Returns the five-tuples that full NAT has allocated.
+    pub fn source_ports(&self) -> &SourcePorts {
+        &self.records.source_ports
+    }
+
+    /// Returns the table of sticky clients. Unlike a connection, a sticky entry does not keep a
+    /// removed server in [`servers`](Self::servers).
+    pub fn sticky(&self) -> &StickyTable {
+        &self.records.sticky
+    }
+
+    /// Returns the sticky rules of the current configuration.
+    pub fn sticky_rules(&self) -> &StickyRules {
+        &self.catalog.sticky_rules
+    }
+
+    /// Returns the blocked client networks, which may overlap.
+    pub fn blocks(&self) -> &BTreeMap<Prefix, Block> {
+        &self.access.blocks
+    }
+
+    /// Returns the admin states, by server and service.
+    pub fn overrides(&self) -> &BTreeMap<OverrideKey, Override> {
+        &self.health.overrides
+    }
+
+    /// Returns the targets of new servers that have not had a verdict yet.
+    pub fn pending(&self) -> &BTreeSet<CheckTarget> {
+        &self.health.pending
+    }
+
+    /// Returns the pending and running scripts, oldest first.
+    pub fn script_runs(&self) -> &BTreeMap<u64, ScriptRun> {
+        &self.health.runs
+    }
+
+    /// Returns the event log.
+    pub fn events(&self) -> &Events {
+        &self.health.events
+    }
+
+    /// Returns the server sets of a virtual service, or `None` if both are empty.
+    pub fn homes(&self, service: VirtualServiceId) -> Option<&Homes> {
+        self.homes.services.get(&service)
+    }
+
+    /// Returns the version that was last given to the homes of any service.
+    pub const fn homes_version(&self) -> u32 {
+        self.homes.last_version
+    }
+
+    /// Returns the tokens that have not been revoked, keyed by ID. Some may have expired.
+    pub fn tokens(&self) -> &BTreeMap<String, JoinToken> {
+        &self.access.tokens
+    }
+
+    /// Returns true if the current configuration needs node leases.
+    pub fn needs_node_leases(&self) -> bool {
+        self.current()
+            .is_some_and(|current| current.config.needs_node_leases())
+    }
+
+    /// Returns the revoked certificates, keyed by hexadecimal serial number.
+    pub fn revoked(&self) -> &BTreeMap<String, RevokedKey> {
+        &self.access.revoked
+    }
+
+    pub(crate) fn apply_config(
+        &mut self,
+        version: ConfigVersion,
+        config: Arc<Config>,
+        expected: Option<ConfigNumber>,
+    ) -> Result<Response, Refusal> {
+        let current = self.config_number();
+        if let Some(expected) = expected.filter(|it| *it != current) {
+            return Err(Refusal::OtherVersion { expected, current });
+        }
+        self.catalog.check_parts(Resolved {
+            config: &config,
+            hosts: &version.hosts,
+        })?;
+        let current = Current {
+            number: ConfigNumber(current.0 + 1),
+            config: self.catalog.parts.effective(&config, None),
+            file: config,
+            hosts: Arc::new(version.hosts.clone()),
+        };
+        let number = current.number;
+        self.set_current(current, Some(version))?;
+        self.catalog.confirmed_commit = None;
+        self.catalog.drop_stale_parts();
+        Ok(Response::Applied(number))
+    }
+
+    /// Makes `current` the configuration, and updates everything that follows from it. `version` is
+    /// its source if it is a new version. Fails, and changes nothing, if the IDs run out.
+    pub(crate) fn set_current(
+        &mut self,
+        current: Current,
+        version: Option<ConfigVersion>,
+    ) -> Result<(), Refusal> {
+        let (catalog, health) = (&mut self.catalog, &mut self.health);
+        let usage = Usage::new(&self.records.connections, &self.homes, &self.leases);
+        let in_use = LazyCell::new(|| usage.servers_in_use());
+        let is_used = |id: ServerId| in_use.contains(&id);
+        let servers = renumber(&catalog.servers, wanted_servers(&current), is_used)?;
+        let is_used = |id| usage.is_service_in_use(id);
+        let mut services = renumber(&catalog.services, wanted_services(&current), is_used)?;
+        for (id, entry) in &mut services {
+            entry.former_allow = catalog.allowed_on(*id, &entry.removed_ports());
+        }
+        let offers = Arc::new(Offers::new(&current.config, &servers, &services));
+        let is_kept = |id: &ServerId| keeps_number(&catalog.servers, &servers, *id);
+        let kept: BTreeSet<ServerId> = servers.keys().copied().filter(is_kept).collect();
+        let has_other_checks = catalog.check_plan() != CheckPlan::new(Some(&current), &offers);
+        let old = health.availability(catalog);
+        let before = has_other_checks.then(|| (health.offered_so_far(catalog), old.failing()));
+        health.down.retain(|down| kept.contains(&down.server));
+        health.roles.retain(|(server, _), _| kept.contains(server));
+        let sticky = &mut self.records.sticky;
+        sticky.retain(|service, server| {
+            keeps_number(&catalog.services, &services, service) && kept.contains(&server)
+        });
+        catalog.servers = servers;
+        catalog.services = Arc::new(services);
+        catalog.offers = offers;
+        match version {
+            Some(version) => catalog.add_version(&mut health.events, current.number, version),
+            None => catalog.amendments = catalog.amendments.saturating_add(1),
+        }
+        catalog.current = Some(current);
+        self.roster.drop_stale_disabled_atms(catalog);
+        if let Some((offered, mut failing)) = before {
+            failing.retain(|((server, _), _)| kept.contains(server));
+            health.keep_down(catalog, failing);
+            health.drop_stale_verdicts(catalog);
+            health.drop_stale_roles(catalog);
+            health.mark_pending(catalog, &offered, |id| kept.contains(&id));
+            health.drop_stale_overrides(catalog);
+        }
+        let rules = catalog.compile_sticky_rules();
+        sticky.retain(|service, server| rules.keeps(&catalog.sticky_rules, service, server));
+        catalog.sticky_rules = rules;
+        self.roster.agree_on_level(catalog);
+        Ok(())
+    }
+
+    /// Updates the writers and the homes, which follow from the other tables.
+    pub(crate) fn reconcile(&mut self) {
+        self.health.choose_writers(&self.catalog);
+        // No connection can depend on a set before the first epoch.
+        let is_unused = self.ownership().is_none();
+        let availability = self.health.availability(&self.catalog);
+        self.homes.update_homes(availability, is_unused);
+    }
+
+    pub(crate) fn edit_leases(&mut self) -> LeaseEditor<'_> {
+        LeaseEditor {
+            leases: &mut self.leases,
+            homes: &mut self.homes,
+            catalog: &self.catalog,
+        }
+    }
+}

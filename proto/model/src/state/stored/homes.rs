@@ -1,0 +1,114 @@
+//! Converts the server sets of virtual services to and from their protobuf form.
+
+use std::collections::BTreeMap;
+
+use super::{MalformedRecord, Stored, forms, from_forms, narrow};
+use crate::connections::homes::{HomeServer, Homes};
+use crate::ids::{ServerId, VirtualServiceId};
+
+impl Stored for HomeServer {
+    type Form = store::HomeServer;
+
+    fn to_form(&self) -> store::HomeServer {
+        store::HomeServer {
+            server: self.server.0.into(),
+            weight: self.weight.into(),
+            is_home: self.is_home,
+        }
+    }
+
+    fn from_form(form: store::HomeServer) -> Result<Self, MalformedRecord> {
+        Ok(Self {
+            server: ServerId(narrow(form.server, "server")?),
+            weight: narrow(form.weight, "weight")?,
+            is_home: form.is_home,
+        })
+    }
+}
+
+/// Stores each pair of sets only once, because thousands of services may have the same.
+pub(super) fn homes(all: &BTreeMap<VirtualServiceId, Homes>) -> Vec<store::Homes> {
+    let mut first_with = BTreeMap::new();
+    let stored = all.iter().map(|(service, homes)| {
+        let first = *first_with
+            .entry((&homes.current, &homes.next))
+            .or_insert(service);
+        let (current, next, same_sets_as) = match first == service {
+            true => (
+                forms(homes.current.as_slice()),
+                forms(homes.next.as_slice()),
+                0,
+            ),
+            false => (Vec::new(), Vec::new(), first.0.into()),
+        };
+        store::Homes {
+            service: service.0.into(),
+            current,
+            next,
+            same_sets_as,
+            version: homes.version,
+            has_orphans: homes.has_orphans,
+            is_hashed: homes.is_hashed,
+        }
+    });
+    stored.collect()
+}
+
+pub(super) fn homes_from(
+    stored: Vec<store::Homes>,
+) -> Result<BTreeMap<VirtualServiceId, Homes>, MalformedRecord> {
+    let mut all = BTreeMap::<_, Homes>::new();
+    for form in stored {
+        let (current, next) = match form.same_sets_as {
+            0 => (
+                from_forms::<HomeServer>(form.current)?.into(),
+                from_forms::<HomeServer>(form.next)?.into(),
+            ),
+            first => {
+                let first = all
+                    .get(&service_id(first)?)
+                    .ok_or(MalformedRecord::Field("same_sets_as"))?;
+                (first.current.clone(), first.next.clone())
+            }
+        };
+        let homes = Homes {
+            current,
+            next,
+            version: form.version,
+            has_orphans: form.has_orphans,
+            is_hashed: form.is_hashed,
+        };
+        all.insert(service_id(form.service)?, homes);
+    }
+    Ok(all)
+}
+
+pub(super) fn current_homes(service: VirtualServiceId, set: &[HomeServer]) -> store::CurrentHomes {
+    store::CurrentHomes {
+        service: service.0.into(),
+        servers: forms(set),
+    }
+}
+
+pub(super) fn current_homes_from(
+    form: store::CurrentHomes,
+) -> Result<(VirtualServiceId, Vec<HomeServer>), MalformedRecord> {
+    Ok((service_id(form.service)?, from_forms(form.servers)?))
+}
+
+pub(super) fn settled((service, version): (VirtualServiceId, u32)) -> store::SettledService {
+    store::SettledService {
+        service: service.0.into(),
+        version,
+    }
+}
+
+pub(super) fn settled_from(
+    form: store::SettledService,
+) -> Result<(VirtualServiceId, u32), MalformedRecord> {
+    Ok((service_id(form.service)?, form.version))
+}
+
+pub(super) fn service_id(number: u32) -> Result<VirtualServiceId, MalformedRecord> {
+    narrow(number, "service").map(VirtualServiceId)
+}
