@@ -12,14 +12,15 @@ mod app;
 mod cluster;
 mod cluster_file;
 mod forwarding;
+mod ha;
 mod health;
 mod host;
 pub mod real_server;
+mod reconcile;
 mod rules;
 mod settings;
 mod telemetry;
 mod timing;
-mod vip;
 
 pub use app::{
     App, AtmView, Failure, GroupMember, Hangup, RaftRole, drop_root, hangup, helper_failure,

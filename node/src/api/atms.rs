@@ -15,8 +15,8 @@ use super::relay::CHANGE_TIMEOUT;
 use super::{convert, errors};
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::HelloPurpose;
-use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
-use crate::vip::placement;
+use crate::ha::driver::{SwitchoverError, SwitchoverRequest};
+use crate::ha::moves;
 
 pub(super) async fn failover(
     node: &Node,
@@ -70,7 +70,7 @@ pub(super) async fn failover(
         .map_err(|_| Status::deadline_exceeded("the switchover is still under way"))?
         .map_err(|_| Status::unavailable("this ATM is shutting down"))?;
     if let Ok(done) = &outcome {
-        placement::await_default_group(node, &done.to).await;
+        moves::await_default_group(node, &done.to).await;
     }
     match outcome {
         Ok(done) => Ok(v1::FailoverResponse {
@@ -178,7 +178,7 @@ pub(super) async fn set_atm_state(
         // controller may already have started a switchover.
         let _done = failover(node, switchovers, v1::FailoverRequest::default()).await;
     }
-    if !request.enabled && !placement::await_vacated(node, &name).await {
+    if !request.enabled && !moves::await_vacated(node, &name).await {
         return Err(Status::deadline_exceeded(format!(
             "{name} is disabled, but its addresses have not moved yet; see `atmctl status`"
         )));

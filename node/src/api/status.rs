@@ -19,10 +19,10 @@ use super::{clients, convert, members};
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::HelloPurpose;
 use crate::forwarding::dataplane::Dataplane;
+use crate::ha::driver::Timeline;
 use crate::health::HealthView;
 use crate::real_server::plans::Servers;
-use crate::vip::conflicts::Conflicts;
-use crate::vip::failover::Timeline;
+use crate::reconcile::conflicts::Conflicts;
 
 /// The one case in which a cluster with a tie-breaker can have a split brain (ADR-0031).
 const WEAKER_PROMISE: &str = "two ATMs that both reach it but not each other can both serve";

@@ -25,13 +25,14 @@ use crate::cluster::raft::{LogStore, StateMachine};
 use crate::cluster::{Node, planned_stop};
 use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
+use crate::ha::driver::{SwitchoverError, SwitchoverRequest};
+use crate::ha::moves;
 use crate::host::Keyring;
 use crate::host::witness::WitnessHost;
 use crate::host::{ApiThread, Host, Listener};
+use crate::reconcile::bgp;
+use crate::reconcile::conflicts::Conflicts;
 use crate::settings::{PortSetting, Settings};
-use crate::vip::conflicts::Conflicts;
-use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
-use crate::vip::{bgp, placement};
 
 /// The maximum number of connections that may wait for their sync record to commit. Each buffers
 /// one frame. The limit covers 250 ms at 40,000 new connections per second.
@@ -371,7 +372,7 @@ impl AtmRole {
             }
         }
         if let Some(node) = node {
-            placement::leave(&node).await;
+            moves::leave(&node).await;
             planned_stop::give_up_vote(&node).await;
             bgp::drain(&node).await;
         }

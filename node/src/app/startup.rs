@@ -45,14 +45,14 @@ use crate::cluster::rpc::renewal::keep_renewed;
 use crate::cluster::{Node, members, peer_table, survey};
 use crate::cluster_file::{ClusterFile, peer_addrs_of};
 use crate::forwarding::replicator;
+use crate::ha::driver::{Driver, SwitchoverRequest};
 use crate::health::self_check;
 use crate::health::tracked::Tracker;
 use crate::health::{self, HealthView, REPORTS_MAX};
 use crate::host::{Host, Listener, NO_KEYS, Programs};
 use crate::real_server::plans::{PlanService, Servers};
+use crate::reconcile::{bgp, floating, rivals};
 use crate::timing::{Timing, unix_ms};
-use crate::vip::failover::{Driver, SwitchoverRequest};
-use crate::vip::{bgp, floating, rivals};
 
 /// Before bootstrapping a group, wait this long for another host to answer for a VIP.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);

@@ -1,6 +1,5 @@
 //! The Raft group of the ATMs: consensus, membership, the lease and the RPC layer.
 
-mod fork;
 pub(crate) mod lease;
 pub(crate) mod members;
 mod node;
@@ -10,6 +9,7 @@ pub(crate) mod peer_table;
 pub(crate) mod planned_stop;
 pub(crate) mod raft;
 pub(crate) mod readiness;
+mod replica;
 pub(crate) mod rpc;
 pub(crate) mod survey;
 

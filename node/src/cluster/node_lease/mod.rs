@@ -3,7 +3,6 @@
 //!
 //! Invariant: a plain cluster sends no message and proposes no command from here.
 
-mod proposals;
 mod renewals;
 
 use std::sync::Arc;

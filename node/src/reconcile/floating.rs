@@ -21,7 +21,7 @@ use crate::cluster::readiness::Need;
 use crate::cluster::{FloatingReached, Node};
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::firewall::Coverage;
-use crate::vip::conflicts::Conflicts;
+use crate::reconcile::conflicts::Conflicts;
 
 /// The interval at which the inputs that wake no task are read.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -10,7 +10,7 @@ use model::health::EventKind;
 use model::ids::Epoch;
 use tracing::{info, trace, warn};
 
-use super::failover::{Driver, Responder};
+use super::driver::{Driver, Responder};
 use crate::cluster::Node;
 
 #[derive(Default)]

@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::cluster::Node;
-use crate::vip::bgp;
+use crate::reconcile::bgp;
 
 /// The interval at which a wait looks at the state.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -10,7 +10,7 @@ use dataplane_core::{Rank, Rival};
 use sha2::{Digest, Sha256};
 
 use crate::cluster::Node;
-use crate::vip::conflicts::Conflicts;
+use crate::reconcile::conflicts::Conflicts;
 
 /// The interval at which the notices are updated.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -24,8 +24,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
+use super::link::Survey;
 use super::reports::Reporter;
-use super::tie_breaker::Survey;
 use crate::cluster::Node;
 use crate::cluster::peer_table::faults_from;
 use crate::cluster::raft::plausible::Known;

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, trace, warn};
 
-use super::failover::{Driver, matched};
+use super::driver::{Driver, matched};
 use crate::cluster::peer::identity;
 use crate::cluster::raft::plausible::Known;
 use crate::host;

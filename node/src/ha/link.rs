@@ -17,7 +17,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 use tracing::warn;
 
-use super::failover::Driver;
+use super::driver::Driver;
 use crate::cluster::TieBreakerStatus;
 use crate::cluster::peer::identity;
 use crate::cluster::peer_table::QUERY_INTERVAL;

@@ -3,6 +3,8 @@
 //!
 //! Invariant: Raft gets only ordinary commands from its leader, so P4 and P7 hold throughout.
 
+mod proposals;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,0 +1,7 @@
+//! Drives [`model::ha`]: failovers, switchovers and the moves of addresses.
+
+mod actions;
+pub(crate) mod driver;
+mod link;
+pub(crate) mod moves;
+mod reports;

@@ -1,0 +1,7 @@
+//! Makes the kernel and the routing daemon follow [`Serving`](model::ha::serving::Serving), and
+//! watches for other hosts that claim the same addresses.
+
+pub(crate) mod bgp;
+pub(crate) mod conflicts;
+pub(crate) mod floating;
+pub(crate) mod rivals;
