@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use dataplane_core::{
     AwaitingFirewall, Conflict, Counters, DatagramKey, Event, Forwarder, ForwardingTable, Frame,
-    Heard, Hop, IfaceId, Interface, Load, MacAddr, OtherAtms, Outlier, Rank, Replacement, Rival,
+    Hop, IfaceId, Interface, LinkReplies, Load, MacAddr, OtherAtms, Outlier, Rank, Replacement,
+    Rival,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
@@ -151,7 +152,7 @@ pub(crate) struct Engine {
     pub(crate) stats: Arc<Stats>,
     pub(crate) traces: Traces,
     /// Publishes the frames that concern the tie-breaker, at most once per batch.
-    pub(crate) heard: watch::Sender<Heard>,
+    pub(crate) heard: watch::Sender<LinkReplies>,
     pub(crate) clock: Arc<dyn Clock>,
     /// The time by which the lease must be read again, if there is one. Announcements and the
     /// hairpin device depend on its deadline.

@@ -9,8 +9,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use dataplane_core::{
-    AwaitingFirewall, DatagramKey, Forwarder, ForwardingTable, HashSeed, Heard, Hop, IfaceId,
-    Interface, Limits, OtherAtms, Progress, Rank, Replacement,
+    AwaitingFirewall, DatagramKey, Forwarder, ForwardingTable, HashSeed, Hop, IfaceId, Interface,
+    Limits, LinkReplies, OtherAtms, Progress, Rank, Replacement,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
@@ -123,7 +123,7 @@ struct HandleState {
     interfaces: Vec<Interface>,
     offload: Arc<KernelOffload>,
     ended: watch::Receiver<Option<EngineExit>>,
-    heard: watch::Receiver<Heard>,
+    heard: watch::Receiver<LinkReplies>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -335,7 +335,7 @@ fn assemble(
     if hairpin_tun.is_some() {
         tx_queue.enable_hairpin();
     }
-    let (heard_sender, heard) = watch::channel(Heard::default());
+    let (heard_sender, heard) = watch::channel(LinkReplies::default());
     let engine = Engine {
         forwarder,
         ports,
@@ -457,7 +457,7 @@ impl Handle {
     }
 
     /// Subscribes to the replies of the tie-breaker, the beacons of this group, and claims of VIPs.
-    pub fn heard(&self) -> watch::Receiver<Heard> {
+    pub fn heard(&self) -> watch::Receiver<LinkReplies> {
         self.shared.heard.clone()
     }
 
@@ -631,7 +631,7 @@ mod tests {
             stats,
             interfaces: vec![interface],
             ended,
-            heard: watch::channel(Heard::default()).1,
+            heard: watch::channel(LinkReplies::default()).1,
             thread: Mutex::new(Some(thread)),
             offload: Arc::default(),
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use model::server::{Method, Names, Resolved, ServerPart, SetupScript, senders};
+use model::server::{Method, Names, Resolved, ServerSpec, SetupScript, senders};
 use proto::admin::v1;
 use proto::admin::v1::server_fact::Effect;
 use serde_json::json;
@@ -122,11 +122,11 @@ fn setup(global: &Global, arguments: &ServerSetup) -> Result<(), CliError> {
     }
 }
 
-fn part(file: &Resolved<'_>, given: Option<&str>) -> Result<ServerPart, CliError> {
+fn part(file: &Resolved<'_>, given: Option<&str>) -> Result<ServerSpec, CliError> {
     let names = names(given);
     let found = names
         .server(file)
-        .and_then(|line| ServerPart::from_config(file, &line.name));
+        .and_then(|line| ServerSpec::from_config(file, &line.name));
     found.ok_or_else(|| {
         let servers = file.config.servers.iter();
         let servers: Vec<&str> = servers.map(|server| server.name.as_str()).collect();

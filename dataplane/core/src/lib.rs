@@ -37,7 +37,7 @@ mod wire_tests;
 
 pub use announce::conflicts::Conflict;
 pub use announce::rivals::Rival;
-pub use announce::tie_breaker::Heard;
+pub use announce::tie_breaker::LinkReplies;
 pub use conntrack::{Listing, Load, Progress};
 pub use counters::services::ServiceCount;
 pub use counters::traffic::{Traffic, Volume};

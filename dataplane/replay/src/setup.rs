@@ -132,8 +132,8 @@ pub(crate) fn replicated(
         above: Default::default(),
     })?;
     let epoch = state
-        .ownership()
-        .map_or(Epoch(0), |ownership| ownership.epoch);
+        .leader_epoch()
+        .map_or(Epoch(0), |leader_epoch| leader_epoch.epoch);
     Ok((state, epoch))
 }
 

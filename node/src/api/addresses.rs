@@ -60,8 +60,8 @@ impl Waits {
 }
 
 fn waits(state: &State) -> BTreeSet<Wait> {
-    let holdings = state.leases().holdings();
-    let moves = holdings.filter_map(|(at, it)| Some(Wait::Move(at, it.moving.as_ref()?.since)));
+    let ownerships = state.leases().ownerships();
+    let moves = ownerships.filter_map(|(at, it)| Some(Wait::Move(at, it.moving.as_ref()?.since)));
     let services = state.services().keys();
     let homes = services.filter_map(|service| unconfirmed_homes(state, *service));
     moves.chain(homes).chain([unchanged(state)]).collect()
@@ -72,9 +72,9 @@ fn unchanged(state: &State) -> Wait {
 }
 
 fn unconfirmed_homes(state: &State, service: VirtualServiceId) -> Option<Wait> {
-    let holding = state.holding(state.services().get(&service)?.vip)?;
+    let ownership = state.ownership(state.services().get(&service)?.vip)?;
     let version = state.homes(service)?.version;
-    (holding.is_shared && !state.leases().is_known(version))
+    (ownership.is_shared && !state.leases().is_known(version))
         .then_some(Wait::Homes(service, version))
 }
 
@@ -125,8 +125,8 @@ pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits:
         });
         let failing_on: Vec<String> = failing.map(|atm| atm.name.clone()).collect();
         for address in &group.addresses {
-            let holding = state.holding(*address);
-            let moving = holding.and_then(|it| it.moving.as_ref());
+            let ownership = state.ownership(*address);
+            let moving = ownership.and_then(|it| it.moving.as_ref());
             let awaited = moving.into_iter().flat_map(|it| &it.waits_for);
             let owner = state.leases().owner(*address);
             let holder = match owner {

@@ -30,7 +30,7 @@ pub(super) async fn set_server_state(
     // Two drains in parallel must not both count on the other's server.
     let _turn = turn.lock().await;
     // Only the active ATM is sure to have applied the changes of earlier leaders.
-    if !request.force && !node.is_active() {
+    if !request.force && !node.has_leader_lease() {
         await_linearizable(node).await?;
     }
     let (mut state, _) = node.state_machine.state();
@@ -146,7 +146,7 @@ fn connections(state: &State, loads: &Loads, key: &OverrideKey) -> (u64, u64) {
 /// service that has always taken turns has recorded its connections, so it does not count.
 fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
     state.services().iter().any(|(service, entry)| {
-        let is_shared = state.holding(entry.vip).is_some_and(|it| it.is_shared);
+        let is_shared = state.ownership(entry.vip).is_some_and(|it| it.is_shared);
         let takes_turns = entry.protocol == Protocol::Tcp
             && !is_shared
             && state

@@ -28,11 +28,11 @@ pub(super) async fn failover(
         to: atm_name(node, &request.to),
         ..request
     };
-    let ownership = node.read(|state| state.ownership().cloned());
-    if let Some(ownership) = ownership
-        && node.is_active()
+    let leader_epoch = node.read(|state| state.leader_epoch().cloned());
+    if let Some(leader_epoch) = leader_epoch
+        && node.has_leader_lease()
     {
-        let (epoch, name) = (ownership.epoch.0, ownership.name);
+        let (epoch, name) = (leader_epoch.epoch.0, leader_epoch.name);
         let is_over = (1..epoch).contains(&request.epoch);
         if name == request.to || (is_over && request.to.is_empty()) {
             // The switchover has already happened. This may be a retry after a lost response.
@@ -172,7 +172,7 @@ pub(super) async fn set_atm_state(
     let Outcome::Noted(is_new) = outcome else {
         return Err(refusal_status(outcome));
     };
-    let is_active = name == node.local.name && node.is_active();
+    let is_active = name == node.local.name && node.has_leader_lease();
     if !request.enabled && is_active {
         // The operator will probably restart this ATM next, so switch over before responding. The
         // controller may already have started a switchover.

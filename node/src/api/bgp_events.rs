@@ -18,7 +18,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn record(node: Arc<Node>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let Some(own) = node.local.bgp().filter(|_| node.is_active()) else {
+        let Some(own) = node.local.bgp().filter(|_| node.has_leader_lease()) else {
             continue;
         };
         let mut sessions = vec![(node.local.name.clone(), own)];

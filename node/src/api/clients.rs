@@ -63,8 +63,8 @@ pub(super) async fn forget_clients(
     let (state, _) = node.state_machine.state();
     let (epoch, known) = (
         state
-            .ownership()
-            .map(|ownership| ownership.epoch)
+            .leader_epoch()
+            .map(|leader_epoch| leader_epoch.epoch)
             .unwrap_or_default(),
         sticky_clients(&state, clients, &request.service)?,
     );

@@ -51,7 +51,7 @@ pub(super) fn require_group(node: &Node) -> Result<(), Status> {
 
 /// Fails if this ATM has a fork but no lease. The fork may be outdated, and a change would be lost.
 fn refuse_unused_fork(node: &Node) -> Result<(), Status> {
-    if node.is_alone() && !node.is_active() {
+    if node.is_alone() && !node.has_leader_lease() {
         let why = "this ATM has no majority, and does not serve alone either; see `atmctl status`";
         return Err(errors::try_again(why));
     }

@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::fan_out::{Answer, Link};
 use super::relay::{Client, READ_TIMEOUT};
-use super::usage::{Part, Usage};
+use super::usage::{AtmUsage, Usage};
 use super::{Api, convert, errors};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
@@ -124,7 +124,7 @@ pub(crate) async fn counters(
         snapshot.connections as u64,
     ));
     counters.push(counter("engine-pending".into(), snapshot.pending as u64));
-    let own = Part::own(node, &state, &snapshot);
+    let own = AtmUsage::own(node, &state, &snapshot);
     counters.push(counter(super::usage::UNREPLICATED.into(), own.unreplicated));
     let names = convert::NameTable::new(&state);
     let is_wanted = |of_service: &str, of_server: &str| {
@@ -182,7 +182,7 @@ fn add_up(state: &State, answers: Vec<Answer<v1::GetCountersResponse>>) -> v1::G
     let mut positions = BTreeMap::<[String; 4], usize>::new();
     let mut parts = Vec::new();
     for (atm, answer) in answers {
-        let part = answer.as_ref().map(|it| Arc::new(Part::reported(it)));
+        let part = answer.as_ref().map(|it| Arc::new(AtmUsage::reported(it)));
         parts.push((atm, part.map_err(String::clone)));
         let Ok(answer) = answer else { continue };
         for (name, value) in answer.counters {

@@ -46,7 +46,7 @@ pub(super) async fn explain_server(
     }
     convert::known_server(&state, &name)?;
     convert::known_service(&state, &request.service)?;
-    if !request.local && !node.is_active() {
+    if !request.local && !node.has_leader_lease() {
         return Err(errors::try_again("no ATM is active"));
     }
     let engine = dataplane.engine();

@@ -47,7 +47,7 @@ pub(crate) async fn watch_limits(
     loop {
         let mut limits = Vec::new();
         // Only the active ATM knows which connections are idle and could be evicted.
-        if node.is_active()
+        if node.has_leader_lease()
             && let Ok(snapshot) = dataplane.engine().snapshot().await
         {
             limits.extend(node.read(|state| table_limits(state, &snapshot.loads)));

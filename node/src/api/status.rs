@@ -14,7 +14,7 @@ use super::assessment::assess;
 use super::cluster_view::ClusterView;
 use super::confirmed_commit::unconfirmed;
 use super::limits::LimitUsage;
-use super::usage::{self, Part};
+use super::usage::{self, AtmUsage};
 use super::{clients, convert, members};
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::HelloPurpose;
@@ -65,7 +65,7 @@ impl StatusSources {
         let responses = self.node.peers.hello(&self.node.local, HelloPurpose::Query);
         // A follower that is not standing in for the leader reports only what it has itself.
         let is_leader = self.node.raft.metrics().borrow_watched().state.is_leader();
-        let asks_others = is_leader || self.node.is_active() || asked_leader.is_some();
+        let asks_others = is_leader || self.node.has_leader_lease() || asked_leader.is_some();
         let others = async {
             match asks_others {
                 true => self.forwarders.ask_others().await,
@@ -88,7 +88,8 @@ impl StatusSources {
         let usage = self.forwarders.combine(state, snapshot.as_ref(), &others);
         // If no forwarding ATM has answered, this ATM's copies of the records are the best guess.
         let stand_in = snapshot.filter(|_| usage.parts.iter().all(|(_, it)| it.is_err()));
-        let total = stand_in.map_or_else(|| usage.sum(), |it| Part::own(&self.node, state, &it));
+        let total =
+            stand_in.map_or_else(|| usage.sum(), |it| AtmUsage::own(&self.node, state, &it));
         let loads = total.loads;
         let (connections, idle_connections) = convert::sum(&loads);
         let mut servers = convert::servers(state, &loads, &self.health.details());
@@ -114,7 +115,9 @@ impl StatusSources {
             limits: self.limits.borrow().clone(),
             answered_by: self.node.local.name.clone(),
             active: is_active.then(|| self.node.local.name.clone()),
-            epoch: state.ownership().map_or(0, |ownership| ownership.epoch.0),
+            epoch: state
+                .leader_epoch()
+                .map_or(0, |leader_epoch| leader_epoch.epoch.0),
             lease_left_ms: u64::try_from(view.lease_left.as_millis()).unwrap_or(u64::MAX),
             config_version: state.config_number().0,
             applied_index: view.applied,
@@ -154,7 +157,7 @@ impl StatusSources {
     }
 
     fn fenced_notice(&self, view: &ClusterView<'_>) -> Option<String> {
-        let (name, latest) = (&self.node.local.name, view.state.ownership()?);
+        let (name, latest) = (&self.node.local.name, view.state.leader_epoch()?);
         let was_active = latest.name == *name && has_served(&self.timeline.lock(), latest.epoch);
         let is_fenced = view.leads && !view.is_active() && view.heard_active.is_none();
         let effect = "it is fenced, and another ATM may be active";

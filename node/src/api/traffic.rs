@@ -49,7 +49,7 @@ impl TrafficHistory {
     pub(super) async fn record(self: Arc<Self>, forwarders: Arc<Forwarders>) {
         let (mut before, mut leader) = (None::<(Usage, Instant)>, None);
         loop {
-            let now = match self.node.is_active() {
+            let now = match self.node.has_leader_lease() {
                 true => Some((forwarders.usage().await, Instant::now())),
                 false => None,
             };
@@ -93,8 +93,8 @@ impl TrafficHistory {
                 .iter()
                 .any(|peer_addr| peer_addr.name == self.node.local.name)
                 && state
-                    .ownership()
-                    .is_some_and(|ownership| ownership.name == leader.name)
+                    .leader_epoch()
+                    .is_some_and(|leader_epoch| leader_epoch.name == leader.name)
         });
         if !is_known || !self.node.has_caught_up() {
             return None;

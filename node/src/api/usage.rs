@@ -27,7 +27,7 @@ use crate::forwarding::dataplane::Dataplane;
 /// the ATM that relayed the request within its `READ_TIMEOUT`.
 pub(super) const COUNTERS_TIMEOUT: Duration = Duration::from_millis(750);
 
-/// The name of the counter that carries [`Part::unreplicated`].
+/// The name of the counter that carries [`AtmUsage::unreplicated`].
 pub(super) const UNREPLICATED: &str = "engine-unreplicated";
 
 /// A virtual service on one server.
@@ -35,7 +35,7 @@ pub(super) type Path = (VirtualServiceId, ServerId);
 
 /// The counts of one ATM.
 #[derive(Debug, Default)]
-pub(super) struct Part {
+pub(super) struct AtmUsage {
     pub(super) loads: Loads,
     pub(super) traffic: BTreeMap<Path, v1::Traffic>,
     /// Frames by the name of their verdict.
@@ -47,7 +47,7 @@ pub(super) struct Part {
     pub(super) hashing: BTreeSet<VirtualServiceId>,
 }
 
-impl Part {
+impl AtmUsage {
     /// Takes this ATM's counts from its engine. Its copies of the records of other ATMs' addresses
     /// do not count.
     pub(super) fn own(node: &Node, state: &State, snapshot: &EngineSnapshot) -> Self {
@@ -186,13 +186,13 @@ fn no_traffic(state: &State, server: ServerId) -> v1::Traffic {
 
 /// The counts of every forwarding ATM, sorted by its name.
 pub(super) struct Usage {
-    pub(super) parts: Vec<Answer<Arc<Part>>>,
+    pub(super) parts: Vec<Answer<Arc<AtmUsage>>>,
 }
 
 impl Usage {
     /// Adds up the connections and the traffic of the ATMs that have answered.
-    pub(super) fn sum(&self) -> Part {
-        let mut sum = Part::default();
+    pub(super) fn sum(&self) -> AtmUsage {
+        let mut sum = AtmUsage::default();
         for part in self.parts.iter().filter_map(|(_, it)| it.as_ref().ok()) {
             for (path, load) in &part.loads {
                 let total = sum.loads.entry(*path).or_default();
@@ -299,7 +299,7 @@ pub(super) fn add_auto_modes(
 }
 
 /// The answers of the other ATMs in one round, and the time at which it began.
-type Round = (Instant, Vec<Answer<Arc<Part>>>);
+type Round = (Instant, Vec<Answer<Arc<AtmUsage>>>);
 
 /// Collects the [`Usage`] of the cluster.
 pub(crate) struct Forwarders {
@@ -337,7 +337,7 @@ impl Forwarders {
         &self,
         state: &State,
         snapshot: Option<&EngineSnapshot>,
-        others: &[Answer<Arc<Part>>],
+        others: &[Answer<Arc<AtmUsage>>],
     ) -> Usage {
         let atms = self.fan_out.other_forwarders(state).into_iter();
         let parts = atms.map(|atm| {
@@ -346,7 +346,7 @@ impl Forwarders {
         });
         let mut parts: Vec<_> = parts.collect();
         if self.fan_out.is_forwarder(state) {
-            let own = snapshot.map(|it| Arc::new(Part::own(&self.node, state, it)));
+            let own = snapshot.map(|it| Arc::new(AtmUsage::own(&self.node, state, it)));
             let own = own.ok_or_else(|| "its dataplane has stopped".to_owned());
             parts.push((self.node.local.name.clone(), own));
         }
@@ -356,7 +356,7 @@ impl Forwarders {
 
     /// Asks the other forwarding ATMs for their counts. An ATM answers only once it has this ATM's
     /// latest event, so it no longer sends new connections to a server that was drained before.
-    pub(super) async fn ask_others(&self) -> Vec<Answer<Arc<Part>>> {
+    pub(super) async fn ask_others(&self) -> Vec<Answer<Arc<AtmUsage>>> {
         let called = Instant::now();
         let mut latest = self.latest.lock().await;
         if let Some((_, answers)) = latest.as_ref().filter(|(began, _)| *began > called) {
@@ -377,7 +377,7 @@ impl Forwarders {
         let answers = self.fan_out.ask(atms, request, limits, call).await;
         let answers = answers
             .into_iter()
-            .map(|(atm, it)| (atm, it.map(|it| Arc::new(Part::reported(&it)))))
+            .map(|(atm, it)| (atm, it.map(|it| Arc::new(AtmUsage::reported(&it)))))
             .collect::<Vec<_>>();
         *latest = Some((began, answers.clone()));
         answers
@@ -403,13 +403,13 @@ pub(super) mod tests {
     pub(in crate::api) const PATH: Path = (VirtualServiceId(1), ServerId(2));
 
     /// Returns the answer of an ATM that has `count` connections and packets of 100 bytes.
-    pub(in crate::api) fn answer(atm: &str, count: u32) -> Answer<Arc<Part>> {
+    pub(in crate::api) fn answer(atm: &str, count: u32) -> Answer<Arc<AtmUsage>> {
         let traffic = v1::Traffic {
             packets_in: count.into(),
             bytes_in: u64::from(count) * 100,
             ..Default::default()
         };
-        let part = Part {
+        let part = AtmUsage {
             loads: [(
                 PATH,
                 Load {
@@ -454,7 +454,7 @@ pub(super) mod tests {
     #[test]
     fn a_part_survives_the_trip_to_another_atm() {
         let (state, sent) = (State::default(), answer("atm1", 3).1.unwrap());
-        let received = Part::reported(&v1::GetCountersResponse {
+        let received = AtmUsage::reported(&v1::GetCountersResponse {
             hashing_service_ids: sent.hashing_ids(),
             by_path: sent.rows(&state, &NameTable::new(&state)),
             ..Default::default()

@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use model::server::{Names, ServerPart};
+use model::server::{Names, ServerSpec};
 use proto::admin::v1;
 use tonic::transport::Endpoint;
 use trust::{KeyError, Role};
@@ -157,7 +157,7 @@ async fn check_server(
 ) -> Result<(), ExitReason> {
     let keyring = atm_role::keyring(settings, Role::Server, name)?;
     let version = file.resolved();
-    let part = ServerPart::from_config(&version, name).ok_or(ExitReason::NoPart)?;
+    let part = ServerSpec::from_config(&version, name).ok_or(ExitReason::NoPart)?;
     if let Some(who) = keyring.now().and_then(|keys| keys.own.identity.clone()) {
         // The ATMs accept the name of any `Server` line with this host's address.
         let certified = Names {

@@ -373,14 +373,14 @@ impl Startup {
         let (start, cell) = (self.local.start.mark.clone(), Arc::clone(&self.shared.cell));
         let lease = LeaseKeeper::new(id, start, timing, cell, host.clock());
         state_machine.read(|state| self.shared.dataplane.attach_leases(&lease, state));
-        let lone_epoch = identity::lone_epoch(&self.shared.settings.data_dir);
-        let lone_epoch = lone_epoch.unwrap_or_else(|error| {
+        let standalone_epoch = identity::standalone_epoch(&self.shared.settings.data_dir);
+        let standalone_epoch = standalone_epoch.unwrap_or_else(|error| {
             warn!(%error, "cannot read the last epoch that this ATM began alone");
             Epoch(0)
         });
         lease.update(|leases, _| {
             let rules = &mut leases.leader;
-            rules.epoch_saved(lone_epoch);
+            rules.epoch_saved(standalone_epoch);
             // A sole voter must not serve before it knows whether its learner could.
             rules.set_needs_second(file.config.atm_pool.tie_breaker != TieBreaker::None);
         });

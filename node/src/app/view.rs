@@ -84,8 +84,8 @@ impl AtmView {
         let name = &node.local.name;
         let (bar, version) = node.read(|state| (state.ineligibility(name), state.config_number()));
         let role = match bar {
-            _ if node.is_active() && node.is_alone() => "active, alone",
-            _ if node.is_active() => "active",
+            _ if node.has_leader_lease() && node.is_alone() => "active, alone",
+            _ if node.has_leader_lease() => "active",
             _ if node.is_forwarding() => "forwarding",
             _ if !node.has_caught_up() => "joining",
             Some(Ineligibility::Witness) => "witness",

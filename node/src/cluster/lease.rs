@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use dataplane::{Clock, LeaseCell};
 use model::Instant;
-use model::ha::lease::{Lease, LeaseRules, LoneReport, Round, Term, Voters};
+use model::ha::lease::{Lease, LeaseRules, Round, StandaloneReport, Term, Voters};
 use model::ha::leases::{Leases, SentTable};
 use model::ha::node_leases::rules::Renewal;
 use model::ids::{Epoch, NodeId};
@@ -155,13 +155,13 @@ impl LeaseKeeper {
     }
 
     /// Records that a follower acknowledged a round, which may extend the lease.
-    pub(crate) fn round_acknowledged(&self, round: Round, from: NodeId, report: LoneReport) {
+    pub(crate) fn round_acknowledged(&self, round: Round, from: NodeId, report: StandaloneReport) {
         self.update(|it, now| it.leader.response_received(round, from, report, now));
     }
 
     /// Returns the report for an acknowledgement, whose append must already be recorded.
-    pub(crate) fn lone_report(&self) -> LoneReport {
-        self.rules().lone_report(self.clock.now())
+    pub(crate) fn standalone_report(&self) -> StandaloneReport {
+        self.rules().standalone_report(self.clock.now())
     }
 
     /// Records that a follower acknowledged an append with no disk sync pending.

@@ -1,5 +1,5 @@
-//! Executes the membership changes that [`model::ha::members`] plans. The leader moves the Raft group
-//! towards the current configuration, one step at a time.
+//! Executes the membership changes that [`model::ha::members`] plans. The leader moves the Raft
+//! group towards the current configuration, one step at a time.
 //!
 //! Invariant: two leaders cannot both change the same membership, because each step is conditional
 //! on the log ID of the membership entry that it replaces.

@@ -120,7 +120,7 @@ impl Node {
     }
 
     /// Returns true while this ATM holds the active ATM's lease, and that has not expired.
-    pub(crate) fn is_active(&self) -> bool {
+    pub(crate) fn has_leader_lease(&self) -> bool {
         !self.lease.left().is_zero()
     }
 

@@ -80,7 +80,7 @@ impl Driver {
             }
             Action::SaveEpoch(epoch) => {
                 let directory = self.data_dir.clone();
-                let save = move || identity::save_lone_epoch(&directory, epoch);
+                let save = move || identity::save_standalone_epoch(&directory, epoch);
                 let saved = host::blocking(&*self.host, save).await.flatten();
                 saved.map_err(|error| format!("cannot save the epoch: {error}"))?;
             }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use dataplane_core::{Heard, Hop};
+use dataplane_core::{Hop, LinkReplies};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use model::ha::controller::{
@@ -105,7 +105,7 @@ impl Driver {
             node.local.readiness.changes(),
             node.local.peer_table.changes(),
         );
-        let (mut frames, mut heard) = (self.dataplane.engine().heard(), Heard::default());
+        let (mut frames, mut heard) = (self.dataplane.engine().heard(), LinkReplies::default());
         let (mut running, mut events) = (FuturesUnordered::new(), Vec::new());
         let mut reporter = Reporter::default();
         loop {
@@ -267,7 +267,7 @@ fn fitness_from(faults: BTreeMap<Need, String>, checks: &[v1::TrackedCheck]) -> 
 }
 
 /// Returns the frames that are in `heard` but not in `known`, with the tie-breaker's reply last.
-fn new_frames(heard: &Heard, known: &Heard) -> impl Iterator<Item = Event> {
+fn new_frames(heard: &LinkReplies, known: &LinkReplies) -> impl Iterator<Item = Event> {
     let beacons = heard.beacons.iter();
     let beacons = beacons.filter(|(id, latest)| known.beacons.get(id) != Some(latest));
     let claim = (heard.claim != known.claim).then_some(Event::VipClaimed);

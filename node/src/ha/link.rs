@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use conf::TieBreaker;
-use dataplane_core::{Heard, Hop};
+use dataplane_core::{Hop, LinkReplies};
 use model::Instant;
 use model::ha::controller::Link;
 use model::ha::tie_breaker::{BEACON_VALIDITY, Hearing, Role, TieBreakerRules};
@@ -247,7 +247,12 @@ impl Driver {
     }
 
     /// Shows the state of the tie-breaker in `status`.
-    pub(super) fn publish_link(&self, survey: Survey, rules: &TieBreakerRules, heard: &Heard) {
+    pub(super) fn publish_link(
+        &self,
+        survey: Survey,
+        rules: &TieBreakerRules,
+        heard: &LinkReplies,
+    ) {
         let now = self.node.clock.now();
         let is_recent = |at: Instant| now < at + BEACON_VALIDITY;
         let mut beacons = heard.beacons.values().filter(|(_, at)| is_recent(*at));

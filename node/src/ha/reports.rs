@@ -112,7 +112,7 @@ impl Reporter {
 
     /// Logs when a lease has expired or resumed. `has_epoch` is true if this ATM should be active.
     pub(super) fn log_lapses(&mut self, node: &Node, has_epoch: bool) {
-        let is_fenced = has_epoch && !node.is_active();
+        let is_fenced = has_epoch && !node.has_leader_lease();
         if is_fenced && !self.is_fenced {
             warn!("lost quorum: lease expired, forwarding stopped");
         } else if self.is_fenced && !is_fenced && has_epoch {
@@ -130,7 +130,7 @@ impl Reporter {
     fn why_elected(&self, node: &Node) -> String {
         let suspicion = self.suspicion.clone();
         match (node.state_machine.predecessor(), self.silence) {
-            _ if node.lease.lone_report().serving.is_some() => {
+            _ if node.lease.standalone_report().serving.is_some() => {
                 "it served alone, and has a quorum again".to_owned()
             }
             (None, _) => "the first of this group".to_owned(),

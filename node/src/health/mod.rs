@@ -318,11 +318,12 @@ impl HealthTask {
             self.send_report();
             self.report.finish(now);
         }
-        let Some(ownership) = self.judging.as_ref().map(|(ownership, _)| *ownership) else {
+        let Some(leader_epoch) = self.judging.as_ref().map(|(leader_epoch, _)| *leader_epoch)
+        else {
             return;
         };
-        if self.announced != Some(ownership.epoch) {
-            let epoch = ownership.epoch;
+        if self.announced != Some(leader_epoch.epoch) {
+            let epoch = leader_epoch.epoch;
             let at_ms = self.node.unix_ms();
             let announcement = Control::Note {
                 at_ms,
@@ -332,13 +333,13 @@ impl HealthTask {
             self.propose(ProposalKey::ActivePeriod(epoch), announcement);
         }
         if std::mem::replace(&mut self.scripts_are_due, false) {
-            self.run_scripts(ownership);
+            self.run_scripts(leader_epoch);
             self.end_blocks();
         }
         let now = tokio::time::Instant::now();
         if self.judgement.try_start(now) {
-            self.judge(ownership);
-            self.propose_roles(ownership);
+            self.judge(leader_epoch);
+            self.propose_roles(leader_epoch);
             self.judgement.finish(now);
         }
     }
@@ -410,7 +411,7 @@ impl HealthTask {
     /// Computes the majority results, and proposes those that differ from the replicated state.
     /// Only one entry is in flight, so that other commands never queue behind many. Another
     /// judgement follows it.
-    fn judge(&mut self, ownership: ActivePeriod) {
+    fn judge(&mut self, leader_epoch: ActivePeriod) {
         let Some((_, judge)) = &self.judging else {
             return;
         };
@@ -437,7 +438,7 @@ impl HealthTask {
             new.take(VERDICTS_MAX).collect()
         });
         if !verdicts.is_empty() {
-            let epoch = ownership.epoch;
+            let epoch = leader_epoch.epoch;
             self.propose(
                 ProposalKey::Verdicts,
                 Control::Verdicts {
@@ -451,7 +452,7 @@ impl HealthTask {
 
     /// Proposes the roles that differ from the replicated state. Any that find no free slot are
     /// proposed after the next judgement.
-    fn propose_roles(&mut self, ownership: ActivePeriod) {
+    fn propose_roles(&mut self, leader_epoch: ActivePeriod) {
         let (atms, now) = (self.node.peers.now().len() + 1, self.node.clock.now());
         let mut roles = self.role_votes.count(&self.fresh_for, atms, now);
         self.node.read(|state| {
@@ -463,7 +464,7 @@ impl HealthTask {
         for (server, service, role) in roles {
             let key = ProposalKey::Role(server, service.clone());
             let change = Control::SetRole {
-                epoch: ownership.epoch,
+                epoch: leader_epoch.epoch,
                 server,
                 service,
                 role,
@@ -474,13 +475,13 @@ impl HealthTask {
     }
 
     /// Proposes the start and the end of script runs.
-    fn run_scripts(&mut self, ownership: ActivePeriod) {
+    fn run_scripts(&mut self, leader_epoch: ActivePeriod) {
         let (scripts, now) = (&mut self.scripts, self.node.clock.now());
         let found = self.node.read(|state| {
             scripts.next(
                 state.script_runs(),
                 |run| state.availability().is_obsolete(run),
-                ownership,
+                leader_epoch,
                 now,
             )
         });
@@ -490,7 +491,7 @@ impl HealthTask {
                 Next::End(how) => ScriptStep::End(how),
             };
             let script = Control::Script {
-                epoch: ownership.epoch,
+                epoch: leader_epoch.epoch,
                 run,
                 step,
                 at_ms: self.node.unix_ms(),
@@ -519,7 +520,12 @@ impl HealthTask {
         let epoch = lease
             .filter(|lease| now < lease.until)
             .map(|lease| lease.epoch);
-        if self.judging.as_ref().map(|(ownership, _)| ownership.epoch) == epoch {
+        if self
+            .judging
+            .as_ref()
+            .map(|(leader_epoch, _)| leader_epoch.epoch)
+            == epoch
+        {
             return;
         }
         self.judging = epoch.map(|epoch| {
@@ -541,11 +547,11 @@ impl HealthTask {
 
     /// Passes this ATM's results to the local judge if it is active, or else to the leader.
     fn send_report(&mut self) {
-        if let Some((ownership, judge)) = &mut self.judging {
+        if let Some((leader_epoch, judge)) = &mut self.judging {
             let reports = self.prober.reports(&self.servers.gone());
-            judge.receive(ownership.me, reports, self.node.clock.now());
+            judge.receive(leader_epoch.me, reports, self.node.clock.now());
             self.role_votes
-                .receive(ownership.me, self.prober.roles(), self.node.clock.now());
+                .receive(leader_epoch.me, self.prober.roles(), self.node.clock.now());
             self.judgement.request();
             return;
         }

@@ -97,7 +97,7 @@ impl Scripts {
         &mut self,
         runs: &BTreeMap<u64, ScriptRun>,
         is_obsolete: impl Fn(&ScriptRun) -> bool,
-        ownership: ActivePeriod,
+        leader_epoch: ActivePeriod,
         now: Instant,
     ) -> Vec<(u64, Next)> {
         self.forget_all_but(&runs.keys().copied().collect());
@@ -108,7 +108,7 @@ impl Scripts {
             if !busy.insert((run.server.as_str(), run.service.as_str())) {
                 continue;
             }
-            match self.next_step(*number, run, ownership, now) {
+            match self.next_step(*number, run, leader_epoch, now) {
                 Some(Next::Begin) if run.begun.is_none() && is_obsolete(run) => {
                     let now_it_is = if run.up { "down" } else { "up" };
                     let why = format!("not run: the service is {now_it_is} again");
@@ -130,7 +130,7 @@ impl Scripts {
         &self,
         number: u64,
         run: &ScriptRun,
-        ownership: ActivePeriod,
+        leader_epoch: ActivePeriod,
         now: Instant,
     ) -> Option<Next> {
         let describe = |ended: &Option<String>| ended.clone().map(Next::End);
@@ -140,7 +140,7 @@ impl Scripts {
         let Some(begun) = run.begun else {
             return Some(Next::Begin);
         };
-        if begun.node == ownership.me {
+        if begun.node == leader_epoch.me {
             // The log assigns the run to this ATM, which has no record of starting it. Either the
             // daemon restarted, or the proposal was committed after it timed out.
             return Some(Next::Begin);
@@ -151,7 +151,7 @@ impl Scripts {
                 // The ATM that was assigned the run has restarted, or never started the script.
                 None => Some(Next::Begin),
             },
-            None => (now >= ownership.since + GRACE).then_some(Next::Begin),
+            None => (now >= leader_epoch.since + GRACE).then_some(Next::Begin),
         }
     }
 

@@ -70,7 +70,7 @@ impl SilenceCheck {
         } else if self.warned < CHECKS {
             warnings.clear();
         }
-        (self.settle(fault, node.is_active()), warnings)
+        (self.settle(fault, node.has_leader_lease()), warnings)
     }
 
     /// Delays changes of the fault. The active ATM is the last to report it and the first to

@@ -271,7 +271,7 @@ async fn record_changes(node: &Node) {
     let mut tracked = node.local.readiness.watch_tracked();
     loop {
         let own = tracked.borrow_and_update().clone();
-        if !own.is_empty() && node.is_active() {
+        if !own.is_empty() && node.has_leader_lease() {
             // This ATM's own failure comes first, because a switchover follows it.
             record_events(node, &node.local.name, &own).await;
             for peer in node.local.peer_table.statuses() {

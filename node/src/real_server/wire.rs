@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use conf::Ports;
 use model::ids::ConfigNumber;
-use model::server::{Method, Names, NodePlan, ServerPart, ServicePorts, VIPS_MAX};
+use model::server::{Method, Names, NodePlan, ServerSpec, ServicePorts, VIPS_MAX};
 use proto::server::v1;
 use v1::server_config::Method as Wire;
 
@@ -85,7 +85,7 @@ pub(crate) fn sends_from(plan: &v1::FollowResponse) -> Result<Vec<IpAddr>, Inval
     addresses("source_addresses", &plan.source_addresses, SENDS_FROM_MAX)
 }
 
-fn part_to(part: &ServerPart) -> v1::ServerConfig {
+fn part_to(part: &ServerSpec) -> v1::ServerConfig {
     let method = match part.method {
         Method::Tunnel => Wire::Tunnel,
         Method::Direct => Wire::Direct,
@@ -136,7 +136,7 @@ pub(crate) fn plan_from(plan: v1::FollowResponse) -> Result<NodePlan, InvalidMes
     })
 }
 
-fn part_from(part: v1::ServerConfig) -> Result<ServerPart, InvalidMessage> {
+fn part_from(part: v1::ServerConfig) -> Result<ServerSpec, InvalidMessage> {
     let method = match Wire::try_from(part.method) {
         Ok(Wire::Tunnel) => Method::Tunnel,
         Ok(Wire::Direct) => Method::Direct,
@@ -145,7 +145,7 @@ fn part_from(part: v1::ServerConfig) -> Result<ServerPart, InvalidMessage> {
     };
     let gateway = Some(part.nat_gateway).filter(|gateway| !gateway.is_empty());
     let gateway = gateway.map(|text| address("server.nat_gateway", &text));
-    Ok(ServerPart {
+    Ok(ServerSpec {
         name: part.name,
         address: address("server.address", &part.address)?,
         vips: addresses("server.vips", &part.vips, VIPS_MAX)?,
@@ -190,7 +190,7 @@ mod tests {
             group: vec![1, 2, 3],
             version: ConfigNumber(7),
             generation: 9,
-            part: Some(ServerPart {
+            part: Some(ServerSpec {
                 name: "serv1".to_owned(),
                 address: "2001:db8::11".parse().unwrap(),
                 vips: vec![

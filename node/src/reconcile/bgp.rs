@@ -300,7 +300,7 @@ impl Speaker {
             info!(routes = gone, why, "BGP routes withdrawn");
             self.drained_at = node.clock.now() + Duration::from_millis(self.settings.drain_ms);
             // Without the lease, the event `active` of the successor says it all.
-            if node.is_active() {
+            if node.has_leader_lease() {
                 let text = format!("{} ({why}): {gone}", node.local.name);
                 node.record_event(EventKind::RouteWithdrawn, text);
             }
@@ -308,7 +308,7 @@ impl Speaker {
         if !new.is_empty() {
             info!(routes = new, "BGP routes announced");
             // Only the active ATM can add to the log.
-            if node.is_active() {
+            if node.has_leader_lease() {
                 let text = format!("{}: {new}", node.local.name);
                 node.record_event(EventKind::RouteAnnounced, text);
             }

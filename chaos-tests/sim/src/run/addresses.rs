@@ -47,7 +47,7 @@ struct AtmHistory {
     leased_at: u64,
     down_at: u64,
     /// The last holding of each virtual host, until the address is shared or the cluster is plain.
-    holdings: Vec<Option<Epoch>>,
+    ownerships: Vec<Option<Epoch>>,
     /// The last time at which the kernel matched the role for each address, or did not have to.
     followed_at: Vec<u64>,
 }
@@ -57,7 +57,7 @@ impl Addresses {
         let history = AtmHistory {
             leased_at: 0,
             down_at: 0,
-            holdings: vec![None; shape.hosts.len()],
+            ownerships: vec![None; shape.hosts.len()],
             followed_at: vec![0; shape.hosts.len()],
         };
         Self {
@@ -66,7 +66,7 @@ impl Addresses {
             mode_changes: 0,
             has_node_leases: shape.needs_node_leases(),
             plain_at: 0,
-            newest_holdings: history.holdings.clone(),
+            newest_holdings: history.ownerships.clone(),
             atms: vec![history; shape.atms],
         }
     }
@@ -92,11 +92,11 @@ impl World<'_> {
 
     /// Notes under which holdings `atm` sends. Call this before its frames are checked.
     pub(super) fn follow_holdings(&mut self, atm: usize) {
-        let holdings = self.addresses.atms[atm].holdings.iter_mut();
-        for (holding, role) in holdings.zip(&self.atms[atm].roles) {
+        let ownerships = self.addresses.atms[atm].ownerships.iter_mut();
+        for (ownership, role) in ownerships.zip(&self.atms[atm].roles) {
             match role {
-                AddressRole::Holder { since } => *holding = *since,
-                AddressRole::Shared { .. } => *holding = None,
+                AddressRole::Holder { since } => *ownership = *since,
+                AddressRole::Shared { .. } => *ownership = None,
                 AddressRole::None => {}
             }
         }
@@ -106,7 +106,7 @@ impl World<'_> {
     pub(super) fn check_sender(&mut self, atm: usize, host: usize) {
         let history = &mut self.addresses;
         let (own, newest) = (
-            history.atms[atm].holdings[host],
+            history.atms[atm].ownerships[host],
             history.newest_holdings[host],
         );
         history.holders += u64::from(own > newest);

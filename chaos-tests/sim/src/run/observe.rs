@@ -46,16 +46,17 @@ impl World<'_> {
             }
             let lease = atm.lease;
             if before.map(|lease| lease.epoch) != lease.map(|lease| lease.epoch) {
-                let epoch = |state: &State| state.ownership().map(|ownership| ownership.epoch);
-                let ownership = view.as_ref().and_then(|view| {
+                let epoch =
+                    |state: &State| state.leader_epoch().map(|leader_epoch| leader_epoch.epoch);
+                let leader_epoch = view.as_ref().and_then(|view| {
                     let of_group = view.state(|state, _| epoch(state));
                     of_group.max(view.state_in_use(epoch)).flatten()
                 });
                 if let Some(lease) = lease
-                    && ownership < Some(lease.epoch)
+                    && leader_epoch < Some(lease.epoch)
                 {
                     let message = format!(
-                        "atm{} holds epoch {} and has applied {ownership:?}",
+                        "atm{} holds epoch {} and has applied {leader_epoch:?}",
                         index + 1,
                         lease.epoch.0
                     );

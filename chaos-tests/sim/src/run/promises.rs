@@ -173,7 +173,8 @@ impl World<'_> {
     fn follow_epochs(&mut self, held: &mut [Held]) {
         for atm in 0..self.atms.len() {
             let view = self.atms[atm].machine.atm();
-            let epoch = |state: &State, _| state.ownership().map(|ownership| ownership.epoch);
+            let epoch =
+                |state: &State, _| state.leader_epoch().map(|leader_epoch| leader_epoch.epoch);
             let applied = view.as_ref().and_then(|view| view.state(epoch)).flatten();
             let is_heard = |lease: &&Held| {
                 let are_running = self.is_running(atm) && self.is_running(lease.atm);

@@ -11,7 +11,7 @@ mod settle;
 
 use conf::Protocol;
 use model::Instant;
-use model::connections::ecmp::{SharedChange, Users};
+use model::connections::ecmp::{RefSet, SharedChange};
 use model::connections::{Binding, ConnectionChange};
 use model::ids::{ServerId, VirtualServiceId};
 
@@ -134,7 +134,7 @@ impl Affinity {
             }
             (Shared(key, change), _) => return self.ecmp.apply(cx, flow(&key), change, now, out),
             (Open(key, binding), ExpiryOwner::Shared { .. }) => {
-                ecmp::records::apply_record(cx, flow(&key), (binding, Users::UNSHARED), now);
+                ecmp::records::apply_record(cx, flow(&key), (binding, RefSet::UNSHARED), now);
             }
             (Close(key), ExpiryOwner::Shared { .. }) => ecmp::records::apply_end(cx, flow(&key)),
             (Open(key, binding), _) => {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use model::Instant;
-use model::connections::ecmp::Users;
+use model::connections::ecmp::RefSet;
 use model::ha::ownership::AddressRole;
 use model::ids::VirtualServiceId;
 
@@ -36,7 +36,7 @@ impl Affinity {
             };
             if !is_same_ownership(earlier.homes.role, service.homes.role) {
                 moved.insert(service.id);
-                changed.push((service.id, Users::ALL));
+                changed.push((service.id, RefSet::ALL));
             } else if let (
                 ExpiryOwner::Shared { users: had, .. },
                 ExpiryOwner::Shared { users: has, .. },
@@ -127,13 +127,13 @@ fn owners(table: &ServiceTable) -> ExpiryOwners {
         AddressRole::Holder { .. } => ExpiryOwner::Local,
         AddressRole::Shared { slot, is_holder } => {
             let closed = if is_holder {
-                Users::ALL.without(roles.open_slots)
+                RefSet::ALL.without(roles.open_slots)
             } else {
-                Users::NONE
+                RefSet::NONE
             };
             ExpiryOwner::Shared {
                 slot,
-                users: closed.with(Users::only(slot)),
+                users: closed.with(RefSet::only(slot)),
             }
         }
     };

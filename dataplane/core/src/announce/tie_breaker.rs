@@ -1,5 +1,5 @@
-//! Sends and receives the frames of the lease by tie-breaker (ADR-0031). `model::ha::tie_breaker` makes
-//! the decisions.
+//! Sends and receives the frames of the lease by tie-breaker (ADR-0031). `model::ha::tie_breaker`
+//! makes the decisions.
 //!
 //! Invariant: the tie-breaker is asked last, so its reply follows all other frames of a request.
 
@@ -29,7 +29,7 @@ const ROLES: [Role; 4] = [Role::Standby, Role::Wants, Role::Serves, Role::Leads]
 
 /// The latest frame of each kind on which the lease by tie-breaker depends.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Heard {
+pub struct LinkReplies {
     /// The time at which a reply of the tie-breaker reached this host.
     pub reply: Option<Instant>,
     /// A VIP that another host has claimed, that host, and the time at which the claim was read.
@@ -46,7 +46,7 @@ pub(crate) struct TieBreaker {
     hop: Option<Hop>,
     /// The position of the next VIP to probe for.
     next_vip: usize,
-    heard: Heard,
+    heard: LinkReplies,
     has_news: bool,
 }
 
@@ -156,7 +156,7 @@ impl TieBreaker {
         self.has_news |= self.hop.is_some();
     }
 
-    pub(crate) fn take_heard(&mut self) -> Option<&Heard> {
+    pub(crate) fn take_heard(&mut self) -> Option<&LinkReplies> {
         std::mem::take(&mut self.has_news).then_some(&self.heard)
     }
 }

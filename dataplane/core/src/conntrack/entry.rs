@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use conf::Protocol;
 use model::Instant;
-use model::connections::ecmp::Users;
+use model::connections::ecmp::RefSet;
 use model::connections::{Binding, ConnectionKey};
 use model::ha::node_leases::supervisor::LAG_MAX;
 use model::ids::{ServerId, VirtualServiceId};
@@ -246,7 +246,7 @@ pub(crate) struct Connection {
     pub(super) trust: Trust,
     /// The users of the connection's record, if it has one. They are kept while the address is not
     /// shared, because it may be again.
-    pub(crate) users: Users,
+    pub(crate) users: RefSet,
 }
 
 const _: () = assert!(size_of::<Connection>() == 64, "one line of the cache");
@@ -288,7 +288,7 @@ impl Connection {
 
     /// Returns whether the connection's record names the lease in `slot`.
     pub(crate) fn is_used_by(&self, slot: u8) -> bool {
-        self.record.is_recorded() && self.users.overlaps(Users::only(slot))
+        self.record.is_recorded() && self.users.overlaps(RefSet::only(slot))
     }
 
     /// Returns whether the connection is established.
@@ -394,7 +394,7 @@ mod tests {
 
     fn entry(protocol: Protocol, state: FlowState) -> Connection {
         Connection {
-            users: Users::UNSHARED,
+            users: RefSet::UNSHARED,
             flow: Flow::new([192, 0, 2, 1].into(), 1, VirtualServiceId(1), 1),
             binding: ServerId(1).into(),
             reverse_key: None,

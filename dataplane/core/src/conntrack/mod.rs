@@ -27,7 +27,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use conf::Protocol;
-use model::connections::ecmp::Users;
+use model::connections::ecmp::RefSet;
 use model::connections::{Binding, ConnectionTable};
 use model::ids::{ServerId, VirtualServiceId};
 use model::{Instant, SharedList};
@@ -391,7 +391,7 @@ impl Connections {
     /// close record was committed.
     pub(crate) fn reopened(&mut self, id: u32) {
         self.sync(id, SyncEvent::Reopened);
-        self.entries[id].users = Users::UNSHARED;
+        self.entries[id].users = RefSet::UNSHARED;
     }
 
     /// Removes a connection. The caller must have taken its held packets.
@@ -449,7 +449,7 @@ impl Connections {
             held: None,
             sequence: 0,
             trust: Trust::None,
-            users: Users::UNSHARED,
+            users: RefSet::UNSHARED,
         };
         self.unrecorded.add(&entry);
         if !record.relies_on_home() {

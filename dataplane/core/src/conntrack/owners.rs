@@ -6,7 +6,7 @@
 use conf::Protocol;
 use model::Instant;
 use model::connections::Binding;
-use model::connections::ecmp::{SharedChange, Users};
+use model::connections::ecmp::{RefSet, SharedChange};
 use model::ids::VirtualServiceId;
 
 use super::entry::{Flow, FlowState};
@@ -25,7 +25,7 @@ pub(crate) enum ExpiryOwner {
     /// address's holder, all slots without an open lease.
     Shared {
         slot: u8,
-        users: Users,
+        users: RefSet,
     },
 }
 
@@ -93,7 +93,7 @@ impl Connections {
     pub(crate) fn apply_shared(
         &mut self,
         id: u32,
-        (binding, users): (Binding, Users),
+        (binding, users): (Binding, RefSet),
         now: Instant,
     ) {
         let entry = &self.entries[id];
@@ -101,7 +101,7 @@ impl Connections {
         let own = self
             .owners
             .slot(entry.flow.service())
-            .map_or(Users::NONE, Users::only);
+            .map_or(RefSet::NONE, RefSet::only);
         let (waits, is_joined) = (entry.waits(), entry.record == SyncState::Joined);
         self.set_binding(id, binding);
         self.entries[id].users = users;
@@ -129,7 +129,7 @@ impl Connections {
         self.sync(id, SyncEvent::Granted);
         let entry = &mut self.entries[id];
         entry.trust = Trust::None;
-        let own = self.owners.slot(entry.flow.service()).map(Users::only);
+        let own = self.owners.slot(entry.flow.service()).map(RefSet::only);
         match begins.filter(|_| Some(entry.users) == own) {
             Some(sequence) => {
                 let first = FlowState::first(entry.protocol);
@@ -156,7 +156,7 @@ impl Connections {
         &mut self,
         flow: Flow,
         protocol: Protocol,
-        (binding, users): (Binding, Users),
+        (binding, users): (Binding, RefSet),
         now: Instant,
     ) -> Option<u32> {
         if self.entries.len() >= ENTRIES_MAX {
@@ -193,7 +193,7 @@ impl Connections {
     pub(crate) fn restart_for_others(&mut self, id: u32, now: Instant) {
         let entry = &self.entries[id];
         if let ExpiryOwner::Shared { slot, users } = self.owners.of(entry.flow.service())
-            && entry.users.overlaps(users.without(Users::only(slot)))
+            && entry.users.overlaps(users.without(RefSet::only(slot)))
         {
             self.restart(id, now);
         }

@@ -8,7 +8,7 @@
 use std::ops::Range;
 
 use model::Instant;
-use model::connections::ecmp::Users;
+use model::connections::ecmp::RefSet;
 use model::ids::VirtualServiceId;
 
 use super::entry::{Flow, FlowState};
@@ -31,8 +31,8 @@ pub(super) struct TableScan {
     stale: Vec<u64>,
     ownership_began: Instant,
     /// The services and users whose entries are inherited, or `None` for all entries. With
-    /// [`Users::ALL`], this ATM has a new role for the service.
-    only: Option<ConfigMap<VirtualServiceId, Users>>,
+    /// [`RefSet::ALL`], this ATM has a new role for the service.
+    only: Option<ConfigMap<VirtualServiceId, RefSet>>,
     /// Set if the scan removes unreplicated connections.
     forgets: bool,
 }
@@ -105,7 +105,7 @@ impl Connections {
 
     /// Restarts the timeouts of the entries that have one of these users, because their expiry
     /// owner has changed. All other entries stay as they are.
-    pub(crate) fn inherit_some(&mut self, changed: &[(VirtualServiceId, Users)], now: Instant) {
+    pub(crate) fn inherit_some(&mut self, changed: &[(VirtualServiceId, RefSet)], now: Instant) {
         if self.scan.is_inheriting() && self.scan.only.is_none() {
             // Finish the new epoch first, so that its new entries are not inherited again.
             for id in self.scan.left.clone() {
@@ -224,7 +224,7 @@ impl Connections {
         }
         match users {
             None => self.sync(id, SyncEvent::NewEpoch),
-            Some(Users::ALL) => self.sync(id, SyncEvent::NewRole),
+            Some(RefSet::ALL) => self.sync(id, SyncEvent::NewRole),
             Some(_) => {}
         }
         self.restart(id, self.scan.ownership_began);

@@ -17,7 +17,7 @@ use crate::gate::{LeaseChange, Resolving};
 use crate::offload::invalidation::invalidate_changed;
 use crate::pipeline::Pipeline;
 use crate::{
-    Conflict, DropReason, FlowLabels, ForwardingTable, Heard, Hop, IfaceId, Lease, MacAddr,
+    Conflict, DropReason, FlowLabels, ForwardingTable, Hop, IfaceId, Lease, LinkReplies, MacAddr,
     OtherAtms, Rank, Rival, Silence, Sink,
 };
 
@@ -384,7 +384,7 @@ impl Forwarder {
 
     /// Returns the latest replies of the tie-breaker, beacons of this group and claims of VIPs, if
     /// there has been a new one since the last call.
-    pub fn take_heard(&mut self) -> Option<&Heard> {
+    pub fn take_heard(&mut self) -> Option<&LinkReplies> {
         self.announcer.tie_breaker.take_heard()
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use model::Instant;
-use model::connections::ecmp::Users;
+use model::connections::ecmp::RefSet;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey, ConnectionTable};
 use model::ids::ServerId;
@@ -20,7 +20,7 @@ const SLICE: usize = 256;
 /// The connections and sticky clients of a snapshot that a [`Forwarder`] is loading.
 pub struct Replacement {
     table: ConnectionTable,
-    connections: Box<dyn Iterator<Item = (ConnectionKey, (Binding, Users))> + Send>,
+    connections: Box<dyn Iterator<Item = (ConnectionKey, (Binding, RefSet))> + Send>,
     clients: Box<dyn Iterator<Item = (StickyKey, ServerId)> + Send>,
     step: usize,
     /// The index of the entry at which the current step resumes.
@@ -166,7 +166,7 @@ impl FlowTracker {
         table: &ServiceTable,
         counters: &mut Counters,
         key: &ConnectionKey,
-        (binding, users): (Binding, Users),
+        (binding, users): (Binding, RefSet),
         now: Instant,
     ) {
         let flow = Flow::from_key(key);

@@ -70,7 +70,9 @@ impl OtherAtms {
         let Some(current) = state.current() else {
             return others;
         };
-        let active = state.ownership().filter(|ownership| !ownership.ended);
+        let active = state
+            .leader_epoch()
+            .filter(|leader_epoch| !leader_epoch.ended);
         let mut by_name = BTreeMap::new();
         for atm in &current.config.atm_pool.atms {
             let name = atm.host.to_string();
@@ -85,7 +87,7 @@ impl OtherAtms {
             if addresses.clone().any(&ours) {
                 continue;
             }
-            let is_active = active.is_some_and(|ownership| ownership.name == name);
+            let is_active = active.is_some_and(|leader_epoch| leader_epoch.name == name);
             if let Some(address) = addresses.find(|address| is_here(*address)) {
                 others.here.push(address);
                 by_name.insert(name, address);
@@ -369,7 +371,7 @@ mod tests {
         let _begun = state.apply(begin(2, "10.0.0.2", 1));
         expected.active = Some(B);
         assert_eq!(others(&state), expected);
-        let epoch = state.ownership().unwrap().epoch;
+        let epoch = state.leader_epoch().unwrap().epoch;
         let _ended = state.apply(Command::Control(Control::EndEpoch {
             epoch,
             recorded: Vec::new(),

@@ -345,14 +345,14 @@ mod tests {
         let with = CONFIG.to_owned()
             + "NAT\n  Gateway 10.0.0.99\n  Outbound near from 10.0.0.100\nEndNAT\n";
         let mut state = state(&with);
-        let ownership = Control::BeginEpoch {
+        let leader_epoch = Control::BeginEpoch {
             node: NodeId(1),
             name: "10.0.0.1".into(),
             term: 1,
             lease: std::time::Duration::from_secs(1),
             above: Default::default(),
         };
-        state.apply(Command::Control(ownership));
+        state.apply(Command::Control(leader_epoch));
         let (service, _) = state
             .services()
             .iter()
@@ -376,7 +376,7 @@ mod tests {
             server,
             source_port: NonZeroU16::new(4000),
         };
-        let epoch = state.ownership().unwrap().epoch;
+        let epoch = state.leader_epoch().unwrap().epoch;
         let mut change = |change| {
             let changes = vec![change];
             let applied = state.apply(Command::connections(epoch, changes));

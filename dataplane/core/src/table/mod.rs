@@ -15,7 +15,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
-use model::connections::ecmp::Users;
+use model::connections::ecmp::RefSet;
 use model::connections::homes::Homes;
 use model::connections::sticky::StickyRules;
 use model::ha::ownership::AddressRole;
@@ -154,7 +154,7 @@ pub struct Roles {
     /// An address that is not listed has [`AddressRole::None`].
     pub addresses: BTreeMap<IpAddr, AddressRole>,
     /// The slots of the open node leases.
-    pub open_slots: Users,
+    pub open_slots: RefSet,
     /// The low bits of the last epoch, which changes whenever a lease is opened.
     pub last_epoch: u32,
     /// The version that was last given to the homes of any service.

@@ -37,7 +37,9 @@ impl Web {
         scrape.add(
             "atm_active",
             &[],
-            self.admin.api().is_ok_and(|api| api.node.is_active()),
+            self.admin
+                .api()
+                .is_ok_and(|api| api.node.has_leader_lease()),
         );
         if let Some(keys) = self.access.keyring.now() {
             let left = keys.own.not_after.duration_since(SystemTime::now());

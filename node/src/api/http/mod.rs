@@ -218,7 +218,7 @@ impl Web {
             let node = &api.node;
             let silence = node.lease.silence();
             let follows = silence.is_some_and(|silence| silence < node.timing.detection);
-            (node.is_active() || follows) && node.has_caught_up()
+            (node.has_leader_lease() || follows) && node.has_caught_up()
         })
     }
 }

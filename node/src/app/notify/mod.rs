@@ -194,18 +194,19 @@ impl Notifier {
         }
         let recent = self.node.unix_ms().saturating_sub(RECENT_MS);
         self.node.read(|state| {
-            let (Some(current), Some(ownership)) = (state.current(), state.ownership()) else {
+            let (Some(current), Some(leader_epoch)) = (state.current(), state.leader_epoch())
+            else {
                 return Vec::new();
             };
             self.config = Arc::clone(&current.config);
-            self.epoch = self.epoch.max(ownership.epoch);
+            self.epoch = self.epoch.max(leader_epoch.epoch);
             let was_reporter = std::mem::replace(
                 &mut self.is_reporter,
-                ownership.name == self.node.local.name,
+                leader_epoch.name == self.node.local.name,
             );
             let after = std::mem::replace(&mut self.last_event, state.events().last());
             let from_ms = match (was_reporter, self.is_reporter) {
-                (true, true) if self.node.is_active() => 0,
+                (true, true) if self.node.has_leader_lease() => 0,
                 (false, false) => return Vec::new(),
                 // Around a failover, a duplicate notification is better than a lost one.
                 _ => recent.max(self.started_ms),

@@ -438,7 +438,7 @@ pub(crate) fn save_last_version(directory: &Path, stored: &[u8], source: &str) -
 const LONE_EPOCH: &str = "epoch";
 
 /// Reads the highest epoch that this ATM has begun alone. It is 0 if there is none.
-pub(crate) fn lone_epoch(directory: &Path) -> io::Result<Epoch> {
+pub(crate) fn standalone_epoch(directory: &Path) -> io::Result<Epoch> {
     let bytes = match fs::read(directory.join(LONE_EPOCH)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Epoch(0)),
         read => read?,
@@ -449,8 +449,8 @@ pub(crate) fn lone_epoch(directory: &Path) -> io::Result<Epoch> {
         .ok_or_else(|| io::Error::other("wrong checksum"))
 }
 
-/// Saves an epoch for [`lone_epoch`]. It is on the disk when this returns.
-pub(crate) fn save_lone_epoch(directory: &Path, epoch: Epoch) -> io::Result<()> {
+/// Saves an epoch for [`standalone_epoch`]. It is on the disk when this returns.
+pub(crate) fn save_standalone_epoch(directory: &Path, epoch: Epoch) -> io::Result<()> {
     save(directory, LONE_EPOCH, format!("{epoch}\n"))
 }
 

@@ -129,7 +129,7 @@ impl Consensus {
             if is_syncing && self.may_acknowledge(leader) {
                 return v1::AppendResponse {
                     syncing: true,
-                    ..codec::append_reply_to(&Ok(None), self.lease.lone_report())
+                    ..codec::append_reply_to(&Ok(None), self.lease.standalone_report())
                 };
             }
         }
@@ -289,7 +289,10 @@ impl peer_service_server::PeerService for PeerService {
                     }
                 })
                 .map(move |outcome| match outcome {
-                    Ok(outcome) => Ok(codec::append_reply_to(&outcome, reporter.lone_report())),
+                    Ok(outcome) => Ok(codec::append_reply_to(
+                        &outcome,
+                        reporter.standalone_report(),
+                    )),
                     Err(fatal) => Err(Status::unavailable(format!(
                         "consensus has stopped: {fatal}"
                     ))),

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use model::ha::lease::LoneReport;
+use model::ha::lease::StandaloneReport;
 use model::ha::suspicion::LogEnd;
 use model::ids::Epoch;
 use openraft::EntryPayload;
@@ -192,7 +192,10 @@ pub(crate) fn append_from(
 /// The response to one append in a stream.
 pub(crate) type AppendOutcome = Result<Option<LogId>, StreamAppendError<TypeConfig>>;
 
-pub(crate) fn append_reply_to(outcome: &AppendOutcome, report: LoneReport) -> v1::AppendResponse {
+pub(crate) fn append_reply_to(
+    outcome: &AppendOutcome,
+    report: StandaloneReport,
+) -> v1::AppendResponse {
     use v1::append_response::Outcome;
     let outcome = match outcome {
         Ok(Some(id)) => Outcome::Matching(log_id_to(id)),
@@ -204,15 +207,15 @@ pub(crate) fn append_reply_to(outcome: &AppendOutcome, report: LoneReport) -> v1
         outcome: Some(outcome),
         syncing: false,
         serving_epoch: report.serving.map_or(0, |epoch| epoch.0),
-        lone_epoch: report.begun.0,
+        standalone_epoch: report.begun.0,
     }
 }
 
 /// Decodes what a response says about its sender's use of the tie-breaker.
-pub(crate) fn lone_report_from(reply: &v1::AppendResponse) -> LoneReport {
-    LoneReport {
+pub(crate) fn standalone_report_from(reply: &v1::AppendResponse) -> StandaloneReport {
+    StandaloneReport {
         serving: (reply.serving_epoch != 0).then_some(Epoch(reply.serving_epoch)),
-        begun: Epoch(reply.lone_epoch),
+        begun: Epoch(reply.standalone_epoch),
     }
 }
 

@@ -28,7 +28,7 @@ use model::connections::ConnectionChange;
 use model::ha::lease::Voters;
 use model::ids::{ConfigNumber, Epoch, NodeId};
 use model::state::fork::Fork;
-use model::state::{Ownership, State};
+use model::state::{LeaderEpoch, State};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
@@ -83,7 +83,7 @@ pub(crate) struct StateWatch {
     pub(crate) config: ConfigNumber,
     /// See [`State::generation`].
     pub(crate) generation: u64,
-    pub(crate) ownership: Option<Ownership>,
+    pub(crate) leader_epoch: Option<LeaderEpoch>,
     /// The sequence number of the latest event.
     pub(crate) events: u64,
     /// The number of virtual services whose homes wait to move to another server set.
@@ -141,7 +141,7 @@ struct Core {
     applied: Option<LogId>,
     membership: StoredMembership,
     /// The ownership that the current one replaced. It is not part of a snapshot.
-    predecessor: Option<Ownership>,
+    predecessor: Option<LeaderEpoch>,
     /// The state on which this ATM works while it serves alone.
     fork: Option<Fork>,
     /// The last entry that the log had at startup, until the replay has reached it. If a leader
@@ -276,7 +276,7 @@ impl StateMachine {
     }
 
     /// Returns the ownership that the current one replaced, if this process has applied both.
-    pub(crate) fn predecessor(&self) -> Option<Ownership> {
+    pub(crate) fn predecessor(&self) -> Option<LeaderEpoch> {
         self.core().predecessor.clone()
     }
 
@@ -366,7 +366,7 @@ impl StateMachine {
             let state_watch = self.read(|state| StateWatch {
                 config: state.config_number(),
                 generation: state.generation(),
-                ownership: state.ownership().cloned(),
+                leader_epoch: state.leader_epoch().cloned(),
                 events: state.events().last(),
                 last_epoch: state.last_epoch(),
                 node_leases: (state.node_leases())
@@ -441,7 +441,7 @@ impl StateMachine {
         let command = Command::decode(&stored.0).map_err(io::Error::other)?;
         let mut core = self.core();
         if let Command::Control(Control::BeginEpoch { term, .. }) = &command {
-            let before = core.state.ownership().cloned();
+            let before = core.state.leader_epoch().cloned();
             // A leader repeats its claim after a timeout.
             if before
                 .as_ref()
@@ -456,8 +456,8 @@ impl StateMachine {
             let now_ns = self.shared.clock.now().as_nanos();
             let atm = core
                 .state
-                .ownership()
-                .map(|ownership| ownership.name.as_str());
+                .leader_epoch()
+                .map(|leader_epoch| leader_epoch.name.as_str());
             trace!(target: "lease", epoch = epoch.0, atm, index = id.index(), now_ns, "begun");
         }
         Ok(response)

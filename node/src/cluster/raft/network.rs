@@ -429,7 +429,7 @@ fn responses<'s>(
             Err(status) => return Some((Err(refused(&status)), None)),
             Ok(Some(reply)) => reply,
         };
-        let (is_syncing, report) = (reply.syncing, codec::lone_report_from(&reply));
+        let (is_syncing, report) = (reply.syncing, codec::standalone_report_from(&reply));
         let pending = sent.lock().pop_front();
         let answered = pending
             .ok_or(Implausible::Acknowledged)

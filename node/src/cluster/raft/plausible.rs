@@ -174,7 +174,9 @@ pub(crate) fn snapshot(known: &Known, vote: &Vote, meta: &SnapshotMeta) -> Resul
 /// Checks that the VIP ownership in a snapshot did not begin in a later term than the snapshot's
 /// last entry.
 pub(super) fn state(meta: &SnapshotMeta, state: &State) -> Result<(), Implausible> {
-    let begun = state.ownership().map_or(0, |ownership| ownership.term);
+    let begun = state
+        .leader_epoch()
+        .map_or(0, |leader_epoch| leader_epoch.term);
     match meta.last_log_id {
         Some(last) if begun > term(last) => Err(Implausible::Future {
             at: At(last),

@@ -1,8 +1,8 @@
 //! Leader failure detection (ADR-0007). A follower suspects the leader if its heartbeats stop or
 //! its host refuses connections. A quorum of suspicions starts an election.
 //!
-//! `model::ha::suspicion` makes the decisions. This module connects it to the clock, the network and
-//! openraft.
+//! `model::ha::suspicion` makes the decisions. This module connects it to the clock, the network
+//! and openraft.
 
 use std::collections::BTreeMap;
 use std::io;

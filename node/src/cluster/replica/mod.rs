@@ -41,7 +41,7 @@ impl Node {
     /// Returns true if this ATM works on a fork and holds a lease. Without the lease, another ATM
     /// may be active, and the fork may be dropped at any time.
     pub(crate) fn serves_alone(&self) -> bool {
-        self.is_alone() && self.is_active()
+        self.is_alone() && self.has_leader_lease()
     }
 
     /// Commits a command, and returns the state machine's response and the entry's log index. This

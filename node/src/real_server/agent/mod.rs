@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use model::ids::ConfigNumber;
-use model::server::{NodePlan, PlanSelector, ServerPart, same_version, senders};
+use model::server::{NodePlan, PlanSelector, ServerSpec, same_version, senders};
 use proto::server::v1;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
@@ -88,7 +88,7 @@ impl ServerAgent {
     ) -> Result<Self, ServerError> {
         let file_atms = file.map(ClusterFile::atms).unwrap_or_default();
         let part = file.zip(name);
-        let part = part.and_then(|(file, name)| ServerPart::from_config(&file.resolved(), name));
+        let part = part.and_then(|(file, name)| ServerSpec::from_config(&file.resolved(), name));
         let file_plan = part.map(|part| NodePlan {
             group: Vec::new(),
             version: ConfigNumber(0),
@@ -399,7 +399,7 @@ impl AgentTask {
         }
     }
 
-    async fn plan(&self, part: &ServerPart, atms: &[(String, IpAddr)]) -> Plan {
+    async fn plan(&self, part: &ServerSpec, atms: &[(String, IpAddr)]) -> Plan {
         let atms = match part.method {
             Method::Tunnel => accepted_sources(atms, &self.senders, part.address).await,
             Method::Direct | Method::Nat => Vec::new(),

@@ -17,7 +17,7 @@ use dataplane::Clock;
 use futures_util::{Stream, StreamExt, stream};
 use model::Instant;
 use model::ids::{ConfigNumber, ServerId};
-use model::server::{Draining, Names, NodePlan, Presence, Resolved, ServerPart, draining};
+use model::server::{Draining, Names, NodePlan, Presence, Resolved, ServerSpec, draining};
 use model::state::{Current, ServerEntry, State};
 use parking_lot::{Mutex, MutexGuard};
 use prost::bytes::Bytes;
@@ -325,8 +325,8 @@ fn plan(
         group: group.to_vec(),
         version: current.number,
         generation,
-        part: ServerPart::with_draining(
-            line.and_then(|line| ServerPart::from_config(&version, &line.name)),
+        part: ServerSpec::with_draining(
+            line.and_then(|line| ServerSpec::from_config(&version, &line.name)),
             names,
             draining,
         ),

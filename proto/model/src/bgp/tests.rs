@@ -292,7 +292,7 @@ fn a_route_needs_a_server_that_takes_connections_has_some_or_opens_some() {
             };
             let server = *state.servers().keys().next().unwrap();
             let changes = vec![ConnectionChange::Open(key, server.into())];
-            let epoch = state.ownership().unwrap().epoch;
+            let epoch = state.leader_epoch().unwrap().epoch;
             state.apply(Command::connections(epoch, changes));
         }
         assert_eq!(has_route(&state), is_kept, "{text}");

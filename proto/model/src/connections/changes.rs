@@ -2,7 +2,7 @@
 
 use crate::command::{Refusal, Response};
 use crate::config::catalog::Catalog;
-use crate::connections::ecmp::{Proposer, SharedChange, Users};
+use crate::connections::ecmp::{Proposer, RefSet, SharedChange};
 use crate::connections::homes::HomeTable;
 use crate::connections::source_ports::{ServerTuple, SourcePorts};
 use crate::connections::sticky::{StickyKey, StickyTable};
@@ -93,7 +93,7 @@ impl RecordEditor<'_> {
             }
             match change {
                 ConnectionChange::Shared(key, SharedChange::Record(binding, users))
-                    if batch == 0 && users != Users::NONE =>
+                    if batch == 0 && users != RefSet::NONE =>
                 {
                     match self.open(key, binding) {
                         Ok(()) => {

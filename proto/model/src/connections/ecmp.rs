@@ -14,9 +14,9 @@ use crate::planted::{self, Bug};
 
 /// A set of node leases, with one bit for each slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Users(pub(crate) u8);
+pub struct RefSet(pub(crate) u8);
 
-impl Users {
+impl RefSet {
     pub const NONE: Self = Self(0);
     pub const ALL: Self = Self(u8::MAX);
     /// The user of a record that was made while its address was not shared. No lease has this slot.
@@ -52,7 +52,7 @@ impl Users {
 
 /// The server that an ATM asks for, in case a connection has no record yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum Proposal {
     /// None: the ATM only wants to use an existing record.
     Join,
     /// The home of a packet that may be forged. It gets no room in the last quarter of the table.
@@ -62,7 +62,7 @@ pub enum Wish {
     Replace(ServerId),
 }
 
-impl Wish {
+impl Proposal {
     pub const fn server(self) -> Option<ServerId> {
         match self {
             Self::Join => None,
@@ -88,14 +88,14 @@ pub enum Outcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SharedChange {
     /// Asks to become a user. The reply repeats the ticket.
-    Take { wish: Wish, ticket: u16 },
+    Take { wish: Proposal, ticket: u16 },
     /// Removes the proposer from the users. Those of `users` that are closed leases go as well, if
     /// no lease has been opened since: `last_epoch` has the low bits of the proposer's last epoch.
-    Leave { users: Users, last_epoch: u32 },
+    Leave { users: RefSet, last_epoch: u32 },
     /// Says that a packet was dropped for want of a record, so `Settle` must wait.
     Postpone,
     /// The record as it is now. Only the merge of a fork may propose this.
-    Record(Binding, Users),
+    Record(Binding, RefSet),
     /// The reply to the `Take` of the lease in `slot`. It follows the `Record`, if there is one.
     Reply {
         slot: u8,
@@ -141,7 +141,7 @@ impl RecordEditor<'_> {
                 let closed = users.without(self.leases.open_slots());
                 self.leave(
                     key,
-                    Users::only(slot).with(if is_current { closed } else { Users::NONE }),
+                    RefSet::only(slot).with(if is_current { closed } else { RefSet::NONE }),
                 );
                 effects.push(self.records.record_of(key));
             }
@@ -154,16 +154,16 @@ impl RecordEditor<'_> {
         &mut self,
         proposer: Proposer,
         key: ConnectionKey,
-        wish: Wish,
+        wish: Proposal,
         effects: &mut Vec<ConnectionChange>,
     ) -> Outcome {
-        let own = Users::only(proposer.slot);
+        let own = RefSet::only(proposer.slot);
         let record = self.records.connections.record(&key);
         if let Some((binding, users)) = record {
             let moves = wish.server().is_some_and(|server| server != binding.server);
             let is_forced = moves && planted::is(Bug::LastRecordWins);
             let replaces = moves
-                && matches!(wish, Wish::Replace(_))
+                && matches!(wish, Proposal::Replace(_))
                 && (users == own || self.availability.is_given_up(key, binding.server));
             if !replaces && !is_forced {
                 self.records.connections.set_users(&key, users.with(own));
@@ -185,10 +185,10 @@ impl RecordEditor<'_> {
         };
         let has_room = match wish {
             _ if record.is_some() => true,
-            Wish::Adopt(_) => {
+            Proposal::Adopt(_) => {
                 self.records.connections.len() * 4 < self.catalog.connections_max() * 3
             }
-            Wish::Join | Wish::Open(_) | Wish::Replace(_) => {
+            Proposal::Join | Proposal::Open(_) | Proposal::Replace(_) => {
                 self.records.connections.len() < self.catalog.connections_max()
             }
         };
@@ -202,12 +202,12 @@ impl RecordEditor<'_> {
         Outcome::Granted
     }
 
-    fn leave(&mut self, key: ConnectionKey, leaving: Users) {
+    fn leave(&mut self, key: ConnectionKey, leaving: RefSet) {
         let Some((_, users)) = self.records.connections.record(&key) else {
             return;
         };
         let left = users.without(leaving);
-        if left == Users::NONE || planted::is(Bug::AnyUserCloses) {
+        if left == RefSet::NONE || planted::is(Bug::AnyUserCloses) {
             self.records.close(self.catalog, &key);
         } else {
             self.records.connections.set_users(&key, left);

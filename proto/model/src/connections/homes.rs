@@ -282,7 +282,7 @@ impl<'a> Usage<'a> {
         homes: &'a HomeTable,
         leases: &LeaseTable,
     ) -> Self {
-        let is_used = leases.ownership.is_some() && !planted::is(Bug::HomeServerDropped);
+        let is_used = leases.leader_epoch.is_some() && !planted::is(Bug::HomeServerDropped);
         let homes = is_used.then_some(homes);
         Self { connections, homes }
     }

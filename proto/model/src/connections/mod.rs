@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 
-use crate::connections::ecmp::{Outcome, SharedChange, Users, Wish};
+use crate::connections::ecmp::{Outcome, Proposal, RefSet, SharedChange};
 use crate::connections::sharded::{Fnv, ShardKey, Sharded};
 use crate::connections::sticky::StickyKey;
 use crate::ids::{ServerId, VirtualServiceId};
@@ -33,7 +33,7 @@ pub struct ConnectionKey {
 impl ConnectionKey {
     /// Returns a sort key that matches the table's iteration order, which is the same on every ATM.
     pub fn rank(self) -> impl Ord {
-        (crate::connections::sharded::shard(&self), self)
+        (sharded::shard(&self), self)
     }
 }
 
@@ -146,10 +146,10 @@ impl ConnectionChange {
 fn encode_shared(key: &ConnectionKey, change: SharedChange) -> [u8; CHANGE_LEN] {
     let (kind, byte, server, port) = match change {
         SharedChange::Take { wish, ticket } => match wish {
-            Wish::Join => (JOIN, 0, 0, ticket),
-            Wish::Adopt(server) => (ADOPT, 0, server.0, ticket),
-            Wish::Open(server) => (TAKE, 0, server.0, ticket),
-            Wish::Replace(server) => (REPLACE, 0, server.0, ticket),
+            Proposal::Join => (JOIN, 0, 0, ticket),
+            Proposal::Adopt(server) => (ADOPT, 0, server.0, ticket),
+            Proposal::Open(server) => (TAKE, 0, server.0, ticket),
+            Proposal::Replace(server) => (REPLACE, 0, server.0, ticket),
         },
         SharedChange::Leave { users, last_epoch } => {
             let [a, b, c, d] = last_epoch.to_be_bytes();
@@ -199,10 +199,10 @@ fn decode_shared(kind: u8, byte: u8, binding: Binding) -> Result<SharedChange, B
         outcome,
     };
     Ok(match kind {
-        JOIN => take(Wish::Join),
-        ADOPT => take(Wish::Adopt(server)),
-        TAKE => take(Wish::Open(server)),
-        REPLACE => take(Wish::Replace(server)),
+        JOIN => take(Proposal::Join),
+        ADOPT => take(Proposal::Adopt(server)),
+        TAKE => take(Proposal::Open(server)),
+        REPLACE => take(Proposal::Replace(server)),
         LEAVE => SharedChange::Leave {
             users: parse_users(byte),
             last_epoch: u32::from(server.0) << 16 | u32::from(ticket),
@@ -219,15 +219,15 @@ fn decode_shared(kind: u8, byte: u8, binding: Binding) -> Result<SharedChange, B
 }
 
 /// Encodes the users so that a record of an address that was never shared has a zero.
-const fn users_byte(users: Users) -> u8 {
-    users.0 ^ Users::UNSHARED.0
+const fn users_byte(users: RefSet) -> u8 {
+    users.0 ^ RefSet::UNSHARED.0
 }
 
-const fn parse_users(byte: u8) -> Users {
-    Users(byte ^ Users::UNSHARED.0)
+const fn parse_users(byte: u8) -> RefSet {
+    RefSet(byte ^ RefSet::UNSHARED.0)
 }
 
-fn with_users(kind: u8, binding: Binding, users: Users, key: &ConnectionKey) -> [u8; CHANGE_LEN] {
+fn with_users(kind: u8, binding: Binding, users: RefSet, key: &ConnectionKey) -> [u8; CHANGE_LEN] {
     let mut bytes = fields(kind, binding, key);
     bytes[1] = users_byte(users);
     bytes
@@ -235,7 +235,7 @@ fn with_users(kind: u8, binding: Binding, users: Users, key: &ConnectionKey) -> 
 
 /// A connection or a sticky client, as stored in a snapshot.
 pub(crate) enum SnapshotRecord {
-    Connection(ConnectionKey, Binding, Users),
+    Connection(ConnectionKey, Binding, RefSet),
     Sticky(StickyKey, ServerId),
 }
 
@@ -316,8 +316,8 @@ pub(crate) const fn to_ipv6_bytes(address: IpAddr) -> [u8; 16] {
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionTable {
     /// Connections of IPv4 clients, stored separately because their entries are half the size.
-    bindings4: Sharded<Key4, (Binding, Users)>,
-    bindings6: Sharded<ConnectionKey, (Binding, Users)>,
+    bindings4: Sharded<Key4, (Binding, RefSet)>,
+    bindings6: Sharded<ConnectionKey, (Binding, RefSet)>,
     /// Number of live connections per service and server. Entries are removed when they reach zero.
     counts: BTreeMap<(VirtualServiceId, ServerId), u64>,
     /// Number of live connections that have a source port, per service and server. Entries are
@@ -348,7 +348,7 @@ impl ConnectionTable {
     }
 
     /// Returns a connection's binding, and the leases that use it (ADR-0037).
-    pub fn record(&self, key: &ConnectionKey) -> Option<(Binding, Users)> {
+    pub fn record(&self, key: &ConnectionKey) -> Option<(Binding, RefSet)> {
         match Key4::new(key) {
             Some(key) => self.bindings4.get(&key),
             None => self.bindings6.get(key),
@@ -356,7 +356,7 @@ impl ConnectionTable {
     }
 
     /// Replaces the users of a connection, if it is in the table.
-    pub(crate) fn set_users(&mut self, key: &ConnectionKey, users: Users) {
+    pub(crate) fn set_users(&mut self, key: &ConnectionKey, users: RefSet) {
         if let Some((binding, before)) = self.record(key)
             && before != users
         {
@@ -364,7 +364,7 @@ impl ConnectionTable {
         }
     }
 
-    fn put(&mut self, key: ConnectionKey, record: (Binding, Users)) -> Option<(Binding, Users)> {
+    fn put(&mut self, key: ConnectionKey, record: (Binding, RefSet)) -> Option<(Binding, RefSet)> {
         match Key4::new(&key) {
             Some(key) => self.bindings4.insert(key, record),
             None => self.bindings6.insert(key, record),
@@ -382,7 +382,7 @@ impl ConnectionTable {
 
     /// Iterates in the same order as [`iter`](Self::iter), freeing each shard once it has been
     /// read.
-    pub fn into_records(self) -> impl Iterator<Item = (ConnectionKey, (Binding, Users))> {
+    pub fn into_records(self) -> impl Iterator<Item = (ConnectionKey, (Binding, RefSet))> {
         self.bindings4
             .into_shards()
             .zip(self.bindings6.into_shards())
@@ -408,7 +408,7 @@ impl ConnectionTable {
 
     /// Inserts a connection. The key must not be in the table yet.
     pub(crate) fn insert(&mut self, key: ConnectionKey, binding: Binding) {
-        let old = self.put(key, (binding, Users::UNSHARED));
+        let old = self.put(key, (binding, RefSet::UNSHARED));
         debug_assert_eq!(old, None, "a connection keeps its server");
         let pair = (key.service, binding.server);
         *self.counts.entry(pair).or_default() += 1;

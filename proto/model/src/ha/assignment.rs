@@ -11,7 +11,7 @@ use crate::command::{Refusal, Response};
 use crate::ha::node_leases::{LeaseEditor, LeaseTable};
 use crate::ha::ownership::AddressRole;
 use crate::ids::{Epoch, NodeId, VirtualServiceId};
-use crate::state::Ownership;
+use crate::state::LeaderEpoch;
 
 /// The ATMs that should serve one address. A node lease is named by its epoch, and may be revoked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,11 +31,11 @@ impl LeaseTable {
     /// version can regroup addresses before they have moved.
     #[must_use]
     pub fn owner(&self, address: IpAddr) -> Owner {
-        match self.holding(address) {
-            Some(holding) if holding.is_shared => Owner::All {
-                coordinator: holding.holder,
+        match self.ownership(address) {
+            Some(ownership) if ownership.is_shared => Owner::All {
+                coordinator: ownership.holder,
             },
-            Some(holding) => holding.holder.map_or(Owner::Nobody, Owner::Node),
+            Some(ownership) => ownership.holder.map_or(Owner::Nobody, Owner::Node),
             None if self.has_node_leases() => Owner::Nobody,
             None => Owner::Leader,
         }
@@ -62,12 +62,12 @@ impl LeaseTable {
     /// epoch has not ended.
     #[must_use]
     pub fn owning_leader(&self) -> Option<&str> {
-        let leader = self.ownership.as_ref()?;
+        let leader = self.leader_epoch.as_ref()?;
         (!leader.ended && !self.has_node_leases()).then_some(&leader.name)
     }
 
-    pub(crate) fn current_ownership(&self, given: Epoch) -> Result<&Ownership, Refusal> {
-        let last = self.ownership.as_ref();
+    pub(crate) fn current_ownership(&self, given: Epoch) -> Result<&LeaderEpoch, Refusal> {
+        let last = self.leader_epoch.as_ref();
         let current = last.map_or(Epoch(0), |it| it.epoch);
         last.filter(|it| it.epoch == given && !it.ended)
             .ok_or(Refusal::StaleEpoch { given, current })
@@ -83,7 +83,7 @@ impl LeaseEditor<'_> {
         lease: Duration,
         above: Epoch,
     ) -> Result<Response, Refusal> {
-        let longest_older_lease = match &self.leases.ownership {
+        let longest_older_lease = match &self.leases.leader_epoch {
             None => Duration::ZERO,
             Some(last) if term < last.term => {
                 return Err(Refusal::StaleTerm {
@@ -104,7 +104,7 @@ impl LeaseEditor<'_> {
             }
         }
         let epoch = Epoch(self.leases.last_epoch().max(above).0.saturating_add(1));
-        self.leases.ownership = Some(Ownership {
+        self.leases.leader_epoch = Some(LeaderEpoch {
             epoch,
             node,
             name,
@@ -124,9 +124,9 @@ impl LeaseEditor<'_> {
         epoch: Epoch,
         mut recorded: Vec<VirtualServiceId>,
     ) -> Result<Response, Refusal> {
-        let mut ownership = self.leases.current_ownership(epoch)?.clone();
-        ownership.ended = true;
-        self.leases.ownership = Some(ownership);
+        let mut leader_epoch = self.leases.current_ownership(epoch)?.clone();
+        leader_epoch.ended = true;
+        self.leases.leader_epoch = Some(leader_epoch);
         recorded.sort_unstable();
         if !self.leases.has_node_leases() {
             self.homes

@@ -80,8 +80,8 @@ pub enum Action {
     /// Wait until the dataplane has processed all applied log entries (the catch-up barrier), and
     /// report [`ActionResult::BarrierPassed`].
     Barrier,
-    /// Call [`LeaseRules::wait_until`](crate::ha::lease::LeaseRules::wait_until) to learn when older
-    /// leases expire, and report [`ActionResult::LeaseWait`].
+    /// Call [`LeaseRules::wait_until`](crate::ha::lease::LeaseRules::wait_until) to learn when
+    /// older leases expire, and report [`ActionResult::LeaseWait`].
     QueryLeaseWait {
         /// The term that this process won.
         term: Term,

@@ -7,9 +7,9 @@
 //!
 //! Invariant: a lease of term T is extended only by heartbeat rounds of term T that a quorum
 //! acknowledged, and never after this process has granted a vote in a later term. The only
-//! exception is the lease from a tie-breaker (`lone`).
+//! exception is the lease from a tie-breaker (`standalone`).
 
-mod lone;
+mod standalone;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,8 +17,8 @@ use std::time::Duration;
 use crate::Instant;
 use crate::ids::{Epoch, NodeId};
 use crate::planted::{self, Bug};
-use lone::Lone;
-pub use lone::LoneReport;
+use standalone::Standalone;
+pub use standalone::StandaloneReport;
 
 /// A Raft term.
 pub type Term = u64;
@@ -76,7 +76,7 @@ pub struct LeaseRules {
     fence: Term,
     campaign: Option<Campaign>,
     leading: Option<Leading>,
-    lone: Lone,
+    standalone: Standalone,
 }
 
 /// An election in which this process is a candidate. `grants` holds, for each vote received, the
@@ -94,7 +94,7 @@ struct Leading {
     since: Instant,
     /// For each follower, the send time of the latest heartbeat round that it acknowledged.
     rounds: BTreeMap<NodeId, Instant>,
-    ownership: Option<ActiveEpoch>,
+    leader_epoch: Option<ActiveEpoch>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -115,7 +115,7 @@ impl LeaseRules {
             fence: 0,
             campaign: None,
             leading: None,
-            lone: Lone::default(),
+            standalone: Standalone::default(),
         }
     }
 
@@ -135,7 +135,7 @@ impl LeaseRules {
         // An older append is from a leader that does not claim the VIPs. That rules out a lease of
         // the group only if no quorum is possible without this ATM.
         if age.is_zero() || self.is_quorum(|id| id != self.me) {
-            self.lone.successor_heard = Some(now);
+            self.standalone.successor_heard = Some(now);
         }
     }
 
@@ -213,7 +213,7 @@ impl LeaseRules {
             term,
             since: now,
             rounds: BTreeMap::new(),
-            ownership: None,
+            leader_epoch: None,
         });
     }
 
@@ -269,7 +269,7 @@ impl LeaseRules {
     /// continues in the new epoch.
     pub fn ownership_begun(&mut self, term: Term, epoch: Epoch, length: Duration) {
         if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
-            leading.ownership = Some(ActiveEpoch { epoch, length });
+            leading.leader_epoch = Some(ActiveEpoch { epoch, length });
         }
     }
 
@@ -277,10 +277,10 @@ impl LeaseRules {
     /// have replaced this one.
     pub fn ownership_ended(&mut self, now: Instant) {
         if let Some(leading) = self.leading.as_mut() {
-            leading.ownership = None;
+            leading.leader_epoch = None;
         }
-        self.lone.lease = None;
-        if let Some(held) = &mut self.lone.held {
+        self.standalone.lease = None;
+        if let Some(held) = &mut self.standalone.held {
             held.until = held.until.min(now);
         }
     }
@@ -296,7 +296,7 @@ impl LeaseRules {
     /// Returns `None` if this ATM is not active, has voted in a later term, or has no acknowledged
     /// round yet. None of that applies while the tie-breaker renews the lease.
     pub fn lease(&mut self, now: Instant) -> Option<Lease> {
-        let mut lease = self.lone_lease_in_latest_epoch();
+        let mut lease = self.standalone_lease_in_latest_epoch();
         if let Some((granted, sent)) = self.quorum_lease(now) {
             self.support(sent);
             let own = lease.get_or_insert(granted);
@@ -304,11 +304,11 @@ impl LeaseRules {
                 own.until = own.until.max(granted.until);
             }
         }
-        if self.lone.lease.is_some() {
-            self.lone.lease = lease;
+        if self.standalone.lease.is_some() {
+            self.standalone.lease = lease;
         }
-        let both = self.lone.held.into_iter().chain(lease);
-        self.lone.held = both.max_by_key(|lease| (lease.epoch, lease.until));
+        let both = self.standalone.held.into_iter().chain(lease);
+        self.standalone.held = both.max_by_key(|lease| (lease.epoch, lease.until));
         lease
     }
 
@@ -319,7 +319,7 @@ impl LeaseRules {
             .leading
             .as_ref()
             .filter(|leading| leading.term >= self.fence)?;
-        let ActiveEpoch { epoch, length } = leading.ownership?;
+        let ActiveEpoch { epoch, length } = leading.leader_epoch?;
         let sent = self.quorum_sent(leading, now)?;
         let until = sent + length;
         self.may_hold(epoch, length, now)
@@ -328,7 +328,7 @@ impl LeaseRules {
 
     /// Returns the send time of the latest heartbeat round that a quorum acknowledged.
     fn quorum_sent(&self, leading: &Leading, now: Instant) -> Option<Instant> {
-        if self.lone.needs_second && self.is_sole_voter() {
+        if self.standalone.needs_second && self.is_sole_voter() {
             return leading.rounds.values().copied().max();
         }
         self.latest_of_quorum(&leading.rounds, now)

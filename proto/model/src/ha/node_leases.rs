@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use crate::command::{Refusal, Response};
 use crate::config::catalog::Catalog;
-use crate::connections::ecmp::Users;
+use crate::connections::ecmp::RefSet;
 use crate::connections::homes::HomeTable;
-use crate::ha::ownership::Holding;
+use crate::ha::ownership::Ownership;
 use crate::ha::roster::Roster;
 use crate::ids::{Epoch, NodeId};
-use crate::state::{Ownership, State};
+use crate::state::{LeaderEpoch, State};
 
 /// The most leases that can be open. A connection's record has one bit for each.
 pub const SLOTS: u8 = 7;
@@ -71,9 +71,9 @@ pub enum LeaseChange {
 /// The leader's epoch, the node leases and the addresses that they hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseTable {
-    pub(crate) ownership: Option<Ownership>,
+    pub(crate) leader_epoch: Option<LeaderEpoch>,
     pub(crate) open: BTreeMap<Epoch, NodeLease>,
-    pub(crate) holdings: BTreeMap<IpAddr, Holding>,
+    pub(crate) ownerships: BTreeMap<IpAddr, Ownership>,
     /// The last epoch that was given to a lease or a holding. An ownership may have a later one.
     pub(crate) last_epoch: Epoch,
     /// The last ownership whose epoch a lease has taken.
@@ -156,7 +156,10 @@ impl LeaseTable {
     /// Returns the highest epoch of any ownership, node lease or holding so far. In a plain cluster
     /// it is the fencing token of all addresses.
     pub fn last_epoch(&self) -> Epoch {
-        let owned = self.ownership.as_ref().map(|ownership| ownership.epoch);
+        let owned = self
+            .leader_epoch
+            .as_ref()
+            .map(|leader_epoch| leader_epoch.epoch);
         self.last_epoch.max(owned.unwrap_or_default())
     }
 
@@ -232,9 +235,9 @@ impl LeaseTable {
     }
 
     /// Returns the slots of the open node leases.
-    pub fn open_slots(&self) -> Users {
-        let slots = self.node_leases().map(|lease| Users::only(lease.slot));
-        slots.fold(Users::NONE, Users::with)
+    pub fn open_slots(&self) -> RefSet {
+        let slots = self.node_leases().map(|lease| RefSet::only(lease.slot));
+        slots.fold(RefSet::NONE, RefSet::with)
     }
 
     /// Returns the value for `SharedChange::Leave`, which changes whenever a lease is opened.
@@ -270,7 +273,7 @@ impl LeaseEditor<'_> {
 
     fn end_leases(&mut self, above: Epoch) -> bool {
         self.leases.open.clear();
-        self.leases.holdings.clear();
+        self.leases.ownerships.clear();
         self.leases.last_epoch = self.leases.last_epoch.max(above);
         self.leases.take_epoch();
         self.homes.add_orphans(|_, _| true);

@@ -14,7 +14,7 @@ use crate::planted::{self, Bug};
 
 /// The ATMs that serve one address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Holding {
+pub struct Ownership {
     /// The holder's node lease.
     pub holder: Option<Epoch>,
     /// True if the address is forwarded by the shared rules.
@@ -45,7 +45,7 @@ pub enum AddressRole {
     None,
     /// Everything that the active ATM of a plain cluster does.
     Holder {
-        /// [`Holding::epoch`], or `None` in a plain cluster.
+        /// [`Ownership::epoch`], or `None` in a plain cluster.
         since: Option<Epoch>,
     },
     /// Forwarding by the shared rules. The holder also does the housekeeping.
@@ -56,7 +56,7 @@ pub enum AddressRole {
     },
 }
 
-impl Holding {
+impl Ownership {
     /// Returns the holder and the sharing that the address has once no move is under way.
     #[must_use]
     pub const fn target(&self) -> (Option<Epoch>, bool) {
@@ -70,14 +70,14 @@ impl Holding {
 impl LeaseTable {
     /// Returns the holding of an address. An address without one is served by nobody, except in a
     /// plain cluster.
-    pub fn holding(&self, address: IpAddr) -> Option<&Holding> {
-        self.holdings.get(&address)
+    pub fn ownership(&self, address: IpAddr) -> Option<&Ownership> {
+        self.ownerships.get(&address)
     }
 
     /// Returns all holdings, in the order of their addresses.
-    pub fn holdings(&self) -> impl Iterator<Item = (IpAddr, &Holding)> {
-        let holdings = self.holdings.iter();
-        holdings.map(|(address, holding)| (*address, holding))
+    pub fn ownerships(&self) -> impl Iterator<Item = (IpAddr, &Ownership)> {
+        let ownerships = self.ownerships.iter();
+        ownerships.map(|(address, ownership)| (*address, ownership))
     }
 
     /// Returns the role of the process whose node lease has the epoch `lease`. In a plain cluster,
@@ -87,15 +87,15 @@ impl LeaseTable {
             return AddressRole::Holder { since: None };
         }
         let lease = lease.and_then(|epoch| self.usable_lease(epoch).ok());
-        let (Some(lease), Some(holding)) = (lease, self.holding(address)) else {
+        let (Some(lease), Some(ownership)) = (lease, self.ownership(address)) else {
             return AddressRole::None;
         };
-        let is_holder = holding.holder == Some(lease.epoch);
-        if holding.is_shared && (is_holder || holding.moving.is_none()) {
+        let is_holder = ownership.holder == Some(lease.epoch);
+        if ownership.is_shared && (is_holder || ownership.moving.is_none()) {
             let slot = lease.slot;
             AddressRole::Shared { slot, is_holder }
         } else if is_holder {
-            let since = Some(holding.epoch);
+            let since = Some(ownership.epoch);
             AddressRole::Holder { since }
         } else {
             AddressRole::None
@@ -148,8 +148,8 @@ impl LeaseEditor<'_> {
         is_shared: bool,
     ) -> bool {
         addresses.retain(|address| {
-            let holding = self.leases.holding(*address);
-            holding.map_or((None, false), Holding::target) != (to, is_shared)
+            let ownership = self.leases.ownership(*address);
+            ownership.map_or((None, false), Ownership::target) != (to, is_shared)
         });
         if addresses.is_empty() {
             return false;
@@ -157,29 +157,29 @@ impl LeaseEditor<'_> {
         let since = self.leases.take_epoch();
         let open: BTreeSet<Epoch> = self.leases.open.keys().copied().collect();
         for address in &addresses {
-            let holding = self.leases.holdings.entry(*address).or_default();
-            let earlier = holding.moving.take();
-            let is_open_to_all = holding.is_shared && earlier.is_none();
+            let ownership = self.leases.ownerships.entry(*address).or_default();
+            let earlier = ownership.moving.take();
+            let is_open_to_all = ownership.is_shared && earlier.is_none();
             let mut waits_for = earlier.map(|it| it.waits_for).unwrap_or_default();
             if is_shared {
                 // The holder goes on, but the others must not start before it has the shared rules.
-                if !holding.is_shared {
-                    waits_for.extend(holding.holder);
-                    holding.is_shared = true;
+                if !ownership.is_shared {
+                    waits_for.extend(ownership.holder);
+                    ownership.is_shared = true;
                 }
             } else if is_open_to_all {
                 // The next holder forwards already, and keeps the shared rules until it is alone.
                 waits_for.extend(open.iter().filter(|lease| Some(**lease) != to));
-                if holding.holder != to {
-                    (holding.holder, holding.epoch) = (to, since);
+                if ownership.holder != to {
+                    (ownership.holder, ownership.epoch) = (to, since);
                 }
-            } else if holding.holder != to {
-                waits_for.extend(holding.holder.take());
+            } else if ownership.holder != to {
+                waits_for.extend(ownership.holder.take());
             }
             if planted::is(Bug::MoveWithoutBarrier) {
                 waits_for.clear();
             }
-            holding.moving = Some(PendingMove {
+            ownership.moving = Some(PendingMove {
                 to,
                 is_shared,
                 since,
@@ -194,9 +194,9 @@ impl LeaseEditor<'_> {
     /// Stops waiting for `lease` in the moves that began up to `last_epoch`. Returns true if one
     /// waited for it.
     pub(crate) fn pass_barrier(&mut self, lease: Epoch, last_epoch: Epoch) -> bool {
-        let holdings = self.leases.holdings.values_mut();
+        let ownerships = self.leases.ownerships.values_mut();
         let mut is_changed = false;
-        for moving in holdings.filter_map(|holding| holding.moving.as_mut()) {
+        for moving in ownerships.filter_map(|ownership| ownership.moving.as_mut()) {
             is_changed |= moving.since <= last_epoch && moving.waits_for.remove(&lease);
         }
         self.finish_moves();
@@ -206,24 +206,24 @@ impl LeaseEditor<'_> {
     /// Gives every address to the first lease, whose ATM has served them all until now.
     pub(crate) fn hold_all(&mut self, lease: Epoch, addresses: BTreeSet<IpAddr>) {
         self.leases.known = self.homes.last_version.wrapping_sub(1);
-        let holding = Holding {
+        let ownership = Ownership {
             holder: Some(lease),
             epoch: self.leases.last_epoch(),
-            ..Holding::default()
+            ..Ownership::default()
         };
         let addresses = addresses.into_iter();
-        self.leases.holdings = addresses.map(|it| (it, holding.clone())).collect();
+        self.leases.ownerships = addresses.map(|it| (it, ownership.clone())).collect();
         self.homes.add_orphans(|_, _| true);
     }
 
     /// Removes a lease that has been closed from all holdings and moves.
     pub(crate) fn drop_holder(&mut self, lease: Epoch) {
         let mut served = BTreeSet::new();
-        for (address, holding) in &mut self.leases.holdings {
-            if holding.holder.take_if(|it| *it == lease).is_some() || holding.is_shared {
+        for (address, ownership) in &mut self.leases.ownerships {
+            if ownership.holder.take_if(|it| *it == lease).is_some() || ownership.is_shared {
                 served.insert(*address);
             }
-            if let Some(moving) = &mut holding.moving {
+            if let Some(moving) = &mut ownership.moving {
                 moving.to.take_if(|it| *it == lease);
                 moving.waits_for.remove(&lease);
             }
@@ -236,15 +236,15 @@ impl LeaseEditor<'_> {
     fn finish_moves(&mut self) {
         let next = Epoch(self.leases.last_epoch().0.saturating_add(1));
         let mut finished = BTreeSet::new();
-        self.leases.holdings.retain(|address, holding| {
-            if let Some(moving) = holding.moving.take_if(|it| it.waits_for.is_empty()) {
-                if holding.holder != moving.to {
-                    (holding.holder, holding.epoch) = (moving.to, next);
+        self.leases.ownerships.retain(|address, ownership| {
+            if let Some(moving) = ownership.moving.take_if(|it| it.waits_for.is_empty()) {
+                if ownership.holder != moving.to {
+                    (ownership.holder, ownership.epoch) = (moving.to, next);
                 }
-                holding.is_shared = moving.is_shared;
+                ownership.is_shared = moving.is_shared;
                 finished.insert(*address);
             }
-            holding.holder.is_some() || holding.is_shared || holding.moving.is_some()
+            ownership.holder.is_some() || ownership.is_shared || ownership.moving.is_some()
         });
         if !finished.is_empty() {
             self.leases.last_epoch = next;

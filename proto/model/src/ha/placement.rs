@@ -154,8 +154,8 @@ mod tests {
         }
     }
 
-    /// Describes the ATMs `a`, `b` and `c`: `+` is fit, `c` fails the check, `n` has no verdict yet,
-    /// `f` has a fault, `s` reaches no server, `F` is both `f` and `s`, `l` is leaving, `?` is
+    /// Describes the ATMs `a`, `b` and `c`: `+` is fit, `c` fails the check, `n` has no verdict
+    /// yet, `f` has a fault, `s` reaches no server, `F` is both `f` and `s`, `l` is leaving, `?` is
     /// silent and `-` has no lease.
     fn atms(states: &str) -> Vec<Candidate<'static>> {
         let all = (1..).zip(["a", "b", "c"]).zip(states.chars());

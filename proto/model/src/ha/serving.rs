@@ -146,7 +146,7 @@ impl Serving {
             cx.wake_at(at);
         }
         // After the node leases have ended, the token must stay above those that they had.
-        let token = |epoch: Epoch| match state.ownership() {
+        let token = |epoch: Epoch| match state.leader_epoch() {
             Some(it) if it.epoch == epoch && !state.has_node_leases() => state.last_epoch(),
             Some(_) | None => epoch,
         };
@@ -159,7 +159,9 @@ impl Serving {
             }
             (_, AddressRole::Shared { is_holder, .. }) => {
                 // During a move, no other ATM forwards.
-                let is_moving = state.holding(address).is_some_and(|it| it.moving.is_some());
+                let is_moving = state
+                    .ownership(address)
+                    .is_some_and(|it| it.moving.is_some());
                 match attracted.contains(&address) || (is_holder && is_moving) {
                     true => Status::Ecmp,
                     false => Status::Outranked,
@@ -167,7 +169,7 @@ impl Serving {
             }
         };
         let listed = cx.groups.iter().flat_map(|it| &it.addresses).copied();
-        let listed = listed.chain(state.leases().holdings().map(|(address, _)| address));
+        let listed = listed.chain(state.leases().ownerships().map(|(address, _)| address));
         Self {
             lease,
             leader_token: cx.leader_epoch().filter(|_| !drops_all).map(token),

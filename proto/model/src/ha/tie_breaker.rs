@@ -244,7 +244,7 @@ impl TieBreakerRules {
             Role::Standby => {}
             Role::Wants => {
                 self.wish_heard = Some(now);
-                let own = lease.lone_report(now).begun;
+                let own = lease.standalone_report(now).begun;
                 if (beacon.is_ready, beacon.epoch, Reverse(from))
                     > (self.is_ready(), own, Reverse(self.me))
                 {
@@ -275,7 +275,7 @@ impl TieBreakerRules {
         let Some((sent, role)) = self.requests.reply_received(arrived) else {
             return;
         };
-        if let Some(held) = lease.lone_lease() {
+        if let Some(held) = lease.standalone_lease() {
             let is_valid = now < held.until || planted::is(Bug::RenewalAfterLapse);
             if role == Role::Serves && is_valid {
                 lease.renewed(held.epoch, sent, self.lease);
@@ -351,7 +351,7 @@ impl TieBreakerRules {
         let needs_renewals = self.seen.is_forked || self.renewals_due(lease, now) <= now;
         // The other ATM of a pair takes over only if it hears this one. A majority does not ask.
         let is_unsafe = self.seen.is_deaf && self.seen.can_be_outvoted;
-        match lease.lone_lease() {
+        match lease.standalone_lease() {
             Some(held) if held.until <= now && !planted::is(Bug::RenewalAfterLapse) => {
                 lease.stop_renewing();
                 self.change = Some(Change::Lapsed);
@@ -377,7 +377,7 @@ impl TieBreakerRules {
     fn resolve_contest(&mut self, lease: &mut LeaseRules, now: Instant) {
         let recent = 2 * self.heartbeat;
         self.contested = self.contested.filter(|(_, last)| now < *last + recent);
-        let Some(own) = lease.lone_lease() else {
+        let Some(own) = lease.standalone_lease() else {
             return;
         };
         let others = lease.renewals().filter(|(_, it)| now < it.at + recent);
@@ -400,7 +400,7 @@ impl TieBreakerRules {
     }
 
     fn give_way(&mut self, lease: &mut LeaseRules, to: NodeId, why: YieldReason, now: Instant) {
-        if lease.lone_lease().is_some() && !planted::is(Bug::NoYield) {
+        if lease.standalone_lease().is_some() && !planted::is(Bug::NoYield) {
             lease.give_up(now);
             self.change = Some(Change::Yielded(to, why));
         }
@@ -423,7 +423,7 @@ impl TieBreakerRules {
         }
         if lease.held(now).is_some() {
             let contact = lease.quorum_contact(now).unwrap_or_default();
-            let is_cut_off = lease.lone_lease().is_some() && contact + self.lease <= now;
+            let is_cut_off = lease.standalone_lease().is_some() && contact + self.lease <= now;
             let is_stuck = seen.is_stalled && self.answers();
             return (!seen.is_forked && (is_cut_off || is_stuck)).then_some(Task::Fork);
         }
@@ -471,16 +471,18 @@ impl TieBreakerRules {
     }
 
     fn role(&self, lease: &LeaseRules, now: Instant) -> (Role, Epoch) {
-        let (held, begun) = (lease.held(now), lease.lone_report(now).begun);
+        let (held, begun) = (lease.held(now), lease.standalone_report(now).begun);
         let leads = lease.has_majority(self.lease, now);
-        match (lease.lone_lease(), held, self.takeover) {
+        match (lease.standalone_lease(), held, self.takeover) {
             (Some(own), ..) => (Role::Serves, own.epoch),
             (None, Some(own), _) if leads => (Role::Leads, own.epoch),
             (None, Some(own), _) => (Role::Serves, own.epoch),
             (None, None, Takeover::Probing { epoch, clear }) if clear >= PROBES => {
                 (Role::Serves, epoch)
             }
-            _ if leads && lease.lone_member(self.wait(), now).is_none() => (Role::Leads, begun),
+            _ if leads && lease.standalone_member(self.wait(), now).is_none() => {
+                (Role::Leads, begun)
+            }
             _ if self.is_listening(lease, now) && self.requests.was_answered() => {
                 (Role::Wants, begun)
             }
@@ -498,7 +500,7 @@ impl TieBreakerRules {
         let leads = lease.held(now).is_some() || lease.has_majority(self.lease, now);
         let interval = if self.is_probing() && !self.is_vip_taken && !self.requests.is_open() {
             PROBE_INTERVAL.min(self.interval())
-        } else if lease.lone_lease().is_some()
+        } else if lease.standalone_lease().is_some()
             || self.is_listening(lease, now)
             || (leads && is_challenged)
             || self.requests.is_in_doubt()
@@ -516,7 +518,7 @@ impl TieBreakerRules {
             Some(self.renewals_due(lease, now)),
             Some(self.last_heard(lease, now) + self.silence()),
             Some(self.quiet_until(lease, now)),
-            lease.lone_lease().map(|lease| lease.until),
+            lease.standalone_lease().map(|lease| lease.until),
         ];
         let ahead = deadlines.into_iter().flatten().filter(|at| *at > now);
         ahead.fold(now + self.interval(), Instant::min)
@@ -525,7 +527,7 @@ impl TieBreakerRules {
     /// Returns true if this ATM could take over, and has not heard of an active ATM for a while.
     fn is_listening(&self, lease: &LeaseRules, now: Instant) -> bool {
         self.may_serve()
-            && lease.lone_lease().is_none()
+            && lease.standalone_lease().is_none()
             && self.last_heard(lease, now) + self.silence() <= now
     }
 

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use super::{Availability, EventKind, HOST, Health};
 use crate::config::catalog::Catalog;
 use crate::ids::{Epoch, NodeId, ServerId};
-use crate::state::Ownership;
+use crate::state::LeaderEpoch;
 use conf::{Agent, Program, Protocol};
 
 /// The maximum number of pending and running scripts. Each may be a process that restarts a
@@ -67,7 +67,7 @@ impl Health {
     /// Records the start or end of a script run. Returns false for a duplicate.
     pub(crate) fn script(
         &mut self,
-        owner: &Ownership,
+        owner: &LeaderEpoch,
         number: u64,
         step: ScriptStep,
         at_ms: u64,

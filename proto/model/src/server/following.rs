@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Method, ServerPart};
+use super::{Method, ServerSpec};
 use crate::ids::ConfigNumber;
 
 /// The setup that one configuration version requires of one host.
@@ -25,7 +25,7 @@ pub struct NodePlan {
     pub generation: u64,
     /// The host's server setup, or `None` if it is not a server in this version. VIPs and the
     /// tunnel are dropped from it as connections from earlier versions drain.
-    pub part: Option<ServerPart>,
+    pub part: Option<ServerSpec>,
     /// Names and addresses of the configured ATMs, followed by ATMs that are leaving the cluster
     /// but may still be active. Within one version, this list only shrinks.
     pub atms: Vec<(String, IpAddr)>,
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn a_plan_shrinks_as_connections_drain() {
         let asking = |method, vips: u8| NodePlan {
-            part: Some(ServerPart {
+            part: Some(ServerSpec {
                 name: "serv1".to_owned(),
                 address: atm(11),
                 vips: (0..vips).map(|n| atm(100 + n)).collect(),

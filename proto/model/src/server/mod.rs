@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub use following::{NodePlan, PlanSelector};
 pub use names::{Names, Resolved};
 pub use numbers::*;
-pub use plan::{Draining, ServerPart, draining, same_version, senders};
+pub use plan::{Draining, ServerSpec, draining, same_version, senders};
 pub use ports::ServicePorts;
 pub use presence::{AGENT_GONE_REASON, AWAY_MAX, Presence};
 pub use script::{SetupScript, SetupScriptError};

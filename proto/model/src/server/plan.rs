@@ -14,7 +14,7 @@ use conf::{Config, ForwardingMethod, HostAddr, Protocol, Server, VirtualHost};
 
 /// The setup that a configuration requires of a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServerPart {
+pub struct ServerSpec {
     /// The server's name on its `Server` line.
     pub name: String,
     /// The server's own address.
@@ -30,7 +30,7 @@ pub struct ServerPart {
     pub nat_gateway: Option<IpAddr>,
 }
 
-impl ServerPart {
+impl ServerSpec {
     /// Returns the role of the server called `name`, or `None` if it is unknown or has no address.
     ///
     /// A host may have several `Server` lines with the same address, one per forwarding method. It
@@ -161,7 +161,8 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
     draining
 }
 
-/// Returns the pairs of [`crate::connections::homes::Usage::in_use`] whose server is not in the service's group.
+/// Returns the pairs of [`crate::connections::homes::Usage::in_use`] whose server is not in the
+/// service's group.
 fn no_longer_offered(state: &State) -> Vec<(VirtualServiceId, ServerId)> {
     let none = SharedList::default();
     let catalog = state.catalog();
@@ -188,7 +189,7 @@ fn no_longer_offered(state: &State) -> Vec<(VirtualServiceId, ServerId)> {
     pairs
 }
 
-impl ServerPart {
+impl ServerSpec {
     /// Extends `part` with the VIPs, ports and tunnel that a host's draining connections still
     /// need. If `part` is `None`, `names` identifies the host.
     #[must_use]
@@ -370,10 +371,10 @@ EndVirtualHost
         conf::check("test", text).config.unwrap()
     }
 
-    fn part(config: &Config, name: &str) -> Option<ServerPart> {
+    fn part(config: &Config, name: &str) -> Option<ServerSpec> {
         let hosts = BTreeMap::new();
         let hosts = &hosts;
-        ServerPart::from_config(&Resolved { config, hosts }, name)
+        ServerSpec::from_config(&Resolved { config, hosts }, name)
     }
 
     fn addresses(listed: &[&str]) -> Vec<IpAddr> {
@@ -418,7 +419,7 @@ EndVirtualHost
             if method != Method::Nat {
                 ports.add(Protocol::Tcp, &80.into());
             }
-            let expected = ServerPart {
+            let expected = ServerSpec {
                 ports,
                 name: name.to_owned(),
                 address: address.parse().unwrap(),
@@ -558,7 +559,7 @@ EndVirtualHost
             ));
             apply(&mut state, with_ports(next));
             let now = part(&config(&with_ports(next)), "web1");
-            let kept = ServerPart::with_draining(now, &Names::default(), &draining(&state));
+            let kept = ServerSpec::with_draining(now, &Names::default(), &draining(&state));
             assert_eq!(kept.unwrap().ports.tcp.to_string(), expected);
         }
     }
@@ -594,7 +595,7 @@ EndVirtualHost
             };
             BTreeMap::from([("10.1.0.11".parse().unwrap(), draining)])
         };
-        let part = |method, vips: &[&str]| ServerPart {
+        let part = |method, vips: &[&str]| ServerSpec {
             name: "web1".to_owned(),
             address: "10.1.0.11".parse().unwrap(),
             vips: addresses(vips),
@@ -653,7 +654,7 @@ EndVirtualHost
                 Some(part(direct, &both)),
             ),
         ] {
-            assert_eq!(ServerPart::with_draining(before, names, &left), after);
+            assert_eq!(ServerSpec::with_draining(before, names, &left), after);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use super::nft::{self, Devices, ServerRules, TunnelFilter};
 use super::{
-    ARP_ANNOUNCE, ARP_IGNORE, ARP_IGNORE_SILENT, Method, ServerPart, TUNNEL_ADDRESSES,
+    ARP_ANNOUNCE, ARP_IGNORE, ARP_IGNORE_SILENT, Method, ServerSpec, TUNNEL_ADDRESSES,
     TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, TUNNEL_IPV6, TUNNEL_LOCAL, VIPS_MAX, can_be_vip, mss,
     tunnel_mtu,
 };
@@ -20,7 +20,7 @@ const SAVED: &str = "/run/atm-server.sysctl";
 /// The inputs from which a server setup script is generated.
 #[derive(Clone, Debug)]
 pub struct SetupScript<'a> {
-    pub part: &'a ServerPart,
+    pub part: &'a ServerSpec,
     /// The allowed senders of tunnel packets. An empty list allows any sender.
     pub senders: &'a [IpAddr],
     /// The interface that faces the ATMs and the clients.
@@ -298,8 +298,8 @@ fn is_plain(interface: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn part(address: &str, method: Method, vips: &[&str]) -> ServerPart {
-        ServerPart {
+    fn part(address: &str, method: Method, vips: &[&str]) -> ServerSpec {
+        ServerSpec {
             name: "serv1".to_owned(),
             address: address.parse().unwrap(),
             vips: vips.iter().map(|vip| vip.parse().unwrap()).collect(),
@@ -309,7 +309,7 @@ mod tests {
         }
     }
 
-    fn setup<'a>(part: &'a ServerPart, senders: &'a [IpAddr]) -> SetupScript<'a> {
+    fn setup<'a>(part: &'a ServerSpec, senders: &'a [IpAddr]) -> SetupScript<'a> {
         SetupScript {
             part,
             senders,
@@ -387,7 +387,7 @@ mod tests {
             assert!(text.contains(nft::ARP_TABLE), "{text}");
             assert!(!text.contains("rp_filter"), "{text}");
         }
-        let nat = ServerPart {
+        let nat = ServerSpec {
             nat_gateway: "192.168.7.1".parse().ok(),
             ..part("192.168.7.13", Method::Nat, &[])
         };

@@ -58,12 +58,12 @@ impl Fork {
     /// the first command of that epoch, so that no new connection is refused in between.
     pub fn apply(&mut self, command: Command, group: &State) -> Response {
         debug_assert!(Self::accepts(&command));
-        if let (Some(own), Some(next)) = (self.state.ownership(), group.ownership())
+        if let (Some(own), Some(next)) = (self.state.leader_epoch(), group.leader_epoch())
             && next.epoch > own.epoch
             && next.node == own.node
             && epoch_of(&command) == Some(next.epoch)
         {
-            self.state.leases.ownership = Some(next.clone());
+            self.state.leases.leader_epoch = Some(next.clone());
         }
         // A proposal that was in flight at the fork comes from the log, and then from its proposer.
         if let Command::Control(Control::Note { at_ms, kind, text }) = &command

@@ -32,7 +32,7 @@ pub enum Violation {
     /// This node lease shares its member or its slot, or has an epoch that was not given out.
     NodeLease(Epoch),
     /// The holding of this address names a lease that is not open, or its move is malformed.
-    Holding(IpAddr),
+    Ownership(IpAddr),
     /// The current configuration version is not the newest one in the history.
     CurrentNotNewest,
     /// A part has no block in the current version.
@@ -112,17 +112,17 @@ impl LeaseTable {
             }
         }
         let is_open = |lease: &Epoch| self.node_lease(*lease).is_some();
-        for (address, holding) in self.holdings() {
+        for (address, ownership) in self.ownerships() {
             let is_valid = self.has_node_leases()
-                && holding.holder.iter().all(is_open)
-                && holding.epoch <= self.last_epoch()
-                && holding.moving.as_ref().is_none_or(|moving| {
+                && ownership.holder.iter().all(is_open)
+                && ownership.epoch <= self.last_epoch()
+                && ownership.moving.as_ref().is_none_or(|moving| {
                     !moving.waits_for.is_empty()
                         && moving.waits_for.iter().chain(&moving.to).all(is_open)
-                        && (holding.is_shared || holding.holder.is_none())
+                        && (ownership.is_shared || ownership.holder.is_none())
                 });
             if !is_valid {
-                found.push(Violation::Holding(address));
+                found.push(Violation::Ownership(address));
             }
         }
     }

@@ -12,7 +12,7 @@ use crate::access::blocks::{BLOCKS_MAX, Block};
 use crate::command::{Command, Control, Refusal, Response};
 use crate::config::allow::intersect;
 use crate::config::numbering::Numbered;
-use crate::connections::ecmp::{SharedChange, Users};
+use crate::connections::ecmp::{RefSet, SharedChange};
 use crate::connections::homes::HomeServer;
 use crate::connections::sticky::StickyKey;
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
@@ -158,7 +158,7 @@ impl Merger {
             let Some((binding, users)) = wanted else {
                 continue;
             };
-            if is_same || users != Users::UNSHARED {
+            if is_same || users != RefSet::UNSHARED {
                 opened.push(ConnectionChange::Shared(
                     key,
                     SharedChange::Record(binding, users),
@@ -249,7 +249,7 @@ impl Merger {
     }
 
     /// Looks up a connection in the fork. The key and the result have the group's IDs.
-    fn record(&self, fork: &State, key: ConnectionKey) -> Option<(Binding, Users)> {
+    fn record(&self, fork: &State, key: ConnectionKey) -> Option<(Binding, RefSet)> {
         let service = self.services.in_fork(key.service)?;
         let (binding, users) = fork
             .connections()

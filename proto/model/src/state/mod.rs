@@ -32,7 +32,7 @@ use crate::connections::homes::{HomeTable, Homes, Usage};
 use crate::connections::source_ports::SourcePorts;
 use crate::connections::sticky::{StickyRules, StickyTable};
 use crate::ha::node_leases::{LeaseEditor, LeaseTable, NodeLease};
-use crate::ha::ownership::Holding;
+use crate::ha::ownership::Ownership;
 use crate::ha::roster::Roster;
 use crate::health::{
     Availability, CheckPlan, CheckTarget, Events, Health, Override, OverrideKey, ScriptRun,
@@ -154,7 +154,7 @@ impl Current {
 
 /// The record of one epoch, during which one ATM owns the VIPs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ownership {
+pub struct LeaderEpoch {
     pub epoch: Epoch,
     pub node: NodeId,
     /// The owner's name in `AtmPool`.
@@ -434,14 +434,14 @@ impl State {
         self.leases.node_leases()
     }
 
-    /// See [`LeaseTable::holding`].
-    pub fn holding(&self, address: IpAddr) -> Option<&Holding> {
-        self.leases.holding(address)
+    /// See [`LeaseTable::ownership`].
+    pub fn ownership(&self, address: IpAddr) -> Option<&Ownership> {
+        self.leases.ownership(address)
     }
 
     /// Returns the lease of an address's holder, which may be revoked.
     pub fn holder_of(&self, address: IpAddr) -> Option<&NodeLease> {
-        self.leases.node_lease(self.holding(address)?.holder?)
+        self.leases.node_lease(self.ownership(address)?.holder?)
     }
 
     /// See [`LeaseTable::last_epoch`].
@@ -491,8 +491,8 @@ impl State {
     }
 
     /// Returns the record of the latest epoch, which may have ended.
-    pub fn ownership(&self) -> Option<&Ownership> {
-        self.leases.ownership.as_ref()
+    pub fn leader_epoch(&self) -> Option<&LeaderEpoch> {
+        self.leases.leader_epoch.as_ref()
     }
 
     /// Returns the latest registration of each member. Members that never registered are absent.
@@ -670,7 +670,7 @@ impl State {
     pub(crate) fn reconcile(&mut self) {
         self.health.choose_writers(&self.catalog);
         // No connection can depend on a set before the first epoch.
-        let is_unused = self.ownership().is_none();
+        let is_unused = self.leader_epoch().is_none();
         let availability = self.health.availability(&self.catalog);
         self.homes.update_homes(availability, is_unused);
     }

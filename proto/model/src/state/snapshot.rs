@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 
 use crate::config::catalog::Catalog;
 use crate::connections::changes::Records;
-use crate::connections::ecmp::Users;
+use crate::connections::ecmp::RefSet;
 use crate::connections::{BadRecord, CHANGE_LEN, SnapshotRecord};
 use crate::planted::{self, Bug};
 use crate::state::State;
@@ -108,7 +108,7 @@ impl Records {
         for (position, entry) in entries.enumerate() {
             match entry? {
                 SnapshotRecord::Connection(key, binding, users)
-                    if self.connections.get(&key).is_none() && users != Users::NONE =>
+                    if self.connections.get(&key).is_none() && users != RefSet::NONE =>
                 {
                     self.insert_connection(catalog, key, binding);
                     self.connections.set_users(&key, users);

@@ -72,7 +72,7 @@ fn verdict(state: &mut State, server: ServerId, service: &str, healthy: bool) ->
 }
 
 fn verdict_of(state: &mut State, target: CheckTarget, healthy: bool) -> Response {
-    let epoch = state.ownership().unwrap().epoch;
+    let epoch = state.leader_epoch().unwrap().epoch;
     apply(
         state,
         Control::Verdicts {
@@ -103,7 +103,7 @@ fn order(state: &mut State, server: &str, service: &str, order: AdminState) -> R
 }
 
 fn script(state: &mut State, run: u64, step: ScriptStep) -> Response {
-    let epoch = state.ownership().unwrap().epoch;
+    let epoch = state.leader_epoch().unwrap().epoch;
     let at_ms = 3_000;
     apply(
         state,
@@ -261,7 +261,7 @@ fn verdicts_in_one_entry_have_the_effect_of_one_entry_each() {
         reason: "said so".to_owned(),
     };
     let all = Control::Verdicts {
-        epoch: together.ownership().unwrap().epoch,
+        epoch: together.leader_epoch().unwrap().epoch,
         verdicts: targets.into_iter().map(down).collect(),
         at_ms: 1_000,
     };

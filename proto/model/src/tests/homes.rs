@@ -73,7 +73,7 @@ fn active(config: Control) -> State {
 }
 
 fn epoch(state: &State) -> Epoch {
-    state.ownership().unwrap().epoch
+    state.leader_epoch().unwrap().epoch
 }
 
 /// Returns the `Settle` that the active ATM would decide on now.

@@ -11,7 +11,7 @@ use crate::command::{Command, Control, Response};
 use crate::config::parts::{PartChange, PartCheck, PartHost, PartServer, PartService};
 use crate::health::{CheckTarget, HealthVerdict};
 use crate::ids::{Epoch, NodeId, ServerId, VirtualServiceId};
-use crate::server::{Resolved, ServerPart, draining};
+use crate::server::{Resolved, ServerSpec, draining};
 use crate::state::State;
 
 const FILE: &str = "AtmPool\nAddAtm 10.1.0.1\nEndAtmPool\nNAT\nGateway 10.2.0.254\nEndNAT\n\
@@ -214,7 +214,7 @@ fn a_nat_server_serves_only_its_own_ip_version_and_gets_no_vips() {
         hosts: &current.hosts,
     };
     let [tunnel, nat] = ["k/nodes/n001", "k/nodes/n100"]
-        .map(|name| ServerPart::from_config(&version, name).unwrap());
+        .map(|name| ServerSpec::from_config(&version, name).unwrap());
     assert_eq!((tunnel.vips.len(), tunnel.ports.tcp), (2, 80.into()));
     assert!(nat.vips.is_empty());
 }

@@ -13,7 +13,7 @@ use conf::Protocol;
 use dataplane_wire::ip::Ip;
 use model::Instant;
 use model::connections::Binding;
-use model::connections::ecmp::{SharedChange, Wish};
+use model::connections::ecmp::{Proposal, SharedChange};
 use model::ids::ServerId;
 use model::planted::{self, Bug};
 
@@ -213,7 +213,7 @@ impl Ecmp {
             }
             let service = cx.routing.table.service_of(flow.service())?;
             let server = wish
-                .and_then(Wish::server)
+                .and_then(Proposal::server)
                 .or_else(|| service.homes.current(flow));
             let binding = server.unwrap_or(Connection::NO_SERVER).into();
             let (connections, record) = (&mut cx.flows.connections, SyncState::Requested);
@@ -261,15 +261,15 @@ fn wish(
     intent: Intent,
     recorded: Option<ServerId>,
     now: Instant,
-) -> Result<Option<Wish>, DropReason> {
+) -> Result<Option<Proposal>, DropReason> {
     let service = cx.service(flow)?;
     let (homes, home) = (&service.homes, service.homes.current(flow));
     match intent {
         Intent::Open | Intent::Known | Intent::Unknown if recorded.is_some() => {
-            return Ok(Some(Wish::Join));
+            return Ok(Some(Proposal::Join));
         }
-        Intent::Known => return Ok(Some(home.map_or(Wish::Join, Wish::Open))),
-        Intent::Unknown => return Ok(Some(home.map_or(Wish::Join, Wish::Adopt))),
+        Intent::Known => return Ok(Some(home.map_or(Proposal::Join, Proposal::Open))),
+        Intent::Unknown => return Ok(Some(home.map_or(Proposal::Join, Proposal::Adopt))),
         Intent::Open | Intent::Move => {}
     }
     let is_recent = homes
@@ -288,9 +288,9 @@ fn wish(
         None => schedule::pick_server(cx, flow, now)?,
     };
     Ok(Some(if intent == Intent::Move {
-        Wish::Replace(server)
+        Proposal::Replace(server)
     } else {
-        Wish::Open(server)
+        Proposal::Open(server)
     }))
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use conf::Protocol;
 use model::Instant;
 use model::connections::Binding;
-use model::connections::ecmp::{Outcome, SharedChange, Users, Wish};
+use model::connections::ecmp::{Outcome, Proposal, RefSet, SharedChange};
 use model::ids::ServerId;
 
 use super::{Ecmp, Intent, postpone_settle, wish};
@@ -116,7 +116,7 @@ impl Ecmp {
         &mut self,
         cx: &Context<'_>,
         flow: Flow,
-        wish: Option<Wish>,
+        wish: Option<Proposal>,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) {
@@ -180,9 +180,9 @@ impl Ecmp {
             Err(fenced) => return Some(Resolution::Drop(id, fenced)),
         };
         let reason = match wish(cx, flow, intent, recorded, now) {
-            Ok(Some(Wish::Join)) if has_no_record => DropReason::NoConnection,
+            Ok(Some(Proposal::Join)) if has_no_record => DropReason::NoConnection,
             Ok(_) if wait.requests >= REQUESTS_MAX => DropReason::RecordRefused,
-            Ok(Some(Wish::Open(server)))
+            Ok(Some(Proposal::Open(server)))
                 if now > wait.heard + SYN_AGE_MAX && leaves_tcp_home(cx, flow, server) =>
             {
                 DropReason::HoldExpired
@@ -286,7 +286,7 @@ impl Ecmp {
 pub(crate) fn apply_record(
     cx: &mut Context<'_>,
     flow: Flow,
-    record: (Binding, Users),
+    record: (Binding, RefSet),
     now: Instant,
 ) {
     let connections = &mut cx.flows.connections;

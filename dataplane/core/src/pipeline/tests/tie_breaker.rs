@@ -7,7 +7,7 @@ use model::ids::NodeId;
 
 use super::*;
 use crate::testing::neighbour;
-use crate::{Heard, Rank};
+use crate::{LinkReplies, Rank};
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 254);
 const GATEWAY6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
@@ -38,7 +38,7 @@ fn ask(rig: &mut Rig, tie_breaker: IpAddr, probes_vips: bool) -> Vec<Vec<u8>> {
     std::mem::take(&mut rig.out.frames)
 }
 
-fn hear(rig: &mut Rig, frame: &[u8]) -> Option<Heard> {
+fn hear(rig: &mut Rig, frame: &[u8]) -> Option<LinkReplies> {
     let _counted = rig.raw(frame);
     rig.forwarder.take_heard().cloned()
 }

@@ -71,7 +71,11 @@ impl<'a> Context<'a> {
 
     /// Returns true if the tie-breaker renews this ATM's lease.
     pub(super) fn is_standalone(&self) -> bool {
-        self.leases.leader.lone_report(self.now).serving.is_some()
+        self.leases
+            .leader
+            .standalone_report(self.now)
+            .serving
+            .is_some()
     }
 
     /// Returns the other member that serves without a quorum, unless this ATM has a lease too.
@@ -79,7 +83,7 @@ impl<'a> Context<'a> {
         let member = self
             .leases
             .leader
-            .lone_member(self.settings.lease, self.now);
+            .standalone_member(self.settings.lease, self.now);
         member.filter(|_| self.leader_epoch().is_none())
     }
 

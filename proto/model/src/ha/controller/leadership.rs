@@ -73,7 +73,7 @@ impl Leadership {
                 latest: cx
                     .seen
                     .replicated
-                    .ownership()
+                    .leader_epoch()
                     .map_or(Epoch(0), |it| it.epoch),
             };
             let next = self.failover.step(seen, cx.now);
@@ -242,7 +242,7 @@ impl Leadership {
         let Some(Awaited::Successor(epoch, deadline)) = self.awaited else {
             return;
         };
-        let later = cx.state().ownership().filter(|it| it.epoch > epoch);
+        let later = cx.state().leader_epoch().filter(|it| it.epoch > epoch);
         if later.is_some() || cx.now >= deadline {
             let later = later.map(|it| (it.epoch, it.name.clone()));
             self.failover
@@ -276,8 +276,8 @@ fn ineligibility(cx: &Context<'_>) -> Option<String> {
     (!planted::is(Bug::WitnessClaims)).then(|| bar.to_string())
 }
 
-/// Returns the merge of the fork, or `None` without a fork or while another node lease may be valid.
-/// The cluster's node leases end as the fork's did, and open again afterwards (ADR-0036).
+/// Returns the merge of the fork, or `None` without a fork or while another node lease may be
+/// valid. The cluster's node leases end as the fork's did, and open again afterwards (ADR-0036).
 fn plan_merge(cx: &Context<'_>, epoch: Epoch) -> Option<Action> {
     let fork = cx.seen.fork.filter(|fork| !fork.has_node_leases())?;
     if !cx.seen.replicated.has_node_leases() {

@@ -8,7 +8,7 @@ use super::{Action, Context, Outcome, Report, Task};
 use crate::Instant;
 use crate::command::{Control, Response};
 use crate::ha::address_groups::AddressGroup;
-use crate::ha::ownership::Holding;
+use crate::ha::ownership::Ownership;
 use crate::ha::placement::{Placement, Reason};
 use crate::ha::rank::Candidate;
 use crate::ids::{Epoch, NodeId};
@@ -79,7 +79,7 @@ impl Moves {
         candidates: &[Candidate<'_>],
     ) -> Option<(Control, Proposed)> {
         let (state, is_shared) = (cx.state(), group.is_shared);
-        let target = |address: &IpAddr| state.holding(*address).map(Holding::target);
+        let target = |address: &IpAddr| state.ownership(*address).map(Ownership::target);
         let find = |id: NodeId| candidates.iter().find(|it| it.id == id).copied();
         // The group's addresses may be on different ATMs after a change of the configuration.
         let mut leases = group.addresses.iter().filter_map(|it| target(it)?.0);

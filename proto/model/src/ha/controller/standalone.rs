@@ -69,7 +69,7 @@ impl Standalone {
         // After a start, only the fork shows whether this ATM is still disabled.
         let is_barred = (seen.is_registered || cx.is_forked())
             && cx.state().ineligibility(&cx.settings.name).is_some();
-        let last = cx.state().ownership();
+        let last = cx.state().leader_epoch();
         let observation = Observation {
             tie_breaker: link.tie_breaker,
             has_peer: link.has_peer,
@@ -121,7 +121,7 @@ impl Standalone {
                 let begin = Control::BeginEpoch {
                     node: cx.settings.me,
                     name: cx.settings.name.clone(),
-                    term: cx.state().ownership().map_or(0, |last| last.term),
+                    term: cx.state().leader_epoch().map_or(0, |last| last.term),
                     lease: cx.settings.lease,
                     above: Epoch(epoch.0 - 1),
                 };

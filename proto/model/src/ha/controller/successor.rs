@@ -56,7 +56,8 @@ impl Successors {
         (self.request, self.wanted_since) = (Some(request), None);
     }
 
-    /// Begins a switchover if one is due, and then returns true. Call this while `failover` is idle.
+    /// Begins a switchover if one is due, and then returns true. Call this while `failover` is
+    /// idle.
     pub(super) fn step(&mut self, cx: &mut Context<'_>, failover: &mut Failover) -> bool {
         self.is_stuck &= cx.seen.is_disk_stalled;
         let since = self.wanted_since.take().unwrap_or(cx.now);

@@ -77,7 +77,7 @@ impl Supervision {
     fn next(&mut self, cx: &Context<'_>, epoch: Epoch) -> Option<Control> {
         let state = cx.seen.replicated;
         // The rest of a deposed ATM's lease is valid, but it decides nothing.
-        state.ownership().filter(|it| it.epoch == epoch)?;
+        state.leader_epoch().filter(|it| it.epoch == epoch)?;
         if cx.leases.forwarding.is_ending() {
             return Some(end_leases(epoch));
         }

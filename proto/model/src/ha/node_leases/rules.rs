@@ -161,7 +161,7 @@ pub struct ForwardingRules {
     has_node_leases: bool,
     own: Option<OwnLease>,
     /// The current ownership, and the one in which this process is about to end the leases.
-    ownership: Epoch,
+    leader_epoch: Epoch,
     ending_in: Option<Epoch>,
     /// The highest epoch that the engine has been given, and the highest that it never gets again.
     given: Epoch,
@@ -189,7 +189,7 @@ impl ForwardingRules {
             start,
             has_node_leases: false,
             own: None,
-            ownership: Epoch(0),
+            leader_epoch: Epoch(0),
             ending_in: None,
             given: Epoch(0),
             released: Epoch(0),
@@ -207,9 +207,9 @@ impl ForwardingRules {
     /// Follows the state in use. Call this before the engine gets the table of that state.
     pub fn state_changed(&mut self, state: &State) {
         self.has_node_leases = state.has_node_leases();
-        self.ownership = state.ownership().map(|it| it.epoch).unwrap_or_default();
+        self.leader_epoch = state.leader_epoch().map(|it| it.epoch).unwrap_or_default();
         self.ending_in
-            .take_if(|epoch| *epoch != self.ownership || !state.has_node_leases());
+            .take_if(|epoch| *epoch != self.leader_epoch || !state.has_node_leases());
         let own = self
             .own_lease(state)
             .and_then(|it| state.leases().node_lease(it));
@@ -257,14 +257,14 @@ impl ForwardingRules {
 
     /// Stops using grants for as long as `ownership` lasts. Call this before proposing the end of
     /// the leases: a successor that finds a plain cluster waits only for the active ATM's lease.
-    pub const fn begin_ending(&mut self, ownership: Epoch) {
-        self.ending_in = Some(ownership);
+    pub const fn begin_ending(&mut self, leader_epoch: Epoch) {
+        self.ending_in = Some(leader_epoch);
     }
 
     /// Returns true from [`Self::begin_ending`] until the leases or that ownership have ended.
     #[must_use]
     pub fn is_ending(&self) -> bool {
-        self.ending_in == Some(self.ownership)
+        self.ending_in == Some(self.leader_epoch)
     }
 
     /// Gives up the forwarding lease for good, because the process is shutting down.

@@ -182,7 +182,7 @@ impl Supervisor {
         } else if due.is_some_and(|(.., since)| now >= since.max(self.awake_since) + LAG_MAX) {
             Some(Cause::Lagging)
         } else {
-            let has_role = state.leases().holdings().any(|(_, it)| {
+            let has_role = state.leases().ownerships().any(|(_, it)| {
                 it.is_shared || it.moving.is_some() || it.holder == Some(lease.epoch)
             });
             (!state.needs_node_leases() && !has_role).then_some(Cause::Unneeded)
@@ -197,8 +197,8 @@ impl Supervisor {
             return None;
         }
         let wanted = state.all_addresses();
-        let unwanted = state.leases().holdings().filter(|(address, holding)| {
-            !wanted.contains(address) && holding.target() != (None, false)
+        let unwanted = state.leases().ownerships().filter(|(address, ownership)| {
+            !wanted.contains(address) && ownership.target() != (None, false)
         });
         let addresses: Vec<IpAddr> = unwanted.map(|(address, _)| address).collect();
         (!addresses.is_empty()).then_some(LeaseChange::Release(addresses))
@@ -250,8 +250,8 @@ impl Supervisor {
     }
 
     fn passed_barrier(&self, state: &State) -> Option<LeaseChange> {
-        let holdings = state.leases().holdings();
-        let mut moves = holdings.filter_map(|(_, it)| it.moving.as_ref());
+        let ownerships = state.leases().ownerships();
+        let mut moves = ownerships.filter_map(|(_, it)| it.moving.as_ref());
         moves.find_map(|moving| {
             moving.waits_for.iter().find_map(|lease| {
                 let report = self.report(state.leases().node_lease(*lease)?)?;
@@ -263,7 +263,7 @@ impl Supervisor {
 
     /// Returns the command for the latest version of the homes that all open leases have.
     fn known(&self, state: &State, epoch: Epoch) -> Option<Control> {
-        state.leases().holdings().find(|(_, it)| it.is_shared)?;
+        state.leases().ownerships().find(|(_, it)| it.is_shared)?;
         let last = state.homes.last_version;
         let mut behind = 0;
         for lease in state.node_leases() {
@@ -282,8 +282,8 @@ impl Supervisor {
         let to = own
             .filter(|it| !it.is_revoked && !state.needs_node_leases())?
             .epoch;
-        let elsewhere = state.leases().holdings().filter(|(_, holding)| {
-            let (holder, is_shared) = holding.target();
+        let elsewhere = state.leases().ownerships().filter(|(_, ownership)| {
+            let (holder, is_shared) = ownership.target();
             is_shared || holder.is_some_and(|holder| holder != to)
         });
         let addresses: Vec<IpAddr> = elsewhere.map(|(address, _)| address).collect();

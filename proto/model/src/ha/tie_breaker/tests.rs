@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::ha::lease::{Lease, LoneReport};
+use crate::ha::lease::{Lease, StandaloneReport};
 
 const HEARTBEAT: Duration = Duration::from_millis(100);
 const LEASE: Duration = Duration::from_millis(270);
@@ -118,7 +118,7 @@ impl Pair {
         if self.is_connected && now.as_nanos().is_multiple_of(100_000_000) {
             let round = self.atms[A].lease.start_round(1, now);
             self.atms[B].lease.append_received(round.age, now);
-            let report = self.atms[B].lease.lone_report(now);
+            let report = self.atms[B].lease.standalone_report(now);
             self.atms[A]
                 .lease
                 .response_received(round, id(B), report, now);
@@ -176,11 +176,11 @@ fn a_late_heartbeat_causes_no_fork() {
     let mut pair = Pair::active(&[A, B]);
     pair.is_connected = false;
     pair.keeps(190, [Some(1), None]);
-    assert!(pair.atms[A].lease.lone_lease().is_some());
+    assert!(pair.atms[A].lease.standalone_lease().is_some());
     pair.is_connected = true;
     pair.keeps(1000, [Some(1), None]);
     assert!(!pair.atms[A].seen.is_forked);
-    assert_eq!(pair.atms[A].lease.lone_lease(), None);
+    assert_eq!(pair.atms[A].lease.standalone_lease(), None);
 }
 
 #[test]
@@ -341,7 +341,7 @@ fn a_leader_that_returns_in_its_old_term_gets_no_lease() {
     pair.is_connected = true;
     pair.keeps(1000, [None, Some(3)]);
     let leader = &pair.atms[A].lease;
-    assert_eq!(leader.lone_member(LEASE, pair.now), Some(id(B)));
+    assert_eq!(leader.standalone_member(LEASE, pair.now), Some(id(B)));
     // Its epoch stays dead when the other has stopped.
     pair.atms[B].reaches_tie_breaker = false;
     pair.run(270);
@@ -425,7 +425,7 @@ fn a_majority_waits_for_a_lone_lease_to_expire() {
         let now = start + Duration::from_millis(after_ms);
         let round = atm.lease.start_round(1, now);
         atm.lease
-            .response_received(round, id(B), LoneReport::default(), now);
+            .response_received(round, id(B), StandaloneReport::default(), now);
         assert_eq!(atm.lease.lease(now).is_some(), holds, "{after_ms}");
         let (role, _) = atm.rules.role(&atm.lease, now);
         assert_eq!(role, Role::Leads);

@@ -7,23 +7,26 @@ use store::lease_change::Change;
 
 use super::{MalformedRecord, Stored, address, from_forms, nanos, narrow, to_bytes};
 use crate::ha::node_leases::{LeaseChange, LeaseTable, NodeLease};
-use crate::ha::ownership::{Holding, PendingMove};
+use crate::ha::ownership::{Ownership, PendingMove};
 use crate::ids::{Epoch, NodeId};
 
 impl Stored for LeaseTable {
     type Form = store::NodeLeases;
 
     fn to_form(&self) -> store::NodeLeases {
-        let holdings = self.holdings.iter().map(|(at, holding)| store::Holding {
-            address: to_bytes(*at),
-            holder: holding.holder.map(|lease| lease.0),
-            is_shared: holding.is_shared,
-            epoch: holding.epoch.0,
-            moving: holding.moving.as_ref().map(Stored::to_form),
-        });
+        let ownerships = self
+            .ownerships
+            .iter()
+            .map(|(at, ownership)| store::Ownership {
+                address: to_bytes(*at),
+                holder: ownership.holder.map(|lease| lease.0),
+                is_shared: ownership.is_shared,
+                epoch: ownership.epoch.0,
+                moving: ownership.moving.as_ref().map(Stored::to_form),
+            });
         store::NodeLeases {
             open: self.open.values().map(Stored::to_form).collect(),
-            holdings: holdings.collect(),
+            ownerships: ownerships.collect(),
             last_epoch: self.last_epoch.0,
             last_shared_epoch: self.last_shared_epoch.0,
             known: self.known,
@@ -31,21 +34,21 @@ impl Stored for LeaseTable {
     }
 
     fn from_form(form: store::NodeLeases) -> Result<Self, MalformedRecord> {
-        let holdings = form.holdings.into_iter().map(|form| {
-            let holding = Holding {
+        let ownerships = form.ownerships.into_iter().map(|form| {
+            let ownership = Ownership {
                 holder: form.holder.map(Epoch),
                 is_shared: form.is_shared,
                 epoch: Epoch(form.epoch),
                 moving: form.moving.map(PendingMove::from_form).transpose()?,
             };
-            Ok((address(&form.address)?, holding))
+            Ok((address(&form.address)?, ownership))
         });
         let open = from_forms::<NodeLease>(form.open)?.into_iter();
         Ok(Self {
             // The snapshot has a field of its own for this.
-            ownership: None,
+            leader_epoch: None,
             open: open.map(|lease| (lease.epoch, lease)).collect(),
-            holdings: holdings.collect::<Result<_, MalformedRecord>>()?,
+            ownerships: ownerships.collect::<Result<_, MalformedRecord>>()?,
             last_epoch: Epoch(form.last_epoch),
             last_shared_epoch: Epoch(form.last_shared_epoch),
             known: form.known,

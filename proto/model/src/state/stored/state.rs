@@ -31,8 +31,8 @@ use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::state::level::Level;
 use crate::state::merge::Merge;
 use crate::state::{
-    Access, ConfigVersion, Current, IfaceEntry, MemberEntry, Ownership, ServerEntry, ServiceEntry,
-    State,
+    Access, ConfigVersion, Current, IfaceEntry, LeaderEpoch, MemberEntry, ServerEntry,
+    ServiceEntry, State,
 };
 use conf::Config;
 
@@ -61,7 +61,7 @@ impl Stored for State {
                 })
                 .collect(),
             config: self.current().map(|current| current.file.to_form()),
-            ownership: self.ownership().map(Stored::to_form),
+            leader_epoch: self.leader_epoch().map(Stored::to_form),
             members: members
                 .map(|(node, member)| store::NumberedMember {
                     node: node.0,
@@ -154,7 +154,7 @@ impl Stored for State {
                 disabled_atms: disabled_atms.map(|it| (it.name, it.by)).collect(),
             },
             leases: LeaseTable {
-                ownership: form.ownership.map(Ownership::from_form).transpose()?,
+                leader_epoch: form.leader_epoch.map(LeaderEpoch::from_form).transpose()?,
                 ..LeaseTable::from_form(form.node_leases.unwrap_or_default())?
             },
             homes: HomeTable {
@@ -321,11 +321,11 @@ impl Stored for IfaceEntry {
     }
 }
 
-impl Stored for Ownership {
-    type Form = store::Ownership;
+impl Stored for LeaderEpoch {
+    type Form = store::LeaderEpoch;
 
-    fn to_form(&self) -> store::Ownership {
-        store::Ownership {
+    fn to_form(&self) -> store::LeaderEpoch {
+        store::LeaderEpoch {
             epoch: self.epoch.0,
             node: self.node.0,
             name: self.name.clone(),
@@ -336,7 +336,7 @@ impl Stored for Ownership {
         }
     }
 
-    fn from_form(form: store::Ownership) -> Result<Self, MalformedRecord> {
+    fn from_form(form: store::LeaderEpoch) -> Result<Self, MalformedRecord> {
         Ok(Self {
             epoch: Epoch(form.epoch),
             node: NodeId(form.node),

@@ -247,9 +247,9 @@ impl World {
         let entry = process.raft.entry(index);
         let last = process
             .state
-            .ownership()
-            .filter(|ownership| !ownership.ended);
-        let last = last.map_or(Duration::ZERO, |ownership| ownership.lease);
+            .leader_epoch()
+            .filter(|leader_epoch| !leader_epoch.ended);
+        let last = last.map_or(Duration::ZERO, |leader_epoch| leader_epoch.lease);
         let mut response = process.apply_next();
         self.checker.check_commit(index, entry)?;
         self.checker.check_response(index, response.clone())?;

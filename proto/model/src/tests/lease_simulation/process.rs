@@ -157,8 +157,8 @@ impl Process {
     /// Returns the latest epoch that this process has applied.
     pub(crate) fn latest(&self) -> Epoch {
         self.state
-            .ownership()
-            .map_or(Epoch(0), |ownership| ownership.epoch)
+            .leader_epoch()
+            .map_or(Epoch(0), |leader_epoch| leader_epoch.epoch)
     }
 }
 

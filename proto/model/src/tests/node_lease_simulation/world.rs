@@ -383,7 +383,7 @@ impl World {
         let Some(process) = &mut self.processes[me] else {
             return;
         };
-        let owned = process.state.ownership().map(|it| it.epoch);
+        let owned = process.state.leader_epoch().map(|it| it.epoch);
         let Some(epoch) = owned.filter(|_| process.applied >= self.begun && is_alone) else {
             return;
         };
@@ -427,7 +427,7 @@ impl World {
     /// Gives a random lease an address without a holder, and now and then any address.
     fn place(&mut self, epoch: Epoch) -> Option<Control> {
         let address = IpAddr::V4(*ADDRESSES.choose(&mut self.rng)?);
-        let target = self.truth.holding(address).and_then(|it| it.target().0);
+        let target = self.truth.ownership(address).and_then(|it| it.target().0);
         let is_due = target.is_none() || (self.now < FAULTS_UNTIL && self.rng.random_bool(0.03));
         let usable = self.truth.node_leases().filter(|lease| !lease.is_revoked);
         let to = usable.choose(&mut self.rng)?.epoch;
@@ -469,8 +469,8 @@ impl World {
                     return Err(Violation::OldHomes(*me));
                 }
             }
-            let token = match self.truth.holding(address) {
-                Some(holding) => holding.holder.map(|_| holding.epoch),
+            let token = match self.truth.ownership(address) {
+                Some(ownership) => ownership.holder.map(|_| ownership.epoch),
                 None => (!self.truth.has_node_leases()).then(|| self.truth.last_epoch()),
             };
             if token.is_some_and(|token| token < std::mem::replace(&mut self.tokens[at], token)) {

@@ -134,7 +134,7 @@ fn homes_move_only_when_settled(
     command: &Command,
     response: &Response,
 ) -> Checked {
-    let was_open = before.ownership().is_some_and(|it| !it.ended);
+    let was_open = before.leader_epoch().is_some_and(|it| !it.ended);
     for (id, old) in &before.homes.services {
         let mut expected = (old.current.clone(), old.has_orphans);
         match (command, response) {
@@ -455,11 +455,13 @@ fn ownerships_only_grow(
 ) -> Checked {
     let epoch = |state: &State| {
         state
-            .ownership()
-            .map_or(Epoch(0), |ownership| ownership.epoch)
+            .leader_epoch()
+            .map_or(Epoch(0), |leader_epoch| leader_epoch.epoch)
     };
     let (old, new) = (epoch(before), epoch(after));
-    let is_open = before.ownership().is_some_and(|ownership| !ownership.ended);
+    let is_open = before
+        .leader_epoch()
+        .is_some_and(|leader_epoch| !leader_epoch.ended);
     match (command, response) {
         (
             Command::Control(Control::BeginEpoch { .. }),
@@ -470,17 +472,23 @@ fn ownerships_only_grow(
         ) => {
             prop_assert_eq!(*epoch, Epoch(old.0 + 1));
             prop_assert_eq!(new, *epoch);
-            prop_assert!(after.ownership().is_some_and(|ownership| !ownership.ended));
+            prop_assert!(
+                after
+                    .leader_epoch()
+                    .is_some_and(|leader_epoch| !leader_epoch.ended)
+            );
             // The lease wait is zero only if the previous epoch ended cleanly, or if there was
             // none.
             let owed = before
-                .ownership()
+                .leader_epoch()
                 .filter(|_| is_open)
-                .map(|ownership| ownership.lease.max(ownership.longest_older_lease));
+                .map(|leader_epoch| leader_epoch.lease.max(leader_epoch.longest_older_lease));
             prop_assert_eq!(*longest_older_lease, owed.unwrap_or_default());
         }
         (Command::Control(Control::BeginEpoch { term, .. }), _) => {
-            let current = before.ownership().map_or(0, |ownership| ownership.term);
+            let current = before
+                .leader_epoch()
+                .map_or(0, |leader_epoch| leader_epoch.term);
             prop_assert_eq!(
                 response,
                 &Response::Refused(Refusal::StaleTerm {
@@ -514,7 +522,7 @@ fn ownerships_only_grow(
                 response
             );
         }
-        (Command::Control(_), _) => prop_assert_eq!(before.ownership(), after.ownership()),
+        (Command::Control(_), _) => prop_assert_eq!(before.leader_epoch(), after.leader_epoch()),
     }
     Ok(())
 }

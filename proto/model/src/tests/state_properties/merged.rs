@@ -298,14 +298,16 @@ fn open(state: &State, numbers: std::ops::Range<u32>) -> Command {
 }
 
 fn epoch(state: &State) -> Epoch {
-    state.ownership().unwrap().epoch
+    state.leader_epoch().unwrap().epoch
 }
 
 fn begin_epoch(state: &mut State, node: u64) {
     state.apply(Command::Control(Control::BeginEpoch {
         node: NodeId(node),
         name: format!("atm{node}"),
-        term: state.ownership().map_or(1, |ownership| ownership.term),
+        term: state
+            .leader_epoch()
+            .map_or(1, |leader_epoch| leader_epoch.term),
         lease: Duration::from_millis(100),
         above: Default::default(),
     }));

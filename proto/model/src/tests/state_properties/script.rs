@@ -178,8 +178,8 @@ impl Step {
         let epoch = |behind: u64| {
             Epoch(
                 state
-                    .ownership()
-                    .map_or(0, |ownership| ownership.epoch.0)
+                    .leader_epoch()
+                    .map_or(0, |leader_epoch| leader_epoch.epoch.0)
                     .saturating_sub(behind),
             )
         };
@@ -233,7 +233,10 @@ impl Step {
                 node: NodeId(*node),
                 name: format!("atm{node}"),
                 // Sometimes use a term below the current owner's.
-                term: (state.ownership().map_or(1, |ownership| ownership.term) + term)
+                term: (state
+                    .leader_epoch()
+                    .map_or(1, |leader_epoch| leader_epoch.term)
+                    + term)
                     .saturating_sub(1),
                 lease: Duration::from_millis(*lease_ms),
                 above: Default::default(),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem::take;
 
 use model::command::{Command, Control, Response};
-use model::connections::ecmp::Users;
+use model::connections::ecmp::RefSet;
 use model::ha::node_leases::LeaseChange;
 use model::ha::ownership::AddressRole;
 use model::health::{CheckTarget, HealthVerdict};
@@ -371,7 +371,7 @@ impl Cluster {
         }
     }
 
-    fn users(&self, port: u16) -> Option<Users> {
+    fn users(&self, port: u16) -> Option<RefSet> {
         Some(self.state.connections().record(&self.key(port))?.1)
     }
 

@@ -71,7 +71,10 @@ fn connections_survive_sharing_and_its_end() {
         cluster.give(VIP, 0, true);
         cluster.run();
         assert_eq!(cluster.after_commit(1, &segment(7, ACK)), before);
-        assert_eq!(cluster.users(7), Some(Users::UNSHARED.with(Users::only(1))));
+        assert_eq!(
+            cluster.users(7),
+            Some(RefSet::UNSHARED.with(RefSet::only(1)))
+        );
         let _held_or_sent = cluster.receive(2, &segment(8, SYN));
         cluster.run();
         let during = cluster.sent(2)[0];

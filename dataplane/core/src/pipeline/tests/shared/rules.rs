@@ -12,8 +12,8 @@ fn changed() -> (Cluster, u16) {
     (cluster, port)
 }
 
-fn both(one: u8, other: u8) -> Option<Users> {
-    Some(Users::only(one).with(Users::only(other)))
+fn both(one: u8, other: u8) -> Option<RefSet> {
+    Some(RefSet::only(one).with(RefSet::only(other)))
 }
 
 #[test]
@@ -128,11 +128,11 @@ fn a_record_ends_with_its_last_user() {
     cluster.after_commit(0, &segment(port, SYN));
     cluster.after_commit(1, &segment(port, ACK));
     cluster.wait(MINUTE);
-    assert_eq!(cluster.users(port), Some(Users::only(1)));
+    assert_eq!(cluster.users(port), Some(RefSet::only(1)));
     assert_eq!(cluster.atms[0].rig.forwarder.loads(), BTreeMap::new());
     assert_eq!(cluster.at_once(1, &segment(port, ACK)), 2);
     cluster.wait(TCP_SILENCE - MINUTE);
-    assert_eq!(cluster.users(port), Some(Users::only(1)));
+    assert_eq!(cluster.users(port), Some(RefSet::only(1)));
     cluster.wait(2 * MINUTE);
     assert_eq!(cluster.users(port), None);
     assert!(
@@ -165,7 +165,7 @@ fn the_holder_expires_the_records_of_a_closed_lease_with_fresh_times() {
     cluster.close(2);
     cluster.run();
     cluster.wait(TCP_SILENCE - MINUTE);
-    assert_eq!(cluster.users(7), Some(Users::only(2)));
+    assert_eq!(cluster.users(7), Some(RefSet::only(2)));
     cluster.wait(2 * MINUTE);
     assert_eq!(cluster.users(7), None);
 }
@@ -181,7 +181,7 @@ fn a_snapshot_restarts_the_times_of_closed_leases() {
     cluster.close(2);
     cluster.atms[0].load(&cluster.state, cluster.log.len());
     cluster.wait(TCP_SILENCE - MINUTE);
-    assert_eq!(cluster.users(7), Some(Users::only(2)));
+    assert_eq!(cluster.users(7), Some(RefSet::only(2)));
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn a_late_leave_spares_a_slot_that_was_used_meanwhile() {
     assert_eq!(cluster.after_commit(2, &segment(7, ACK)), server);
     cluster.close(2);
     cluster.run();
-    assert_eq!(cluster.users(7), Some(Users::only(2)));
+    assert_eq!(cluster.users(7), Some(RefSet::only(2)));
 }
 
 #[test]
@@ -317,12 +317,12 @@ fn a_record_of_a_dead_server_is_replaced_after_its_users_have_left() {
     cluster.serve(1);
     assert_eq!(
         (cluster.users(7), cluster.sent(1)),
-        (Some(Users::only(0)), vec![])
+        (Some(RefSet::only(0)), vec![])
     );
     cluster.wait(SECOND / 5);
     assert_eq!(
         (cluster.users(7), cluster.sent(1)),
-        (Some(Users::only(1)), vec![1 - dead])
+        (Some(RefSet::only(1)), vec![1 - dead])
     );
 }
 

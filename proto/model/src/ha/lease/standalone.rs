@@ -21,7 +21,7 @@ const EPOCH_STEP_MAX: u64 = 1 << 16;
 
 /// The part of an acknowledgement that describes the sender's use of the tie-breaker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LoneReport {
+pub struct StandaloneReport {
     /// The epoch in which the sender holds a lease from the tie-breaker.
     pub serving: Option<Epoch>,
     /// The highest epoch that the sender has begun alone, or 0.
@@ -40,7 +40,7 @@ pub(crate) struct Renewal {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Lone {
+pub(super) struct Standalone {
     /// The lease that the tie-breaker renews. It may have expired.
     pub(super) lease: Option<Lease>,
     /// The latest lease of either kind that the dataplane has been given.
@@ -60,11 +60,11 @@ pub(super) struct Lone {
 
 impl LeaseRules {
     /// Returns the report for an acknowledgement. Call this after [`Self::append_received`].
-    pub fn lone_report(&self, now: Instant) -> LoneReport {
-        let serving = self.lone.lease.filter(|lease| now < lease.until);
-        LoneReport {
+    pub fn standalone_report(&self, now: Instant) -> StandaloneReport {
+        let serving = self.standalone.lease.filter(|lease| now < lease.until);
+        StandaloneReport {
             serving: serving.map(|lease| lease.epoch),
-            begun: self.lone.begun,
+            begun: self.standalone.begun,
         }
     }
 
@@ -74,17 +74,17 @@ impl LeaseRules {
         &mut self,
         round: Round,
         from: NodeId,
-        report: LoneReport,
+        report: StandaloneReport,
         now: Instant,
     ) {
-        let lone = &mut self.lone;
-        let sent = lone.acknowledged.entry(from).or_default();
+        let standalone = &mut self.standalone;
+        let sent = standalone.acknowledged.entry(from).or_default();
         *sent = round.sent.max(*sent);
-        evict(&mut lone.acknowledged, |sent| *sent);
+        evict(&mut standalone.acknowledged, |sent| *sent);
         if !planted::is(Bug::EpochReused) {
-            lone.used = lone.used.max(report.begun);
+            standalone.used = standalone.used.max(report.begun);
         }
-        let heard = lone.renewals.get(&from).copied();
+        let heard = standalone.renewals.get(&from).copied();
         match report.serving {
             Some(epoch) if !planted::is(Bug::LoneVoterIgnored) => {
                 let renewal = Renewal {
@@ -93,12 +93,12 @@ impl LeaseRules {
                     length: heard.map_or(Duration::ZERO, |heard| heard.length),
                     reported: Some(now),
                 };
-                lone.renewals.insert(from, renewal);
-                evict(&mut lone.renewals, |renewal| renewal.at);
+                standalone.renewals.insert(from, renewal);
+                evict(&mut standalone.renewals, |renewal| renewal.at);
             }
             Some(_) | None => {
                 if heard.is_some_and(|heard| heard.at < round.sent) {
-                    lone.renewals.remove(&from);
+                    standalone.renewals.remove(&from);
                 }
                 self.round_acknowledged(round, from);
             }
@@ -107,8 +107,8 @@ impl LeaseRules {
 
     /// Returns the ATM that has said in an acknowledgement of the last `within` that it serves
     /// alone. A leader passes the leadership to it, instead of claiming the VIPs.
-    pub fn lone_member(&self, within: Duration, now: Instant) -> Option<NodeId> {
-        let mut renewals = self.lone.renewals.iter();
+    pub fn standalone_member(&self, within: Duration, now: Instant) -> Option<NodeId> {
+        let mut renewals = self.standalone.renewals.iter();
         let found = renewals.find(|(_, it)| it.reported.is_some_and(|at| now < at + within));
         found.map(|(id, _)| *id)
     }
@@ -116,47 +116,47 @@ impl LeaseRules {
     /// Returns the highest epoch that an ATM may have used without the group. The next `BeginEpoch`
     /// must be above it.
     pub const fn used_epoch(&self) -> Epoch {
-        self.lone.used
+        self.standalone.used
     }
 
     /// Records that this ATM has saved `epoch` on its disk, to use it alone.
     pub fn epoch_saved(&mut self, epoch: Epoch) {
-        self.lone.begun = self.lone.begun.max(epoch);
-        self.lone.used = self.lone.used.max(epoch);
+        self.standalone.begun = self.standalone.begun.max(epoch);
+        self.standalone.used = self.standalone.used.max(epoch);
     }
 
     /// Records that the engine takes no lease of `epoch` any more, so the group must begin another.
     pub fn epoch_spent(&mut self, epoch: Epoch) {
-        self.lone.used = self.lone.used.max(epoch);
+        self.standalone.used = self.standalone.used.max(epoch);
     }
 
     /// Sets whether a sole voter needs another member's acknowledgements for its lease.
     pub const fn set_needs_second(&mut self, needs_second: bool) {
-        self.lone.needs_second = needs_second;
+        self.standalone.needs_second = needs_second;
     }
 
     /// Returns true once after this ATM has yielded. The caller must then revoke the lease that the
     /// dataplane has.
     pub const fn take_revocation(&mut self) -> bool {
-        std::mem::replace(&mut self.lone.is_revoked, false)
+        std::mem::replace(&mut self.standalone.is_revoked, false)
     }
 
     /// Returns the send time of the latest round that a Raft quorum acknowledged, whether or not
     /// it extended a lease. For a sole voter, that is `now`.
     pub fn quorum_contact(&self, now: Instant) -> Option<Instant> {
-        self.latest_of_quorum(&self.lone.acknowledged, now)
+        self.latest_of_quorum(&self.standalone.acknowledged, now)
     }
 
     /// Returns the last time that any other member is known to have been in touch.
     pub(crate) fn member_contact(&self) -> Option<Instant> {
-        let acknowledged = self.lone.acknowledged.values().copied().max();
+        let acknowledged = self.standalone.acknowledged.values().copied().max();
         acknowledged.max(self.last_append)
     }
 
     /// Returns the last time at which the group may have supported a lease, as far as this process
     /// took part in that. It lies in the future while this process holds one.
     pub(crate) fn group_contact(&self, now: Instant) -> Instant {
-        let acknowledged = if self.lone.needs_second && self.is_sole_voter() {
+        let acknowledged = if self.standalone.needs_second && self.is_sole_voter() {
             self.member_contact()
         } else {
             self.quorum_contact(now)
@@ -170,29 +170,31 @@ impl LeaseRules {
     pub(crate) fn has_majority(&self, within: Duration, now: Instant) -> bool {
         let leading = self.leading.as_ref().filter(|it| it.term >= self.fence);
         let sent = leading.and_then(|leading| self.quorum_sent(leading, now));
-        (self.lone.needs_second || !self.is_sole_voter())
+        (self.standalone.needs_second || !self.is_sole_voter())
             && sent.is_some_and(|sent| now < sent + within)
     }
 
     /// Returns the valid lease of either kind, if there is one.
     pub(crate) fn held(&self, now: Instant) -> Option<Lease> {
-        self.lone.held.filter(|lease| now < lease.until)
+        self.standalone.held.filter(|lease| now < lease.until)
     }
 
     pub(crate) fn held_until(&self) -> Instant {
-        self.lone.held.map_or(Instant::BOOT, |lease| lease.until)
+        self.standalone
+            .held
+            .map_or(Instant::BOOT, |lease| lease.until)
     }
 
     pub(crate) const fn successor_heard(&self) -> Option<Instant> {
-        self.lone.successor_heard
+        self.standalone.successor_heard
     }
 
-    pub(crate) const fn lone_lease(&self) -> Option<Lease> {
-        self.lone.lease
+    pub(crate) const fn standalone_lease(&self) -> Option<Lease> {
+        self.standalone.lease
     }
 
     pub(crate) fn renewals(&self) -> impl Iterator<Item = (NodeId, Renewal)> {
-        self.lone.renewals.iter().map(|(id, it)| (*id, *it))
+        self.standalone.renewals.iter().map(|(id, it)| (*id, *it))
     }
 
     /// Records a beacon of an ATM that serves `epoch` without a quorum, with leases of `length`.
@@ -203,22 +205,22 @@ impl LeaseRules {
         length: Duration,
         now: Instant,
     ) {
-        let before = self.lone.renewals.get(&from);
+        let before = self.standalone.renewals.get(&from);
         let renewal = Renewal {
             at: now,
             epoch,
             length,
             reported: before.and_then(|before| before.reported),
         };
-        self.lone.renewals.insert(from, renewal);
-        evict(&mut self.lone.renewals, |renewal| renewal.at);
+        self.standalone.renewals.insert(from, renewal);
+        evict(&mut self.standalone.renewals, |renewal| renewal.at);
     }
 
     /// Records the epoch of a beacon. An active ATM ignores it, so that no forger can depose it.
     pub(crate) fn epoch_heard(&mut self, epoch: Epoch, now: Instant) {
         if self.held(now).is_none() && !planted::is(Bug::EpochReused) {
-            let most = Epoch(self.lone.used.0.saturating_add(EPOCH_STEP_MAX));
-            self.lone.used = self.lone.used.max(epoch.min(most));
+            let most = Epoch(self.standalone.used.0.saturating_add(EPOCH_STEP_MAX));
+            self.standalone.used = self.standalone.used.max(epoch.min(most));
         }
     }
 
@@ -228,41 +230,47 @@ impl LeaseRules {
         let leading = self.leading.as_ref();
         let leading =
             leading.filter(|it| it.term >= self.fence && self.last_append <= Some(it.since));
-        let owned = leading.and_then(|leading| leading.ownership);
+        let owned = leading.and_then(|leading| leading.leader_epoch);
         let held = self.held(now);
-        self.lone.lease = held.filter(|held| owned.is_some_and(|it| it.epoch == held.epoch));
-        self.lone.lease.is_some()
+        self.standalone.lease = held.filter(|held| owned.is_some_and(|it| it.epoch == held.epoch));
+        self.standalone.lease.is_some()
     }
 
     /// Begins or extends the lease of `epoch` after a reply to the renewal sent at `sent`.
     pub(crate) fn renewed(&mut self, epoch: Epoch, sent: Instant, length: Duration) {
-        let before = self.lone.lease.map_or(Instant::BOOT, |lease| lease.until);
+        let before = self
+            .standalone
+            .lease
+            .map_or(Instant::BOOT, |lease| lease.until);
         let until = before.max(sent + length);
-        self.lone.lease = Some(Lease { epoch, until });
-        self.lone.held = self.lone.lease;
+        self.standalone.lease = Some(Lease { epoch, until });
+        self.standalone.held = self.standalone.lease;
         self.support(sent);
     }
 
     /// Stops renewing by the tie-breaker. The rest of the lease stays valid.
     pub(crate) const fn stop_renewing(&mut self) {
-        self.lone.lease = None;
+        self.standalone.lease = None;
     }
 
     /// Ends the lease at once, and never lets its epoch resume.
     pub(crate) fn give_up(&mut self, now: Instant) {
-        if let Some(held) = &mut self.lone.held {
+        if let Some(held) = &mut self.standalone.held {
             held.until = held.until.min(now);
-            self.lone.used = self.lone.used.max(held.epoch);
+            self.standalone.used = self.standalone.used.max(held.epoch);
         }
-        self.lone.lease = None;
-        self.lone.is_revoked = true;
+        self.standalone.lease = None;
+        self.standalone.is_revoked = true;
     }
 
     /// Returns the lease from the tie-breaker. It continues in a later epoch that the group has
     /// given to this process.
-    pub(super) fn lone_lease_in_latest_epoch(&self) -> Option<Lease> {
-        let lease = self.lone.lease?;
-        let owned = self.leading.as_ref().and_then(|leading| leading.ownership);
+    pub(super) fn standalone_lease_in_latest_epoch(&self) -> Option<Lease> {
+        let lease = self.standalone.lease?;
+        let owned = self
+            .leading
+            .as_ref()
+            .and_then(|leading| leading.leader_epoch);
         let epoch = owned.map_or(lease.epoch, |owned| owned.epoch.max(lease.epoch));
         Some(Lease { epoch, ..lease })
     }
@@ -271,9 +279,9 @@ impl LeaseRules {
     /// been used, or the lease would begin before a lone lease of another ATM has expired.
     pub(super) fn may_hold(&self, epoch: Epoch, length: Duration, now: Instant) -> bool {
         let has_expired = |it: &Renewal| it.at + lease_wait(length.max(it.length)) <= now;
-        epoch > self.lone.used
+        epoch > self.standalone.used
             && (self.held(now).is_some()
-                || self.lone.renewals.values().all(has_expired)
+                || self.standalone.renewals.values().all(has_expired)
                 || planted::is(Bug::LoneVoterIgnored))
     }
 
