@@ -81,6 +81,32 @@ fn the_first_lease_is_the_active_atms_and_keeps_its_epoch_and_addresses() {
 }
 
 #[test]
+fn after_a_fork_no_grant_counts_before_the_engine_has_the_table_of_the_cluster() {
+    let (now, until) = (Instant::BOOT + LENGTH, Instant::BOOT + 2 * LENGTH);
+    let (group, active) = (
+        three_leases(),
+        Some(Lease {
+            epoch: OWNED,
+            until,
+        }),
+    );
+    let start = group.leases().lease_of(NodeId(1)).unwrap().start.clone();
+    let mut rules = ForwardingRules::new(NodeId(1), start);
+    rules.state_changed(&plain());
+    assert_eq!(rules.lease(active, now), active);
+    rules.state_changed(&group);
+    for is_installed in [false, true] {
+        let voters = [NodeId(1), NodeId(2)];
+        for from in voters {
+            rules.reply_received(OWNED, until, from, vec![voters.into()]);
+        }
+        let lease = rules.lease(active, until).unwrap();
+        assert_eq!(lease.until > until, is_installed);
+        rules.table_installed(Some(OWNED));
+    }
+}
+
+#[test]
 fn an_address_has_no_holder_until_the_last_one_has_reported_or_is_closed() {
     for is_closed in [false, true] {
         let mut state = three_leases();

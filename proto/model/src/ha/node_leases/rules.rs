@@ -240,7 +240,10 @@ impl ForwardingRules {
 
     /// Records the reply of `from` to the renewal of `lease` that was sent at `sent`.
     pub fn reply_received(&mut self, lease: Epoch, sent: Instant, from: NodeId, voters: Voters) {
-        let Some(own) = self.own.as_mut().filter(|own| own.epoch == lease) else {
+        // After a fork is dropped, the same lease is back while the engine may still have the
+        // fork's table, with all addresses. A renewal from before the fork must not count then.
+        let own = self.own.as_mut().filter(|own| own.is_installed);
+        let Some(own) = own.filter(|own| own.epoch == lease) else {
             return;
         };
         own.grants.retain(|_, (at, _)| sent < *at + own.length);
