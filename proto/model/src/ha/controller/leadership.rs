@@ -9,6 +9,7 @@ use crate::Instant;
 use crate::command::{Control, Response};
 use crate::ha::failover::{Action as Next, ActionResult, Failover, Observation};
 use crate::ha::node_leases::LeaseChange;
+use crate::ha::tie_breaker::next_epoch;
 use crate::ids::{Epoch, VirtualServiceId};
 use crate::planted::{self, Bug};
 
@@ -227,7 +228,7 @@ impl Leadership {
             if cx.standalone_member().is_some() {
                 return self.fail_proposal(cx, "another ATM serves alone");
             }
-            *above = cx.leases.leader.used_epoch();
+            *above = epoch_bound(cx);
         }
         self.run(cx, Action::Propose(control), Awaited::Proposal);
     }
@@ -267,6 +268,20 @@ impl Leadership {
     fn run(&mut self, cx: &mut Context<'_>, action: Action, awaited: Awaited) {
         cx.run(Task::Leadership, action);
         self.awaited = Some(awaited);
+    }
+}
+
+/// Returns the epoch that the next one must exceed. A sole voter commits without its learner, which
+/// may take over by the tie-breaker. So it too uses only its own epochs (ADR-0031, rule 9).
+fn epoch_bound(cx: &Context<'_>) -> Epoch {
+    let (used, members) = (cx.leases.leader.used_epoch(), cx.seen.members);
+    let mut voters = (0..).zip(members).filter(|(_, it)| it.is_voter);
+    match (voters.next(), voters.next()) {
+        (Some((position, _)), None) if cx.seen.link.is_some_and(|link| link.has_peer) => {
+            let used = used.max(cx.seen.replicated.last_epoch());
+            Epoch(next_epoch(used, position, members.len() as u64).0 - 1)
+        }
+        _ => used,
     }
 }
 
