@@ -4,7 +4,6 @@ mod failover_rules;
 mod health;
 mod homes;
 mod lease_simulation;
-mod node_lease_simulation;
 mod node_leases;
 mod room;
 mod state_properties;

@@ -24,9 +24,9 @@ const OWNED: Epoch = Epoch(1);
 /// The leases of nodes 1 to 3 in [`three_leases`].
 const LEASES: [Epoch; 3] = [Epoch(1), Epoch(2), Epoch(3)];
 
-pub(super) fn configuration(needs_leases: bool) -> Control {
+fn configuration(needs_leases: bool) -> Control {
     let prefer = if needs_leases { " prefer=10.0.0.2" } else { "" };
-    with_hosts(ADDRESSES.map(|address| format!("{address}{prefer}")))
+    with_hosts(3, ADDRESSES.map(|address| format!("{address}{prefer}")))
 }
 
 pub(super) fn register(node: NodeId, starts: u64) -> Control {
@@ -151,7 +151,7 @@ fn a_removed_address_that_returns_still_waits_for_its_last_holder() {
     let mut state = three_leases();
     apply(
         &mut state,
-        with_hosts([format!("{} prefer=10.0.0.2", ADDRESSES[1])]),
+        with_hosts(3, [format!("{} prefer=10.0.0.2", ADDRESSES[1])]),
     );
     // Its service stays for as long as it may have connections.
     assert_eq!(Supervisor::leftovers(&state), None);
@@ -266,12 +266,14 @@ fn ms(ms: u64) -> Instant {
     Instant::from_nanos(ms * 1_000_000)
 }
 
-fn with_hosts(hosts: impl IntoIterator<Item = String>) -> Control {
+pub(super) fn with_hosts(atms: usize, hosts: impl IntoIterator<Item = String>) -> Control {
     let mut text = "Services\n Service web tcp:80 connect\nEndServices\n\
         Servers\n Server a 10.0.0.11 tunnel\nEndServers\n\
         ServerPool p\n AddServer a web/1\nEndServerPool\n\
-        AtmPool atms\n AddAtm 10.0.0.1\n AddAtm 10.0.0.2\n AddAtm 10.0.0.3\nEndAtmPool\n"
+        AtmPool atms\n"
         .to_owned();
+    text.extend((1..=atms).map(|atm| format!(" AddAtm 10.0.0.{atm}\n")));
+    text += "EndAtmPool\n";
     for host in hosts {
         text +=
             &format!("VirtualHost {host}\n AddAtmPool atms\n AddServerPool p\nEndVirtualHost\n");

@@ -2,333 +2,322 @@
 
 use rand::prelude::*;
 
-use crate::Instant;
-
-use super::checker::Violation;
 use super::clock::{MS, TrueTime};
-use super::event::{Event, Message};
-use super::fault::Planted;
 use super::pick;
-use super::process::{Process, failover};
-use super::raft::{Members, Payload, Set, node_id};
-use super::world::{Group, World};
+use super::process::name;
+use super::raft::{Members, Payload, Set};
+use super::world::{Group, Pace, World};
+use crate::command::Control;
+use crate::ha::controller::{Event, SwitchoverRequest};
+use crate::tests::node_leases::{ADDRESSES, with_hosts};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    Election,
+    Switchover,
+    /// An ATM is killed, and is back within a lease.
+    Restart,
+    Crash,
+    /// An ATM gives up its role and its node lease before it ends.
+    Stop,
+    /// SIGSTOP: messages queue up, and the published lease stays valid.
+    Pause,
+    Drift,
+    /// Messages are lost, duplicated and late, and so are the tasks of a process.
+    Jitter,
+    /// One link of an ATM or all of them fail, in one direction or in both.
+    CutLinks,
+    /// The ATMs fall into two sides, and one of them campaigns.
+    Split,
+    Reconnect,
+    DisksHang,
+    ApplyHangs,
+    EngineHangs,
+    /// A tracked check fails.
+    Unfit,
+    /// An ATM is disabled or enabled, and campaigns. A disabled leader claims no lease.
+    Disable,
+    ChangeVoters,
+    /// A new version places the addresses differently, and may begin or end the node leases.
+    Configure,
+    /// Voters that have just restarted, and cannot reach the leader, elect another.
+    ForgetfulElection,
+    /// The leader votes for a successor that has not heard from it for a while.
+    UninformedElection,
+    /// An ATM may reach a majority, but the leader takes it for dead.
+    Unheard,
+    /// The same, and one of the voters restarts while that ATM goes on renewing its lease.
+    GrantorRestarts,
+    /// The voters change behind the back of one, which stays with another former voter.
+    AbandonVoters,
+    /// An ATM reaches neither the other one nor the tie-breaker.
+    Unplug,
+    TieBreakerDies,
+}
 
 impl World {
-    /// Injects one fault and schedules the next. After the fault phase, restores all links instead.
-    pub(crate) fn chaos(&mut self) -> Result<(), Violation> {
-        if self.is_healed() {
-            self.cut = [0; 5];
-            return Ok(());
-        }
-        let next = self.now + self.rng.random_range(0..50 * MS);
-        self.queue.push(next, Event::Chaos);
-        let target = self.rng.random_range(0..self.processes.len());
-        match self.rng.random_range(0..112) {
-            0..20 => self.if_running(target, Self::campaign),
-            20..30 => self.switchover(),
-            30..36 => self.on_leader(|world, me| {
-                world.transfer(me);
-                Ok(())
-            }),
-            36..44 => {
-                self.kill(target, 40 * MS);
-                Ok(())
-            }
-            44..54 => {
-                self.pause(target);
-                Ok(())
-            }
-            54..66 => {
-                self.cut_links(target);
-                Ok(())
-            }
-            66..72 => {
-                self.split();
-                Ok(())
-            }
-            72..78 => {
-                self.force_risky_election();
-                Ok(())
-            }
-            78..86 => {
-                self.cut = [0; 5];
-                Ok(())
-            }
-            86..89 => {
-                // Only the rate changes; the clock does not jump.
-                let now = self.now;
-                self.processes[target].clock.drift(&mut self.rng, now);
-                Ok(())
-            }
-            89..93 => self.on_leader(|world, me| {
-                world.processes[me].raft.propose(Payload::Noise { by: me });
-                world.send_round(me);
-                world.after_raft(me)
-            }),
-            93..100 => self.on_leader(Self::change_members),
-            100..106 => {
-                self.hang_disks();
-                Ok(())
-            }
-            _ => {
-                self.processes[target].barred_until = self.fault_end();
-                self.if_running(target, Self::campaign)
-            }
-        }
-    }
-
-    /// Asks the active process for a switchover.
-    fn switchover(&mut self) -> Result<(), Violation> {
-        if self.planted == Planted::EndsUnbegunOwnership {
-            return self.end_unbegun();
-        }
-        let Some(me) = self.find_running(|process| process.failover.active().is_some()) else {
-            return Ok(());
+    /// Injects one fault and schedules the next.
+    pub(crate) fn chaos(&mut self) {
+        let pause = match self.scenario.pace {
+            _ if self.is_healed() => return,
+            Pace::OneAtATime => return self.inject_after_recovery(0),
+            Pace::Rapid => 50 * MS,
+            Pace::Moderate if self.is_pair() => 300 * MS,
+            Pace::Moderate => 130 * MS,
         };
-        self.begin_switchover(me);
-        self.drive_failover(me)
+        let next = self.within(pause);
+        self.schedule(next, None, Self::chaos);
+        self.inject();
     }
 
-    /// Starts a switchover to a random process.
-    pub(crate) fn begin_switchover(&mut self, me: usize) {
-        let to = self.rng.random_range(0..self.processes.len());
-        let process = &mut self.processes[me];
-        let local = process.now(self.now);
-        if to != me
-            && process
-                .failover
-                .switchover(node_id(to), to.to_string(), local)
-                .is_ok()
-        {
-            self.stats.switchovers += 1;
-            self.trace(|_| format!("{me} begins a switchover"));
-        }
-    }
-
-    /// Lets the disks of a random set of processes hang, for up to several lease lengths.
-    fn hang_disks(&mut self) {
-        let (set, until) = (self.rng.random::<Set>(), self.fault_end());
-        self.trace(|_| format!("the disks of {set:#b} hang until {} ms", until / MS));
-        for process in &mut self.processes {
-            if set & (1 << process.me) != 0 {
-                process.disk_hangs_until = until;
-            }
-        }
-    }
-
-    fn fault_end(&mut self) -> TrueTime {
-        (self.now + self.rng.random_range(0..400 * MS)).min(self.heal_at)
-    }
-
-    /// Planted bug: ends an ownership during its lease wait, and transfers leadership.
-    fn end_unbegun(&mut self) -> Result<(), Violation> {
-        let waits = |process: &Process| {
-            let timeline = process.failover.timeline();
-            timeline.begun > Instant::BOOT && timeline.claimed == Instant::BOOT
-        };
-        let Some(me) = self.find_running(waits) else {
-            return Ok(());
-        };
-        let process = &mut self.processes[me];
-        let epoch = process.failover.timeline().epoch;
-        let local = process.now(self.now);
-        process.driver.ownership_ended(local);
-        process.failover = failover(me, process.lease);
-        process.raft.propose(Payload::End { epoch });
-        self.send_round(me);
-        self.transfer(me);
-        self.after_raft(me)
-    }
-
-    fn find_running(&self, predicate: impl Fn(&Process) -> bool) -> Option<usize> {
-        let runs = |process: &Process| process.is_up && process.paused_until <= self.now;
-        let mut processes = self.processes.iter();
-        processes.position(|process| runs(process) && predicate(process))
-    }
-
-    fn kill(&mut self, target: usize, longest: TrueTime) {
-        if self.processes[target].is_up {
-            self.trace(|_| format!("{target} dies"));
-            self.processes[target].kill();
-            self.stats.restarts += 1;
-            let at = self.now + self.rng.random_range(0..longest);
-            self.queue.push(at, Event::Start(target));
-        }
-    }
-
-    pub(crate) fn start(&mut self, target: usize) {
-        let now = self.now;
-        self.trace(|_| format!("{target} starts again"));
-        self.processes[target].start(&mut self.rng, now);
-        self.tick(target);
-    }
-
-    /// Pauses a process as SIGSTOP does. Its messages queue up, and its published lease stays
-    /// valid.
-    fn pause(&mut self, target: usize) {
-        let until = self.now + self.rng.random_range(0..250 * MS);
-        self.trace(|_| format!("{target} is stopped until {} ms", until / MS));
-        self.processes[target].paused_until = until;
-    }
-
-    /// Partitions the processes into two random sides, and starts an election.
-    fn split(&mut self) {
-        let half = pick(
-            &mut self.rng,
-            &[
-                0b1, 0b10, 0b100, 0b11, 0b101, 0b110, 0b1001, 0b1_0001, 0b1_1000,
-            ],
-        );
-        let target = self.rng.random_range(0..self.processes.len());
-        self.split_and_campaign(half, target);
-    }
-
-    fn split_off(&mut self, half: Set) {
-        for (from, cut) in self.cut.iter_mut().enumerate() {
-            *cut = if half & (1 << from) != 0 { !half } else { half };
-        }
-    }
-
-    /// Forces an election in one of two worst cases. Either the voters have just restarted and
-    /// cannot reach the leader, or the leader votes for a successor that has not heard from it for
-    /// a while.
-    fn force_risky_election(&mut self) {
-        let Some(leader) = self.find_leader() else {
-            return;
-        };
-        let others: Vec<usize> = (0..self.processes.len())
-            .filter(|target| *target != leader)
-            .collect();
-        if others.is_empty() {
+    /// Lets a leader complete a change of the voters, and undo lasting faults after the last one.
+    pub(crate) fn administer(&mut self, me: usize) {
+        let members = self.hosts[me].raft.members();
+        if !self.hosts[me].raft.is_settled() {
             return;
         }
-        let successor = pick(&mut self.rng, &others);
-        if self.rng.random_ratio(50, 100) {
-            for target in others {
-                if self.rng.random_ratio(70, 100) {
-                    self.kill(target, MS);
+        if members.is_joint() {
+            self.propose(me, Payload::Members(Members::fixed(members.new)));
+            if self.jitters(30) {
+                // Cut the departing voters off from the remaining ones.
+                let (candidate, until) = (self.any_process(), self.within(400 * MS));
+                self.split(members.old & !members.new | 1 << me, until);
+                self.campaign_soon(candidate);
+            }
+        } else if self.is_healed() && self.is_pair() && members.new != 0b11 {
+            self.change_voters(me, 0b11);
+        } else if self.is_healed() && self.is_disabled(me) {
+            self.toggle(me, me);
+        } else if self.scenario.pace == Pace::Rapid && self.jitters(50) {
+            self.operate(Fault::ChangeVoters, me, me);
+        }
+    }
+
+    /// Sometimes deposes a leader that ends the node leases, before it and one grantor apply that.
+    pub(crate) fn disturb_end(&mut self, me: usize) {
+        if self.scenario.pace == Pace::Moderate && !self.is_healed() && self.rng.random() {
+            let (grantor, candidate) = (self.any_process(), self.any_process());
+            self.hosts[me].apply_hangs_until = self.within(400 * MS);
+            self.hosts[grantor].apply_hangs_until = self.within(400 * MS);
+            self.campaign_soon(candidate);
+        }
+    }
+
+    /// Returns a version with random places for the addresses.
+    pub(crate) fn configuration(&mut self, needs_leases: bool) -> Control {
+        let hosts = ADDRESSES.map(|address| match self.rng.random_range(0..4) {
+            _ if !needs_leases => address.to_string(),
+            0 if address == ADDRESSES[0] => address.to_string(),
+            1 => format!("{address} announce=bgp active=all"),
+            _ => format!("{address} prefer={}", name(self.any_process())),
+        });
+        with_hosts(self.hosts.len(), hosts)
+    }
+
+    /// Returns the leader with the highest term.
+    pub(crate) fn find_leader(&self) -> Option<usize> {
+        let term = |me: usize| Some((self.hosts[me].raft.leads()?, me));
+        Some((0..self.hosts.len()).filter_map(term).max()?.1)
+    }
+
+    /// Injects the next fault once the cluster is whole, and its log has stayed at `length` for
+    /// long enough that a new lease has its first grants.
+    fn inject_after_recovery(&mut self, length: usize) {
+        let committed = self.checker.committed.len();
+        let is_idle = self.hosts.iter().all(|it| it.raft.log.len() == length);
+        let is_due = is_idle && self.is_whole() && !self.is_healed();
+        if is_due {
+            self.inject();
+        }
+        let (next, length) = (self.now + 40 * MS, if is_due { 0 } else { committed });
+        self.schedule(next, None, move |world| world.inject_after_recovery(length));
+    }
+
+    fn inject(&mut self) {
+        let fault = pick(&mut self.rng, &self.scenario.faults.concat());
+        let (me, other) = (self.any_process(), self.any_process());
+        let leader = self.find_leader().unwrap_or(other);
+        // Some faults of a pair outlast the grace after a start, and the timeout of a stalled log.
+        let is_long = self.is_pair() && self.rng.random_ratio(15, 100);
+        let until = self.within(if is_long { 3_000 * MS } else { 450 * MS });
+        let soon = self.within(40 * MS);
+        self.trace(me, (fault, "until", until / MS));
+        let host = &mut self.hosts[me];
+        match fault {
+            // P1 excludes a sole voter that has seen its tie-breaker fail (ADR-0031, rule 11).
+            Fault::TieBreakerDies | Fault::EngineHangs if self.group == Group::ChangingPair => {}
+            Fault::TieBreakerDies => self.tie_breaker_dead_until = until,
+            Fault::EngineHangs => host.engine_hangs_until = until,
+            Fault::ApplyHangs => host.apply_hangs_until = until,
+            Fault::Pause => host.paused_until = until.max(host.paused_until),
+            Fault::Unfit => host.unfit_until = until,
+            // A shorter gap could lose a beacon but no reply, which ADR-0031 assumes not to happen.
+            Fault::Unplug => host.unplugged_until = until.max(self.now + 30 * MS),
+            Fault::Drift => host.clock.drift(&mut self.rng, self.now),
+            Fault::Jitter => self.jitter_until = until.max(self.jitter_until),
+            Fault::Election => self.campaign_soon(me),
+            Fault::Restart => self.crash(me, soon),
+            Fault::Crash => self.crash(me, until),
+            Fault::Stop => self.run_at(self.now, me, move |world| world.stop(me, until)),
+            Fault::Reconnect => self.cut_until = Default::default(),
+            Fault::CutLinks => {
+                let (is_total, is_mutual): (bool, bool) = self.rng.random();
+                for peer in self.others(me).filter(|it| is_total || *it == other) {
+                    self.cut_until[me][peer] = until;
+                    if is_mutual {
+                        self.cut_until[peer][me] = until;
+                    }
                 }
             }
-            self.split_and_campaign(1 << leader, successor);
-        } else {
-            let mut half = 1 << leader | 1 << successor;
-            if self.processes.len() > 3 {
-                half |= 1 << pick(&mut self.rng, &others);
+            Fault::Split => {
+                let candidate = self.any_process();
+                self.split(1 << me | 1 << other, until);
+                self.campaign_soon(candidate);
             }
-            self.cut[leader] |= 1 << successor;
-            let at = self.now + 20 * MS + self.rng.random_range(0..80 * MS);
-            self.queue
-                .push(at, Event::SplitAndCampaign { half, successor });
-        }
-    }
-
-    /// Partitions `half` from the other processes, and makes `successor` start an election.
-    pub(crate) fn split_and_campaign(&mut self, half: Set, successor: usize) {
-        if self.is_healed() {
-            return;
-        }
-        self.split_off(half);
-        self.schedule_campaign(successor);
-    }
-
-    fn schedule_campaign(&mut self, target: usize) {
-        let at = self.now + self.rng.random_range(0..20 * MS);
-        let message = Message::TimeoutNow;
-        self.queue.push(
-            at,
-            Event::Arrive {
-                from: target,
-                from_incarnation: 0,
-                to: target,
-                to_incarnation: None,
-                message,
-            },
-        );
-    }
-
-    /// Cuts one link of `target` or all of them, in one direction or in both.
-    fn cut_links(&mut self, target: usize) {
-        let other = self.rng.random_range(0..self.processes.len());
-        match self.rng.random_range(0..4) {
-            0 => self.cut[target] |= 1 << other,
-            1 => {
-                self.cut[target] |= 1 << other;
-                self.cut[other] |= 1 << target;
+            Fault::DisksHang => {
+                let hosts = self.hosts.iter_mut().filter(|_| self.rng.random());
+                hosts.for_each(|host| host.disk_hangs_until = until);
             }
-            2 => self.cut[target] = u8::MAX,
-            _ => {
-                self.cut[target] = u8::MAX;
-                for from in &mut self.cut {
-                    *from |= 1 << target;
+            Fault::ForgetfulElection => {
+                for voter in self.others(leader) {
+                    if self.rng.random_ratio(70, 100) {
+                        self.crash(voter, self.now + MS / 2);
+                    }
                 }
+                self.split(1 << leader, until);
+                self.campaign_soon(me);
+            }
+            Fault::UninformedElection => {
+                let third = if self.hosts.len() > 3 { other } else { me };
+                self.cut_until[leader][me] = until;
+                let at = self.within(80 * MS) + 20 * MS;
+                self.schedule(at, None, move |world| {
+                    world.split(1 << leader | 1 << me | 1 << third, until);
+                    world.campaign_soon(me);
+                });
+            }
+            Fault::Unheard => {
+                (self.cut_until[me][leader], self.cut_until[me][other]) = (until, until);
+                self.cut_until[leader][me] = until;
+            }
+            Fault::GrantorRestarts if leader == me || leader == other || me == other => {}
+            Fault::GrantorRestarts => {
+                (self.cut_until[me][leader], self.cut_until[leader][me]) = (until, until);
+                let at = self.within(200 * MS) + 60 * MS;
+                self.schedule(at, None, move |world| {
+                    world.crash(other, at + 2 * MS);
+                    if world.rng.random() {
+                        world.split(1 << me | 1 << other, until);
+                    }
+                });
+            }
+            Fault::Switchover
+            | Fault::Disable
+            | Fault::Configure
+            | Fault::ChangeVoters
+            | Fault::AbandonVoters => {
+                self.run_at(self.now, leader, move |it| it.operate(fault, leader, me));
             }
         }
     }
 
-    /// Advances a membership change. Leaves a joint configuration once it is committed, and
-    /// otherwise enters one at random.
-    pub(crate) fn change_members(&mut self, me: usize) -> Result<(), Violation> {
-        let raft = &mut self.processes[me].raft;
-        if self.group != Group::Changing || raft.leads().is_none() || !raft.is_settled() {
-            return Ok(());
-        }
-        let members = raft.members;
-        let next = if members.is_joint() {
-            Members::fixed(members.new)
-        } else if self.now >= self.heal_at || self.rng.random_ratio(50, 100) {
-            return Ok(());
-        } else {
-            let new = pick(
-                &mut self.rng,
-                &[0b1, 0b111, 0b1_1100, 0b1_1001, 0b1_1111, 0b0_0110, 0b1_0000],
-            );
-            Members {
-                old: members.new,
-                new,
+    /// Handles an operator's request on the leader `me`.
+    fn operate(&mut self, fault: Fault, me: usize, target: usize) {
+        if fault == Fault::Switchover {
+            self.request_switchover(me, (target != me).then(|| name(target)));
+        } else if fault == Fault::Disable {
+            self.toggle(me, target);
+            self.campaign_soon(target);
+        } else if fault == Fault::Configure {
+            let needs_leases = !self.checker.truth.needs_node_leases() || self.rng.random_bool(0.6);
+            let version = self.configuration(needs_leases);
+            self.submit(me, version);
+        } else if self.group == Group::ChangingPair {
+            let has_two = self.hosts[me].raft.members().new == 0b11;
+            self.change_voters(me, if has_two { 1 << me } else { 0b11 });
+        } else if self.group == Group::Changing && self.jitters(100) {
+            let sets = [0b1, 0b111, 0b1_1100, 0b1_1001, 0b1_1111, 0b110, 0b1_0000];
+            let new = pick(&mut self.rng, &sets);
+            self.change_voters(me, new);
+        } else if self.group == Group::Changing {
+            let mut others = Vec::from_iter(self.others(me));
+            others.shuffle(&mut self.rng);
+            let left = 1 << others[0] | 1 << others[1];
+            self.change_voters(me, 0b1_1111 & !left);
+            if fault == Fault::AbandonVoters {
+                let until = self.heal_at.min(self.now + 450 * MS);
+                self.hosts[others[0]].disk_hangs_until = until;
+                self.schedule(self.now + 5 * MS, None, move |it| it.split(left, until));
             }
+        }
+    }
+
+    fn change_voters(&mut self, me: usize, new: Set) {
+        let raft = &self.hosts[me].raft;
+        let old = raft.members().new;
+        if raft.is_settled() && !raft.members().is_joint() && old != new {
+            self.count("voter changes");
+            self.propose(me, Payload::Members(Members { old, new }));
+        }
+    }
+
+    fn request_switchover(&mut self, me: usize, to: Option<String>) {
+        let (process, why) = (&mut self.processes[me], String::new());
+        if !std::mem::replace(&mut process.is_switching_over, true) {
+            let request = SwitchoverRequest { to, why };
+            process.events.push(Event::Switchover(request));
+        }
+    }
+
+    fn stop(&mut self, me: usize, until: TrueTime) {
+        self.processes[me].is_stopping = true;
+        self.processes[me].leases.leave();
+        self.publish(me);
+        self.request_switchover(me, None);
+        let (at, starts) = (self.within(100 * MS), self.hosts[me].starts);
+        self.schedule(at, None, move |world| {
+            if world.hosts[me].starts == starts {
+                world.crash(me, until);
+            }
+        });
+    }
+
+    fn is_disabled(&self, process: usize) -> bool {
+        self.checker.truth.ineligibility(&name(process)).is_some()
+    }
+
+    /// Lets the leader `me` disable or enable `target`.
+    fn toggle(&mut self, me: usize, target: usize) {
+        let control = Control::SetAtmState {
+            name: name(target),
+            enabled: self.is_disabled(target),
+            by: String::new(),
+            at_ms: 0,
         };
-        if next == members {
-            return Ok(());
-        }
-        self.stats.changes += 1;
-        self.trace(|_| format!("{me} changes the members to {next:?}"));
-        self.processes[me].raft.propose(Payload::Members(next));
-        self.processes[me].follow_members();
-        self.send_round(me);
-        if members.is_joint() && self.rng.random_ratio(30, 100) {
-            // Cut the departing voters off from the remaining ones.
-            let target = self.rng.random_range(0..self.processes.len());
-            self.split_and_campaign(members.old & !members.new | 1 << me, target);
-        }
-        self.after_raft(me)
+        self.submit(me, control);
     }
 
-    fn find_leader(&self) -> Option<usize> {
-        self.processes
-            .iter()
-            .position(|process| process.raft.leads().is_some())
-    }
-
-    fn on_leader(
-        &mut self,
-        act: impl Fn(&mut Self, usize) -> Result<(), Violation>,
-    ) -> Result<(), Violation> {
-        match self.find_leader() {
-            Some(me) => self.if_running(me, act),
-            None => Ok(()),
+    /// Partitions `half` from the other processes, and restores all other links.
+    fn split(&mut self, half: Set, until: TrueTime) {
+        for (from, row) in self.cut_until.iter_mut().enumerate() {
+            for (to, cut) in row.iter_mut().enumerate() {
+                let is_across = (half >> from) & 1 != (half >> to) & 1;
+                *cut = if is_across { until } else { 0 };
+            }
         }
     }
 
-    fn if_running(
-        &mut self,
-        me: usize,
-        act: impl Fn(&mut Self, usize) -> Result<(), Violation>,
-    ) -> Result<(), Violation> {
-        let process = &self.processes[me];
-        if process.is_up && process.paused_until <= self.now {
-            act(self, me)
-        } else {
-            Ok(())
-        }
+    fn campaign_soon(&mut self, me: usize) {
+        let at = self.within(20 * MS);
+        self.schedule(at, Some(me.into()), move |world| world.campaign(me));
+    }
+
+    fn any_process(&mut self) -> usize {
+        self.rng.random_range(0..self.hosts.len())
+    }
+
+    /// Returns a random time within `longest` from now, but none after the fault phase.
+    fn within(&mut self, longest: TrueTime) -> TrueTime {
+        (self.now + self.rng.random_range(0..longest)).min(self.heal_at)
     }
 }

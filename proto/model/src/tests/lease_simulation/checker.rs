@@ -1,157 +1,211 @@
-//! The safety properties that must hold at every instant of true time.
+//! The safety properties that must hold at every instant of true time, and the test for recovery.
+//!
+//! A process gains a lease or a role only in an event, so a check after each finds every overlap.
 
-use crate::command::Response;
-use crate::ha::lease::{Lease, Term};
-use crate::ids::Epoch;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
 
-use super::raft::Entry;
+use super::process::Process;
+use super::raft::{Entry, PROCESSES_MAX, Payload, node_id};
+use super::world::{Group, Pace, World};
+use crate::command::{Command, Control, Response};
+use crate::ha::lease::Lease;
+use crate::ha::node_leases::LeaseChange;
+use crate::ha::ownership::AddressRole;
+use crate::ha::serving::Status;
+use crate::ids::{Epoch, NodeId};
+use crate::state::State;
+use crate::tests::node_leases::ADDRESSES;
 
 /// A violated promise.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Violation {
-    /// Violates P1.
-    #[error(
-        "split brain: process {process} becomes active in epoch {epoch} while process {other} is active in epoch {held}"
-    )]
-    SplitBrain {
-        process: usize,
-        epoch: Epoch,
-        other: usize,
-        held: Epoch,
-    },
-    #[error("process {process} is active in epoch {epoch} after epoch {latest_epoch}")]
-    OldEpoch {
-        process: usize,
-        epoch: Epoch,
-        latest_epoch: Epoch,
-    },
-    /// Violates P3.
-    #[error(
-        "process {process} becomes active in term {term} with {applied} entries applied; {before} were committed before"
-    )]
-    CatchUpBarrier {
-        process: usize,
-        term: Term,
-        applied: usize,
-        before: usize,
-    },
-    /// Violates P4.
-    #[error("entry {index} returned {first:?}, and then {then:?}")]
-    OtherResponse {
-        index: usize,
-        first: Box<Response>,
-        then: Box<Response>,
-    },
-    /// Indicates a bug in the simulated Raft, not in the lease rules.
-    #[error("entry {index} was committed as {first:?}, and then as {then:?}")]
-    OtherEntry {
-        index: usize,
-        first: Option<Entry>,
-        then: Entry,
-    },
-    #[error("no process is active {0} ms after the last fault")]
-    NoOwner(u64),
+    #[error("P1: the ATMs {0} and {1} are both active")]
+    SplitBrain(NodeId, NodeId),
+    #[error("P1: ATM {0} is active in epoch {1}, which is over")]
+    OldEpoch(NodeId, Epoch),
+    #[error("P1: ATM {0} holds {1}, and another forwards it too")]
+    TwoHolders(NodeId, IpAddr),
+    #[error("P1: the `Serving` of ATM {0} says that it owns {1}, and so does another")]
+    TwoOwners(NodeId, IpAddr),
+    #[error("P1: ATM {0} forwards under lease {1}, which is closed")]
+    ClosedLease(NodeId, Epoch),
+    #[error("P1: the fencing token of {0} has fallen")]
+    OldToken(IpAddr),
+    #[error("P3: ATM {0} is active in epoch {1} before its engine has the start of that epoch")]
+    OldTable(NodeId, Epoch),
+    #[error("P3: ATM {0} forwards a shared address without the known version of the homes")]
+    OldHomes(NodeId),
+    #[error("P4: entry {0} or its response differs between two ATMs")]
+    Diverged(usize),
+    #[error("ATM {0} has lost its lease without a fault of its own")]
+    Interrupted(NodeId),
+    #[error("the cluster has not recovered after the faults")]
+    NotRecovered,
 }
 
-/// A global observer that works in true time.
-///
-/// A process becomes active only by publishing a lease, and stays active until that lease ends.
-/// Checking each publication therefore finds every overlap of two active processes.
+/// The memory of a global observer.
 #[derive(Default)]
 pub(crate) struct Checker {
-    /// The committed log, as first reported by any process.
-    committed: Vec<Entry>,
-    /// The response to each entry, from the first process that applied it.
-    responses: Vec<Response>,
-    /// The highest epoch in which a process was active.
-    pub(crate) latest_epoch: Epoch,
+    /// The committed log with its responses, from the first process that applied each entry.
+    pub(crate) committed: Vec<(Entry, Response)>,
+    /// The state after those entries.
+    pub(crate) truth: State,
+    /// The lease length of each committed ownership.
+    pub(crate) lengths: BTreeMap<Epoch, Duration>,
+    /// The process that was active in each epoch, with its start count.
+    epochs: BTreeMap<Epoch, (usize, u64)>,
+    tokens: [Epoch; ADDRESSES.len()],
+    was_forwarding: [bool; PROCESSES_MAX],
+    /// A violation in the log, which the next check returns.
+    found: Option<Violation>,
 }
 
-impl Checker {
-    /// Checks that all processes commit the same entry at `index`.
-    pub(crate) fn check_commit(&mut self, index: usize, entry: Entry) -> Result<(), Violation> {
-        if self.committed.len() == index {
-            self.committed.push(entry);
+impl World {
+    /// Checks the entry that `me` has just applied.
+    pub(crate) fn record_commit(&mut self, me: usize, entry: Entry, response: Response) {
+        let (checker, index) = (&mut self.checker, self.processes[me].applied);
+        if let Some(first) = checker.committed.get(index - 1) {
+            if *first != (entry, response) {
+                checker.found = Some(Violation::Diverged(index));
+            }
+            return;
         }
-        match self.committed.get(index) {
-            Some(known) if *known == entry => Ok(()),
-            first => Err(Violation::OtherEntry {
-                index,
-                first: first.copied(),
-                then: entry,
-            }),
-        }
-    }
-
-    /// Checks that all processes get the same response when they apply an entry (P4).
-    pub(crate) fn check_response(
-        &mut self,
-        index: usize,
-        response: Response,
-    ) -> Result<(), Violation> {
-        match self.responses.get(index) {
-            Some(known) if *known == response => Ok(()),
-            Some(known) => Err(Violation::OtherResponse {
-                index,
-                first: Box::new(known.clone()),
-                then: Box::new(response),
-            }),
-            None => {
-                self.responses.push(response);
-                Ok(())
+        let truth = &mut checker.truth;
+        entry.apply_to(truth);
+        let length = truth.leader_epoch().map(|it| (it.epoch, it.lease));
+        checker.lengths.extend(length);
+        for (address, last) in ADDRESSES.map(IpAddr::V4).iter().zip(&mut checker.tokens) {
+            let token = match truth.ownership(*address) {
+                Some(ownership) => ownership.holder.map(|_| ownership.epoch),
+                None => (!truth.has_node_leases()).then(|| truth.last_epoch()),
+            };
+            if token.is_some_and(|token| token < std::mem::replace(last, token)) {
+                checker.found = Some(Violation::OldToken(*address));
             }
         }
-    }
-
-    /// Checks a lease that `process` has just published against all currently valid leases (P1).
-    pub(crate) fn check_lease(
-        &mut self,
-        process: usize,
-        lease: Lease,
-        others: impl Iterator<Item = (usize, Lease)>,
-    ) -> Result<(), Violation> {
-        for (other, held) in others {
-            if other != process {
-                return Err(Violation::SplitBrain {
-                    process,
-                    epoch: lease.epoch,
-                    other,
-                    held: held.epoch,
-                });
+        if let (Payload::Command(command), Response::Changed(true)) = (&entry.payload, &response) {
+            if let Command::Control(Control::Move { .. }) = **command {
+                self.count("moves");
+            } else if let Command::Control(Control::Lease { change, .. }) = &**command {
+                if let LeaseChange::Close(_) = change {
+                    self.count("closes");
+                } else if let LeaseChange::End { .. } = change {
+                    self.count("ends");
+                }
             }
         }
-        if lease.epoch < self.latest_epoch {
-            return Err(Violation::OldEpoch {
-                process,
-                epoch: lease.epoch,
-                latest_epoch: self.latest_epoch,
-            });
+        self.trace(me, ("commits", index, &response, &entry.payload));
+        self.checker.committed.push((entry, response));
+    }
+
+    pub(crate) fn check(&mut self) -> Result<(), Violation> {
+        self.checker.found.take().map_or(Ok(()), Err)?;
+        (0..self.hosts.len()).try_for_each(|me| self.check_leases(me))?;
+        (0..self.hosts.len()).try_for_each(|me| self.check_addresses(me))
+    }
+
+    /// Checks that no lease has ended since the last call, unless its ATM has stopped.
+    pub(crate) fn check_continuity(&mut self) -> Result<(), Violation> {
+        if self.scenario.pace != Pace::OneAtATime {
+            return Ok(());
         }
-        self.latest_epoch = lease.epoch;
+        for (me, process) in self.processes.iter().enumerate() {
+            let forwards = self.valid(me, process.cell).is_some();
+            let did = std::mem::replace(&mut self.checker.was_forwarding[me], forwards);
+            let is_needed = self.active(me).is_some() || self.checker.truth.needs_node_leases();
+            if did && !forwards && is_needed && self.hosts[me].is_up && !process.is_stopping {
+                return Err(Violation::Interrupted(node_id(me)));
+            }
+        }
         Ok(())
     }
 
-    /// Checks that the leader of `term` has applied all earlier terms, and an entry of its own
-    /// term, before it becomes active (P3).
-    pub(crate) fn check_barrier(
-        &self,
-        process: usize,
-        term: Term,
-        applied: usize,
-    ) -> Result<(), Violation> {
-        let before = self.committed.partition_point(|entry| entry.term < term);
-        let begins = self
-            .committed
-            .get(..applied)
-            .is_some_and(|known| known.iter().any(|entry| entry.term == term));
-        if applied < before || !begins {
-            return Err(Violation::CatchUpBarrier {
-                process,
-                term,
-                applied,
-                before,
-            });
+    /// Returns true if every address is served, and every ATM is back with any lease that it needs.
+    pub(crate) fn is_whole(&self) -> bool {
+        let (truth, all) = (&self.checker.truth, || 0..self.hosts.len());
+        let is_needed = truth.needs_node_leases();
+        let is_back = |(me, it): (usize, &Process)| {
+            let runs = self.hosts[me].is_up && it.is_registered && !it.is_stopping;
+            runs && it.fork.is_none() && (!is_needed || self.valid(me, it.cell).is_some())
+        };
+        let serves =
+            |me, at| self.status(me, at).is_announced() && self.roles(me)[at] != AddressRole::None;
+        all().any(|me| self.active(me).is_some())
+            && truth.node_leases().count() == if is_needed { self.hosts.len() } else { 0 }
+            && self.processes.iter().enumerate().all(is_back)
+            && (0..ADDRESSES.len()).all(|at| all().any(|me| serves(me, at)))
+    }
+
+    /// Returns the roles by which an engine forwards now. The kernel does so during a pause, too.
+    pub(crate) fn roles(&self, me: usize) -> [AddressRole; ADDRESSES.len()] {
+        let Process { cell, table, .. } = &self.processes[me];
+        let lease = self.valid(me, *cell);
+        lease.map_or([AddressRole::None; ADDRESSES.len()], |_| table.roles)
+    }
+
+    fn check_leases(&mut self, me: usize) -> Result<(), Violation> {
+        let (id, process) = (node_id(me), &self.processes[me]);
+        let Some(epoch) = self.active(me) else {
+            let lease = self.valid(me, process.cell);
+            let closed = lease.filter(|it| self.checker.truth.leases().node_lease(*it).is_none());
+            return closed.map_or(Ok(()), |it| Err(Violation::ClosedLease(id, it)));
+        };
+        // A lease on a fork continues in a new epoch of the cluster, and the fork follows later.
+        let is_behind = process.table.epoch < epoch && !process.table.is_of_fork;
+        if is_behind && !self.checker.epochs.contains_key(&epoch) {
+            return Err(Violation::OldTable(id, epoch));
+        } else if let Some(other) = self.others(me).find(|it| self.active(*it).is_some()) {
+            return Err(Violation::SplitBrain(id, node_id(other)));
+        }
+        // The epochs of a pair never repeat, but can fall until its ATMs have heard each other.
+        let (run, may_fall) = ((me, self.hosts[me].starts), self.is_pair());
+        let epochs = &mut self.checker.epochs;
+        let is_reused = *epochs.entry(epoch).or_insert(run) != run;
+        match is_reused || (!may_fall && epochs.keys().next_back() > Some(&epoch)) {
+            true => Err(Violation::OldEpoch(id, epoch)),
+            false => Ok(()),
+        }
+    }
+
+    fn check_addresses(&self, me: usize) -> Result<(), Violation> {
+        let table = &self.processes[me].table;
+        let version = table.sent.map(|it| it.progress.version);
+        // A learner that serves alone cannot have what a sole voter has committed without it.
+        let may_lag = table.is_of_fork && self.group == Group::ChangingPair;
+        for (at, role) in self.roles(me).into_iter().enumerate() {
+            let forwards = |it| self.roles(it)[at] != AddressRole::None;
+            let owns = |it| self.status(it, at).token().is_some();
+            if matches!(role, AddressRole::Holder { .. }) && self.others(me).any(forwards) {
+                return Err(Violation::TwoHolders(node_id(me), ADDRESSES[at].into()));
+            } else if owns(me) && self.others(me).any(owns) {
+                return Err(Violation::TwoOwners(node_id(me), ADDRESSES[at].into()));
+            } else if matches!(role, AddressRole::Shared { .. })
+                && !may_lag
+                && version < Some(self.checker.truth.leases.known)
+            {
+                return Err(Violation::OldHomes(node_id(me)));
+            }
         }
         Ok(())
+    }
+
+    /// Returns the status of an address in `Serving`, as long as the lease of that value is valid.
+    fn status(&self, me: usize, at: usize) -> Status {
+        let serving = self.processes[me].controller.serving();
+        match serving.lease.is_some() && serving.lease == self.valid(me, self.processes[me].cell) {
+            true => serving.status(ADDRESSES[at].into()),
+            false => Status::NoLease,
+        }
+    }
+
+    fn active(&self, me: usize) -> Option<Epoch> {
+        self.valid(me, self.processes[me].active)
+    }
+
+    fn valid(&self, me: usize, lease: Option<Lease>) -> Option<Epoch> {
+        let (host, lease) = (&self.hosts[me], lease?);
+        (host.is_up && host.clock.read(self.now) < lease.until).then_some(lease.epoch)
     }
 }

@@ -1,4 +1,6 @@
 //! Deliberate bugs in the lease rules. The simulation must detect each of them.
+//!
+//! A run plants one by giving the real code a wrong input, or by ignoring one of its outputs.
 
 /// The bug that a run plants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,4 +40,36 @@ pub(crate) enum Planted {
     AcknowledgesAfterVote,
     /// The same, but only if it has restarted since that vote.
     ForgetsStoredVote,
+
+    // These concern node leases.
+    /// A lease counts from the arrival of a grant.
+    CountsFromGrant,
+    /// A revoked lease is closed as soon as a majority knows of the revocation.
+    ClosesAtOnce,
+    /// The wait before the close has no margin for clock drift.
+    ClosesWithoutMargin,
+    /// A voter renews a lease that it knows as revoked.
+    GrantsRevoked,
+    /// A restarted voter grants by its old state.
+    GrantsBeforeCatchUp,
+    /// A restarted voter assumes that it granted nothing before.
+    ForgetsGrants,
+    /// An ATM counts grants by the voters that it knows itself.
+    IgnoresReportedVoters,
+    /// The active ATM closes a lease right after the voters have changed.
+    NoWaitAfterNewVoters,
+    /// An ATM reports a move before its engine has followed.
+    NoMoveBarrier,
+    /// An ATM reports a version of the homes before its engine has it.
+    NoVersionBarrier,
+    /// The active ATM goes on using grants while it ends the leases.
+    NoStopBeforeEnd,
+
+    // These show that the runs reach the risky moments of a pair.
+    /// An ATM takes over although it could hear the other's beacons.
+    IgnoresBeacons,
+    /// An acknowledgement does not say that its sender serves alone.
+    NoStandaloneReport,
+    /// A restarted ATM has forgotten the epochs that it began alone.
+    ForgetsSavedEpoch,
 }

@@ -1,176 +1,217 @@
-//! A seeded simulation of the lease rules (P1, P3; docs/adr/0001-lease.md).
+//! A seeded simulation of failover (P1, P3; ADR-0001, ADR-0031, ADR-0036 and ADR-0045).
 //!
-//! Runs inject clock drift of up to 5 %, pauses, restarts, leadership transfers, lost and late
-//! messages, one-way partitions, hung disks, leaders that claim no lease, and membership changes.
+//! The controller, the leases, the state and its fork are the real ones. Raft, the network, the
+//! clocks, the disks and the engine are simulated, and suffer the faults of [`chaos::Fault`].
 //!
 //! `LEASE_SEED=n` replays one run and prints a trace (use `--nocapture`). `LEASE_RUNS=n` sets the
 //! number of runs.
 
 mod chaos;
 mod checker;
-pub(super) mod clock;
-mod event;
+mod clock;
+mod driver;
 mod fault;
-mod lease_driver;
-mod ownership;
 mod process;
 mod raft;
+mod renewals;
 mod transport;
 mod world;
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 
+use chaos::Fault::{self, *};
 use checker::Violation;
-use clock::MS;
 use fault::Planted;
-use world::{Group, Stats, World};
+use world::Group::{self, *};
+use world::Pace::{self, *};
+use world::{Scenario, Stats, World};
 
-const FIXED: &[Group] = &[Group::Three, Group::Three, Group::Five];
-const CHANGING: &[Group] = &[Group::Changing, Group::Changing, Group::One];
-const MEMBERS: &[Group] = &[Group::Changing];
-const ALL: &[Group] = &[Group::Three, Group::Changing, Group::Five];
+// A fault that is listed twice is twice as likely.
+const ROLES: &[Fault] = &[Election, Election, Switchover, Switchover, Unfit, Disable];
+const RISKY: &[Fault] = &[
+    Election,
+    ForgetfulElection,
+    UninformedElection,
+    ChangeVoters,
+];
+const HOSTS: &[Fault] = &[Restart, Pause, DisksHang, Drift];
+const LINKS: &[Fault] = &[CutLinks, CutLinks, Split, Reconnect];
+const SLOW: &[Fault] = &[Crash, Stop, ApplyHangs, EngineHangs, Jitter];
+const MOVES: &[Fault] = &[Configure, Configure, Configure, Configure, Unfit];
+const GRANTS: &[Fault] = &[Unheard, GrantorRestarts, AbandonVoters];
+const ETHERNET: &[Fault] = &[Unplug, Unplug, TieBreakerDies];
+const HARMLESS: &[Fault] = &[Crash, Stop, Switchover, ChangeVoters, Configure];
 
-#[test]
-fn single_owner_in_fixed_groups() {
-    check_fixed_groups(3_000);
-}
+const PLAIN: &[&[Fault]] = &[ROLES, RISKY, HOSTS, LINKS];
+const PLACED: &[&[Fault]] = &[ROLES, RISKY, HOSTS, LINKS, SLOW, MOVES, GRANTS];
+const PAIRED: &[&[Fault]] = &[ROLES, RISKY, HOSTS, LINKS, SLOW, ETHERNET];
+const BOTH: &[&[Fault]] = &[ROLES, RISKY, HOSTS, LINKS, SLOW, ETHERNET, MOVES];
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn single_owner_in_many_fixed_groups() {
-    check_fixed_groups(15_000);
-}
+const QUORUMS: &[Group] = &[Three, Changing, Five];
+const PAIRS: &[Group] = &[Pair, Pair, ChangingPair];
 
-#[test]
-fn single_owner_in_changing_groups_and_alone() {
-    check_changing_groups(1_500);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn single_owner_in_many_changing_groups() {
-    check_changing_groups(7_500);
-}
-
-fn check_fixed_groups(runs: u64) {
-    let stats = run_seeds("single_owner_in_fixed_groups", FIXED, runs);
-    assert!(stats.switchovers > 0 && stats.restarts > 0);
-}
-
-fn check_changing_groups(runs: u64) {
-    let stats = run_seeds("single_owner_in_changing_groups_and_alone", CHANGING, runs);
-    assert!(stats.changes > 0);
-}
-
-/// Runs `runs` seeds, panics on any violation, and returns the summed statistics.
-fn run_seeds(test: &str, groups: &[Group], runs: u64) -> Stats {
-    let replayed = env_number("LEASE_SEED");
-    let runs = env_number("LEASE_RUNS").unwrap_or(runs);
-    let seeds = replayed.map_or(1..=runs, |seed| seed..=seed);
-    let mut sum = Stats::default();
-    let mut slowest = 0;
-    for seed in seeds {
-        match World::new(
-            seed,
-            group_of(seed, groups),
-            Planted::Nothing,
-            replayed.is_some(),
-        )
-        .run()
-        {
-            Ok(stats) => {
-                slowest = slowest.max(stats.healed_in);
-                sum.add(stats);
-            }
-            Err(violation) => {
-                panic!("LEASE_SEED={seed} cargo test -p model {test} -- --nocapture: {violation}")
-            }
-        }
-    }
-    let mean = sum.waited as f64 / sum.ownerships.max(1) as f64 / MS as f64;
-    println!(
-        "{test}: {runs} runs, {} ownerships, {} switchovers, {} restarts, {} membership changes; \
-         mean time from election to forwarding {mean:.1} ms, slowest recovery after the last fault {} ms",
-        sum.ownerships,
-        sum.switchovers,
-        sum.restarts,
-        sum.changes,
-        slowest / MS
-    );
-    sum
-}
-
-/// Asserts that the simulation detects a planted bug within `runs` seeds, and for the right reason.
-fn assert_detected(planted: Planted, groups: &[Group], runs: u64) {
-    for seed in 1..=runs {
-        let Err(violation) = World::new(seed, group_of(seed, groups), planted, false).run() else {
-            continue;
-        };
-        println!("{planted:?}: seed {seed}: {violation}");
-        let expected = match violation {
-            Violation::SplitBrain { .. } | Violation::OldEpoch { .. } => {
-                planted != Planted::NoCatchUpBarrier
-            }
-            Violation::CatchUpBarrier { .. } => planted == Planted::NoCatchUpBarrier,
-            Violation::OtherResponse { .. }
-            | Violation::OtherEntry { .. }
-            | Violation::NoOwner(_) => false,
-        };
-        assert!(expected, "{planted:?}, seed {seed}: {violation}");
-        return;
-    }
-    panic!("{planted:?} goes unnoticed in {runs} runs");
-}
-
-macro_rules! detected {
-    ($($name:ident: $planted:ident, $groups:ident, $runs:expr;)*) => {
+/// Each test has a number of seeds, a scenario, and the things that its runs must reach. The module
+/// `many` repeats it with more seeds.
+macro_rules! promises {
+    ($($name:ident: $runs:expr, $many:expr, $scenario:expr, $reached:expr;)*) => {
         $(#[test]
         fn $name() {
-            assert_detected(Planted::$planted, $groups, $runs);
+            run_seeds(stringify!($name), $scenario, $runs, &$reached);
+        })*
+
+        mod many {
+            use super::*;
+            $(#[test]
+            #[ignore = "slow: make test-full"]
+            fn $name() {
+                run_seeds(stringify!($name), $scenario, $many, &$reached);
+            })*
+        }
+    };
+}
+
+promises! {
+    single_owner_in_fixed_groups: 1_000, 15_000, plain(&[Three, Three, Five], Rapid, PLAIN),
+        ["switchovers", "dead leaders"];
+    single_owner_in_changing_groups_and_alone: 500, 7_500,
+        plain(&[Changing, Changing, One], Rapid, PLAIN), ["voter changes"];
+    single_owner_in_pairs: 200, 3_000, plain(PAIRS, Moderate, PAIRED),
+        ["takeovers", "merges", "switchovers", "voter changes"];
+    every_address_has_one_holder: 40, 2_000,
+        placed(&[One, Three, Three, Five, Changing, Changing], Moderate, PLACED),
+        ["moves", "closes", "ends", "voter changes"];
+    every_address_of_a_pair_has_one_holder: 100, 3_000, placed(PAIRS, Moderate, BOTH),
+        ["takeovers", "merges", "moves", "closes", "ends"];
+    the_death_of_another_atm_interrupts_no_lease: 20, 200, placed(QUORUMS, OneAtATime, &[HARMLESS]),
+        ["dead leaders", "dead followers", "voter changes", "ends"];
+}
+
+/// Each test has a planted bug, and the groups and the faults that expose it.
+macro_rules! detected {
+    ($kind:ident, $pace:ident; $($name:ident: $bug:ident, $group:ident, $faults:expr;)*) => {
+        $(#[test]
+        fn $name() {
+            assert_detected(Planted::$bug, $kind(&[$group], $pace, &[&$faults]));
         })*
     };
 }
 
-// The last column is the largest number of seeds to try.
 detected! {
-    appends_left_out_of_the_age_are_found: NoAppendStamp, ALL, 20_000;
-    own_lease_left_out_of_the_age_is_found: NoOwnLease, ALL, 20_000;
-    start_left_out_of_the_age_is_found: NoStart, ALL, 20_000;
-    a_vote_that_does_not_fence_is_found: NoFence, ALL, 20_000;
-    a_late_stamp_is_found: LateStamp, ALL, 20_000;
-    no_lease_wait_is_found: NoLeaseWait, ALL, 20_000;
-    a_wait_without_the_clock_factor_is_found: NoClockFactor, ALL, 20_000;
-    one_deadline_for_all_epochs_is_found: OneDeadline, ALL, 20_000;
-    a_lease_from_receipt_is_found: CountsFromReceipt, ALL, 20_000;
-    a_forgotten_older_lease_is_found: ForgetsOlderLease, ALL, 20_000;
-    the_end_of_an_unbegun_ownership_is_found: EndsUnbegunOwnership, ALL, 20_000;
-    voters_of_an_older_membership_are_found: OldVoters, MEMBERS, 20_000;
-    a_missing_catch_up_barrier_is_found: NoCatchUpBarrier, ALL, 20_000;
-    an_end_without_fencing_is_found: EndsWithoutFencing, ALL, 20_000;
-    a_heartbeat_acknowledged_after_a_later_vote_is_found: AcknowledgesAfterVote, ALL, 20_000;
-    a_vote_forgotten_in_a_restart_is_found: ForgetsStoredVote, ALL, 20_000;
+    plain, Rapid;
+    appends_left_out_of_the_age_are_found: NoAppendStamp, Three, [Split, Drift];
+    own_lease_left_out_of_the_age_is_found: NoOwnLease, Three, [UninformedElection, Drift];
+    start_left_out_of_the_age_is_found: NoStart, Three, [ForgetfulElection, Reconnect, Drift];
+    a_vote_that_does_not_fence_is_found: NoFence, Three, [UninformedElection, Reconnect, Drift];
+    a_late_stamp_is_found: LateStamp, Three, [Split, Drift];
+    no_lease_wait_is_found: NoLeaseWait, Three, [Election, Drift];
+    a_wait_without_the_clock_factor_is_found: NoClockFactor, Three, [Split, Drift];
+    one_deadline_for_all_epochs_is_found: OneDeadline, Three, [Election, Drift];
+    a_lease_from_receipt_is_found: CountsFromReceipt, Three, [Split, Pause, Drift];
+    a_forgotten_older_lease_is_found: ForgetsOlderLease, Three, [Election, Drift];
+    the_end_of_an_unbegun_ownership_is_found: EndsUnbegunOwnership, Three, [Election, Drift];
+    voters_of_an_older_membership_are_found: OldVoters, Changing, [Split, ChangeVoters, Drift];
+    a_missing_catch_up_barrier_is_found: NoCatchUpBarrier, Three, [Election];
+    an_end_without_fencing_is_found: EndsWithoutFencing, Three, [Switchover];
+    a_heartbeat_acknowledged_after_a_later_vote_is_found: AcknowledgesAfterVote, Three,
+        [Unheard, Election, DisksHang, Drift];
+    a_vote_forgotten_in_a_restart_is_found: ForgetsStoredVote, Three,
+        [Unheard, Election, DisksHang, Restart];
 }
 
-impl Stats {
-    fn add(&mut self, other: Self) {
-        self.ownerships += other.ownerships;
-        self.waited += other.waited;
-        self.switchovers += other.switchovers;
-        self.restarts += other.restarts;
-        self.changes += other.changes;
+detected! {
+    placed, Moderate;
+    without_counting_from_the_sending: CountsFromGrant, Three, [Unheard, Jitter];
+    without_the_wait: ClosesAtOnce, Three, [Unheard];
+    without_the_clock_factor: ClosesWithoutMargin, Three, [Unheard, Drift];
+    without_refusing_a_revoked_lease: GrantsRevoked, Three, [Unheard];
+    without_catching_up_first: GrantsBeforeCatchUp, Three, [GrantorRestarts];
+    without_the_age_since_the_start: ForgetsGrants, Three, [GrantorRestarts];
+    without_the_reported_voters: IgnoresReportedVoters, Changing, [AbandonVoters, Drift];
+    without_the_wait_after_new_voters: NoWaitAfterNewVoters, Changing, [Unheard, ChangeVoters];
+    without_the_barrier_of_a_move: NoMoveBarrier, Three, [EngineHangs, Unfit];
+    without_the_barrier_of_a_version: NoVersionBarrier, Three, [EngineHangs, Configure];
+    without_stopping_before_the_end: NoStopBeforeEnd, Three, [Configure, Drift];
+}
+
+detected! {
+    plain, Moderate;
+    without_beacons: IgnoresBeacons, Pair, [CutLinks];
+    without_the_lone_report: NoStandaloneReport, Pair, [Unplug, Pause, Election];
+    without_the_saved_epoch: ForgetsSavedEpoch, Pair, [Crash, Unplug, Drift];
+}
+
+#[test]
+fn a_sole_voter_and_its_learner_never_use_the_same_epoch() {
+    let scenario = plain(PAIRS, Moderate, PAIRED);
+    World::new(1198, scenario, Planted::Nothing).run().unwrap();
+}
+
+fn plain(groups: &'static [Group], pace: Pace, faults: &'static [&[Fault]]) -> Scenario {
+    Scenario {
+        groups,
+        has_node_leases: false,
+        pace,
+        faults,
     }
 }
 
-fn group_of(seed: u64, groups: &[Group]) -> Group {
-    groups[usize::try_from(seed % groups.len() as u64).expect("less than a length")]
+fn placed(groups: &'static [Group], pace: Pace, faults: &'static [&[Fault]]) -> Scenario {
+    Scenario {
+        has_node_leases: true,
+        ..plain(groups, pace, faults)
+    }
+}
+
+/// Runs the seeds up to `runs`, and panics if any of them breaks a promise.
+fn run_seeds(test: &str, scenario: Scenario, runs: u64, reached: &[&str]) {
+    let replayed = env_number("LEASE_SEED");
+    let runs = env_number("LEASE_RUNS").unwrap_or(runs);
+    let (mut sum, mut failures) = (Stats::new(), String::new());
+    for seed in replayed.map_or(1..=runs, |seed| seed..=seed) {
+        let mut world = World::new(seed, scenario, Planted::Nothing);
+        world.verbose = replayed.is_some();
+        let group = world.group;
+        let stats = world.run().inspect_err(|violation| {
+            failures += &format!("{group:?}: {violation}: ");
+            failures += &format!("LEASE_SEED={seed} cargo test -p model {test} -- --nocapture\n");
+        });
+        for (what, count) in stats.unwrap_or_default() {
+            *sum.entry(what).or_default() += count;
+        }
+    }
+    println!("{test}: {sum:?}");
+    assert!(failures.is_empty(), "{failures}");
+    assert!(replayed.is_some() || reached.iter().all(|it| sum.contains_key(it)));
+}
+
+/// Asserts that some seed breaks the right promise with the planted bug, and none without it.
+fn assert_detected(planted: Planted, scenario: Scenario) {
+    use Violation::*;
+    for seed in 1..=env_number("LEASE_RUNS").unwrap_or(20_000) {
+        let Err(violation) = World::new(seed, scenario, planted).run() else {
+            continue;
+        };
+        println!("{planted:?}: seed {seed}: {violation}");
+        assert!(match violation {
+            SplitBrain(..) | OldEpoch(..) =>
+                !scenario.has_node_leases && planted != Planted::NoCatchUpBarrier,
+            TwoHolders(..) | TwoOwners(..) | ClosedLease(..) => scenario.has_node_leases,
+            OldTable(..) => planted == Planted::NoCatchUpBarrier,
+            OldHomes(_) => planted == Planted::NoVersionBarrier,
+            OldToken(_) | Diverged(_) | Interrupted(_) | NotRecovered => false,
+        });
+        World::new(seed, scenario, Planted::Nothing).run().unwrap();
+        return;
+    }
+    panic!("{planted:?} goes unnoticed");
 }
 
 fn pick<T: Copy>(rng: &mut Pcg64, values: &[T]) -> T {
     *values.choose(rng).expect("at least one value")
 }
 
-pub(super) fn env_number(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     #[expect(
         clippy::disallowed_methods,
         reason = "a test may be told which seed to replay"

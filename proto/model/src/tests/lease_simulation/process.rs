@@ -1,172 +1,272 @@
-//! A simulated ATM, with its Raft, replicated state, lease rules and failover state machine.
+//! A simulated ATM: its host, and one run of atmd with an engine that lags behind the state.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 
-use crate::Instant;
-use crate::command::Response;
-use crate::ha::failover::{Failover, Observation};
-use crate::ha::lease::Term;
-use crate::ids::Epoch;
-use crate::state::State;
-
 use super::clock::{Clock, TrueTime};
+use super::driver::Wait;
 use super::fault::Planted;
-use super::lease_driver::LeaseDriver;
-use super::ownership::Awaited;
 use super::pick;
 use super::raft::{Members, Raft, node_id};
+use super::world::World;
+use crate::Instant;
+use crate::ha::controller::{Controller, Event, Member, Settings};
+use crate::ha::fitness::Fitness;
+use crate::ha::lease::{Lease, LeaseRules, Term, Voters};
+use crate::ha::leases::{Leases, SentTable};
+use crate::ha::node_leases::rules::{Grantor, Renewal};
+use crate::ha::ownership::AddressRole;
+use crate::ids::Epoch;
+use crate::state::State;
+use crate::state::fork::Fork;
+use crate::tests::node_leases::ADDRESSES;
 
-pub(crate) struct Process {
-    pub(crate) me: usize,
+const HEARTBEAT: Duration = Duration::from_millis(30);
+
+/// The things that outlast a run of atmd.
+pub(crate) struct Host {
+    /// The lease lengths of the hosts may differ, as they do during a configuration change.
+    pub(crate) settings: Settings,
     pub(crate) clock: Clock,
     pub(crate) raft: Raft,
+    pub(crate) snapshot: (State, usize),
+    pub(crate) saved_epoch: Epoch,
+    pub(crate) starts: u64,
+    pub(crate) is_up: bool,
+    pub(crate) paused_until: TrueTime,
+    /// Raft takes no append and casts no vote before this time.
+    pub(crate) disk_hangs_until: TrueTime,
+    pub(crate) apply_hangs_until: TrueTime,
+    pub(crate) engine_hangs_until: TrueTime,
+    pub(crate) unplugged_until: TrueTime,
+    pub(crate) unfit_until: TrueTime,
+}
+
+/// One run of atmd.
+pub(crate) struct Process {
+    pub(crate) controller: Controller,
+    pub(crate) leases: Leases,
     pub(crate) state: State,
     pub(crate) applied: usize,
-    pub(crate) driver: LeaseDriver,
-    pub(crate) failover: Failover,
-    pub(crate) awaited: Awaited,
-    /// The term that this process leads, as last seen by its failover task.
-    pub(crate) observed_term: Option<Term>,
-    /// The membership that the lease rules currently use.
-    voters: Members,
-    /// The configured lease length. Processes may disagree, as they do during a configuration
-    /// change.
-    pub(crate) lease: Duration,
-    /// The time at which the election timer was last reset.
-    last_contact: Instant,
-    election_timeout: Duration,
-    /// The last term that this process won, and the true time of the win.
-    pub(crate) won: Option<(Term, TrueTime)>,
-    pub(crate) paused_until: TrueTime,
-    /// Raft takes no append and casts no vote before this time. A restart does not change it.
-    pub(crate) disk_hangs_until: TrueTime,
-    /// As a leader, this process claims no lease before this time, like a disabled ATM.
-    pub(crate) barred_until: TrueTime,
-    /// Increases with each crash. Responses and timers for earlier incarnations are dropped.
-    pub(crate) incarnation: u32,
-    pub(crate) is_up: bool,
-    planted: Planted,
+    pub(crate) fork: Option<Fork>,
+    /// The leader lease and the forwarding lease, as last published.
+    pub(crate) active: Option<Lease>,
+    pub(crate) cell: Option<Lease>,
+    /// The engine's table, and the tables and frames that wait for the engine.
+    pub(crate) table: Table,
+    pub(crate) tables: VecDeque<Table>,
+    pub(crate) frames: Vec<Event>,
+    pub(crate) renewal: Option<Renewal>,
+    /// The inputs of the controller's next step. The role and the peer table lag behind the truth.
+    pub(crate) events: Vec<Event>,
+    pub(crate) leading: Option<Term>,
+    pub(crate) members: Vec<Member>,
+    pub(crate) is_registered: bool,
+    pub(crate) is_stopping: bool,
+    pub(crate) is_switching_over: bool,
+    /// The controller takes its next step on news, or else at `wake`.
+    pub(crate) has_news: bool,
+    pub(crate) wake: TrueTime,
+    pub(crate) waits: Vec<Wait>,
+    /// The role and the memberships that Raft has reported.
+    pub(crate) role: Option<Term>,
+    pub(crate) memberships: Vec<(usize, Members)>,
+    pub(crate) election_at: TrueTime,
+    /// The time of the start or of the last append, for [`Planted::NoOwnLease`].
+    pub(crate) last_append: Instant,
+}
+
+/// The part of a forwarding table that matters here.
+#[derive(Clone, Copy)]
+pub(crate) struct Table {
+    pub(crate) number: usize,
+    pub(crate) roles: [AddressRole; ADDRESSES.len()],
+    pub(crate) sent: Option<SentTable>,
+    /// The epoch of the latest ownership.
+    pub(crate) epoch: Epoch,
+    pub(crate) is_of_fork: bool,
+}
+
+pub(crate) fn name(process: usize) -> String {
+    format!("10.0.0.{}", node_id(process))
+}
+
+impl Host {
+    pub(crate) fn new(me: usize, members: Members, rng: &mut Pcg64) -> Self {
+        let lease = Duration::from_millis(pick(rng, &[54, 100, 100, 140]));
+        let just_booted = rng.random_ratio(30, 100);
+        Self {
+            settings: Settings {
+                me: node_id(me),
+                name: name(me),
+                heartbeat: HEARTBEAT,
+                lease,
+                detection: lease * 10 / 9 + HEARTBEAT / 5,
+            },
+            clock: Clock::boot(rng, 0, just_booted),
+            raft: Raft::new(me, members),
+            snapshot: Default::default(),
+            saved_epoch: Epoch(0),
+            starts: 1,
+            is_up: true,
+            paused_until: 0,
+            disk_hangs_until: 0,
+            apply_hangs_until: 0,
+            engine_hangs_until: 0,
+            unplugged_until: 0,
+            unfit_until: 0,
+        }
+    }
 }
 
 impl Process {
-    pub(crate) fn new(me: usize, members: Members, planted: Planted, rng: &mut Pcg64) -> Self {
-        let just_booted = rng.random_ratio(30, 100);
-        let clock = Clock::boot(rng, 0, just_booted);
-        let started = clock.read(0);
-        let lease = Duration::from_millis(pick(rng, &[50, 100, 100, 140]));
+    pub(crate) fn new(host: &Host, atms: usize, planted: Planted, now: TrueTime) -> Self {
+        let (settings, now) = (host.settings.clone(), host.clock.read(now));
+        let (me, start) = (settings.me, host.starts.to_string());
+        let mut leases = Leases::new(me, start, settings.lease, settings.detection, now);
+        if planted == Planted::NoStart {
+            leases.leader = LeaseRules::new(me, Voters::new(), Instant::BOOT);
+        } else if planted == Planted::ForgetsGrants {
+            leases.grantor = Grantor::new(Instant::BOOT);
+        } else if planted != Planted::ForgetsSavedEpoch {
+            leases.leader.epoch_saved(host.saved_epoch);
+        }
+        leases.leader.set_needs_second(atms == 2);
+        let member = |process| Member {
+            id: node_id(process),
+            name: name(process),
+            is_voter: false,
+            is_stopping: false,
+            matched: None,
+            fitness: (node_id(process) == me).then(Fitness::default),
+        };
         Self {
-            me,
-            raft: Raft::new(me, members),
-            state: State::default(),
-            applied: 0,
-            driver: LeaseDriver::new(node_id(me), members.voters(), started, planted),
-            failover: failover(me, lease),
-            awaited: Awaited::Nothing,
-            observed_term: None,
-            voters: members,
-            lease,
-            last_contact: started,
-            election_timeout: election_timeout(rng),
-            won: None,
-            paused_until: 0,
-            disk_hangs_until: 0,
-            barred_until: 0,
-            incarnation: 0,
-            is_up: true,
-            planted,
-            clock,
+            controller: Controller::new(settings, now),
+            leases,
+            state: host.snapshot.0.clone(),
+            applied: host.snapshot.1,
+            fork: None,
+            active: None,
+            cell: None,
+            table: Table {
+                number: 0,
+                roles: [AddressRole::None; ADDRESSES.len()],
+                sent: None,
+                epoch: Epoch(0),
+                is_of_fork: false,
+            },
+            tables: VecDeque::new(),
+            frames: Vec::new(),
+            renewal: None,
+            events: Vec::new(),
+            leading: None,
+            members: (0..atms).map(member).collect(),
+            is_registered: false,
+            is_stopping: false,
+            is_switching_over: false,
+            has_news: true,
+            wake: 0,
+            waits: Vec::new(),
+            role: None,
+            memberships: Vec::new(),
+            election_at: 0,
+            last_append: now,
         }
     }
 
-    /// Kills the process, which loses its volatile state and stops forwarding.
-    pub(crate) fn kill(&mut self) {
-        self.is_up = false;
-        self.incarnation += 1;
-        self.raft.restart();
-    }
-
-    /// Restarts the process. Some restarts are reboots, which reset the clock.
-    pub(crate) fn start(&mut self, rng: &mut Pcg64, now: TrueTime) {
-        if rng.random_ratio(30, 100) {
-            self.clock = Clock::boot(rng, now, true);
-        }
-        let started = self.clock.read(now);
-        self.state = State::default();
-        self.applied = 0;
-        self.voters = self.raft.members;
-        self.driver = LeaseDriver::new(
-            node_id(self.me),
-            self.voters.voters(),
-            started,
-            self.planted,
-        );
-        self.failover = failover(self.me, self.lease);
-        self.awaited = Awaited::Nothing;
-        self.observed_term = None;
-        self.last_contact = started;
-        self.won = None;
-        self.paused_until = 0;
-        self.is_up = true;
-    }
-
-    pub(crate) fn now(&self, now: TrueTime) -> Instant {
-        self.clock.read(now)
-    }
-
-    pub(crate) fn reset_election_timer(&mut self, rng: &mut Pcg64, now: TrueTime) {
-        self.last_contact = self.clock.read(now);
-        self.election_timeout = election_timeout(rng);
-    }
-
-    pub(crate) fn election_is_due(&self, now: TrueTime) -> bool {
-        self.clock.read(now) >= self.last_contact + self.election_timeout
-    }
-
-    /// Passes a membership change on to the lease rules at once. A lease quorum must always
-    /// intersect the quorum of any later election.
-    pub(crate) fn follow_members(&mut self) {
-        if self.voters != self.raft.members {
-            self.voters = self.raft.members;
-            self.driver.set_voters(self.voters.voters());
-        }
-    }
-
-    /// Applies the next entry. Entries without a command return [`Response::None`].
-    pub(crate) fn apply_next(&mut self) -> Response {
-        let entry = self.raft.entry(self.applied);
-        self.applied += 1;
-        entry
-            .command()
-            .map_or(Response::None, |command| self.state.apply(command))
-    }
-
-    /// Returns the input for the failover state machine's next step.
-    pub(crate) fn seen(&self, now: TrueTime) -> Observation {
-        let may_lead = now >= self.barred_until || self.failover.active().is_some();
-        Observation {
-            leading: self.observed_term.filter(|_| may_lead),
-            disk_stalled: now < self.disk_hangs_until,
-            configured: true,
-            latest: self.latest(),
-        }
-    }
-
-    /// Returns the latest epoch that this process has applied.
-    pub(crate) fn latest(&self) -> Epoch {
-        self.state
-            .leader_epoch()
-            .map_or(Epoch(0), |leader_epoch| leader_epoch.epoch)
+    /// Returns the number of the last table that the engine has been sent.
+    pub(crate) fn last_table(&self) -> usize {
+        self.table.number + self.tables.len()
     }
 }
 
-pub(crate) fn failover(me: usize, lease: Duration) -> Failover {
-    Failover::new(node_id(me), me.to_string(), lease)
-}
+impl World {
+    /// Returns a process, its host, and the time on that host's clock.
+    pub(crate) fn atm(&mut self, me: usize) -> (&mut Process, &mut Host, Instant) {
+        let now = self.hosts[me].clock.read(self.now);
+        (&mut self.processes[me], &mut self.hosts[me], now)
+    }
 
-/// Returns a random election timeout, which is longer than any lease in the simulation.
-fn election_timeout(rng: &mut Pcg64) -> Duration {
-    Duration::from_millis(150 + rng.random_range(0..200))
+    /// Kills a process, and starts it again at `until`. Some restarts reset the clock.
+    pub(crate) fn crash(&mut self, me: usize, until: TrueTime) {
+        if !std::mem::take(&mut self.hosts[me].is_up) {
+            return;
+        }
+        let role = self.hosts[me].raft.leads();
+        self.count(role.map_or("dead followers", |_| "dead leaders"));
+        self.hosts[me].raft.step_down();
+        self.schedule(until, None, move |world| {
+            world.trace(me, "starts again");
+            let (atms, host) = (world.hosts.len(), &mut world.hosts[me]);
+            if world.rng.random_ratio(30, 100) {
+                host.clock = Clock::boot(&mut world.rng, world.now, true);
+            }
+            (host.is_up, host.starts, host.paused_until) = (true, host.starts + 1, 0);
+            host.raft.commit = host.snapshot.1;
+            world.processes[me] = Process::new(host, atms, world.planted, world.now);
+            world.start_tasks(me);
+        });
+    }
+
+    pub(crate) fn start_tasks(&mut self, me: usize) {
+        self.follow_members(me);
+        self.send_table(me);
+        self.reset_election_timer(me);
+        self.tick(me);
+        if self.scenario.has_node_leases {
+            self.keep_renewing(me);
+        }
+    }
+
+    /// Gives the engine its lease, as the daemon does after each change of the leases.
+    pub(crate) fn publish(&mut self, me: usize) {
+        let keeps = self.planted == Planted::EndsWithoutFencing;
+        let (process, _, now) = self.atm(me);
+        let before = [process.cell, process.active];
+        let after = [process.leases.refresh(now), process.leases.leader_lease()];
+        if keeps && after == [None; 2] {
+            return;
+        }
+        [process.cell, process.active] = after;
+        let valid = |lease: Option<Lease>| lease.filter(|it| now < it.until).map(|it| it.epoch);
+        if before.map(valid) != after.map(valid) {
+            process.has_news = true;
+            self.trace(me, ("forwards and leads in", after.map(valid)));
+        }
+    }
+
+    /// Sends the engine the table of the state in use.
+    pub(crate) fn send_table(&mut self, me: usize) {
+        let process = &mut self.processes[me];
+        let state = process.fork.as_ref().map_or(&process.state, Fork::state);
+        process.leases.state_changed(state);
+        let lease = process.leases.own_lease(state);
+        process.tables.push_back(Table {
+            number: process.last_table() + 1,
+            roles: ADDRESSES.map(|it| state.leases().address_role(it.into(), lease)),
+            sent: process.leases.sent_table(state),
+            epoch: state.leader_epoch().map_or(Epoch(0), |it| it.epoch),
+            is_of_fork: process.fork.is_some(),
+        });
+        process.has_news = true;
+        let number = process.last_table();
+        self.publish(me);
+        self.spawn(me, move |world| world.run_engine(me, number));
+    }
+
+    /// Lets the engine read its frames, and install the tables up to `number`.
+    pub(crate) fn run_engine(&mut self, me: usize, number: usize) {
+        let (process, until) = (&mut self.processes[me], self.hosts[me].engine_hangs_until);
+        if self.now < until {
+            return self.run_at(until, me, move |world| world.run_engine(me, number));
+        }
+        process.events.append(&mut process.frames);
+        while process.table.number < number {
+            process.table = process.tables.pop_front().unwrap();
+        }
+        self.update_renewal(me);
+    }
 }

@@ -6,12 +6,11 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use std::time::Duration;
 
-use crate::command::{Command, Control};
+use crate::command::{Command, Control, Response};
 use crate::ha::lease::{Term, Voters};
-use crate::ids::{Epoch, NodeId};
-use crate::state::MemberEntry;
+use crate::ids::NodeId;
+use crate::state::State;
 
 pub(crate) const PROCESSES_MAX: usize = 5;
 
@@ -65,50 +64,35 @@ pub(crate) const fn node_id(process: usize) -> NodeId {
     NodeId(process as u64 + 1)
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) fn process_of(id: NodeId) -> usize {
+    usize::try_from(id.0 - 1).unwrap()
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) term: Term,
     pub(crate) payload: Payload,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Payload {
-    Begin {
-        by: usize,
-        lease: Duration,
-    },
-    End {
-        epoch: Epoch,
-    },
+    Blank,
+    Command(Rc<Command>),
     Members(Members),
-    /// An unrelated command.
-    Noise {
-        by: usize,
-    },
+}
+
+impl From<Control> for Payload {
+    fn from(control: Control) -> Self {
+        Self::Command(Rc::new(Command::Control(control)))
+    }
 }
 
 impl Entry {
-    /// Returns the command for the replicated state, or `None` for a membership entry.
-    pub(crate) fn command(&self) -> Option<Command> {
-        let control = match self.payload {
-            Payload::Begin { by, lease } => Control::BeginEpoch {
-                node: node_id(by),
-                name: String::new(),
-                term: self.term,
-                lease,
-                above: Default::default(),
-            },
-            Payload::End { epoch } => Control::EndEpoch {
-                epoch,
-                recorded: Vec::new(),
-            },
-            Payload::Noise { by } => Control::Register {
-                node: node_id(by),
-                member: MemberEntry::default(),
-            },
-            Payload::Members(_) => return None,
-        };
-        Some(Command::Control(control))
+    pub(crate) fn apply_to(&self, state: &mut State) -> Response {
+        match &self.payload {
+            Payload::Command(command) => state.apply(Command::clone(command)),
+            Payload::Blank | Payload::Members(_) => Response::None,
+        }
     }
 }
 
@@ -138,15 +122,13 @@ pub(crate) struct Raft {
     // Durable state.
     pub(crate) term: Term,
     voted: Option<usize>,
-    log: Rc<Vec<Entry>>,
-    first_members: Members,
+    /// Indexes count from 1, so the length is the last index.
+    pub(crate) log: Rc<Vec<Entry>>,
+    /// The first membership and those in the log, each with its index.
+    pub(crate) memberships: Vec<(usize, Members)>,
     // Volatile state.
     role: Role,
     pub(crate) commit: usize,
-    /// The last membership in the log. It takes effect when appended, before it is committed.
-    pub(crate) members: Members,
-    /// The log index of `members`, or `None` for the initial membership.
-    members_at: Option<usize>,
 }
 
 impl Raft {
@@ -156,22 +138,33 @@ impl Raft {
             term: 0,
             voted: None,
             log: Rc::default(),
-            first_members: members,
+            memberships: vec![(0, members)],
             role: Role::Follower,
             commit: 0,
-            members,
-            members_at: None,
         }
     }
 
-    /// Discards the volatile state.
-    pub(crate) fn restart(&mut self) {
-        self.role = Role::Follower;
-        self.commit = 0;
+    /// Returns the last membership. It takes effect when appended, before it is committed.
+    pub(crate) fn members(&self) -> Members {
+        self.members_at(self.log.len())
     }
 
-    pub(crate) fn entry(&self, index: usize) -> Entry {
-        self.log[index]
+    pub(crate) fn members_at(&self, index: usize) -> Members {
+        self.memberships.iter().rfind(|it| it.0 <= index).unwrap().1
+    }
+
+    /// Returns true if the last membership is committed, and gives this process no vote.
+    pub(crate) fn is_learner(&self) -> bool {
+        let (at, members) = self.memberships.last().unwrap();
+        *at <= self.commit && !members.contains(self.me)
+    }
+
+    /// Returns the last index that `process` has acknowledged to this leader.
+    pub(crate) fn matched(&self, process: usize) -> Option<usize> {
+        match self.role {
+            Role::Leader { matched } => Some(matched[process]),
+            Role::Follower | Role::Candidate { .. } => None,
+        }
     }
 
     /// Returns the current term if this process is the leader.
@@ -182,8 +175,7 @@ impl Raft {
     /// Starts an election, or returns `None` if this process is not a voter. A process whose
     /// removal is uncommitted may still campaign (Raft thesis §4.2.2).
     pub(crate) fn campaign(&mut self) -> Option<VoteRequest> {
-        let settled = self.members_at.is_none_or(|at| at < self.commit);
-        if settled && !self.members.contains(self.me) {
+        if self.is_learner() {
             return None;
         }
         self.term += 1;
@@ -214,12 +206,14 @@ impl Raft {
         if term != self.term {
             return;
         }
+        let members = self.members();
         if let Role::Candidate { granted } = &mut self.role {
             *granted |= 1 << from;
-            if self.members.has_quorum(*granted) {
+            if members.has_quorum(*granted) {
                 self.role = Role::Leader {
                     matched: [0; PROCESSES_MAX],
                 };
+                self.propose(Payload::Blank);
             }
         }
     }
@@ -266,12 +260,9 @@ impl Raft {
     pub(crate) fn propose(&mut self, payload: Payload) -> Option<usize> {
         let term = self.leads()?;
         Rc::make_mut(&mut self.log).push(Entry { term, payload });
-        if let Payload::Members(members) = payload {
-            self.members = members;
-            self.members_at = Some(self.log.len() - 1);
-        }
+        self.find_members();
         self.advance();
-        Some(self.log.len() - 1)
+        Some(self.log.len())
     }
 
     /// Returns whether the whole log is committed and ends with an entry of the current term.
@@ -279,8 +270,7 @@ impl Raft {
         self.commit == self.log.len() && self.last_term() == self.term
     }
 
-    /// Steps down after this process was removed from the voters.
-    pub(crate) fn retire(&mut self) {
+    pub(crate) fn step_down(&mut self) {
         self.role = Role::Follower;
     }
 
@@ -297,14 +287,14 @@ impl Raft {
             let set = (0..PROCESSES_MAX)
                 .filter(holds)
                 .fold(0, |set, process| set | 1 << process);
-            if self.members.has_quorum(set) {
+            if self.members().has_quorum(set) {
                 self.commit = len;
                 break;
             }
         }
     }
 
-    fn observe_term(&mut self, term: Term) {
+    pub(crate) fn observe_term(&mut self, term: Term) {
         if term > self.term {
             self.term = term;
             self.voted = None;
@@ -317,16 +307,11 @@ impl Raft {
     }
 
     fn find_members(&mut self) {
-        let found = self
-            .log
-            .iter()
-            .enumerate()
-            .rev()
-            .find_map(|(at, entry)| match entry.payload {
-                Payload::Members(members) => Some((at, members)),
-                Payload::Begin { .. } | Payload::End { .. } | Payload::Noise { .. } => None,
-            });
-        self.members = found.map_or(self.first_members, |(_, members)| members);
-        self.members_at = found.map(|(at, _)| at);
+        self.memberships.truncate(1);
+        for (at, entry) in (1..).zip(self.log.iter()) {
+            if let Payload::Members(members) = entry.payload {
+                self.memberships.push((at, members));
+            }
+        }
     }
 }

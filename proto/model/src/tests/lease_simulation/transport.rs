@@ -1,126 +1,250 @@
-//! Simulated network delays and losses, and scheduling delays inside a process.
+//! Carries Raft's messages, and reports them to the leases as the daemon's transport does.
 
 use rand::prelude::*;
 
-use super::checker::Violation;
-use super::clock::{MS, TrueTime};
-use super::event::{Deferred, Event, Message};
-use super::pick;
-use super::world::World;
+use super::clock::MS;
+use super::fault::Planted;
+use super::process::{Host, Process};
+use super::raft::{Append, Payload, VoteRequest, node_id};
+use super::world::{Target, World};
+use crate::Instant;
+use crate::ha::lease::{Round, StandaloneReport, Term};
+use crate::tests::node_leases::register;
 
 impl World {
-    /// Sends a message. A response sets `to_incarnation` to the incarnation that sent the request.
-    /// Messages are lost, duplicated or slow only during the fault phase.
-    pub(crate) fn send(
-        &mut self,
-        from: usize,
-        to: usize,
-        to_incarnation: Option<u32>,
-        message: Message,
-    ) {
-        let healed = self.is_healed();
-        if !healed && (self.cut[from] & (1 << to) != 0 || self.rng.random_ratio(8, 100)) {
-            return;
+    /// Does the periodic work of a process, about once in each heartbeat interval.
+    pub(crate) fn tick(&mut self, me: usize) {
+        let next = self.now + self.rng.random_range(28 * MS..32 * MS);
+        self.run_at(next, me, move |world| world.tick(me));
+        self.refresh_peer_table(me);
+        if self.hosts[me].raft.leads().is_some() {
+            self.send_round(me);
+            self.administer(me);
+        } else if self.now >= self.processes[me].election_at {
+            self.campaign(me);
         }
-        let from_incarnation = self.processes[from].incarnation;
-        let copies = if !healed && self.rng.random_ratio(4, 100) {
-            2
-        } else {
-            1
-        };
-        for _ in 0..copies {
-            let at = self.now + self.network_delay(healed);
-            let message = message.clone();
-            self.queue.push(
-                at,
-                Event::Arrive {
-                    from,
-                    from_incarnation,
-                    to,
-                    to_incarnation,
-                    message,
-                },
-            );
+        if !self.processes[me].is_registered
+            && let Some(leader) = self.find_leader()
+        {
+            let control = register(node_id(me), self.hosts[me].starts);
+            self.send(me, leader, move |world| world.submit(leader, control));
         }
     }
 
-    /// Sends an append to every other process, stamped with the current local time.
-    pub(crate) fn send_round(&mut self, me: usize) {
-        let process = &self.processes[me];
-        if process.raft.leads().is_none() {
-            return;
-        }
-        let local = process.now(self.now);
-        let round = process.driver.start_round(process.raft.term, local);
-        let append = process.raft.round();
-        for to in 0..self.processes.len() {
-            if to != me {
-                self.send(
-                    me,
-                    to,
-                    None,
-                    Message::Append {
-                        append: append.clone(),
-                        round,
-                    },
-                );
+    /// Sets a random election timeout, which is longer than any lease.
+    pub(crate) fn reset_election_timer(&mut self, me: usize) {
+        self.processes[me].election_at = self.now + self.rng.random_range(150..350) * MS;
+    }
+
+    /// Starts an election, even if another leader's lease is still valid.
+    pub(crate) fn campaign(&mut self, me: usize) {
+        self.reset_election_timer(me);
+        if self.now >= self.hosts[me].disk_hangs_until
+            && let Some(request) = self.hosts[me].raft.campaign()
+        {
+            let (from, process) = (self.run_of(me), &mut self.processes[me]);
+            process.leases.leader.campaign_started(request.term);
+            self.trace(me, request);
+            for to in self.others(me) {
+                self.send(me, to, move |world| world.vote(to, from, request));
             }
         }
     }
 
-    /// Runs `deferred` at once, or occasionally after a delay.
-    pub(crate) fn run_or_defer(
-        &mut self,
-        process: usize,
-        deferred: Deferred,
-    ) -> Result<(), Violation> {
-        if self.is_healed() || self.rng.random_ratio(70, 100) {
-            self.run_deferred(process, deferred)
-        } else {
-            self.defer(process, deferred);
-            Ok(())
+    pub(crate) fn transfer(&mut self, me: usize, to: usize) {
+        self.send(me, to, move |world| world.campaign(to));
+    }
+
+    /// Appends an entry and returns its index, or `None` if this process is not the leader.
+    pub(crate) fn propose(&mut self, me: usize, payload: Payload) -> Option<usize> {
+        let index = self.hosts[me].raft.propose(payload)?;
+        self.follow_members(me);
+        self.send_round(me);
+        // A sole voter gets no acknowledgement that would prompt it to apply the entry.
+        self.spawn(me, |_| {});
+        Some(index)
+    }
+
+    /// Proposes a command that is not the controller's. An ATM with a fork refuses it.
+    pub(crate) fn submit(&mut self, me: usize, payload: impl Into<Payload>) {
+        if self.processes[me].fork.is_none() {
+            self.propose(me, payload.into());
         }
     }
 
-    /// Runs `deferred` after a random delay, such as a task or a queue would add.
-    pub(crate) fn defer(&mut self, process: usize, deferred: Deferred) {
-        let incarnation = self.processes[process].incarnation;
-        let longest = if self.is_healed() {
-            MS
-        } else {
-            pick(&mut self.rng, &[MS, 3 * MS, 30 * MS, 120 * MS])
-        };
-        let at = self.now + self.rng.random_range(0..longest);
-        self.queue.push(
-            at,
-            Event::Deferred {
-                process,
-                incarnation,
-                deferred,
-            },
-        );
+    /// Applies newly committed entries, and lets the controller know of a new role after a delay.
+    pub(crate) fn follow_raft(&mut self, me: usize) {
+        let raft = &mut self.hosts[me].raft;
+        if raft.is_learner() {
+            raft.step_down();
+        }
+        if std::mem::replace(&mut self.processes[me].role, raft.leads()) != raft.leads() {
+            self.send_round(me);
+            self.defer(me, move |world| {
+                let process = &mut world.processes[me];
+                (process.leading, process.has_news) = (process.role, true);
+            });
+        }
+        while self.now >= self.hosts[me].apply_hangs_until
+            && self.processes[me].applied < self.hosts[me].raft.commit
+        {
+            self.apply(me);
+        }
     }
 
-    /// Runs `deferred` when the process's disk has recovered, unless the process dies first.
-    pub(crate) fn defer_to_disk(&mut self, process: usize, deferred: Deferred) {
-        let owner = &self.processes[process];
-        let event = Event::Deferred {
-            process,
-            incarnation: owner.incarnation,
-            deferred,
-        };
-        self.queue.push(owner.disk_hangs_until, event);
+    /// Passes membership changes on to the leases at once. A lease quorum must always intersect
+    /// the quorum of any later election.
+    pub(crate) fn follow_members(&mut self, me: usize) {
+        let planted = self.planted;
+        let (process, host, now) = self.atm(me);
+        let (known, all) = (&mut process.memberships, &host.raft.memberships);
+        if known == all || (planted == Planted::OldVoters && !known.is_empty()) {
+            return;
+        }
+        let common = known.iter().zip(all).take_while(|(a, b)| a == b).count();
+        let leases = &mut process.leases;
+        if let Some((from, _)) = known.get(common) {
+            leases.log_truncated(*from as u64);
+        }
+        for (at, members) in &all[common.min(all.len() - 1)..] {
+            if planted == Planted::NoWaitAfterNewVoters {
+                leases
+                    .supervisor
+                    .set_voters(&members.voters(), Instant::BOOT);
+            }
+            leases.set_voters(*at as u64, members.voters(), now);
+        }
+        known.clone_from(all);
     }
 
-    fn network_delay(&mut self, healed: bool) -> TrueTime {
-        let longest = if healed {
-            2 * MS
-        } else {
-            pick(
-                &mut self.rng,
-                &[MS / 2, MS / 2, MS, 2 * MS, 5 * MS, 20 * MS, 60 * MS],
-            )
+    fn apply(&mut self, me: usize) {
+        let (process, host) = (&mut self.processes[me], &mut self.hosts[me]);
+        let entry = host.raft.log[process.applied].clone();
+        let response = entry.apply_to(&mut process.state);
+        process.applied += 1;
+        let own = process.state.members().get(&node_id(me));
+        process.is_registered = own.is_some_and(|it| it.starts == host.starts);
+        if self.rng.random_ratio(1, 6) {
+            host.snapshot = (process.state.clone(), process.applied);
+        }
+        if process.fork.is_none() && matches!(entry.payload, Payload::Command(_)) {
+            self.send_table(me);
+        }
+        self.record_commit(me, entry, response);
+    }
+
+    fn vote(&mut self, me: usize, from: Target, request: VoteRequest) {
+        let until = self.hosts[me].disk_hangs_until;
+        if self.now < until {
+            // The vote is being written, and heartbeats of older terms are still acknowledged.
+            self.run_at(until, me, move |world| world.vote(me, from, request));
+        } else if self.hosts[me].raft.vote(from.process, request) {
+            self.reset_election_timer(me);
+            self.spawn(me, move |world| world.send_vote(me, from, request.term));
+        }
+    }
+
+    fn send_vote(&mut self, me: usize, to: Target, term: Term) {
+        let planted = self.planted;
+        let (process, _, now) = self.atm(me);
+        let mut age = match planted == Planted::NoFence {
+            true => process.leases.leader.clone().vote_granted(term, now),
+            false => process.leases.leader.vote_granted(term, now),
         };
-        self.rng.random_range(0..longest)
+        if planted == Planted::NoOwnLease {
+            age = now.saturating_since(process.last_append);
+        }
+        self.send(me, to, move |world| {
+            let (Process { leases, .. }, host, now) = world.atm(to.process);
+            leases.leader.grant_received(term, node_id(me), age, now);
+            host.raft.granted(term, me);
+        });
+    }
+
+    /// Sends a leader's log to every other process.
+    fn send_round(&mut self, me: usize) {
+        let (process, host, now) = self.atm(me);
+        let Some(term) = host.raft.leads() else {
+            return;
+        };
+        let round = process.leases.leader.start_round(term, now);
+        for to in self.others(me) {
+            let (from, append) = (self.run_of(me), self.hosts[me].raft.round());
+            self.send(me, to, move |world| {
+                world.stamp(to, round);
+                world.spawn(to, move |world| world.append(to, from, &append, round));
+            });
+        }
+    }
+
+    /// Records the arrival of an append, before Raft sees it.
+    fn stamp(&mut self, me: usize, Round { age, .. }: Round) {
+        let now = self.hosts[me].clock.read(self.now);
+        let stamp = move |world: &mut Self| {
+            let process = &mut world.processes[me];
+            process.leases.leader.append_received(age, now);
+            process.last_append = process.last_append.max(now.saturating_sub(age));
+        };
+        if self.planted == Planted::LateStamp {
+            self.defer(me, stamp);
+        } else if self.planted != Planted::NoAppendStamp {
+            stamp(self);
+        }
+    }
+
+    fn append(&mut self, me: usize, from: Target, append: &Append, round: Round) {
+        let (planted, hangs) = (self.planted, self.now < self.hosts[me].disk_hangs_until);
+        let (process, host, now) = self.atm(me);
+        let (rules, term, leader) = (&process.leases.leader, host.raft.term, from.process);
+        let forgets = planted == Planted::ForgetsStoredVote;
+        let needs_no_disk = planted == Planted::AcknowledgesAfterVote
+            || rules.may_acknowledge(round.term, if forgets { 0 } else { term });
+        let mut report = rules.standalone_report(now);
+        report
+            .serving
+            .take_if(|_| planted == Planted::NoStandaloneReport);
+        let matched = (!hangs).then(|| host.raft.append(append)).flatten();
+        if matched.is_some() || (hangs && needs_no_disk) {
+            self.follow_members(me);
+            self.reset_election_timer(me);
+            self.send(me, from, move |world| {
+                world.acknowledged(leader, me, round, report, matched)
+            });
+        } else if self.is_healed() {
+            // Until then a stale leader is not told, which is the worse case.
+            self.send(me, from, move |world| {
+                world.hosts[leader].raft.observe_term(term)
+            });
+        }
+    }
+
+    /// Handles an acknowledgement. `matched` is `None` if the follower's disk hangs.
+    fn acknowledged(
+        &mut self,
+        me: usize,
+        from: usize,
+        mut round: Round,
+        report: StandaloneReport,
+        matched: Option<usize>,
+    ) {
+        let record = move |world: &mut Self| {
+            let is_late = world.planted == Planted::CountsFromReceipt;
+            let (Process { leases, .. }, _, now) = world.atm(me);
+            round.sent = if is_late { now } else { round.sent };
+            leases
+                .leader
+                .response_received(round, node_id(from), report, now);
+            world.publish(me);
+            let Some(matched) = matched else { return };
+            let (process, Host { raft, .. }, _) = world.atm(me);
+            process.leases.round_synced(node_id(from), round.sent);
+            let before = raft.commit;
+            raft.acknowledged(round.term, from, matched);
+            if raft.commit > before && world.scenario.has_node_leases {
+                // Moves wait until the followers know of the commit.
+                world.send_round(me);
+            }
+        };
+        self.spawn(me, record);
     }
 }

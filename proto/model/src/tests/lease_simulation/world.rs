@@ -1,396 +1,267 @@
-//! One simulation run, with its processes, its unreliable network and the event loop.
+//! One simulation run, with its event loop, its unreliable network and its scheduling delays.
+
+use std::collections::BTreeMap;
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 
+use super::chaos::Fault;
 use super::checker::{Checker, Violation};
 use super::clock::{MS, TrueTime};
-use super::event::{Deferred, Event, Message, Queue};
 use super::fault::Planted;
-use super::ownership::Awaited;
-use super::process::Process;
-use super::raft::{Members, node_id};
+use super::pick;
+use super::process::{Host, Process};
+use super::raft::{Members, PROCESSES_MAX};
+
+/// The cluster must recover within this time after the last fault. It allows for a switchover to
+/// time out first.
+const HEALED_WITHIN: TrueTime = 8_000 * MS;
+/// A lease proves recovery only this long after the last fault, when older messages are gone.
+const HEALED_AFTER: TrueTime = 200 * MS;
 
 /// The initial cluster of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Group {
     One,
+    /// Two voters with a tie-breaker.
+    Pair,
+    /// A pair in which either ATM may lose its vote, as in a planned stop.
+    ChangingPair,
     Three,
     Five,
     /// Five processes with changing membership, of which three vote at first.
     Changing,
 }
 
-/// Statistics of a run.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Stats {
-    /// The number of epochs in which a process was active.
-    pub(crate) ownerships: u64,
-    /// The total time between winning an election and becoming active.
-    pub(crate) waited: TrueTime,
-    pub(crate) switchovers: u64,
-    pub(crate) restarts: u64,
-    pub(crate) changes: u64,
-    /// The time from the end of the fault phase until recovery.
-    pub(crate) healed_in: TrueTime,
+/// The timing of the faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pace {
+    /// Several in each lease from the very start, with [`Fault::Jitter`] throughout.
+    Rapid,
+    /// They begin in a working cluster. They overlap, but leave time for moves and merges.
+    Moderate,
+    /// Each waits until the cluster has recovered, and must cost no other ATM its lease.
+    OneAtATime,
 }
 
-/// A process must become active within this time after the last fault. It allows for a switchover
-/// to time out first.
-const HEALED_WITHIN: TrueTime = 8_000 * MS;
-/// The interval of heartbeats and of election timer checks.
-const HEARTBEAT: TrueTime = 30 * MS;
+/// A kind of run. The seed chooses from each list.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Scenario {
+    pub(crate) groups: &'static [Group],
+    /// True if the first configuration needs node leases.
+    pub(crate) has_node_leases: bool,
+    pub(crate) pace: Pace,
+    pub(crate) faults: &'static [&'static [Fault]],
+}
+
+/// The number of times that each notable thing has happened.
+pub(crate) type Stats = BTreeMap<&'static str, u64>;
+
+/// The process that handles an event. The event waits while that is paused.
+#[derive(Clone, Copy)]
+pub(crate) struct Target {
+    pub(crate) process: usize,
+    /// Timers and responses reach only the run with this start count. Requests reach any.
+    starts: Option<u64>,
+}
+
+impl From<usize> for Target {
+    fn from(process: usize) -> Self {
+        let starts = None;
+        Self { process, starts }
+    }
+}
+
+/// The handler of an event.
+pub(crate) trait Work: FnOnce(&mut World) + 'static {}
+impl<T: FnOnce(&mut World) + 'static> Work for T {}
+
+type Event = (Option<Target>, Box<dyn Work>);
 
 pub(crate) struct World {
     pub(crate) now: TrueTime,
     pub(crate) rng: Pcg64,
-    pub(crate) queue: Queue,
-    pub(crate) processes: Vec<Process>,
-    /// Messages are dropped if `cut[from] & (1 << to)` is not zero.
-    pub(crate) cut: [u8; 5],
+    pub(crate) scenario: Scenario,
     pub(crate) group: Group,
-    pub(crate) stats: Stats,
     pub(crate) planted: Planted,
-    pub(crate) verbose: bool,
-    pub(crate) checker: Checker,
+    pub(crate) hosts: Vec<Host>,
+    /// The latest process on each host, which may be dead.
+    pub(crate) processes: Vec<Process>,
+    /// No message gets through the Peer port before `cut_until[from][to]`.
+    pub(crate) cut_until: [[TrueTime; PROCESSES_MAX]; PROCESSES_MAX],
+    pub(crate) jitter_until: TrueTime,
+    pub(crate) tie_breaker_dead_until: TrueTime,
+    /// False if no ATM answers a probe for its VIPs, as with `announce=bgp`.
+    pub(crate) answers_probes: bool,
     /// The end of the fault phase.
     pub(crate) heal_at: TrueTime,
-    pub(crate) recovered_at: Option<TrueTime>,
+    pub(crate) checker: Checker,
+    pub(crate) verbose: bool,
+    stats: Stats,
+    /// The events, by their time and then by their number.
+    queue: BTreeMap<(TrueTime, u64), Event>,
+    pushed: u64,
 }
 
 impl World {
-    pub(crate) fn new(seed: u64, group: Group, planted: Planted, verbose: bool) -> Self {
+    pub(crate) fn new(seed: u64, scenario: Scenario, planted: Planted) -> Self {
         let mut rng = Pcg64::seed_from_u64(seed);
+        let group = pick(&mut rng, scenario.groups);
         let (count, voters) = match group {
             Group::One => (1, 0b1),
+            Group::Pair | Group::ChangingPair => (2, 0b11),
             Group::Three => (3, 0b111),
             Group::Five => (5, 0b1_1111),
             Group::Changing => (5, 0b111),
         };
-        let processes = (0..count)
-            .map(|me| Process::new(me, Members::fixed(voters), planted, &mut rng))
+        let is_rapid = scenario.pace == Pace::Rapid;
+        // An ATM of a pair takes over no sooner than a second after its start.
+        let (first_fault, length) = match (is_rapid, count) {
+            (true, _) => (0, rng.random_range(300..1_200) * MS),
+            (false, 2) => (1_000 * MS, 5_000 * MS),
+            (false, _) => (350 * MS, 2_200 * MS),
+        };
+        let (heal_at, members) = (first_fault + length, Members::fixed(voters));
+        let hosts: Vec<_> = (0..count)
+            .map(|me| Host::new(me, members, &mut rng))
             .collect();
-        let heal_at = (300 + rng.random_range(0..900)) * MS;
+        let start = |host| Process::new(host, count, planted, 0);
         let mut world = Self {
             now: 0,
+            answers_probes: rng.random(),
             rng,
-            queue: Queue::default(),
-            processes,
-            cut: [0; 5],
+            scenario,
             group,
-            stats: Stats::default(),
             planted,
-            verbose,
-            checker: Checker::default(),
+            processes: hosts.iter().map(start).collect(),
+            hosts,
+            cut_until: Default::default(),
+            jitter_until: if is_rapid { heal_at } else { 0 },
+            tie_breaker_dead_until: 0,
             heal_at,
-            recovered_at: None,
+            checker: Checker::default(),
+            verbose: false,
+            stats: Stats::new(),
+            queue: BTreeMap::new(),
+            pushed: 0,
         };
-        for process in 0..count {
-            world.tick(process);
-        }
-        world.queue.push(0, Event::Chaos);
+        (0..count).for_each(|me| world.start_tasks(me));
+        world.schedule(first_fault, None, Self::chaos);
         world
     }
 
     /// Runs the fault phase, and continues until the cluster has recovered.
     pub(crate) fn run(mut self) -> Result<Stats, Violation> {
-        while let Some((at, event)) = self.queue.pop() {
+        while self.now < self.heal_at + HEALED_WITHIN {
+            let ((at, number), (target, work)) = self.queue.pop_first().unwrap();
             self.now = at;
-            self.handle_event(event)?;
-            if let Some(recovered_at) = self.recovered_at {
-                self.stats.healed_in = recovered_at - self.heal_at;
+            let Some(Target { process, starts }) = target else {
+                work(&mut self);
+                continue;
+            };
+            let host = &self.hosts[process];
+            if !host.is_up || starts.is_some_and(|it| it != host.starts) {
+                continue;
+            } else if at < host.paused_until {
+                self.queue
+                    .insert((host.paused_until, number), (target, work));
+                continue;
+            }
+            self.check_continuity()?;
+            work(&mut self);
+            self.follow_raft(process);
+            self.drive(process);
+            self.check()?;
+            if at >= self.heal_at + HEALED_AFTER && self.is_whole() {
                 return Ok(self.stats);
             }
-            if self.now > self.heal_at + HEALED_WITHIN {
-                return Err(Violation::NoOwner(HEALED_WITHIN / MS));
-            }
         }
-        Err(Violation::NoOwner((self.now - self.heal_at) / MS))
+        Err(Violation::NotRecovered)
     }
 
     pub(crate) fn is_healed(&self) -> bool {
         self.now >= self.heal_at
     }
 
-    pub(crate) fn trace(&self, message: impl FnOnce(&Self) -> String) {
+    pub(crate) fn is_pair(&self) -> bool {
+        self.hosts.len() == 2
+    }
+
+    pub(crate) fn is_connected(&self, from: usize, to: usize) -> bool {
+        let unplugged = self.hosts[from]
+            .unplugged_until
+            .max(self.hosts[to].unplugged_until);
+        from == to || self.now >= self.cut_until[from][to].max(unplugged)
+    }
+
+    pub(crate) fn others(&self, me: usize) -> impl Iterator<Item = usize> + use<> {
+        (0..self.hosts.len()).filter(move |it| *it != me)
+    }
+
+    /// Returns the current run of a process.
+    pub(crate) fn run_of(&self, process: usize) -> Target {
+        let starts = Some(self.hosts[process].starts);
+        Target { process, starts }
+    }
+
+    /// Schedules `work`. Without a target, it happens outside of any process.
+    pub(crate) fn schedule(&mut self, at: TrueTime, target: Option<Target>, work: impl Work) {
+        self.pushed += 1;
+        let key = (at.max(self.now), self.pushed);
+        self.queue.insert(key, (target, Box::new(work)));
+    }
+
+    /// Runs `work` in the current run of `me`.
+    pub(crate) fn run_at(&mut self, at: TrueTime, me: usize, work: impl Work) {
+        self.schedule(at, Some(self.run_of(me)), work);
+    }
+
+    /// Runs `work` next, or occasionally after a delay.
+    pub(crate) fn spawn(&mut self, me: usize, work: impl Work) {
+        match self.jitters(30) {
+            true => self.defer(me, work),
+            false => self.run_at(self.now, me, work),
+        }
+    }
+
+    /// Runs `work` after a random delay, such as a task or a queue would add.
+    pub(crate) fn defer(&mut self, me: usize, work: impl Work) {
+        let at = self.after_delay(&[MS, 3 * MS, 30 * MS, 120 * MS]);
+        self.run_at(at, me, work);
+    }
+
+    /// Sends a message, which `receive` handles. It may be lost, duplicated or late.
+    pub(crate) fn send(&mut self, from: usize, to: impl Into<Target>, receive: impl Work + Clone) {
+        let to = to.into();
+        if !self.is_connected(from, to.process) || self.jitters(8) {
+            return;
+        }
+        for receive in std::iter::repeat_n(receive, 1 + usize::from(self.jitters(4))) {
+            let at = self.after_delay(&[2 * MS, MS / 2, MS / 2, MS, 5 * MS, 20 * MS, 60 * MS]);
+            self.schedule(at, Some(to), receive);
+        }
+    }
+
+    /// Returns true with this probability during [`Fault::Jitter`], and otherwise never.
+    pub(crate) fn jitters(&mut self, percent: u32) -> bool {
+        self.now < self.jitter_until && self.rng.random_ratio(percent, 100)
+    }
+
+    /// Returns a time within the first of `limits` from now, or within any during jitter.
+    pub(crate) fn after_delay(&mut self, limits: &[TrueTime]) -> TrueTime {
+        let choices = if self.jitters(100) { limits.len() } else { 1 };
+        let limit = pick(&mut self.rng, &limits[..choices]);
+        self.now + self.rng.random_range(0..limit)
+    }
+
+    pub(crate) fn count(&mut self, what: &'static str) {
+        *self.stats.entry(what).or_default() += 1;
+    }
+
+    pub(crate) fn trace(&self, me: usize, what: impl std::fmt::Debug) {
         if self.verbose {
-            println!("{:>9.3} ms  {}", self.now as f64 / MS as f64, message(self));
+            let (ms, text) = (self.now as f64 / MS as f64, format!("{what:?}"));
+            println!("{ms:>9.3} ms  ATM {}: {text:.200}", me + 1);
         }
-    }
-
-    fn handle_event(&mut self, event: Event) -> Result<(), Violation> {
-        match event {
-            Event::Chaos => self.chaos(),
-            Event::SplitAndCampaign { half, successor } => {
-                self.split_and_campaign(half, successor);
-                Ok(())
-            }
-            Event::Start(process) => {
-                self.start(process);
-                Ok(())
-            }
-            Event::Arrive {
-                from,
-                from_incarnation,
-                to,
-                to_incarnation,
-                message,
-            } => {
-                let receiver = &self.processes[to];
-                if !receiver.is_up
-                    || to_incarnation.is_some_and(|incarnation| incarnation != receiver.incarnation)
-                {
-                    return Ok(());
-                }
-                if receiver.paused_until > self.now {
-                    let event = Event::Arrive {
-                        from,
-                        from_incarnation,
-                        to,
-                        to_incarnation,
-                        message,
-                    };
-                    self.queue.push(receiver.paused_until, event);
-                    return Ok(());
-                }
-                self.receive(from, from_incarnation, to, message)
-            }
-            Event::Deferred {
-                process,
-                incarnation,
-                deferred,
-            } => {
-                let owner = &self.processes[process];
-                if !owner.is_up || incarnation != owner.incarnation {
-                    return Ok(());
-                }
-                if owner.paused_until > self.now {
-                    self.queue.push(
-                        owner.paused_until,
-                        Event::Deferred {
-                            process,
-                            incarnation,
-                            deferred,
-                        },
-                    );
-                    return Ok(());
-                }
-                self.run_deferred(process, deferred)
-            }
-        }
-    }
-
-    fn receive(
-        &mut self,
-        from: usize,
-        incarnation: u32,
-        to: usize,
-        message: Message,
-    ) -> Result<(), Violation> {
-        let now = self.now;
-        let process = &mut self.processes[to];
-        let local = process.now(now);
-        match message {
-            Message::Append { append, round } => {
-                let deferred = Deferred::Append {
-                    from,
-                    incarnation,
-                    append,
-                    round,
-                };
-                if self.planted == Planted::LateStamp {
-                    self.run_deferred(to, deferred)?;
-                    self.defer(to, Deferred::Stamp(round.age, local));
-                    return Ok(());
-                }
-                process.driver.append_received(round.age, local);
-                self.run_or_defer(to, deferred)
-            }
-            Message::Vote(request) => {
-                let vote = Deferred::Vote {
-                    from,
-                    incarnation,
-                    request,
-                };
-                self.run_deferred(to, vote)
-            }
-            Message::Granted { term, age } => {
-                process
-                    .driver
-                    .grant_received(term, node_id(from), age, local);
-                process.raft.granted(term, from);
-                self.after_raft(to)
-            }
-            Message::Acknowledged { round, matched } => {
-                process.raft.acknowledged(round.term, from, matched);
-                self.run_or_defer(to, Deferred::Acknowledged { from, round })?;
-                self.after_raft(to)
-            }
-            Message::TimeoutNow => self.campaign(to),
-        }
-    }
-
-    pub(crate) fn run_deferred(&mut self, me: usize, deferred: Deferred) -> Result<(), Violation> {
-        let now = self.now;
-        let process = &mut self.processes[me];
-        let local = process.now(now);
-        let hangs = now < process.disk_hangs_until;
-        match deferred {
-            Deferred::Append {
-                from,
-                incarnation,
-                round,
-                ..
-            } if hangs => {
-                if process
-                    .driver
-                    .may_acknowledge(round.term, process.raft.term)
-                {
-                    process.reset_election_timer(&mut self.rng, now);
-                    let reply = Message::Acknowledged { round, matched: 0 };
-                    self.send(me, from, Some(incarnation), reply);
-                }
-                Ok(())
-            }
-            // The vote is being written, and heartbeats of older terms are still acknowledged.
-            Deferred::Vote { .. } if hangs => {
-                self.defer_to_disk(me, deferred);
-                Ok(())
-            }
-            Deferred::Vote {
-                from,
-                incarnation,
-                request,
-            } => {
-                if process.raft.vote(from, request) {
-                    process.reset_election_timer(&mut self.rng, now);
-                    let grant = Deferred::Grant {
-                        to: from,
-                        incarnation,
-                        term: request.term,
-                    };
-                    self.run_or_defer(me, grant)?;
-                }
-                self.after_raft(me)
-            }
-            Deferred::Append {
-                from,
-                incarnation,
-                append,
-                round,
-            } => {
-                if let Some(matched) = process.raft.append(&append) {
-                    process.reset_election_timer(&mut self.rng, now);
-                    let reply = Message::Acknowledged { round, matched };
-                    self.send(me, from, Some(incarnation), reply);
-                }
-                self.after_raft(me)
-            }
-            Deferred::Stamp(age, at) => {
-                process.driver.append_received(age, at);
-                Ok(())
-            }
-            Deferred::Grant {
-                to,
-                incarnation,
-                term,
-            } => {
-                let age = process.driver.vote_granted(term, local);
-                self.send(me, to, Some(incarnation), Message::Granted { term, age });
-                Ok(())
-            }
-            Deferred::Acknowledged { from, round } => {
-                process
-                    .driver
-                    .round_acknowledged(round, node_id(from), local);
-                self.check_lease(me)
-            }
-            Deferred::ObserveRole => self.observe_role(me),
-            Deferred::Done(done) => self.done(me, done),
-            Deferred::Wake => self.wake(me),
-            Deferred::Tick => {
-                self.tick(me);
-                self.drive_failover(me)?;
-                if self.processes[me].raft.leads().is_some() {
-                    self.lead(me)
-                } else if self.processes[me].election_is_due(now) {
-                    self.campaign(me)
-                } else {
-                    Ok(())
-                }
-            }
-        }
-    }
-
-    /// Sends a leader's heartbeat. During the fault phase, a pending proposal may also time out.
-    fn lead(&mut self, me: usize) -> Result<(), Violation> {
-        self.send_round(me);
-        let process = &mut self.processes[me];
-        let local = process.now(self.now);
-        process.driver.refresh(local);
-        self.check_lease(me)?;
-        let proposed = matches!(self.processes[me].awaited, Awaited::Entry { .. });
-        if proposed && !self.is_healed() && self.rng.random_ratio(10, 100) {
-            self.not_committed(me)?;
-        }
-        if self.group == Group::Changing {
-            self.change_members(me)?;
-        }
-        Ok(())
-    }
-
-    /// Starts an election, even if another leader's lease is still valid.
-    pub(crate) fn campaign(&mut self, me: usize) -> Result<(), Violation> {
-        let process = &mut self.processes[me];
-        process.reset_election_timer(&mut self.rng, self.now);
-        if self.now < process.disk_hangs_until {
-            return Ok(());
-        }
-        let Some(request) = process.raft.campaign() else {
-            return Ok(());
-        };
-        process.driver.campaign_started(request.term);
-        self.trace(|_| format!("{me} campaigns for term {}", request.term));
-        for to in 0..self.processes.len() {
-            if to != me {
-                self.send(me, to, None, Message::Vote(request));
-            }
-        }
-        self.after_raft(me)
-    }
-
-    /// Applies newly committed entries, and schedules a notification if the Raft role has changed.
-    pub(crate) fn after_raft(&mut self, me: usize) -> Result<(), Violation> {
-        let now = self.now;
-        let process = &mut self.processes[me];
-        process.follow_members();
-        let leads = process.raft.leads();
-        if leads != process.observed_term {
-            if let Some(term) = leads
-                && process.won.is_none_or(|(known, _)| known < term)
-            {
-                process.won = Some((term, now));
-                self.trace(|_| format!("{me} wins term {term}"));
-                self.send_round(me);
-            }
-            self.defer(me, Deferred::ObserveRole);
-        }
-        while self.processes[me].applied < self.processes[me].raft.commit {
-            self.apply(me)?;
-        }
-        Ok(())
-    }
-
-    pub(crate) fn tick(&mut self, me: usize) {
-        let incarnation = self.processes[me].incarnation;
-        let at = self.now + HEARTBEAT - 2 * MS + self.rng.random_range(0..4 * MS);
-        self.queue.push(
-            at,
-            Event::Deferred {
-                process: me,
-                incarnation,
-                deferred: Deferred::Tick,
-            },
-        );
     }
 }

@@ -1,0 +1,155 @@
+//! Carries the renewals of node leases, and the frames by which a pair uses its tie-breaker.
+
+use rand::prelude::*;
+
+use super::clock::MS;
+use super::fault::Planted;
+use super::raft::node_id;
+use super::world::World;
+use crate::Instant;
+use crate::ha::controller::Event;
+use crate::ha::lease::lease_wait;
+use crate::ha::node_leases::rules::{Progress, Renewal, Reply};
+use crate::ha::ownership::AddressRole;
+use crate::ha::tie_breaker::Request;
+use crate::ids::Epoch;
+
+impl World {
+    /// Renews twice in each heartbeat interval.
+    pub(crate) fn keep_renewing(&mut self, me: usize) {
+        let next = self.now + self.rng.random_range(14 * MS..16 * MS);
+        self.run_at(next, me, move |world| world.keep_renewing(me));
+        self.renew(me, 0..self.hosts.len());
+    }
+
+    /// Keeps the report in step with the engine, and with the floating addresses, which follow
+    /// `Serving`.
+    pub(crate) fn update_renewal(&mut self, me: usize) {
+        let process = &mut self.processes[me];
+        if process.tables.iter().any(|it| it.is_of_fork) {
+            // The daemon waits for the engine, and goes on sending its last renewal.
+            return;
+        }
+        let group = Progress::from_state(&process.state);
+        let is_of_group = process.fork.is_none() && !process.table.is_of_fork;
+        let renewal = process.table.sent.filter(|_| is_of_group).map(|mut table| {
+            let (progress, serving) = (&mut table.progress, process.controller.serving());
+            if self.planted == Planted::NoMoveBarrier {
+                progress.last_epoch = group.last_epoch;
+            } else if self.planted == Planted::NoVersionBarrier {
+                progress.version = group.version;
+            }
+            progress.last_epoch = progress.last_epoch.min(serving.last_epoch);
+            let released = process.leases.released();
+            process.leases.table_installed(table, released)
+        });
+        if process.renewal != renewal {
+            process.renewal = renewal;
+            self.publish(me);
+            // Only the leader needs a new report at once, and the rest would slow the run down.
+            self.renew(me, self.find_leader());
+        }
+    }
+
+    pub(crate) fn renew(&mut self, me: usize, members: impl IntoIterator<Item = usize>) {
+        let (process, _, now) = self.atm(me);
+        let Some(mut renewal) = process.renewal.clone().filter(|_| process.fork.is_none()) else {
+            return;
+        };
+        renewal.applied = process.applied as u64;
+        for to in members {
+            let (from, round, renewal) = (self.run_of(me), (renewal.lease, now), renewal.clone());
+            self.send(me, to, move |world| {
+                let reply = world.reply(to, renewal);
+                world.send(to, from, move |it| it.reply_received(me, to, round, reply));
+            });
+        }
+    }
+
+    /// Broadcasts a beacon, and asks the tie-breaker. As ADR-0031 assumes, the beacon reaches every
+    /// ATM that is on the link, and a reply takes less than half a heartbeat interval.
+    pub(crate) fn broadcast(&mut self, me: usize, request: Request) {
+        let (host, peer) = (&self.hosts[me], 1 - me);
+        if self.now < host.unplugged_until.max(host.engine_hangs_until) {
+            return;
+        }
+        if self.planted != Planted::IgnoresBeacons {
+            self.receive_frame(peer, Event::Beacon(request.beacon));
+        }
+        let host = &self.hosts[peer];
+        let silent = [
+            host.unplugged_until,
+            host.paused_until,
+            host.engine_hangs_until,
+        ];
+        let is_holder = |role: &_| matches!(role, AddressRole::Holder { .. });
+        if request.probes_vips
+            && self.answers_probes
+            && silent.iter().all(|until| self.now >= *until)
+            && self.roles(peer).iter().any(is_holder)
+        {
+            self.receive_frame(me, Event::VipClaimed);
+        }
+        if self.now >= self.tie_breaker_dead_until {
+            let at = self.after_delay(&[MS, MS, 5 * MS, 14 * MS]);
+            self.schedule(at, None, move |world| {
+                let arrived = world.hosts[me].clock.read(at);
+                world.receive_frame(me, Event::TieBreakerReply(arrived));
+            });
+        }
+    }
+
+    fn receive_frame(&mut self, me: usize, frame: Event) {
+        if self.now >= self.hosts[me].unplugged_until {
+            self.trace(me, &frame);
+            self.processes[me].frames.push(frame);
+            self.run_at(self.now, me, move |world| world.run_engine(me, 0));
+        }
+    }
+
+    fn reply(&mut self, me: usize, renewal: Renewal) -> Reply {
+        let planted = self.planted;
+        let (process, host, now) = self.atm(me);
+        let (state, leases) = (&process.state, &mut process.leases);
+        let voters = || host.raft.members_at(process.applied).voters();
+        if planted == Planted::GrantsBeforeCatchUp && !process.is_registered {
+            return leases.grantor.reply(state, &renewal, voters(), now);
+        }
+        let known = process.fork.is_none().then(voters);
+        let (mut reply, is_new) =
+            leases.reply(renewal, (state, process.applied as u64), known, now);
+        process.has_news |= is_new && process.leading.is_some();
+        if planted == Planted::GrantsRevoked && process.is_registered {
+            reply.voters = voters();
+        }
+        for (lease, age) in &mut reply.ages {
+            let length = state.leases().node_lease(*lease).unwrap().length;
+            if planted == Planted::ClosesAtOnce {
+                *age += lease_wait(length);
+            } else if planted == Planted::ClosesWithoutMargin {
+                *age += lease_wait(length) - length;
+            }
+        }
+        reply
+    }
+
+    fn reply_received(
+        &mut self,
+        me: usize,
+        from: usize,
+        (lease, mut sent): (Option<Epoch>, Instant),
+        mut reply: Reply,
+    ) {
+        let planted = self.planted;
+        let (process, host, now) = self.atm(me);
+        if planted == Planted::CountsFromGrant {
+            sent = now;
+        } else if planted == Planted::IgnoresReportedVoters && !reply.voters.is_empty() {
+            reply.voters = host.raft.members().voters();
+        }
+        process.has_news |= !reply.ages.is_empty() && process.leading.is_some();
+        let leases = &mut process.leases;
+        leases.reply_received((lease, sent), node_id(from), reply, now);
+        self.publish(me);
+    }
+}
