@@ -86,6 +86,10 @@ pub(super) async fn follow_engine(node: &Node, engine: &Handle) {
             !was_alone && !node.is_alone() && group.covers(table.progress)
         });
         let renewal = sent.filter(|_| is_of_group).map(|mut table| {
+            // A fork may have come and gone during the barrier, and its table has all addresses.
+            table
+                .lease
+                .take_if(|_| tables.has_changed().unwrap_or(true));
             let last_epoch = &mut table.progress.last_epoch;
             *last_epoch = (*last_epoch).min(floating.borrow_and_update().released);
             leases.update(|it, _| it.table_installed(table, released))

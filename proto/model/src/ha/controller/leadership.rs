@@ -189,7 +189,11 @@ impl Leadership {
                 ActionResult::CaughtUp(is_ok)
             }
             Awaited::Transfer => ActionResult::Transferred(result.map(drop)),
-            Awaited::MergeTest(epoch) if is_ok && let Some(merge) = plan_merge(cx, epoch) => {
+            Awaited::MergeTest(epoch)
+                if is_ok
+                    && cx.leader_epoch() == Some(epoch)
+                    && let Some(merge) = plan_merge(cx, epoch) =>
+            {
                 return self.run(cx, merge, Awaited::Merge);
             }
             Awaited::MergeTest(_) | Awaited::Merge => {
