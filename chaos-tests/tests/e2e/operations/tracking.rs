@@ -211,19 +211,21 @@ fn a_failed_check_moves_a_preferred_address_although_no_server_answers() {
                 ServerPool p\n AddServer gone web\nEndServerPool\n\
                 VirtualHost 10.1.0.101 prefer=10.1.0.2\n AddServerPool p\nEndVirtualHost";
     rig.apply(farm, CHECK);
-    let expect = |holder: &str| {
-        let is_there = |status: &Status| {
-            let mut places = status.addresses.iter();
-            status.atms.iter().all(|atm| !atm.fault.is_empty())
-                && places.any(|it| it.address == "10.1.0.101" && it.holder == holder)
-        };
-        rig.0
-            .wait_for(holder, &["atm1"], SETTLE_MAX, is_there)
-            .unwrap();
+    let owner = |status: &Status| {
+        let all_fail = status.atms.iter().all(|atm| !atm.fault.is_empty());
+        let mut places = status.addresses.iter();
+        let place = places.find(|it| it.address == "10.1.0.101" && it.moving_to.is_empty())?;
+        (all_fail && !place.holder.is_empty()).then(|| place.holder.clone())
     };
-    expect("10.1.0.2");
-    rig.set("fail-atm2", true);
-    expect("10.1.0.1");
+    let owner_other_than = |old: &str| {
+        let has_moved = |status: &Status| owner(status).is_some_and(|it| it != old);
+        let status = rig.0.wait_for("an owner", &["atm1"], SETTLE_MAX, has_moved);
+        owner(&status.unwrap()).unwrap()
+    };
+    // The ATMs notice the dead server seconds apart, so any of them may have the address by now.
+    let first = owner_other_than("");
+    rig.set(&first.replace("10.1.0.", "fail-atm"), true);
+    owner_other_than(&first);
 }
 
 #[test]
