@@ -11,7 +11,7 @@ use crate::ha::preemption::{self, Preemption};
 use crate::ids::NodeId;
 
 /// After a fault that all ATMs had, the owner gets this long to notice that it has recovered, too.
-/// It checks itself every 500 ms.
+/// An ATM checks itself every 500 ms.
 const RECOVERY_GRACE: Duration = Duration::from_millis(600);
 
 /// The reason for a move.

@@ -47,9 +47,9 @@ pub struct Serving {
 /// This ATM's part in serving one address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Status {
-    /// It is the only ATM that serves the address, and has this fencing token.
+    /// This ATM alone serves the address, and has this fencing token.
     Owner(Epoch),
-    /// It announces the address beside other ATMs (`active=all`).
+    /// This ATM announces the address beside other ATMs (`active=all`).
     Ecmp,
     /// The address belongs to the leader, and this ATM has no valid lease.
     #[default]
@@ -58,7 +58,7 @@ pub enum Status {
     NotOwner,
     /// A tracked check with `on-fail=drop` is down.
     Dropped,
-    /// It forwards the ECMP address, but is leaving or knows of a fitter ATM.
+    /// This ATM forwards the ECMP address, but is leaving or knows of a fitter ATM.
     Outranked,
     /// The address is new, and waits for its firewall rules.
     AwaitsFirewall,
