@@ -26,14 +26,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use conf::{ForwardingMethod, Protocol, Replication, Scheduler};
-use dataplane_core::testing::{ACK, Packet, Packet6, SYN, arp, neighbour};
+use conf::{ForwardingMethod, Protocol, Replication};
+use dataplane_core::testing::{
+    ACK, Packet, Packet6, SYN, arp, neighbour, real_server, virtual_service,
+};
 use dataplane_core::{
     Forwarder, ForwardingTable, Frame, HashSeed, IfaceId, Interface, Lease, Limits, MacAddr,
-    NextHop, Offload, RealServer, Sink, Verdict, VirtualService,
+    NextHop, Offload, Sink, Verdict, VirtualService,
 };
 use model::Instant;
-use model::connections::sticky::{StickyKey, StickyRules};
+use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 
@@ -377,62 +379,25 @@ fn table(scenario: &Scenario, connections_max: usize) -> ForwardingTable {
     };
     let servers = (0..SERVERS).map(|server| {
         let address = server_address(scenario.server, server);
-        RealServer {
-            id: ServerId(server.into()),
-            address,
-            next_hop: Some(address.into()),
-            here: false,
-            method: scenario.method,
-            source: None,
-            port: None,
-        }
+        real_server(server.into(), address, scenario.method)
     });
     // The clients are behind a router. On the link, they would never answer ARP requests, and the
     // forwarder would take that for a flood.
     let router = server_address(scenario.server, 0);
+    let share: Vec<_> = (0..SERVERS).map(|id| (id.into(), 1)).collect();
     ForwardingTable {
         applied_index: 1,
         next_hop: NextHop::new(move |_| Some(router.into())),
-        sticky: StickyRules::default(),
-        vip_ifaces: Vec::new(),
-        atms: vec![],
-        floating: vec![],
-        snat_servers: vec![],
         vips: vec![vip],
-        routed: vec![],
-        silent_vips: vec![],
-        gateways: vec![],
-        blocked: vec![],
         services: vec![VirtualService {
-            id: SERVICE,
-            vip,
-            protocol: Protocol::Tcp,
-            ports: PORT.into(),
-            former_ports: Default::default(),
-            former_allow: Vec::new(),
-            server_port: None,
-            outbound: false,
-            per_packet: false,
-            homes: Default::default(),
-            scheduler: Scheduler::Wrr,
             replication: Replication::Async,
-            silent: false,
-            share: (0..SERVERS).map(|id| (ServerId(id.into()), 1)).collect(),
-            reset: vec![].into(),
-            max_per_client: None,
-            allow: Vec::new(),
-            passive_checks: false,
-            slow_start: None,
-            offering: (0..SERVERS).map(|id| ServerId(id.into())).collect(),
-            serving: (0..SERVERS).map(|id| ServerId(id.into())).collect(),
+            ..virtual_service(SERVICE.0, vip, Protocol::Tcp, PORT, &share)
         }],
         servers: servers.collect(),
         connections_max,
         connection_timeout: Duration::from_secs(3600),
-        longest_silence: None,
-        awaiting_firewall: Default::default(),
         send_arp_delay: Duration::from_secs(20),
-        roles: None,
+        ..ForwardingTable::default()
     }
 }
 

@@ -1,14 +1,15 @@
-//! Frame builders and a recording sink for tests.
+//! Frame builders, table entries and a recording sink for tests.
 //!
 //! `pnet_packet` lays out the headers and computes the checksums, so the frames share no code
 //! with the parser under test.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use model::connections::ecmp::SharedChange;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
-use model::ids::VirtualServiceId;
+use model::ids::{ServerId, VirtualServiceId};
 use pnet_packet::arp::{ArpHardwareTypes, ArpOperation, MutableArpPacket};
 use pnet_packet::ethernet::{EtherType, EtherTypes, MutableEthernetPacket};
 use pnet_packet::ip::IpNextHeaderProtocol;
@@ -19,7 +20,7 @@ pub use pnet_packet::tcp::TcpFlags::{ACK, CWR, FIN, PSH, RST, SYN};
 use pnet_packet::udp::MutableUdpPacket;
 use pnet_packet::util;
 
-use crate::{Checksum, DatagramKey, IfaceId, MacAddr, Offload, Sink};
+use crate::{Checksum, DatagramKey, IfaceId, MacAddr, Offload, RealServer, Sink, VirtualService};
 
 const FITS: &str = "the buffer has room for the header";
 
@@ -67,52 +68,87 @@ impl Sink for Recorder {
     }
 
     fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
-        if !self.full {
-            self.opened.push((key, binding));
-        }
-        !self.full
+        enqueue(&mut self.opened, (key, binding), self.full)
     }
 
     fn close(&mut self, key: ConnectionKey) -> bool {
-        if !self.full {
-            self.closed.push(key);
-        }
-        !self.full
+        enqueue(&mut self.closed, key, self.full)
     }
 
     fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
-        if !self.full {
-            self.shared.push((key, change, seen));
-        }
-        !self.full
+        enqueue(&mut self.shared, (key, change, seen), self.full)
     }
 
     fn find_datagram(&mut self, key: DatagramKey) -> bool {
-        if !self.full {
-            self.datagrams.push(key);
-        }
-        !self.full
+        enqueue(&mut self.datagrams, key, self.full)
     }
 
     fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {
-        if !self.full {
-            self.marked.push(service);
-        }
-        !self.full
+        enqueue(&mut self.marked, service, self.full)
     }
 
     fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
-        if !self.full {
-            self.settled.push((service, version));
-        }
-        !self.full
+        enqueue(&mut self.settled, (service, version), self.full)
     }
 
     fn unstick(&mut self, key: StickyKey) -> bool {
-        if !self.full {
-            self.unstuck.push(key);
-        }
-        !self.full
+        enqueue(&mut self.unstuck, key, self.full)
+    }
+}
+
+/// Queues a request unless the queue is `full`, and returns whether it did.
+fn enqueue<T>(queue: &mut Vec<T>, request: T, full: bool) -> bool {
+    if !full {
+        queue.push(request);
+    }
+    !full
+}
+
+/// Returns an unreplicated round-robin service. `share` lists its servers with their weights.
+pub fn virtual_service(
+    id: u16,
+    vip: impl Into<IpAddr>,
+    protocol: Protocol,
+    ports: impl Into<Ports>,
+    share: &[(u16, u16)],
+) -> VirtualService {
+    let share = share.iter().map(|&(id, weight)| (ServerId(id), weight));
+    VirtualService {
+        id: VirtualServiceId(id),
+        vip: vip.into(),
+        protocol,
+        ports: ports.into(),
+        former_ports: Default::default(),
+        former_allow: Vec::new(),
+        server_port: None,
+        outbound: false,
+        per_packet: false,
+        homes: Default::default(),
+        scheduler: Scheduler::Wrr,
+        replication: Replication::None,
+        silent: false,
+        share: share.clone().collect(),
+        reset: vec![].into(),
+        max_per_client: None,
+        allow: Vec::new(),
+        passive_checks: false,
+        slow_start: None,
+        offering: share.clone().map(|(id, _)| id).collect(),
+        serving: share.map(|(id, _)| id).collect(),
+    }
+}
+
+/// Returns a server on the link of the first interface.
+pub fn real_server(id: u16, address: impl Into<IpAddr>, method: ForwardingMethod) -> RealServer {
+    let address = address.into();
+    RealServer {
+        id: ServerId(id),
+        address,
+        next_hop: Some(address.into()),
+        here: false,
+        method,
+        source: None,
+        port: None,
     }
 }
 

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 
 use dataplane_core::Replacement;
 use model::command::{Command, Control};
+use model::connections::sticky::StickyRules;
 use model::state::State;
 
 use super::*;

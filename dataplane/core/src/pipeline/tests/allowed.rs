@@ -2,7 +2,6 @@
 
 use super::ipv6::{CLIENT6, SIX_IN_SIX, VIP6};
 use super::*;
-use crate::testing::Packet6;
 
 const ELSEWHERE: &str = "198.51.100.0/24";
 
@@ -19,8 +18,7 @@ fn only_a_client_in_the_ranges_opens_a_connection() {
     let (mut rig, mut table) = (Rig::active(), table());
     table.services[2].protocol = Protocol::Udp;
     table.services[2].ports = UDP.into();
-    rig.forwarder
-        .install(allowing(table, &[ELSEWHERE]), rig.now);
+    rig.install(allowing(table, &[ELSEWHERE]));
     rig.sent();
     let data = tcp(2, ASYNC, SYN, &[7; 60]);
     for (what, packet) in [
@@ -42,10 +40,9 @@ fn only_a_client_in_the_ranges_opens_a_connection() {
 #[test]
 fn an_open_connection_outlasts_its_range_but_cannot_be_opened_again() {
     let mut rig = Rig::connected();
-    rig.forwarder
-        .install(allowing(table(), &[ELSEWHERE]), rig.now);
+    rig.install(allowing(table(), &[ELSEWHERE]));
     assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"x")), Verdict::Transmit);
-    let reused = rig.packet(&tcp(1, QUORUM, SYN, b""));
+    let reused = rig.tcp(1, QUORUM, SYN);
     assert_eq!(reused, drop(DropReason::ClientNotAllowed));
 }
 
@@ -58,8 +55,7 @@ fn the_ranges_of_one_ip_version_admit_no_client_of_the_other() {
         ("0.0.0.0/0", drop(DropReason::ClientNotAllowed)),
         (&clients, Verdict::Transmit),
     ] {
-        rig.forwarder
-            .install(allowing(ipv6::table6(), &[clients]), rig.now);
-        assert_eq!(rig.raw(&syn.frame(ROUTER, ATM)), expected, "{clients}");
+        rig.install(allowing(ipv6::table6(), &[clients]));
+        assert_eq!(rig.packet6(&syn), expected, "{clients}");
     }
 }

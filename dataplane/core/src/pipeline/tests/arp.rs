@@ -30,88 +30,49 @@ fn arp_as_a_table() {
         frame
     };
     let malformed = drop(DropReason::Malformed(Malformed::Arp));
-    let cases = vec![
-        (
-            "who has the VIP",
-            from_router(1, all, ASKER, VIP),
-            Verdict::Replied,
-            vec![reply.clone()],
-        ),
-        (
-            "asked of us alone",
-            from_router(1, ATM, ASKER, VIP),
-            Verdict::Replied,
-            vec![reply],
-        ),
-        (
-            "a probe (RFC 5227)",
-            from_router(1, all, Ipv4Addr::UNSPECIFIED, VIP),
-            Verdict::Replied,
-            vec![probe_reply],
-        ),
-        (
-            "asked of another",
-            from_router(1, OTHER_ATM, ASKER, VIP),
-            Verdict::Host,
-            vec![],
-        ),
+    let check = |name: &str, frame: Vec<u8>, verdict, sent: &[&Vec<u8>]| {
+        let mut rig = Rig::active();
+        assert_eq!(rig.raw(&frame), verdict, "{name}");
+        assert_eq!(Vec::from_iter(&rig.sent()), sent, "{name}");
+    };
+    let replied = |name, frame, reply| check(name, frame, Verdict::Replied, &[reply]);
+    replied("who has the VIP", from_router(1, all, ASKER, VIP), &reply);
+    replied("asked of us alone", from_router(1, ATM, ASKER, VIP), &reply);
+    let probe = from_router(1, all, Ipv4Addr::UNSPECIFIED, VIP);
+    replied("a probe (RFC 5227)", probe, &probe_reply);
+    for (name, frame) in [
+        ("asked of another", from_router(1, OTHER_ATM, ASKER, VIP)),
         (
             "who has the ATM: its kernel answers",
             from_router(1, all, ASKER, ATM_ADDRESS),
-            Verdict::Host,
-            vec![],
         ),
-        (
-            "who has a server",
-            from_router(1, all, ASKER, SERVERS[0]),
-            Verdict::Host,
-            vec![],
-        ),
-        (
-            "a claim of the VIP",
-            from_router(1, all, VIP, VIP),
-            drop(DropReason::ForeignClaim),
-            vec![],
-        ),
-        (
-            "a claim in reply form",
-            from_router(2, all, VIP, VIP),
-            drop(DropReason::ForeignClaim),
-            vec![],
-        ),
+        ("who has a server", from_router(1, all, ASKER, SERVERS[0])),
+        ("our own claim, reflected", who_has(VIP, ATM, VIP)),
+        ("cut off", from_router(1, all, ASKER, VIP)[..41].to_vec()),
+    ] {
+        check(name, frame, Verdict::Host, &[]);
+    }
+    for (name, frame) in [
+        ("a claim of the VIP", from_router(1, all, VIP, VIP)),
+        ("a claim in reply form", from_router(2, all, VIP, VIP)),
         (
             "an answer for the VIP",
             from_router(2, ATM, VIP, ATM_ADDRESS),
-            drop(DropReason::ForeignClaim),
-            vec![],
         ),
-        (
-            "our own claim, reflected",
-            arp((ATM, all), 1, (ATM, VIP), (MacAddr::ZERO, VIP)),
-            Verdict::Host,
-            vec![],
-        ),
+    ] {
+        check(name, frame, drop(DropReason::ForeignClaim), &[]);
+    }
+    for (name, frame) in [
         (
             "a group as sender",
             arp((ROUTER, all), 1, (all, ASKER), (MacAddr::ZERO, VIP)),
-            malformed,
-            vec![],
         ),
-        ("hardware type", broken(15), malformed, vec![]),
-        ("protocol type", broken(16), malformed, vec![]),
-        ("address length", broken(18), malformed, vec![]),
-        ("operation", broken(21), malformed, vec![]),
-        (
-            "cut off",
-            from_router(1, all, ASKER, VIP)[..41].to_vec(),
-            Verdict::Host,
-            vec![],
-        ),
-    ];
-    for (name, frame, verdict, sent) in cases {
-        let mut rig = Rig::active();
-        assert_eq!(rig.raw(&frame), verdict, "{name}");
-        assert_eq!(rig.sent(), sent, "{name}");
+        ("hardware type", broken(15)),
+        ("protocol type", broken(16)),
+        ("address length", broken(18)),
+        ("operation", broken(21)),
+    ] {
+        check(name, frame, malformed, &[]);
     }
 }
 
@@ -120,12 +81,7 @@ fn a_failover_is_announced_in_a_burst_and_then_regularly() {
     let mut rig = Rig::backup();
     let start = rig.now;
     rig.lease(1, at(3_600_000));
-    let request = arp(
-        (ATM, MacAddr::BROADCAST),
-        1,
-        (ATM, VIP),
-        (MacAddr::ZERO, VIP),
-    );
+    let request = who_has(VIP, ATM, VIP);
     let reply = arp(
         (ATM, MacAddr::BROADCAST),
         2,
@@ -214,7 +170,7 @@ fn a_new_vip_is_announced_by_the_active_one() {
     let mut rig = Rig::active();
     let mut table = table();
     table.vips.push(Ipv4Addr::new(10, 1, 0, 101).into());
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     rig.sleep(Duration::ZERO);
     assert_eq!(rig.sent().len(), 2, "the old VIP is not announced");
     rig.sleep(Duration::from_millis(600));
@@ -254,31 +210,16 @@ fn next_hops_are_resolved_at_once_also_on_a_backup() {
     let hops: Vec<Ipv4Addr> = (0..150).map(|n| Ipv4Addr::new(10, 1, 1, n)).collect();
     table.servers = (0..)
         .zip(&hops)
-        .map(|(id, &address)| RealServer {
-            id: ServerId(id),
-            address: address.into(),
-            next_hop: Some(IpAddr::from(address).into()),
-            here: false,
-            method: ForwardingMethod::Tunnel,
-            source: None,
-            port: None,
-        })
+        .map(|(id, &address)| real_server(id, address, ForwardingMethod::Tunnel))
         .collect();
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     assert_eq!(rig.forwarder.poll_timeout(), Some(rig.now));
     rig.tick();
     assert_eq!(rig.out.frames.len(), 64, "a bounded batch");
     rig.sleep(Duration::from_millis(20));
     let expected: Vec<_> = hops
         .iter()
-        .map(|&hop| {
-            arp(
-                (ATM, MacAddr::BROADCAST),
-                1,
-                (ATM, ATM_ADDRESS),
-                (MacAddr::ZERO, hop),
-            )
-        })
+        .map(|&hop| who_has(hop, ATM, ATM_ADDRESS))
         .collect();
     assert_eq!(rig.sent(), expected);
 }
@@ -289,7 +230,7 @@ fn a_neighbour_is_refreshed_by_unicast_and_given_up_after_three_silent_tries() {
     let mut table = table();
     table.applied_index = 2;
     table.servers.truncate(1);
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     let ask = |to| {
         arp(
             (ATM, to),
@@ -309,16 +250,13 @@ fn a_neighbour_is_refreshed_by_unicast_and_given_up_after_three_silent_tries() {
     rig.sleep(Duration::from_millis(2000));
     assert_eq!(asked(&mut rig), [ask(SERVER_MACS[0]), ask(SERVER_MACS[0])]);
     assert_eq!(
-        rig.packet(&tcp(1, UNREPLICATED, SYN, b"")),
+        rig.tcp(1, UNREPLICATED, SYN),
         Verdict::Transmit,
         "kept while it is asked for"
     );
     rig.sleep(Duration::from_millis(1000));
     assert_eq!(rig.counters().event(Event::NeighbourLost), 1);
-    assert_eq!(
-        rig.packet(&tcp(2, UNREPLICATED, SYN, b"")),
-        drop(DropReason::NoNeighbour)
-    );
+    assert_eq!(rig.tcp(2, UNREPLICATED, SYN), drop(DropReason::NoNeighbour));
     rig.out.frames.clear();
     rig.sleep(Duration::from_millis(100));
     assert_eq!(
@@ -327,19 +265,8 @@ fn a_neighbour_is_refreshed_by_unicast_and_given_up_after_three_silent_tries() {
         "a packet that wants it brings the next try forward"
     );
     let elsewhere = MacAddr([2, 9, 9, 9, 9, 9]);
-    assert_eq!(
-        rig.raw(&arp(
-            (elsewhere, ATM),
-            2,
-            (elsewhere, SERVERS[0]),
-            (ATM, ATM_ADDRESS)
-        )),
-        Verdict::Host
-    );
-    assert_eq!(
-        rig.packet(&tcp(2, UNREPLICATED, SYN, b"")),
-        Verdict::Transmit
-    );
+    assert_eq!(rig.raw(&is_at(SERVERS[0], elsewhere)), Verdict::Host);
+    assert_eq!(rig.tcp(2, UNREPLICATED, SYN), Verdict::Transmit);
     assert_eq!(
         rig.sent().last().map(|frame| frame[..6].to_vec()),
         Some(elsewhere.0.to_vec())
@@ -350,11 +277,11 @@ fn a_neighbour_is_refreshed_by_unicast_and_given_up_after_three_silent_tries() {
 #[test]
 fn a_neighbour_that_replies_is_not_replaced_by_a_claim() {
     let forger = MacAddr([2, 9, 9, 9, 9, 9]);
-    let reply_from = |mac| arp((mac, ATM), 2, (mac, SERVERS[0]), (ATM, ATM_ADDRESS));
+    let reply_from = |mac| is_at(SERVERS[0], mac);
     for replies in [true, false] {
         let mut rig = Rig::active();
         let goes_to = |rig: &mut Rig, port| {
-            let sent = rig.packet(&tcp(port, UNREPLICATED, SYN, b""));
+            let sent = rig.tcp(port, UNREPLICATED, SYN);
             assert_eq!(sent, Verdict::Transmit);
             let sent = rig.sent();
             sent.last()
@@ -382,7 +309,7 @@ fn no_arp_request_is_sent_from_an_address_that_is_a_vip() {
     let mut rig = Rig::backup();
     let mut table = table();
     table.vips.push(ATM_ADDRESS.into());
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     rig.sleep(Duration::from_secs(100));
     assert!(rig.sent().is_empty());
     assert_eq!(rig.forwarder.poll_timeout(), None);

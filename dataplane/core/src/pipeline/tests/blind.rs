@@ -49,7 +49,7 @@ impl Target {
         if drained {
             service.share = vec![(ServerId(1), 1)].into();
         }
-        self.rig.forwarder.install(table, self.rig.now);
+        self.rig.install(table);
     }
 
     fn fail_over(&mut self) {
@@ -86,7 +86,7 @@ impl Target {
     /// Fills the table with SYNs from other ports, which evict every entry that may be evicted.
     fn flood(&mut self) {
         for port in 100..100 + 2 * ENTRIES {
-            let _verdict = self.rig.packet(&tcp(port, UNREPLICATED, SYN, b""));
+            let _verdict = self.rig.tcp(port, UNREPLICATED, SYN);
             self.rig.record();
         }
     }
@@ -103,7 +103,7 @@ impl Target {
     fn outlasts_a_flood(&mut self) -> bool {
         for port in 200..200 + ENTRIES {
             for flags in [SYN, ACK] {
-                let _verdict = self.rig.packet(&tcp(port, UNREPLICATED, flags, b""));
+                let _verdict = self.rig.tcp(port, UNREPLICATED, flags);
             }
         }
         self.sleep(Duration::from_secs(2));

@@ -2,7 +2,6 @@
 
 use super::ipv6::{CLIENT6, SIX_IN_SIX, VIP6};
 use super::*;
-use crate::testing::Packet6;
 
 fn blocking(mut table: ForwardingTable, clients: &[&str]) -> ForwardingTable {
     table.applied_index += 1;
@@ -13,8 +12,7 @@ fn blocking(mut table: ForwardingTable, clients: &[&str]) -> ForwardingTable {
 #[test]
 fn every_packet_of_a_blocked_client_is_dropped_until_it_is_let_in() {
     let mut rig = Rig::connected();
-    rig.forwarder
-        .install(blocking(table(), &["192.0.2.0/24"]), rig.now);
+    rig.install(blocking(table(), &["192.0.2.0/24"]));
     let blocked = drop(DropReason::ClientBlocked);
     let echo = Packet::new(CLIENT, VIP, 1, vec![8, 0, 0xf7, 0xff, 0, 0, 0, 0]);
     for (what, packet) in [
@@ -29,7 +27,7 @@ fn every_packet_of_a_blocked_client_is_dropped_until_it_is_let_in() {
     assert_eq!(rig.packet(&other), Verdict::Held, "another client");
     let mut free = table();
     free.applied_index = 3;
-    rig.forwarder.install(free, rig.now);
+    rig.install(free);
     assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"x")), Verdict::Transmit);
 }
 
@@ -44,17 +42,16 @@ fn in_ipv6_as_well() {
     ] {
         let mut table = blocking(ipv6::table6(), &[clients]);
         table.applied_index = 10;
-        rig.forwarder.install(table, rig.now);
-        assert_eq!(rig.raw(&syn.frame(ROUTER, ATM)), expected, "{clients}");
+        rig.install(table);
+        assert_eq!(rig.packet6(&syn), expected, "{clients}");
     }
 }
 
 #[test]
 fn fragments_and_errors_meet_the_same_filter() {
     let mut rig = nat::rig();
-    assert_eq!(rig.packet(&tcp(1, NAT, SYN, b"")), Verdict::Transmit);
-    rig.forwarder
-        .install(blocking(nat::nat_table(), &["192.0.2.0/24"]), rig.now);
+    assert_eq!(rig.tcp(1, NAT, SYN), Verdict::Transmit);
+    rig.install(blocking(nat::nat_table(), &["192.0.2.0/24"]));
     let error = |from, to, about: Packet| Packet::icmp(from, to, 3, 1, [0; 4], &about.bytes());
     let request = Packet::tcp((CLIENT, 1), (nat::SERVER, NAT), ACK, b"");
     let reply = Packet::tcp((VIP, NAT), (CLIENT, 1), ACK, b"");

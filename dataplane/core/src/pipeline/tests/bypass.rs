@@ -3,7 +3,6 @@
 
 use super::ipv6::{ATM6, CLIENT6, DIRECT6, VIP6};
 use super::*;
-use crate::testing::Packet6;
 
 const FLOATING: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
 const SSH: u16 = 2222;
@@ -66,13 +65,13 @@ fn a_floating_address_is_bypassed_only_under_the_lease_and_without_services() {
     let mut with_floating = table();
     with_floating.vips.push(FLOATING.into());
     with_floating.floating = with_floating.vips.clone();
-    rig.forwarder.install(with_floating, rig.now);
+    rig.install(with_floating);
     assert!(!rig.bypasses(&plain), "a backup relays it");
     rig.lease(1, at(1000));
     assert!(rig.bypasses(&plain));
     assert!(!rig.bypasses(&mixed));
     rig.now = at(1000);
     assert!(!rig.bypasses(&plain), "the lease has expired");
-    rig.forwarder.install(table(), rig.now);
+    rig.install(table());
     assert!(rig.bypasses(&plain), "no longer the cluster's address");
 }

@@ -20,10 +20,7 @@ fn first_packets_are_held_until_their_record_is_committed() {
     assert_eq!(rig.out.opened, [(key(1, 1), ServerId(0).into())]);
     let data = tcp(1, QUORUM, ACK, b"hello");
     assert_eq!(rig.packet(&data), Verdict::Held, "it waits with the first");
-    assert_eq!(
-        (rig.forwarder.connections(), rig.forwarder.pending()),
-        (1, 1)
-    );
+    assert_eq!(rig.connections_and_pending(), (1, 1));
     assert!(rig.sent().is_empty());
     rig.commit(&[open(1)]);
     let sent = rig.sent();
@@ -31,10 +28,7 @@ fn first_packets_are_held_until_their_record_is_committed() {
         sent,
         [tunnelled(&syn, &sent[0]), tunnelled(&data, &sent[1])]
     );
-    assert_eq!(
-        (rig.forwarder.connections(), rig.forwarder.pending()),
-        (1, 0)
-    );
+    assert_eq!(rig.connections_and_pending(), (1, 0));
     assert_eq!(rig.counters().event(Event::HeldReleased), 2);
     assert_eq!(rig.packet(&data), Verdict::Transmit);
     let sent = rig.sent();
@@ -56,7 +50,7 @@ fn a_first_flight_in_one_frame_is_cut_when_it_leaves() {
     };
     let frame = flight.frame(ROUTER, ATM);
     assert_eq!(rig.raw_with(&frame, offload), Verdict::Held);
-    rig.commit(&[ConnectionChange::Open(key(1, 53), ServerId(0).into())]);
+    rig.commit_open(key(1, 53), 0);
     let lengths: Vec<_> = rig.sent().iter().map(Vec::len).collect();
     // The headers are Ethernet, outer IP, inner IP and UDP.
     assert_eq!(lengths, [14 + 20 + 20 + 8 + 1200; 2]);
@@ -91,11 +85,8 @@ fn datagrams_in_one_frame_may_be_of_any_size_but_not_of_any_number() {
 #[test]
 fn async_goes_at_once_and_is_recorded_and_none_is_not() {
     let mut rig = Rig::active();
-    assert_eq!(rig.packet(&tcp(1, ASYNC, SYN, b"")), Verdict::Transmit);
-    assert_eq!(
-        rig.packet(&tcp(1, UNREPLICATED, SYN, b"")),
-        Verdict::Transmit
-    );
+    assert_eq!(rig.tcp(1, ASYNC, SYN), Verdict::Transmit);
+    assert_eq!(rig.tcp(1, UNREPLICATED, SYN), Verdict::Transmit);
     assert_eq!(rig.out.opened, [(key(1, 2), ServerId(0).into())]);
     assert_eq!(rig.sent().len(), 2);
 }
@@ -105,10 +96,7 @@ fn a_full_replicator_is_a_named_refusal_and_leaves_nothing_behind() {
     let mut rig = Rig::active();
     rig.out.full = true;
     for service in [QUORUM, ASYNC] {
-        assert_eq!(
-            rig.packet(&tcp(1, service, SYN, b"")),
-            drop(DropReason::ReplicatorFull)
-        );
+        assert_eq!(rig.tcp(1, service, SYN), drop(DropReason::ReplicatorFull));
     }
     assert_eq!((rig.forwarder.connections(), rig.sent().len()), (0, 0));
 }
@@ -118,22 +106,19 @@ fn each_limit_has_its_name_and_spares_what_is_established() {
     let mut rig = Rig::active();
     rig.established(1000);
     for port in 1..=10 {
-        assert_eq!(rig.packet(&tcp(port, QUORUM, SYN, b"")), Verdict::Held);
+        assert_eq!(rig.tcp(port, QUORUM, SYN), Verdict::Held);
     }
-    assert_eq!(
-        rig.packet(&tcp(11, QUORUM, SYN, b"")),
-        drop(DropReason::PendingFull)
-    );
+    assert_eq!(rig.tcp(11, QUORUM, SYN), drop(DropReason::PendingFull));
     let mut table = table();
     table.connections_max = 12;
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     let syn = |port| tcp(port, UNREPLICATED, SYN, b"");
     assert_eq!(rig.packet(&syn(12)), Verdict::Transmit);
     let ack = tcp(12, UNREPLICATED, ACK, b"");
     assert_eq!(rig.packet(&ack), Verdict::Transmit);
     assert_eq!(rig.packet(&syn(13)), drop(DropReason::TableFull));
     assert_eq!(rig.forwarder.connections(), 12);
-    assert_eq!(rig.packet(&tcp(1000, QUORUM, ACK, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(1000, QUORUM, ACK), Verdict::Transmit);
 }
 
 /// Only 25 of 100 entries may be half-open. The oldest handshakes are evicted, and nothing else.
@@ -143,10 +128,10 @@ fn a_flood_leaves_room_for_new_clients() {
     rig.established(1000);
     let mut gone = vec![];
     for port in 1..=200 {
-        assert_eq!(rig.packet(&tcp(port, ASYNC, SYN, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(port, ASYNC, SYN), Verdict::Transmit);
         gone.extend(rig.record());
         if port % 20 == 0 {
-            assert_eq!(rig.packet(&tcp(port, ASYNC, ACK, b"")), Verdict::Transmit);
+            assert_eq!(rig.tcp(port, ASYNC, ACK), Verdict::Transmit);
         }
     }
     assert_eq!(
@@ -155,7 +140,7 @@ fn a_flood_leaves_room_for_new_clients() {
     );
     assert_eq!(gone.len(), 200 - 10 - 24);
     assert!(gone.iter().all(|key| key.port % 20 != 0));
-    assert_eq!(rig.packet(&tcp(1000, QUORUM, ACK, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(1000, QUORUM, ACK), Verdict::Transmit);
 }
 
 /// Closed connections look idle after a failover, so they may fill only an eighth of the table.
@@ -164,8 +149,7 @@ fn closed_connections_take_little_room() {
     let mut rig = Rig::active();
     let mut open = |port, flags: &[u8]| {
         for flags in [&[SYN, ACK], flags].concat() {
-            let packet = tcp(port, ASYNC, flags, b"");
-            assert_eq!(rig.packet(&packet), Verdict::Transmit);
+            assert_eq!(rig.tcp(port, ASYNC, flags), Verdict::Transmit);
         }
         rig.record();
         rig.sleep(Duration::from_millis(100));
@@ -180,15 +164,14 @@ fn a_flood_costs_no_idle_connection() {
     let mut rig = Rig::active();
     for port in 1..=40 {
         for flags in [SYN, ACK] {
-            let packet = tcp(port, ASYNC, flags, b"");
-            assert_eq!(rig.packet(&packet), Verdict::Transmit);
+            assert_eq!(rig.tcp(port, ASYNC, flags), Verdict::Transmit);
         }
     }
     rig.record();
     rig.sleep(TIMEOUT + Duration::from_secs(1));
     rig.resolve_neighbours();
     for port in 1_000..1_200 {
-        assert_eq!(rig.packet(&tcp(port, ASYNC, SYN, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(port, ASYNC, SYN), Verdict::Transmit);
         assert!(rig.record().iter().all(|gone| gone.port >= 1_000));
     }
 }
@@ -199,13 +182,13 @@ fn connections_are_evicted_in_order() {
     let mut rig = Rig::with(table(), 10, 100);
     let mut table = table();
     (table.applied_index, table.connections_max) = (2, 12);
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     rig.resolve_neighbours();
     rig.lease(1, at(3_600_000));
     let send_segment = |rig: &mut Rig, port, flags| {
         let packet = tcp(port, ASYNC, flags, b"");
         assert_eq!(rig.packet(&packet), Verdict::Transmit, "{port}");
-        rig.commit(&[ConnectionChange::Open(key(port, 2), ServerId(0).into())]);
+        rig.commit_open(key(port, 2), 0);
     };
     for port in 1..=4 {
         send_segment(&mut rig, port, SYN);
@@ -231,26 +214,20 @@ fn connections_are_evicted_in_order() {
     }
     let gone: Vec<_> = rig.out.closed.iter().map(|key| key.port).collect();
     assert_eq!(gone, [5, 4, 1, 2]);
-    assert_eq!(
-        rig.packet(&tcp(21, ASYNC, SYN, b"")),
-        drop(DropReason::TableFull)
-    );
+    assert_eq!(rig.tcp(21, ASYNC, SYN), drop(DropReason::TableFull));
 }
 
 #[test]
 fn a_hold_ends_after_a_second_and_a_late_record_makes_a_normal_connection() {
     let mut rig = Rig::active();
-    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
     rig.sleep(Duration::from_millis(990));
     assert_eq!(rig.forwarder.pending(), 1);
     rig.sleep(Duration::from_millis(120));
-    assert_eq!(
-        (rig.forwarder.pending(), rig.forwarder.connections()),
-        (0, 0)
-    );
+    assert_eq!(rig.connections_and_pending(), (0, 0));
     assert_eq!(rig.counters().held_dropped(DropReason::HoldExpired), 1);
     rig.commit(&[open(1)]);
-    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Transmit);
 }
 
 #[test]
@@ -258,31 +235,23 @@ fn the_record_that_is_committed_first_decides_the_server() {
     let mut rig = Rig::active();
     let mut table = table();
     table.servers[1].method = ForwardingMethod::Tunnel;
-    rig.forwarder.install(table, rig.now);
-    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
-    rig.commit(&[ConnectionChange::Open(key(1, 1), ServerId(1).into())]);
+    rig.install(table);
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
+    rig.commit_open(key(1, 1), 1);
     rig.forwarder.refuse(key(1, 1), rig.now);
-    assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
-    let to: Vec<_> = rig
-        .sent()
-        .iter()
-        .map(|frame| frame[30..34].to_vec())
-        .collect();
-    assert_eq!(to, [SERVERS[1].octets(), SERVERS[1].octets()]);
+    assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);
+    assert_eq!(rig.sent_to(), [SERVERS[1]; 2]);
 }
 
 #[test]
 fn a_refused_record_drops_what_waited_and_leaves_what_did_not() {
     let mut rig = Rig::active();
-    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
-    assert_eq!(rig.packet(&tcp(1, ASYNC, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
+    assert_eq!(rig.tcp(1, ASYNC, SYN), Verdict::Transmit);
     rig.forwarder.refuse(key(1, 1), rig.now);
     rig.forwarder.refuse(key(1, 2), rig.now);
     assert_eq!(rig.counters().held_dropped(DropReason::RecordRefused), 1);
-    assert_eq!(
-        (rig.forwarder.pending(), rig.forwarder.connections()),
-        (0, 1)
-    );
+    assert_eq!(rig.connections_and_pending(), (1, 0));
     rig.sleep(Duration::from_secs(60));
     assert_eq!(rig.forwarder.connections(), 0);
     assert_eq!(
@@ -329,7 +298,7 @@ fn the_active_one_closes_and_the_entry_goes_with_the_record() {
         rig.commit(&[close(1)]);
         assert_eq!(rig.forwarder.connections(), 0, "{name}");
         assert_eq!(
-            rig.packet(&tcp(1, QUORUM, ACK, b"")),
+            rig.tcp(1, QUORUM, ACK),
             drop(DropReason::NoConnection),
             "{name}"
         );
@@ -340,7 +309,7 @@ fn the_active_one_closes_and_the_entry_goes_with_the_record() {
 fn expired_connections_close_in_one_batch() {
     let mut rig = Rig::active();
     for port in 1..=20 {
-        assert_eq!(rig.packet(&tcp(port, ASYNC, SYN, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(port, ASYNC, SYN), Verdict::Transmit);
         rig.sleep(Duration::from_millis(100));
     }
     rig.out.closed.clear();
@@ -362,12 +331,10 @@ fn a_handshake_has_time_for_a_second_try() {
     let mut rig = Rig::active();
     for port in 1..=60 {
         for flags in [SYN, ACK, FIN | ACK] {
-            let packet = tcp(port, UNREPLICATED, flags, b"");
-            assert_eq!(rig.packet(&packet), Verdict::Transmit);
+            assert_eq!(rig.tcp(port, UNREPLICATED, flags), Verdict::Transmit);
         }
     }
-    let send_segment =
-        |rig: &mut Rig, port, flags| rig.packet(&tcp(port, UNREPLICATED, flags, b""));
+    let send_segment = |rig: &mut Rig, port, flags| rig.tcp(port, UNREPLICATED, flags);
     assert_eq!(send_segment(&mut rig, 100, SYN), Verdict::Transmit);
     rig.sleep(Duration::from_secs(3));
     assert_eq!(send_segment(&mut rig, 101, SYN), Verdict::Transmit);
@@ -377,10 +344,10 @@ fn a_handshake_has_time_for_a_second_try() {
 #[test]
 fn a_half_open_connection_is_given_up_sooner() {
     let mut rig = Rig::active();
-    assert_eq!(rig.packet(&tcp(1, ASYNC, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(1, ASYNC, SYN), Verdict::Transmit);
     rig.sleep(Duration::from_millis(15_900));
     assert_eq!(
-        rig.packet(&tcp(1, ASYNC, SYN, b"")),
+        rig.tcp(1, ASYNC, SYN),
         Verdict::Transmit,
         "the client is still trying"
     );
@@ -403,7 +370,7 @@ pub(super) fn udp_rig(replication: Replication) -> Rig {
         ..table.services[0].clone()
     });
     let mut rig = Rig::active();
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     rig
 }
 
@@ -424,8 +391,8 @@ fn udp_exchanges_take_a_quarter_of_the_table_at_most() {
     }
     assert_eq!(rig.forwarder.connections(), 25);
     for port in 1..=70 {
-        assert_eq!(rig.packet(&tcp(port, ASYNC, SYN, b"")), Verdict::Transmit);
-        assert_eq!(rig.packet(&tcp(port, ASYNC, ACK, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(port, ASYNC, SYN), Verdict::Transmit);
+        assert_eq!(rig.tcp(port, ASYNC, ACK), Verdict::Transmit);
     }
 }
 
@@ -455,7 +422,7 @@ fn a_udp_client_leaves_a_server_that_is_out_of_rotation() {
         table.services[0].ports = UDP.into();
         table.services[0].replication = Replication::Async;
         table.services[0].share = vec![(ServerId(server), 1)].into();
-        rig.forwarder.install(table, rig.now);
+        rig.install(table);
     };
     install(&mut rig, 3, 0);
     assert_eq!(rig.packet(&datagram(1)), Verdict::Transmit);
@@ -487,7 +454,7 @@ fn datagrams_of_a_per_packet_service_take_turns_and_no_place() {
     let service = &mut table.services[0];
     (service.protocol, service.per_packet) = (Protocol::Udp, true);
     service.share = vec![(ServerId(0), 1), (ServerId(1), 1)].into();
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     let request = Packet::udp((CLIENT, 1), (VIP, QUORUM), &[1; 64]);
     let mut servers = vec![];
     for id in 1..=4 {
@@ -517,7 +484,7 @@ fn traffic_keeps_a_connection_alive() {
     for _ in 0..20 {
         rig.sleep(Duration::from_secs(29));
         rig.resolve_neighbours();
-        assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);
     }
     assert_eq!(rig.out.closed, []);
 }
@@ -527,21 +494,18 @@ fn traffic_to_an_unreachable_server_keeps_a_connection_alive() {
     let mut rig = Rig::connected();
     for _ in 0..3 {
         rig.sleep(Duration::from_secs(29));
-        let _ = rig.packet(&tcp(1, QUORUM, ACK, b""));
+        let _ = rig.tcp(1, QUORUM, ACK);
     }
-    assert_eq!(
-        rig.packet(&tcp(1, QUORUM, ACK, b"")),
-        drop(DropReason::NoNeighbour)
-    );
+    assert_eq!(rig.tcp(1, QUORUM, ACK), drop(DropReason::NoNeighbour));
     assert_eq!(rig.out.closed, []);
 }
 
 #[test]
 fn a_forged_reset_ends_nothing_while_the_client_goes_on() {
     let mut rig = Rig::connected();
-    assert_eq!(rig.packet(&tcp(1, QUORUM, RST, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(1, QUORUM, RST), Verdict::Transmit);
     rig.sleep(Duration::from_millis(500));
-    assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);
     rig.sleep(Duration::from_secs(20));
     assert_eq!(rig.out.closed, []);
 }
@@ -560,7 +524,7 @@ fn a_new_connection_from_old_ports_is_shared_out_if_its_server_takes_no_more() {
         (RST, None, true, 1),
     ] {
         let mut rig = Rig::connected();
-        assert_eq!(rig.packet(&tcp(1, QUORUM, last, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(1, QUORUM, last), Verdict::Transmit);
         let mut table = table();
         table.servers[1].method = ForwardingMethod::Tunnel;
         let service = &mut table.services[0];
@@ -571,14 +535,14 @@ fn a_new_connection_from_old_ports_is_shared_out_if_its_server_takes_no_more() {
         if !serves {
             service.serving.remove(0);
         }
-        rig.forwarder.install(table, rig.now);
+        rig.install(table);
         if last == ACK {
             // This SYN may be a delayed duplicate.
-            assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Transmit);
+            assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Transmit);
             assert_eq!(rig.forwarder.labels().server, Some(ServerId(0)));
         }
         rig.sleep(Duration::from_millis(500));
-        let _passed = rig.packet(&tcp(1, QUORUM, SYN, b""));
+        let _passed = rig.tcp(1, QUORUM, SYN);
         let found = rig.forwarder.labels().server;
         assert_eq!(found, Some(ServerId(server)), "{last} {weight:?} {serves}");
         assert_eq!(rig.out.closed.len(), usize::from(server));
@@ -605,12 +569,9 @@ fn a_server_that_leaves_the_configuration_keeps_its_connections() {
     let mut table = table();
     table.applied_index = 2;
     table.services[0].share = vec![].into();
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"x")), Verdict::Transmit);
-    assert_eq!(
-        rig.packet(&tcp(2, QUORUM, SYN, b"")),
-        drop(DropReason::NoServer)
-    );
+    assert_eq!(rig.tcp(2, QUORUM, SYN), drop(DropReason::NoServer));
 }
 
 #[test]
@@ -638,8 +599,8 @@ fn a_client_has_so_many_connections_at_most() {
     table.applied_index = 2;
     table.services[2].max_per_client = Some(2);
     let mut rig = Rig::active();
-    rig.forwarder.install(table, rig.now);
-    let mut send = |port, flags| rig.packet(&tcp(port, UNREPLICATED, flags, b""));
+    rig.install(table);
+    let mut send = |port, flags| rig.tcp(port, UNREPLICATED, flags);
     for port in [1, 2] {
         assert_eq!(send(port, SYN), Verdict::Transmit);
         assert_eq!(send(port, ACK), Verdict::Transmit);
@@ -668,16 +629,15 @@ fn limited_to_two() -> Rig {
     table.applied_index = 2;
     table.services[2].max_per_client = Some(2);
     let mut rig = Rig::active();
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     rig.sleep(Duration::ZERO);
     rig
 }
 
 /// Sends a segment that acknowledges the server's bytes up to `number`.
 fn acknowledge(rig: &mut Rig, port: u16, flags: u8, number: u32) -> Verdict {
-    let mut packet = tcp(port, UNREPLICATED, flags, b"");
-    packet.payload[8..12].copy_from_slice(&number.to_be_bytes());
-    rig.packet(&packet.with(Packet::set_tcp_checksum))
+    let packet = tcp(port, UNREPLICATED, flags, b"");
+    rig.packet(&blind::numbered(packet, 8, number))
 }
 
 fn open_and_send_fin(rig: &mut Rig, port: u16) {
@@ -742,12 +702,12 @@ fn connections_that_come_and_go_while_clients_are_counted_count_once() {
     rig.tick();
     rig.resolve_neighbours();
     rig.lease(1, at(36_000_000));
-    let send = |rig: &mut Rig, port, flags| rig.packet(&tcp(port, UNREPLICATED, flags, b""));
+    let send = |rig: &mut Rig, port, flags| rig.tcp(port, UNREPLICATED, flags);
     for port in 1..=1000 {
         assert_eq!(send(&mut rig, port, SYN), Verdict::Transmit);
     }
     table.services[2].max_per_client = Some(1000);
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     // The scan has counted the first connection by now, but not the last.
     for (port, flags) in [(1, FIN | ACK), (1000, FIN | ACK), (1001, SYN)] {
         assert_eq!(send(&mut rig, port, flags), Verdict::Transmit);
@@ -768,17 +728,14 @@ fn what_left_the_configuration_has_its_guarantee_and_no_more() {
     let mut rig = Rig::active();
     for (port, last) in [(1, ACK), (2, ACK), (3, FIN | ACK)] {
         for flags in [SYN, last] {
-            let sent = rig.packet(&tcp(port, UNREPLICATED, flags, b""));
+            let sent = rig.tcp(port, UNREPLICATED, flags);
             assert_eq!(sent, Verdict::Transmit);
         }
     }
     table.services[2].offering.clear();
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     rig.sleep(TIMEOUT / 2);
-    assert_eq!(
-        rig.packet(&tcp(1, UNREPLICATED, ACK, b"")),
-        Verdict::Transmit
-    );
+    assert_eq!(rig.tcp(1, UNREPLICATED, ACK), Verdict::Transmit);
     assert_eq!(rig.forwarder.connections(), 3);
     rig.sleep(TIMEOUT / 2 + Duration::from_secs(1));
     assert_eq!(rig.forwarder.connections(), 1);
@@ -791,15 +748,13 @@ fn a_lower_limit_evicts_closed_connections_at_once() {
     let mut rig = Rig::active();
     for port in 1..=10 {
         for flags in [SYN, ACK, RST] {
-            let verdict = rig.packet(&tcp(port, UNREPLICATED, flags, b""));
-            assert_eq!(verdict, Verdict::Transmit);
+            assert_eq!(rig.tcp(port, UNREPLICATED, flags), Verdict::Transmit);
         }
     }
     let mut lower = table();
     (lower.applied_index, lower.connections_max) = (2, 4);
-    rig.forwarder.install(lower, rig.now);
+    rig.install(lower);
     rig.sleep(Duration::from_secs(5));
     assert!(rig.forwarder.connections() <= 4);
-    let new = tcp(11, UNREPLICATED, SYN, b"");
-    assert_eq!(rig.packet(&new), Verdict::Transmit);
+    assert_eq!(rig.tcp(11, UNREPLICATED, SYN), Verdict::Transmit);
 }

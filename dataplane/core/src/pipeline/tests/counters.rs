@@ -50,7 +50,7 @@ fn the_rows_of_a_verdict_sum_to_its_counter() {
     for port in 4000..4020 {
         rig.established(port);
         for to in [ASYNC, UNREPLICATED, DIRECT, NAT, EMPTY] {
-            let _counted = rig.packet(&tcp(port, to, SYN, b""));
+            let _counted = rig.tcp(port, to, SYN);
             let _counted = rig.packet(&tcp(port, to, ACK, b"more"));
         }
     }
@@ -75,14 +75,14 @@ fn removed_services_and_servers_lose_their_counters() {
     let mut rig = Rig::active();
     rig.established(4000);
     for (port, to) in [(4001, DIRECT), (4002, UNREPLICATED)] {
-        assert_eq!(rig.packet(&tcp(port, to, SYN, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(port, to, SYN), Verdict::Transmit);
     }
     let transmitted = rig.counters().verdict(Verdict::Transmit);
     let mut table = table();
     table.applied_index = 2;
     table.services.retain(|service| service.id.0 != 3);
     table.servers.retain(|server| server.id.0 != 1);
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     assert_eq!(
         by_service(&rig),
         [
@@ -97,15 +97,15 @@ fn removed_services_and_servers_lose_their_counters() {
 fn outcomes_of_held_frames_are_counted_by_service_and_server() {
     let mut rig = Rig::active();
     for port in 1..=4 {
-        assert_eq!(rig.packet(&tcp(port, QUORUM, SYN, b"")), Verdict::Held);
+        assert_eq!(rig.tcp(port, QUORUM, SYN), Verdict::Held);
     }
-    rig.commit(&[ConnectionChange::Open(key(1, 1), ServerId(0).into())]);
+    rig.commit_open(key(1, 1), 0);
     // Another record was committed first, so the frame goes to that record's server.
-    rig.commit(&[ConnectionChange::Open(key(2, 1), ServerId(1).into())]);
+    rig.commit_open(key(2, 1), 1);
     rig.forwarder.refuse(key(3, 1), rig.now);
     rig.sleep(Duration::from_millis(1_100));
-    assert_eq!(rig.packet(&tcp(5, QUORUM, SYN, b"")), Verdict::Held);
-    rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+    assert_eq!(rig.tcp(5, QUORUM, SYN), Verdict::Held);
+    rig.revoke_lease();
     let by_service = rig.counters().by_service();
     let rows: Vec<_> = by_service
         .iter()
@@ -138,16 +138,10 @@ fn what_a_frame_was_about_is_known_as_far_as_its_decision_went() {
         let labels = rig.forwarder.labels();
         (labels.service.map(|id| id.0), labels.server.map(|id| id.0))
     };
-    assert_eq!(rig.packet(&tcp(1, DIRECT, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(1, DIRECT, SYN), Verdict::Transmit);
     assert_eq!(labels(&rig), (Some(4), Some(1)));
-    assert_eq!(
-        rig.packet(&tcp(1, EMPTY, SYN, b"")),
-        drop(DropReason::NoServer)
-    );
+    assert_eq!(rig.tcp(1, EMPTY, SYN), drop(DropReason::NoServer));
     assert_eq!(labels(&rig), (Some(6), None));
-    assert_eq!(
-        rig.packet(&tcp(1, 9, SYN, b"")),
-        drop(DropReason::NoService)
-    );
+    assert_eq!(rig.tcp(1, 9, SYN), drop(DropReason::NoService));
     assert_eq!(labels(&rig), (None, None));
 }

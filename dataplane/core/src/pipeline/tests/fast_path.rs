@@ -48,7 +48,7 @@ fn path(number: usize) -> (Rig, Vec<u8>) {
             ForwardingMethod::Nat,
             source.map(|source| source.parse().unwrap()),
         );
-        rig.forwarder.install(table, rig.now);
+        rig.install(table);
         rig
     };
     let (mut rig, [first, frame]) = match number {
@@ -105,10 +105,7 @@ proptest! {
 fn any_change_of_path_withdraws_the_flow_entry() {
     type Change = fn(&mut Rig);
     fn send(rig: &mut Rig, flags: u8) {
-        assert_eq!(
-            rig.raw(&tcp(1, NAT, flags, b"").frame(ROUTER, ATM)),
-            Verdict::Transmit
-        );
+        assert_eq!(rig.tcp(1, NAT, flags), Verdict::Transmit);
     }
     let changes: [(&str, Change); 9] = [
         ("FIN", |rig| send(rig, FIN | ACK)),
@@ -116,16 +113,14 @@ fn any_change_of_path_withdraws_the_flow_entry() {
         ("routes", |rig| {
             let mut table = nat::nat_table();
             table.next_hop = NextHop::new(|address| Some(address.into()));
-            rig.forwarder.install(table, rig.now);
+            rig.install(table);
         }),
         ("an MTU", |rig| {
             rig.forwarder.set_link(IfaceId::FIRST, ATM, 1400)
         }),
         ("the deadline", |rig| rig.lease(1, rig.now)),
         ("another ownership", |rig| rig.lease(2, at(3_600_000))),
-        ("no lease", |rig| {
-            rig.forwarder.set_lease(None, rig.now, &mut rig.out)
-        }),
+        ("no lease", |rig| rig.revoke_lease()),
         ("silence", |rig| {
             rig.sleep(TIMEOUT / 2);
             rig.resolve_neighbours();
@@ -133,7 +128,7 @@ fn any_change_of_path_withdraws_the_flow_entry() {
         }),
         ("a server that moves", |rig| {
             let new = MacAddr([2; 6]);
-            let _host = rig.raw(&arp((new, ATM), 2, (new, nat::SERVER), (ATM, ATM_ADDRESS)));
+            let _host = rig.raw(&is_at(nat::SERVER, new));
             rig.sleep(Duration::from_secs(1));
         }),
     ];
@@ -214,7 +209,7 @@ fn no_flow_entry_outlives_its_connection_or_source_port() {
     for number in (0..VARIANTS).filter(|_| KernelOracle::is_there()) {
         let (mut rig, frame) = path(number);
         rig.replace(Replacement::new(Default::default(), []));
-        rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+        rig.revoke_lease();
         rig.forwarder.pipeline.flows.connections.forget_unrecorded();
         rig.tick();
         assert!(!rig.is_offloaded(&frame));

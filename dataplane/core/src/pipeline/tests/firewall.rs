@@ -13,7 +13,7 @@ fn a_vip_is_claimed_once_the_firewall_has_it() {
         let waiting = waits.then_some(IpAddr::V4(VIP));
         table.awaiting_firewall.vips.extend(waiting);
         match by_table {
-            true => rig.forwarder.install(table, rig.now),
+            true => rig.install(table),
             false => rig
                 .forwarder
                 .set_awaiting_firewall(table.awaiting_firewall, rig.now),
@@ -36,24 +36,21 @@ fn a_waiting_server_gets_no_new_connections() {
             service.share = vec![(ServerId(0), 1), (ServerId(1), 1)].into();
             let servers = &mut table.awaiting_firewall.servers;
             servers.insert(service.id, waiting.to_vec());
-            rig.forwarder.install(table, rig.now);
+            rig.install(table);
         };
         install(&mut rig, &[ServerId(1)]);
         for port in 4000..4010 {
-            let verdict = rig.packet(&tcp(port, UNREPLICATED, SYN, b""));
-            assert_eq!(verdict, Verdict::Transmit);
+            assert_eq!(rig.tcp(port, UNREPLICATED, SYN), Verdict::Transmit);
             assert_eq!(rig.forwarder.labels().server, Some(ServerId(0)));
         }
         install(&mut rig, &[ServerId(0), ServerId(1)]);
         rig.sent();
-        let verdict = rig.packet(&tcp(5000, UNREPLICATED, SYN, b""));
+        let verdict = rig.tcp(5000, UNREPLICATED, SYN);
         assert_eq!(verdict, drop(DropReason::FirewallPending));
         assert!(rig.sent().is_empty(), "a reset would end the attempt");
-        let verdict = rig.packet(&tcp(4000, UNREPLICATED, ACK, b""));
-        assert_eq!(verdict, Verdict::Transmit);
+        assert_eq!(rig.tcp(4000, UNREPLICATED, ACK), Verdict::Transmit);
         rig.forwarder
             .set_awaiting_firewall(Default::default(), rig.now);
-        let verdict = rig.packet(&tcp(5000, UNREPLICATED, SYN, b""));
-        assert_eq!(verdict, Verdict::Transmit);
+        assert_eq!(rig.tcp(5000, UNREPLICATED, SYN), Verdict::Transmit);
     }
 }

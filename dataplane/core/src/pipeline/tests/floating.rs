@@ -1,7 +1,6 @@
 //! Tests of how the traffic of a floating address is divided between the services and the host.
 
 use super::*;
-use crate::OtherAtms;
 
 /// A floating address without services. `VIP` is floating too, and has them.
 const PLAIN: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
@@ -12,7 +11,7 @@ fn with_floating(mut rig: Rig) -> Rig {
     table.applied_index = 2;
     table.vips.push(PLAIN.into());
     table.floating = table.vips.clone();
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     rig
 }
 
@@ -44,7 +43,7 @@ fn the_host_gets_everything_that_is_not_for_a_service() {
         assert_eq!(rig.packet(&packet), Verdict::Host, "{:?}", packet.bytes());
     }
     assert_eq!(rig.sent().len(), 0);
-    assert_eq!(rig.packet(&tcp(2, ASYNC, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(2, ASYNC, SYN), Verdict::Transmit);
     assert_eq!(rig.packet(&too_big(QUORUM, 1)), Verdict::Transmit);
 }
 
@@ -94,16 +93,10 @@ fn a_backup_relays_the_hosts_traffic_too() {
     let packet = Packet::tcp((CLIENT, 1), (PLAIN, OTHER_PORT), SYN, b"");
     assert_eq!(rig.packet(&packet), drop(DropReason::NotActive));
     let active = Ipv4Addr::new(10, 1, 0, 11);
-    let others = OtherAtms {
-        holders: None,
-        here: vec![active.into()],
-        elsewhere: false,
-        active: Some(active.into()),
-    };
-    rig.forwarder
-        .set_other_atms(IfaceId::FIRST, others, rig.now);
+    let others = one_other_atm(active, true);
+    rig.set_other_atms(others);
     rig.tick();
-    let reply = arp((OTHER_ATM, ATM), 2, (OTHER_ATM, active), (ATM, ATM_ADDRESS));
+    let reply = is_at(active, OTHER_ATM);
     assert_eq!(rig.raw(&reply), Verdict::Host);
     assert_eq!(rig.packet(&packet), Verdict::Relayed);
 }

@@ -1,12 +1,10 @@
 //! Tests that later fragments follow the first fragment of their datagram.
 
+use super::ipv6::{CLIENT6, VIP6};
 use super::*;
 use crate::Event;
-use crate::testing::Packet6;
 
 const LOCAL_UDP: u16 = 5301;
-const VIP6: std::net::Ipv6Addr = std::net::Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x100);
-const CLIENT6: std::net::Ipv6Addr = std::net::Ipv6Addr::new(0x2001, 0xdb8, 0xc, 0, 0, 0, 0, 7);
 
 fn rig() -> Rig {
     let mut rig = Rig::active();
@@ -19,30 +17,11 @@ fn rig() -> Rig {
         (52, VIP6.into(), LOCAL_UDP, Replication::None),
     ] {
         table.services.push(VirtualService {
-            id: VirtualServiceId(id),
-            vip,
-            protocol: Protocol::Udp,
-            ports: Ports::from(port),
-            former_ports: Default::default(),
-            former_allow: Vec::new(),
-            server_port: None,
-            outbound: false,
-            per_packet: false,
-            homes: Default::default(),
-            scheduler: Scheduler::Wrr,
             replication,
-            silent: false,
-            share: vec![(ServerId(0), 1)].into(),
-            reset: vec![].into(),
-            max_per_client: None,
-            allow: Vec::new(),
-            passive_checks: false,
-            slow_start: None,
-            offering: vec![ServerId(0)].into(),
-            serving: vec![ServerId(0)].into(),
+            ..virtual_service(id, vip, Protocol::Udp, port, &[(0, 1)])
         });
     }
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     for ms in [600, 700, 1100, 1700] {
         rig.now = at(ms);
         rig.tick();
@@ -54,17 +33,18 @@ fn rig() -> Rig {
 /// Returns a datagram in three fragments.
 fn pieces(port: u16, id: u16) -> Vec<Packet> {
     let data: Vec<u8> = (0..=255).cycle().take(2000).collect();
-    let whole = Packet::udp((CLIENT, 9), (VIP, port), &data).with(|p| p.id = id);
-    let chunks = whole.payload.chunks(800);
-    chunks
-        .zip(0_u16..)
-        .map(|(chunk, at)| {
-            whole.clone().with(|p| {
-                p.payload = chunk.to_vec();
-                p.fragment = (if at == 2 { 0 } else { 0x2000 }) | (at * 100);
-            })
+    in_three(&Packet::udp((CLIENT, 9), (VIP, port), &data).with(|p| p.id = id))
+}
+
+/// Cuts a packet with 1,601 to 2,400 bytes of payload into three fragments.
+pub(super) fn in_three(whole: &Packet) -> Vec<Packet> {
+    let piece = |(chunk, at): (&[u8], u16)| {
+        whole.clone().with(|p| {
+            p.payload = chunk.to_vec();
+            p.fragment = (if at == 2 { 0 } else { 0x2000 }) | (at * 100);
         })
-        .collect()
+    };
+    whole.payload.chunks(800).zip(0..).map(piece).collect()
 }
 
 fn arrived(sent: &[Vec<u8>], pieces: &[&Packet]) {
@@ -107,7 +87,7 @@ fn all_wait_for_the_record_of_the_connection() {
         assert_eq!(rig.packet(&pieces[at]), Verdict::Held);
     }
     assert!(rig.sent().is_empty());
-    rig.commit(&[ConnectionChange::Open(key(9, 50), ServerId(0).into())]);
+    rig.commit_open(key(9, 50), 0);
     arrived(&rig.sent(), &[&pieces[0], &pieces[1], &pieces[2]]);
 }
 
@@ -128,7 +108,7 @@ fn what_waits_in_vain_is_dropped_by_name() {
 
     let unheard = pieces(LOCAL_UDP, 9);
     assert_eq!(rig.packet(&unheard[1]), Verdict::Held);
-    rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+    rig.revoke_lease();
     assert_eq!(dropped(&rig, DropReason::NotActive), 1);
     assert!(rig.sent().is_empty());
 }
@@ -147,8 +127,8 @@ fn ipv6_fragments_follow_too() {
         })
     };
     let (first, last) = (piece(0, 800, 1), piece(800, 208, 0));
-    assert_eq!(rig.raw(&last.frame(ROUTER, ATM)), Verdict::Held);
-    assert_eq!(rig.raw(&first.frame(ROUTER, ATM)), Verdict::Transmit);
+    assert_eq!(rig.packet6(&last), Verdict::Held);
+    assert_eq!(rig.packet6(&first), Verdict::Transmit);
     let sent = rig.sent();
     assert_eq!(sent.len(), 2);
     assert_eq!(sent[0][34..], first.bytes());

@@ -100,12 +100,7 @@ fn udp(port: u16) -> Vec<Input> {
         input(four(&[7; 1600]).frame(ROUTER, ATM)),
         input(six(b"odd").frame(ROUTER, ATM)),
     ];
-    let whole = four(&[7; 2000]).payload;
-    for (at, chunk) in whole.chunks(800).enumerate() {
-        let at = u16::try_from(at).unwrap();
-        let part = Packet::new(CLIENT, VIP, 17, chunk.to_vec());
-        let more = if at == 2 { 0 } else { 0x2000 };
-        let part = part.with(|p| (p.fragment, p.id) = (more | (at * 100), port));
+    for part in fragments::in_three(&four(&[7; 2000]).with(|p| p.id = port)) {
         all.push(input(part.frame(ROUTER, ATM)));
     }
     let whole = six(&[7; 2000]).payload;
@@ -237,7 +232,7 @@ fn run(all: &[Input], bytes: &[u8]) -> usize {
     rig.out.damaged = true;
     // In half of the runs, the ATM is also a server.
     if bytes.first().is_some_and(|first| first & 1 == 1) {
-        rig.forwarder.install(table_here(), rig.now);
+        rig.install(table_here());
     }
     let mut state = RunState::default();
     let mut transmitted = 0;

@@ -7,10 +7,9 @@ use model::ha::ownership::AddressRole;
 use super::relay::{ACTIVE_ADDRESS, THIRD, THIRD_ADDRESS, claim, learn_mac, others};
 use super::rivals::{answers, has_claimed};
 use super::*;
-use crate::{Holders, IfaceId, OtherAtms, Roles};
+use crate::{Holders, OtherAtms, Roles};
 
 const OWN_VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
-const SECOND: Duration = Duration::from_secs(1);
 
 /// Installs a table in which this ATM holds `held`, and lets it finish its announcements.
 fn hold(rig: &mut Rig, held: &[Ipv4Addr]) {
@@ -25,7 +24,7 @@ fn hold(rig: &mut Rig, held: &[Ipv4Addr]) {
         ..Roles::default()
     });
     rig.out.frames.clear();
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     rig.sleep(SECOND);
 }
 
@@ -41,8 +40,7 @@ fn holder() -> Rig {
         holders: Some(holders),
         ..others(Some(ACTIVE_ADDRESS))
     };
-    rig.forwarder
-        .set_other_atms(IfaceId::FIRST, others, rig.now);
+    rig.set_other_atms(others);
     learn_mac(&mut rig, OTHER_ATM, ACTIVE_ADDRESS);
     learn_mac(&mut rig, THIRD, THIRD_ADDRESS);
     rig

@@ -69,71 +69,41 @@ fn icmp_as_a_table() {
     let elsewhere = reply(QUORUM, 40000).with(|p| p.source = SERVERS[0]);
     let later = reply(QUORUM, 40000).with(|p| p.fragment = 5);
     let malformed = |reason| drop(DropReason::Malformed(reason));
+    let unsupported = drop(DropReason::UnsupportedIcmp);
+    let (no_service, no_connection) = (drop(DropReason::NoService), drop(DropReason::NoConnection));
+    let truncated = malformed(Malformed::Truncated);
+    let (known, sctp) = (reply(QUORUM, 40000), udp.clone().with(|p| p.protocol = 132));
+    let echo = |kind, code| Packet::icmp(CLIENT, VIP, kind, code, [0; 4], b"");
+    let about = |quoted: &Packet| error(3, quoted, 28);
     let cases = [
-        (
-            "redirect",
-            error(5, &reply(QUORUM, 40000), 28),
-            drop(DropReason::UnsupportedIcmp),
-        ),
-        (
-            "echo reply",
-            Packet::icmp(CLIENT, VIP, 0, 0, [0; 4], b""),
-            drop(DropReason::UnsupportedIcmp),
-        ),
-        (
-            "echo request with a code",
-            Packet::icmp(CLIENT, VIP, 8, 1, [0; 4], b""),
-            drop(DropReason::UnsupportedIcmp),
-        ),
-        (
-            "about UDP that nobody serves",
-            error(3, &udp, 28),
-            drop(DropReason::NoService),
-        ),
-        (
-            "about SCTP",
-            error(3, &udp.clone().with(|p| p.protocol = 132), 28),
-            drop(DropReason::UnsupportedIcmp),
-        ),
-        (
-            "about another's packet",
-            error(3, &elsewhere, 28),
-            drop(DropReason::UnsupportedIcmp),
-        ),
-        (
-            "about a later fragment",
-            error(3, &later, 28),
-            drop(DropReason::UnsupportedIcmp),
-        ),
+        ("redirect", error(5, &known, 28), unsupported),
+        ("echo reply", echo(0, 0), unsupported),
+        ("echo request with a code", echo(8, 1), unsupported),
+        ("about UDP that nobody serves", about(&udp), no_service),
+        ("about SCTP", about(&sctp), unsupported),
+        ("about another's packet", about(&elsewhere), unsupported),
+        ("about a later fragment", about(&later), unsupported),
         (
             "about no connection",
-            error(3, &reply(QUORUM, 40001), 28),
-            drop(DropReason::NoConnection),
+            about(&reply(QUORUM, 40001)),
+            no_connection,
         ),
-        (
-            "about no service",
-            error(3, &reply(9, 40000), 28),
-            drop(DropReason::NoService),
-        ),
-        (
-            "quote without ports",
-            error(3, &reply(QUORUM, 40000), 27),
-            malformed(Malformed::Truncated),
-        ),
+        ("about no service", about(&reply(9, 40000)), no_service),
+        ("quote without ports", error(3, &known, 27), truncated),
         (
             "quote of another version",
-            error(3, &reply(QUORUM, 40000), 28).with(|p| p.payload[8] = 0x65),
+            about(&known).with(|p| p.payload[8] = 0x65),
             malformed(Malformed::Version),
         ),
         (
             "quote with a short header",
-            error(3, &reply(QUORUM, 40000), 28).with(|p| p.payload[8] = 0x44),
+            about(&known).with(|p| p.payload[8] = 0x44),
             malformed(Malformed::HeaderLength),
         ),
         (
             "too short",
             Packet::new(CLIENT, VIP, 1, vec![8, 0, 0, 0, 0, 0, 0]),
-            malformed(Malformed::Truncated),
+            truncated,
         ),
     ];
     for (name, packet, verdict) in cases {
@@ -148,7 +118,7 @@ fn icmp_as_a_table() {
 fn fragmentation_needed_quotes_what_fits_and_names_the_mtu() {
     for (service, mtu) in [(QUORUM, 1480_u16), (DIRECT, 1500)] {
         let mut rig = Rig::connected();
-        assert_eq!(rig.packet(&tcp(1, DIRECT, SYN, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(1, DIRECT, SYN), Verdict::Transmit);
         rig.out.frames.clear();
         let fits = tcp(1, service, ACK, &vec![7; usize::from(mtu) - 40]);
         assert_eq!(rig.packet(&fits), Verdict::Transmit);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::testing::{FIN, RST};
-use crate::{FRAME_AGE_MAX, Hop, OtherAtms};
+use crate::{FRAME_AGE_MAX, Hop};
 
 /// The interface on the servers' private network.
 pub(super) const BACK: IfaceId = IfaceId(1);
@@ -44,15 +44,10 @@ pub(super) fn backup() -> Rig {
         mtu: NARROW,
         ..interface()
     });
-    rig.forwarder.install(two_networks(), rig.now);
+    rig.install(two_networks());
     rig.tick();
     let requests: Vec<_> = sent(&mut rig);
-    let request = arp(
-        (ATM_BEHIND, MacAddr::BROADCAST),
-        1,
-        (ATM_BEHIND, ATM_ADDRESS_BEHIND),
-        (MacAddr::ZERO, SERVER),
-    );
+    let request = who_has(SERVER, ATM_BEHIND, ATM_ADDRESS_BEHIND);
     assert_eq!(requests, [(BACK, request)], "asked where it is");
     let ours = (ATM_BEHIND, ATM_ADDRESS_BEHIND);
     let reply = arp((SERVER_MAC, ATM_BEHIND), 2, (SERVER_MAC, SERVER), ours);
@@ -62,11 +57,7 @@ pub(super) fn backup() -> Rig {
 
 pub(super) fn active() -> Rig {
     let mut rig = backup();
-    rig.lease(1, at(3_600_000));
-    for ms in [20, 100, 500] {
-        rig.now = at(ms);
-        rig.tick();
-    }
+    rig.activate();
     sent(&mut rig);
     rig
 }
@@ -95,13 +86,7 @@ fn each_address_is_announced_on_its_own_network_alone() {
     }
     // An address is neither announced nor defended on the other interface.
     for (iface, other) in [(IfaceId::FIRST, GATEWAY), (BACK, VIP)] {
-        let asker = (ROUTER, CLIENT);
-        let request = arp(
-            (ROUTER, MacAddr::BROADCAST),
-            1,
-            asker,
-            (MacAddr::ZERO, other),
-        );
+        let request = who_has(other, ROUTER, CLIENT);
         let claim = claims(ROUTER, other, (MacAddr::ZERO, other));
         for frame in [request, claim] {
             let verdict = rig.frame_by(iface, &frame, Offload::default(), Duration::ZERO);
@@ -134,10 +119,7 @@ fn nat_between_two_networks() {
 #[test]
 fn a_tunnel_begins_at_the_address_on_the_servers_network() {
     let mut rig = active();
-    assert_eq!(
-        rig.packet(&tcp(9, UNREPLICATED, SYN, b"")),
-        Verdict::Transmit
-    );
+    assert_eq!(rig.tcp(9, UNREPLICATED, SYN), Verdict::Transmit);
     let sent = sent(&mut rig);
     let [(iface, frame)] = &sent[..] else {
         panic!("{sent:?}")
@@ -151,7 +133,7 @@ fn a_tunnel_begins_at_the_address_on_the_servers_network() {
 #[test]
 fn each_interface_reports_the_mtu_of_the_other() {
     let mut rig = active();
-    assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(9, NAT, SYN), Verdict::Transmit);
     sent(&mut rig);
     let long = tcp(9, NAT, ACK, &[0; 1440]);
     assert_eq!(rig.packet(&long), Verdict::FragmentationNeeded);
@@ -178,7 +160,7 @@ fn server_addresses_cannot_be_spoofed_from_the_client_network() {
         let request = Packet::tcp((source, 9), (VIP, NAT), SYN, b"");
         assert_eq!(rig.packet(&request), Verdict::Drop(DropReason::Martian));
     }
-    assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(9, NAT, SYN), Verdict::Transmit);
     sent(&mut rig);
     // An ICMP error about a client's packet must come from the server's interface.
     let asked = Packet::tcp((CLIENT, 9), (SERVER, NAT), ACK, b"data");
@@ -204,12 +186,7 @@ fn stale_arp_frames_are_relayed_on_their_own_interface() {
         (IfaceId::FIRST, Ipv4Addr::new(10, 1, 0, 11)),
         (BACK, OTHER_ATM_ADDRESS_BEHIND),
     ] {
-        let others = OtherAtms {
-            holders: None,
-            here: vec![other.into()],
-            elsewhere: false,
-            active: Some(other.into()),
-        };
+        let others = one_other_atm(other, true);
         rig.forwarder.set_other_atms(iface, others, rig.now);
     }
     let other = (OTHER_ATM_BEHIND, OTHER_ATM_ADDRESS_BEHIND);
@@ -222,10 +199,7 @@ fn stale_arp_frames_are_relayed_on_their_own_interface() {
     assert_eq!(behind(&mut rig, &frame), Verdict::Relayed);
     assert_eq!(rig.out.relayed, [late.frame(ATM_BEHIND, OTHER_ATM_BEHIND)]);
     // The active ATM's MAC address on the other network is not known yet.
-    assert_eq!(
-        rig.packet(&tcp(9, NAT, SYN, b"")),
-        Verdict::Drop(DropReason::NotActive)
-    );
+    assert_eq!(rig.tcp(9, NAT, SYN), Verdict::Drop(DropReason::NotActive));
     let old = FRAME_AGE_MAX + Duration::from_millis(1);
     let stale = rig.frame_by(BACK, &frame, Offload::default(), old);
     assert_eq!(stale, Verdict::Drop(DropReason::Stale));

@@ -123,19 +123,16 @@ fn a_change_invalidates_exactly_the_flows_that_it_concerns() {
         let (mut rig, frames) = flows();
         let mut table = nat_table();
         change(&mut table);
-        rig.forwarder.install(table, rig.now);
+        rig.install(table);
         assert_eq!(not_offloaded(&mut rig, &frames), *concerned, "{what}");
 
-        rig.forwarder.install(nat_table(), rig.now);
+        rig.install(nat_table());
         rig.resolve_neighbours();
         for frame in &frames {
             assert_eq!(rig.raw(frame), Verdict::Transmit, "after {what}");
         }
         assert_eq!(not_offloaded(&mut rig, &frames), [0; 0], "after {what}");
-        assert_eq!(
-            rig.packet(&tcp(1, QUORUM, FIN | ACK, b"")),
-            Verdict::Transmit
-        );
+        assert_eq!(rig.tcp(1, QUORUM, FIN | ACK), Verdict::Transmit);
         assert_eq!(not_offloaded(&mut rig, &frames), [0], "FIN after {what}");
     }
 }
@@ -156,7 +153,7 @@ fn replies_to_a_client_that_was_a_server_resolve_it_again() {
     for (removed, is_offloaded) in [(0, true), (1, false)] {
         let mut table = nat_table();
         table.servers.retain(|server| server.id.0 > removed);
-        rig.forwarder.install(table, rig.now);
+        rig.install(table);
         assert_eq!(rig.is_offloaded(&reply), is_offloaded, "server {removed}");
     }
 }
@@ -175,7 +172,7 @@ proptest! {
         for (changes, sent) in steps {
             let mut table = nat_table();
             changes.into_iter().for_each(|at| CHANGES[at].1(&mut table));
-            rig.forwarder.install(table, rig.now);
+            rig.install(table);
             rig.resolve_neighbours();
             for at in sent {
                 let _compared = rig.raw(&frames[at]);

@@ -26,74 +26,29 @@ pub(super) const DNS: u16 = 53;
 
 pub(super) fn table6() -> ForwardingTable {
     let mut table = table();
-    let service = |id, vip: IpAddr, protocol, port, server| VirtualService {
-        id: VirtualServiceId(id),
-        vip,
-        protocol,
-        ports: Ports::from(port),
-        former_ports: Default::default(),
-        former_allow: Vec::new(),
-        server_port: None,
-        outbound: false,
-        per_packet: false,
-        homes: Default::default(),
-        scheduler: Scheduler::Wrr,
-        replication: Replication::None,
-        silent: false,
-        share: vec![(ServerId(server), 1)].into(),
-        reset: vec![].into(),
-        max_per_client: None,
-        allow: Vec::new(),
-        passive_checks: false,
-        slow_start: None,
-        offering: vec![ServerId(server)].into(),
-        serving: vec![ServerId(server)].into(),
-    };
     table.applied_index = 2;
     table.vips.push(VIP6.into());
     table.services.extend([
-        service(61, VIP6.into(), Protocol::Tcp, SIX_IN_SIX, 10),
-        service(62, VIP.into(), Protocol::Tcp, FOUR_IN_SIX, 10),
-        service(63, VIP6.into(), Protocol::Tcp, SIX_IN_FOUR, 0),
-        service(64, VIP6.into(), Protocol::Tcp, DIRECT6, 11),
-        service(65, VIP6.into(), Protocol::Udp, DNS, 11),
-        service(66, VIP.into(), Protocol::Udp, DNS, 0),
+        virtual_service(61, VIP6, Protocol::Tcp, SIX_IN_SIX, &[(10, 1)]),
+        virtual_service(62, VIP, Protocol::Tcp, FOUR_IN_SIX, &[(10, 1)]),
+        virtual_service(63, VIP6, Protocol::Tcp, SIX_IN_FOUR, &[(0, 1)]),
+        virtual_service(64, VIP6, Protocol::Tcp, DIRECT6, &[(11, 1)]),
+        virtual_service(65, VIP6, Protocol::Udp, DNS, &[(11, 1)]),
+        virtual_service(66, VIP, Protocol::Udp, DNS, &[(0, 1)]),
     ]);
-    for (id, method) in [
-        (10, ForwardingMethod::Tunnel),
-        (11, ForwardingMethod::Direct),
-    ] {
-        table.servers.push(RealServer {
-            id: ServerId(id),
-            address: SERVER6.into(),
-            next_hop: Some(IpAddr::from(SERVER6).into()),
-            here: false,
-            method,
-            source: None,
-            port: None,
-        });
-    }
+    table.servers.extend([
+        real_server(10, SERVER6, ForwardingMethod::Tunnel),
+        real_server(11, SERVER6, ForwardingMethod::Direct),
+    ]);
     table
 }
 
 impl Rig {
     pub(super) fn active6() -> Self {
         let mut rig = Self::backup();
-        rig.forwarder
-            .pipeline
-            .routing
-            .ifaces
-            .get_mut(IfaceId::FIRST)
-            .interface
-            .address6 = Some(ATM6);
-        rig.forwarder
-            .pipeline
-            .routing
-            .ifaces
-            .get_mut(IfaceId::FIRST)
-            .interface
-            .link_local = Some(LINK_LOCAL);
-        rig.forwarder.install(table6(), rig.now);
+        rig.interface().address6 = Some(ATM6);
+        rig.interface().link_local = Some(LINK_LOCAL);
+        rig.install(table6());
         rig.tick();
         let advertisement = neighbour(
             (SERVER6_MAC, ATM),
@@ -104,11 +59,7 @@ impl Rig {
             Some(SERVER6_MAC),
         );
         assert_eq!(rig.raw(&advertisement), Verdict::Host);
-        rig.lease(1, at(3_600_000));
-        for ms in [20, 100, 500] {
-            rig.now = at(ms);
-            rig.tick();
-        }
+        rig.activate();
         rig.out.frames.clear();
         rig
     }
@@ -163,22 +114,13 @@ fn every_pairing_of_tunnels_and_direct_routing() {
 fn packet_too_big_reports_the_right_mtu() {
     for (port, mtu) in [(SIX_IN_SIX, 1460_u16), (SIX_IN_FOUR, 1480), (DIRECT6, 1500)] {
         let mut rig = Rig::active6();
-        assert_eq!(
-            rig.raw(&tcp6(1, port, SYN, b"").frame(ROUTER, ATM)),
-            Verdict::Transmit
-        );
+        assert_eq!(rig.packet6(&tcp6(1, port, SYN, b"")), Verdict::Transmit);
         rig.sent();
         let segment_of_len = |len: u16| tcp6(1, port, ACK, &vec![7; usize::from(len) - 60]);
-        assert_eq!(
-            rig.raw(&segment_of_len(mtu).frame(ROUTER, ATM)),
-            Verdict::Transmit
-        );
+        assert_eq!(rig.packet6(&segment_of_len(mtu)), Verdict::Transmit);
         rig.sent();
         let big = segment_of_len(mtu + 1);
-        assert_eq!(
-            rig.raw(&big.frame(ROUTER, ATM)),
-            Verdict::FragmentationNeeded
-        );
+        assert_eq!(rig.packet6(&big), Verdict::FragmentationNeeded);
         let [high, low] = mtu.to_be_bytes();
         let reply = Packet6::icmp(VIP6, CLIENT6, 2, 0, [0, 0, high, low], &big.bytes()[..1232])
             .with(|p| (p.class, p.hops) = (0xc0, 64));
@@ -194,15 +136,9 @@ fn packet_too_big_reports_the_right_mtu() {
 #[test]
 fn without_an_address_of_our_own_there_is_no_tunnel() {
     let mut rig = Rig::active6();
-    rig.forwarder
-        .pipeline
-        .routing
-        .ifaces
-        .get_mut(IfaceId::FIRST)
-        .interface
-        .address6 = None;
+    rig.interface().address6 = None;
     assert_eq!(
-        rig.raw(&tcp6(1, SIX_IN_SIX, SYN, b"").frame(ROUTER, ATM)),
+        rig.packet6(&tcp6(1, SIX_IN_SIX, SYN, b"")),
         drop(DropReason::NoOwnAddress)
     );
 }
@@ -225,13 +161,13 @@ fn udp_goes_to_one_server() {
 fn echo_and_errors() {
     let mut rig = Rig::active6();
     let ask = Packet6::icmp(CLIENT6, VIP6, 128, 0, [1, 2, 3, 4], b"an odd number");
-    assert_eq!(rig.raw(&ask.frame(ROUTER, ATM)), Verdict::Replied);
+    assert_eq!(rig.packet6(&ask), Verdict::Replied);
     let reply =
         Packet6::icmp(VIP6, CLIENT6, 129, 0, [1, 2, 3, 4], b"an odd number").with(|p| p.hops = 64);
     assert_eq!(rig.sent(), [reply.frame(ATM, ROUTER)]);
 
     assert_eq!(
-        rig.raw(&tcp6(40000, DIRECT6, SYN, b"").frame(ROUTER, ATM)),
+        rig.packet6(&tcp6(40000, DIRECT6, SYN, b"")),
         Verdict::Transmit
     );
     rig.sent();
@@ -239,12 +175,12 @@ fn echo_and_errors() {
     let router: Ipv6Addr = "2001:db8:9::1".parse().unwrap();
     for (kind, keep) in [(1, 48), (2, reply.len()), (3, 48), (4, 48)] {
         let error = Packet6::icmp(router, VIP6, kind, 0, [0, 0, 5, 0], &reply[..keep]);
-        assert_eq!(rig.raw(&error.frame(ROUTER, ATM)), Verdict::Transmit);
+        assert_eq!(rig.packet6(&error), Verdict::Transmit);
         assert_eq!(rig.sent(), [error.frame(ATM, SERVER6_MAC)]);
     }
     let cut = Packet6::icmp(router, VIP6, 1, 0, [0; 4], &reply[..47]);
     assert_eq!(
-        rig.raw(&cut.frame(ROUTER, ATM)),
+        rig.packet6(&cut),
         drop(DropReason::Malformed(Malformed::Truncated))
     );
 }
@@ -259,10 +195,10 @@ fn extension_headers_do_not_hide_the_ports_and_source_routes_are_refused() {
         })
     };
     let padded = options(60, [1, 4]);
-    assert_eq!(rig.raw(&padded.frame(ROUTER, ATM)), Verdict::Transmit);
+    assert_eq!(rig.packet6(&padded), Verdict::Transmit);
     assert_eq!(rig.sent(), [padded.frame(ATM, SERVER6_MAC)]);
     assert_eq!(
-        rig.raw(&options(43, [0, 1]).frame(ROUTER, ATM)),
+        rig.packet6(&options(43, [0, 1])),
         drop(DropReason::SourceRoute)
     );
 }
@@ -272,11 +208,7 @@ fn sources_that_no_host_has() {
     for source in ["::", "::1", "ff02::1", "::ffff:192.0.2.1", "2001:db8::100"] {
         let mut rig = Rig::active6();
         let packet = tcp6(1, DIRECT6, SYN, b"").with(|p| p.source = source.parse().unwrap());
-        assert_eq!(
-            rig.raw(&packet.frame(ROUTER, ATM)),
-            drop(DropReason::Martian),
-            "{source}"
-        );
+        assert_eq!(rig.packet6(&packet), drop(DropReason::Martian), "{source}");
     }
 }
 
@@ -349,6 +281,12 @@ fn a_udp_sum_of_zero_is_sent_as_all_ones() {
     assert_eq!(rig.sent()[0][60..62], [0xff, 0xff]);
 }
 
+/// Builds an unsolicited advertisement of the VIP to all nodes.
+fn announce_vip(mac: MacAddr) -> Vec<u8> {
+    let link = (mac, MacAddr([0x33, 0x33, 0, 0, 0, 1]));
+    neighbour(link, 136, 0x20, (VIP6, ALL_NODES), VIP6, Some(mac))
+}
+
 fn solicit(source: Ipv6Addr, to: (MacAddr, Ipv6Addr), link: Option<MacAddr>) -> Vec<u8> {
     neighbour((ROUTER, to.0), 135, 0, (source, to.1), VIP6, link)
 }
@@ -357,14 +295,7 @@ fn solicit(source: Ipv6Addr, to: (MacAddr, Ipv6Addr), link: Option<MacAddr>) -> 
 fn only_the_lease_holder_replies_to_solicitations() {
     let asker: Ipv6Addr = "fe80::c".parse().unwrap();
     let solicited = neighbour((ATM, ROUTER), 136, 0x60, (VIP6, asker), VIP6, Some(ATM));
-    let everybody = neighbour(
-        (ATM, MacAddr([0x33, 0x33, 0, 0, 0, 1])),
-        136,
-        0x20,
-        (VIP6, ALL_NODES),
-        VIP6,
-        Some(ATM),
-    );
+    let everybody = announce_vip(ATM);
     let multicast = solicit(asker, (GROUP_MAC, GROUP), Some(ROUTER));
     let unicast = solicit(asker, (ATM, VIP6), Some(ROUTER));
     let without_option = solicit(asker, (GROUP_MAC, GROUP), None);
@@ -388,7 +319,7 @@ fn only_the_lease_holder_replies_to_solicitations() {
         );
         rig.now = at(3_600_000);
         assert_eq!(rig.raw(frame), drop(DropReason::LeaseExpired), "{name}");
-        rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+        rig.revoke_lease();
         assert_eq!(rig.raw(frame), drop(DropReason::NotActive), "{name}");
         assert!(rig.sent().is_empty(), "{name}");
     }
@@ -419,14 +350,7 @@ fn a_forged_solicitation_is_malformed_and_others_are_the_hosts() {
 #[test]
 fn another_host_that_advertises_the_vip_is_contradicted() {
     let mut rig = Rig::active6();
-    let claim = neighbour(
-        (OTHER_ATM, MacAddr([0x33, 0x33, 0, 0, 0, 1])),
-        136,
-        0x20,
-        (VIP6, ALL_NODES),
-        VIP6,
-        Some(OTHER_ATM),
-    );
+    let claim = announce_vip(OTHER_ATM);
     assert_eq!(rig.raw(&claim), drop(DropReason::ForeignClaim));
     rig.tick();
     let emitted: Vec<_> = rig
@@ -436,7 +360,7 @@ fn another_host_that_advertises_the_vip_is_contradicted() {
         .collect();
     assert_eq!(emitted.len(), 1);
     assert_eq!((&emitted[0][6..12], emitted[0][54]), (&ATM.0[..], 136));
-    rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+    rig.revoke_lease();
     assert_eq!(
         rig.raw(&claim),
         Verdict::Host,
@@ -447,14 +371,8 @@ fn another_host_that_advertises_the_vip_is_contradicted() {
 #[test]
 fn a_failover_is_announced_to_all_nodes_and_next_hops_are_resolved() {
     let mut rig = Rig::backup();
-    rig.forwarder
-        .pipeline
-        .routing
-        .ifaces
-        .get_mut(IfaceId::FIRST)
-        .interface
-        .link_local = Some(LINK_LOCAL);
-    rig.forwarder.install(table6(), rig.now);
+    rig.interface().link_local = Some(LINK_LOCAL);
+    rig.install(table6());
     rig.tick();
     let group: Ipv6Addr = "ff02::1:ff00:1".parse().unwrap();
     let request = neighbour(
@@ -468,14 +386,7 @@ fn a_failover_is_announced_to_all_nodes_and_next_hops_are_resolved() {
     assert_eq!(rig.sent(), [request]);
     assert_eq!(rig.counters().event(Event::NeighbourSolicitation), 1);
     rig.lease(1, at(10_000));
-    let announcement = neighbour(
-        (ATM, MacAddr([0x33, 0x33, 0, 0, 0, 1])),
-        136,
-        0x20,
-        (VIP6, ALL_NODES),
-        VIP6,
-        Some(ATM),
-    );
+    let announcement = announce_vip(ATM);
     assert_eq!(rig.sent().last(), Some(&announcement));
     assert_eq!(rig.counters().event(Event::UnsolicitedAdvertisement), 1);
 }
@@ -496,17 +407,11 @@ fn the_lease_holder_advertises_the_ipv6_gateway_as_a_router() {
         Some(ROUTER),
     );
     let mut rig = Rig::backup();
-    rig.forwarder
-        .pipeline
-        .routing
-        .ifaces
-        .get_mut(IfaceId::FIRST)
-        .interface
-        .link_local = Some(LINK_LOCAL);
+    rig.interface().link_local = Some(LINK_LOCAL);
     let mut table = table6();
     table.vips.push(gateway.into());
     table.gateways.push(gateway.into());
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     rig.tick();
     rig.sent();
     assert_eq!(rig.raw(&request), drop(DropReason::NotActive));

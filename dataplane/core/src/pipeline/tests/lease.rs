@@ -5,12 +5,7 @@ use super::*;
 use crate::FRAME_AGE_MAX;
 
 fn ask(target: Ipv4Addr) -> Vec<u8> {
-    arp(
-        (ROUTER, MacAddr::BROADCAST),
-        1,
-        (ROUTER, Ipv4Addr::new(10, 1, 0, 254)),
-        (MacAddr::ZERO, target),
-    )
+    who_has(target, ROUTER, Ipv4Addr::new(10, 1, 0, 254))
 }
 
 /// Returns frames that need the lease: an ARP request, a ping, a first packet and a later one.
@@ -97,32 +92,26 @@ fn what_waited_too_long_is_thrown_away() {
 #[test]
 fn a_held_frame_is_not_released_after_the_deadline() {
     let mut rig = Rig::active();
-    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
     rig.lease(1, rig.now);
-    rig.commit(&[ConnectionChange::Open(key(1, 1), ServerId(0).into())]);
+    rig.commit_open(key(1, 1), 0);
     assert!(rig.sent().is_empty());
     assert_eq!(rig.counters().held_dropped(DropReason::LeaseExpired), 1);
-    assert_eq!(
-        (rig.forwarder.connections(), rig.forwarder.pending()),
-        (1, 0)
-    );
+    assert_eq!(rig.connections_and_pending(), (1, 0));
 }
 
 #[test]
 fn a_new_epoch_throws_away_what_an_older_one_held() {
     let mut rig = Rig::active();
-    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
     assert_eq!(rig.forwarder.pending(), 1);
     rig.lease(2, at(3_600_000));
-    assert_eq!(
-        (rig.forwarder.connections(), rig.forwarder.pending()),
-        (0, 0)
-    );
+    assert_eq!(rig.connections_and_pending(), (0, 0));
     assert_eq!(rig.counters().held_dropped(DropReason::LeaseExpired), 1);
     rig.out.frames.clear();
-    rig.commit(&[ConnectionChange::Open(key(1, 1), ServerId(0).into())]);
+    rig.commit_open(key(1, 1), 0);
     assert!(rig.sent().is_empty());
-    assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);
 }
 
 #[test]
@@ -156,7 +145,7 @@ fn an_inherited_connection_counts_from_its_next_packet() {
     // that.
     rig.lease(2, at(3_600_000));
     assert_eq!(live(&rig), Some((0, 2)));
-    assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);
     assert_eq!(live(&rig), Some((1, 1)));
     let states = [1, 2].map(|port| progress(&rig, port).state);
     assert_eq!(states, ["established", "inherited"]);
@@ -165,8 +154,8 @@ fn an_inherited_connection_counts_from_its_next_packet() {
 #[test]
 fn without_a_lease_nothing_is_held() {
     let mut rig = Rig::active();
-    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
-    rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
+    rig.revoke_lease();
     assert_eq!(rig.forwarder.pending(), 0);
     assert_eq!(rig.counters().held_dropped(DropReason::NotActive), 1);
 }

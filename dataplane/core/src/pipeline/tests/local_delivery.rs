@@ -4,7 +4,7 @@
 use super::ipv6::{ATM6, CLIENT6, DIRECT6, FOUR_IN_SIX, SIX_IN_FOUR, SIX_IN_SIX, VIP6, table6};
 use super::*;
 use crate::testing::{FIN, Packet6};
-use crate::{Event, Gso, IfaceId, ServiceCount};
+use crate::{Event, Gso, ServiceCount};
 
 /// Returns the dual-stack table with the tunnel servers on this host.
 pub(super) fn table_here() -> ForwardingTable {
@@ -35,7 +35,7 @@ impl Rig {
     /// Returns an active ATM with [`table_here`] and no recorded output.
     fn here() -> Self {
         let mut rig = Self::active6();
-        rig.forwarder.install(table_here(), rig.now);
+        rig.install(table_here());
         rig.tick();
         rig.out.frames.clear();
         rig
@@ -110,7 +110,7 @@ fn a_first_packet_waits_for_its_record_and_the_rest_of_the_connection_follows() 
     let first = tcp(7, QUORUM, SYN, b"");
     assert_eq!(rig.packet(&first), Verdict::Held);
     assert!(rig.delivered().is_empty(), "not before its record");
-    rig.commit(&[ConnectionChange::Open(key(7, 1), ServerId(0).into())]);
+    rig.commit_open(key(7, 1), 0);
     let delivered = rig.delivered();
     assert_eq!(delivered, [to_oneself(&first, &delivered[0])]);
     assert_eq!(rig.counters().event(Event::HeldReleased), 1);
@@ -164,17 +164,7 @@ fn a_connection_keeps_its_server_when_the_active_atm_becomes_another() {
 fn fragments_follow_their_first() {
     let mut rig = Rig::here();
     let whole = Packet::udp((CLIENT, 9), (VIP, ipv6::DNS), &[7; 2000]);
-    let pieces: Vec<_> = whole
-        .payload
-        .chunks(800)
-        .zip(0_u16..)
-        .map(|(chunk, at)| {
-            whole.clone().with(|p| {
-                p.payload = chunk.to_vec();
-                p.fragment = (if at == 2 { 0 } else { 0x2000 }) | (at * 100);
-            })
-        })
-        .collect();
+    let pieces = fragments::in_three(&whole);
     assert_eq!(rig.packet(&pieces[1]), Verdict::Held);
     assert_eq!(rig.packet(&pieces[0]), Verdict::Deliver);
     assert_eq!(rig.packet(&pieces[2]), Verdict::Deliver);
@@ -191,7 +181,7 @@ fn fragments_follow_their_first() {
 #[test]
 fn errors_about_what_the_server_sent_come_to_it() {
     let mut rig = Rig::here();
-    rig.commit(&[ConnectionChange::Open(key(7, 1), ServerId(0).into())]);
+    rig.commit_open(key(7, 1), 0);
     let output = Packet::tcp((VIP, QUORUM), (CLIENT, 7), ACK, b"data of the server");
     let router = Ipv4Addr::new(198, 51, 100, 9);
     let error = Packet::icmp(router, VIP, 3, 4, [0, 0, 5, 0], &output.bytes()[..28]);
@@ -203,18 +193,9 @@ fn errors_about_what_the_server_sent_come_to_it() {
 /// Local delivery has room for a full-sized packet plus the outer header.
 #[test]
 fn full_sized_packets_fit_and_larger_ones_get_an_error() {
-    for (port, open) in [
-        (
-            UNREPLICATED,
-            tcp(1, UNREPLICATED, SYN, b"").frame(ROUTER, ATM),
-        ),
-        (
-            FOUR_IN_SIX,
-            tcp(1, FOUR_IN_SIX, SYN, b"").frame(ROUTER, ATM),
-        ),
-    ] {
+    for port in [UNREPLICATED, FOUR_IN_SIX] {
         let mut rig = Rig::here();
-        assert_eq!(rig.raw(&open), Verdict::Deliver);
+        assert_eq!(rig.tcp(1, port, SYN), Verdict::Deliver);
         let segment_of_len = |len: u16| tcp(1, port, ACK, &vec![7; usize::from(len) - 40]);
         assert_eq!(rig.packet(&segment_of_len(MTU)), Verdict::Deliver);
         let larger = segment_of_len(MTU + 1);
@@ -231,10 +212,7 @@ fn full_sized_packets_fit_and_larger_ones_get_an_error() {
 #[test]
 fn what_a_local_stack_left_to_its_device_is_done() {
     let mut rig = Rig::here();
-    assert_eq!(
-        rig.packet(&tcp(1, UNREPLICATED, SYN, b"")),
-        Verdict::Deliver
-    );
+    assert_eq!(rig.tcp(1, UNREPLICATED, SYN), Verdict::Deliver);
     rig.delivered();
     let mut large = tcp(1, UNREPLICATED, ACK, &[7; 5000]);
     let offload = Offload {
@@ -265,17 +243,17 @@ fn without_the_lease_nothing_is_delivered() {
     let data = tcp(7, QUORUM, ACK, b"data");
     let opened = [ConnectionChange::Open(key(7, 1), ServerId(0).into())];
     let mut rig = Rig::backup();
-    rig.forwarder.install(table_here(), rig.now);
+    rig.install(table_here());
     rig.commit(&opened);
     assert_eq!(rig.packet(&data), drop(DropReason::NotActive));
 
     let mut rig = Rig::here();
     rig.commit(&opened);
-    assert_eq!(rig.packet(&tcp(8, QUORUM, SYN, b"")), Verdict::Held);
+    assert_eq!(rig.tcp(8, QUORUM, SYN), Verdict::Held);
     rig.lease(1, rig.now);
     assert_eq!(rig.packet(&data), drop(DropReason::LeaseExpired));
     // The held packet's record is committed too late.
-    rig.commit(&[ConnectionChange::Open(key(8, 1), ServerId(0).into())]);
+    rig.commit_open(key(8, 1), 0);
     assert_eq!(rig.counters().held_dropped(DropReason::LeaseExpired), 1);
     assert_eq!(rig.delivered(), Vec::<Vec<u8>>::new());
 }
@@ -288,7 +266,7 @@ fn local_delivery_needs_a_tunnel() {
         server.here = true;
         server.next_hop = None;
     }
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     for (name, frame) in [
         ("direct", tcp(1, DIRECT, SYN, b"").frame(ROUTER, ATM)),
         ("nat", tcp(1, NAT, SYN, b"").frame(ROUTER, ATM)),
@@ -299,13 +277,7 @@ fn local_delivery_needs_a_tunnel() {
     ] {
         assert_eq!(rig.raw(&frame), drop(DropReason::NotByTunnel), "{name}");
     }
-    rig.forwarder
-        .pipeline
-        .routing
-        .ifaces
-        .get_mut(IfaceId::FIRST)
-        .interface
-        .address6 = None;
+    rig.interface().address6 = None;
     let six = Packet6::tcp((CLIENT6, 1), (VIP6, SIX_IN_SIX), SYN, b"").frame(ROUTER, ATM);
     assert_eq!(rig.raw(&six), drop(DropReason::NoOwnAddress));
     assert!(rig.delivered().is_empty() && rig.sent().is_empty());

@@ -53,16 +53,15 @@ use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use model::Instant;
-use model::connections::sticky::StickyRules;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use pnet_packet::arp::{ArpOperations, ArpPacket};
 use pnet_packet::ipv4::Ipv4Packet;
 
-use crate::testing::{ACK, Packet, SYN, arp};
+use crate::testing::{ACK, Packet, Packet6, SYN, arp, real_server, virtual_service};
 use crate::{
     Counters, DropReason, Forwarder, ForwardingTable, Frame, HashSeed, IfaceId, Interface, Lease,
-    Limits, MacAddr, NextHop, Offload, RealServer, Replacement, Verdict, VirtualService,
+    Limits, MacAddr, NextHop, Offload, OtherAtms, RealServer, Replacement, Verdict, VirtualService,
 };
 use capture::Capture;
 use oracle::KernelOracle;
@@ -96,6 +95,13 @@ const UDP: u16 = 5300;
 
 const SEED: HashSeed = HashSeed::new(1);
 const MTU: u16 = 1500;
+const SCHEDULERS: [Scheduler; 4] = [
+    Scheduler::Wrr,
+    Scheduler::Wlc,
+    Scheduler::Maglev,
+    Scheduler::Sh,
+];
+const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn at(ms: u64) -> Instant {
@@ -117,53 +123,12 @@ fn interface() -> Interface {
 /// use server 0, by tunnel.
 fn table() -> ForwardingTable {
     let service = |id, port, replication, share: &[(u16, u16)]| VirtualService {
-        id: VirtualServiceId(id),
-        vip: VIP.into(),
-        protocol: Protocol::Tcp,
-        ports: Ports::from(port),
-        former_ports: Default::default(),
-        former_allow: Vec::new(),
-        server_port: None,
-        outbound: false,
-        per_packet: false,
-        homes: Default::default(),
-        scheduler: Scheduler::Wrr,
         replication,
-        silent: false,
-        share: share
-            .iter()
-            .map(|&(server, weight)| (ServerId(server), weight))
-            .collect(),
-        reset: vec![].into(),
-        max_per_client: None,
-        allow: Vec::new(),
-        passive_checks: false,
-        slow_start: None,
-        offering: share.iter().map(|&(server, _)| ServerId(server)).collect(),
-        serving: share.iter().map(|&(server, _)| ServerId(server)).collect(),
-    };
-    let real = |id: u16, method| RealServer {
-        id: ServerId(id),
-        address: SERVERS[usize::from(id)].into(),
-        next_hop: Some(IpAddr::from(SERVERS[usize::from(id)]).into()),
-        here: false,
-        method,
-        source: None,
-        port: None,
+        ..virtual_service(id, VIP, Protocol::Tcp, port, share)
     };
     ForwardingTable {
         applied_index: 1,
-        next_hop: NextHop::default(),
-        sticky: StickyRules::default(),
         vips: vec![VIP.into()],
-        vip_ifaces: vec![],
-        atms: vec![],
-        snat_servers: vec![],
-        floating: vec![],
-        routed: vec![],
-        silent_vips: vec![],
-        gateways: vec![],
-        blocked: vec![],
         services: vec![
             service(1, QUORUM, Replication::Quorum, &[(0, 1)]),
             service(2, ASYNC, Replication::Async, &[(0, 1)]),
@@ -173,16 +138,14 @@ fn table() -> ForwardingTable {
             service(6, EMPTY, Replication::Quorum, &[(0, 0)]),
         ],
         servers: vec![
-            real(0, ForwardingMethod::Tunnel),
-            real(1, ForwardingMethod::Direct),
-            real(2, ForwardingMethod::Nat),
+            real_server(0, SERVERS[0], ForwardingMethod::Tunnel),
+            real_server(1, SERVERS[1], ForwardingMethod::Direct),
+            real_server(2, SERVERS[2], ForwardingMethod::Nat),
         ],
         connections_max: 100,
         connection_timeout: TIMEOUT,
-        longest_silence: None,
-        awaiting_firewall: Default::default(),
         send_arp_delay: Duration::from_secs(20),
-        roles: None,
+        ..ForwardingTable::default()
     }
 }
 
@@ -205,6 +168,25 @@ fn key(port: u16, service: u16) -> ConnectionKey {
 /// Builds a TCP packet from the client to a port of the VIP.
 fn tcp(from: u16, to: u16, flags: u8, data: &[u8]) -> Packet {
     Packet::tcp((CLIENT, from), (VIP, to), flags, data)
+}
+
+/// Builds a broadcast ARP request for `target` from the host with `mac` and `address`.
+fn who_has(target: Ipv4Addr, mac: MacAddr, address: Ipv4Addr) -> Vec<u8> {
+    let link = (mac, MacAddr::BROADCAST);
+    arp(link, 1, (mac, address), (MacAddr::ZERO, target))
+}
+
+/// Builds an ARP reply to the ATM.
+fn is_at(address: Ipv4Addr, mac: MacAddr) -> Vec<u8> {
+    arp((mac, ATM), 2, (mac, address), (ATM, ATM_ADDRESS))
+}
+
+fn one_other_atm(address: Ipv4Addr, is_active: bool) -> OtherAtms {
+    OtherAtms {
+        here: vec![address.into()],
+        active: is_active.then_some(address.into()),
+        ..OtherAtms::default()
+    }
 }
 
 /// A forwarder with its recorded output and a simulated clock.
@@ -232,7 +214,7 @@ impl Rig {
             has_proxy_arp: true,
         };
         rig.forwarder.enable_home_maps();
-        rig.forwarder.install(table, rig.now);
+        rig.install(table);
         rig
     }
 
@@ -257,11 +239,7 @@ impl Rig {
     /// Returns a rig that holds the lease of epoch 1 for an hour and has finished announcing.
     fn active() -> Self {
         let mut rig = Self::backup();
-        rig.lease(1, at(3_600_000));
-        for ms in [20, 100, 500] {
-            rig.now = at(ms);
-            rig.tick();
-        }
+        rig.activate();
         rig.out.frames.clear();
         rig
     }
@@ -282,6 +260,33 @@ impl Rig {
             self.now,
             &mut self.out,
         );
+    }
+
+    /// Grants the lease of epoch 1 for an hour, and lets the announcements pass.
+    fn activate(&mut self) {
+        self.lease(1, at(3_600_000));
+        for ms in [20, 100, 500] {
+            self.now = at(ms);
+            self.tick();
+        }
+    }
+
+    fn revoke_lease(&mut self) {
+        self.forwarder.set_lease(None, self.now, &mut self.out);
+    }
+
+    fn install(&mut self, table: ForwardingTable) {
+        self.forwarder.install(table, self.now);
+    }
+
+    fn set_other_atms(&mut self, others: OtherAtms) {
+        self.forwarder
+            .set_other_atms(IfaceId::FIRST, others, self.now);
+    }
+
+    fn interface(&mut self) -> &mut Interface {
+        let ifaces = &mut self.forwarder.pipeline.routing.ifaces;
+        &mut ifaces.get_mut(IfaceId::FIRST).interface
     }
 
     fn tick(&mut self) {
@@ -308,10 +313,7 @@ impl Rig {
     /// Sends an ARP reply from every server.
     fn resolve_neighbours(&mut self) {
         for (mac, address) in SERVER_MACS.into_iter().zip(SERVERS) {
-            assert_eq!(
-                self.raw(&arp((mac, ATM), 2, (mac, address), (ATM, ATM_ADDRESS))),
-                Verdict::Host
-            );
+            assert_eq!(self.raw(&is_at(address, mac)), Verdict::Host);
         }
     }
 
@@ -404,6 +406,19 @@ impl Rig {
         self.raw(&packet.frame(ROUTER, ATM))
     }
 
+    fn packet6(&mut self, packet: &Packet6) -> Verdict {
+        self.raw(&packet.frame(ROUTER, ATM))
+    }
+
+    /// Passes the forwarder a segment without data, from the client to a port of the VIP.
+    fn tcp(&mut self, from: u16, to: u16, flags: u8) -> Verdict {
+        self.packet(&tcp(from, to, flags, b""))
+    }
+
+    fn commit_open(&mut self, key: ConnectionKey, server: u16) {
+        self.commit(&[ConnectionChange::Open(key, ServerId(server).into())]);
+    }
+
     fn commit(&mut self, changes: &[ConnectionChange]) {
         self.forwarder.commit(changes, self.now, &mut self.out);
     }
@@ -427,9 +442,9 @@ impl Rig {
 
     /// Opens a connection to the quorum service, and completes its handshake.
     fn established(&mut self, port: u16) {
-        assert_eq!(self.packet(&tcp(port, QUORUM, SYN, b"")), Verdict::Held);
-        self.commit(&[ConnectionChange::Open(key(port, 1), ServerId(0).into())]);
-        assert_eq!(self.packet(&tcp(port, QUORUM, ACK, b"")), Verdict::Transmit);
+        assert_eq!(self.tcp(port, QUORUM, SYN), Verdict::Held);
+        self.commit_open(key(port, 1), 0);
+        assert_eq!(self.tcp(port, QUORUM, ACK), Verdict::Transmit);
         self.out.frames.clear();
         self.out.opened.clear();
     }
@@ -437,6 +452,22 @@ impl Rig {
     /// Returns the frames sent since the last call.
     fn sent(&mut self) -> Vec<Vec<u8>> {
         std::mem::take(&mut self.out.frames)
+    }
+
+    /// Returns the outer IPv4 destinations of the frames sent since the last call.
+    fn sent_to(&mut self) -> Vec<Ipv4Addr> {
+        let sent = self.sent().into_iter();
+        sent.map(|it| ipv4_of(&it).get_destination()).collect()
+    }
+
+    /// Returns the server of each requested open record.
+    fn opened_servers(&self) -> Vec<u16> {
+        let opened = self.out.opened.iter();
+        opened.map(|(_, binding)| binding.server.0).collect()
+    }
+
+    fn connections_and_pending(&self) -> (usize, usize) {
+        (self.forwarder.connections(), self.forwarder.pending())
     }
 
     fn counters(&self) -> &Counters {

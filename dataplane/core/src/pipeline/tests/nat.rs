@@ -22,49 +22,24 @@ pub(super) fn nat_table() -> ForwardingTable {
     table.applied_index = 2;
     table.vips.extend([IpAddr::from(GATEWAY), SOURCE.into()]);
     table.gateways.push(GATEWAY.into());
-    for (id, protocol, port, server) in [
-        (70, Protocol::Tcp, FULL, 3),
-        (71, Protocol::Udp, NAT_UDP, 2),
-    ] {
-        table.services.push(VirtualService {
-            id: VirtualServiceId(id),
-            vip: VIP.into(),
-            protocol,
-            ports: Ports::from(port),
-            former_ports: Default::default(),
-            former_allow: Vec::new(),
-            server_port: None,
-            outbound: false,
-            per_packet: false,
-            homes: Default::default(),
-            scheduler: Scheduler::Wrr,
-            replication: Replication::None,
-            silent: false,
-            share: vec![(ServerId(server), 1)].into(),
-            reset: vec![].into(),
-            max_per_client: None,
-            allow: Vec::new(),
-            passive_checks: false,
-            slow_start: None,
-            offering: vec![ServerId(server)].into(),
-            serving: vec![ServerId(server)].into(),
-        });
-    }
-    table.servers.push(RealServer {
-        id: ServerId(3),
-        address: SERVER.into(),
-        next_hop: Some(IpAddr::from(SERVER).into()),
-        here: false,
-        method: ForwardingMethod::Nat,
-        source: Some(SOURCE.into()),
-        port: None,
-    });
+    table.services.extend([
+        virtual_service(70, VIP, Protocol::Tcp, FULL, &[(3, 1)]),
+        virtual_service(71, VIP, Protocol::Udp, NAT_UDP, &[(2, 1)]),
+    ]);
+    table.servers.push(full_nat_server());
     table
+}
+
+fn full_nat_server() -> RealServer {
+    RealServer {
+        source: Some(SOURCE.into()),
+        ..real_server(3, SERVER, ForwardingMethod::Nat)
+    }
 }
 
 pub(super) fn rig() -> Rig {
     let mut rig = Rig::active();
-    rig.forwarder.install(nat_table(), rig.now);
+    rig.install(nat_table());
     for ms in [600, 700, 1100, 1700] {
         rig.now = at(ms);
         rig.tick();
@@ -115,7 +90,7 @@ fn a_connection_by_nat_in_both_directions() {
 #[test]
 fn a_new_table_updates_the_reverse_keys() {
     let mut rig = rig();
-    assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(9, NAT, SYN), Verdict::Transmit);
     rig.sent();
     let reply = from_server((CLIENT, 9), NAT, SYN | ACK, b"").frame(SERVER_MAC, ATM);
     let method = |method| {
@@ -138,8 +113,8 @@ fn a_new_table_updates_the_reverse_keys() {
     ];
     for (index, (mut table, verdict)) in (3..).zip(tables) {
         table.applied_index = index;
-        rig.forwarder.install(table, rig.now);
-        assert_eq!(rig.packet(&tcp(9, NAT, ACK, b"")), Verdict::Transmit);
+        rig.install(table);
+        assert_eq!(rig.tcp(9, NAT, ACK), Verdict::Transmit);
         assert_eq!(rig.raw(&reply), verdict, "table {index}");
     }
 }
@@ -147,7 +122,7 @@ fn a_new_table_updates_the_reverse_keys() {
 #[test]
 fn other_packets_of_such_a_server_are_the_hosts() {
     let mut rig = rig();
-    assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(9, NAT, SYN), Verdict::Transmit);
     rig.sent();
     let cases = [
         from_server((CLIENT, 10), NAT, ACK, b""),
@@ -172,7 +147,7 @@ fn other_packets_of_such_a_server_are_the_hosts() {
 #[test]
 fn replies_need_the_lease_and_must_be_fresh() {
     let mut rig = rig();
-    assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(9, NAT, SYN), Verdict::Transmit);
     rig.sent();
     let reply = from_server((CLIENT, 9), NAT, SYN | ACK, b"").frame(SERVER_MAC, ATM);
     assert_eq!(
@@ -181,7 +156,7 @@ fn replies_need_the_lease_and_must_be_fresh() {
     );
     rig.now = at(3_600_000);
     assert_eq!(rig.raw(&reply), drop(DropReason::LeaseExpired));
-    rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+    rig.revoke_lease();
     assert_eq!(rig.raw(&reply), drop(DropReason::NotActive));
     assert!(rig.sent().is_empty());
 }
@@ -224,38 +199,11 @@ fn a_successor_gives_out_no_port_twice() {
     let mut nat = table();
     nat.applied_index = 2;
     nat.services.push(VirtualService {
-        id: VirtualServiceId(70),
-        vip: VIP.into(),
-        protocol: Protocol::Tcp,
-        ports: FULL.into(),
-        former_ports: Default::default(),
-        former_allow: Vec::new(),
-        server_port: None,
-        outbound: false,
-        per_packet: false,
-        homes: Default::default(),
-        scheduler: Scheduler::Wrr,
         replication: Replication::Quorum,
-        silent: false,
-        share: vec![(ServerId(3), 1)].into(),
-        reset: vec![].into(),
-        max_per_client: None,
-        allow: Vec::new(),
-        passive_checks: false,
-        slow_start: None,
-        offering: vec![ServerId(3)].into(),
-        serving: vec![ServerId(3)].into(),
+        ..virtual_service(70, VIP, Protocol::Tcp, FULL, &[(3, 1)])
     });
-    nat.servers.push(RealServer {
-        id: ServerId(3),
-        address: SERVER.into(),
-        next_hop: Some(IpAddr::from(SERVER).into()),
-        here: false,
-        method: ForwardingMethod::Nat,
-        source: Some(SOURCE.into()),
-        port: None,
-    });
-    rig.forwarder.install(nat, rig.now);
+    nat.servers.push(full_nat_server());
+    rig.install(nat);
     // The previous active ATM has taken the ports at which this epoch starts.
     rig.forwarder.pipeline.affinity.exclusive.nat.seed_ports(1);
     let begin = rig.forwarder.pipeline.affinity.exclusive.nat.next_port;
@@ -272,7 +220,7 @@ fn a_successor_gives_out_no_port_twice() {
         .collect();
     rig.commit(&changes);
     rig.lease(1, at(3_600_000));
-    assert_eq!(rig.packet(&tcp(9, FULL, SYN, b"")), Verdict::Held);
+    assert_eq!(rig.tcp(9, FULL, SYN), Verdict::Held);
     let port = rig.out.opened[0].1.source_port;
     assert!(
         port.is_some() && (1..=20).all(|offset| port != taken(offset)),
@@ -287,32 +235,11 @@ fn the_same_client_and_port_through_another_vip_is_refused_by_name() {
     let mut table = table();
     table.applied_index = 3;
     table.vips.push(other.into());
-    table.services.push(VirtualService {
-        id: VirtualServiceId(80),
-        vip: other.into(),
-        protocol: Protocol::Tcp,
-        ports: NAT.into(),
-        former_ports: Default::default(),
-        former_allow: Vec::new(),
-        server_port: None,
-        outbound: false,
-        per_packet: false,
-        homes: Default::default(),
-        scheduler: Scheduler::Wrr,
-        replication: Replication::None,
-        silent: false,
-        share: vec![(ServerId(2), 1)].into(),
-        reset: vec![].into(),
-        max_per_client: None,
-        allow: Vec::new(),
-        passive_checks: false,
-        slow_start: None,
-        offering: vec![ServerId(2)].into(),
-        serving: vec![ServerId(2)].into(),
-    });
-    rig.forwarder.install(table, rig.now);
-    assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
-    assert_eq!(rig.packet(&tcp(9, NAT, ACK, b"")), Verdict::Transmit);
+    let service = virtual_service(80, other, Protocol::Tcp, NAT, &[(2, 1)]);
+    table.services.push(service);
+    rig.install(table);
+    assert_eq!(rig.tcp(9, NAT, SYN), Verdict::Transmit);
+    assert_eq!(rig.tcp(9, NAT, ACK), Verdict::Transmit);
     rig.sent();
     let oracle = Packet::tcp((CLIENT, 9), (other, NAT), SYN, b"");
     assert_eq!(rig.packet(&oracle), drop(DropReason::NatCollision));
@@ -324,7 +251,7 @@ fn the_same_client_and_port_through_another_vip_is_refused_by_name() {
     );
     let sibling = Packet::tcp((CLIENT, 10), (other, NAT), SYN, b"");
     assert_eq!(rig.packet(&sibling), Verdict::Transmit);
-    assert_eq!(rig.packet(&tcp(9, NAT, FIN | ACK, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(9, NAT, FIN | ACK), Verdict::Transmit);
     rig.sleep(Duration::from_secs(1));
     assert_eq!(
         rig.packet(&oracle),
@@ -386,7 +313,7 @@ fn full_nat_leaves_a_row_of_taken_ports_behind() {
         })
         .collect();
     rig.commit(&taken);
-    assert_eq!(rig.packet(&tcp(9999, FULL, SYN, b"")), Verdict::Held);
+    assert_eq!(rig.tcp(9999, FULL, SYN), Verdict::Held);
 }
 
 #[test]
@@ -394,12 +321,7 @@ fn the_gateway_and_the_nat_source_are_announced() {
     let mut rig = rig();
     for address in [GATEWAY, SOURCE] {
         let asker = (SERVER_MAC, SERVER);
-        let request = arp(
-            (SERVER_MAC, MacAddr::BROADCAST),
-            1,
-            asker,
-            (MacAddr::ZERO, address),
-        );
+        let request = who_has(address, SERVER_MAC, SERVER);
         assert_eq!(rig.raw(&request), Verdict::Replied);
         let reply = arp((ATM, SERVER_MAC), 2, (ATM, address), asker);
         assert_eq!(rig.sent(), [reply]);

@@ -7,7 +7,6 @@ use model::connections::Binding;
 use super::ipv6::{CLIENT6, SERVER6, SERVER6_MAC, VIP6, table6};
 use super::nat::{SERVER, SERVER_MAC, SOURCE};
 use super::*;
-use crate::testing::Packet6;
 
 /// The ports of two services. The first has both servers, and the second only the first server.
 const WEB: u16 = 8;
@@ -59,13 +58,9 @@ impl Variant {
         table.vips.extend(self.source);
         for (id, port) in (20..).zip(PORTS) {
             table.servers.push(RealServer {
-                id: ServerId(id),
-                address: self.server,
-                next_hop: Some(self.server.into()),
-                here: false,
-                method: ForwardingMethod::Nat,
                 source: self.source,
                 port: Some(port),
+                ..real_server(id, self.server, ForwardingMethod::Nat)
             });
         }
         for (port, servers) in [(WEB, 20..22), (API, 20..21)] {
@@ -88,7 +83,7 @@ impl Variant {
 
     fn rig(self) -> Rig {
         let mut rig = Rig::active6();
-        rig.forwarder.install(self.table(), rig.now);
+        rig.install(self.table());
         rig
     }
 
@@ -201,7 +196,7 @@ fn both_ports_of_a_host_are_served_by_the_core_and_by_the_kernel() {
             }
         }
         rig.replace(Replacement::new(Default::default(), []));
-        rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+        rig.revoke_lease();
         rig.forwarder.pipeline.flows.connections.forget_unrecorded();
         rig.tick();
         assert!(!rig.is_offloaded(&variant.first_frame(1, WEB)));
@@ -310,7 +305,7 @@ fn a_service_may_name_the_port_of_its_servers() {
         let service = table.services.last_mut().unwrap();
         service.server_port = Some(PORTS[0]);
         let mut rig = Rig::active6();
-        rig.forwarder.install(table, rig.now);
+        rig.install(table);
         let connection = variant.open(&mut rig, 1, API);
         rig.now = rig.now + Duration::from_secs(2);
         variant.exchange(&mut rig, connection);

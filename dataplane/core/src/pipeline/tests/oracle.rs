@@ -61,13 +61,7 @@ impl KernelOracle {
                 .unwrap();
             self.addresses = Some(all);
         }
-        kernel.set_deadline(
-            forwarder
-                .pipeline
-                .gate
-                .check_lease(now)
-                .map_or(1, |()| u64::MAX),
-        );
+        kernel.set_deadline(deadline(forwarder, now));
         kernel.set_interface(0, 1);
         kernel.rehearse_bypass(frame).unwrap()
     }
@@ -112,13 +106,7 @@ impl KernelOracle {
                 .lease()
                 .map_or(0, |lease| lease.epoch.0),
         );
-        kernel.set_deadline(
-            forwarder
-                .pipeline
-                .gate
-                .check_lease(now)
-                .map_or(1, |()| u64::MAX),
-        );
+        kernel.set_deadline(deadline(forwarder, now));
         for (IfaceId(other), _) in forwarder.pipeline.routing.ifaces.iter() {
             kernel.set_interface(other, if other == iface { 1 } else { 2 });
         }
@@ -127,6 +115,12 @@ impl KernelOracle {
         kernel.read_reports(|report| self.reports.push(*report));
         sent.into_iter().flatten().collect()
     }
+}
+
+/// Returns a deadline that has passed on the kernel's clock unless the lease is valid at `now`.
+fn deadline(forwarder: &Forwarder, now: Instant) -> u64 {
+    let lease = forwarder.pipeline.gate.check_lease(now);
+    lease.map_or(1, |()| u64::MAX)
 }
 
 /// Brings the home maps up to date without waiting for their review. Returns whether there are any.

@@ -20,36 +20,20 @@ fn table() -> ForwardingTable {
     table.snat_servers = vec![ServerId(0)];
     table.atms = vec![OTHER_ATM.into()];
     for (id, protocol) in [(SERVICE, Protocol::Tcp), (SERVICE + 1, Protocol::Udp)] {
+        let ports = Ports::from_iter([1024..=5_299, 5_301..=65_535]);
         table.services.push(VirtualService {
-            id: VirtualServiceId(id),
-            vip: VIP.into(),
-            protocol,
-            ports: Ports::from_iter([1024..=5_299, 5_301..=65_535]),
-            former_ports: Default::default(),
-            former_allow: Vec::new(),
-            server_port: None,
             outbound: true,
-            per_packet: false,
-            homes: Default::default(),
-            scheduler: Scheduler::Wrr,
             replication: Replication::Quorum,
-            silent: false,
-            share: vec![].into(),
-            reset: vec![].into(),
-            max_per_client: None,
-            allow: Vec::new(),
-            passive_checks: false,
-            slow_start: None,
             // SNAT works with any forwarding method.
             offering: vec![ServerId(0)].into(),
-            serving: vec![].into(),
+            ..virtual_service(id, VIP, protocol, ports, &[])
         });
     }
     table
 }
 
 fn with_outbound(mut rig: Rig) -> Rig {
-    rig.forwarder.install(table(), rig.now);
+    rig.install(table());
     rig.tick();
     sent(&mut rig);
     rig
@@ -77,7 +61,7 @@ fn binding(port: u16) -> Binding {
 
 /// Lets the router reply to the ATM's ARP requests on the client network.
 fn resolve_router(rig: &mut Rig) {
-    let reply = arp((ROUTER, ATM), 2, (ROUTER, CLIENT), (ATM, ATM_ADDRESS));
+    let reply = is_at(CLIENT, ROUTER);
     rig.tick();
     assert_eq!(rig.raw(&reply), Verdict::Host);
     sent(rig);
@@ -87,13 +71,15 @@ fn from_server_side(rig: &mut Rig, packet: &Packet) -> Verdict {
     behind(rig, &packet.frame(MACHINE, ifaces::ATM_BEHIND))
 }
 
+/// Sends the SYN of an outbound connection from this port of the server.
+fn connect_out(rig: &mut Rig, port: u16) -> Verdict {
+    from_server_side(rig, &out_of(port, SYN, b""))
+}
+
 #[test]
 fn a_server_connects_out_and_gets_replies() {
     let mut rig = with_outbound(active());
-    assert_eq!(
-        from_server_side(&mut rig, &out_of(4000, SYN, b"")),
-        Verdict::Held
-    );
+    assert_eq!(connect_out(&mut rig, 4000), Verdict::Held);
     assert_eq!(rig.out.opened, [(key_of(4000), binding(4000))]);
     resolve_router(&mut rig);
     rig.record();
@@ -127,17 +113,11 @@ fn a_server_connects_out_and_gets_replies() {
 #[test]
 fn no_two_have_one_port_to_the_same_end() {
     let mut rig = with_outbound(active());
-    assert_eq!(
-        from_server_side(&mut rig, &out_of(4000, SYN, b"")),
-        Verdict::Held
-    );
+    assert_eq!(connect_out(&mut rig, 4000), Verdict::Held);
     rig.record();
     // Take the port with a committed connection of another server.
     rig.commit(&[ConnectionChange::Open(key_of(4001), binding(7))]);
-    assert_eq!(
-        from_server_side(&mut rig, &out_of(4001, SYN, b"")),
-        Verdict::Held
-    );
+    assert_eq!(connect_out(&mut rig, 4001), Verdict::Held);
     let opened = std::mem::take(&mut rig.out.opened);
     let [(key, given)] = opened[..] else {
         panic!("{opened:?}")
@@ -145,10 +125,7 @@ fn no_two_have_one_port_to_the_same_end() {
     assert_eq!(given, binding(4001));
     assert!(![4000, 4001].contains(&key.vip_port) && key.vip_port >= 1024);
     // A port that belongs to a service is not allocated either.
-    assert_eq!(
-        from_server_side(&mut rig, &out_of(5_300, SYN, b"")),
-        Verdict::Held
-    );
+    assert_eq!(connect_out(&mut rig, 5_300), Verdict::Held);
     assert_ne!(rig.out.opened[0].0.vip_port, 5_300);
 }
 
@@ -214,7 +191,7 @@ fn snat_cannot_be_used_from_the_client_network() {
     let mut rig = with_outbound(active());
     let call = out_of(4000, SYN, b"");
     assert_eq!(rig.raw(&call.frame(ROUTER, ATM)), Verdict::Host);
-    assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(9, NAT, SYN), Verdict::Transmit);
     sent(&mut rig);
     let reset = Packet::tcp((ifaces::SERVER, NAT), (CLIENT, 9), RST, b"");
     assert_eq!(rig.raw(&reset.frame(ROUTER, ATM)), Verdict::Host);
@@ -234,10 +211,7 @@ fn an_atm_is_not_outside() {
 #[test]
 fn replies_of_a_tunnel_server_are_routed() {
     let mut rig = with_outbound(active());
-    assert_eq!(
-        rig.packet(&tcp(9, UNREPLICATED, SYN, b"")),
-        Verdict::Transmit
-    );
+    assert_eq!(rig.tcp(9, UNREPLICATED, SYN), Verdict::Transmit);
     sent(&mut rig);
     let reply = Packet::tcp((VIP, UNREPLICATED), (CLIENT, 9), SYN | ACK, b"");
     assert_eq!(from_server_side(&mut rig, &reply), Verdict::Transmit);
@@ -278,10 +252,7 @@ fn the_parts_of_its_first_datagram_leave_together() {
 #[test]
 fn a_late_record_of_another_server_carries_nothing_of_this_one() {
     let mut rig = with_outbound(active());
-    assert_eq!(
-        from_server_side(&mut rig, &out_of(4000, SYN, b"")),
-        Verdict::Held
-    );
+    assert_eq!(connect_out(&mut rig, 4000), Verdict::Held);
     resolve_router(&mut rig);
     let of_another = Binding {
         server: ServerId(2),
@@ -290,10 +261,7 @@ fn a_late_record_of_another_server_carries_nothing_of_this_one() {
     rig.commit(&[ConnectionChange::Open(key_of(4000), of_another)]);
     assert_eq!(sent(&mut rig), []);
     rig.out.opened.clear();
-    assert_eq!(
-        from_server_side(&mut rig, &out_of(4000, SYN, b"")),
-        Verdict::Held
-    );
+    assert_eq!(connect_out(&mut rig, 4000), Verdict::Held);
     assert_ne!(rig.out.opened[0].0.vip_port, 4000);
 }
 
@@ -301,10 +269,7 @@ fn a_late_record_of_another_server_carries_nothing_of_this_one() {
 fn an_oversized_first_outbound_datagram_gets_an_error() {
     let mut rig = with_outbound(active());
     rig.forwarder.set_link(IfaceId::FIRST, ATM, 1300);
-    assert_eq!(
-        from_server_side(&mut rig, &out_of(4000, SYN, b"")),
-        Verdict::Held
-    );
+    assert_eq!(connect_out(&mut rig, 4000), Verdict::Held);
     resolve_router(&mut rig);
     rig.out.opened.clear();
     let long = Packet::udp((ifaces::SERVER, 4000), (CLIENT, 53), &[7; 1350]);

@@ -1,14 +1,8 @@
 //! Tests of the passive checks.
 
-use std::collections::BTreeMap;
-
-use model::command::{Command, Control};
-use model::state::State;
-
 use super::*;
 use crate::Event;
 
-const SECOND: Duration = Duration::from_secs(1);
 const OPTIONS: [&str; 6] = [
     "scheduler=wrr",
     "scheduler=wlc",
@@ -41,13 +35,10 @@ impl Site {
              AtmPool ATMs\nAddAtm 10.1.0.10\nEndAtmPool\n\
              VirtualHost 10.1.0.100\nAddAtmPool ATMs\nAddServerPool P\nEndVirtualHost\n"
         );
-        let mut state = State::default();
-        let control = Control::apply_text(&config, BTreeMap::new(), None, "atm").unwrap();
-        let _applied = state.apply(Command::Control(control));
-        let table = ForwardingTable::compile(&state, 2, None, NextHop::default(), |_| false);
+        let table = sticky::compiled(&config, 2).1;
         let ids = table.servers.iter().map(|server| server.id).collect();
         let mut rig = Rig::active();
-        rig.forwarder.install(table.clone(), rig.now);
+        rig.install(table.clone());
         Self {
             rig,
             table,
@@ -234,10 +225,10 @@ fn at_most_half_of_the_servers_are_ejected() {
 fn an_ejected_server_returns_at_once_if_it_is_the_last() {
     let mut site = Site::new("", "tunnel", 2);
     let first = site.eject_first();
-    site.rig.forwarder.install(site.table.clone(), site.rig.now);
+    site.rig.install(site.table.clone());
     assert_eq!(site.count(first), 0, "a new table alone changes nothing");
     site.table.services[0].share.retain(|(id, _)| *id == first);
-    site.rig.forwarder.install(site.table.clone(), site.rig.now);
+    site.rig.install(site.table.clone());
     assert_eq!(site.outliers(), [(first, true)]);
     assert_eq!(site.count(first), 60);
 }

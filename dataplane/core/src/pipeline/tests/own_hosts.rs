@@ -10,16 +10,11 @@ fn a_server_that_uses_its_own_service_gets_another_server_if_there_is_one() {
     let from = |host: Ipv4Addr, port| Packet::tcp((host, port), (VIP, UNREPLICATED), SYN, b"");
     assert_eq!(rig.packet(&from(SERVERS[0], 1)), Verdict::Transmit);
     assert_eq!(rig.forwarder.labels().server, Some(ServerId(0)), "alone");
-    for (round, scheduler) in [
-        (1, Scheduler::Wrr),
-        (2, Scheduler::Wlc),
-        (3, Scheduler::Maglev),
-        (4, Scheduler::Sh),
-    ] {
+    for (round, scheduler) in (1..).zip(SCHEDULERS) {
         let mut table = table();
         table.services[2].scheduler = scheduler;
         table.services[2].share = vec![(ServerId(0), 5), (ServerId(1), 1)].into();
-        rig.forwarder.install(table, rig.now);
+        rig.install(table);
         for port in round * 100..round * 100 + 8 {
             for (own, other) in [(0, 1), (1, 0)] {
                 assert_eq!(rig.packet(&from(SERVERS[own], port)), Verdict::Transmit);
@@ -45,7 +40,7 @@ fn nat_replies_to_this_host_go_to_its_own_mac_address() {
         service: VirtualServiceId(5),
         vip_port: NAT,
     };
-    rig.commit(&[ConnectionChange::Open(before, ServerId(2).into())]);
+    rig.commit_open(before, 2);
     for port in [9, 10] {
         let reply = from_server((ATM_ADDRESS, port), NAT, ACK, b"an answer");
         let expected = Packet::tcp((VIP, NAT), (ATM_ADDRESS, port), ACK, b"an answer");

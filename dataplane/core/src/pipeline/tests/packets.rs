@@ -108,15 +108,10 @@ fn malformed_packets_are_counted_by_their_fault() {
 #[test]
 fn no_scheduler_moves_a_connection_when_servers_come_and_go() {
     let send = |rig: &mut Rig, port, flags| {
-        assert_eq!(rig.packet(&tcp(port, ASYNC, flags, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(port, ASYNC, flags), Verdict::Transmit);
         rig.forwarder.labels().server
     };
-    for scheduler in [
-        Scheduler::Wrr,
-        Scheduler::Wlc,
-        Scheduler::Maglev,
-        Scheduler::Sh,
-    ] {
+    for scheduler in SCHEDULERS {
         let mut rig = Rig::active();
         let mut table = table();
         table.servers[2].method = ForwardingMethod::Tunnel;
@@ -126,7 +121,7 @@ fn no_scheduler_moves_a_connection_when_servers_come_and_go() {
         for (step, weights) in (0..).zip(shares) {
             let share = (0..).map(ServerId).zip(weights);
             table.services[1].share = share.filter(|&(_, weight)| weight > 0).collect();
-            rig.forwarder.install(table.clone(), rig.now);
+            rig.install(table.clone());
             for port in step * 10..step * 10 + 8 {
                 homes.push((port, send(&mut rig, port, SYN)));
             }
@@ -154,7 +149,7 @@ fn the_fewest_connections_per_weight_win() {
     let mut table = table();
     table.services[1].scheduler = Scheduler::Wlc;
     table.services[1].share = vec![(ServerId(0), 2), (ServerId(1), 1)].into();
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     // Commit four connections of this service on the second server, and two of another on the
     // first.
     for (port, service) in [(1, 2), (2, 2), (3, 2), (4, 2), (5, 3), (6, 3)] {
@@ -163,15 +158,9 @@ fn the_fewest_connections_per_weight_win() {
         rig.forwarder.commit(&[open], rig.now, &mut rig.out);
     }
     for port in 11..=21 {
-        assert_eq!(rig.packet(&tcp(port, ASYNC, SYN, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(port, ASYNC, SYN), Verdict::Transmit);
     }
-    let servers: Vec<u16> = rig
-        .out
-        .opened
-        .iter()
-        .map(|(_, binding)| binding.server.0)
-        .collect();
-    assert_eq!(servers, [0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0]);
+    assert_eq!(rig.opened_servers(), [0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0]);
 }
 
 #[test]
@@ -180,24 +169,18 @@ fn new_connections_are_shared_out_by_weight() {
     let mut table = table();
     table.servers[1].method = ForwardingMethod::Tunnel;
     table.services[1].share = vec![(ServerId(0), 2), (ServerId(1), 1)].into();
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     for port in 1..=6 {
-        assert_eq!(rig.packet(&tcp(port, ASYNC, SYN, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(port, ASYNC, SYN), Verdict::Transmit);
     }
-    let servers: Vec<u16> = rig
-        .out
-        .opened
-        .iter()
-        .map(|(_, binding)| binding.server.0)
-        .collect();
-    assert_eq!(servers, [0, 1, 0, 0, 1, 0]);
+    assert_eq!(rig.opened_servers(), [0, 1, 0, 0, 1, 0]);
 }
 
 #[test]
 fn an_older_table_is_ignored() {
     let mut rig = Rig::active();
-    rig.forwarder.install(ForwardingTable::default(), rig.now);
-    assert_eq!(rig.packet(&tcp(1, ASYNC, SYN, b"")), Verdict::Transmit);
+    rig.install(ForwardingTable::default());
+    assert_eq!(rig.tcp(1, ASYNC, SYN), Verdict::Transmit);
 }
 
 #[test]
@@ -206,10 +189,7 @@ fn a_first_packet_that_cannot_go_opens_nothing() {
     let big = tcp(1, QUORUM, SYN, &[0; 1461]);
     assert_eq!(rig.packet(&big), Verdict::FragmentationNeeded);
     rig.sleep(Duration::from_secs(60));
-    assert_eq!(
-        rig.packet(&tcp(1, QUORUM, SYN, b"")),
-        drop(DropReason::NoNeighbour)
-    );
+    assert_eq!(rig.tcp(1, QUORUM, SYN), drop(DropReason::NoNeighbour));
     assert_eq!((rig.out.opened.len(), rig.forwarder.connections()), (0, 0));
 }
 

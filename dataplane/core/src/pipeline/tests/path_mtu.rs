@@ -6,7 +6,6 @@ use std::net::Ipv6Addr;
 use super::ipv6::{ATM6, CLIENT6, FOUR_IN_SIX, SERVER6, SIX_IN_FOUR, SIX_IN_SIX, VIP6};
 use super::*;
 use crate::Event;
-use crate::testing::Packet6;
 
 const HOP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 254);
 const HOP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0xfe);
@@ -61,7 +60,7 @@ fn a_reported_path_mtu_is_passed_to_the_client() {
         assert_eq!(rig.packet(&fits), Verdict::Transmit);
         assert_eq!(rig.sent()[0].len(), 14 + 1400);
         // The paths to other servers are unaffected.
-        assert_eq!(rig.packet(&tcp(1, DIRECT, SYN, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(1, DIRECT, SYN), Verdict::Transmit);
         assert_eq!(
             rig.packet(&tcp(1, DIRECT, ACK, &[7; 1460])),
             Verdict::Transmit
@@ -166,17 +165,14 @@ fn tunnels_over_ipv6_and_their_clients_of_both_versions() {
         let four = |data: usize| tcp(1, FOUR_IN_SIX, ACK, &vec![7; data - 40]);
         let six =
             |data: usize| Packet6::tcp((CLIENT6, 1), (VIP6, SIX_IN_SIX), ACK, &vec![7; data - 60]);
-        assert_eq!(
-            rig.packet(&tcp(1, FOUR_IN_SIX, SYN, b"")),
-            Verdict::Transmit
-        );
+        assert_eq!(rig.tcp(1, FOUR_IN_SIX, SYN), Verdict::Transmit);
         let syn = Packet6::tcp((CLIENT6, 1), (VIP6, SIX_IN_SIX), SYN, b"");
-        assert_eq!(rig.raw(&syn.frame(ROUTER, ATM)), Verdict::Transmit);
+        assert_eq!(rig.packet6(&syn), Verdict::Transmit);
         rig.sent();
         assert_eq!(rig.packet(&four(1460)), Verdict::Transmit);
         let outer = rig.sent()[0][14..].to_vec();
         let error = too_big6(&outer, mtu);
-        assert_eq!(rig.raw(&error.frame(ROUTER, ATM)), Verdict::Host);
+        assert_eq!(rig.packet6(&error), Verdict::Host);
         for (len, verdict) in [
             (fits4, Verdict::Transmit),
             (fits4 + 1, Verdict::FragmentationNeeded),
@@ -187,30 +183,23 @@ fn tunnels_over_ipv6_and_their_clients_of_both_versions() {
             (fits6, Verdict::Transmit),
             (fits6 + 1, Verdict::FragmentationNeeded),
         ] {
-            assert_eq!(
-                rig.raw(&six(len).frame(ROUTER, ATM)),
-                verdict,
-                "{mtu} {len}"
-            );
+            assert_eq!(rig.packet6(&six(len)), verdict, "{mtu} {len}");
         }
         // The path to another server is unaffected.
         let syn = Packet6::tcp((CLIENT6, 1), (VIP6, SIX_IN_FOUR), SYN, b"");
-        assert_eq!(rig.raw(&syn.frame(ROUTER, ATM)), Verdict::Transmit);
+        assert_eq!(rig.packet6(&syn), Verdict::Transmit);
         let big = Packet6::tcp((CLIENT6, 1), (VIP6, SIX_IN_FOUR), ACK, &[7; 1420]);
-        assert_eq!(rig.raw(&big.frame(ROUTER, ATM)), Verdict::Transmit);
+        assert_eq!(rig.packet6(&big), Verdict::Transmit);
     }
     // An MTU that exceeds 16 bits is ignored.
     let mut rig = Rig::active6();
     let outer = Packet6::new(ATM6, SERVER6, 4, tcp(1, QUORUM, ACK, &[7; 1420]).bytes());
     assert_eq!(
-        rig.raw(&too_big6(&outer.bytes(), 0x1_0578).frame(ROUTER, ATM)),
+        rig.packet6(&too_big6(&outer.bytes(), 0x1_0578)),
         Verdict::Host
     );
     assert_eq!(rig.counters().event(Event::PathMtuLearned), 0);
-    assert_eq!(
-        rig.raw(&too_big6(&outer.bytes(), 1400).frame(ROUTER, ATM)),
-        Verdict::Host
-    );
+    assert_eq!(rig.packet6(&too_big6(&outer.bytes(), 1400)), Verdict::Host);
     assert_eq!(rig.counters().event(Event::PathMtuLearned), 1);
 }
 
@@ -221,12 +210,12 @@ fn a_server_that_leaves_takes_its_path_along() {
     let mut without = table();
     without.applied_index = 2;
     without.servers.remove(0);
-    rig.forwarder.install(without, rig.now);
+    rig.install(without);
     let back = ForwardingTable {
         applied_index: 3,
         ..table()
     };
-    rig.forwarder.install(back, rig.now);
+    rig.install(back);
     rig.tick();
     rig.resolve_neighbours();
     rig.sent();
@@ -257,18 +246,14 @@ fn the_tunnel_is_fragmented_below_the_minimum_ipv6_mtu() {
         rig.forwarder
             .set_link(IfaceId::FIRST, ATM, u16::try_from(mtu).unwrap());
         let syn = Packet6::tcp((CLIENT6, 1), (VIP6, port), SYN, b"");
-        assert_eq!(rig.raw(&syn.frame(ROUTER, ATM)), Verdict::Transmit);
+        assert_eq!(rig.packet6(&syn), Verdict::Transmit);
         rig.sent();
         let mut ids = Vec::new();
         for len in [mtu - overhead, mtu - overhead + 1, 1279, 1280] {
             let name = format!("port {port} mtu {mtu} len {len}");
             let data: Vec<u8> = (0..=250).cycle().take(len - 60).collect();
             let packet = Packet6::tcp((CLIENT6, 1), (VIP6, port), ACK, &data);
-            assert_eq!(
-                rig.raw(&packet.frame(ROUTER, ATM)),
-                Verdict::Transmit,
-                "{name}"
-            );
+            assert_eq!(rig.packet6(&packet), Verdict::Transmit, "{name}");
             let sent = rig.sent();
             let whole = len + overhead <= mtu;
             assert_eq!(sent.len() == 1, whole, "{name}");
@@ -296,7 +281,7 @@ fn the_tunnel_is_fragmented_below_the_minimum_ipv6_mtu() {
         ids.dedup();
         assert_eq!(ids.len(), all, "each its own identification");
         let big = Packet6::tcp((CLIENT6, 1), (VIP6, port), ACK, &[7; 1281 - 60]);
-        let verdict = rig.raw(&big.frame(ROUTER, ATM));
+        let verdict = rig.packet6(&big);
         assert_eq!(verdict, Verdict::FragmentationNeeded, "{port} {mtu}");
         assert_eq!(rig.sent()[0][58..62], [0, 0, 5, 0], "1280 bytes fit");
     }

@@ -6,7 +6,7 @@ use proptest::sample::Index;
 
 use super::*;
 use crate::testing::{FIN, RST};
-use crate::{Checksum, Event, Gso, IfaceId, OtherAtms};
+use crate::{Checksum, Event, Gso, OtherAtms};
 
 const THIRD_ATM: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xd]);
 const OTHERS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 1, 0, 11), Ipv4Addr::new(10, 1, 0, 12)];
@@ -98,37 +98,17 @@ fn step() -> impl Strategy<Value = Step> {
 fn frames() -> Vec<Vec<u8>> {
     let asker = Ipv4Addr::new(10, 1, 0, 254);
     let mut frames = vec![
-        arp(
-            (ROUTER, MacAddr::BROADCAST),
-            1,
-            (ROUTER, asker),
-            (MacAddr::ZERO, VIP),
-        ),
+        who_has(VIP, ROUTER, asker),
         arp(
             (OTHER_ATM, MacAddr::BROADCAST),
             2,
             (OTHER_ATM, VIP),
             (MacAddr::ZERO, VIP),
         ),
-        arp(
-            (SERVER_MACS[0], ATM),
-            2,
-            (SERVER_MACS[0], SERVERS[0]),
-            (ATM, ATM_ADDRESS),
-        ),
+        is_at(SERVERS[0], SERVER_MACS[0]),
         Packet::icmp(CLIENT, VIP, 8, 0, [0; 4], b"ping").frame(ROUTER, ATM),
-        arp(
-            (OTHER_ATM, ATM),
-            2,
-            (OTHER_ATM, OTHERS[0]),
-            (ATM, ATM_ADDRESS),
-        ),
-        arp(
-            (THIRD_ATM, ATM),
-            2,
-            (THIRD_ATM, OTHERS[1]),
-            (ATM, ATM_ADDRESS),
-        ),
+        is_at(OTHERS[0], OTHER_ATM),
+        is_at(OTHERS[1], THIRD_ATM),
         tcp(1, QUORUM, ACK, b"").frame(OTHER_ATM, ATM),
         Packet::icmp(
             CLIENT,
@@ -306,10 +286,7 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                 rig.now = end;
             }
             Step::Wake => rig.tick(),
-            Step::Open { port, server } => rig.commit(&[ConnectionChange::Open(
-                key(port, 1),
-                ServerId(server).into(),
-            )]),
+            Step::Open { port, server } => rig.commit_open(key(port, 1), server),
             Step::Close { port } => rig.commit(&[ConnectionChange::Close(key(port, 1))]),
             Step::Refuse { port } => rig.forwarder.refuse(key(port, 1), rig.now),
             Step::Snapshot { ports } => {
@@ -328,8 +305,7 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                     elsewhere: false,
                     active: active.map(|at| OTHERS[usize::from(at)].into()),
                 };
-                rig.forwarder
-                    .set_other_atms(IfaceId::FIRST, others, rig.now);
+                rig.set_other_atms(others);
             }
             Step::Install {
                 more,
@@ -348,7 +324,7 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                     table.services.truncate(2);
                     table.vips.push(Ipv4Addr::new(10, 1, 0, 101).into());
                 }
-                rig.forwarder.install(table, rig.now);
+                rig.install(table);
             }
         }
         let held = model.held(rig.now);

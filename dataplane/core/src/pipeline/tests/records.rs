@@ -3,7 +3,7 @@
 
 use super::connections::{close, open};
 use super::*;
-use crate::{Event, IfaceId, OtherAtms};
+use crate::Event;
 
 #[test]
 fn a_backup_follows_the_records_and_closes_nothing() {
@@ -16,11 +16,8 @@ fn a_backup_follows_the_records_and_closes_nothing() {
     rig.resolve_neighbours();
     let until = rig.now + Duration::from_secs(3600);
     rig.lease(1, until);
-    assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
-    assert_eq!(
-        rig.packet(&tcp(2, QUORUM, ACK, b"")),
-        drop(DropReason::NoConnection)
-    );
+    assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);
+    assert_eq!(rig.tcp(2, QUORUM, ACK), drop(DropReason::NoConnection));
 }
 
 /// Mutation test for `make bugs`. The simulator cannot detect this bug, because its connections
@@ -53,21 +50,12 @@ fn a_backup_has_no_timers() {
 fn what_others_were_not_told_of_ends_when_another_one_is_active() {
     let mut rig = Rig::connected();
     for service in [ASYNC, UNREPLICATED] {
-        assert_eq!(rig.packet(&tcp(2, service, SYN, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(2, service, SYN), Verdict::Transmit);
     }
-    rig.forwarder.set_lease(None, rig.now, &mut rig.out);
-    let others = |active| OtherAtms {
-        holders: None,
-        here: vec![SERVERS[2].into()],
-        elsewhere: false,
-        active,
-    };
-    rig.forwarder
-        .set_other_atms(IfaceId::FIRST, others(None), rig.now);
+    rig.revoke_lease();
+    rig.set_other_atms(one_other_atm(SERVERS[2], false));
     assert_eq!(rig.forwarder.connections(), 3, "it may be active again");
-    let other = Some(SERVERS[2].into());
-    rig.forwarder
-        .set_other_atms(IfaceId::FIRST, others(other), rig.now);
+    rig.set_other_atms(one_other_atm(SERVERS[2], true));
     assert_eq!((rig.forwarder.connections(), rig.out.closed.len()), (1, 0));
 }
 
@@ -92,10 +80,10 @@ fn after_a_failover_every_connection_has_its_full_guarantee() {
 fn handshakes_seen_in_an_earlier_ownership_do_not_count_as_half_open() {
     let mut rig = Rig::active();
     for port in 1..=25 {
-        assert_eq!(rig.packet(&tcp(port, ASYNC, SYN, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(port, ASYNC, SYN), Verdict::Transmit);
     }
     rig.lease(2, at(3_600_000));
-    assert_eq!(rig.packet(&tcp(26, ASYNC, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(26, ASYNC, SYN), Verdict::Transmit);
     assert_eq!(rig.out.closed, [], "they may long be established");
     rig.sleep(Duration::from_secs(18));
     assert_eq!(rig.out.closed, [key(26, 2)]);
@@ -104,35 +92,19 @@ fn handshakes_seen_in_an_earlier_ownership_do_not_count_as_half_open() {
 #[test]
 fn a_record_of_a_server_that_no_table_lists_is_a_named_drop() {
     let mut rig = Rig::active();
-    rig.commit(&[ConnectionChange::Open(key(1, 1), ServerId(77).into())]);
-    assert_eq!(
-        rig.packet(&tcp(1, QUORUM, ACK, b"")),
-        drop(DropReason::UnknownServer)
-    );
+    rig.commit_open(key(1, 1), 77);
+    assert_eq!(rig.tcp(1, QUORUM, ACK), drop(DropReason::UnknownServer));
 }
 
 #[test]
 fn a_snapshot_replaces_what_came_from_records_and_nothing_else() {
     let mut rig = Rig::active();
     rig.commit(&[open(1), open(2)]);
-    assert_eq!(
-        rig.packet(&tcp(3, UNREPLICATED, SYN, b"")),
-        Verdict::Transmit
-    );
-    assert_eq!(rig.packet(&tcp(4, QUORUM, SYN, b"")), Verdict::Held);
-    rig.replace(Replacement::new(
-        [
-            (key(2, 1), ServerId(0).into()),
-            (key(5, 1), ServerId(0).into()),
-        ]
-        .into_iter()
-        .collect(),
-        [],
-    ));
-    assert_eq!(
-        (rig.forwarder.connections(), rig.forwarder.pending()),
-        (4, 1)
-    );
+    assert_eq!(rig.tcp(3, UNREPLICATED, SYN), Verdict::Transmit);
+    assert_eq!(rig.tcp(4, QUORUM, SYN), Verdict::Held);
+    let all = [2, 5].map(|port| (key(port, 1), ServerId(0).into()));
+    rig.replace(Replacement::new(all.into_iter().collect(), []));
+    assert_eq!(rig.connections_and_pending(), (4, 1));
     for (port, service, verdict) in [
         (1, QUORUM, drop(DropReason::NoConnection)),
         (2, QUORUM, Verdict::Transmit),
@@ -140,11 +112,7 @@ fn a_snapshot_replaces_what_came_from_records_and_nothing_else() {
         (4, QUORUM, Verdict::Held),
         (5, QUORUM, Verdict::Transmit),
     ] {
-        assert_eq!(
-            rig.packet(&tcp(port, service, ACK, b"")),
-            verdict,
-            "port {port}"
-        );
+        assert_eq!(rig.tcp(port, service, ACK), verdict, "port {port}");
     }
 }
 
@@ -153,9 +121,9 @@ fn a_snapshot_is_right_about_what_it_lists() {
     let mut rig = Rig::active();
     let mut table = table();
     table.servers[1].method = ForwardingMethod::Tunnel;
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     rig.commit(&[open(1)]);
-    assert_eq!(rig.packet(&tcp(2, QUORUM, SYN, b"")), Verdict::Held);
+    assert_eq!(rig.tcp(2, QUORUM, SYN), Verdict::Held);
     let all = [
         (key(1, 1), ServerId(1).into()),
         (key(2, 1), ServerId(1).into()),
@@ -164,14 +132,9 @@ fn a_snapshot_is_right_about_what_it_lists() {
     assert_eq!(rig.forwarder.pending(), 0);
     assert_eq!(rig.counters().held_dropped(DropReason::NotActive), 1);
     for port in [1, 2] {
-        assert_eq!(rig.packet(&tcp(port, QUORUM, ACK, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(port, QUORUM, ACK), Verdict::Transmit);
     }
-    let to: Vec<_> = rig
-        .sent()
-        .iter()
-        .map(|frame| frame[30..34].to_vec())
-        .collect();
-    assert_eq!(to, [SERVERS[1].octets(), SERVERS[1].octets()]);
+    assert_eq!(rig.sent_to(), [SERVERS[1]; 2]);
 }
 
 /// `NumConnections` may have been lowered after these connections were committed.
@@ -187,7 +150,7 @@ fn committed_connections_are_kept_whatever_the_limit() {
     rig.lease(1, at(3_600_000));
     rig.sleep(Duration::from_secs(2));
     for port in (1..=40_000).step_by(199) {
-        assert_eq!(rig.packet(&tcp(port, QUORUM, ACK, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(port, QUORUM, ACK), Verdict::Transmit);
     }
     let new = tcp(50_000, QUORUM, SYN, b"");
     assert_eq!(rig.packet(&new), drop(DropReason::TableFull));
@@ -205,8 +168,8 @@ fn the_limit_follows_the_configuration_up_and_down() {
             connections_max,
             ..table()
         };
-        rig.forwarder.install(table, rig.now);
-        while rig.packet(&tcp(next, UNREPLICATED, SYN, b"")) == Verdict::Transmit {
+        rig.install(table);
+        while rig.tcp(next, UNREPLICATED, SYN) == Verdict::Transmit {
             let ack = tcp(next, UNREPLICATED, ACK, b"");
             assert_eq!(rig.packet(&ack), Verdict::Transmit);
             next += 1;
@@ -219,18 +182,14 @@ fn the_limit_follows_the_configuration_up_and_down() {
 #[test]
 fn a_table_that_is_inherited_in_slices_loses_nothing_meanwhile() {
     const MANY: u16 = 5000;
-    let table = ForwardingTable {
-        connections_max: 6000,
-        ..table()
-    };
-    let mut rig = Rig::with(table, 10, 6000);
+    let mut rig = Rig::with(table(), 10, 6000);
     rig.tick();
     rig.resolve_neighbours();
     rig.lease(1, rig.now + TIMEOUT);
     // When the second epoch begins, these connections are half-open, too many, and overdue.
     rig.commit(&(1..=MANY).rev().map(open).collect::<Vec<_>>());
     for flags in [ACK, crate::testing::FIN | ACK] {
-        assert_eq!(rig.packet(&tcp(1, QUORUM, flags, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(1, QUORUM, flags), Verdict::Transmit);
     }
     rig.now = rig.now + Duration::from_secs(20);
     rig.lease(2, rig.now + TIMEOUT);
@@ -245,8 +204,8 @@ fn a_table_that_is_inherited_in_slices_loses_nothing_meanwhile() {
         ["inherited", "closing"]
     );
 
-    assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
-    assert_eq!(rig.packet(&tcp(MANY + 1, QUORUM, SYN, b"")), Verdict::Held);
+    assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);
+    assert_eq!(rig.tcp(MANY + 1, QUORUM, SYN), Verdict::Held);
     rig.sleep(Duration::from_millis(1));
     assert_eq!(
         [state(&rig, 1), state(&rig, MANY + 1)],
@@ -277,34 +236,20 @@ fn a_backup_takes_a_large_snapshot_in_slices() {
 
 #[test]
 fn what_others_were_not_told_of_is_gone_however_soon_this_atm_is_active_again() {
-    let table = ForwardingTable {
-        connections_max: 6000,
-        ..table()
-    };
-    let mut rig = Rig::with(table, 10, 6000);
+    let mut rig = Rig::with(table(), 10, 6000);
     rig.tick();
     rig.resolve_neighbours();
     rig.lease(1, rig.now + TIMEOUT);
     for port in 1..=1000 {
-        assert_eq!(
-            rig.packet(&tcp(port, UNREPLICATED, SYN, b"")),
-            Verdict::Transmit
-        );
+        assert_eq!(rig.tcp(port, UNREPLICATED, SYN), Verdict::Transmit);
     }
-    rig.forwarder.set_lease(None, rig.now, &mut rig.out);
-    let others = OtherAtms {
-        holders: None,
-        here: vec![SERVERS[2].into()],
-        elsewhere: false,
-        active: Some(SERVERS[2].into()),
-    };
-    rig.forwarder
-        .set_other_atms(IfaceId::FIRST, others, rig.now);
+    rig.revoke_lease();
+    rig.set_other_atms(one_other_atm(SERVERS[2], true));
     assert!((1..1000).contains(&rig.forwarder.connections()));
     // The other ATM has moved one of the connections to another server.
     let moved = key(1000, 3);
     assert!(rig.forwarder.progress(&moved, rig.now, |_| None).is_some());
-    rig.commit(&[ConnectionChange::Open(moved, ServerId(2).into())]);
+    rig.commit_open(moved, 2);
     rig.lease(3, rig.now + TIMEOUT);
     let left: Vec<_> = rig.forwarder.loads().into_keys().collect();
     assert_eq!(left, [(moved.service, ServerId(2))]);

@@ -1,8 +1,8 @@
 //! Tests that the active ATM rejects unwanted packets with an RST or with ICMP port unreachable.
 
 use super::*;
+use crate::Event;
 use crate::testing::{FIN, RST};
-use crate::{Event, IfaceId, OtherAtms};
 
 const CLOSED: u16 = 9;
 
@@ -55,7 +55,7 @@ fn refusals_as_a_table() {
                     .for_each(|service| service.silent = true);
             }
             let mut rig = Rig::active();
-            rig.forwarder.install(table, rig.now);
+            rig.install(table);
             assert_eq!(rig.packet(&packet), drop(reason), "{what}");
             let expected = reply.filter(|_| !silent);
             let sent = rig.sent();
@@ -81,7 +81,7 @@ fn a_sender_gets_a_thousand_a_second_at_most() {
     let mut rig = Rig::active();
     let mut count_refusals = |packets| {
         for port in 1..=packets {
-            let refused = rig.packet(&tcp(port, CLOSED, SYN, b""));
+            let refused = rig.tcp(port, CLOSED, SYN);
             assert_eq!(refused, drop(DropReason::NoService));
         }
         rig.now = rig.now + Duration::from_millis(10);
@@ -96,17 +96,9 @@ fn a_sender_gets_a_thousand_a_second_at_most() {
 fn a_relayed_packet_is_rejected_via_the_routing_table() {
     let other = Ipv4Addr::new(10, 1, 0, 11);
     let mut rig = Rig::active();
-    let others = OtherAtms {
-        holders: None,
-        here: vec![other.into()],
-        elsewhere: false,
-        active: None,
-    };
-    rig.forwarder
-        .set_other_atms(IfaceId::FIRST, others, rig.now);
+    rig.set_other_atms(one_other_atm(other, false));
     rig.tick();
-    let here = |mac, address| arp((mac, ATM), 2, (mac, address), (ATM, ATM_ADDRESS));
-    assert_eq!(rig.raw(&here(OTHER_ATM, other)), Verdict::Host);
+    relay::learn_mac(&mut rig, OTHER_ATM, other);
     rig.sent();
     let relayed = tcp(1, CLOSED, SYN, b"").frame(OTHER_ATM, ATM);
     assert_eq!(rig.raw(&relayed), drop(DropReason::NoService));

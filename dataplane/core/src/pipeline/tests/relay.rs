@@ -23,7 +23,7 @@ pub(super) fn others(active: Option<Ipv4Addr>) -> OtherAtms {
 }
 
 pub(super) fn learn_mac(rig: &mut Rig, mac: MacAddr, address: Ipv4Addr) {
-    let reply = arp((mac, ATM), 2, (mac, address), (ATM, ATM_ADDRESS));
+    let reply = is_at(address, mac);
     assert_eq!(rig.raw(&reply), Verdict::Host);
 }
 
@@ -32,9 +32,8 @@ fn introduced(mut rig: Rig, active: Option<Ipv4Addr>) -> Rig {
     let mut table = table();
     table.applied_index = 2;
     table.vips.push(VIP6.into());
-    rig.forwarder.install(table, rig.now);
-    rig.forwarder
-        .set_other_atms(IfaceId::FIRST, others(active), rig.now);
+    rig.install(table);
+    rig.set_other_atms(others(active));
     rig.tick();
     learn_mac(&mut rig, ACTIVE, ACTIVE_ADDRESS);
     learn_mac(&mut rig, THIRD, THIRD_ADDRESS);
@@ -52,12 +51,7 @@ fn between(source: MacAddr, destination: MacAddr, frame: &[u8]) -> Vec<u8> {
 }
 
 pub(super) fn claim(mac: MacAddr) -> Vec<u8> {
-    arp(
-        (mac, MacAddr::BROADCAST),
-        1,
-        (mac, VIP),
-        (MacAddr::ZERO, VIP),
-    )
+    who_has(VIP, mac, VIP)
 }
 
 #[test]
@@ -140,20 +134,12 @@ fn nothing_is_relayed_without_a_known_active_atm() {
     let frame = tcp(1, QUORUM, ACK, b"").frame(ROUTER, ATM);
     let nobody = introduced(Rig::backup(), None);
     let mut unheard = Rig::backup();
-    unheard
-        .forwarder
-        .set_other_atms(IfaceId::FIRST, others(Some(ACTIVE_ADDRESS)), unheard.now);
+    unheard.set_other_atms(others(Some(ACTIVE_ADDRESS)));
     let mut third_unheard = Rig::backup();
-    third_unheard.forwarder.set_other_atms(
-        IfaceId::FIRST,
-        others(Some(ACTIVE_ADDRESS)),
-        third_unheard.now,
-    );
+    third_unheard.set_other_atms(others(Some(ACTIVE_ADDRESS)));
     learn_mac(&mut third_unheard, ACTIVE, ACTIVE_ADDRESS);
     let mut ended = backup();
-    ended
-        .forwarder
-        .set_other_atms(IfaceId::FIRST, others(None), ended.now);
+    ended.set_other_atms(others(None));
     // The active ATM stops replying to ARP requests.
     let mut lost = backup();
     lost.sleep(Duration::from_secs(40));
@@ -179,7 +165,7 @@ fn only_an_atm_without_the_lease_relays() {
     assert!(rig.out.relayed.is_empty());
     rig.lease(1, rig.now);
     assert_eq!(rig.raw(&frame), Verdict::Relayed);
-    rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+    rig.revoke_lease();
     assert_eq!(rig.raw(&frame), Verdict::Relayed);
     assert_eq!(rig.out.relayed.len(), 2);
 }
@@ -256,12 +242,7 @@ fn disagreeing_atms_make_no_loop() {
             };
             forwarder.set_other_atms(IfaceId::FIRST, other_atms, at(0));
             for other in others {
-                let mut frame = arp(
-                    (MACS[other], MacAddr::BROADCAST),
-                    1,
-                    (MACS[other], ADDRESSES[other]),
-                    (MacAddr::ZERO, ADDRESSES[me]),
-                );
+                let mut frame = who_has(ADDRESSES[me], MACS[other], ADDRESSES[other]);
                 let mut out = Recorder::default();
                 let frame = Frame {
                     bytes: &mut frame,
@@ -314,31 +295,16 @@ fn claims_as_a_table() {
     };
     let claims = [
         ("an announcement", claim(FOREIGN), IpAddr::from(VIP), true),
-        (
-            "an answer",
-            arp((FOREIGN, ATM), 2, (FOREIGN, VIP), (ATM, ATM_ADDRESS)),
-            VIP.into(),
-            true,
-        ),
+        ("an answer", is_at(VIP, FOREIGN), VIP.into(), true),
         (
             "a question in its name",
-            arp(
-                (FOREIGN, MacAddr::BROADCAST),
-                1,
-                (FOREIGN, VIP),
-                (MacAddr::ZERO, CLIENT),
-            ),
+            who_has(CLIENT, FOREIGN, VIP),
             VIP.into(),
             true,
         ),
         (
             "a probe",
-            arp(
-                (FOREIGN, MacAddr::BROADCAST),
-                1,
-                (FOREIGN, Ipv4Addr::UNSPECIFIED),
-                (MacAddr::ZERO, VIP),
-            ),
+            who_has(VIP, FOREIGN, Ipv4Addr::UNSPECIFIED),
             VIP.into(),
             false,
         ),
@@ -407,8 +373,7 @@ fn what_atms_announce_is_a_conflict_to_the_active_one_alone() {
 #[test]
 fn a_claim_is_forgotten_once_its_sender_is_known_as_an_atm() {
     let mut rig = Rig::backup();
-    rig.forwarder
-        .set_other_atms(IfaceId::FIRST, others(Some(ACTIVE_ADDRESS)), rig.now);
+    rig.set_other_atms(others(Some(ACTIVE_ADDRESS)));
     assert_eq!(rig.raw(&claim(ACTIVE)), Verdict::Host);
     assert_eq!(rig.raw(&claim(FOREIGN)), Verdict::Host);
     let who = |rig: &Rig| -> Vec<_> {
@@ -440,8 +405,7 @@ fn a_remote_active_atm_is_not_reported_as_a_conflict() {
         elsewhere: true,
         ..OtherAtms::default()
     };
-    rig.forwarder
-        .set_other_atms(IfaceId::FIRST, other_atms, rig.now);
+    rig.set_other_atms(other_atms);
     assert_eq!(rig.raw(&claim(ACTIVE)), Verdict::Host);
     assert_eq!(rig.forwarder.conflicts(), []);
 }
@@ -464,7 +428,7 @@ fn a_conflict_is_over_when_it_is_quiet() {
 /// Returns a backup that has a connection to server 2, which is behind NAT.
 fn backup_of_nat() -> Rig {
     let mut rig = backup();
-    rig.commit(&[ConnectionChange::Open(key(9, 5), ServerId(2).into())]);
+    rig.commit_open(key(9, 5), 2);
     rig
 }
 
@@ -543,13 +507,11 @@ fn verdicts_for_replies_of_nat_servers() {
     assert_eq!(late, drop(DropReason::Stale));
     // No ATM is active, or the active one's MAC address is unknown.
     let mut rig = backup_of_nat();
-    rig.forwarder
-        .set_other_atms(IfaceId::FIRST, others(None), rig.now);
+    rig.set_other_atms(others(None));
     assert_eq!(rig.raw(&server_frame(&reply(b""))), silent);
     let mut rig = Rig::backup();
-    rig.forwarder
-        .set_other_atms(IfaceId::FIRST, others(Some(ACTIVE_ADDRESS)), rig.now);
-    rig.commit(&[ConnectionChange::Open(key(9, 5), ServerId(2).into())]);
+    rig.set_other_atms(others(Some(ACTIVE_ADDRESS)));
+    rig.commit_open(key(9, 5), 2);
     assert_eq!(rig.raw(&server_frame(&reply(b""))), silent);
 }
 
@@ -573,7 +535,7 @@ fn the_active_atm_forwards_a_relayed_reply() {
     let mut rig = introduced(Rig::active(), None);
     rig.resolve_neighbours();
     rig.out.frames.clear();
-    assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(9, NAT, SYN), Verdict::Transmit);
     rig.sent();
     assert_eq!(
         rig.raw(&reply(b"data").frame(THIRD, ATM)),
@@ -589,7 +551,7 @@ fn a_backup_filters_before_it_relays() {
     let mut table = table();
     table.applied_index = 3;
     table.blocked = vec!["198.51.100.0/24".parse().unwrap()];
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     for (source, reason) in [
         ([198, 51, 100, 7], DropReason::ClientBlocked),
         ([127, 0, 0, 1], DropReason::Martian),
@@ -601,5 +563,5 @@ fn a_backup_filters_before_it_relays() {
             assert_eq!(rig.packet(&syn), drop(reason), "{source:?}");
         }
     }
-    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Relayed);
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Relayed);
 }

@@ -40,11 +40,8 @@ fn a_segment_gets_the_reset_that_its_sender_expects() {
         ("without ACK", FIN, b"abc", (0, SEQUENCE + 4, RST | ACK)),
     ] {
         let mut rig = Rig::connected();
-        rig.forwarder.install(down(table(), 0, 0), rig.now);
-        let packet = tcp(1, QUORUM, flags, data).with(|packet| {
-            packet.payload[8..12].copy_from_slice(&0x0a0b_0c0d_u32.to_be_bytes());
-            packet.set_tcp_checksum();
-        });
+        rig.install(down(table(), 0, 0));
+        let packet = blind::numbered(tcp(1, QUORUM, flags, data), 8, 0x0a0b_0c0d);
         assert_eq!(rig.packet(&packet), Verdict::Reset, "{what}");
         let sent = rig.sent();
         let [frame] = sent.as_slice() else {
@@ -67,13 +64,13 @@ fn a_segment_gets_the_reset_that_its_sender_expects() {
 fn in_ipv6_as_well() {
     let mut rig = Rig::active6();
     let syn = Packet6::tcp((CLIENT6, 1), (VIP6, SIX_IN_SIX), SYN, b"");
-    assert_eq!(rig.raw(&syn.frame(ROUTER, ATM)), Verdict::Transmit);
+    assert_eq!(rig.packet6(&syn), Verdict::Transmit);
     rig.out.frames.clear();
     let six = 6;
     let table = down(ipv6::table6(), six, 10);
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     let ack = Packet6::tcp((CLIENT6, 1), (VIP6, SIX_IN_SIX), ACK, b"x");
-    assert_eq!(rig.raw(&ack.frame(ROUTER, ATM)), Verdict::Reset);
+    assert_eq!(rig.packet6(&ack), Verdict::Reset);
     let sent = rig.sent();
     assert_eq!(sent.len(), 1);
     assert!(checker::is_right(&sent[0], Offload::default()));
@@ -86,9 +83,9 @@ fn the_connection_ends_and_the_next_one_meets_another_server() {
     let mut rig = Rig::connected();
     let mut table = down(table(), 0, 0);
     table.services[0].share = vec![(ServerId(1), 1)].into();
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"x")), Verdict::Reset);
-    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
     assert_eq!(rig.out.closed, [key(1, 1)], "its record ends");
     assert_eq!(rig.out.opened, [(key(1, 1), ServerId(1).into())]);
 }
@@ -96,21 +93,18 @@ fn the_connection_ends_and_the_next_one_meets_another_server() {
 #[test]
 fn a_clients_own_reset_goes_to_the_server_and_others_are_left_alone() {
     let mut rig = Rig::connected();
-    assert_eq!(rig.packet(&tcp(1, ASYNC, SYN, b"")), Verdict::Transmit);
-    rig.forwarder.install(down(table(), 0, 0), rig.now);
-    assert_eq!(rig.packet(&tcp(1, QUORUM, RST, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(1, ASYNC, SYN), Verdict::Transmit);
+    rig.install(down(table(), 0, 0));
+    assert_eq!(rig.tcp(1, QUORUM, RST), Verdict::Transmit);
     assert_eq!(rig.packet(&tcp(1, ASYNC, ACK, b"x")), Verdict::Transmit);
-    assert_eq!(
-        rig.packet(&tcp(2, QUORUM, SYN, b"")),
-        drop(DropReason::NoServer)
-    );
+    assert_eq!(rig.tcp(2, QUORUM, SYN), drop(DropReason::NoServer));
 }
 
 #[test]
 fn a_backup_resets_nothing() {
     let mut rig = Rig::backup();
-    rig.commit(&[ConnectionChange::Open(key(1, 1), ServerId(0).into())]);
-    rig.forwarder.install(down(table(), 0, 0), rig.now);
+    rig.commit_open(key(1, 1), 0);
+    rig.install(down(table(), 0, 0));
     assert_eq!(
         rig.packet(&tcp(1, QUORUM, ACK, b"x")),
         drop(DropReason::NotActive)

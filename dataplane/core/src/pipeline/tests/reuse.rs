@@ -2,8 +2,8 @@
 
 use super::connections::{close, datagram, open, udp_rig};
 use super::*;
+use crate::Event;
 use crate::testing::{FIN, RST};
-use crate::{Event, OtherAtms};
 
 /// Advances the clock until the forwarder has requested a close record.
 fn wait_for_close(rig: &mut Rig) -> ConnectionKey {
@@ -45,27 +45,27 @@ fn a_syn_waits_for_its_own_record_whatever_came_before_it() {
     for before in [None, Some(ACK), Some(FIN | ACK), Some(RST)] {
         let mut rig = leaving();
         if let Some(flags) = before {
-            assert_eq!(rig.packet(&tcp(1, QUORUM, flags, b"")), Verdict::Transmit);
+            assert_eq!(rig.tcp(1, QUORUM, flags), Verdict::Transmit);
             rig.sent();
         }
         check_held(&mut rig, &tcp(1, QUORUM, SYN, b""), key(1, 1));
-        assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);
     }
 }
 
 #[test]
 fn a_syn_waits_while_a_revived_connection_is_recorded_again() {
     let mut rig = leaving();
-    assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);
     rig.commit(&[close(1)]);
-    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
 }
 
 #[test]
 fn a_close_request_ends_with_its_epoch() {
     let mut rig = leaving();
     rig.lease(2, at(3_600_000));
-    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Transmit);
 }
 
 #[test]
@@ -126,19 +126,12 @@ fn a_syn_that_cannot_be_recorded_is_dropped_and_its_retransmission_waits() {
 fn the_entry_stays_for_as_long_as_the_old_record_does() {
     for is_closed in [false, true] {
         let mut rig = leaving();
-        assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
+        assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
         if is_closed {
             rig.commit(&[close(1)]);
         }
-        rig.forwarder.set_lease(None, rig.now, &mut rig.out);
-        let others = OtherAtms {
-            holders: None,
-            here: vec![SERVERS[2].into()],
-            elsewhere: false,
-            active: Some(SERVERS[2].into()),
-        };
-        rig.forwarder
-            .set_other_atms(IfaceId::FIRST, others, rig.now);
+        rig.revoke_lease();
+        rig.set_other_atms(one_other_atm(SERVERS[2], true));
         assert_eq!(rig.forwarder.connections(), usize::from(!is_closed));
         assert_eq!(rig.forwarder.pending(), 0);
         rig.commit(&[close(1), open(2)]);
@@ -149,7 +142,7 @@ fn the_entry_stays_for_as_long_as_the_old_record_does() {
 #[test]
 fn a_close_record_is_requested_again_if_both_records_are_lost() {
     let mut rig = leaving();
-    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
     assert_eq!(wait_for_close(&mut rig), key(1, 1));
     assert_eq!(rig.counters().held_dropped(DropReason::HoldExpired), 1);
 }
@@ -162,16 +155,16 @@ fn an_evicted_connection_is_back_if_its_epoch_ends_before_its_close() {
         let mut moved = table();
         moved.services[0].share = vec![(ServerId(1), 1)].into();
         moved.services[0].serving = vec![ServerId(1)].into();
-        rig.forwarder.install(moved, rig.now);
+        rig.install(moved);
         rig.sleep(Duration::from_secs(1));
-        assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
+        assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
         assert_eq!(rig.out.closed, [key(1, 1)]);
         if is_committed {
             rig.commit(&[ConnectionChange::Close(key(1, 1))]);
         }
-        rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+        rig.revoke_lease();
         rig.lease(3, at(3_600_000));
-        let verdict = rig.packet(&tcp(1, QUORUM, ACK, b""));
+        let verdict = rig.tcp(1, QUORUM, ACK);
         assert_eq!(verdict == Verdict::Transmit, !is_committed);
     }
 }

@@ -100,7 +100,7 @@ fn the_padding_of_the_frame_stays_behind() {
 fn outer_identifications_differ() {
     let mut rig = Rig::connected();
     for _ in 0..3 {
-        assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);
     }
     let ids: std::collections::BTreeSet<_> = rig
         .sent()
@@ -128,7 +128,7 @@ fn a_partial_checksum_is_finished_also_of_a_held_packet() {
     let offload = packet.set_partial_checksum();
     assert_ne!(packet.bytes(), finished.bytes());
     assert_eq!(rig.packet_with(&packet, offload), Verdict::Held);
-    rig.commit(&[ConnectionChange::Open(key(1, 1), ServerId(0).into())]);
+    rig.commit_open(key(1, 1), 0);
     assert_eq!(inner_tcp(&rig.sent()[0]), finished.bytes());
     let finished = tcp(1, QUORUM, ACK, b"odd")
         .with(|p| p.options = vec![1, 1, 1, 0])

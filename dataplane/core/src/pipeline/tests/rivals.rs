@@ -4,14 +4,14 @@ use std::net::Ipv6Addr;
 
 use dataplane_wire::beacon;
 
+use super::ipv6::VIP6;
+use super::relay::claim;
 use super::*;
 use crate::Rank;
 use crate::testing::neighbour;
 
-const VIP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x100);
 const OTHER_VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
 const OTHER_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 20);
-const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns an active ATM that has finished announcing. Its group has the rank `rank`.
 fn group(rank: u8, mac: MacAddr, vips: &[IpAddr]) -> Rig {
@@ -21,7 +21,7 @@ fn group(rank: u8, mac: MacAddr, vips: &[IpAddr]) -> Rig {
         ..table()
     };
     rig.forwarder.set_link(IfaceId::FIRST, mac, MTU);
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     rig.forwarder.set_rank(Rank([rank; 16]));
     rig.sleep(SECOND);
     rig.out.frames.clear();
@@ -44,15 +44,7 @@ fn connect(rigs: &mut [&mut Rig], seconds: u32) {
 
 pub(super) fn answers(rig: &mut Rig, vip: IpAddr) -> bool {
     let request = match vip {
-        IpAddr::V4(vip) => {
-            let router = (ROUTER, Ipv4Addr::new(10, 1, 0, 254));
-            arp(
-                (ROUTER, MacAddr::BROADCAST),
-                1,
-                router,
-                (MacAddr::ZERO, vip),
-            )
-        }
+        IpAddr::V4(vip) => who_has(vip, ROUTER, Ipv4Addr::new(10, 1, 0, 254)),
         IpAddr::V6(vip) => {
             let link = (ROUTER, MacAddr([0x33, 0x33, 0xff, 0, 1, 0]));
             let router = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
@@ -78,15 +70,6 @@ fn beacon_of(rank: u8) -> Vec<u8> {
         OTHER_ADDRESS.into(),
         Rank([rank; 16]),
         &[VIP.into()],
-    )
-}
-
-fn claim(mac: MacAddr) -> Vec<u8> {
-    arp(
-        (mac, MacAddr::BROADCAST),
-        1,
-        (mac, VIP),
-        (MacAddr::ZERO, VIP),
     )
 }
 
@@ -184,7 +167,7 @@ fn an_atm_without_ipv4_names_itself_in_beacons_and_sends_no_arp_request() {
         vips: vec![VIP6.into()],
         ..table()
     };
-    old.forwarder.install(table, old.now);
+    old.install(table);
     old.forwarder.set_rank(Rank([1; 16]));
     old.lease(1, at(3_600_000));
     old.sleep(SECOND);

@@ -48,7 +48,7 @@ fn services_share_their_lists_with_each_other_and_with_the_previous_table() {
     let mut rig = Rig::active();
     let mut lists = Vec::new();
     for vips in [2000, 2001] {
-        rig.forwarder.install(large_table(vips), rig.now);
+        rig.install(large_table(vips));
         let services = rig.forwarder.pipeline.routing.table.services().iter();
         lists.extend(
             services
@@ -65,7 +65,7 @@ fn one_more_vip_costs_one_burst_and_one_less_costs_none() {
     let mut rig = Rig::active();
     let mut announcements = |vips| {
         let before = rig.counters().event(Event::GratuitousArp);
-        rig.forwarder.install(large_table(vips), rig.now);
+        rig.install(large_table(vips));
         rig.sleep(Duration::from_millis(600));
         rig.counters().event(Event::GratuitousArp) - before
     };
@@ -75,7 +75,7 @@ fn one_more_vip_costs_one_burst_and_one_less_costs_none() {
 #[test]
 fn a_flow_without_a_counter_of_its_own_is_invalidated_only_with_its_service() {
     let mut rig = Rig::active();
-    rig.forwarder.install(large_table(200), rig.now);
+    rig.install(large_table(200));
     rig.forwarder.fast_path().enable();
     let flow = crate::conntrack::Flow::new(CLIENT.into(), 1, VirtualServiceId(1000), QUORUM);
     let egress = rig
@@ -113,7 +113,7 @@ fn a_flow_without_a_counter_of_its_own_is_invalidated_only_with_its_service() {
     assert_eq!(counters, FastPath::COUNTERS_MAX as usize / 2 + 200);
 
     let mut invalidated = |table| {
-        rig.forwarder.install(table, rig.now);
+        rig.install(table);
         let offsets = rig.forwarder.fast_path().take_offsets();
         offsets
             .filter(|(counter, _)| *counter >= FastPath::COUNTERS_MAX / 2)

@@ -8,7 +8,7 @@ fn with_routed(routed: &[Ipv4Addr], rig: &mut Rig) {
     let mut table = table();
     table.applied_index = 2;
     table.routed = routed.iter().copied().map(IpAddr::V4).collect();
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
 }
 
 /// Lets the announcements of a change pass, and counts the ARP packets that claim the VIP.
@@ -31,7 +31,7 @@ fn a_routed_vip_is_forwarded_but_never_claimed_or_defended() {
         let frame = arp(to_all, 1, (ROUTER, sender), (MacAddr::ZERO, VIP));
         assert_eq!(rig.raw(&frame), Verdict::Host, "{sender}");
     }
-    assert_eq!(rig.packet(&tcp(2, ASYNC, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(2, ASYNC, SYN), Verdict::Transmit);
     assert_eq!(claims(&mut rig), 0);
     with_routed(&[], &mut rig);
     assert_ne!(claims(&mut rig), 0, "it is announced by ARP again");

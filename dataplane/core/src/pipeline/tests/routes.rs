@@ -48,7 +48,7 @@ fn routed(has_default_routes: bool) -> ForwardingTable {
 fn rig(has_default_routes: bool) -> Rig {
     let mut rig = Rig::active6();
     rig.has_proxy_arp = false;
-    rig.forwarder.install(routed(has_default_routes), rig.now);
+    rig.install(routed(has_default_routes));
     rig
 }
 
@@ -79,7 +79,7 @@ fn ping(client: IpAddr, from: MacAddr) -> Vec<u8> {
 fn advertisement(address: IpAddr, mac: MacAddr, is_solicited: bool) -> Vec<u8> {
     let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
     match (address, is_solicited) {
-        (IpAddr::V4(v4), true) => arp((mac, ATM), 2, (mac, v4), (ATM, ATM_ADDRESS)),
+        (IpAddr::V4(v4), true) => is_at(v4, mac),
         (IpAddr::V4(v4), false) => arp((mac, MacAddr::BROADCAST), 1, (mac, v4), (mac, v4)),
         (IpAddr::V6(v6), true) => neighbour((mac, ATM), 136, 0x60, (v6, LINK_LOCAL), v6, Some(mac)),
         (IpAddr::V6(v6), false) => {
@@ -200,7 +200,7 @@ fn a_changed_route_moves_the_replies() {
     rig.connect(CLIENT.into(), NEXT_HOP.into());
     let mut table = routed(true);
     table.next_hop = NextHop::new(move |_| Some(other.into())).with_routers([other.into()]);
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     assert_eq!(rig.sleep_beside(other, NEW, 100), 1);
     rig.assert_reply_goes_to(CLIENT.into(), NEW);
 }
@@ -236,9 +236,9 @@ fn the_atms_own_replies_follow_the_routes() {
 #[test]
 fn a_backup_resolves_the_routers_so_that_a_failover_loses_no_reply() {
     let mut rig = Rig::backup();
-    rig.forwarder.install(routed(true), rig.now);
+    rig.install(routed(true));
     assert_eq!(rig.sleep_beside(NEXT_HOP.into(), OLD, 100), 1);
-    rig.commit(&[ConnectionChange::Open(key(1, 5), ServerId(2).into())]);
+    rig.commit_open(key(1, 5), 2);
     rig.lease(1, at(3_600_000));
     assert_eq!(rig.raw(&reply(CLIENT.into())), Verdict::Transmit);
     assert_eq!(rig.destinations(), [OLD]);
@@ -354,10 +354,7 @@ fn forged_arp_replaces_no_client_that_is_in_use() {
 fn without_a_route_nat_replies_are_dropped_and_own_replies_go_back() {
     let (mut rig, client) = (rig(false), IpAddr::from(CLIENT));
     for (service, server) in [(5, 2), (1, 0)] {
-        rig.commit(&[ConnectionChange::Open(
-            key(1, service),
-            ServerId(server).into(),
-        )]);
+        rig.commit_open(key(1, service), server);
         assert_eq!(rig.counters().event(Event::ClientUnroutable), 1, "only NAT");
     }
     assert_eq!(rig.raw(&reply(client)), drop(DropReason::NoRoute));

@@ -4,12 +4,6 @@ use super::*;
 use crate::testing::RST;
 
 const RAMP: Duration = Duration::from_secs(20);
-const SCHEDULERS: [Scheduler; 4] = [
-    Scheduler::Wrr,
-    Scheduler::Wlc,
-    Scheduler::Maglev,
-    Scheduler::Sh,
-];
 
 fn install(rig: &mut Rig, scheduler: Scheduler, servers: &[u16]) {
     let mut table = table();
@@ -21,7 +15,7 @@ fn install(rig: &mut Rig, scheduler: Scheduler, servers: &[u16]) {
     service.offering = vec![ServerId(0), ServerId(1)].into();
     service.serving = servers.iter().copied().map(ServerId).collect();
     service.share = servers.iter().map(|id| (ServerId(*id), 1)).collect();
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
 }
 
 /// Connects 400 clients, and returns those that got server 1. With `brief`, each closes at once.

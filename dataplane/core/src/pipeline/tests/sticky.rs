@@ -34,7 +34,7 @@ EndVirtualHost
 ";
 
 /// Returns a state with this configuration, and its forwarding table.
-fn compiled(config: &str, index: u64) -> (State, ForwardingTable) {
+pub(super) fn compiled(config: &str, index: u64) -> (State, ForwardingTable) {
     let mut state = State::default();
     let applied = state.apply(Command::Control(
         Control::apply_text(config, BTreeMap::new(), None, "atm").unwrap(),
@@ -46,7 +46,7 @@ fn compiled(config: &str, index: u64) -> (State, ForwardingTable) {
 
 fn rig() -> Rig {
     let mut rig = Rig::active();
-    rig.forwarder.install(compiled(CONFIG, 2).1, rig.now);
+    rig.install(compiled(CONFIG, 2).1);
     rig
 }
 
@@ -86,6 +86,10 @@ fn end(rig: &mut Rig, port: u16) {
     assert_eq!(rig.forwarder.connections(), 0);
 }
 
+fn sticky_clients(rig: &Rig) -> usize {
+    rig.forwarder.pipeline.flows.connections.sticky.len()
+}
+
 fn network() -> StickyKey {
     StickyKey {
         service: VirtualServiceId(1),
@@ -114,12 +118,7 @@ fn a_second_connection_follows_a_pending_first_one() {
             Verdict::Held
         );
     }
-    let servers: Vec<_> = rig
-        .out
-        .opened
-        .iter()
-        .map(|(_, binding)| binding.server)
-        .collect();
+    let servers = rig.opened_servers();
     assert_eq!(servers, [servers[0]; 3]);
 }
 
@@ -135,13 +134,9 @@ fn a_client_is_forgotten_when_its_time_is_over_since_its_last_connection() {
     end(&mut rig, 2);
     pass(&mut rig, 61);
     assert_eq!(rig.out.unstuck, [network()]);
-    assert_eq!(
-        rig.forwarder.pipeline.flows.connections.sticky.len(),
-        1,
-        "until that is recorded"
-    );
+    assert_eq!(sticky_clients(&rig), 1, "until that is recorded");
     rig.commit(&[ConnectionChange::Unstick(network())]);
-    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 0);
+    assert_eq!(sticky_clients(&rig), 0);
 }
 
 #[test]
@@ -171,16 +166,12 @@ fn a_client_that_an_operator_unsticks_is_scheduled_again() {
 #[test]
 fn a_backup_learns_from_records_and_a_failover_gives_the_full_time() {
     let mut rig = Rig::backup();
-    rig.forwarder.install(compiled(CONFIG, 2).1, rig.now);
+    rig.install(compiled(CONFIG, 2).1);
     let server = ServerId(2);
     rig.commit(&[ConnectionChange::Open(key(1, 1), server.into())]);
     close(&mut rig, CLIENT, 1);
     pass(&mut rig, 300);
-    assert_eq!(
-        rig.forwarder.pipeline.flows.connections.sticky.len(),
-        1,
-        "a backup forgets nothing"
-    );
+    assert_eq!(sticky_clients(&rig), 1, "a backup forgets nothing");
     rig.lease(1, rig.now + Duration::from_secs(3600));
     pass(&mut rig, 50);
     assert!(rig.out.unstuck.is_empty());
@@ -203,11 +194,11 @@ fn only_a_server_that_is_down_loses_its_clients() {
             .extend(mine.map(|weight| (server, weight)));
         table
     };
-    rig.forwarder.install(weights(Some(0)), rig.now);
+    rig.install(weights(Some(0)));
     assert_eq!(open(&mut rig, CLIENT, 2), server, "weight 0");
-    rig.forwarder.install(weights(None), rig.now);
+    rig.install(weights(None));
     assert_eq!(open(&mut rig, CLIENT, 3), other, "down");
-    rig.forwarder.install(weights(Some(1)), rig.now);
+    rig.install(weights(Some(1)));
     assert_eq!(
         open(&mut rig, CLIENT, 4),
         other,
@@ -220,11 +211,11 @@ fn another_mask_forgets_the_clients_of_the_service() {
     let mut rig = rig();
     open(&mut rig, CLIENT, 1);
     let same = compiled(CONFIG, 3).1;
-    rig.forwarder.install(same, rig.now);
-    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 1);
+    rig.install(same);
+    assert_eq!(sticky_clients(&rig), 1);
     let other = CONFIG.replace("mask=24", "mask=32");
-    rig.forwarder.install(compiled(&other, 4).1, rig.now);
-    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 0);
+    rig.install(compiled(&other, 4).1);
+    assert_eq!(sticky_clients(&rig), 0);
 }
 
 #[test]
@@ -245,17 +236,14 @@ fn new_rules_apply_before_the_scan_is_over() {
         crowd.chain([(network(), ServerId(2))]),
     ));
     // The clients' server leaves, and returns as second in the round robin.
-    rig.forwarder.install(
-        compiled(&CONFIG.replace("  AddServer two web/1\n", ""), 3).1,
-        rig.now,
-    );
-    rig.forwarder.install(compiled(CONFIG, 4).1, rig.now);
+    rig.install(compiled(&CONFIG.replace("  AddServer two web/1\n", ""), 3).1);
+    rig.install(compiled(CONFIG, 4).1);
     rig.resolve_neighbours();
     assert_eq!(open(&mut rig, CLIENT, 1), ServerId(1));
     assert_eq!(open(&mut rig, FAR_CLIENT, 1), ServerId(2));
-    assert!(rig.forwarder.pipeline.flows.connections.sticky.len() > 1000);
+    assert!(sticky_clients(&rig) > 1000);
     rig.sleep(Duration::ZERO);
-    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 2);
+    assert_eq!(sticky_clients(&rig), 2);
     assert_eq!(open(&mut rig, FAR_CLIENT, 2), ServerId(2));
 }
 
@@ -269,7 +257,7 @@ fn a_snapshot_brings_them_all() {
     open(&mut rig, CLIENT, 1);
     let all = [(far, ServerId(2))];
     rig.replace(Replacement::new(Default::default(), all));
-    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 1);
+    assert_eq!(sticky_clients(&rig), 1);
     for port in 1..4 {
         assert_eq!(open(&mut rig, FAR_CLIENT, port), ServerId(2));
     }
@@ -279,7 +267,7 @@ fn a_snapshot_brings_them_all() {
 fn the_replicated_state_agrees() {
     let (mut state, table) = compiled(CONFIG, 2);
     let mut rig = Rig::active();
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     state.apply(Command::Control(Control::BeginEpoch {
         node: model::ids::NodeId(1),
         name: "atm".to_owned(),
@@ -307,7 +295,7 @@ fn the_replicated_state_agrees() {
     }
     let known: Vec<_> = state.sticky().iter().collect();
     assert_eq!(known.len(), 2);
-    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 2);
+    assert_eq!(sticky_clients(&rig), 2);
     for (key, server) in known {
         let flow = crate::conntrack::Flow::new(key.client, 1, key.service, QUORUM);
         assert_eq!(
@@ -331,7 +319,7 @@ fn committed_clients_are_kept_whatever_the_limit() {
     };
     let all = (0..50).map(move |number| (client(number), ServerId(1)));
     rig.replace(Replacement::new(Default::default(), all));
-    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 50);
+    assert_eq!(sticky_clients(&rig), 50);
     // The replicated state refuses further clients, so they must not accumulate here either.
     for number in 50..100 {
         let key = ConnectionKey {
@@ -343,7 +331,7 @@ fn committed_clients_are_kept_whatever_the_limit() {
             ConnectionChange::Unstick(client(number)),
         ]);
     }
-    assert_eq!(rig.forwarder.pipeline.flows.connections.sticky.len(), 50);
+    assert_eq!(sticky_clients(&rig), 50);
 }
 
 /// Returns a rig whose client has expired, while its closed connection from port 1 is still there.
@@ -364,7 +352,7 @@ fn a_client_that_returns_from_its_old_port_sticks_again() {
         if !is_in_flight {
             rig.commit(&unstick);
         }
-        assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Held);
+        assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
         assert_eq!(rig.out.opened.last(), Some(&(key(1, 1), server.into())));
         if is_in_flight {
             rig.commit(&unstick);
@@ -388,7 +376,7 @@ fn a_syn_flood_leaves_room_for_sticky_clients() {
     let mut rig = Rig::active();
     let mut table = compiled(CONFIG, 2).1;
     table.connections_max = 100;
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     let home = open(&mut rig, CLIENT, 1);
     close(&mut rig, CLIENT, 1);
     rig.out.opened.clear();
@@ -407,7 +395,7 @@ fn a_syn_flood_leaves_room_for_sticky_clients() {
         );
         let expired: Vec<_> = expired.into_iter().map(ConnectionChange::Unstick).collect();
         rig.commit(&expired);
-        assert!(rig.forwarder.pipeline.flows.connections.sticky.len() < 100);
+        assert!(sticky_clients(&rig) < 100);
     }
     assert_eq!(open(&mut rig, CLIENT, 2), home);
 }
@@ -420,7 +408,7 @@ fn a_client_sticks_again_from_the_port_of_a_large_upload() {
     assert_eq!(rig.packet(&fin), Verdict::Transmit);
     rig.commit(&[ConnectionChange::Unstick(network())]);
     rig.out.opened.clear();
-    assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Transmit);
     assert_eq!(rig.out.opened, [(key(1, 1), server.into())]);
     assert_eq!(open(&mut rig, CLIENT, 2), server);
 }

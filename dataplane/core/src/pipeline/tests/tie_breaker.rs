@@ -126,7 +126,7 @@ fn routed_vips_take_no_place_in_a_probe() {
     table.applied_index = 2;
     table.routed = (1..=100).map(|last| [10, 0, 0, last].into()).collect();
     table.vips = [table.routed.clone(), vec![VIP.into()]].concat();
-    backup.forwarder.install(table, backup.now);
+    backup.install(table);
     let frames = ask(&mut backup, GATEWAY.into(), true);
     let targets: Vec<&[u8]> = frames.iter().map(|frame| &frame[38..42]).collect();
     assert!(targets.contains(&&VIP.octets()[..]), "{targets:?}");

@@ -5,7 +5,6 @@ use super::nat::{
 };
 use super::*;
 use crate::Gso;
-use crate::testing::Packet6;
 
 #[test]
 fn udp_and_a_datagram_without_checksum() {
@@ -54,7 +53,7 @@ fn fragments_in_both_directions() {
 fn errors_are_translated_with_what_they_quote() {
     for keep in [28, 60] {
         let mut rig = rig();
-        assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
+        assert_eq!(rig.tcp(9, NAT, SYN), Verdict::Transmit);
         rig.sent();
         let quote = |packet: Packet| {
             let mut bytes = packet.bytes();
@@ -90,8 +89,8 @@ fn errors_are_translated_with_what_they_quote() {
 fn an_error_from_a_router_to_the_server_comes_from_the_vip() {
     let router = Ipv4Addr::new(10, 1, 0, 77);
     let mut rig = rig();
-    assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
-    assert_eq!(rig.packet(&tcp(9, FULL, SYN, b"")), Verdict::Held);
+    assert_eq!(rig.tcp(9, NAT, SYN), Verdict::Transmit);
+    assert_eq!(rig.tcp(9, FULL, SYN), Verdict::Held);
     let (_, binding) = *rig.out.opened.last().unwrap();
     rig.commit(&[ConnectionChange::Open(key(9, 70), binding)]);
     rig.sent();
@@ -137,10 +136,10 @@ fn the_ttl_ends_here() {
     };
     error_frame(&mut rig, &last_hop(SYN));
     assert_eq!(rig.forwarder.connections(), 0);
-    assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(9, NAT, SYN), Verdict::Transmit);
     rig.sent();
     error_frame(&mut rig, &last_hop(ACK));
-    assert_eq!(rig.packet(&tcp(9, FULL, SYN, b"")), Verdict::Held);
+    assert_eq!(rig.tcp(9, FULL, SYN), Verdict::Held);
     let (key, binding) = rig.out.opened.pop().unwrap();
     rig.commit(&[ConnectionChange::Open(key, binding)]);
     rig.sent();
@@ -179,7 +178,7 @@ fn the_ttl_ends_here() {
 #[test]
 fn an_oversized_reply_gets_an_error_from_the_gateway() {
     let mut rig = rig();
-    assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(9, NAT, SYN), Verdict::Transmit);
     rig.sent();
     let big = from_server((CLIENT, 9), NAT, ACK, &[7; 1461]);
     let frame = big.frame(SERVER_MAC, ATM);
@@ -197,8 +196,8 @@ fn without_a_gateway_a_server_gets_no_icmp_error() {
     let mut rig = rig();
     let mut table = nat_table();
     (table.applied_index, table.gateways) = (3, vec![]);
-    rig.forwarder.install(table, rig.now);
-    assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
+    rig.install(table);
+    assert_eq!(rig.tcp(9, NAT, SYN), Verdict::Transmit);
     rig.sent();
     let reply = from_server((CLIENT, 9), NAT, ACK, b"data").with(|p| p.ttl = 1);
     let frame = reply.frame(SERVER_MAC, ATM);
@@ -247,14 +246,11 @@ fn the_mss_is_clamped_to_what_passes_here() {
 #[test]
 fn a_local_stacks_work_is_finished_after_the_translation() {
     let mut rig = rig();
-    assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
+    assert_eq!(rig.tcp(9, NAT, SYN), Verdict::Transmit);
     rig.sent();
     let mut part = tcp(9, NAT, ACK, b"an odd line");
     let offload = part.set_partial_checksum();
-    assert_eq!(
-        rig.raw_with(&part.frame(ROUTER, ATM), offload),
-        Verdict::Transmit
-    );
+    assert_eq!(rig.packet_with(&part, offload), Verdict::Transmit);
     let whole = Packet::tcp((CLIENT, 9), (SERVER, NAT), ACK, b"an odd line");
     assert_eq!(rig.sent(), [onward(whole, SERVER_MAC)]);
 
@@ -293,50 +289,22 @@ fn ipv6_by_nat() {
     let mut table = table();
     table.applied_index = 2;
     table.vips.push(vip.into());
-    table.services.push(VirtualService {
-        id: VirtualServiceId(90),
-        vip: vip.into(),
-        protocol: Protocol::Tcp,
-        ports: 80.into(),
-        former_ports: Default::default(),
-        former_allow: Vec::new(),
-        server_port: None,
-        outbound: false,
-        per_packet: false,
-        homes: Default::default(),
-        scheduler: Scheduler::Wrr,
-        replication: Replication::None,
-        silent: false,
-        share: vec![(ServerId(9), 1)].into(),
-        reset: vec![].into(),
-        max_per_client: None,
-        allow: Vec::new(),
-        passive_checks: false,
-        slow_start: None,
-        offering: vec![ServerId(9)].into(),
-        serving: vec![ServerId(9)].into(),
-    });
-    table.servers.push(RealServer {
-        id: ServerId(9),
-        address: server.into(),
-        next_hop: Some(IpAddr::from(server).into()),
-        here: false,
-        method: ForwardingMethod::Nat,
-        source: None,
-        port: None,
-    });
-    rig.forwarder.install(table, rig.now);
+    let service = virtual_service(90, vip, Protocol::Tcp, 80, &[(9, 1)]);
+    table.services.push(service);
+    let real = real_server(9, server, ForwardingMethod::Nat);
+    table.servers.push(real);
+    rig.install(table);
     let error_frame =
         crate::testing::neighbour((mac, ATM), 136, 0x60, (server, vip), server, Some(mac));
     assert_eq!(rig.raw(&error_frame), Verdict::Host);
     rig.sent();
     let onward = |packet: Packet6, mac| packet.with(|p| p.hops -= 1).frame(ATM, mac);
     let syn = Packet6::tcp((client, 9), (vip, 80), SYN, b"an odd line");
-    assert_eq!(rig.raw(&syn.frame(ROUTER, ATM)), Verdict::Transmit);
+    assert_eq!(rig.packet6(&syn), Verdict::Transmit);
     let to_server = Packet6::tcp((client, 9), (server, 80), SYN, b"an odd line");
     assert_eq!(rig.sent(), [onward(to_server, mac)]);
     let last_hop = Packet6::tcp((client, 9), (vip, 80), ACK, b"").with(|p| p.hops = 1);
-    assert_eq!(rig.raw(&last_hop.frame(ROUTER, ATM)), Verdict::TimeExceeded);
+    assert_eq!(rig.packet6(&last_hop), Verdict::TimeExceeded);
     let error_frame = Packet6::icmp(vip, client, 3, 0, [0; 4], &last_hop.bytes())
         .with(|p| (p.class, p.hops) = (0xc0, 64));
     assert_eq!(rig.sent(), [error_frame.frame(ATM, ROUTER)]);

@@ -171,7 +171,7 @@ impl Cluster {
 
     fn fail_over(&mut self, is_planned: bool) {
         let old = &mut self.atms[0];
-        old.forwarder.set_lease(None, old.now, &mut old.out);
+        old.revoke_lease();
         let recorded = old.forwarder.recorded_services(old.now);
         if !is_planned || !recorded.contains(&STREAMS) {
             self.homes.has_orphans = true;
@@ -189,7 +189,7 @@ impl Cluster {
         table.services.truncate(1);
         table.connections_max = self.connections_max;
         for atm in &mut self.atms {
-            atm.forwarder.install(table.clone(), atm.now);
+            atm.install(table.clone());
         }
     }
 }

@@ -166,7 +166,7 @@ fn a_key_whose_record_may_come_late_does_not_go_home() {
     let port = port(1, 1);
     let mut rig = abandoned(port);
     assert_eq!(rig.packet(&segment(port, SYN, 0)), Verdict::Held);
-    rig.commit(&[ConnectionChange::Open(key(port, 1), ServerId(0).into())]);
+    rig.commit_open(key(port, 1), 0);
     assert_eq!(rig.last_server(), Some(0));
 }
 
@@ -190,10 +190,10 @@ fn a_late_record_releases_no_packet_if_its_close_follows() {
     rig.wait(10 * SECOND);
     assert_eq!(rig.packet(&segment(port, SYN, 0)), Verdict::Held);
     rig.sent();
-    rig.commit(&[ConnectionChange::Open(key(port, 1), ServerId(0).into())]);
+    rig.commit_open(key(port, 1), 0);
     rig.commit(&[ConnectionChange::Close(key(port, 1))]);
     assert_eq!(rig.last_server(), None);
-    rig.commit(&[ConnectionChange::Open(key(port, 1), ServerId(1).into())]);
+    rig.commit_open(key(port, 1), 1);
     assert_eq!(rig.last_server(), Some(1));
 }
 
@@ -201,7 +201,7 @@ fn a_late_record_releases_no_packet_if_its_close_follows() {
 fn a_flow_that_leaves_a_recorded_server_waits_even_at_its_second_try() {
     let port = port(1, 1);
     let mut rig = Rig::hashing(&homes(FEWER, FEWER, 1));
-    rig.commit(&[ConnectionChange::Open(key(port, 50), ServerId(0).into())]);
+    rig.commit_open(key(port, 50), 0);
     for _ in 0..2 {
         assert_eq!(rig.packet(&datagram(port)), Verdict::Held);
         rig.wait(2 * SECOND);
@@ -217,7 +217,7 @@ fn a_syn_after_the_close_is_a_new_connection_unless_it_is_a_duplicate() {
         rig.forward(&segment(port, FIN | ACK, 1));
         let mut table = table_with(Scheduler::Maglev, &homes(ALL, FEWER, 2));
         table.services[0].share.push((ServerId(0), 1));
-        rig.forwarder.install(table, rig.now);
+        rig.install(table);
         let verdict = rig.packet(&segment(port, SYN, offset));
         assert_eq!(verdict == Verdict::Held, waits, "{offset}");
     }
@@ -258,6 +258,6 @@ fn with_a_full_table_a_client_is_served_at_its_home() {
     rig.record();
     assert_eq!(rig.forwarder.recorded_services(rig.now), [DATAGRAMS]);
     table.services[0].max_per_client = Some(100);
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     assert_eq!(rig.packet(&segment(at_home.next().unwrap(), SYN, 0)), full);
 }

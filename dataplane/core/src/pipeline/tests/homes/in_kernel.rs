@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use model::Prefix;
 
 use super::*;
-use crate::testing::Packet6;
 
 /// The servers whose replies bypass the ATM.
 const DSR: &[u16] = &[0, 1];
@@ -148,15 +147,15 @@ fn a_key_with_a_record_is_punted_until_that_is_closed() {
         return;
     };
     let port = port(0, 1);
-    rig.commit(&[ConnectionChange::Open(key(port, 1), ServerId(1).into())]);
+    rig.commit_open(key(port, 1), 1);
     for flags in [SYN, ACK, FIN | ACK, RST] {
         assert_eq!(rig.by_kernel(&segment(port, flags, 0)), None);
     }
-    rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+    rig.revoke_lease();
     rig.take_over(2);
     rig.burst();
     assert_eq!(rig.by_kernel(&segment(port, ACK, 1)), None);
-    rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+    rig.revoke_lease();
     rig.commit(&[ConnectionChange::Close(key(port, 1))]);
     rig.take_over(3);
     rig.burst();
@@ -177,7 +176,7 @@ fn a_key_in_doubt_is_punted() {
     assert_eq!((rig.state(port(0, 1)), rig.by_kernel(&syn)), (None, None));
     rig.wait(7 * SECOND);
     assert!(rig.record().contains(&key(port(0, 1), 1)));
-    rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+    rig.revoke_lease();
     rig.take_over(2);
     rig.burst();
     assert_eq!(rig.by_kernel(&syn), Some(0));
@@ -210,7 +209,7 @@ fn the_default_takes_turns_again_when_it_is_quiet_and_waits_for_its_mark() {
     rig.record();
     assert_eq!(rig.by_kernel(&segment(1, SYN, 0)), None);
     let marked = table_with(Scheduler::Auto, &homes(DSR, DSR, 1));
-    rig.forwarder.install(marked, rig.now);
+    rig.install(marked);
     rig.forward(&segment(1, SYN, 0));
     // Reports alone keep the service busy.
     for port in 2..200 {
@@ -251,13 +250,13 @@ fn special_sources_and_services_stay_in_user_space() {
         |it| (it.share, it.reset) = (vec![].into(), vec![ServerId(0), ServerId(1)].into()),
     ];
     for change in changes {
-        rig.forwarder.install(settled(DSR), rig.now);
+        rig.install(settled(DSR));
         rig.forward(&segment(BURST + 100, SYN, 0));
         rig.forward(&segment(BURST + 100, RST, 1));
         assert!(rig.by_kernel(&from(CLIENT)).is_some());
         let mut table = settled(DSR);
         change(&mut table.services[0]);
-        rig.forwarder.install(table, rig.now);
+        rig.install(table);
         assert_eq!(rig.by_kernel(&from(CLIENT)), None);
     }
 }
@@ -273,10 +272,10 @@ fn a_source_from_the_network_of_another_interface_stays_in_user_space() {
         connections_max: 10_000,
         ..ifaces::two_networks()
     };
-    rig.forwarder.install(table.clone(), rig.now);
+    rig.install(table.clone());
     rig.burst();
     let mut is_taken = |table: &ForwardingTable, client: [u8; 4]| {
-        rig.forwarder.install(table.clone(), rig.now);
+        rig.install(table.clone());
         let syn = Packet::tcp((client.into(), 7), (VIP, QUORUM), SYN, b"");
         let (frame, now) = (syn.frame(ROUTER, ATM), rig.now);
         let forwarder = &mut rig.forwarder;
@@ -428,7 +427,7 @@ fn a_new_table_gets_new_maps_at_once_but_at_most_ten_times_a_second() {
     rig.wait(SECOND);
     for is_due in [true, false] {
         assert!(rig.by_kernel(&segment(7, SYN, 0)).is_some());
-        rig.forwarder.install(settled(DSR), rig.now);
+        rig.install(settled(DSR));
         assert_eq!(rig.forwarder.next_review().unwrap() <= rig.now, is_due);
     }
 }

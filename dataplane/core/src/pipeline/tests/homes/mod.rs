@@ -23,7 +23,6 @@ const INITIAL: u32 = u32::MAX;
 /// Two server sets. Server 2 is behind NAT.
 const ALL: &[u16] = &[0, 1, 2];
 const FEWER: &[u16] = &[1, 2];
-const SECOND: Duration = Duration::from_secs(1);
 const TCP_SILENCE: Duration = Duration::from_mins(124);
 
 fn set(servers: &[u16]) -> model::SharedList<HomeServer> {
@@ -111,7 +110,7 @@ impl Rig {
     /// Returns an ATM that has just become active with this table.
     fn serving(table: ForwardingTable) -> Self {
         let mut rig = Self::backup();
-        rig.forwarder.install(table, rig.now);
+        rig.install(table);
         rig.take_over(1);
         rig
     }
@@ -126,8 +125,7 @@ impl Rig {
     }
 
     fn change(&mut self, homes: &Homes) {
-        self.forwarder
-            .install(table_with(Scheduler::Maglev, homes), self.now);
+        self.install(table_with(Scheduler::Maglev, homes));
     }
 
     /// Like `sleep`, but the servers stay resolved.

@@ -85,7 +85,7 @@ fn a_busy_service_waits_until_it_is_marked() {
     }
     rig.wait(SECOND);
     assert_eq!(rig.out.marked, [STREAMS; 2]);
-    rig.forwarder.install(table(true), rig.now);
+    rig.install(table(true));
     assert_eq!(rig.packet(&segment(101, SYN, 0)), Verdict::Transmit);
     rig.wait(3 * SECOND);
     assert_eq!(rig.out.marked.len(), 2);
@@ -105,7 +105,7 @@ fn a_slow_log_does_not_wait_for_the_mark() {
 #[test]
 fn a_mark_that_a_merge_has_lost_is_requested_again() {
     let mut rig = Rig::serving(successor(true));
-    rig.forwarder.install(successor(false), rig.now);
+    rig.install(successor(false));
     rig.wait(Duration::ZERO);
     assert_eq!(rig.out.marked, [STREAMS, DATAGRAMS]);
 }
@@ -124,7 +124,7 @@ fn a_repeated_syn_does_not_move_an_untracked_connection() {
     rig.wait(Duration::ZERO);
     assert_eq!(rig.out.marked, [STREAMS]);
     table.connections_max = 100;
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     assert_eq!(servers_of(&mut rig, ports(1, 1)), [1, 1, 1]);
 }
 
@@ -149,7 +149,7 @@ fn beyond_the_quota_a_segment_for_a_dead_home_fares_like_a_recorded_one() {
             rig.forward(&segment(port, ACK, 1));
         }
         let dead: Vec<_> = ports(0, 1).take(2).collect();
-        rig.commit(&[ConnectionChange::Open(key(dead[0], 1), ServerId(0).into())]);
+        rig.commit_open(key(dead[0], 1), 0);
         let [recorded, stray] = [dead[0], dead[1]].map(|port| {
             rig.sent();
             (rig.packet(&segment(port, ACK, 1)), rig.last_server())
@@ -179,7 +179,7 @@ fn a_backup_relays_the_replies_of_homes_with_their_fragments() {
         service.offering = vec![ServerId(1)].into();
     }
     let mut rig = relay::backup();
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     let direct = Packet::tcp((VIP, QUORUM), (CLIENT, 9), ACK, b"data");
     assert_eq!(
         rig.raw(&direct.frame(SERVER_MACS[1], ATM)),

@@ -102,7 +102,7 @@ fn a_udp_flow_of_a_removed_service_goes_to_the_new_one_at_its_port() {
     old.former_ports = std::mem::take(&mut old.ports);
     (old.share, old.offering, old.serving) = Default::default();
     table.services.push(new);
-    rig.forwarder.install(table, rig.now);
+    rig.install(table);
     assert_eq!(open(&mut rig), VirtualServiceId(99));
 }
 
@@ -179,8 +179,8 @@ fn a_new_epoch_forgets_unrecorded_connections_and_a_record_overrides_them() {
     let (kept, forgotten) = (port(0, 1), port(1, 1));
     rig.connect_home(kept);
     rig.connect_home(forgotten);
-    rig.forwarder.set_lease(None, rig.now, &mut rig.out);
-    rig.commit(&[ConnectionChange::Open(key(kept, 1), ServerId(1).into())]);
+    rig.revoke_lease();
+    rig.commit_open(key(kept, 1), 1);
     rig.take_over(3);
     assert_eq!(
         (rig.forwarder.connections(), rig.forwarder.unrecorded()),

@@ -23,7 +23,6 @@ use crate::testing::{FIN, RST};
 /// A second VIP, which only the tests of roles use.
 const OTHER_VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
 const OWNERSHIP: Epoch = Epoch(1);
-const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
 const TCP_SILENCE: Duration = Duration::from_mins(124);
 
@@ -403,7 +402,7 @@ impl Atm {
             NextHop::default(),
             |_| false,
         );
-        self.rig.forwarder.install(table, self.rig.now);
+        self.rig.install(table);
         self.reached = (state.last_epoch(), state.homes_version());
         self.tick();
     }
