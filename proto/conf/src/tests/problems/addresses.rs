@@ -6,120 +6,46 @@ use crate::{Code, check, print};
 
 use super::{BASE, Case, codes};
 
-pub(crate) const CASES: &[Case] = &[
-    ("tcp:25 mine", "tcp:25 mine allow=10.0.0.0/8,fd00::1", &[]),
-    (
-        "tcp:25 mine",
-        "tcp:25 mine allow=10.0.0.1/8",
-        &[(Code::BadAddress, "10.0.0.1/8")],
-    ),
-    (
-        "tcp:25 mine",
-        "tcp:25 mine allow=10.0.0.1,",
-        &[(Code::BadAddress, "10.0.0.1,")],
-    ),
-    (
-        "VirtualHost 10.1.0.100",
-        "VirtualHost 10.1.0.1",
-        &[(Code::AddressConflict, "10.1.0.1")],
-    ),
-    (
-        "VirtualHost 10.1.0.100",
-        "VirtualHost 10.1.0.12",
-        &[(Code::AddressConflict, "10.1.0.12")],
-    ),
-    (
-        "AddAtmPool",
-        "Address 10.1.0.5\nAddress 10.1.0.5\nAddAtmPool",
-        &[(Code::DuplicateAddress, "10.1.0.5")],
-    ),
-    (
-        "10.1.0.12 nat noping",
-        "10.1.0.11 tunnel",
-        &[(Code::DuplicateOffer, "smtp")],
-    ),
-    (
-        "smtp/2",
-        "smtp/2 smtp/3",
-        &[(Code::DuplicateOffer, "smtp/3")],
-    ),
-    ("tcp:143", "tcp:25", &[(Code::ServiceOverlap, "imap")]),
-    ("tcp:143", "tcp:7,20-30", &[(Code::ServiceOverlap, "imap")]),
-    ("tcp:143", "tcp:1-24,26-65535", &[]),
-    (
-        "10.1.0.12 nat",
-        "2001:db8::12 nat",
-        &[
-            (Code::NatWithoutGateway, "2001:db8::12"),
-            (Code::MixedFamilies, "serv2"),
-        ],
-    ),
-    (
-        "10.1.0.12 nat",
-        "2001:db8::12 direct",
-        &[(Code::MixedFamilies, "serv2")],
-    ),
-    ("10.1.0.12 nat", "2001:db8::12 tunnel", &[]),
-    (
-        "10.1.0.12 nat",
-        "10.1.0.1 direct",
-        &[(Code::DirectToAtm, "direct")],
-    ),
-    ("10.1.0.12 nat", "10.1.0.1 tunnel", &[]),
-    ("10.1.0.12 nat", "10.1.0.1 nat", &[(Code::NatToAtm, "nat")]),
-    (
-        "10.1.0.12 nat",
-        "10.1.0.1 nat source=10.1.0.50",
-        &[(Code::NatToAtm, "nat")],
-    ),
-    ("10.1.0.12 nat", "10.1.0.2 nat", &[]),
-    ("10.1.0.12 nat", "10.1.0.2 nat source=10.1.0.50", &[]),
-    (
-        "AddAtm 10.1.0.1\n",
-        "AddAtm 10.1.0.12 witness\nAddAtm 10.2.0.1\n",
-        &[
-            (Code::OutsideNetwork, "10.2.0.1"),
-            (Code::OutsideSubnet, "10.2.0.1"),
-        ],
-    ),
-    (
-        "AddAtm 10.1.0.2",
-        "AddAtm 10.1.1.2",
-        &[(Code::OutsideNetwork, "10.1.1.2")],
-    ),
-    (
-        "10.1.0.12 nat",
-        "10.1.1.12 nat",
-        &[(Code::OutsideSubnet, "10.1.1.12")],
-    ),
+pub(crate) const CASES: &[Case] = cases! {
+    "tcp:25 mine"
+        => "tcp:25 mine allow=10.0.0.0/8,fd00::1" []
+        => "tcp:25 mine allow=10.0.0.1/8" [BadAddress "10.0.0.1/8"]
+        => "tcp:25 mine allow=10.0.0.1," [BadAddress "10.0.0.1,"];
+    "VirtualHost 10.1.0.100"
+        => "VirtualHost 10.1.0.1" [AddressConflict "10.1.0.1"]
+        => "VirtualHost 10.1.0.12" [AddressConflict "10.1.0.12"];
+    "AddAtmPool" => "Address 10.1.0.5\nAddress 10.1.0.5\nAddAtmPool" [DuplicateAddress "10.1.0.5"];
+    "10.1.0.12 nat noping" => "10.1.0.11 tunnel" [DuplicateOffer "smtp"];
+    "smtp/2" => "smtp/2 smtp/3" [DuplicateOffer "smtp/3"];
+    "tcp:143"
+        => "tcp:25" [ServiceOverlap "imap"]
+        => "tcp:7,20-30" [ServiceOverlap "imap"]
+        => "tcp:1-24,26-65535" [];
+    "10.1.0.12 nat"
+        => "2001:db8::12 nat" [NatWithoutGateway "2001:db8::12", MixedFamilies "serv2"]
+        => "2001:db8::12 direct" [MixedFamilies "serv2"]
+        => "2001:db8::12 tunnel" []
+        => "10.1.0.1 direct" [DirectToAtm "direct"]
+        => "10.1.0.1 tunnel" []
+        => "10.1.0.1 nat" [NatToAtm "nat"]
+        => "10.1.0.1 nat source=10.1.0.50" [NatToAtm "nat"]
+        => "10.1.0.2 nat" []
+        => "10.1.0.2 nat source=10.1.0.50" [];
+    "AddAtm 10.1.0.1\n"
+        => "AddAtm 10.1.0.12 witness\nAddAtm 10.2.0.1\n"
+            [OutsideNetwork "10.2.0.1", OutsideSubnet "10.2.0.1"];
+    "AddAtm 10.1.0.2" => "AddAtm 10.1.1.2" [OutsideNetwork "10.1.1.2"];
+    "10.1.0.12 nat" => "10.1.1.12 nat" [OutsideSubnet "10.1.1.12"];
+
     // A server with `source=` needs neither a gateway nor a matching subnet.
-    ("10.1.0.12 nat", "10.1.1.12 nat source=10.1.0.50", &[]),
-    (
-        "10.1.0.12 nat",
-        "10.1.0.12 nat source=10.1.0.11",
-        &[(Code::AddressConflict, "10.1.0.11")],
-    ),
-    (
-        "10.1.0.12 nat",
-        "10.1.0.12 nat source=10.1.0.12",
-        &[(Code::AddressConflict, "10.1.0.12")],
-    ),
-    (
-        "10.1.0.12 nat",
-        "10.1.0.12 nat source=10.1.0.2",
-        &[(Code::AddressConflict, "10.1.0.2")],
-    ),
-    (
-        "10.1.0.12 nat",
-        "10.1.0.12 nat source=10.1.0.100",
-        &[(Code::AddressConflict, "10.1.0.100")],
-    ),
-    (
-        "10.1.0.12 nat",
-        "10.1.0.12 nat source=2001:db8::50",
-        &[(Code::MixedFamilies, "2001:db8::50")],
-    ),
-];
+    "10.1.0.12 nat"
+        => "10.1.1.12 nat source=10.1.0.50" []
+        => "10.1.0.12 nat source=10.1.0.11" [AddressConflict "10.1.0.11"]
+        => "10.1.0.12 nat source=10.1.0.12" [AddressConflict "10.1.0.12"]
+        => "10.1.0.12 nat source=10.1.0.2" [AddressConflict "10.1.0.2"]
+        => "10.1.0.12 nat source=10.1.0.100" [AddressConflict "10.1.0.100"]
+        => "10.1.0.12 nat source=2001:db8::50" [MixedFamilies "2001:db8::50"];
+};
 
 #[test]
 fn the_same_address_serves_a_port_once() {

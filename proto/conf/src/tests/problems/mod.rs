@@ -1,5 +1,13 @@
 //! Tests that each kind of problem is reported with the right code and the right span.
 
+/// Builds a list of [`Case`]s. A piece of [`BASE`] is followed by its replacements, each with the
+/// expected diagnostics: `"piece" => "replacement" [Code "underlined text"];`.
+macro_rules! cases {
+    ($($from:literal $(=> $to:literal [$($code:ident $at:literal),*])+;)*) => {
+        &[$($(($from, $to, &[$((Code::$code, $at)),*]),)+)*]
+    };
+}
+
 mod addresses;
 mod bounds;
 mod cases;
