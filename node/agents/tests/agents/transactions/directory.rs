@@ -3,10 +3,12 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use agents::{BuiltInAgent, Options, Target, Tls, Transport, check_within};
+use agents::{BuiltInAgent, CheckFailure, Options, Tls, Transport, check_within};
 use tokio::net::UdpSocket;
 
-use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, send};
+use super::server::{
+    Act, SILENCE, Scripted, failing, healthy, judge, limit, play_all, send, target, with_tls,
+};
 
 /// Reads the agent's search request, which is 44 bytes long.
 const SEARCH: Act = Act::RecvBytes(44);
@@ -132,25 +134,13 @@ const DNS_CASES: [(DnsBehaviour, Option<&str>); 8] = [
     (DnsBehaviour::Nothing, Some(SILENCE)),
 ];
 
-fn limit(failure: Option<&str>) -> Duration {
-    if failure == Some(SILENCE) {
-        Duration::from_secs(1)
-    } else {
-        Duration::from_secs(10)
-    }
-}
-
 async fn over_udp(
     address: SocketAddr,
     response: DnsBehaviour,
     limit: Duration,
-) -> Result<(), String> {
+) -> Result<(), CheckFailure> {
     let server = UdpSocket::bind(address).await.unwrap();
-    let target = Target {
-        address: address.ip(),
-        port: server.local_addr().unwrap().port(),
-        transport: Transport::Udp,
-    };
+    let target = target(server.local_addr().unwrap(), Transport::Udp);
     let options = Options {
         query: "a.example".to_owned(),
         ..Options::default()
@@ -166,7 +156,7 @@ async fn over_udp(
         }
     };
     tokio::select! {
-        outcome = check_within(BuiltInAgent::Dns, &target, &options, limit) => outcome.map_err(|failure| failure.to_string()),
+        outcome = check_within(BuiltInAgent::Dns, &target, &options, limit) => outcome,
         () = answering => unreachable!("the server goes on"),
     }
 }
@@ -187,24 +177,10 @@ async fn dns_over_udp() {
         .unwrap();
 }
 
-fn judge(response: DnsBehaviour, outcome: &Result<(), String>, failure: Option<&str>) {
-    match (outcome, failure) {
-        (Ok(()), None) => {}
-        (Err(sentence), Some(expected)) => {
-            assert!(sentence.contains(expected), "{response:?}: {sentence}");
-        }
-        (outcome, expected) => panic!("{response:?}: {outcome:?}, not {expected:?}"),
-    }
-}
-
 #[tokio::test]
 async fn a_lost_question_is_asked_again() {
     let server = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-    let target = Target {
-        address: Ipv4Addr::LOCALHOST.into(),
-        port: server.local_addr().unwrap().port(),
-        transport: Transport::Udp,
-    };
+    let target = target(server.local_addr().unwrap(), Transport::Udp);
     let options = Options::default();
     let answering = async {
         let mut first = [0; 512];
@@ -230,11 +206,7 @@ async fn a_closed_udp_port_is_known_at_once() {
     let socket = UdpSocket::bind((address, 0)).await.unwrap();
     let port = socket.local_addr().unwrap().port();
     drop(socket);
-    let target = Target {
-        address: address.into(),
-        port,
-        transport: Transport::Udp,
-    };
+    let target = target((address, port), Transport::Udp);
     let failure = agents::check(BuiltInAgent::Dns, &target, &Options::default())
         .await
         .unwrap_err();
@@ -244,10 +216,7 @@ async fn a_closed_udp_port_is_known_at_once() {
             .ends_with("Connection refused (os error 111)"),
         "{failure}"
     );
-    let options = Options {
-        tls: Tls::Implicit,
-        ..Options::default()
-    };
+    let options = with_tls(Tls::Implicit);
     let failure = agents::check(BuiltInAgent::Dns, &target, &options)
         .await
         .unwrap_err();
@@ -268,11 +237,7 @@ async fn dns_over_tcp() {
         let server = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
             .await
             .unwrap();
-        let target = Target {
-            address: Ipv4Addr::LOCALHOST.into(),
-            port: server.local_addr().unwrap().port(),
-            transport: Transport::Tcp,
-        };
+        let target = target(server.local_addr().unwrap(), Transport::Tcp);
         let answering = async {
             let (mut stream, _) = server.accept().await.unwrap();
             let mut query = vec![0; usize::from(stream.read_u16().await.unwrap())];
@@ -285,11 +250,7 @@ async fn dns_over_tcp() {
         let options = Options::default();
         let transaction = check_within(BuiltInAgent::Dns, &target, &options, limit(failure));
         let (outcome, ()) = tokio::join!(transaction, answering);
-        judge(
-            response,
-            &outcome.map_err(|failure| failure.to_string()),
-            failure,
-        );
+        judge(response, &outcome, failure);
     }
 }
 
@@ -321,10 +282,7 @@ async fn start_tls_is_refused_before_the_search() {
     // The StartTLS request is 31 bytes long.
     let refusal = message(1, 0x78, &result(2, "no TLS"));
     let server = Scripted::start(vec![Act::RecvBytes(31), send(&refusal)]).await;
-    let options = Options {
-        tls: Tls::StartTls,
-        ..Options::default()
-    };
+    let options = with_tls(Tls::StartTls);
     let failure = agents::check(BuiltInAgent::Ldap, &server.target, &options)
         .await
         .unwrap_err();

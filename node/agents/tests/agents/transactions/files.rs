@@ -3,10 +3,10 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use agents::{BuiltInAgent, Options, Target, Transport, check_within};
+use agents::{BuiltInAgent, Options, Transport, check_within};
 use tokio::net::TcpSocket;
 
-use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, recv, send};
+use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, recv, send, target};
 
 #[tokio::test]
 async fn ftp() {
@@ -200,11 +200,7 @@ async fn nobody_there() {
     // Bound, but never listening: a closed listener could live on in another test's forked child.
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind((address, 0).into()).unwrap();
-    let target = Target {
-        address: address.into(),
-        port: socket.local_addr().unwrap().port(),
-        transport: Transport::Tcp,
-    };
+    let target = target(socket.local_addr().unwrap(), Transport::Tcp);
     for agent in [
         BuiltInAgent::Connect,
         BuiltInAgent::Smtp,
@@ -249,11 +245,7 @@ async fn protocols_of_tcp_say_so() {
         BuiltInAgent::Nntp,
         BuiltInAgent::Ldap,
     ] {
-        let target = Target {
-            address: Ipv6Addr::LOCALHOST.into(),
-            port: 9,
-            transport: Transport::Udp,
-        };
+        let target = target((Ipv6Addr::LOCALHOST, 9), Transport::Udp);
         let failure = agents::check(agent, &target, &Options::default())
             .await
             .unwrap_err();

@@ -1,17 +1,18 @@
 //! A loopback server that follows a script for one client and records the requests.
 
+use std::fmt::Debug;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agents::{BuiltInAgent, CheckFailure, Options, Target, Transport, check_within};
+use agents::{BuiltInAgent, CheckFailure, Options, Target, Tls, Transport, check_within};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use tokio_rustls::rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
 /// One step of a server's script.
 #[derive(Clone, Debug)]
@@ -54,11 +55,7 @@ impl Scripted {
         let listener = TcpListener::bind(SocketAddr::new(address, 0))
             .await
             .unwrap();
-        let target = Target {
-            address,
-            port: listener.local_addr().unwrap().port(),
-            transport: Transport::Tcp,
-        };
+        let target = target(listener.local_addr().unwrap(), Transport::Tcp);
         let received = tokio::spawn(async move {
             let (stream, _) = listener.accept().await.unwrap();
             drop(listener);
@@ -139,15 +136,11 @@ fn text(line: &[u8]) -> String {
 fn acceptor() -> TlsAcceptor {
     let made = rcgen::generate_simple_self_signed(["mail.example".to_owned()]).unwrap();
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(made.signing_key.serialize_der()));
-    acceptor_with(vec![made.cert.der().clone()], key)
-}
-
-fn acceptor_with(chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> TlsAcceptor {
     let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
-        .with_single_cert(chain, key)
+        .with_single_cert(vec![made.cert.der().clone()], key)
         .unwrap();
     TlsAcceptor::from(Arc::new(config))
 }
@@ -215,9 +208,6 @@ impl Case {
     }
 }
 
-/// The time limit for checks against a server that stops responding.
-const TIME_LIMIT: Duration = Duration::from_secs(1);
-
 /// The error text for a server that stops responding.
 pub(crate) const SILENCE: &str = "timed out after 1s";
 
@@ -228,14 +218,9 @@ pub(crate) async fn play_all(
 ) {
     for case in cases {
         let server = Scripted::start(case.acts.clone()).await;
-        let silent = case.failure.is_some_and(|why| why.contains(SILENCE));
-        let limit = if silent {
-            TIME_LIMIT
-        } else {
-            Duration::from_secs(10)
-        };
+        let limit = limit(case.failure);
         let outcome = check_within(agent, &server.target, &case.options, limit).await;
-        judge(&case, &outcome);
+        judge(case.name, &outcome, case.failure);
         let received = server.received().await;
         let expected = match case.last {
             Last::Goodbye => goodbye,
@@ -247,14 +232,36 @@ pub(crate) async fn play_all(
     }
 }
 
-fn judge(case: &Case, outcome: &Result<(), CheckFailure>) {
-    match (outcome, case.failure) {
+/// Returns the time limit of a check. It is short against a server that stops responding.
+pub(crate) fn limit(failure: Option<&str>) -> Duration {
+    let is_silent = failure.is_some_and(|why| why.contains(SILENCE));
+    Duration::from_secs(if is_silent { 1 } else { 10 })
+}
+
+pub(crate) fn judge(case: impl Debug, outcome: &Result<(), CheckFailure>, failure: Option<&str>) {
+    match (outcome, failure) {
         (Ok(()), None) => {}
         (Err(failure), Some(expected)) => {
             let sentence = failure.to_string();
-            assert!(sentence.contains(expected), "{}: {sentence}", case.name);
-            assert!(!sentence.contains('\n'), "{}: {sentence:?}", case.name);
+            assert!(sentence.contains(expected), "{case:?}: {sentence}");
+            assert!(!sentence.contains('\n'), "{case:?}: {sentence:?}");
         }
-        (outcome, expected) => panic!("{}: {outcome:?}, not {expected:?}", case.name),
+        (outcome, expected) => panic!("{case:?}: {outcome:?}, not {expected:?}"),
+    }
+}
+
+pub(crate) fn target(at: impl Into<SocketAddr>, transport: Transport) -> Target {
+    let at = at.into();
+    Target {
+        address: at.ip(),
+        port: at.port(),
+        transport,
+    }
+}
+
+pub(crate) fn with_tls(tls: Tls) -> Options {
+    Options {
+        tls,
+        ..Options::default()
     }
 }

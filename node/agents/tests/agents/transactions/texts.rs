@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use agents::{BuiltInAgent, Login, Options, Target, Tls, Transport, check_within};
+use agents::{BuiltInAgent, Login, Options, Tls, Transport, check_within};
 use tokio::net::UdpSocket;
 
-use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, recv, send};
+use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, recv, send, target};
 
 fn ping(options: &mut Options) {
     options.send = Some(b"PING\r\n".to_vec());
@@ -88,11 +88,7 @@ async fn over_udp_a_lost_request_is_repeated_and_the_reply_is_judged() {
     for (lost, reply, is_healthy) in [(1, "a +PONG", true), (0, "-ERR", false)] {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let at = socket.local_addr().unwrap();
-        let target = Target {
-            address: at.ip(),
-            port: at.port(),
-            transport: Transport::Udp,
-        };
+        let target = target(at, Transport::Udp);
         let server = async {
             let mut request = [0; 16];
             for _ in 0..lost {

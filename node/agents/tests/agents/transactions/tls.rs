@@ -4,9 +4,9 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use agents::{BuiltInAgent, Options, Target, Tls, Transport, check_within};
+use agents::{BuiltInAgent, Options, Tls, Transport, check_within};
 
-use super::server::{Act, Scripted, recv, send};
+use super::server::{Act, Scripted, recv, send, target, with_tls};
 
 /// Returns a server's script in four parts, so that a test can start TLS implicitly or with
 /// STARTTLS.
@@ -95,10 +95,7 @@ async fn check(
 
 #[tokio::test]
 async fn from_the_first_byte() {
-    let options = Options {
-        tls: Tls::Implicit,
-        ..Options::default()
-    };
+    let options = with_tls(Tls::Implicit);
     for agent in [
         BuiltInAgent::Smtp,
         BuiltInAgent::Pop,
@@ -210,15 +207,8 @@ async fn a_server_has_what_key_it_likes() {
         let port = accepts
             .filter_map(|line| line.strip_prefix("ACCEPT 127.0.0.1:")?.parse().ok())
             .next();
-        let target = Target {
-            address: [127, 0, 0, 1].into(),
-            port: port.unwrap(),
-            transport: Transport::Tcp,
-        };
-        let options = Options {
-            tls: Tls::Implicit,
-            ..Options::default()
-        };
+        let target = target(([127, 0, 0, 1], port.unwrap()), Transport::Tcp);
+        let options = with_tls(Tls::Implicit);
         let limit = Duration::from_secs(10);
         let outcome = check_within(BuiltInAgent::Connect, &target, &options, limit).await;
         running.kill().unwrap();
@@ -229,10 +219,7 @@ async fn a_server_has_what_key_it_likes() {
 
 #[tokio::test]
 async fn no_tls_there() {
-    let options = Options {
-        tls: Tls::Implicit,
-        ..Options::default()
-    };
+    let options = with_tls(Tls::Implicit);
     let acts = vec![send("220 ready\r\n"), Act::RecvBytes(1), Act::Close];
     let sentence = check(BuiltInAgent::Smtp, acts, &options).await.unwrap_err();
     assert!(
