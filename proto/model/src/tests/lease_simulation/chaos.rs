@@ -2,13 +2,13 @@
 
 use rand::prelude::*;
 
+use super::checker::Atms;
 use super::clock::{MS, TrueTime};
 use super::pick;
 use super::process::name;
 use super::raft::{Members, Payload, Set};
 use super::world::{Group, Pace, World};
 use crate::command::Control;
-use crate::ha::controller::{Event, SwitchoverRequest};
 use crate::tests::node_leases::{ADDRESSES, with_hosts};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl World {
             _ if self.is_healed() => return,
             Pace::OneAtATime => return self.inject_after_recovery(0),
             Pace::Rapid => 50 * MS,
-            Pace::Moderate if self.is_pair() => 300 * MS,
+            Pace::Moderate if self.net.is_pair() => 300 * MS,
             Pace::Moderate => 130 * MS,
         };
         let next = self.within(pause);
@@ -81,12 +81,12 @@ impl World {
             if self.jitters(30) {
                 // Cut the departing voters off from the remaining ones.
                 let (candidate, until) = (self.any_process(), self.within(400 * MS));
-                self.split(members.old & !members.new | 1 << me, until);
+                self.net.split(members.old & !members.new | 1 << me, until);
                 self.campaign_soon(candidate);
             }
-        } else if self.is_healed() && self.is_pair() && members.new != 0b11 {
+        } else if self.is_healed() && self.net.is_pair() && members.new != 0b11 {
             self.change_voters(me, 0b11);
-        } else if self.is_healed() && self.is_disabled(me) {
+        } else if self.is_healed() && self.checker.is_disabled(me) {
             self.toggle(me, me);
         } else if self.scenario.pace == Pace::Rapid && self.jitters(50) {
             self.operate(Fault::ChangeVoters, me, me);
@@ -125,7 +125,8 @@ impl World {
     fn inject_after_recovery(&mut self, length: usize) {
         let committed = self.checker.committed.len();
         let is_idle = self.hosts.iter().all(|it| it.raft.log.len() == length);
-        let is_due = is_idle && self.is_whole() && !self.is_healed();
+        let atms = Atms::new(&self.hosts, &self.processes, self.now);
+        let is_due = is_idle && self.checker.is_whole(atms) && !self.is_healed();
         if is_due {
             self.inject();
         }
@@ -138,7 +139,7 @@ impl World {
         let (me, other) = (self.any_process(), self.any_process());
         let leader = self.find_leader().unwrap_or(other);
         // Some faults of a pair outlast the grace after a start, and the timeout of a stalled log.
-        let is_long = self.is_pair() && self.rng.random_ratio(15, 100);
+        let is_long = self.net.is_pair() && self.rng.random_ratio(15, 100);
         let until = self.within(if is_long { 3_000 * MS } else { 450 * MS });
         let soon = self.within(40 * MS);
         self.trace(me, (fault, "until", until / MS));
@@ -146,32 +147,32 @@ impl World {
         match fault {
             // P1 excludes a sole voter that has seen its tie-breaker fail (ADR-0031, rule 11).
             Fault::TieBreakerDies | Fault::EngineHangs if self.group == Group::ChangingPair => {}
-            Fault::TieBreakerDies => self.tie_breaker_dead_until = until,
+            Fault::TieBreakerDies => self.net.tie_breaker_dead_until = until,
             Fault::EngineHangs => host.engine_hangs_until = until,
             Fault::ApplyHangs => host.apply_hangs_until = until,
             Fault::Pause => host.paused_until = until.max(host.paused_until),
             Fault::Unfit => host.unfit_until = until,
             // A shorter gap could lose a beacon but no reply, which ADR-0031 assumes not to happen.
-            Fault::Unplug => host.unplugged_until = until.max(self.now + 30 * MS),
+            Fault::Unplug => self.net.unplugged_until[me] = until.max(self.now + 30 * MS),
             Fault::Drift => host.clock.drift(&mut self.rng, self.now),
             Fault::Jitter => self.jitter_until = until.max(self.jitter_until),
             Fault::Election => self.campaign_soon(me),
             Fault::Restart => self.crash(me, soon),
             Fault::Crash => self.crash(me, until),
             Fault::Stop => self.run_at(self.now, me, move |world| world.stop(me, until)),
-            Fault::Reconnect => self.cut_until = Default::default(),
+            Fault::Reconnect => self.net.cut_until = Default::default(),
             Fault::CutLinks => {
                 let (is_total, is_mutual): (bool, bool) = self.rng.random();
-                for peer in self.others(me).filter(|it| is_total || *it == other) {
-                    self.cut_until[me][peer] = until;
+                for peer in self.net.others(me).filter(|it| is_total || *it == other) {
+                    self.net.cut_until[me][peer] = until;
                     if is_mutual {
-                        self.cut_until[peer][me] = until;
+                        self.net.cut_until[peer][me] = until;
                     }
                 }
             }
             Fault::Split => {
                 let candidate = self.any_process();
-                self.split(1 << me | 1 << other, until);
+                self.net.split(1 << me | 1 << other, until);
                 self.campaign_soon(candidate);
             }
             Fault::DisksHang => {
@@ -179,35 +180,35 @@ impl World {
                 hosts.for_each(|host| host.disk_hangs_until = until);
             }
             Fault::ForgetfulElection => {
-                for voter in self.others(leader) {
+                for voter in self.net.others(leader) {
                     if self.rng.random_ratio(70, 100) {
                         self.crash(voter, self.now + MS / 2);
                     }
                 }
-                self.split(1 << leader, until);
+                self.net.split(1 << leader, until);
                 self.campaign_soon(me);
             }
             Fault::UninformedElection => {
                 let third = if self.hosts.len() > 3 { other } else { me };
-                self.cut_until[leader][me] = until;
+                self.net.cut_until[leader][me] = until;
                 let at = self.within(80 * MS) + 20 * MS;
                 self.schedule(at, None, move |world| {
-                    world.split(1 << leader | 1 << me | 1 << third, until);
+                    world.net.split(1 << leader | 1 << me | 1 << third, until);
                     world.campaign_soon(me);
                 });
             }
             Fault::Unheard => {
-                (self.cut_until[me][leader], self.cut_until[me][other]) = (until, until);
-                self.cut_until[leader][me] = until;
+                self.net.cut(me, leader, until);
+                self.net.cut_until[me][other] = until;
             }
             Fault::GrantorRestarts if leader == me || leader == other || me == other => {}
             Fault::GrantorRestarts => {
-                (self.cut_until[me][leader], self.cut_until[leader][me]) = (until, until);
+                self.net.cut(me, leader, until);
                 let at = self.within(200 * MS) + 60 * MS;
                 self.schedule(at, None, move |world| {
                     world.crash(other, at + 2 * MS);
                     if world.rng.random() {
-                        world.split(1 << me | 1 << other, until);
+                        world.net.split(1 << me | 1 << other, until);
                     }
                 });
             }
@@ -224,7 +225,7 @@ impl World {
     /// Handles an operator's request on the leader `me`.
     fn operate(&mut self, fault: Fault, me: usize, target: usize) {
         if fault == Fault::Switchover {
-            self.request_switchover(me, (target != me).then(|| name(target)));
+            self.processes[me].request_switchover((target != me).then(|| name(target)));
         } else if fault == Fault::Disable {
             self.toggle(me, target);
             self.campaign_soon(target);
@@ -240,14 +241,14 @@ impl World {
             let new = pick(&mut self.rng, &sets);
             self.change_voters(me, new);
         } else if self.group == Group::Changing {
-            let mut others = Vec::from_iter(self.others(me));
+            let mut others = Vec::from_iter(self.net.others(me));
             others.shuffle(&mut self.rng);
             let left = 1 << others[0] | 1 << others[1];
             self.change_voters(me, 0b1_1111 & !left);
             if fault == Fault::AbandonVoters {
                 let until = self.heal_at.min(self.now + 450 * MS);
                 self.hosts[others[0]].disk_hangs_until = until;
-                self.schedule(self.now + 5 * MS, None, move |it| it.split(left, until));
+                self.schedule(self.now + 5 * MS, None, move |it| it.net.split(left, until));
             }
         }
     }
@@ -256,16 +257,8 @@ impl World {
         let raft = &self.hosts[me].raft;
         let old = raft.members().new;
         if raft.is_settled() && !raft.members().is_joint() && old != new {
-            self.count("voter changes");
+            self.checker.count("voter changes");
             self.propose(me, Payload::Members(Members { old, new }));
-        }
-    }
-
-    fn request_switchover(&mut self, me: usize, to: Option<String>) {
-        let (process, why) = (&mut self.processes[me], String::new());
-        if !std::mem::replace(&mut process.is_switching_over, true) {
-            let request = SwitchoverRequest { to, why };
-            process.events.push(Event::Switchover(request));
         }
     }
 
@@ -273,7 +266,7 @@ impl World {
         self.processes[me].is_stopping = true;
         self.processes[me].leases.leave();
         self.publish(me);
-        self.request_switchover(me, None);
+        self.processes[me].request_switchover(None);
         let (at, starts) = (self.within(100 * MS), self.hosts[me].starts);
         self.schedule(at, None, move |world| {
             if world.hosts[me].starts == starts {
@@ -282,29 +275,15 @@ impl World {
         });
     }
 
-    fn is_disabled(&self, process: usize) -> bool {
-        self.checker.truth.ineligibility(&name(process)).is_some()
-    }
-
     /// Lets the leader `me` disable or enable `target`.
     fn toggle(&mut self, me: usize, target: usize) {
         let control = Control::SetAtmState {
             name: name(target),
-            enabled: self.is_disabled(target),
+            enabled: self.checker.is_disabled(target),
             by: String::new(),
             at_ms: 0,
         };
         self.submit(me, control);
-    }
-
-    /// Partitions `half` from the other processes, and restores all other links.
-    fn split(&mut self, half: Set, until: TrueTime) {
-        for (from, row) in self.cut_until.iter_mut().enumerate() {
-            for (to, cut) in row.iter_mut().enumerate() {
-                let is_across = (half >> from) & 1 != (half >> to) & 1;
-                *cut = if is_across { until } else { 0 };
-            }
-        }
     }
 
     fn campaign_soon(&mut self, me: usize) {

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::process::Process;
+use super::clock::TrueTime;
+use super::process::{Host, Process, name};
 use super::raft::{Entry, PROCESSES_MAX, Payload, node_id};
-use super::world::{Group, Pace, World};
+use super::world::Stats;
 use crate::command::{Command, Control, Response};
 use crate::ha::lease::Lease;
 use crate::ha::node_leases::LeaseChange;
@@ -58,31 +59,40 @@ pub(crate) struct Checker {
     epochs: BTreeMap<Epoch, (usize, u64)>,
     tokens: [Epoch; ADDRESSES.len()],
     was_forwarding: [bool; PROCESSES_MAX],
+    pub(crate) stats: Stats,
+    pub(crate) is_changing_pair: bool,
     /// A violation in the log, which the next check returns.
     found: Option<Violation>,
 }
 
-impl World {
-    /// Checks the entry that `me` has just applied.
-    pub(crate) fn record_commit(&mut self, me: usize, entry: Entry, response: Response) {
-        let (checker, index) = (&mut self.checker, self.processes[me].applied);
-        if let Some(first) = checker.committed.get(index - 1) {
+impl Checker {
+    pub(crate) fn count(&mut self, what: &'static str) {
+        *self.stats.entry(what).or_default() += 1;
+    }
+
+    pub(crate) fn is_disabled(&self, process: usize) -> bool {
+        self.truth.ineligibility(&name(process)).is_some()
+    }
+
+    /// Checks an entry that a process has just applied.
+    pub(crate) fn record_commit(&mut self, index: usize, entry: Entry, response: Response) {
+        if let Some(first) = self.committed.get(index - 1) {
             if *first != (entry, response) {
-                checker.found = Some(Violation::Diverged(index));
+                self.found = Some(Violation::Diverged(index));
             }
             return;
         }
-        let truth = &mut checker.truth;
+        let truth = &mut self.truth;
         entry.apply_to(truth);
         let length = truth.leader_epoch().map(|it| (it.epoch, it.lease));
-        checker.lengths.extend(length);
-        for (address, last) in ADDRESSES.map(IpAddr::V4).iter().zip(&mut checker.tokens) {
+        self.lengths.extend(length);
+        for (address, last) in ADDRESSES.map(IpAddr::V4).iter().zip(&mut self.tokens) {
             let token = match truth.ownership(*address) {
                 Some(ownership) => ownership.holder.map(|_| ownership.epoch),
                 None => (!truth.has_node_leases()).then(|| truth.last_epoch()),
             };
             if token.is_some_and(|token| token < std::mem::replace(last, token)) {
-                checker.found = Some(Violation::OldToken(*address));
+                self.found = Some(Violation::OldToken(*address));
             }
         }
         if let (Payload::Command(command), Response::Changed(true)) = (&entry.payload, &response) {
@@ -96,26 +106,22 @@ impl World {
                 }
             }
         }
-        self.trace(me, ("commits", index, &response, &entry.payload));
-        self.checker.committed.push((entry, response));
+        self.committed.push((entry, response));
     }
 
-    pub(crate) fn check(&mut self) -> Result<(), Violation> {
-        self.checker.found.take().map_or(Ok(()), Err)?;
-        (0..self.hosts.len()).try_for_each(|me| self.check_leases(me))?;
-        (0..self.hosts.len()).try_for_each(|me| self.check_addresses(me))
+    pub(crate) fn check(&mut self, atms: Atms<'_>) -> Result<(), Violation> {
+        self.found.take().map_or(Ok(()), Err)?;
+        (0..atms.hosts.len()).try_for_each(|me| self.check_leases(atms, me))?;
+        (0..atms.hosts.len()).try_for_each(|me| self.check_addresses(atms, me))
     }
 
     /// Checks that no lease has ended since the last call, unless its ATM has stopped.
-    pub(crate) fn check_continuity(&mut self) -> Result<(), Violation> {
-        if self.scenario.pace != Pace::OneAtATime {
-            return Ok(());
-        }
-        for (me, process) in self.processes.iter().enumerate() {
-            let forwards = self.valid(me, process.cell).is_some();
-            let did = std::mem::replace(&mut self.checker.was_forwarding[me], forwards);
-            let is_needed = self.active(me).is_some() || self.checker.truth.needs_node_leases();
-            if did && !forwards && is_needed && self.hosts[me].is_up && !process.is_stopping {
+    pub(crate) fn check_continuity(&mut self, atms: Atms<'_>) -> Result<(), Violation> {
+        for (me, process) in atms.processes.iter().enumerate() {
+            let forwards = atms.valid(me, process.cell).is_some();
+            let did = std::mem::replace(&mut self.was_forwarding[me], forwards);
+            let is_needed = atms.active(me).is_some() || self.truth.needs_node_leases();
+            if did && !forwards && is_needed && atms.hosts[me].is_up && !process.is_stopping {
                 return Err(Violation::Interrupted(node_id(me)));
             }
         }
@@ -123,45 +129,38 @@ impl World {
     }
 
     /// Returns true if every address is served, and every ATM is back with any lease that it needs.
-    pub(crate) fn is_whole(&self) -> bool {
-        let (truth, all) = (&self.checker.truth, || 0..self.hosts.len());
+    pub(crate) fn is_whole(&self, atms: Atms<'_>) -> bool {
+        let (truth, all) = (&self.truth, || 0..atms.hosts.len());
         let is_needed = truth.needs_node_leases();
         let is_back = |(me, it): (usize, &Process)| {
-            let runs = self.hosts[me].is_up && it.is_registered && !it.is_stopping;
-            runs && it.fork.is_none() && (!is_needed || self.valid(me, it.cell).is_some())
+            let runs = atms.hosts[me].is_up && it.is_registered && !it.is_stopping;
+            runs && it.fork.is_none() && (!is_needed || atms.valid(me, it.cell).is_some())
         };
         let serves =
-            |me, at| self.status(me, at).is_announced() && self.roles(me)[at] != AddressRole::None;
-        all().any(|me| self.active(me).is_some())
-            && truth.node_leases().count() == if is_needed { self.hosts.len() } else { 0 }
-            && self.processes.iter().enumerate().all(is_back)
+            |me, at| atms.status(me, at).is_announced() && atms.roles(me)[at] != AddressRole::None;
+        all().any(|me| atms.active(me).is_some())
+            && truth.node_leases().count() == if is_needed { atms.hosts.len() } else { 0 }
+            && atms.processes.iter().enumerate().all(is_back)
             && (0..ADDRESSES.len()).all(|at| all().any(|me| serves(me, at)))
     }
 
-    /// Returns the roles by which an engine forwards now. The kernel does so during a pause, too.
-    pub(crate) fn roles(&self, me: usize) -> [AddressRole; ADDRESSES.len()] {
-        let Process { cell, table, .. } = &self.processes[me];
-        let lease = self.valid(me, *cell);
-        lease.map_or([AddressRole::None; ADDRESSES.len()], |_| table.roles)
-    }
-
-    fn check_leases(&mut self, me: usize) -> Result<(), Violation> {
-        let (id, process) = (node_id(me), &self.processes[me]);
-        let Some(epoch) = self.active(me) else {
-            let lease = self.valid(me, process.cell);
-            let closed = lease.filter(|it| self.checker.truth.leases().node_lease(*it).is_none());
+    fn check_leases(&mut self, atms: Atms<'_>, me: usize) -> Result<(), Violation> {
+        let (id, process) = (node_id(me), &atms.processes[me]);
+        let Some(epoch) = atms.active(me) else {
+            let lease = atms.valid(me, process.cell);
+            let closed = lease.filter(|it| self.truth.leases().node_lease(*it).is_none());
             return closed.map_or(Ok(()), |it| Err(Violation::ClosedLease(id, it)));
         };
         // A lease on a fork continues in a new epoch of the cluster, and the fork follows later.
         let is_behind = process.table.epoch < epoch && !process.table.is_of_fork;
-        if is_behind && !self.checker.epochs.contains_key(&epoch) {
+        if is_behind && !self.epochs.contains_key(&epoch) {
             return Err(Violation::OldTable(id, epoch));
-        } else if let Some(other) = self.others(me).find(|it| self.active(*it).is_some()) {
+        } else if let Some(other) = atms.others(me).find(|it| atms.active(*it).is_some()) {
             return Err(Violation::SplitBrain(id, node_id(other)));
         }
         // The epochs of a pair never repeat, but can fall until its ATMs have heard each other.
-        let (run, may_fall) = ((me, self.hosts[me].starts), self.is_pair());
-        let epochs = &mut self.checker.epochs;
+        let (run, may_fall) = ((me, atms.hosts[me].starts), atms.hosts.len() == 2);
+        let epochs = &mut self.epochs;
         let is_reused = *epochs.entry(epoch).or_insert(run) != run;
         match is_reused || (!may_fall && epochs.keys().next_back() > Some(&epoch)) {
             true => Err(Violation::OldEpoch(id, epoch)),
@@ -169,26 +168,55 @@ impl World {
         }
     }
 
-    fn check_addresses(&self, me: usize) -> Result<(), Violation> {
-        let table = &self.processes[me].table;
+    fn check_addresses(&self, atms: Atms<'_>, me: usize) -> Result<(), Violation> {
+        let table = &atms.processes[me].table;
         let version = table.sent.map(|it| it.progress.version);
         // A learner that serves alone cannot have what a sole voter has committed without it.
-        let may_lag = table.is_of_fork && self.group == Group::ChangingPair;
-        for (at, role) in self.roles(me).into_iter().enumerate() {
-            let forwards = |it| self.roles(it)[at] != AddressRole::None;
-            let owns = |it| self.status(it, at).token().is_some();
-            if matches!(role, AddressRole::Holder { .. }) && self.others(me).any(forwards) {
+        let may_lag = table.is_of_fork && self.is_changing_pair;
+        for (at, role) in atms.roles(me).into_iter().enumerate() {
+            let forwards = |it| atms.roles(it)[at] != AddressRole::None;
+            let owns = |it| atms.status(it, at).token().is_some();
+            if matches!(role, AddressRole::Holder { .. }) && atms.others(me).any(forwards) {
                 return Err(Violation::TwoHolders(node_id(me), ADDRESSES[at].into()));
-            } else if owns(me) && self.others(me).any(owns) {
+            } else if owns(me) && atms.others(me).any(owns) {
                 return Err(Violation::TwoOwners(node_id(me), ADDRESSES[at].into()));
             } else if matches!(role, AddressRole::Shared { .. })
                 && !may_lag
-                && version < Some(self.checker.truth.leases.known)
+                && version < Some(self.truth.leases.known)
             {
                 return Err(Violation::OldHomes(node_id(me)));
             }
         }
         Ok(())
+    }
+}
+
+/// All ATMs at one instant of true time.
+#[derive(Clone, Copy)]
+pub(crate) struct Atms<'a> {
+    hosts: &'a [Host],
+    processes: &'a [Process],
+    now: TrueTime,
+}
+
+impl<'a> Atms<'a> {
+    pub(crate) fn new(hosts: &'a [Host], processes: &'a [Process], now: TrueTime) -> Self {
+        Self {
+            hosts,
+            processes,
+            now,
+        }
+    }
+
+    fn others(&self, me: usize) -> impl Iterator<Item = usize> {
+        (0..self.hosts.len()).filter(move |it| *it != me)
+    }
+
+    /// Returns the roles by which an engine forwards now. The kernel does so during a pause, too.
+    pub(crate) fn roles(&self, me: usize) -> [AddressRole; ADDRESSES.len()] {
+        let Process { cell, table, .. } = &self.processes[me];
+        let lease = self.valid(me, *cell);
+        lease.map_or([AddressRole::None; ADDRESSES.len()], |_| table.roles)
     }
 
     /// Returns the status of an address in `Serving`, as long as the lease of that value is valid.

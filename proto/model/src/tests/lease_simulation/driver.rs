@@ -49,7 +49,7 @@ impl World {
 
     pub(crate) fn refresh_peer_table(&mut self, me: usize) {
         for (peer, host) in self.hosts.iter().enumerate() {
-            let answers = host.is_up && self.is_connected(peer, me);
+            let answers = host.is_up && self.net.is_connected(peer, me, self.now);
             let mut fitness = Fitness::default();
             let fault = (self.now < host.unfit_until).then(|| (Need::Tracked, String::new()));
             fitness.faults.extend(fault);
@@ -60,7 +60,7 @@ impl World {
     }
 
     fn step(&mut self, me: usize) {
-        let (true_now, is_pair, planted) = (self.now, self.is_pair(), self.planted);
+        let (true_now, is_pair, planted) = (self.now, self.net.is_pair(), self.planted);
         let (process, host, now) = self.atm(me);
         for (peer, member) in process.members.iter_mut().enumerate() {
             member.is_voter = host.raft.members().contains(peer);
@@ -118,9 +118,9 @@ impl World {
         if let Report::Response(_) = report {
             process.is_switching_over = false;
         } else if let Report::Releasing(_) = report {
-            self.count("switchovers");
+            self.checker.count("switchovers");
         } else if let Report::Standalone(Change::TookOver(_)) = report {
-            self.count("takeovers");
+            self.checker.count("takeovers");
         } else if let (Report::Elected(term), Some(held)) = (report, process.active)
             && self.planted == Planted::OneDeadline
         {
@@ -247,7 +247,7 @@ impl World {
         };
         let command = Merger::new(fork.state(), state).command(fork, state, epoch);
         let then = and_then(then, move |world, then| {
-            world.count("merges");
+            world.checker.count("merges");
             world.perform(me, Action::DiscardFork, then);
         });
         self.commit(me, Payload::Command(Rc::new(command)), then);

@@ -10,14 +10,14 @@ use super::clock::{Clock, TrueTime};
 use super::driver::Wait;
 use super::fault::Planted;
 use super::pick;
-use super::raft::{Members, Raft, node_id};
-use super::world::World;
+use super::raft::{Members, Raft, node_id, process_of};
+use super::world::{Target, World};
 use crate::Instant;
-use crate::ha::controller::{Controller, Event, Member, Settings};
+use crate::ha::controller::{Controller, Event, Member, Settings, SwitchoverRequest};
 use crate::ha::fitness::Fitness;
-use crate::ha::lease::{Lease, LeaseRules, Term, Voters};
+use crate::ha::lease::{Lease, LeaseRules, Term, Voters, lease_wait};
 use crate::ha::leases::{Leases, SentTable};
-use crate::ha::node_leases::rules::{Grantor, Renewal};
+use crate::ha::node_leases::rules::{Grantor, Renewal, Reply};
 use crate::ha::ownership::AddressRole;
 use crate::ids::Epoch;
 use crate::state::State;
@@ -41,12 +41,12 @@ pub(crate) struct Host {
     pub(crate) disk_hangs_until: TrueTime,
     pub(crate) apply_hangs_until: TrueTime,
     pub(crate) engine_hangs_until: TrueTime,
-    pub(crate) unplugged_until: TrueTime,
     pub(crate) unfit_until: TrueTime,
 }
 
 /// One run of atmd.
 pub(crate) struct Process {
+    planted: Planted,
     pub(crate) controller: Controller,
     pub(crate) leases: Leases,
     pub(crate) state: State,
@@ -73,7 +73,7 @@ pub(crate) struct Process {
     pub(crate) waits: Vec<Wait>,
     /// The role and the memberships that Raft has reported.
     pub(crate) role: Option<Term>,
-    pub(crate) memberships: Vec<(usize, Members)>,
+    memberships: Vec<(usize, Members)>,
     pub(crate) election_at: TrueTime,
     /// The time of the start or of the last append, for [`Planted::NoOwnLease`].
     pub(crate) last_append: Instant,
@@ -116,9 +116,13 @@ impl Host {
             disk_hangs_until: 0,
             apply_hangs_until: 0,
             engine_hangs_until: 0,
-            unplugged_until: 0,
             unfit_until: 0,
         }
+    }
+    /// Returns the current run of atmd.
+    pub(crate) fn run(&self) -> Target {
+        let (process, starts) = (process_of(self.settings.me), Some(self.starts));
+        Target { process, starts }
     }
 }
 
@@ -144,6 +148,7 @@ impl Process {
             fitness: (node_id(process) == me).then(Fitness::default),
         };
         Self {
+            planted,
             controller: Controller::new(settings, now),
             leases,
             state: host.snapshot.0.clone(),
@@ -177,6 +182,62 @@ impl Process {
         }
     }
 
+    pub(crate) fn request_switchover(&mut self, to: Option<String>) {
+        if !std::mem::replace(&mut self.is_switching_over, true) {
+            let why = String::new();
+            let request = SwitchoverRequest { to, why };
+            self.events.push(Event::Switchover(request));
+        }
+    }
+
+    pub(crate) fn reply(&mut self, renewal: Renewal, host: &Host, now: TrueTime) -> Reply {
+        let (planted, now) = (self.planted, host.clock.read(now));
+        let (state, leases) = (&self.state, &mut self.leases);
+        let voters = || host.raft.members_at(self.applied).voters();
+        if planted == Planted::GrantsBeforeCatchUp && !self.is_registered {
+            return leases.grantor.reply(state, &renewal, voters(), now);
+        }
+        let known = self.fork.is_none().then(voters);
+        let (mut reply, is_new) = leases.reply(renewal, (state, self.applied as u64), known, now);
+        self.has_news |= is_new && self.leading.is_some();
+        if planted == Planted::GrantsRevoked && self.is_registered {
+            reply.voters = voters();
+        }
+        for (lease, age) in &mut reply.ages {
+            let length = state.leases().node_lease(*lease).unwrap().length;
+            if planted == Planted::ClosesAtOnce {
+                *age += lease_wait(length);
+            } else if planted == Planted::ClosesWithoutMargin {
+                *age += lease_wait(length) - length;
+            }
+        }
+        reply
+    }
+
+    /// Passes membership changes on to the leases at once. A lease quorum must always intersect
+    /// the quorum of any later election.
+    pub(crate) fn follow_members(&mut self, host: &Host, now: TrueTime) {
+        let (planted, now) = (self.planted, host.clock.read(now));
+        let (known, all) = (&mut self.memberships, &host.raft.memberships);
+        if known == all || (planted == Planted::OldVoters && !known.is_empty()) {
+            return;
+        }
+        let common = known.iter().zip(all).take_while(|(a, b)| a == b).count();
+        let leases = &mut self.leases;
+        if let Some((from, _)) = known.get(common) {
+            leases.log_truncated(*from as u64);
+        }
+        for (at, members) in &all[common.min(all.len() - 1)..] {
+            if planted == Planted::NoWaitAfterNewVoters {
+                leases
+                    .supervisor
+                    .set_voters(&members.voters(), Instant::BOOT);
+            }
+            leases.set_voters(*at as u64, members.voters(), now);
+        }
+        known.clone_from(all);
+    }
+
     /// Returns the number of the last table that the engine has been sent.
     pub(crate) fn last_table(&self) -> usize {
         self.table.number + self.tables.len()
@@ -196,7 +257,8 @@ impl World {
             return;
         }
         let role = self.hosts[me].raft.leads();
-        self.count(role.map_or("dead followers", |_| "dead leaders"));
+        self.checker
+            .count(role.map_or("dead followers", |_| "dead leaders"));
         self.hosts[me].raft.step_down();
         self.schedule(until, None, move |world| {
             world.trace(me, "starts again");
@@ -212,7 +274,7 @@ impl World {
     }
 
     pub(crate) fn start_tasks(&mut self, me: usize) {
-        self.follow_members(me);
+        self.processes[me].follow_members(&self.hosts[me], self.now);
         self.send_table(me);
         self.reset_election_timer(me);
         self.tick(me);

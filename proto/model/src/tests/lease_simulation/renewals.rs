@@ -2,14 +2,14 @@
 
 use rand::prelude::*;
 
+use super::checker::Atms;
 use super::clock::MS;
 use super::fault::Planted;
 use super::raft::node_id;
 use super::world::World;
 use crate::Instant;
 use crate::ha::controller::Event;
-use crate::ha::lease::lease_wait;
-use crate::ha::node_leases::rules::{Progress, Renewal, Reply};
+use crate::ha::node_leases::rules::{Progress, Reply};
 use crate::ha::ownership::AddressRole;
 use crate::ha::tie_breaker::Request;
 use crate::ids::Epoch;
@@ -58,9 +58,10 @@ impl World {
         };
         renewal.applied = process.applied as u64;
         for to in members {
-            let (from, round, renewal) = (self.run_of(me), (renewal.lease, now), renewal.clone());
+            let (from, round, renewal) =
+                (self.hosts[me].run(), (renewal.lease, now), renewal.clone());
             self.send(me, to, move |world| {
-                let reply = world.reply(to, renewal);
+                let reply = world.processes[to].reply(renewal, &world.hosts[to], world.now);
                 world.send(to, from, move |it| it.reply_received(me, to, round, reply));
             });
         }
@@ -70,27 +71,24 @@ impl World {
     /// ATM that is on the link, and a reply takes less than half a heartbeat interval.
     pub(crate) fn broadcast(&mut self, me: usize, request: Request) {
         let (host, peer) = (&self.hosts[me], 1 - me);
-        if self.now < host.unplugged_until.max(host.engine_hangs_until) {
+        if self.now < self.net.unplugged_until[me].max(host.engine_hangs_until) {
             return;
         }
         if self.planted != Planted::IgnoresBeacons {
             self.receive_frame(peer, Event::Beacon(request.beacon));
         }
         let host = &self.hosts[peer];
-        let silent = [
-            host.unplugged_until,
-            host.paused_until,
-            host.engine_hangs_until,
-        ];
+        let hangs_until = host.paused_until.max(host.engine_hangs_until);
+        let atms = Atms::new(&self.hosts, &self.processes, self.now);
         let is_holder = |role: &_| matches!(role, AddressRole::Holder { .. });
         if request.probes_vips
-            && self.answers_probes
-            && silent.iter().all(|until| self.now >= *until)
-            && self.roles(peer).iter().any(is_holder)
+            && self.net.answers_probes
+            && self.now >= hangs_until.max(self.net.unplugged_until[peer])
+            && atms.roles(peer).iter().any(is_holder)
         {
             self.receive_frame(me, Event::VipClaimed);
         }
-        if self.now >= self.tie_breaker_dead_until {
+        if self.now >= self.net.tie_breaker_dead_until {
             let at = self.after_delay(&[MS, MS, 5 * MS, 14 * MS]);
             self.schedule(at, None, move |world| {
                 let arrived = world.hosts[me].clock.read(at);
@@ -100,37 +98,11 @@ impl World {
     }
 
     fn receive_frame(&mut self, me: usize, frame: Event) {
-        if self.now >= self.hosts[me].unplugged_until {
+        if self.now >= self.net.unplugged_until[me] {
             self.trace(me, &frame);
             self.processes[me].frames.push(frame);
             self.run_at(self.now, me, move |world| world.run_engine(me, 0));
         }
-    }
-
-    fn reply(&mut self, me: usize, renewal: Renewal) -> Reply {
-        let planted = self.planted;
-        let (process, host, now) = self.atm(me);
-        let (state, leases) = (&process.state, &mut process.leases);
-        let voters = || host.raft.members_at(process.applied).voters();
-        if planted == Planted::GrantsBeforeCatchUp && !process.is_registered {
-            return leases.grantor.reply(state, &renewal, voters(), now);
-        }
-        let known = process.fork.is_none().then(voters);
-        let (mut reply, is_new) =
-            leases.reply(renewal, (state, process.applied as u64), known, now);
-        process.has_news |= is_new && process.leading.is_some();
-        if planted == Planted::GrantsRevoked && process.is_registered {
-            reply.voters = voters();
-        }
-        for (lease, age) in &mut reply.ages {
-            let length = state.leases().node_lease(*lease).unwrap().length;
-            if planted == Planted::ClosesAtOnce {
-                *age += lease_wait(length);
-            } else if planted == Planted::ClosesWithoutMargin {
-                *age += lease_wait(length) - length;
-            }
-        }
-        reply
     }
 
     fn reply_received(

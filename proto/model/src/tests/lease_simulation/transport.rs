@@ -7,7 +7,6 @@ use super::fault::Planted;
 use super::process::{Host, Process};
 use super::raft::{Append, Payload, VoteRequest, node_id};
 use super::world::{Target, World};
-use crate::Instant;
 use crate::ha::lease::{Round, StandaloneReport, Term};
 use crate::tests::node_leases::register;
 
@@ -42,10 +41,10 @@ impl World {
         if self.now >= self.hosts[me].disk_hangs_until
             && let Some(request) = self.hosts[me].raft.campaign()
         {
-            let (from, process) = (self.run_of(me), &mut self.processes[me]);
+            let (from, process) = (self.hosts[me].run(), &mut self.processes[me]);
             process.leases.leader.campaign_started(request.term);
             self.trace(me, request);
-            for to in self.others(me) {
+            for to in self.net.others(me) {
                 self.send(me, to, move |world| world.vote(to, from, request));
             }
         }
@@ -58,7 +57,7 @@ impl World {
     /// Appends an entry and returns its index, or `None` if this process is not the leader.
     pub(crate) fn propose(&mut self, me: usize, payload: Payload) -> Option<usize> {
         let index = self.hosts[me].raft.propose(payload)?;
-        self.follow_members(me);
+        self.processes[me].follow_members(&self.hosts[me], self.now);
         self.send_round(me);
         // A sole voter gets no acknowledgement that would prompt it to apply the entry.
         self.spawn(me, |_| {});
@@ -92,31 +91,6 @@ impl World {
         }
     }
 
-    /// Passes membership changes on to the leases at once. A lease quorum must always intersect
-    /// the quorum of any later election.
-    pub(crate) fn follow_members(&mut self, me: usize) {
-        let planted = self.planted;
-        let (process, host, now) = self.atm(me);
-        let (known, all) = (&mut process.memberships, &host.raft.memberships);
-        if known == all || (planted == Planted::OldVoters && !known.is_empty()) {
-            return;
-        }
-        let common = known.iter().zip(all).take_while(|(a, b)| a == b).count();
-        let leases = &mut process.leases;
-        if let Some((from, _)) = known.get(common) {
-            leases.log_truncated(*from as u64);
-        }
-        for (at, members) in &all[common.min(all.len() - 1)..] {
-            if planted == Planted::NoWaitAfterNewVoters {
-                leases
-                    .supervisor
-                    .set_voters(&members.voters(), Instant::BOOT);
-            }
-            leases.set_voters(*at as u64, members.voters(), now);
-        }
-        known.clone_from(all);
-    }
-
     fn apply(&mut self, me: usize) {
         let (process, host) = (&mut self.processes[me], &mut self.hosts[me]);
         let entry = host.raft.log[process.applied].clone();
@@ -130,7 +104,11 @@ impl World {
         if process.fork.is_none() && matches!(entry.payload, Payload::Command(_)) {
             self.send_table(me);
         }
-        self.record_commit(me, entry, response);
+        let index = self.processes[me].applied;
+        if index > self.checker.committed.len() {
+            self.trace(me, ("commits", index, &response, &entry.payload));
+        }
+        self.checker.record_commit(index, entry, response);
     }
 
     fn vote(&mut self, me: usize, from: Target, request: VoteRequest) {
@@ -168,8 +146,8 @@ impl World {
             return;
         };
         let round = process.leases.leader.start_round(term, now);
-        for to in self.others(me) {
-            let (from, append) = (self.run_of(me), self.hosts[me].raft.round());
+        for to in self.net.others(me) {
+            let (from, append) = (self.hosts[me].run(), self.hosts[me].raft.round());
             self.send(me, to, move |world| {
                 world.stamp(to, round);
                 world.spawn(to, move |world| world.append(to, from, &append, round));
@@ -205,7 +183,7 @@ impl World {
             .take_if(|_| planted == Planted::NoStandaloneReport);
         let matched = (!hangs).then(|| host.raft.append(append)).flatten();
         if matched.is_some() || (hangs && needs_no_disk) {
-            self.follow_members(me);
+            self.processes[me].follow_members(&self.hosts[me], self.now);
             self.reset_election_timer(me);
             self.send(me, from, move |world| {
                 world.acknowledged(leader, me, round, report, matched)

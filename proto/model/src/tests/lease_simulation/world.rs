@@ -6,12 +6,12 @@ use rand::prelude::*;
 use rand_pcg::Pcg64;
 
 use super::chaos::Fault;
-use super::checker::{Checker, Violation};
+use super::checker::{Atms, Checker, Violation};
 use super::clock::{MS, TrueTime};
 use super::fault::Planted;
 use super::pick;
 use super::process::{Host, Process};
-use super::raft::{Members, PROCESSES_MAX};
+use super::raft::{Members, PROCESSES_MAX, Set};
 
 /// The cluster must recover within this time after the last fault. It allows for a switchover to
 /// time out first.
@@ -62,7 +62,7 @@ pub(crate) type Stats = BTreeMap<&'static str, u64>;
 pub(crate) struct Target {
     pub(crate) process: usize,
     /// Timers and responses reach only the run with this start count. Requests reach any.
-    starts: Option<u64>,
+    pub(crate) starts: Option<u64>,
 }
 
 impl From<usize> for Target {
@@ -87,17 +87,12 @@ pub(crate) struct World {
     pub(crate) hosts: Vec<Host>,
     /// The latest process on each host, which may be dead.
     pub(crate) processes: Vec<Process>,
-    /// No message gets through the Peer port before `cut_until[from][to]`.
-    pub(crate) cut_until: [[TrueTime; PROCESSES_MAX]; PROCESSES_MAX],
+    pub(crate) net: Network,
     pub(crate) jitter_until: TrueTime,
-    pub(crate) tie_breaker_dead_until: TrueTime,
-    /// False if no ATM answers a probe for its VIPs, as with `announce=bgp`.
-    pub(crate) answers_probes: bool,
     /// The end of the fault phase.
     pub(crate) heal_at: TrueTime,
     pub(crate) checker: Checker,
     pub(crate) verbose: bool,
-    stats: Stats,
     /// The events, by their time and then by their number.
     queue: BTreeMap<(TrueTime, u64), Event>,
     pushed: u64,
@@ -128,23 +123,25 @@ impl World {
         let start = |host| Process::new(host, count, planted, 0);
         let mut world = Self {
             now: 0,
-            answers_probes: rng.random(),
+            net: Network {
+                atms: count,
+                answers_probes: rng.random(),
+                ..Network::default()
+            },
             rng,
             scenario,
             group,
             planted,
             processes: hosts.iter().map(start).collect(),
             hosts,
-            cut_until: Default::default(),
             jitter_until: if is_rapid { heal_at } else { 0 },
-            tie_breaker_dead_until: 0,
             heal_at,
             checker: Checker::default(),
             verbose: false,
-            stats: Stats::new(),
             queue: BTreeMap::new(),
             pushed: 0,
         };
+        world.checker.is_changing_pair = group == Group::ChangingPair;
         (0..count).for_each(|me| world.start_tasks(me));
         world.schedule(first_fault, None, Self::chaos);
         world
@@ -167,13 +164,17 @@ impl World {
                     .insert((host.paused_until, number), (target, work));
                 continue;
             }
-            self.check_continuity()?;
+            if self.scenario.pace == Pace::OneAtATime {
+                let atms = Atms::new(&self.hosts, &self.processes, self.now);
+                self.checker.check_continuity(atms)?;
+            }
             work(&mut self);
             self.follow_raft(process);
             self.drive(process);
-            self.check()?;
-            if at >= self.heal_at + HEALED_AFTER && self.is_whole() {
-                return Ok(self.stats);
+            let atms = Atms::new(&self.hosts, &self.processes, self.now);
+            self.checker.check(atms)?;
+            if at >= self.heal_at + HEALED_AFTER && self.checker.is_whole(atms) {
+                return Ok(self.checker.stats);
             }
         }
         Err(Violation::NotRecovered)
@@ -181,27 +182,6 @@ impl World {
 
     pub(crate) fn is_healed(&self) -> bool {
         self.now >= self.heal_at
-    }
-
-    pub(crate) fn is_pair(&self) -> bool {
-        self.hosts.len() == 2
-    }
-
-    pub(crate) fn is_connected(&self, from: usize, to: usize) -> bool {
-        let unplugged = self.hosts[from]
-            .unplugged_until
-            .max(self.hosts[to].unplugged_until);
-        from == to || self.now >= self.cut_until[from][to].max(unplugged)
-    }
-
-    pub(crate) fn others(&self, me: usize) -> impl Iterator<Item = usize> + use<> {
-        (0..self.hosts.len()).filter(move |it| *it != me)
-    }
-
-    /// Returns the current run of a process.
-    pub(crate) fn run_of(&self, process: usize) -> Target {
-        let starts = Some(self.hosts[process].starts);
-        Target { process, starts }
     }
 
     /// Schedules `work`. Without a target, it happens outside of any process.
@@ -213,7 +193,7 @@ impl World {
 
     /// Runs `work` in the current run of `me`.
     pub(crate) fn run_at(&mut self, at: TrueTime, me: usize, work: impl Work) {
-        self.schedule(at, Some(self.run_of(me)), work);
+        self.schedule(at, Some(self.hosts[me].run()), work);
     }
 
     /// Runs `work` next, or occasionally after a delay.
@@ -233,7 +213,7 @@ impl World {
     /// Sends a message, which `receive` handles. It may be lost, duplicated or late.
     pub(crate) fn send(&mut self, from: usize, to: impl Into<Target>, receive: impl Work + Clone) {
         let to = to.into();
-        if !self.is_connected(from, to.process) || self.jitters(8) {
+        if !self.net.is_connected(from, to.process, self.now) || self.jitters(8) {
             return;
         }
         for receive in std::iter::repeat_n(receive, 1 + usize::from(self.jitters(4))) {
@@ -254,14 +234,51 @@ impl World {
         self.now + self.rng.random_range(0..limit)
     }
 
-    pub(crate) fn count(&mut self, what: &'static str) {
-        *self.stats.entry(what).or_default() += 1;
-    }
-
     pub(crate) fn trace(&self, me: usize, what: impl std::fmt::Debug) {
         if self.verbose {
             let (ms, text) = (self.now as f64 / MS as f64, format!("{what:?}"));
             println!("{ms:>9.3} ms  ATM {}: {text:.200}", me + 1);
+        }
+    }
+}
+
+/// The links among the ATMs, and to their tie-breaker.
+#[derive(Default)]
+pub(crate) struct Network {
+    atms: usize,
+    /// No message gets through the Peer port before `cut_until[from][to]`.
+    pub(crate) cut_until: [[TrueTime; PROCESSES_MAX]; PROCESSES_MAX],
+    pub(crate) unplugged_until: [TrueTime; PROCESSES_MAX],
+    pub(crate) tie_breaker_dead_until: TrueTime,
+    /// False if no ATM answers a probe for its VIPs, as with `announce=bgp`.
+    pub(crate) answers_probes: bool,
+}
+
+impl Network {
+    pub(crate) fn is_pair(&self) -> bool {
+        self.atms == 2
+    }
+
+    pub(crate) fn others(&self, me: usize) -> impl Iterator<Item = usize> + use<> {
+        (0..self.atms).filter(move |it| *it != me)
+    }
+
+    pub(crate) fn is_connected(&self, from: usize, to: usize, now: TrueTime) -> bool {
+        let unplugged = self.unplugged_until[from].max(self.unplugged_until[to]);
+        from == to || now >= self.cut_until[from][to].max(unplugged)
+    }
+
+    pub(crate) fn cut(&mut self, one: usize, other: usize, until: TrueTime) {
+        (self.cut_until[one][other], self.cut_until[other][one]) = (until, until);
+    }
+
+    /// Partitions `half` from the other processes, and restores all other links.
+    pub(crate) fn split(&mut self, half: Set, until: TrueTime) {
+        for (from, row) in self.cut_until.iter_mut().enumerate() {
+            for (to, cut) in row.iter_mut().enumerate() {
+                let is_across = (half >> from) & 1 != (half >> to) & 1;
+                *cut = if is_across { until } else { 0 };
+            }
         }
     }
 }
