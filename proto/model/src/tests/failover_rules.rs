@@ -9,6 +9,7 @@ use crate::ha::failover::{
     Action, ActionResult, Failover, Observation, StopReason, SwitchoverError,
 };
 use crate::ids::{Epoch, NodeId};
+use crate::tests::begin_epoch;
 
 const LEASE: Duration = Duration::from_millis(270);
 const TERM: u64 = 7;
@@ -45,13 +46,7 @@ fn failover() -> Failover {
 }
 
 fn begin() -> Action {
-    Action::Propose(Control::BeginEpoch {
-        node: NodeId(1),
-        name: "atm1".to_owned(),
-        term: TERM,
-        lease: LEASE,
-        above: Default::default(),
-    })
+    Action::Propose(begin_epoch(1, "atm1", TERM, LEASE))
 }
 
 /// Returns a state machine that became active in epoch 3, at 10 ms.

@@ -12,6 +12,7 @@ use crate::health::{
 };
 use crate::ids::{Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::state::State;
+use crate::tests::begin_epoch;
 
 const FILE: &str = "\
 UserCheck mail\n  Check /usr/bin/smtpAgent\n  Up /etc/up\n  Down /etc/down\nEndUserCheck\n\
@@ -44,13 +45,12 @@ fn config(state: &mut State, source: &str) {
 fn begin(state: &mut State, node: u64, term: u64) {
     let begun = apply(
         state,
-        Control::BeginEpoch {
-            node: NodeId(node),
-            name: format!("10.0.0.{node}"),
+        begin_epoch(
+            node,
+            &format!("10.0.0.{node}"),
             term,
-            lease: Duration::from_millis(100),
-            above: Default::default(),
-        },
+            Duration::from_millis(100),
+        ),
     );
     assert!(matches!(begun, Response::EpochBegun { .. }), "{begun:?}");
 }

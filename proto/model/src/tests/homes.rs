@@ -6,14 +6,15 @@ use std::time::Duration;
 use crate::command::{Command, Control, Refusal, Response};
 use crate::connections::homes::HomeServer;
 use crate::connections::{ConnectionChange, ConnectionKey};
-use crate::health::{AdminState, HOST, OverrideKey};
-use crate::ids::{Epoch, NodeId, ServerId, VirtualServiceId};
+use crate::health::{AdminState, HOST};
+use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::server::draining;
 use crate::state::State;
 use crate::state::fork::Fork;
 use crate::state::invariants::Violation;
 use crate::state::merge::Merger;
 use crate::state::snapshot::BadSnapshot;
+use crate::tests::{begin_epoch, set_admin_state};
 
 const WEB: VirtualServiceId = VirtualServiceId(1);
 const OTHER: VirtualServiceId = VirtualServiceId(2);
@@ -56,13 +57,7 @@ fn apply(state: &mut State, control: Control) -> Response {
 }
 
 fn begin() -> Control {
-    Control::BeginEpoch {
-        node: NodeId(1),
-        name: "10.0.0.1".into(),
-        term: 1,
-        lease: Duration::from_secs(1),
-        above: Epoch(0),
-    }
+    begin_epoch(1, "10.0.0.1", 1, Duration::from_secs(1))
 }
 
 fn active(config: Control) -> State {
@@ -91,15 +86,7 @@ fn settle(state: &mut State) -> Response {
 }
 
 fn set(server: &str, action: AdminState) -> Control {
-    Control::SetAdminState {
-        key: OverrideKey {
-            server: server.into(),
-            service: HOST.into(),
-        },
-        action,
-        by: "root".into(),
-        at_ms: 1,
-    }
+    set_admin_state(server, HOST, action)
 }
 
 /// Describes a service's sets as `current>next`. A server that is no home is in parentheses, and a

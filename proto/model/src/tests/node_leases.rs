@@ -15,6 +15,7 @@ use crate::ids::{Epoch, NodeId};
 use crate::state::fork::Fork;
 use crate::state::level::Level;
 use crate::state::{MemberEntry, State};
+use crate::tests::begin_epoch;
 
 pub(super) const ADDRESSES: [Ipv4Addr; 2] =
     [Ipv4Addr::new(10, 0, 0, 100), Ipv4Addr::new(10, 0, 0, 101)];
@@ -317,13 +318,7 @@ fn plain() -> State {
     for node in 1..=3 {
         apply(&mut state, register(NodeId(node), 1));
     }
-    let begin = Control::BeginEpoch {
-        node: NodeId(1),
-        name: "10.0.0.1".to_owned(),
-        term: 1,
-        lease: LENGTH,
-        above: Epoch(0),
-    };
+    let begin = begin_epoch(1, "10.0.0.1", 1, LENGTH);
     apply(&mut state, begin);
     state
 }

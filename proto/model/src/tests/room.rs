@@ -10,9 +10,10 @@ use crate::SharedList;
 use crate::command::{Command, Control, Response};
 use crate::config::parts::{PartChange, PartCheck, PartHost, PartServer, PartService};
 use crate::health::{CheckTarget, HealthVerdict};
-use crate::ids::{Epoch, NodeId, ServerId, VirtualServiceId};
+use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::server::{Resolved, ServerSpec, draining};
 use crate::state::State;
+use crate::tests::begin_epoch;
 
 const FILE: &str = "AtmPool\nAddAtm 10.1.0.1\nEndAtmPool\nNAT\nGateway 10.2.0.254\nEndNAT\n\
     Part k\nAddresses 10.64.0.0/20\nAddresses fd00::/112\nServerNetwork 10.2.0.0/24\n\
@@ -73,13 +74,7 @@ fn cluster(services: u16) -> State {
         &mut state,
         Control::apply_text(FILE, [].into(), None, "root").unwrap(),
     );
-    let begin = Control::BeginEpoch {
-        node: NodeId(1),
-        name: "10.1.0.1".into(),
-        term: 1,
-        lease: Duration::from_secs(1),
-        above: Epoch(0),
-    };
+    let begin = begin_epoch(1, "10.1.0.1", 1, Duration::from_secs(1));
     apply(&mut state, begin);
     let nodes = (1..=100).map(|last| {
         let server = PartServer {

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use crate::command::{Command, Control, Response};
 use crate::health::Role::{Primary, Standby};
-use crate::health::{AdminState, CheckTarget, HealthVerdict, OverrideKey, Role};
-use crate::ids::{Epoch, NodeId, ServerId};
+use crate::health::{AdminState, CheckTarget, HealthVerdict, Role};
+use crate::ids::{Epoch, ServerId};
 use crate::state::State;
+use crate::tests::{begin_epoch, set_admin_state};
 
 const FILE: &str = "\
 Services\n  Service db tcp:6379 connect expect=master standby=slave check=server sticky\nEndServices\n\
@@ -22,13 +23,9 @@ impl Cluster {
     /// Starts with three healthy servers that have not reported a role.
     fn new(file: &str) -> Self {
         let mut cluster = Self(State::default());
-        cluster.configure(file).apply(Control::BeginEpoch {
-            node: NodeId(1),
-            name: "10.0.0.1".to_owned(),
-            term: 1,
-            lease: Duration::from_secs(1),
-            above: Default::default(),
-        });
+        cluster
+            .configure(file)
+            .apply(begin_epoch(1, "10.0.0.1", 1, Duration::from_secs(1)));
         for target in cluster.0.catalog().targets().into_keys() {
             cluster.verdict(target, true);
         }
@@ -80,15 +77,7 @@ impl Cluster {
     }
 
     fn admin(&mut self, server: u16, action: AdminState) -> &mut Self {
-        self.apply(Control::SetAdminState {
-            key: OverrideKey {
-                server: format!("s{server}"),
-                service: "db".to_owned(),
-            },
-            action,
-            by: "root".to_owned(),
-            at_ms: 1,
-        })
+        self.apply(set_admin_state(&format!("s{server}"), "db", action))
     }
 
     /// Asserts which servers get connections at every VIP, and whose connections are reset.

@@ -11,11 +11,12 @@ use proptest::prelude::*;
 use super::script::{Step, history, step};
 use crate::command::{BATCH_CHANGES_MAX, Command, Control, Response};
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
-use crate::health::{AdminState, EventKind, HOST, Mode, OverrideKey};
+use crate::health::{AdminState, EventKind, HOST, Mode};
 use crate::ids::{Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::state::State;
 use crate::state::fork::Fork;
 use crate::state::merge::Merger;
+use crate::tests::set_admin_state;
 
 /// Random records are mostly refused, so these choose among the servers and services that exist.
 #[derive(Clone, Debug)]
@@ -271,15 +272,7 @@ fn configured() -> State {
 }
 
 fn order(server: &str, action: AdminState) -> Command {
-    Command::Control(Control::SetAdminState {
-        key: OverrideKey {
-            server: server.into(),
-            service: HOST.into(),
-        },
-        action,
-        by: "root".into(),
-        at_ms: 1,
-    })
+    Command::Control(set_admin_state(server, HOST, action))
 }
 
 /// Opens one connection for each number. Every 16 of them share a client.

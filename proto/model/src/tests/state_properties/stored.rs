@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use crate::command::{BATCH_CHANGES_MAX, Command, Control};
 use crate::connections::{CHANGE_LEN, ConnectionChange};
-use crate::ids::{Epoch, NodeId};
+use crate::ids::Epoch;
 use crate::state::State;
 use crate::state::level::Level;
+use crate::tests::begin_epoch;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -41,13 +42,7 @@ pub(crate) fn config(source: &str) -> Command {
 }
 
 pub(crate) fn begin() -> Command {
-    Command::Control(Control::BeginEpoch {
-        node: NodeId(1),
-        name: "atm1".into(),
-        term: 1,
-        lease: Duration::from_millis(100),
-        above: Default::default(),
-    })
+    Command::Control(begin_epoch(1, "atm1", 1, Duration::from_millis(100)))
 }
 
 /// Asserts that `bytes` are either rejected or decode to a state that can be encoded again.
