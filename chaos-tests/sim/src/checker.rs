@@ -89,6 +89,8 @@ impl fmt::Display for Held {
 /// Remembers the leases, members and state digests of a run, and collects violations.
 #[derive(Default)]
 pub(crate) struct Checker {
+    /// The time with which violations are recorded.
+    pub(crate) now_ms: u64,
     /// The run stops as soon as this is not empty.
     pub(crate) violations: Vec<Violation>,
     /// The last epoch of each ATM.
@@ -102,27 +104,27 @@ pub(crate) struct Checker {
 }
 
 impl Checker {
-    pub(crate) fn report(&mut self, checker: &'static str, now: Duration, message: String) {
+    pub(crate) fn report(&mut self, checker: &'static str, message: String) {
         self.violations.push(Violation {
             checker,
-            at_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
+            at_ms: self.now_ms,
             message,
         });
     }
 
     /// Checks the currently valid leases. `may_overlap` is set in the one case in which ATMs with a
     /// tie-breaker do not promise a single owner.
-    pub(crate) fn check_leases(&mut self, now: Duration, held: &[Held], may_overlap: bool) {
+    pub(crate) fn check_leases(&mut self, held: &[Held], may_overlap: bool) {
         if let [first, second, ..] = held
             && !may_overlap
         {
-            self.report(LEASES, now, format!("{first}, {second}"));
+            self.report(LEASES, format!("{first}, {second}"));
         }
         for lease in held {
             let is_new = self.epochs.insert(lease.atm, lease.epoch) != Some(lease.epoch);
             let newest = lease.newest_known.unwrap_or(self.newest);
             if (is_new && lease.epoch == newest) || (lease.epoch < newest && held.len() == 1) {
-                self.report(EPOCHS, now, format!("{lease} after epoch {}", newest.0));
+                self.report(EPOCHS, format!("{lease} after epoch {}", newest.0));
             }
             self.newest = self.newest.max(lease.epoch);
             self.ownerships += u64::from(is_new);
@@ -135,7 +137,7 @@ impl Checker {
     }
 
     /// Checks a member whose state is `lag` entries behind the active ATM's.
-    pub(crate) fn check_member(&mut self, now: Duration, member: &GroupMember, lag: u64) {
+    pub(crate) fn check_member(&mut self, member: &GroupMember, lag: u64) {
         let GroupMember {
             node,
             name,
@@ -147,21 +149,16 @@ impl Checker {
             && known != directory
         {
             let message = format!("node {node} is {name} with {directory}, and was {known}");
-            self.report(MEMBERS, now, message);
+            self.report(MEMBERS, message);
         } else if *votes && known.is_some_and(|(_, voted)| !voted) && lag > LAG_MAX {
             let message = format!("{name} is a voter but lags by {lag} entries");
-            self.report(MEMBERS, now, message);
+            self.report(MEMBERS, message);
         }
         self.members.insert(*node, (directory.clone(), *votes));
     }
 
     /// Checks that all ATMs have the same state digest at a log index.
-    pub(crate) fn check_digest(
-        &mut self,
-        now: Duration,
-        atm: usize,
-        (index, digest): (u64, [u8; 32]),
-    ) {
+    pub(crate) fn check_digest(&mut self, atm: usize, (index, digest): (u64, [u8; 32])) {
         let (known, first_atm) = *self.digests.entry(index).or_insert((digest, atm));
         if known != digest {
             let message = format!(
@@ -169,7 +166,7 @@ impl Checker {
                 first_atm + 1,
                 atm + 1
             );
-            self.report(DIGESTS, now, message);
+            self.report(DIGESTS, message);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! One simulation run. The cluster forms, suffers its faults, and then has to recover.
 
 mod addresses;
+mod cluster;
 mod ethernet;
 mod liveness;
 mod nemesis;
@@ -37,6 +38,7 @@ use crate::machine::{Clock, Machine};
 use crate::operators::{self, Operators, Request};
 use crate::shape::{Draws, Pins, Placement, Shape};
 use addresses::Addresses;
+use cluster::{Cluster, InjectedFaults};
 use ethernet::Ethernet;
 use liveness::Probes;
 pub(crate) use liveness::Victim;
@@ -271,18 +273,16 @@ impl Atm {
 
 struct World<'a> {
     plan: &'a Plan,
-    /// The shape that the operators want by now.
-    shape: Shape,
+    cluster: Cluster,
     sim: Sim<'a>,
     rng: Pcg64,
-    atms: Vec<Atm>,
     operators: Rc<Operators>,
     nemesis: Nemesis,
     ethernet: Ethernet,
     router: Router,
     connections: Connections,
     /// The clients of the liveness mode.
-    probes: Option<Probes>,
+    probes: Probes,
     checker: Checker,
     promises: Promises,
     addresses: Addresses,
@@ -291,9 +291,7 @@ struct World<'a> {
     outages: Outages,
     /// The servers that a fault may have taken out of rotation at some time.
     changed_servers: BTreeSet<u8>,
-    faults: usize,
     fingerprint: u64,
-    now_ms: u64,
 }
 
 impl<'a> World<'a> {
@@ -332,16 +330,20 @@ impl<'a> World<'a> {
         });
         Ok(Self {
             plan,
-            shape: shape.clone(),
+            cluster: Cluster {
+                shape: shape.clone(),
+                atms,
+                faults: InjectedFaults::default(),
+                now_ms: 0,
+            },
             sim,
-            atms,
             operators,
             nemesis: Nemesis::default(),
             ethernet: Ethernet::default(),
             router: Router::new(&mut rng),
             rng,
             connections: Connections::default(),
-            probes: None,
+            probes: Probes::default(),
             checker: Checker::default(),
             promises: Promises::new(shape.atms),
             addresses: Addresses::new(shape),
@@ -349,9 +351,7 @@ impl<'a> World<'a> {
             tables: Tables::default(),
             outages: Outages::default(),
             changed_servers: BTreeSet::new(),
-            faults: 0,
             fingerprint: 0xcbf2_9ce4_8422_2325,
-            now_ms: 0,
         })
     }
 
@@ -359,7 +359,7 @@ impl<'a> World<'a> {
         self.run_until(CLIENTS_MS)?;
         self.request(Request::ChangePart);
         self.run_until(FORMING_MS)?;
-        match self.active() {
+        match self.cluster.active() {
             Some(_) => Ok(()),
             None => Err(self.fail(LIVENESS, "the cluster did not form".into())),
         }
@@ -375,26 +375,27 @@ impl<'a> World<'a> {
         let answered = self.operators.history.borrow().len();
         self.run_until(healed_ms + HEALING_MS.0)?;
         while let Err(message) = self.recovered(healed_ms, answered) {
-            if self.now_ms >= healed_ms + HEALING_MS.1 {
+            if self.cluster.now_ms >= healed_ms + HEALING_MS.1 {
                 return Err(self.fail(LIVENESS, message));
             }
-            self.run_until(self.now_ms + 100)?;
+            self.run_until(self.cluster.now_ms + 100)?;
         }
         Ok(())
     }
 
     /// Simulates and checks each millisecond up to `end_ms`.
     fn run_until(&mut self, end_ms: u64) -> Result<(), Violated> {
-        while self.now_ms < end_ms {
+        while self.cluster.now_ms < end_ms {
             self.follow_faults();
             self.send_client_packets();
             crate::entropy::set_time(self.sim.elapsed());
             if let Err(error) = self.sim.step() {
                 return Err(self.fail(ABORTED, error.to_string()));
             }
-            self.now_ms += 1;
+            self.cluster.now_ms += 1;
+            self.checker.now_ms = self.cluster.now_ms;
             self.observe();
-            self.follow_routes();
+            self.router.follow_routes(&self.cluster);
             self.measure_outages();
             if !self.checker.violations.is_empty() {
                 return Err(Violated);
@@ -404,30 +405,27 @@ impl<'a> World<'a> {
     }
 
     fn fail(&mut self, checker: &'static str, message: String) -> Violated {
-        self.checker.report(checker, self.now(), message);
+        self.checker.report(checker, message);
         Violated
     }
 
-    fn now(&self) -> Duration {
-        Duration::from_millis(self.now_ms)
-    }
-
     fn request(&self, request: Request) {
-        self.operators.request(self.active().unwrap_or(0), request);
+        self.operators
+            .request(self.cluster.active().unwrap_or(0), request);
     }
 
     /// Opens connections to each service in turn, and sends the packets that are due.
     fn send_client_packets(&mut self) {
-        let interval_ms = if self.shape.is_busy {
+        let interval_ms = if self.cluster.shape.is_busy {
             CONNECT_MS.0
         } else {
             CONNECT_MS.1
         };
-        if self.now_ms > CLIENTS_MS && self.now_ms.is_multiple_of(interval_ms) {
-            let host = self.shape.balanced().choose(&mut self.rng).copied();
+        if self.cluster.now_ms > CLIENTS_MS && self.cluster.now_ms.is_multiple_of(interval_ms) {
+            let host = self.cluster.shape.balanced().choose(&mut self.rng).copied();
             host.inspect(|host| self.connect(*host, 0));
         }
-        for segment in self.connections.due_packets(self.now_ms) {
+        for segment in self.connections.due_packets(self.cluster.now_ms) {
             self.send(segment);
         }
         self.send_probes();
@@ -435,26 +433,26 @@ impl<'a> World<'a> {
     }
 
     fn connect(&mut self, host: usize, idle_ms: u64) {
-        let is_shared = self.shape.hosts[host].placement == Placement::All;
-        self.connections.open(host, is_shared, self.now_ms, idle_ms);
+        let is_shared = self.cluster.shape.hosts[host].placement == Placement::All;
+        self.connections
+            .open(host, is_shared, self.cluster.now_ms, idle_ms);
     }
 
     fn summary(mut self) -> Summary {
         let history = self.operators.history.take();
         if let Err(message) = operators::check_history(&history) {
-            self.checker.report(REGISTER, self.now(), message);
+            self.checker.report(REGISTER, message);
         }
         for operation in &history {
             let started = u64::try_from(operation.started.as_nanos());
             mix(&mut self.fingerprint, started.unwrap_or(0));
         }
-        let liveness = self.probes.into_iter().flat_map(|it| it.violations);
-        self.checker.violations.extend(liveness);
-        let applied = self.atms.iter().filter_map(Atm::role);
+        self.checker.violations.extend(self.probes.violations);
+        let applied = self.cluster.atms.iter().filter_map(Atm::role);
         Summary {
             seed: self.plan.seed,
             shape: self.plan.features.to_string(),
-            faults: self.faults,
+            faults: self.cluster.faults.count,
             outages: self.outages.all,
             ownerships: self.checker.ownerships,
             alone_ms: self.promises.alone_ms,

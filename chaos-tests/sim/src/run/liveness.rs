@@ -74,6 +74,7 @@ fn candidates(shape: &Shape) -> usize {
 
 #[derive(Default)]
 pub(super) struct Probes {
+    pub(super) are_enabled: bool,
     /// Unlike a violation of safety, these do not end the run.
     pub(super) violations: Vec<Violation>,
     /// All probes, in the order of their ports.
@@ -90,21 +91,50 @@ struct Probe {
     is_served: bool,
 }
 
+impl Probes {
+    /// Records that a reply has reached a client, unless its time is up.
+    pub(super) fn answer(&mut self, (_, port): Endpoint) {
+        if let Some(index) = port.checked_sub(FIRST_PORT).map(usize::from)
+            && let Some(probe) = self.all.get_mut(index)
+        {
+            probe.is_served |= index >= self.decided;
+        }
+    }
+
+    /// Describes the failures of a virtual host's clients in `window`, if there are too many.
+    fn describe_failures(&self, host: usize, window: &Range<u64>) -> Option<String> {
+        let (failed, all) = (self.failure_times(host, window).len(), WINDOW_MS / PROBE_MS);
+        let (address, from_ms) = (vip(host), window.start);
+        (failed > FAILURES_MAX)
+            .then(|| format!("{failed} of {all} clients of {address} fail from {from_ms} ms on"))
+    }
+
+    fn failure_times(&self, host: usize, window: &Range<u64>) -> Vec<u64> {
+        let failed = self.probes_of(host).filter(|it| !it.is_served);
+        let times = failed.map(|it| it.sent_ms);
+        times.filter(|at_ms| window.contains(at_ms)).collect()
+    }
+
+    fn probes_of(&self, host: usize) -> impl Iterator<Item = &Probe> {
+        self.all.iter().filter(move |probe| probe.host == host)
+    }
+}
+
 impl World<'_> {
     pub(super) fn run_lasting_fault(&mut self, kind: Kind, victim: Victim) -> Result<(), Violated> {
-        self.probes = Some(Probes::default());
+        self.probes.are_enabled = true;
         if let Err((_, message)) = self.await_recovery()? {
             return Err(self.fail(LIVENESS, format!("without any fault, {message}")));
         }
-        let began_ms = self.now_ms;
+        let began_ms = self.cluster.now_ms;
         self.inject_lasting(kind, victim);
         let window = self.watch(FAULT_BOUND_MS)?;
         // Without a majority or a tie-breaker, the design gives up service for P1.
-        let shape = &self.shape;
+        let shape = &self.cluster.shape;
         let has_successor = candidates(shape) > 1 && (shape.atms > 2 || shape.has_tie_breaker);
         let can_serve = kind != Kind::DeadServers && (kind.is_global() || has_successor);
         for host in 0..shape.hosts.len() {
-            if let Some(message) = self.describe_failures(host, &window) {
+            if let Some(message) = self.probes.describe_failures(host, &window) {
                 self.check_status_is_true(host, &window);
                 if can_serve {
                     self.judge(SERVED, message);
@@ -124,11 +154,11 @@ impl World<'_> {
     }
 
     fn inject_lasting(&mut self, kind: Kind, victim: Victim) {
-        let active = self.active().unwrap_or(0);
+        let active = self.cluster.active().unwrap_or(0);
         let mut dice = Dice {
-            atm: (active + usize::from(victim == Victim::Backup)) % candidates(&self.shape),
+            atm: (active + usize::from(victim == Victim::Backup)) % candidates(&self.cluster.shape),
             rng: &mut self.rng,
-            shape: &self.shape,
+            shape: &self.cluster.shape,
             for_ms: FOR_GOOD_MS,
             stays: true,
         };
@@ -139,7 +169,7 @@ impl World<'_> {
 
     /// Runs for `bound_ms`, and then until the probes of a window are decided. Returns the window.
     fn watch(&mut self, bound_ms: u64) -> Result<Range<u64>, Violated> {
-        let window = self.now_ms + bound_ms..self.now_ms + bound_ms + WINDOW_MS;
+        let window = self.cluster.now_ms + bound_ms..self.cluster.now_ms + bound_ms + WINDOW_MS;
         self.run_until(window.end + PATIENCE_MS)?;
         Ok(window)
     }
@@ -147,17 +177,17 @@ impl World<'_> {
     /// Crashes each ATM in turn, the active one first, for as long as the status is OK and clients
     /// are served. Each restarts before the next crash.
     fn crash_each_while_ok(&mut self, window: &Range<u64>) -> Result<(), Violated> {
-        let hosts = 0..self.shape.hosts.len();
+        let hosts = 0..self.cluster.shape.hosts.len();
         if self.ok_times(window).is_empty()
             || hosts
                 .clone()
-                .any(|it| self.describe_failures(it, window).is_some())
+                .any(|it| self.probes.describe_failures(it, window).is_some())
         {
             return Ok(());
         }
-        let (first, atms) = (self.active().unwrap_or(0), self.atms.len());
+        let (first, atms) = (self.cluster.active().unwrap_or(0), self.cluster.atms.len());
         for atm in (first..first + atms).map(|atm| atm % atms) {
-            if self.atms[atm].starts_at.is_some() {
+            if self.cluster.atms[atm].starts_at.is_some() {
                 continue;
             }
             self.inject(
@@ -167,7 +197,7 @@ impl World<'_> {
             let window = self.watch(CRASH_BOUND_MS)?;
             if let Some(message) = hosts
                 .clone()
-                .find_map(|it| self.describe_failures(it, &window))
+                .find_map(|it| self.probes.describe_failures(it, &window))
             {
                 let message = format!(
                     "the status was OK, but after the crash of atm{}, {message}",
@@ -186,13 +216,13 @@ impl World<'_> {
     /// Runs until the status is OK and clients are served, for a second. After [`RECOVERY_MS`],
     /// returns the check that fails, and why.
     fn await_recovery(&mut self) -> Result<Result<(), (&'static str, String)>, Violated> {
-        let began_ms = self.now_ms;
+        let began_ms = self.cluster.now_ms;
         self.run_until(began_ms + 1000)?;
         loop {
-            self.run_until(self.now_ms + PROBE_MS)?;
-            let outcome =
-                self.check_recovery(self.now_ms - 1000 - PROBE_MS..self.now_ms - PROBE_MS);
-            if outcome.is_ok() || self.now_ms >= began_ms + RECOVERY_MS {
+            self.run_until(self.cluster.now_ms + PROBE_MS)?;
+            let end_ms = self.cluster.now_ms - PROBE_MS;
+            let outcome = self.check_recovery(end_ms - 1000..end_ms);
+            if outcome.is_ok() || self.cluster.now_ms >= began_ms + RECOVERY_MS {
                 return Ok(outcome);
             }
         }
@@ -215,8 +245,8 @@ impl World<'_> {
         } else if recent.is_empty() {
             return Err((STATUS_RECOVERS, "no ATM tells the status".to_owned()));
         }
-        let mut hosts = 0..self.shape.hosts.len();
-        match hosts.find(|host| !self.failure_times(*host, &window).is_empty()) {
+        let mut hosts = 0..self.cluster.shape.hosts.len();
+        match hosts.find(|host| !self.probes.failure_times(*host, &window).is_empty()) {
             Some(host) => Err((SERVED, format!("clients of {} fail", vip(host)))),
             None => Ok(()),
         }
@@ -224,7 +254,7 @@ impl World<'_> {
 
     /// Checks that the status was not OK between two failures of a virtual host's clients.
     fn check_status_is_true(&mut self, host: usize, window: &Range<u64>) {
-        if let [first, .., last] = self.failure_times(host, window)[..]
+        if let [first, .., last] = self.probes.failure_times(host, window)[..]
             && let Some(at_ms) = self.ok_times(&(first..last)).first()
         {
             let message = format!(
@@ -236,9 +266,8 @@ impl World<'_> {
     }
 
     fn check_moves(&mut self, host: usize, since_ms: u64) {
-        let probes = self
-            .probes_of(host)
-            .filter(|it| it.sent_ms + PROBE_MS >= since_ms);
+        let probes = self.probes.probes_of(host);
+        let probes = probes.filter(|it| it.sent_ms + PROBE_MS >= since_ms);
         let hops = probes.map(|it| &it.next_hops).filter(|it| !it.is_empty());
         let mut hops = Vec::from_iter(hops);
         hops.dedup();
@@ -251,22 +280,6 @@ impl World<'_> {
         }
     }
 
-    /// Describes the failures of a virtual host's clients in `window`, if there are too many.
-    fn describe_failures(&self, host: usize, window: &Range<u64>) -> Option<String> {
-        let (failed, all) = (self.failure_times(host, window).len(), WINDOW_MS / PROBE_MS);
-        let (address, from_ms) = (vip(host), window.start);
-        (failed > FAILURES_MAX)
-            .then(|| format!("{failed} of {all} clients of {address} fail from {from_ms} ms on"))
-    }
-
-    fn failure_times(&self, host: usize, window: &Range<u64>) -> Vec<u64> {
-        let failed = self
-            .probes_of(host)
-            .filter(|it| !it.is_served)
-            .map(|it| it.sent_ms);
-        failed.filter(|at_ms| window.contains(at_ms)).collect()
-    }
-
     /// Returns the times in `window` at which an ATM has reported OK.
     fn ok_times(&self, window: &Range<u64>) -> Vec<u64> {
         let all = self.operators.assessments.borrow();
@@ -276,39 +289,31 @@ impl World<'_> {
         ok.map(|(at_ms, _)| *at_ms).collect()
     }
 
-    fn probes_of(&self, host: usize) -> impl Iterator<Item = &Probe> {
-        let all = self.probes.iter().flat_map(|probes| &probes.all);
-        all.filter(move |probe| probe.host == host)
-    }
-
     fn judge(&mut self, checker: &'static str, message: String) {
-        if let Some(probes) = &mut self.probes {
-            let at_ms = self.now_ms;
-            probes.violations.push(Violation {
-                checker,
-                at_ms,
-                message,
-            });
-        }
+        self.probes.violations.push(Violation {
+            checker,
+            at_ms: self.cluster.now_ms,
+            message,
+        });
     }
 
     /// Sends the probes and the request for the status that are due, in the liveness mode.
     pub(super) fn send_probes(&mut self) {
-        let now_ms = self.now_ms;
-        let Some(mut probes) = self.probes.take_if(|_| now_ms.is_multiple_of(PROBE_MS)) else {
+        let now_ms = self.cluster.now_ms;
+        if !self.probes.are_enabled || !now_ms.is_multiple_of(PROBE_MS) {
             return;
-        };
-        while let Some(probe) = probes.all.get(probes.decided)
+        }
+        while let Some(probe) = self.probes.all.get(self.probes.decided)
             && probe.sent_ms + PATIENCE_MS <= now_ms
         {
             if !probe.is_served {
                 self.outages
                     .note_failure(probe.host, probe.sent_ms, PROBE_MS);
             }
-            probes.decided += 1;
+            self.probes.decided += 1;
         }
-        for host in 0..self.shape.hosts.len() {
-            let serial = u16::try_from(probes.all.len()).unwrap_or(0);
+        for host in 0..self.cluster.shape.hosts.len() {
+            let serial = u16::try_from(self.probes.all.len()).unwrap_or(0);
             let client = (configuration::prober(serial), FIRST_PORT + serial);
             let segment = Segment {
                 client,
@@ -317,37 +322,25 @@ impl World<'_> {
                 sequence: 0,
             };
             let mut is_served = false;
-            match self.next_hop(segment) {
-                Some(atm) if self.shape.hosts[host].is_floating => {
-                    let kernel = &self.atms[atm].machine.kernel;
+            match self.router.next_hop(&self.cluster, segment) {
+                Some(atm) if self.cluster.shape.hosts[host].is_floating => {
                     is_served =
-                        kernel.uses_address(vip(host), self.now()) && self.makes_round_trip(atm);
+                        self.cluster.uses_address(atm, vip(host)) && self.makes_round_trip(atm);
                 }
                 Some(atm) => self.send_to(atm, segment),
                 None => {}
             }
-            let next_hops = self.next_hops(host);
-            probes.all.push(Probe {
+            let next_hops = self.router.next_hops(&self.cluster, host);
+            self.probes.all.push(Probe {
                 host,
                 sent_ms: now_ms,
                 next_hops,
                 is_served,
             });
         }
-        self.probes = Some(probes);
-        let atm = usize::try_from(now_ms / STATUS_MS).unwrap_or(0) % self.atms.len();
-        if now_ms.is_multiple_of(STATUS_MS) && !self.has(Fault::Pause { atm }) {
+        let atm = usize::try_from(now_ms / STATUS_MS).unwrap_or(0) % self.cluster.atms.len();
+        if now_ms.is_multiple_of(STATUS_MS) && !self.cluster.faults.has(Fault::Pause { atm }) {
             self.operators.request(atm, Request::Status);
-        }
-    }
-
-    /// Records that a reply has reached a client, unless its time is up.
-    pub(super) fn answer_probe(&mut self, (_, port): Endpoint) {
-        if let Some(probes) = &mut self.probes
-            && let Some(index) = port.checked_sub(FIRST_PORT).map(usize::from)
-            && let Some(probe) = probes.all.get_mut(index)
-        {
-            probe.is_served |= index >= probes.decided;
         }
     }
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use super::{LATENCY_MS, World};
 use crate::configuration::{self, SERVERS};
-use crate::fault::{Fault, LinkFault, Severity};
-use crate::machine::{Conditions, DiskFault};
+use crate::fault::{Fault, LinkFault};
+use crate::machine::DiskFault;
 use crate::operators::Request;
 use crate::shape::Draws;
 
@@ -18,10 +18,6 @@ const LOSSY_LATENCY_MS: u64 = 200;
 
 #[derive(Default)]
 pub(super) struct Nemesis {
-    /// The faults that are in effect, each with the time at which it ends.
-    in_effect: Vec<(u64, Fault)>,
-    /// The last time at which a fault of each severity was in effect.
-    last_ms: BTreeMap<Severity, u64>,
     /// The time that the ATM stays down, for each crash that waits for an active one.
     pending_crashes: Vec<u64>,
     /// The state of the path between each two ATMs, as the simulated network has it.
@@ -37,15 +33,16 @@ struct Path {
 
 impl World<'_> {
     pub(super) fn inject(&mut self, fault: Fault, for_ms: u64) {
-        self.faults += 1;
+        let now_ms = self.cluster.now_ms;
+        self.cluster.faults.count += 1;
         if self.plan.verbose {
-            eprintln!("{} ms: {fault:?} for {for_ms} ms", self.now_ms);
+            eprintln!("{now_ms} ms: {fault:?} for {for_ms} ms");
         }
-        self.promises.note_fault(self.now_ms, fault);
-        self.nemesis.last_ms.insert(fault.severity(), self.now_ms);
-        self.outages.note_fault(self.now_ms, fault);
+        self.promises.note_fault(now_ms, fault);
+        self.cluster.faults.last_ms.insert(fault.severity(), now_ms);
+        self.outages.note_fault(now_ms, fault);
         if !self.strike(fault, for_ms) {
-            self.nemesis.in_effect.push((self.now_ms + for_ms, fault));
+            self.cluster.faults.in_effect.push((now_ms + for_ms, fault));
             self.request_change(fault, true);
             self.apply_faults();
         }
@@ -54,37 +51,38 @@ impl World<'_> {
     /// Carries out a fault that needs no repair. Returns false for any other.
     #[expect(clippy::wildcard_enum_match_arm, reason = "most faults are conditions")]
     fn strike(&mut self, fault: Fault, for_ms: u64) -> bool {
+        let atms = self.cluster.atms.len();
         match fault {
             Fault::Crash { atm } => self.end(atm, for_ms, true),
             Fault::Kill { atm } => self.end(atm, for_ms, false),
-            Fault::PowerCut => (0..self.atms.len()).for_each(|atm| self.end(atm, for_ms, true)),
+            Fault::PowerCut => (0..atms).for_each(|atm| self.end(atm, for_ms, true)),
             Fault::CrashActive => self.nemesis.pending_crashes.push(for_ms),
             Fault::Stop { atm } => {
-                let atm = &mut self.atms[atm];
+                let atm = &mut self.cluster.atms[atm];
                 if atm.machine.atm().is_some() {
                     atm.stops_for = Some(for_ms);
                     atm.machine.terminate.notify_waiters();
                 }
             }
             Fault::CutFromActive { backup } => {
-                let (a, count) = (self.active().unwrap_or(0), self.atms.len());
-                let b = (a + 1 + backup % (count - 1)) % count;
+                let a = self.cluster.active().unwrap_or(0);
+                let b = (a + 1 + backup % (atms - 1)) % atms;
                 self.inject(Fault::Cut { a, b }, for_ms);
             }
             Fault::Transfer { to } => {
-                for atm in self.atms.iter().filter_map(|atm| atm.machine.atm()) {
-                    atm.transfer_leadership(&self.atms[to].machine.name);
+                for atm in self.cluster.atms.iter().filter_map(|atm| atm.machine.atm()) {
+                    atm.transfer_leadership(&self.cluster.atms[to].machine.name);
                 }
             }
-            Fault::Election { atm } => self.atms[atm].machine.election.notify_waiters(),
+            Fault::Election { atm } => self.cluster.atms[atm].machine.election.notify_waiters(),
             Fault::Switchover { to } => {
-                let via = self.faults % self.atms.len();
+                let via = self.cluster.faults.count % atms;
                 self.operators.request(via, Request::Switchover { to });
             }
             Fault::Redraw { seed } => self.redraw(seed),
             Fault::Burst { host, count } => (0..count).for_each(|_| self.connect(host, for_ms)),
             Fault::Reconnect { one_in } => {
-                for fin in self.connections.reconnect(self.now_ms, one_in) {
+                for fin in self.connections.reconnect(self.cluster.now_ms, one_in) {
                     self.send(fin);
                 }
             }
@@ -126,22 +124,23 @@ impl World<'_> {
     }
 
     fn redraw(&mut self, seed: u64) {
+        let mut draws = Draws::new(seed, &self.plan.pins);
         // The present shape is allowed, so the draws can fail only by bad luck.
-        let Ok(shape) = self.shape.redraw(&mut Draws::new(seed, &self.plan.pins)) else {
+        let Ok(shape) = self.cluster.shape.redraw(&mut draws) else {
             return;
         };
         if self.plan.verbose {
-            eprintln!("{} ms: {:?}", self.now_ms, shape.hosts);
+            eprintln!("{} ms: {:?}", self.cluster.now_ms, shape.hosts);
         }
         self.changed_servers.extend(0..SERVERS);
         self.operators.pool.borrow_mut().shape = shape.clone();
-        self.shape = shape;
+        self.cluster.shape = shape;
         self.request(Request::Reconfigure);
     }
 
     /// Ends an ATM's process, and with `is_crash` its whole machine.
     fn end(&mut self, index: usize, down_ms: u64, is_crash: bool) {
-        let atm = &mut self.atms[index];
+        let atm = &mut self.cluster.atms[index];
         if atm.starts_at.is_none() {
             self.sim.crash(atm.address);
             match is_crash {
@@ -150,56 +149,28 @@ impl World<'_> {
             }
             atm.is_off = is_crash;
         }
-        (atm.stops_for, atm.starts_at) = (None, Some(self.now_ms + down_ms));
-    }
-
-    /// Returns the faults that are in effect.
-    pub(super) fn faults(&self) -> impl DoubleEndedIterator<Item = Fault> {
-        self.nemesis.in_effect.iter().map(|(_, fault)| *fault)
-    }
-
-    /// Returns true if a fault that is in effect satisfies `is_meant`.
-    pub(super) fn suffers(&self, is_meant: impl Fn(Fault) -> bool) -> bool {
-        self.faults().any(is_meant)
-    }
-
-    pub(super) fn has(&self, fault: Fault) -> bool {
-        self.suffers(|it| it == fault)
-    }
-
-    /// Returns true if no fault of `severity` or above has been in effect in the last `for_ms`.
-    pub(super) fn is_free_of(&self, severity: Severity, for_ms: u64) -> bool {
-        let mut times = self.nemesis.last_ms.range(severity..);
-        times.all(|(_, last_ms)| last_ms + for_ms < self.now_ms)
-    }
-
-    pub(super) fn is_stalled(&self, atm: usize) -> bool {
-        self.has(Fault::Pause { atm }) || self.has(Fault::StalledEngine { atm })
-    }
-
-    /// Returns true if an ATM has a process, and that gets CPU time.
-    pub(super) fn is_running(&self, atm: usize) -> bool {
-        self.atms[atm].machine.atm().is_some() && !self.is_stalled(atm)
+        (atm.stops_for, atm.starts_at) = (None, Some(self.cluster.now_ms + down_ms));
     }
 
     /// Ends the faults and restarts the ATMs whose time has come.
     pub(super) fn follow_faults(&mut self) {
-        let now_ms = self.now_ms;
-        if let Some(atm) = self.active()
+        let now_ms = self.cluster.now_ms;
+        if let Some(atm) = self.cluster.active()
             && let Some(down_ms) = self.nemesis.pending_crashes.pop()
         {
             self.inject(Fault::Crash { atm }, down_ms);
         }
-        for (_, fault) in &self.nemesis.in_effect {
-            self.nemesis.last_ms.insert(fault.severity(), now_ms);
+        let faults = &mut self.cluster.faults;
+        for (_, fault) in &faults.in_effect {
+            faults.last_ms.insert(fault.severity(), now_ms);
         }
-        let ended = self.nemesis.in_effect.extract_if(.., |it| it.0 <= now_ms);
+        let ended = faults.in_effect.extract_if(.., |it| it.0 <= now_ms);
         for (_, fault) in Vec::from_iter(ended) {
             self.promises.note_change(now_ms);
             self.request_change(fault, false);
             self.apply_faults();
         }
-        for (index, atm) in self.atms.iter_mut().enumerate() {
+        for (index, atm) in self.cluster.atms.iter_mut().enumerate() {
             if atm.starts_at.take_if(|at| *at <= now_ms).is_some() {
                 atm.is_off = false;
                 self.promises.note_change(now_ms);
@@ -217,14 +188,16 @@ impl World<'_> {
     /// Ends all faults, and restarts every ATM that is down.
     pub(super) fn heal(&mut self) {
         self.nemesis.pending_crashes.clear();
-        self.nemesis.in_effect.iter_mut().for_each(|it| it.0 = 0);
-        for atm in &mut self.atms {
+        for (ends_ms, _) in &mut self.cluster.faults.in_effect {
+            *ends_ms = 0;
+        }
+        for atm in &mut self.cluster.atms {
             atm.stops_for = atm.stops_for.map(|_| 0);
-            atm.starts_at = atm.starts_at.map(|_| self.now_ms);
+            atm.starts_at = atm.starts_at.map(|_| self.cluster.now_ms);
         }
         // A connection at its home is recorded only after a second on one ATM.
         self.operators.pool.borrow_mut().rotates = false;
-        self.connections.wake(self.now_ms);
+        self.connections.wake(self.cluster.now_ms);
         self.follow_faults();
         // Earlier changes may have been given up, or have overtaken each other.
         self.request(Request::Reconfigure);
@@ -233,62 +206,38 @@ impl World<'_> {
 
     /// Makes the network, the disks and the machines match the faults that are in effect.
     fn apply_faults(&mut self) {
-        let loss = self.largest(|fault| {
+        let loss = self.cluster.faults.largest(|fault| {
             let Fault::Loss { permille } = fault else {
                 return None;
             };
             Some(permille)
         });
         self.sim.set_fail_rate(loss as f64 / 1000.0);
-        for a in 0..self.atms.len() {
-            let disk = self.faults().rev().find_map(|fault| {
+        for a in 0..self.cluster.atms.len() {
+            let disk = self.cluster.faults.iter().rev().find_map(|fault| {
                 let Fault::Disk { atms, fault } = fault else {
                     return None;
                 };
                 (atms & (1 << a) != 0).then_some(fault)
             });
-            let conditions = self.conditions(a);
+            let conditions = self.cluster.faults.conditions(a);
             let is_lost = |it: &u8| {
                 conditions
                     .unpingable
                     .contains(&configuration::server(*it).into())
             };
             self.changed_servers.extend((0..SERVERS).filter(is_lost));
-            let machine = &self.atms[a].machine;
+            let machine = &self.cluster.atms[a].machine;
             machine.disk.set_fault(disk.unwrap_or(DiskFault::None));
             machine.set_conditions(conditions);
-            (a + 1..self.atms.len()).for_each(|b| self.apply_path(a, b));
-        }
-    }
-
-    fn conditions(&self, atm: usize) -> Conditions {
-        let is_unpingable = |&server: &u8| {
-            let iface = configuration::server_iface(server);
-            self.has(Fault::DeadServer { server }) || !self.has_link(atm, iface)
-        };
-        let unpingable = (0..SERVERS).filter(is_unpingable);
-        Conditions {
-            lacks_carrier: [0, 1].map(|it| self.has_link_fault(atm, it, &[LinkFault::NoCarrier])),
-            is_paused: self.has(Fault::Pause { atm }),
-            is_stalled: self.is_stalled(atm),
-            unpingable: unpingable
-                .map(|it| configuration::server(it).into())
-                .collect(),
-            cannot_connect: self.has(Fault::NoNewConnections),
-            firewall_delay_ms: self.largest(|fault| {
-                let Fault::SlowFirewall { atm: own, delay_ms } = fault else {
-                    return None;
-                };
-                (own == atm).then_some(delay_ms)
-            }),
-            checks_fail: self.has(Fault::FailingChecks { atm }),
-            programs_hang: self.has(Fault::HungPrograms { atm }),
+            (a + 1..self.cluster.atms.len()).for_each(|b| self.apply_path(a, b));
         }
     }
 
     /// Updates the path of the calls between two ATMs, of which `a` has the lower index.
     fn apply_path(&mut self, a: usize, b: usize) {
-        let iface = self.shape.peer_iface;
+        let faults = &self.cluster.faults;
+        let iface = self.cluster.shape.peer_iface;
         let is_cut = |from, to| {
             let cuts = |fault| {
                 let is_third = matches!(fault, Fault::Bridge { atm } if atm != a && atm != b);
@@ -301,7 +250,7 @@ impl World<'_> {
                 ];
                 is_third || named.contains(&fault)
             };
-            self.suffers(cuts) || !self.passes(from, to, iface)
+            faults.any(cuts) || !faults.passes(from, to, iface)
         };
         let holds = [
             Fault::Hold { a, b },
@@ -311,12 +260,12 @@ impl World<'_> {
         ];
         let path = Path {
             is_cut: [is_cut(a, b), is_cut(b, a)],
-            is_held: self.suffers(|fault| holds.contains(&fault)),
+            is_held: faults.any(|fault| holds.contains(&fault)),
         };
         let is_lossy = [a, b]
             .iter()
-            .any(|atm| self.has_link_fault(*atm, iface, &[LinkFault::Lossy]));
-        let latency_ms = self.largest(|fault| {
+            .any(|atm| faults.has_link_fault(*atm, iface, &[LinkFault::Lossy]));
+        let latency_ms = faults.largest(|fault| {
             let Fault::Latency { max_ms } = fault else {
                 return None;
             };
@@ -327,7 +276,7 @@ impl World<'_> {
         } else {
             LATENCY_MS
         });
-        let ends = [self.atms[a].address, self.atms[b].address];
+        let ends = [self.cluster.atms[a].address, self.cluster.atms[b].address];
         self.sim
             .set_link_max_message_latency(ends[0], ends[1], Duration::from_millis(latency_ms));
         if self.nemesis.paths.insert((a, b), path).unwrap_or_default() == path {
@@ -340,10 +289,5 @@ impl World<'_> {
         if path.is_held && path.is_cut == [false; 2] {
             self.sim.hold(ends[0], ends[1]);
         }
-    }
-
-    /// Returns the largest amount that a fault in effect has, or 0.
-    pub(super) fn largest(&self, amount: impl Fn(Fault) -> Option<u64>) -> u64 {
-        self.faults().filter_map(amount).max().unwrap_or(0)
     }
 }

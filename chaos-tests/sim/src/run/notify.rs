@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::World;
+use super::Cluster;
 use super::addresses::AFTERMATH_MS;
-use crate::checker::NOTIFY;
+use crate::checker::{Checker, NOTIFY};
 use crate::fault::Severity;
 use crate::machine::RoleChange;
 
@@ -20,11 +20,11 @@ pub(super) struct Promotions {
     last: BTreeMap<String, (u64, usize)>,
 }
 
-impl World<'_> {
-    pub(super) fn check_notify(&mut self) {
+impl Promotions {
+    pub(super) fn check(&mut self, cluster: &Cluster, checker: &mut Checker) {
         let mut promoting = Vec::new();
-        for (index, atm) in self.atms.iter().enumerate() {
-            let promoted = &mut self.promotions.promoted;
+        for (index, atm) in cluster.atms.iter().enumerate() {
+            let promoted = &mut self.promoted;
             if atm.starts_at.is_some() {
                 promoted.retain(|(other, _)| *other != index);
             }
@@ -38,31 +38,26 @@ impl World<'_> {
             }
         }
         for (atm, instance, epoch) in promoting {
-            self.check_promotion(atm, instance, epoch);
-        }
-    }
-
-    fn check_promotion(&mut self, atm: usize, instance: String, epoch: u64) {
-        let are_in_touch = self.is_free_of(Severity::Host, AFTERMATH_MS);
-        let history = &mut self.promotions;
-        let mut promoted = history.promoted.iter();
-        let other = promoted.find(|(other, its)| *other != atm && *its == instance);
-        let last = history.last.insert(instance.clone(), (epoch, atm));
-        let problem = match (other, last) {
-            (Some((other, _)), _) => Some(format!("before atm{} has demoted", other + 1)),
-            // ATMs that have served alone in turn may not know each other's tokens.
-            (None, Some((token, by)))
-                if by != atm && epoch <= token && !self.shape.has_tie_breaker =>
-            {
-                Some(format!("with the token {epoch}, after {token}"))
+            let are_in_touch = cluster.is_free_of(Severity::Host, AFTERMATH_MS);
+            let mut promoted = self.promoted.iter();
+            let other = promoted.find(|(other, its)| *other != atm && *its == instance);
+            let last = self.last.insert(instance.clone(), (epoch, atm));
+            let problem = match (other, last) {
+                (Some((other, _)), _) => Some(format!("before atm{} has demoted", other + 1)),
+                // ATMs that have served alone in turn may not know each other's tokens.
+                (None, Some((token, by)))
+                    if by != atm && epoch <= token && !cluster.shape.has_tie_breaker =>
+                {
+                    Some(format!("with the token {epoch}, after {token}"))
+                }
+                (None, _) => None,
+            };
+            self.count += 1;
+            self.promoted.insert((atm, instance.clone()));
+            if let Some(problem) = problem.filter(|_| are_in_touch) {
+                let message = format!("atm{} promotes {instance} {problem}", atm + 1);
+                checker.report(NOTIFY, message);
             }
-            (None, _) => None,
-        };
-        history.count += 1;
-        history.promoted.insert((atm, instance.clone()));
-        if let Some(problem) = problem.filter(|_| are_in_touch) {
-            let message = format!("atm{} promotes {instance} {problem}", atm + 1);
-            self.checker.report(NOTIFY, self.now(), message);
         }
     }
 }

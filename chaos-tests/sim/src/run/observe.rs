@@ -14,11 +14,12 @@ const DIGEST_EVERY: u64 = 8;
 impl World<'_> {
     /// Runs all safety checks and delivers the frames that the ATMs have sent.
     pub(super) fn observe(&mut self) {
-        let now = self.now();
+        let now_ms = self.cluster.now_ms;
+        let now = self.cluster.now();
         let mut held = Vec::new();
         let mut begun = false;
-        for index in 0..self.atms.len() {
-            let atm = &mut self.atms[index];
+        for index in 0..self.cluster.atms.len() {
+            let atm = &mut self.cluster.atms[index];
             let (before, forwarded_by) = (atm.lease, atm.forwarding);
             let view = atm.machine.atm();
             if view.is_none() {
@@ -60,20 +61,20 @@ impl World<'_> {
                         index + 1,
                         lease.epoch.0
                     );
-                    self.checker.report(CATCH_UP_BARRIER, now, message);
+                    self.checker.report(CATCH_UP_BARRIER, message);
                 }
-                if lease.is_some() && self.shape.witness() == Some(index) {
+                if lease.is_some() && self.cluster.shape.witness() == Some(index) {
                     let message = format!("atm{} is a witness and active", index + 1);
-                    self.checker.report(FENCING, now, message);
+                    self.checker.report(FENCING, message);
                 }
                 begun |= lease.is_some();
-                mix(&mut self.fingerprint, self.now_ms);
+                mix(&mut self.fingerprint, now_ms);
                 mix(
                     &mut self.fingerprint,
                     lease.map_or(0, |lease| lease.epoch.0),
                 );
                 if self.plan.verbose {
-                    eprintln!("{} ms: atm{} lease {lease:?}", self.now_ms, index + 1);
+                    eprintln!("{now_ms} ms: atm{} lease {lease:?}", index + 1);
                 }
             }
             // A digest costs as much as a snapshot. Sampling is enough, because states that have
@@ -84,89 +85,76 @@ impl World<'_> {
             if let Some((applied, digest)) = view.and_then(|view| view.state(digest)).flatten() {
                 atm.digested = applied;
                 mix(&mut self.fingerprint, applied);
-                mix(
-                    &mut self.fingerprint,
-                    u64::from_be_bytes([
-                        digest[0], digest[1], digest[2], digest[3], digest[4], digest[5],
-                        digest[6], digest[7],
-                    ]),
-                );
-                self.checker.check_digest(now, index, (applied, digest));
+                let prefix = std::array::from_fn(|at| digest[at]);
+                mix(&mut self.fingerprint, u64::from_be_bytes(prefix));
+                self.checker.check_digest(index, (applied, digest));
             }
-            self.follow_holdings(index);
+            self.addresses.follow_holdings(&self.cluster, index);
             self.deliver_sent(index, forwarded_by);
         }
         self.deliver_late_replies();
         self.check_hosts(&mut held);
-        self.check_addresses();
-        self.check_notify();
+        let (cluster, checker) = (&self.cluster, &mut self.checker);
+        let may_overlap = self.promises.may_overlap();
+        self.addresses.check(cluster, checker, may_overlap);
+        self.promotions.check(cluster, checker);
         self.check_packets(&held);
         if let [active] = held[..]
-            && (begun || self.now_ms.is_multiple_of(25))
+            && (begun || now_ms.is_multiple_of(25))
         {
             self.check_table(active.atm, begun);
             self.check_members(active.atm);
         }
-        for index in 0..self.atms.len() {
-            let ended = self.atms[index].ended.borrow_mut().take();
+        for index in 0..self.cluster.atms.len() {
+            let ended = self.cluster.atms[index].ended.borrow_mut().take();
             if let Some(outcome) = ended {
                 if self.plan.verbose {
-                    eprintln!("{} ms: atm{} exited: {outcome:?}", self.now_ms, index + 1);
+                    eprintln!("{now_ms} ms: atm{} exited: {outcome:?}", index + 1);
                 }
-                mix(&mut self.fingerprint, self.now_ms);
-                let atm = &mut self.atms[index];
+                mix(&mut self.fingerprint, now_ms);
+                let atm = &mut self.cluster.atms[index];
                 match outcome {
                     Ok(()) => atm.machine.killed(),
                     Err(_) => atm.machine.crashed(),
                 }
-                atm.starts_at = Some(self.now_ms + atm.stops_for.take().unwrap_or(RESTART_MS));
+                atm.starts_at = Some(now_ms + atm.stops_for.take().unwrap_or(RESTART_MS));
             }
         }
     }
 
     /// Checks the membership as the active ATM sees it.
     fn check_members(&mut self, active: usize) {
-        let Some(view) = self.atms[active].machine.atm() else {
+        let Some(view) = self.cluster.view(active) else {
             return;
         };
         let applied = |atm: &Atm| atm.role().map(|role| role.applied);
-        let most = applied(&self.atms[active]).unwrap_or(0);
-        let now = self.now();
+        let most = applied(&self.cluster.atms[active]).unwrap_or(0);
         for member in view.members() {
-            let mut atms = self.atms.iter();
+            let mut atms = self.cluster.atms.iter();
             let atm = atms.find(|atm| atm.address.to_string() == member.name);
             // The progress of a crashed ATM is unknown, so assume that it has caught up.
             let has = atm.and_then(applied).unwrap_or(most);
-            self.checker
-                .check_member(now, &member, most.saturating_sub(has));
+            self.checker.check_member(&member, most.saturating_sub(has));
         }
-    }
-
-    pub(super) fn active(&self) -> Option<usize> {
-        let now = self.now();
-        self.atms.iter().position(|atm| {
-            atm.lease
-                .is_some_and(|lease| now < atm.machine.clock.true_time(lease.until))
-        })
     }
 
     /// Checks that an ATM serves all connections, that all ATMs have caught up, and that no
     /// membership change is pending. One operation after the first `answered_before` must also have
     /// succeeded.
     pub(super) fn recovered(&self, healed_ms: u64, answered_before: usize) -> Result<(), String> {
-        self.serves_all(self.active().ok_or("no ATM is active")?, healed_ms)?;
-        self.all_forward()?;
-        let roles: Vec<_> = self.atms.iter().map(Atm::role).collect();
+        self.serves_all(self.cluster.active().ok_or("no ATM is active")?, healed_ms)?;
+        self.cluster.all_forward()?;
+        let roles: Vec<_> = self.cluster.atms.iter().map(Atm::role).collect();
         let applied = || roles.iter().map(|role| role.map_or(0, |role| role.applied));
         if applied().min().unwrap_or(0) + 50 < applied().max().unwrap_or(0) {
             return Err(format!("an ATM has not caught up: {roles:?}"));
         }
-        let mut views = self.atms.iter().filter_map(|atm| atm.machine.atm());
+        let mut views = self.cluster.atms.iter().filter_map(|atm| atm.machine.atm());
         if views.any(|view| view.is_changing_voters()) {
             return Err("a membership change is unfinished".into());
         }
-        let is_whole = |atm: &Atm| !atm.is_alone() && atm.voters().len() == self.atms.len();
-        if self.shape.has_tie_breaker && !self.atms.iter().all(is_whole) {
+        let is_whole = |atm: &Atm| !atm.is_alone() && atm.voters().len() == self.cluster.atms.len();
+        if self.cluster.shape.has_tie_breaker && !self.cluster.atms.iter().all(is_whole) {
             return Err("an ATM is still alone, or has no vote".into());
         }
         let history = self.operators.history.borrow();

@@ -55,10 +55,10 @@ impl World<'_> {
     /// Records the addresses for which no ATM has a lease and a role. In the liveness mode, the
     /// clients' probes do that.
     pub(super) fn measure_outages(&mut self) {
-        if self.probes.is_none() && self.now_ms >= FORMING_MS {
-            for host in 0..self.shape.hosts.len() {
-                if self.servers_of(host).next().is_none() {
-                    self.outages.note_failure(host, self.now_ms, 1);
+        if !self.probes.are_enabled && self.cluster.now_ms >= FORMING_MS {
+            for host in 0..self.cluster.shape.hosts.len() {
+                if self.cluster.servers_of(host).next().is_none() {
+                    self.outages.note_failure(host, self.cluster.now_ms, 1);
                 }
             }
         }

@@ -17,8 +17,8 @@ use model::ids::Epoch;
 use model::state::State;
 
 use super::tables::record;
-use super::{Atm, World};
-use crate::checker::{Held, NO_GAP, TAKEOVER};
+use super::{Atm, Cluster, World};
+use crate::checker::{Checker, Held, NO_GAP, TAKEOVER};
 use crate::configuration::{self, HEARTBEAT_MS};
 use crate::fault::{Fault, LinkFault, Severity};
 
@@ -92,53 +92,20 @@ impl Promises {
     pub(super) const fn may_overlap(&self) -> bool {
         self.overlap_left > 0
     }
-}
 
-impl World<'_> {
-    /// Checks the valid leases and everything that depends on them.
-    pub(super) fn check_hosts(&mut self, held: &mut [Held]) {
-        if self.shape.has_tie_breaker {
-            self.follow_split(held);
-            self.operators
-                .may_be_stale
-                .set(self.atms.iter().any(Atm::is_alone));
-            self.follow_epochs(held);
-            self.follow_connections(held);
-            match self.has_foreign_owner() {
-                true => self.check_abstention(held),
-                false => self.check_takeover(held),
-            }
-        }
-        let may_overlap = self.promises.may_overlap();
-        self.checker.check_leases(self.now(), held, may_overlap);
-        for atm in 0..self.atms.len() {
-            let is_active = held.iter().any(|lease| lease.atm == atm);
-            self.check_gap(atm, is_active);
-        }
-    }
-
-    /// Returns true if no other ATM learns the connections that `atm` accepts.
-    pub(super) fn has_no_backup(&self, atm: usize) -> bool {
-        let atm = &self.atms[atm];
-        self.shape.has_tie_breaker && (atm.is_alone() || atm.voters().len() < 2)
-    }
-
-    fn is_pair(&self) -> bool {
-        self.shape.has_tie_breaker && self.shape.atms == 2
-    }
-
-    fn follow_split(&mut self, held: &[Held]) {
-        for atm in 0..self.atms.len() {
-            let has_failed =
-                self.has_link(atm, self.shape.peer_iface) && !self.reaches_tie_breaker(atm);
-            let history = &mut self.promises.atms[atm];
-            let is_settled = self.now_ms >= history.disturbed_until;
+    fn follow_split(&mut self, cluster: &Cluster, held: &[Held]) {
+        for atm in 0..cluster.atms.len() {
+            let has_failed = cluster.faults.has_link(atm, cluster.shape.peer_iface)
+                && !cluster.faults.reaches_tie_breaker(atm);
+            let history = &mut self.atms[atm];
+            let is_settled = cluster.now_ms >= history.disturbed_until;
             history.doubts_tie_breaker = has_failed || (history.doubts_tie_breaker && !is_settled);
         }
         let is_unchecked = |&Held { atm, .. }: &Held| {
-            self.promises.atms[atm].doubts_tie_breaker
-                && (!self.has_link(atm, self.shape.peer_iface) || self.is_stalled(atm))
-                && self.atms[atm].voters().len() < 2
+            self.atms[atm].doubts_tie_breaker
+                && (!cluster.faults.has_link(atm, cluster.shape.peer_iface)
+                    || cluster.faults.is_stalled(atm))
+                && cluster.atms[atm].voters().len() < 2
         };
         // In a pair, the acknowledgements of appends make up for a stalled engine's beacons.
         let loses_beacons = |fault| {
@@ -149,40 +116,39 @@ impl World<'_> {
                         fault: LinkFault::Lossy,
                         ..
                     }
-            ) || !self.is_pair() && matches!(fault, Fault::StalledEngine { .. })
+            ) || !cluster.is_pair() && matches!(fault, Fault::StalledEngine { .. })
         };
-        let is_split = self.suffers(loses_beacons) || held.iter().any(is_unchecked);
+        let is_split = cluster.faults.any(loses_beacons) || held.iter().any(is_unchecked);
         let are_deaf = match held {
             [a, b, ..] => {
-                !self.are_connected(a.atm, b.atm)
-                    || self.is_stalled(a.atm)
-                    || self.is_stalled(b.atm)
+                !cluster.faults.are_connected(a.atm, b.atm)
+                    || cluster.faults.is_stalled(a.atm)
+                    || cluster.faults.is_stalled(b.atm)
             }
             [] | [_] => false,
         };
-        let promises = &mut self.promises;
-        promises.overlap_ms += u64::from(held.len() > 1);
-        promises.overlap_left = match is_split || (are_deaf && promises.may_overlap()) {
+        self.overlap_ms += u64::from(held.len() > 1);
+        self.overlap_left = match is_split || (are_deaf && self.may_overlap()) {
             true => HEARING_MS,
-            false => promises.overlap_left.saturating_sub(1),
+            false => self.overlap_left.saturating_sub(1),
         };
     }
 
     /// Updates which epochs each ATM has to know, and sets that for the holders that may have
     /// missed one. Only a pair that is together knows all.
-    fn follow_epochs(&mut self, held: &mut [Held]) {
-        for atm in 0..self.atms.len() {
-            let view = self.atms[atm].machine.atm();
+    fn follow_epochs(&mut self, cluster: &Cluster, held: &mut [Held]) {
+        for atm in 0..cluster.atms.len() {
+            let view = cluster.view(atm);
             let epoch =
                 |state: &State, _| state.leader_epoch().map(|leader_epoch| leader_epoch.epoch);
             let applied = view.as_ref().and_then(|view| view.state(epoch)).flatten();
             let is_heard = |lease: &&Held| {
-                let are_running = self.is_running(atm) && self.is_running(lease.atm);
-                lease.atm != atm && are_running && self.are_connected(atm, lease.atm)
+                let are_running = cluster.is_running(atm) && cluster.is_running(lease.atm);
+                lease.atm != atm && are_running && cluster.faults.are_connected(atm, lease.atm)
             };
             let audible = held.iter().find(is_heard).map(|lease| lease.epoch);
-            let knows_all = self.is_pair() && !self.has_no_backup(atm);
-            let (history, now_ms) = (&mut self.promises.atms[atm], self.now_ms);
+            let knows_all = cluster.is_pair() && !cluster.has_no_backup(atm);
+            let (history, now_ms) = (&mut self.atms[atm], cluster.now_ms);
             let going_on = history.hearing.filter(|(epoch, _)| Some(*epoch) == audible);
             history.hearing = going_on.or(audible.map(|epoch| (epoch, now_ms)));
             if view.is_none() {
@@ -206,16 +172,74 @@ impl World<'_> {
         }
     }
 
+    /// Checks that no ATM goes alone while another host answers for the VIP.
+    fn check_abstention(&self, cluster: &Cluster, checker: &mut Checker, held: &[Held]) {
+        for lease in held {
+            if self.atms[lease.atm].active_since.is_none()
+                && cluster.atms[lease.atm].is_alone()
+                && cluster.now_ms > self.unowned_at + PROBING_MS
+            {
+                let message = format!("{lease}, although another host answers for the VIP");
+                checker.report(TAKEOVER, message);
+            }
+        }
+    }
+
+    /// Checks that some ATM serves, once the faults have been the same for a while.
+    fn check_takeover(&mut self, cluster: &Cluster, checker: &mut Checker, held: &[Held]) {
+        self.unowned_at = cluster.now_ms;
+        let can_serve = |index: &usize| {
+            let atm = &cluster.atms[*index];
+            let is_fit = cluster.is_running(*index) && cluster.faults.reaches_tie_breaker(*index);
+            let is_meant = cluster.shape.witness() != Some(*index) && atm.stops_for.is_none();
+            is_fit && is_meant && atm.voters().contains(&atm.machine.name)
+        };
+        if held.is_empty()
+            && cluster.faults.count > 0
+            && cluster.is_free_of(Severity::Gray, TAKEOVER_MS)
+            && cluster.now_ms >= self.changed_at + TAKEOVER_MS
+            && let Some(atm) = (0..cluster.atms.len()).find(can_serve)
+        {
+            let message = format!("no ATM is active, although atm{} could be", atm + 1);
+            checker.report(TAKEOVER, message);
+        }
+    }
+}
+
+impl World<'_> {
+    /// Checks the valid leases and everything that depends on them.
+    pub(super) fn check_hosts(&mut self, held: &mut [Held]) {
+        if self.cluster.shape.has_tie_breaker {
+            self.promises.follow_split(&self.cluster, held);
+            self.operators
+                .may_be_stale
+                .set(self.cluster.atms.iter().any(Atm::is_alone));
+            self.promises.follow_epochs(&self.cluster, held);
+            self.follow_connections(held);
+            let (cluster, checker) = (&self.cluster, &mut self.checker);
+            match cluster.faults.has(Fault::ForeignOwner) {
+                true => self.promises.check_abstention(cluster, checker, held),
+                false => self.promises.check_takeover(cluster, checker, held),
+            }
+        }
+        let may_overlap = self.promises.may_overlap();
+        self.checker.check_leases(held, may_overlap);
+        for atm in 0..self.cluster.atms.len() {
+            let is_active = held.iter().any(|lease| lease.atm == atm);
+            self.check_gap(atm, is_active);
+        }
+    }
+
     /// Abandons the connections that may be lost, and notes those that have been replicated.
     fn follow_connections(&mut self, held: &[Held]) {
-        for atm in 0..self.atms.len() {
-            let Some(view) = self.atms[atm].machine.atm() else {
+        for atm in 0..self.cluster.atms.len() {
+            let Some(view) = self.cluster.view(atm) else {
                 self.connections.abandon(|_, only_at| only_at == Some(atm));
                 continue;
             };
             if !held.iter().any(|lease| lease.atm == atm) {
                 // After a yield, a node lease can resume before any ATM is active.
-                if held.is_empty() && self.is_forwarding(atm) {
+                if held.is_empty() && self.cluster.is_forwarding(atm) {
                     self.connections
                         .abandon(|_, only_at| only_at.is_some_and(|it| it != atm));
                 }
@@ -229,7 +253,7 @@ impl World<'_> {
                 self.connections
                     .abandon(|_, only_at| only_at.is_some_and(is_other));
             }
-            if may_lag && view.is_alone() && !self.is_pair() {
+            if may_lag && view.is_alone() && !self.cluster.is_pair() {
                 view.state_in_use(|state| {
                     self.connections.abandon(|it, _| {
                         // The record of a reused port may be that of its earlier connection.
@@ -240,59 +264,24 @@ impl World<'_> {
                     });
                 });
             }
-            if !self.has_no_backup(atm) && !self.promises.may_overlap() {
+            if !self.cluster.has_no_backup(atm) && !self.promises.may_overlap() {
                 self.connections.share(atm);
             }
         }
     }
 
-    /// Checks that no ATM goes alone while another host answers for the VIP.
-    fn check_abstention(&mut self, held: &[Held]) {
-        for lease in held {
-            if self.promises.atms[lease.atm].active_since.is_none()
-                && self.atms[lease.atm].is_alone()
-                && self.now_ms > self.promises.unowned_at + PROBING_MS
-            {
-                let message = format!("{lease}, although another host answers for the VIP");
-                self.checker.report(TAKEOVER, self.now(), message);
-            }
-        }
-    }
-
-    /// Checks that some ATM serves, once the faults have been the same for a while.
-    fn check_takeover(&mut self, held: &[Held]) {
-        self.promises.unowned_at = self.now_ms;
-        let can_serve = |index: &usize| {
-            let atm = &self.atms[*index];
-            let is_fit = self.is_running(*index) && self.reaches_tie_breaker(*index);
-            let is_meant = self.shape.witness() != Some(*index) && atm.stops_for.is_none();
-            is_fit && is_meant && atm.voters().contains(&atm.machine.name)
-        };
-        if held.is_empty()
-            && self.faults > 0
-            && self.is_free_of(Severity::Gray, TAKEOVER_MS)
-            && self.now_ms >= self.promises.changed_at + TAKEOVER_MS
-            && let Some(atm) = (0..self.atms.len()).find(can_serve)
-        {
-            let message = format!("no ATM is active, although atm{} could be", atm + 1);
-            self.checker.report(TAKEOVER, self.now(), message);
-        }
-    }
-
     /// Checks that an undisturbed ATM of a pair keeps its lease, and serves every packet.
     fn check_gap(&mut self, atm: usize, is_active: bool) {
-        let (now, now_ms) = (self.now(), self.now_ms);
-        let is_disturbed = !self.is_running(atm)
-            || !self.reaches_tie_breaker(atm)
-            || self.atms[atm].stops_for.is_some()
+        let now_ms = self.cluster.now_ms;
+        let is_disturbed = !self.cluster.is_running(atm)
+            || !self.cluster.faults.reaches_tie_breaker(atm)
+            || self.cluster.atms[atm].stops_for.is_some()
             || self.promises.may_overlap()
-            || !self.is_free_of(Severity::Gray, SWITCHOVER_MS);
-        let (is_pair, is_plain) = (
-            self.is_pair(),
-            !self.shape.redraws && !self.shape.needs_node_leases(),
-        );
+            || !self.cluster.is_free_of(Severity::Gray, SWITCHOVER_MS);
+        let is_pair = self.cluster.is_pair();
+        let is_plain = !self.cluster.shape.redraws && !self.cluster.shape.needs_node_leases();
         // A route may come later than the lease.
-        let serves_all = is_plain && !self.shape.hosts.iter().any(|host| host.is_routed());
+        let serves_all = is_plain && !self.cluster.shape.hosts.iter().any(|host| host.is_routed());
         let history = &mut self.promises.atms[atm];
         if is_disturbed {
             history.disturbed_until = history.disturbed_until.max(now_ms + AFTERMATH_MS);
@@ -307,12 +296,12 @@ impl World<'_> {
         }
         if !is_active {
             let message = format!("atm{} lost its lease without a fault of its own", atm + 1);
-            self.checker.report(NO_GAP, now, message);
+            self.checker.report(NO_GAP, message);
         } else if serves_all
             && now_ms.is_multiple_of(50)
             && let Some(message) = self.connections.unserved(since, now_ms)
         {
-            self.checker.report(NO_GAP, now, message);
+            self.checker.report(NO_GAP, message);
         }
     }
 }

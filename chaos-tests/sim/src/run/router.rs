@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 
-use super::{World, mix};
+use super::{Cluster, World, mix};
 use crate::configuration;
 use crate::fault::Fault;
 use crate::frames::{self, Segment};
@@ -44,70 +44,71 @@ impl Router {
     pub(super) fn neighbour(&self, address: Ipv4Addr) -> Option<usize> {
         self.arp_cache.get(&address).copied()
     }
+
+    /// Takes the routes from the ATMs' routing daemons.
+    pub(super) fn follow_routes(&mut self, cluster: &Cluster) {
+        for atm in 0..cluster.atms.len() {
+            if cluster.faults.has_link(atm, 0) && !cluster.faults.has(Fault::NoUplink { atm }) {
+                let routes = cluster.atms[atm].machine.routes().into_iter();
+                self.routed_ms
+                    .extend(routes.map(|it| ((it, atm), cluster.now_ms)));
+            }
+        }
+    }
+
+    /// Returns the ATMs to which the router sends the packets for a virtual host.
+    pub(super) fn next_hops(&self, cluster: &Cluster, host: usize) -> Vec<usize> {
+        let address = configuration::vip(host);
+        if !cluster.shape.hosts[host].is_routed() {
+            return Vec::from_iter(self.neighbour(address));
+        }
+        let is_routed = |atm: &usize| {
+            let routed_ms = self.routed_ms.get(&(address, *atm));
+            cluster.faults.has(Fault::Spray)
+                || routed_ms.is_some_and(|at| cluster.now_ms <= at + self.lag_ms)
+        };
+        (0..cluster.atms.len()).filter(is_routed).collect()
+    }
+
+    /// Returns the ATM to which the router sends `segment`, if it knows one.
+    pub(super) fn next_hop(&self, cluster: &Cluster, segment: Segment) -> Option<usize> {
+        let hops = self.next_hops(cluster, segment.host);
+        let mut hash = self.rehashes;
+        let is_sprayed = cluster.faults.has(Fault::Spray);
+        mix(&mut hash, u64::from(is_sprayed) * cluster.now_ms);
+        mix(&mut hash, segment.client.1.into());
+        mix(&mut hash, 0);
+        let index = (hash >> 24).checked_rem(hops.len() as u64)?;
+        hops.get(usize::try_from(index).ok()?).copied()
+    }
 }
 
 impl World<'_> {
     /// Lets the gateway ask for the first VIP now and then. The ATMs then know a neighbour that can
     /// tell them whose link has failed, as they know a real host's default gateway.
     pub(super) fn ask_for_vip(&mut self) {
-        if self.now_ms % ASKING_MS == ASKING_MS / 2 {
+        if self.cluster.now_ms % ASKING_MS == ASKING_MS / 2 {
             let request = frames::arp_request(configuration::TIE_BREAKER, configuration::vip(0));
-            (0..self.atms.len()).for_each(|atm| self.deliver(atm, 0, request.clone()));
+            (0..self.cluster.atms.len()).for_each(|atm| self.deliver(atm, 0, request.clone()));
         }
-    }
-
-    /// Takes the routes from the ATMs' routing daemons.
-    pub(super) fn follow_routes(&mut self) {
-        for atm in 0..self.atms.len() {
-            if self.has_link(atm, 0) && !self.has(Fault::NoUplink { atm }) {
-                let routes = self.atms[atm].machine.routes().into_iter();
-                self.router
-                    .routed_ms
-                    .extend(routes.map(|it| ((it, atm), self.now_ms)));
-            }
-        }
-    }
-
-    /// Returns the ATMs to which the router sends the packets for a virtual host.
-    pub(super) fn next_hops(&self, host: usize) -> Vec<usize> {
-        let (router, address) = (&self.router, configuration::vip(host));
-        if !self.shape.hosts[host].is_routed() {
-            return Vec::from_iter(router.neighbour(address));
-        }
-        let is_routed = |atm: &usize| {
-            let routed_ms = router.routed_ms.get(&(address, *atm));
-            self.has(Fault::Spray) || routed_ms.is_some_and(|at| self.now_ms <= at + router.lag_ms)
-        };
-        (0..self.atms.len()).filter(is_routed).collect()
-    }
-
-    /// Returns the ATM to which the router sends `segment`, if it knows one.
-    pub(super) fn next_hop(&self, segment: Segment) -> Option<usize> {
-        let hops = self.next_hops(segment.host);
-        let mut hash = self.router.rehashes;
-        mix(&mut hash, u64::from(self.has(Fault::Spray)) * self.now_ms);
-        mix(&mut hash, segment.client.1.into());
-        mix(&mut hash, 0);
-        let index = (hash >> 24).checked_rem(hops.len() as u64)?;
-        hops.get(usize::try_from(index).ok()?).copied()
     }
 
     /// Sends a packet of a connection. Unless its address is routed, every ATM receives it, as on a
     /// hub, so that each has the chance to forward it without the right to.
     pub(super) fn send(&mut self, segment: Segment) {
-        let receivers = match self.shape.hosts[segment.host].is_routed() {
-            true => self.next_hop(segment).map_or(0..0, |atm| atm..atm + 1),
-            false => 0..self.atms.len(),
+        let receivers = match self.cluster.shape.hosts[segment.host].is_routed() {
+            true => self
+                .router
+                .next_hop(&self.cluster, segment)
+                .map_or(0..0, |atm| atm..atm + 1),
+            false => 0..self.cluster.atms.len(),
         };
         receivers.for_each(|atm| self.send_to(atm, segment));
     }
 
     pub(super) fn send_to(&mut self, atm: usize, segment: Segment) {
-        let is_udp = self.shape.hosts[segment.host].is_udp;
-        self.deliver(
-            atm,
-            0,
-            frames::to_vip(configuration::atm_mac(atm), segment, is_udp),
-        );
+        let is_udp = self.cluster.shape.hosts[segment.host].is_udp;
+        let frame = frames::to_vip(configuration::atm_mac(atm), segment, is_udp);
+        self.deliver(atm, 0, frame);
     }
 }

@@ -14,8 +14,8 @@ use model::ha::ownership::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::State;
 
-use super::World;
-use crate::checker::{CONNECTIONS, Held, ROTATION, STICKY};
+use super::{Cluster, World};
+use crate::checker::{CONNECTIONS, Checker, Held, ROTATION, STICKY};
 use crate::configuration::{self, SERVERS};
 use crate::connections::Acknowledged;
 use crate::fault::Fault;
@@ -91,6 +91,49 @@ impl Tables {
             self.settles_after_crashes += u64::from(before.has_orphans && !homes.has_orphans);
         }
     }
+
+    /// Checks that the server of each `new` connection was in rotation while its client connected.
+    fn check_rotation(&mut self, cluster: &Cluster, checker: &mut Checker, new: &[Acknowledged]) {
+        let stalls = |fault| {
+            matches!(
+                fault,
+                Fault::StalledEngine { .. } | Fault::Pause { .. } | Fault::SlowFirewall { .. }
+            )
+        };
+        let mut taking: Vec<IpAddr> = Vec::new();
+        let claimants = cluster.atms.iter().filter(|atm| atm.forwarding.is_some());
+        for view in claimants.filter_map(|atm| atm.machine.atm()) {
+            view.state_in_use(|state| {
+                let share = state.services().keys().flat_map(|id| state.share(*id));
+                let servers = share.filter(|(_, weight)| *weight > 0);
+                let servers = servers.filter_map(|(id, _)| state.servers().get(&id));
+                taking.extend(servers.map(|server| server.address));
+            });
+        }
+        // A stalled engine or a slow firewall can make the table arbitrarily old.
+        let is_stalled = cluster.faults.any(stalls);
+        for server in 0..SERVERS {
+            if is_stalled || taking.contains(&configuration::server(server).into()) {
+                self.took_ms.insert(server, cluster.now_ms);
+            }
+        }
+        // A reused port keeps its server unless the ATM knows that the old connection is over.
+        // A sticky client may keep a drained server, and a UDP flow may be taken for an orphan.
+        let is_scheduled = |it: &&Acknowledged| {
+            let host = cluster.shape.hosts[it.host];
+            !(it.reuses_port || host.is_sticky || host.is_udp || cluster.shape.redraws)
+        };
+        for connection in new.iter().filter(is_scheduled) {
+            let Acknowledged { client, server, .. } = *connection;
+            let took_ms = self.took_ms.get(&server).copied().unwrap_or(0);
+            if took_ms + TABLE_LAG_MS < connection.opened_ms {
+                let message = format!(
+                    "{client:?} went to serv{server}, which is out of rotation since {took_ms} ms"
+                );
+                checker.report(ROTATION, message);
+            }
+        }
+    }
 }
 
 impl World<'_> {
@@ -98,19 +141,20 @@ impl World<'_> {
     /// connections that no promise covers.
     pub(super) fn check_packets(&mut self, held: &[Held]) {
         self.abandon_unprotected();
-        let (now, new) = (self.now(), self.connections.take_new());
+        let new = self.connections.take_new();
         // Two owners may each choose a server for the same connection.
         if let Some(message) = self.connections.take_broken()
             && !self.promises.may_overlap()
         {
-            self.checker.report(CONNECTIONS, now, message);
+            self.checker.report(CONNECTIONS, message);
         }
-        self.check_rotation(&new);
+        self.tables
+            .check_rotation(&self.cluster, &mut self.checker, &new);
         self.check_sticky(&new);
         let ([active], false) = (held, new.is_empty()) else {
             return;
         };
-        let Some(view) = self.atms[active.atm].machine.atm() else {
+        let Some(view) = self.cluster.view(active.atm) else {
             return;
         };
         let lost = view.state_in_use(|state| {
@@ -119,18 +163,17 @@ impl World<'_> {
         });
         if let Some(message) = lost.flatten() {
             let message = format!("atm{} is active, and {message}", active.atm + 1);
-            self.checker.report(CONNECTIONS, now, message);
+            self.checker.report(CONNECTIONS, message);
         }
     }
 
     /// Abandons the UDP flows whose server may have been out of rotation, and with a short timeout
     /// the connections that may have expired, even on a fast clock (ADR-0016).
     fn abandon_unprotected(&mut self) {
-        let (shape, changed) = (&self.shape, &self.changed_servers);
-        let oldest_ms = self
-            .now_ms
-            .saturating_sub(configuration::SHORT_TIMEOUT_MS * 4 / 5);
-        let may_expire = shape.has_short_timeout && self.now_ms.is_multiple_of(100);
+        let now_ms = self.cluster.now_ms;
+        let (shape, changed) = (&self.cluster.shape, &self.changed_servers);
+        let oldest_ms = now_ms.saturating_sub(configuration::SHORT_TIMEOUT_MS * 4 / 5);
+        let may_expire = shape.has_short_timeout && now_ms.is_multiple_of(100);
         if may_expire || !changed.is_empty() && shape.hosts.iter().any(|host| host.is_udp) {
             self.connections.abandon(|it, _| {
                 let may_move = shape.hosts[it.host].is_udp && changed.contains(&it.server);
@@ -142,64 +185,16 @@ impl World<'_> {
     /// Checks that the `new` connections of sticky clients go to the servers of their last ones. An
     /// ATM that serves alone may not know those.
     fn check_sticky(&mut self, new: &[Acknowledged]) {
-        for &Acknowledged {
-            client,
-            host,
-            server,
-            ..
-        } in new
-        {
-            if self.shape.hosts[host].is_sticky
-                && !self.shape.has_tie_breaker
+        for connection in new {
+            let (client, host, server) = (connection.client, connection.host, connection.server);
+            if self.cluster.shape.hosts[host].is_sticky
+                && !self.cluster.shape.has_tie_breaker
                 && let Some(last) = self.tables.sticky.insert((host, client.0), server)
                 && last != server
                 && self.changed_servers.is_disjoint(&[last, server].into())
             {
                 let message = format!("{client:?} went to serv{server} after serv{last}");
-                self.checker.report(STICKY, self.now(), message);
-            }
-        }
-    }
-
-    /// Checks that the server of each `new` connection was in rotation while its client connected.
-    fn check_rotation(&mut self, new: &[Acknowledged]) {
-        let stalls = |fault| {
-            matches!(
-                fault,
-                Fault::StalledEngine { .. } | Fault::Pause { .. } | Fault::SlowFirewall { .. }
-            )
-        };
-        let mut taking: Vec<IpAddr> = Vec::new();
-        let claimants = self.atms.iter().filter(|atm| atm.forwarding.is_some());
-        for view in claimants.filter_map(|atm| atm.machine.atm()) {
-            view.state_in_use(|state| {
-                let share = state.services().keys().flat_map(|id| state.share(*id));
-                let servers = share.filter(|(_, weight)| *weight > 0);
-                let servers = servers.filter_map(|(id, _)| state.servers().get(&id));
-                taking.extend(servers.map(|server| server.address));
-            });
-        }
-        // A stalled engine or a slow firewall can make the table arbitrarily old.
-        let is_stalled = self.suffers(stalls);
-        for server in 0..SERVERS {
-            if is_stalled || taking.contains(&configuration::server(server).into()) {
-                self.tables.took_ms.insert(server, self.now_ms);
-            }
-        }
-        // A reused port keeps its server unless the ATM knows that the old connection is over.
-        // A sticky client may keep a drained server, and a UDP flow may be taken for an orphan.
-        let is_scheduled = |it: &&Acknowledged| {
-            let host = self.shape.hosts[it.host];
-            !(it.reuses_port || host.is_sticky || host.is_udp || self.shape.redraws)
-        };
-        for connection in new.iter().filter(is_scheduled) {
-            let Acknowledged { client, server, .. } = *connection;
-            let took_ms = self.tables.took_ms.get(&server).copied().unwrap_or(0);
-            if took_ms + TABLE_LAG_MS < connection.opened_ms {
-                let message = format!(
-                    "{client:?} went to serv{server}, which is out of rotation since {took_ms} ms"
-                );
-                self.checker.report(ROTATION, self.now(), message);
+                self.checker.report(STICKY, message);
             }
         }
     }
@@ -207,7 +202,7 @@ impl World<'_> {
     /// Checks that the active ATM's state sends every acknowledged connection to its server.
     /// `begins` is set if that ATM has just taken over.
     pub(super) fn check_table(&mut self, active: usize, begins: bool) {
-        let Some(view) = self.atms[active].machine.atm() else {
+        let Some(view) = self.cluster.view(active) else {
             return;
         };
         let (tables, connections) = (&mut self.tables, &self.connections);
@@ -215,28 +210,28 @@ impl World<'_> {
             if begins {
                 tables.orphans += unrecorded(state, connections.acknowledged());
             }
-            for host in 0..self.shape.hosts.len() {
+            for host in 0..self.cluster.shape.hosts.len() {
                 homes(state, host).inspect(|homes| tables.follow_homes(host, homes));
             }
             tables.find_lost(state, connections.acknowledged())
         });
         if let Some(message) = lost.flatten() {
             let message = format!("atm{} is active, and {message}", active + 1);
-            self.checker.report(CONNECTIONS, self.now(), message);
+            self.checker.report(CONNECTIONS, message);
         }
     }
 
     /// Checks that each connection from before the faults were healed has reached its server since,
     /// and has a record by now, unless its VIP is shared.
     pub(super) fn serves_all(&self, active: usize, healed_ms: u64) -> Result<(), String> {
-        let view = self.atms[active].machine.atm().ok_or("no ATM is active")?;
+        let view = self.cluster.view(active).ok_or("no ATM is active")?;
         let all = self.connections.acknowledged();
         for connection in all.filter(|it| it.opened_ms < healed_ms) {
             let client = connection.client;
             if connection.forwarded_ms < healed_ms {
                 return Err(format!("no packet of {client:?} reaches its server"));
             }
-            let role = self.atms[active].roles[connection.host];
+            let role = self.cluster.atms[active].roles[connection.host];
             let server = view.state_in_use(|state| record(state, connection));
             if !matches!(role, AddressRole::Shared { .. }) && server.flatten().is_none() {
                 return Err(format!("the connection of {client:?} gets no record"));
