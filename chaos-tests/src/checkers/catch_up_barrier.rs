@@ -200,14 +200,11 @@ fn timeline(ownership: &Ownership) -> Vec<(u64, String)> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
 
     use super::super::Outcome;
     use super::*;
-    use crate::checkers::testing::{History, judged};
-    use crate::history::Lease;
+    use crate::checkers::testing::{self, History, judged};
 
-    const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
     const MS: u64 = 1_000_000;
 
     /// An ownership that applied at `applied`, whose table held it 10 ms later, and that claimed 20
@@ -229,23 +226,11 @@ mod tests {
     }
 
     fn period(atm: &str, first: u64) -> Op {
-        Op::ActivePeriod(Box::new(ActivePeriod {
-            vip: VIP,
-            atm: atm.to_owned(),
-            first_ns: first * MS,
-            last_ns: (first + 1) * MS,
-            frames: 9,
-        }))
+        testing::period(atm, first * MS, (first + 1) * MS)
     }
 
     fn lease(atm: &str, epoch: u64, from: u64) -> Op {
-        Op::Lease(Lease {
-            atm: atm.to_owned(),
-            epoch,
-            from_ns: from * MS,
-            until_ns: (from + 50) * MS,
-            revoked_ns: None,
-        })
+        testing::lease(atm, epoch, from * MS, (from + 50) * MS)
     }
 
     fn judge(ops: Vec<Op>) -> (Outcome, Vec<String>) {

@@ -151,8 +151,8 @@ fn describe_epoch(epoch: u64, known: &Known<'_>) -> (u64, String) {
 mod tests {
     use super::super::Outcome;
     use super::*;
-    use crate::checkers::testing::{History, judged};
-    use crate::history::{Lease, Ownership};
+    use crate::checkers::testing::{self, History, judged};
+    use crate::history::Ownership;
 
     fn epoch(epoch: u64, atm: &str, index: u64, seen_by: &str) -> Op {
         Op::Epoch {
@@ -164,13 +164,7 @@ mod tests {
     }
 
     fn lease(epoch: u64, atm: &str, from_ns: u64) -> Op {
-        Op::Lease(Lease {
-            atm: atm.to_owned(),
-            epoch,
-            from_ns,
-            until_ns: from_ns + 1,
-            revoked_ns: None,
-        })
+        testing::lease(atm, epoch, from_ns, from_ns + 1)
     }
 
     fn ownership(epoch: u64, atm: &str, index: u64, claimed_ns: Option<u64>) -> Op {

@@ -153,10 +153,8 @@ fn words(kind: Kind) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::testing::{History, judged};
+    use crate::checkers::testing::{History, VIP, judged, lease, period};
     use crate::history::Observation;
-
-    const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
 
     fn observation(missed: u64) -> Op {
         Op::Observation(Observation {
@@ -165,16 +163,6 @@ mod tests {
             missed,
             complete: true,
         })
-    }
-
-    fn period(atm: &str, first_ns: u64, last_ns: u64) -> Op {
-        Op::ActivePeriod(Box::new(ActivePeriod {
-            vip: VIP,
-            atm: atm.to_owned(),
-            first_ns,
-            last_ns,
-            frames: 9,
-        }))
     }
 
     #[test]
@@ -220,16 +208,6 @@ mod tests {
             let (outcome, found) = judged(Checker::SingleOwner, &history);
             assert_eq!((outcome, found.len()), (Outcome::Violated, 1), "{found:?}");
         }
-    }
-
-    fn lease(atm: &str, epoch: u64, from_ns: u64, until_ns: u64) -> Op {
-        Op::Lease(Lease {
-            atm: atm.to_owned(),
-            epoch,
-            from_ns,
-            until_ns,
-            revoked_ns: None,
-        })
     }
 
     /// a holds the VIP, b takes it at 10 ms, and a takes it back at 80 ms. The leases decide the

@@ -1,12 +1,14 @@
 //! Hand-written histories.
 
+use std::net::Ipv4Addr;
 use std::ops::Range;
 
 use super::{Checker, Outcome, check_all};
-use crate::history::{Event, FaultStart, HARNESS, Kind, Lasting, Op, Probe};
+use crate::history::{ActivePeriod, Event, FaultStart, HARNESS, Kind, Lasting, Lease, Op, Probe};
 
 /// A millisecond, in nanoseconds.
 pub(crate) const MS: u64 = 1_000_000;
+pub(crate) const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
 
 /// A builder for histories.
 #[derive(Clone, Default)]
@@ -94,4 +96,24 @@ pub(crate) fn judged(checker: Checker, history: &History) -> (Outcome, Vec<Strin
     let verdict = verdicts.by_checker(checker).unwrap().clone();
     let findings = verdict.findings.into_iter().map(|finding| finding.what);
     (verdict.outcome, findings.collect())
+}
+
+pub(crate) fn period(atm: &str, first_ns: u64, last_ns: u64) -> Op {
+    Op::ActivePeriod(Box::new(ActivePeriod {
+        vip: VIP,
+        atm: atm.to_owned(),
+        first_ns,
+        last_ns,
+        frames: 9,
+    }))
+}
+
+pub(crate) fn lease(atm: &str, epoch: u64, from_ns: u64, until_ns: u64) -> Op {
+    Op::Lease(Lease {
+        atm: atm.to_owned(),
+        epoch,
+        from_ns,
+        until_ns,
+        revoked_ns: None,
+    })
 }
