@@ -65,20 +65,11 @@ impl Cluster {
         daemon: &Path,
         env: &[(String, String)],
     ) -> Result<Self, ClusterError> {
-        Self::start_with_injectors(builder, daemon, env, &Injectors::default())
+        Self::start_prepared_with_injectors(builder, daemon, env, &Injectors::default(), |_| Ok(()))
     }
 
-    /// Like [`Self::start_running`], with the injectors that disk and clock faults need.
-    pub fn start_with_injectors(
-        builder: Builder,
-        daemon: &Path,
-        env: &[(String, String)],
-        injectors: &Injectors,
-    ) -> Result<Self, ClusterError> {
-        Self::start_prepared_with_injectors(builder, daemon, env, injectors, |_| Ok(()))
-    }
-
-    /// As [`Self::start_with_injectors`], after `prepare` has changed the hosts.
+    /// Like [`Self::start_running`], with the injectors that disk and clock faults need, and after
+    /// `prepare` has changed the hosts.
     pub fn start_prepared_with_injectors(
         builder: Builder,
         daemon: &Path,

@@ -4,6 +4,7 @@
 
 mod bare_lab;
 mod bgp;
+mod common;
 mod dataplane;
 mod docs;
 mod forwarding;

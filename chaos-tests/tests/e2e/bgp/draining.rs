@@ -2,33 +2,21 @@
 
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
+use chaos_tests::cluster::Cluster;
 use chaos_tests::lab::RoutingDaemon::Bird;
 use chaos_tests::lab::{with_all_active, write_program};
 use chaos_tests::nemesis::{Fault, Nemesis, Target};
 
-use super::{Traffic, next_hops, start, wait_until_complete};
+use super::{Traffic, start, wait_for_routes_to, wait_until_complete};
+use crate::common::assert_success;
 
 /// A check that fails while the file `fail-N` exists, where the host's address is 10.1.N.1.
 const CHECK: &str = r#"#!/bin/sh
 exec test ! -e "$0-fail-$(ip -brief address | sed -n 's|.* 10\.1\.\([123]\)\.1/.*|\1|p')"
 "#;
 
-#[track_caller]
-fn wait_for_routes_to(cluster: &Cluster, hosts: &[&str]) {
-    wait_until(&format!("routes to {hosts:?}"), SETTLE_MAX, || {
-        let mut hops = next_hops(cluster);
-        hops.iter_mut().for_each(|hops| hops.sort());
-        (hops == [hosts; 2])
-            .then_some(())
-            .ok_or(format!("{hops:?}"))
-    })
-    .unwrap();
-}
-
 fn replace(cluster: &Cluster, from: &str, to: &str) {
-    let output = cluster.edit("atm1", |text| text.replace(from, to)).unwrap();
-    assert_eq!(output.code, Some(0), "{output:?}");
+    assert_success(cluster.edit("atm1", |text| text.replace(from, to)).unwrap());
 }
 
 #[test]
@@ -62,8 +50,7 @@ fn an_atm_withdraws_a_shared_address_without_a_loss() {
         let others: Vec<&str> = ALL.into_iter().filter(|it| *it != atm).collect();
         let name = cluster.name_of(atm).unwrap();
         for (verb, left) in [("disable", &others[..]), ("enable", &ALL[..])] {
-            let output = cluster.atmctl(atm, &["atm", verb, &name]).unwrap();
-            assert_eq!(output.code, Some(0), "{output:?}");
+            assert_success(cluster.atmctl(atm, &["atm", verb, &name]).unwrap());
             wait_for_routes_to(&cluster, left);
             traffic.wait_until_it_flows();
         }

@@ -6,20 +6,23 @@ use std::thread;
 use std::time::Duration;
 
 use chaos_tests::cluster::{
-    Cluster, OPEN_MAX, SETTLE_MAX, eventually, only_lines, steady_configuration, wait_until,
-    with_scheduler,
+    Cluster, OPEN_MAX, SETTLE_MAX, eventually, only_lines, steady_configuration, with_scheduler,
 };
 use chaos_tests::lab::RoutingDaemon::Bird;
 use chaos_tests::lab::{
-    LINES_PORT, Lab, connector, has_ipv6, read_configuration, ready, skipped, twin,
-    with_all_active, with_routing,
+    LINES_PORT, Lab, connector, read_configuration, ready, skipped, twin, with_all_active,
+    with_routing,
 };
 use chaos_tests::lines::{Client, Options};
 use chaos_tests::nemesis::{Fault, Nemesis, Target};
 use chaos_tests::services::{EchoServer, Flow};
 use conf::{HostAddr, Scheduler};
 
-use super::next_hops;
+use super::wait_for_routes_to;
+use crate::common::{
+    assert_unbroken, counter_total, ensure, exec, lacks_ipv6, retry, retry_atmctl, slow_tests,
+    wait_for_flow,
+};
 
 const ATMS: [&str; 3] = ["atm1", "atm2", "atm3"];
 const SERVERS: [&str; 3] = ["serv1", "serv2", "serv3"];
@@ -45,15 +48,7 @@ struct Rig {
 
 impl Rig {
     fn start(setup: Setup, scheduler: Scheduler) -> Option<Self> {
-        if !ready() {
-            return None;
-        }
-        if let Err(missing) = Bird.require() {
-            skipped(missing);
-            return None;
-        }
-        if !has_ipv6() {
-            skipped("this kernel has no IPv6");
+        if !ready() || Bird.require().map_err(skipped).is_err() || lacks_ipv6() {
             return None;
         }
         let text = only_lines(&steady_configuration(3, 3).unwrap()).unwrap();
@@ -112,8 +107,7 @@ impl Rig {
     }
 
     fn run(&self, host: &str, command: &str) -> String {
-        let host = self.cluster.lab().host(host).unwrap();
-        host.capture_stdout(["sh", "-ec", command]).unwrap()
+        exec(&self.cluster, host, &["sh", "-ec", command])
     }
 
     /// Returns a host's address in the family of `vip`.
@@ -128,12 +122,7 @@ impl Rig {
     /// Returns once the router spreads the VIPs over exactly these ATMs.
     fn route_to(&self, atms: &[&str]) {
         if !self.is_direct {
-            let is_done = || {
-                let mut hops = next_hops(&self.cluster);
-                hops.iter_mut().for_each(|hops| hops.sort());
-                (hops == [atms; 2]).then_some(()).ok_or(format!("{hops:?}"))
-            };
-            return wait_until("the routes", SETTLE_MAX, is_done).unwrap();
+            return wait_for_routes_to(&self.cluster, atms);
         }
         for vip in self.vips() {
             for atm in atms {
@@ -178,11 +167,7 @@ impl Rig {
     /// Runs `atmctl server` with these words on `host`.
     fn server(&self, host: &str, words: &str) {
         let args: Vec<_> = ["server"].into_iter().chain(words.split(' ')).collect();
-        let run = || match self.cluster.atmctl(host, &args) {
-            Ok(output) if output.code == Some(0) => Ok(()),
-            other => Err(format!("{other:?}")),
-        };
-        wait_until(words, SETTLE_MAX, run).unwrap();
+        retry_atmctl(&self.cluster, host, &args);
     }
 
     fn open(&self, vip: IpAddr, count: usize, interval: Duration) -> Client {
@@ -197,12 +182,11 @@ impl Rig {
     fn wait_for_servers(&self, servers: &[&str]) {
         for vip in self.vips() {
             let probe = || {
-                let report = self.open(vip, 20, IDLE).finish(SETTLE_MAX);
-                assert!(report.is_unbroken(), "{report:#?}");
+                let report = assert_unbroken(self.open(vip, 20, IDLE));
                 let is_done = report.servers.keys().eq(servers);
-                is_done.then_some(()).ok_or(format!("{:?}", report.servers))
+                ensure(is_done, format!("{:?}", report.servers))
             };
-            wait_until("the servers", SETTLE_MAX, probe).unwrap();
+            retry("the servers", probe);
         }
     }
 
@@ -212,11 +196,6 @@ impl Rig {
             .lab()
             .in_netns("client", || open().collect())
             .unwrap()
-    }
-
-    fn total(&self, counter: &str) -> u64 {
-        let count = |atm| self.cluster.counter(atm, counter).unwrap();
-        ATMS.into_iter().map(count).sum()
     }
 }
 
@@ -239,7 +218,7 @@ fn connections_survive(setup: Setup, scheduler: Scheduler) {
         let cluster = &rig.cluster;
         thread::scope(|scope| {
             for client in &busy {
-                scope.spawn(move || cluster.wait_until_all_flow(client, SETTLE_MAX).unwrap());
+                scope.spawn(move || wait_for_flow(cluster, client));
             }
         });
     };
@@ -274,36 +253,11 @@ fn connections_survive(setup: Setup, scheduler: Scheduler) {
     }
     rig.rehash();
     for client in busy.into_iter().chain(idle) {
-        let report = client.finish(SETTLE_MAX);
-        assert!(report.is_unbroken(), "{report:#?}");
+        assert_unbroken(client);
     }
-    let joined = rig.total("connection-joined");
+    let joined = counter_total(&rig.cluster, "connection-joined");
     println!("{joined} joins since the last restarts");
     assert!(joined > 0);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn tunnel_connections_survive_kills_rehashes_and_server_changes() {
-    connections_survive(Setup::Tunnel, Scheduler::Auto);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn direct_connections_survive_kills_rehashes_and_server_changes() {
-    connections_survive(Setup::Direct4, Scheduler::Maglev);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn direct_ipv6_connections_survive_kills_rehashes_and_server_changes() {
-    connections_survive(Setup::Direct6, Scheduler::Auto);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn connections_without_homes_survive_kills_rehashes_and_server_changes() {
-    connections_survive(Setup::Tunnel, Scheduler::Wrr);
 }
 
 /// Calico and Cilium lose an ICMP error that reaches another node than its flow (calico#13667,
@@ -360,14 +314,17 @@ fn errors_and_fragments_arrive_anywhere(scheduler: Scheduler) {
     }
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn errors_and_fragments_find_a_home_through_any_atm() {
-    errors_and_fragments_arrive_anywhere(Scheduler::Auto);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn errors_and_fragments_find_a_record_through_any_atm() {
-    errors_and_fragments_arrive_anywhere(Scheduler::Wrr);
+slow_tests! {
+    tunnel_connections_survive_kills_rehashes_and_server_changes:
+        connections_survive(Setup::Tunnel, Scheduler::Auto);
+    direct_connections_survive_kills_rehashes_and_server_changes:
+        connections_survive(Setup::Direct4, Scheduler::Maglev);
+    direct_ipv6_connections_survive_kills_rehashes_and_server_changes:
+        connections_survive(Setup::Direct6, Scheduler::Auto);
+    connections_without_homes_survive_kills_rehashes_and_server_changes:
+        connections_survive(Setup::Tunnel, Scheduler::Wrr);
+    errors_and_fragments_find_a_home_through_any_atm:
+        errors_and_fragments_arrive_anywhere(Scheduler::Auto);
+    errors_and_fragments_find_a_record_through_any_atm:
+        errors_and_fragments_arrive_anywhere(Scheduler::Wrr);
 }

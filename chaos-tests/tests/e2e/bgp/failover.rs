@@ -8,6 +8,7 @@ use chaos_tests::lab::RoutingDaemon::{self, Bird, Frr};
 use chaos_tests::nemesis::{Fault, Nemesis, Target};
 
 use super::{Traffic, next_hops, start, wait_for_routes_to_active, wait_until_complete};
+use crate::common::{slow_tests, wait_for_status};
 
 /// One more than there are ATMs, so that an ATM that has returned must announce (metallb#485).
 const ROUNDS: usize = 4;
@@ -37,10 +38,9 @@ fn connections_survive(daemon: RoutingDaemon, faults: &[Fault]) {
         });
         let name = cluster.name_of(&active).unwrap();
         let others = cluster.others(&active);
-        let taken_over = cluster.wait_for("another active ATM", &others, SETTLE_MAX, |status| {
+        wait_for_status(&cluster, "another active ATM", &others, |status| {
             status.active.as_ref().is_some_and(|other| *other != name)
         });
-        taken_over.unwrap();
         wait_for_routes_to_active(&cluster);
         traffic.wait_until_it_flows();
         undo.run(&nemesis).unwrap();
@@ -62,22 +62,13 @@ fn wait_until_withdrawn(cluster: &Cluster, host: &str) -> Instant {
     Instant::now()
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn the_routes_move_when_the_active_atm_is_killed() {
-    connections_survive(Bird, &[Fault::KILL; ROUNDS]);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn the_routes_move_when_the_active_atm_is_stopped_and_continued() {
-    connections_survive(Bird, &[Fault::STOP; ROUNDS]);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn the_routes_move_when_the_active_atm_falls_silent() {
-    connections_survive(Bird, &[Fault::CUT, Fault::CUT, Fault::CRASH, Fault::CRASH]);
+slow_tests! {
+    the_routes_move_when_the_active_atm_is_killed:
+        connections_survive(Bird, &[Fault::KILL; ROUNDS]);
+    the_routes_move_when_the_active_atm_is_stopped_and_continued:
+        connections_survive(Bird, &[Fault::STOP; ROUNDS]);
+    the_routes_move_when_the_active_atm_falls_silent:
+        connections_survive(Bird, &[Fault::CUT, Fault::CUT, Fault::CRASH, Fault::CRASH]);
 }
 
 /// BGP and BFD stay up, so only the end of the lease can remove the routes.

@@ -1,12 +1,12 @@
 //! A VIP has a route exactly while it has a healthy server.
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, patient_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, patient_configuration};
 use chaos_tests::lab::{LINES_PORT, RoutingDaemon::Bird};
 
 use super::{
-    Traffic, birdc, start_with, wait_for_check, wait_for_no_routes, wait_for_routes_to_active,
-    wait_until_complete,
+    Traffic, birdc, start_with, wait_for_no_routes, wait_for_routes_to_active, wait_until_complete,
 };
+use crate::common::{exec, retry, wait_for_check};
 
 /// kube-vip#1397: the route went during a rolling update, although another server was ready.
 /// kube-vip#1145: the route stayed when the last server was down.
@@ -54,13 +54,12 @@ fn set_service(cluster: &Cluster, server: &str, is_open: bool) {
              tcp dport {LINES_PORT} reject with tcp reset; }}; }}"
         ),
     };
-    let server = cluster.lab().host(server).unwrap();
-    server.capture_stdout(["nft", &command]).unwrap();
+    exec(cluster, server, &["nft", &command]);
 }
 
 /// Returns how many routes atmd has withdrawn from BIRD on `host`.
 fn count_withdrawals(cluster: &Cluster, host: &str) -> u64 {
-    wait_until("BIRD's statistics", SETTLE_MAX, || {
+    retry("BIRD's statistics", || {
         let shown = birdc(cluster, host, "show protocols all atmd");
         let counts = shown.split("Import withdraws:").skip(1);
         let counts = counts.filter_map(|rest| rest.split_whitespace().next()?.parse().ok());
@@ -69,5 +68,4 @@ fn count_withdrawals(cluster: &Cluster, host: &str) -> u64 {
             _ => Err(shown),
         }
     })
-    .unwrap()
 }

@@ -11,11 +11,11 @@ mod view;
 
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, only_lines, steady_configuration, wait_until};
-use chaos_tests::lab::{
-    Lab, RoutingDaemon, has_ipv6, read_configuration, ready, skipped, with_routing,
-};
+use chaos_tests::cluster::{Cluster, only_lines, steady_configuration};
+use chaos_tests::lab::{Lab, RoutingDaemon, read_configuration, ready, skipped, with_routing};
 use chaos_tests::lines::Client;
+
+use crate::common::{assert_unbroken, ensure, lacks_ipv6, retry, wait_for_check, wait_for_flow};
 
 /// Connections to each VIP.
 const CONNECTIONS: usize = 10;
@@ -26,15 +26,7 @@ fn start(daemon: RoutingDaemon) -> Option<Cluster> {
 }
 
 fn start_with(daemon: RoutingDaemon, text: &str) -> Option<Cluster> {
-    if !ready() {
-        return None;
-    }
-    if let Err(missing) = daemon.require() {
-        skipped(missing);
-        return None;
-    }
-    if !has_ipv6() {
-        skipped("this kernel has no IPv6");
+    if !ready() || daemon.require().map_err(skipped).is_err() || lacks_ipv6() {
         return None;
     }
     let mut config = read_configuration("generated", &only_lines(text).unwrap()).unwrap();
@@ -53,18 +45,17 @@ fn start_with(daemon: RoutingDaemon, text: &str) -> Option<Cluster> {
 /// Returns its host.
 fn wait_until_complete(cluster: &Cluster) -> String {
     wait_for_check(cluster, "atm1", "OK", |code, _| code == 0);
-    wait_until("BFD with every ATM", SETTLE_MAX, || {
+    retry("BFD with every ATM", || {
         let sessions = birdc(cluster, "router", "show bfd sessions");
         let is_complete = sessions.matches(" Up ").count() == 2 * cluster.atms().len();
-        is_complete.then_some(()).ok_or(sessions)
-    })
-    .unwrap();
+        ensure(is_complete, sessions)
+    });
     wait_for_routes_to_active(cluster)
 }
 
 /// Waits until the router sends both VIPs to the active ATM and to no other. Returns its host.
 fn wait_for_routes_to_active(cluster: &Cluster) -> String {
-    wait_until("routes to the active ATM only", SETTLE_MAX, || {
+    retry("routes to the active ATM only", || {
         let (active, _) = cluster.active().map_err(|error| error.to_string())?;
         match next_hops(cluster) {
             hops if hops == [[active.as_str()]; 2] => Ok(active),
@@ -73,15 +64,22 @@ fn wait_for_routes_to_active(cluster: &Cluster) -> String {
             )),
         }
     })
-    .unwrap()
+}
+
+#[track_caller]
+fn wait_for_routes_to(cluster: &Cluster, hosts: &[&str]) {
+    retry(&format!("routes to {hosts:?}"), || {
+        let mut hops = next_hops(cluster);
+        hops.iter_mut().for_each(|hops| hops.sort());
+        ensure(hops == [hosts; 2], format!("{hops:?}"))
+    });
 }
 
 fn wait_for_no_routes(cluster: &Cluster) {
-    wait_until("no routes", SETTLE_MAX, || match next_hops(cluster) {
+    retry("no routes", || match next_hops(cluster) {
         hops if hops.iter().all(Vec::is_empty) => Ok(()),
         hops => Err(format!("{hops:?}")),
-    })
-    .unwrap();
+    });
 }
 
 /// Returns the router's next hops for the IPv4 VIP and for the IPv6 VIP.
@@ -89,18 +87,6 @@ fn next_hops(cluster: &Cluster) -> Vec<Vec<String>> {
     let lab = cluster.lab();
     let vips = lab.virtual_addresses().into_iter();
     vips.map(|vip| lab.next_hops(vip).unwrap()).collect()
-}
-
-/// Polls `atmctl status --check` on `host` until its exit code and output satisfy `holds`.
-fn wait_for_check(cluster: &Cluster, host: &str, what: &str, holds: impl Fn(i32, &str) -> bool) {
-    wait_until(&format!("status --check: {what}"), SETTLE_MAX, || {
-        let output = cluster.atmctl(host, &["status", "--check"]).unwrap();
-        match output.code {
-            Some(code) if holds(code, &output.stdout) => Ok(()),
-            _ => Err(format!("{output:?}")),
-        }
-    })
-    .unwrap();
 }
 
 /// Returns BIRD's reply, or nothing while it starts.
@@ -126,8 +112,7 @@ impl<'a> Traffic<'a> {
 
     fn wait_until_it_flows(&self) {
         for client in &self.clients {
-            let flows = self.cluster.wait_until_all_flow(client, SETTLE_MAX);
-            flows.unwrap();
+            wait_for_flow(self.cluster, client);
         }
     }
 
@@ -135,8 +120,7 @@ impl<'a> Traffic<'a> {
     fn finish(self) {
         self.wait_until_it_flows();
         for client in self.clients {
-            let report = client.finish(SETTLE_MAX);
-            assert!(report.is_unbroken(), "{report:#?}");
+            let report = assert_unbroken(client);
             println!("longest stall: {} ms", report.longest_stall_ms);
         }
     }

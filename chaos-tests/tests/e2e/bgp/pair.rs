@@ -5,7 +5,8 @@ use std::time::Duration;
 use chaos_tests::cluster::{Cluster, only_lines, pair_configuration};
 use chaos_tests::lab::{Lab, RoutingDaemon::Bird, has_ipv6, ready, skipped, with_routing};
 
-use super::{next_hops, wait_for_check, wait_for_no_routes, wait_for_routes_to_active};
+use super::{next_hops, wait_for_no_routes, wait_for_routes_to_active};
+use crate::common::wait_for_check;
 
 /// Several times as long as a takeover by tie-breaker.
 const WATCHED_FOR: Duration = Duration::from_secs(6);

@@ -3,14 +3,12 @@
 use std::fs;
 use std::net::IpAddr;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, eventually, patient_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, eventually, patient_configuration};
 use chaos_tests::lab::{ATMD, RoutingDaemon::Bird, Signal};
 use serde_json::{Value, json};
 
-use super::{
-    Traffic, birdc, start, start_with, wait_for_check, wait_for_routes_to_active,
-    wait_until_complete,
-};
+use super::{Traffic, birdc, start, start_with, wait_for_routes_to_active, wait_until_complete};
+use crate::common::{assert_success, atmctl_json, ensure, retry, wait_for_check};
 
 #[test]
 #[ignore = "slow: make test-full"]
@@ -18,11 +16,7 @@ fn status_shows_the_routes_and_names_an_atm_without_a_session() {
     let Some(cluster) = start(Bird) else { return };
     let active = wait_until_complete(&cluster);
     let name = cluster.name_of(&active).unwrap();
-    let status: Value = cluster
-        .atmctl(&active, &["status"])
-        .unwrap()
-        .json()
-        .unwrap();
+    let status: Value = atmctl_json(&cluster, &active, &["status"]);
     let atms = status["atms"].as_array().unwrap();
     assert_eq!(atms.len(), 3);
     for atm in atms {
@@ -53,7 +47,7 @@ fn bird_passes_on_only_the_listed_networks_and_takes_a_new_list_without_a_new_se
     let unlisted: IpAddr = "10.7.0.100".parse().unwrap();
     let text = fs::read_to_string(dir.join("clusterserver.conf")).unwrap();
     let text = text.replace("EndVirtualHost", "  Address 10.7.0.100\nEndVirtualHost");
-    assert_eq!(cluster.apply(&active, &text, &[]).unwrap().code, Some(0));
+    assert_success(cluster.apply(&active, &text, &[]).unwrap());
     let command = "show route import table atmd.ipv4";
     eventually("the new route in BIRD", SETTLE_MAX, || {
         birdc(&cluster, &active, command).contains("10.7.0.100/32")
@@ -132,12 +126,11 @@ fn a_wrong_as_number_is_named_and_does_not_flood_the_log() {
     wait_for_check(&cluster, backup, "the wrong AS", |code, output| {
         code == 1 && output.contains("BGP") && output.contains(" AS")
     });
-    wait_until("five refused sessions", SETTLE_MAX, || {
+    retry("five refused sessions", || {
         let log = fs::read_to_string(host.log(Bird.name())).unwrap();
         let refusals = log.matches("Bad peer AS").count();
-        (refusals >= 5).then_some(()).ok_or(log)
-    })
-    .unwrap();
+        ensure(refusals >= 5, log)
+    });
     let log = cluster.log(backup).unwrap();
     let lines = log[earlier..].lines().filter(|line| line.contains("BGP"));
     assert!(lines.count() < 5, "{log}");
@@ -177,14 +170,13 @@ fn answers_for(cluster: &Cluster, host: &str, address: IpAddr) -> bool {
     run(format!(
         "ip neigh del {entry}; ip neigh replace {entry} use"
     ));
-    wait_until("the end of the resolution", SETTLE_MAX, || {
+    retry("the end of the resolution", || {
         match run(format!("ip neigh show {entry}")) {
             shown if shown.contains("FAILED") => Ok(false),
             shown if shown.contains("lladdr") => Ok(true),
             shown => Err(shown),
         }
     })
-    .unwrap()
 }
 
 /// Waits until `status --check` on another ATM warns about the session on `host`.

@@ -3,14 +3,18 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, eventually, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, eventually};
 use chaos_tests::lab::{ATMD, RoutingDaemon::Bird, Signal, read_configuration, with_all_active};
 use proto::admin::v1::{
     ExplainServerResponse, GetCountersResponse, ListConnectionsResponse, SetServerStateResponse,
     TracedFrame,
 };
 
-use super::{birdc, start, wait_for_check};
+use super::{birdc, start};
+use crate::common::{
+    active_and_backup, assert_success, assert_unbroken, atmctl_json, retry, wait_for_check,
+    wait_for_flow, wait_for_status,
+};
 
 /// With this many connections, the chance that one of three ATMs gets none is below 1e-10.
 const CONNECTIONS: usize = 60;
@@ -26,7 +30,7 @@ fn start_all_active() -> Option<Cluster> {
     assert_eq!(status.shares.len(), 1);
     assert_eq!(status.virtual_hosts[0].services[0].auto_mode, "wrr");
     let text = with_all_active(&configuration(&cluster));
-    assert_eq!(cluster.apply("atm1", &text, &[]).unwrap().code, Some(0));
+    assert_success(cluster.apply("atm1", &text, &[]).unwrap());
     wait_for_all_routes(&cluster);
     Some(cluster)
 }
@@ -38,9 +42,7 @@ fn wait_for_all_routes(cluster: &Cluster) {
 }
 
 fn until(cluster: &Cluster, what: &str, holds: impl Fn(&Status) -> bool) -> Status {
-    cluster
-        .wait_for(what, &["atm2"], SETTLE_MAX, holds)
-        .unwrap()
+    wait_for_status(cluster, what, &["atm2"], holds)
 }
 
 fn listed(cluster: &Cluster, filter: &[&str]) -> ListConnectionsResponse {
@@ -79,8 +81,7 @@ fn every_command_covers_all_atms_and_lists_a_moved_connection_once() {
     });
     assert_eq!(in_metrics.sum::<usize>(), CONNECTIONS);
 
-    let counters = cluster.atmctl("atm2", &["counters"]).unwrap();
-    let counters: GetCountersResponse = counters.json().unwrap();
+    let counters: GetCountersResponse = atmctl_json(&cluster, "atm2", &["counters"]);
     assert_eq!(counters.shares.len(), 3);
     assert!(counters.counters["connection-opened"] >= CONNECTIONS as u64);
 
@@ -92,12 +93,11 @@ fn every_command_covers_all_atms_and_lists_a_moved_connection_once() {
     let all = listed(&cluster, &["--state", "established"]);
     assert_eq!((all.connections.len(), all.total), (CONNECTIONS, 60));
     cluster.lab().rehash().unwrap();
-    let all = wait_until("a connection on two ATMs", SETTLE_MAX, || {
+    let all = retry("a connection on two ATMs", || {
         let all = listed(&cluster, &["--state", "established"]);
         let has_moved = all.connections.iter().any(|it| it.atms.len() == 2);
         has_moved.then_some(all).ok_or_else(String::new)
     });
-    let all = all.unwrap();
     let clients = BTreeSet::from_iter(all.connections.iter().map(|it| &it.client));
     assert_eq!((all.connections.len(), clients.len()), (60, 60));
     assert_eq!((all.total, all.silent_atms.len()), (60, 0));
@@ -115,7 +115,7 @@ fn every_command_covers_all_atms_and_lists_a_moved_connection_once() {
     let atms = BTreeSet::from_iter(frames.flatten().map(|frame| frame.atm));
     assert_eq!(atms.len(), 3, "{traced}");
     drop(churn);
-    assert!(client.finish(SETTLE_MAX).is_unbroken());
+    assert_unbroken(client);
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn the_unreplicated_connections_of_a_backup_are_counted() {
     let mut config = read_configuration("current", &configuration(&cluster)).unwrap();
     config.services[0].replication = conf::Replication::None;
     let text = conf::print(&config).replace("announce=bgp", &format!("announce=bgp prefer={name}"));
-    assert_eq!(cluster.apply("atm1", &text, &[]).unwrap().code, Some(0));
+    assert_success(cluster.apply("atm1", &text, &[]).unwrap());
     let is_routed = || cluster.lab().next_hops(cluster.target()).unwrap() == [holder.as_str()];
     eventually("a route to the holder", SETTLE_MAX, is_routed).unwrap();
     let _client = cluster.lines(5).unwrap();
@@ -160,7 +160,7 @@ fn a_failover_ends_without_a_gratuitous_arp() {
     };
     switch_over();
     let text = with_all_active(&configuration(&cluster));
-    assert_eq!(cluster.apply("atm1", &text, &[]).unwrap().code, Some(0));
+    assert_success(cluster.apply("atm1", &text, &[]).unwrap());
     wait_for_all_routes(&cluster);
     switch_over();
 }
@@ -172,19 +172,17 @@ fn a_disabled_atm_drains_and_a_silent_one_keeps_a_drain_waiting() {
         return;
     };
     let client = cluster.lines(CONNECTIONS).unwrap();
-    let (active, _) = cluster.active().unwrap();
-    let other = cluster.others(&active).remove(0);
+    let (active, other) = active_and_backup(&cluster);
     let name = cluster.name_of(&other).unwrap();
     let atmctl = |args: &[&str]| cluster.atmctl(&active, args).unwrap();
 
-    let disabled = atmctl(&["atm", "disable", &name]);
-    assert_eq!(disabled.code, Some(0), "{disabled:?}");
+    assert_success(atmctl(&["atm", "disable", &name]));
     let forwarded = cluster.counter(&other, "transmit").unwrap();
-    cluster.wait_until_all_flow(&client, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &client);
     assert_eq!(cluster.counter(&other, "transmit").unwrap(), forwarded);
     assert_eq!(atmctl(&["atm", "enable", &name]).code, Some(0));
     wait_for_all_routes(&cluster);
-    assert!(client.finish(SETTLE_MAX).is_unbroken());
+    assert_unbroken(client);
 
     // The ATM is either named as silent, or its lease is closed and has left orphans.
     cluster.lab().signal(&other, ATMD, Signal::STOP).unwrap();
@@ -200,7 +198,7 @@ fn a_disabled_atm_drains_and_a_silent_one_keeps_a_drain_waiting() {
 fn a_failed_session_gives_events_and_a_forgotten_option_a_warning() {
     let Some(cluster) = start(Bird) else { return };
     let has_event = |parts: &[&str]| {
-        wait_until(parts[0], SETTLE_MAX, || {
+        retry(parts[0], || {
             let events = cluster.atmctl("atm1", &["events"]).unwrap().stdout;
             let is_meant = |line: &str| parts.iter().all(|part| line.contains(part));
             events
@@ -208,11 +206,9 @@ fn a_failed_session_gives_events_and_a_forgotten_option_a_warning() {
                 .any(is_meant)
                 .then_some(())
                 .ok_or(events.clone())
-        })
-        .unwrap();
+        });
     };
-    let (active, _) = cluster.active().unwrap();
-    let backup = cluster.others(&active).remove(0);
+    let (active, backup) = active_and_backup(&cluster);
     let name = cluster.name_of(&backup).unwrap();
     birdc(&cluster, &backup, "disable atmd");
     has_event(&["bgp-down", &name, "enable this session there"]);

@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use chaos_tests::cluster::{SETTLE_MAX, wait_until};
+use chaos_tests::cluster::SETTLE_MAX;
 use conf::Protocol;
 use dataplane::{FirewallSpec, NatServer, firewall_table};
 
@@ -12,6 +12,7 @@ use super::traffic::open_channel;
 use super::vlan::frame;
 use super::{PORT, start_lab};
 use crate::bare_lab::{ATM, BareLab, CLIENT, SERVER, VIP};
+use crate::common::{ensure, retry};
 
 #[test]
 fn the_kernel_does_not_reply_for_an_ipv4_vip() {
@@ -168,9 +169,9 @@ fn the_firewall_skips_frames_for_devices_on_top_of_the_interface() {
     let list = format!("nft list table {}", firewall_table("eth0"));
     let dropped = || {
         let rules = lab.run("atm1", &list);
-        rules.contains("packets 6 ").then_some(()).ok_or(rules)
+        ensure(rules.contains("packets 6 "), rules)
     };
-    wait_until("exactly six dropped frames", SETTLE_MAX, dropped).unwrap();
+    retry("exactly six dropped frames", dropped);
 }
 
 fn connects(lab: &BareLab, vip: IpAddr, limit_ms: u64) -> bool {

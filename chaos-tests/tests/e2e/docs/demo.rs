@@ -7,7 +7,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use chaos_tests::demo::{DemoArgs, Output, Screen, play};
-use chaos_tests::lab::{Identity, PortKind, Record, Signal, ready, registered, skipped};
+use chaos_tests::lab::{Identity, PortKind, Record, Signal, registered, skipped};
+
+use crate::common::require_lab;
 
 /// Time allowed after the signal to kill the processes and remove the namespaces. A machine's end
 /// syncs the file system, which other tests keep busy.
@@ -16,9 +18,7 @@ const END_MAX: Duration = Duration::from_secs(240);
 #[test]
 #[ignore = "slow: make test-full"]
 fn three_computers_that_are_atm_and_server_at_once_lose_nothing() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let dir = tempfile::tempdir().unwrap();
     let args = DemoArgs {
         combined: true,
@@ -39,9 +39,7 @@ fn three_computers_that_are_atm_and_server_at_once_lose_nothing() {
 
 #[test]
 fn ctrl_c_tears_everything_down() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let dir = tempfile::tempdir().unwrap();
     let mut demo = Command::new(env!("CARGO_BIN_EXE_lab"))
         .args(["demo", "--dir"])

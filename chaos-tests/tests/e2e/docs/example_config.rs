@@ -4,26 +4,27 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX};
-use chaos_tests::lab::{Lab, ready};
+use chaos_tests::lab::Lab;
 use chaos_tests::lines::{Client, Options, Server, ServerArgs};
 use chaos_tests::nemesis::Fault;
+
+use crate::common::{
+    assert_survived, assert_unbroken, require_lab, wait_for_flow, wait_for_status,
+};
 
 /// The example's SMTP port. The test runs the numbered-lines protocol on it.
 const SERVICE_PORT: u16 = 25;
 
 #[test]
 fn failover_works_with_the_tutorials_heartbeats() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     // The lab's default configuration has the same heartbeats: every 1 s, at most 3 lost.
     let cluster = Cluster::start_with(Lab::builder()).unwrap();
     let lines = cluster.lines(40).unwrap();
     let injected = cluster.fail_over(Fault::KILL).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     cluster.heal(&injected).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    let report = assert_unbroken(lines);
     println!(
         "longest silence of all connections: {:.0} ms",
         report.longest_silence.unwrap().ms()
@@ -32,9 +33,7 @@ fn failover_works_with_the_tutorials_heartbeats() {
 
 #[test]
 fn the_tutorials_file_runs_with_its_single_atm() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let text = include_str!("../../../../docs/examples/tutorial.conf");
     // The servers start before the daemons, or the first health check could find a closed port.
     let mut servers = Vec::new();
@@ -71,20 +70,16 @@ fn the_tutorials_file_runs_with_its_single_atm() {
     };
     let lines = Client::open(Options::new(20, Duration::from_millis(20)), connect).unwrap();
     assert!(lines.wait_open(SETTLE_MAX), "{:#?}", lines.snapshot());
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     let spread = lines.snapshot().servers;
     assert_eq!(spread.get("serv1"), Some(&10), "{spread:?}");
     assert_eq!(spread.get("serv2"), Some(&10), "{spread:?}");
 
     // A single ATM is its own quorum, so it recovers from a crash and keeps its connections.
     cluster.lab().inject(Fault::RESTART, "atm1").unwrap();
-    let after = cluster
-        .wait_for("active again", &["atm1"], SETTLE_MAX, |now| {
-            now.active.is_some() && now.epoch > status.epoch
-        })
-        .unwrap();
+    let after = wait_for_status(&cluster, "active again", &["atm1"], |now| {
+        now.active.is_some() && now.epoch > status.epoch
+    });
     assert_eq!(after.config_version, status.config_version);
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(&cluster, lines);
 }

@@ -9,15 +9,17 @@ use std::time::Duration;
 
 use chaos_tests::cluster::{
     Cluster, ClusterError, InjectedFault, OPEN_MAX, SETTLE_MAX, eventually, on_every_address,
-    wait_until,
 };
-use chaos_tests::lab::{
-    LINES_PORT, Lab, format_mac, has_ipv6, ready, require_decapsulation, skipped,
-};
+use chaos_tests::lab::{LINES_PORT, Lab, format_mac, ready};
 use chaos_tests::lines::Report;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::Observer;
 use chaos_tests::services::{HttpServer, Response, content, digest, get, put};
+
+use crate::common::{
+    active_and_backup, assert_survived, assert_unbroken, ensure, exec, lacks_decapsulation,
+    lacks_ipv6, retry, wait_for_flow, wait_for_output,
+};
 
 /// The server hosts: three that are also ATMs, and one that is not.
 const SERVERS: [&str; 4] = ["atm1", "atm2", "atm3", "serv4"];
@@ -101,15 +103,10 @@ struct Rig {
 
 /// Starts the rig. Prints the reason and returns `None` if this machine cannot run it.
 fn rig(layout: &Layout) -> Option<Rig> {
-    if !ready() {
+    if !ready() || lacks_decapsulation() {
         return None;
     }
-    if let Err(reason) = require_decapsulation() {
-        skipped(reason);
-        return None;
-    }
-    if layout.vips.iter().any(|vip| vip.contains(':')) && !has_ipv6() {
-        skipped("this kernel has no IPv6");
+    if layout.vips.iter().any(|vip| vip.contains(':')) && lacks_ipv6() {
         return None;
     }
     // The services start before the daemons, or the first health check could mark them down.
@@ -143,8 +140,7 @@ impl Rig {
     }
 
     fn on_client(&self, script: &str) -> String {
-        let client = self.cluster.lab().host("client").unwrap();
-        client.capture_stdout(["sh", "-c", script]).unwrap()
+        exec(&self.cluster, "client", &["sh", "-c", script])
     }
 
     /// Starts counting the TCP resets that the client receives from a VIP.
@@ -196,16 +192,15 @@ impl Rig {
         for target in self.targets() {
             let mut met = BTreeSet::new();
             // One round reaches every server, unless a slow log makes the service go by hash.
-            wait_until(&format!("every server at {target}"), SETTLE_MAX, || {
+            retry(&format!("every server at {target}"), || {
                 for _ in SERVERS {
                     let reply = self.http(target, &talk);
                     assert!(right(&reply), "{} at {target}", reply.server);
                     met.insert(reply.server);
                 }
                 let is_complete = met == BTreeSet::from(SERVERS.map(str::to_owned));
-                is_complete.then_some(()).ok_or(format!("{met:?}"))
-            })
-            .unwrap();
+                ensure(is_complete, format!("{met:?}"))
+            });
         }
     }
 
@@ -276,7 +271,7 @@ fn roles_swap(layout: &Layout) {
     let (first, _) = cluster.active().unwrap();
     let lines = cluster.lines(LINES).unwrap();
     on_every_server(&lines.snapshot());
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(cluster, &lines);
     assert!(
         rig.delivered(&first) > 0,
         "nothing came to the active ATM's own server"
@@ -287,15 +282,14 @@ fn roles_swap(layout: &Layout) {
     for next in &order {
         let before = rig.delivered(next);
         cluster.switchover(next).unwrap();
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        wait_for_flow(cluster, &lines);
         rig.all_servers_serve();
         let delivered = rig.delivered(next) - before;
         assert!(delivered > 0, "{next} gave nothing to its own server");
     }
     rig.bulk();
 
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
     rig.resets_would_have_been_seen();
     observer.stop().assert_single_owner();
 
@@ -343,9 +337,9 @@ fn a_killed_atm_keeps_the_connections_of_its_own_server() {
     let observer = Observer::start(cluster.lab()).unwrap();
     let lines = cluster.lines(LINES).unwrap();
     on_every_server(&lines.snapshot());
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(cluster, &lines);
     // An ATM only notices a lost server agent if that agent has connected before.
-    wait_until("servers that follow every ATM", SETTLE_MAX, || {
+    retry("servers that follow every ATM", || {
         for host in SERVERS {
             let log = cluster.log(host).unwrap();
             if log.matches("server agent connected to ATM").count() < cluster.atms().len() {
@@ -353,8 +347,7 @@ fn a_killed_atm_keeps_the_connections_of_its_own_server() {
             }
         }
         Ok(())
-    })
-    .unwrap();
+    });
     let injected = cluster.fail_over(Fault::KILL).unwrap();
     cluster
         .wait_until_flow(&lines, Some(&injected.before), SETTLE_MAX)
@@ -365,8 +358,7 @@ fn a_killed_atm_keeps_the_connections_of_its_own_server() {
         .contains("decapsulation=Process")
     {
         rig.until_served(&injected, false);
-        let report = cluster.lines(LINES_MISSED).unwrap().finish(SETTLE_MAX);
-        assert!(report.is_unbroken(), "{report:#?}");
+        let report = assert_unbroken(cluster.lines(LINES_MISSED).unwrap());
         let mut servers = report.per_connection.iter();
         assert!(
             servers.all(|line| line.server.as_ref() != Some(&injected.before)),
@@ -379,8 +371,7 @@ fn a_killed_atm_keeps_the_connections_of_its_own_server() {
         .wait_until_all_flow(&lines, REPEATED_WITHIN)
         .unwrap();
     rig.all_servers_serve();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
     rig.resets_would_have_been_seen();
     observer.stop().assert_single_owner();
 }
@@ -413,41 +404,28 @@ fn without_counts(ruleset: &str) -> String {
 fn a_backups_kernel_does_not_answer_stale_arp_frames() {
     let Some(rig) = rig(&V4) else { return };
     let cluster = &rig.cluster;
-    let (active, _) = cluster.active().unwrap();
-    let backup = cluster.others(&active).remove(0);
+    let (_, backup) = active_and_backup(cluster);
     let mac = format_mac(cluster.lab().host(&backup).unwrap().mac());
     let vip = cluster.vip();
     let lines = cluster.lines(LINES).unwrap();
     // Reloading a firewall usually starts by flushing the ruleset.
-    let on_backup = |argv: &[&str]| {
-        let host = cluster.lab().host(&backup).unwrap();
-        host.capture_stdout(argv).unwrap()
-    };
+    let on_backup = |argv: &[&str]| exec(cluster, &backup, argv);
     let tables = || on_backup(&["nft", "list", "ruleset"]);
     // The first health check adds this address of the probe path, and so completes the rules.
-    let before = wait_until("the backup checks its servers", SETTLE_MAX, || {
-        let now = without_counts(&tables());
-        if now.contains("247.84.0.1") {
-            Ok(now)
-        } else {
-            Err(now)
-        }
-    })
-    .unwrap();
+    let before = wait_for_output("247.84.0.1", || without_counts(&tables()));
     assert!(
         before.contains("atm_guard_eth0") && before.contains("atm_server"),
         "{before}"
     );
     on_backup(&["nft", "flush", "ruleset"]);
-    wait_until("the host firewall is restored", SETTLE_MAX, || {
+    retry("the host firewall is restored", || {
         let now = without_counts(&tables());
-        if now == before { Ok(()) } else { Err(now) }
-    })
-    .unwrap();
+        ensure(now == before, now)
+    });
     rig.on_client(&format!(
         "ip neigh replace {vip} lladdr {mac} nud permanent dev eth0"
     ));
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(cluster, &lines);
     rig.all_servers_serve();
     let relays = || cluster.counter(&backup, "relayed").unwrap() > 100;
     eventually("100 relayed packets", SETTLE_MAX, relays).unwrap();
@@ -463,8 +441,6 @@ fn a_backups_kernel_does_not_answer_stale_arp_frames() {
         .wait_until_flow(&lines, Some(&backup), SETTLE_MAX)
         .unwrap();
     cluster.lab().inject(Fault::RESTART, &backup).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(cluster, lines);
     rig.resets_would_have_been_seen();
 }

@@ -6,15 +6,15 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::thread;
 
-use chaos_tests::cluster::{Cluster, OPEN_MAX, SETTLE_MAX, on_every_address, wait_until};
-use chaos_tests::lab::{
-    Host, Lab, has_ipv6, ready, require_decapsulation, skipped, tool_path, twin,
-};
+use chaos_tests::cluster::{Cluster, OPEN_MAX, SETTLE_MAX, on_every_address};
+use chaos_tests::lab::{Host, Lab, has_ipv6, ready, skipped, tool_path, twin};
 use chaos_tests::services::{ask_txt, towards};
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
     sockopt,
 };
+
+use crate::common::{lacks_decapsulation, retry, wait_for_status};
 
 /// Each server has a port that only it serves. The first is also the ATM.
 const SERVERS: [(Ipv4Addr, &str, u16); 3] = [
@@ -35,11 +35,7 @@ fn versions() -> Vec<fn(Ipv4Addr) -> IpAddr> {
 
 /// Starts a cluster in which each server offers its port by TCP, and by UDP with the check `agent`.
 fn start(at: fn(Ipv4Addr) -> IpAddr, agent: &str) -> Option<Cluster> {
-    if !ready() {
-        return None;
-    }
-    if let Err(reason) = require_decapsulation() {
-        skipped(reason);
+    if !ready() || lacks_decapsulation() {
         return None;
     }
     let [mut services, mut servers, mut pool] = [const { String::new() }; 3];
@@ -114,14 +110,13 @@ fn udp_replies_through_the_receiving_device_reach_the_client() {
             let socket = client.in_netns(|| towards(to)).unwrap().unwrap();
             socket.set_read_timeout(Some(OPEN_MAX / 10)).unwrap();
             for length in [100, 5000] {
-                let echoed = wait_until(&format!("{length} bytes from {to}"), SETTLE_MAX, || {
+                retry(&format!("{length} bytes from {to}"), || {
                     let sent = socket.send(&vec![7; length]);
                     match sent.and_then(|_| socket.recv(&mut [0; 8192])) {
                         Ok(received) if received == length => Ok(()),
                         other => Err(format!("{other:?}")),
                     }
                 });
-                echoed.unwrap();
             }
         }
     }
@@ -154,11 +149,10 @@ fn dnsmasq_with_its_default_settings_serves_udp_and_tcp() {
                 stream.write_all(TCP_QUERY)?;
                 stream.read_exact(&mut [0; TCP_QUERY.len()])
             };
-            let answered = wait_until(&format!("an answer by TCP from {to}"), SETTLE_MAX, || {
+            retry(&format!("an answer by TCP from {to}"), || {
                 let answer = client.in_netns(by_tcp).unwrap();
                 answer.map_err(|error| error.to_string())
             });
-            answered.unwrap();
         }
     }
 }
@@ -181,12 +175,11 @@ fn a_check_finds_a_daemon_that_replies_from_its_own_address() {
     }
     for (address, _, port) in SERVERS {
         let expected = format!("replies from {address} instead of {VIP}: make it listen");
-        let found = cluster.wait_for(&expected, &cluster.atms(), SETTLE_MAX, |status| {
+        wait_for_status(&cluster, &expected, &cluster.atms(), |status| {
             let offers = status.servers.iter().flat_map(|server| &server.services);
             let offers = offers.filter(|it| it.name == format!("udp{port}") && !it.healthy);
             let mut failures = offers.filter_map(|offer| offer.down.as_ref());
             failures.any(|down| down.reason.contains(&expected))
         });
-        found.unwrap();
     }
 }

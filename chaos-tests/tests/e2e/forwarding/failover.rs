@@ -5,6 +5,8 @@ use chaos_tests::forwarding::{Check, Method, Path, Rig, Scenario, none_lost, run
 use chaos_tests::lab::ready;
 use chaos_tests::nemesis::Fault;
 
+use crate::common::slow_tests;
+
 const CHECKS: [(&str, Check); 2] = [
     ("kill -9 loses nothing", kill),
     ("a switchover loses nothing", switchover),
@@ -26,38 +28,18 @@ fn survives(wanted: impl Fn(&Scenario) -> bool) {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
-fn nothing_open_is_lost_by_tunnel() {
-    survives(|row| row.servers == [Method::Tunnel, Method::Tunnel]);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn nothing_open_is_lost_by_direct() {
-    survives(|row| row.servers == [Method::Direct, Method::Direct]);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn nothing_open_is_lost_by_nat() {
-    survives(|row| row.servers == [Method::Nat, Method::Nat]);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn nothing_open_is_lost_by_full_nat() {
-    survives(|row| row.servers == [Method::NatSource, Method::NatSource]);
-}
-
-#[test]
 fn nothing_open_is_lost_in_a_mixed_pool() {
     survives(is_main_mixed_pool);
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn nothing_open_is_lost_in_the_other_mixed_pools() {
-    survives(|row| row.servers[0] != row.servers[1] && !is_main_mixed_pool(row));
+slow_tests! {
+    nothing_open_is_lost_by_tunnel: survives(|row| row.servers == [Method::Tunnel, Method::Tunnel]);
+    nothing_open_is_lost_by_direct: survives(|row| row.servers == [Method::Direct, Method::Direct]);
+    nothing_open_is_lost_by_nat: survives(|row| row.servers == [Method::Nat, Method::Nat]);
+    nothing_open_is_lost_by_full_nat:
+        survives(|row| row.servers == [Method::NatSource, Method::NatSource]);
+    nothing_open_is_lost_in_the_other_mixed_pools:
+        survives(|row| row.servers[0] != row.servers[1] && !is_main_mixed_pool(row));
 }
 
 /// Selects two rows that between them have every method, both IP versions and both paths.

@@ -8,12 +8,14 @@ use std::time::Duration;
 use chaos_tests::cluster::{
     Cluster, OPEN_MAX, SETTLE_MAX, eventually, on_every_address, wait_until,
 };
-use chaos_tests::lab::{
-    LINES_PORT, Lab, connector, has_ipv6, ready, require_decapsulation, skipped,
-};
+use chaos_tests::lab::{LINES_PORT, Lab, connector, ready};
 use chaos_tests::lines::{Client, Options};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::services::{HttpServer, get};
+
+use crate::common::{
+    assert_success, exec, lacks_decapsulation, lacks_ipv6, retry, wait_for_flow, wait_for_status,
+};
 
 const ADDRESSES: [&str; 2] = ["10.1.0.100", "fd00:10:1::100"];
 const HTTP_PORT: u16 = 80;
@@ -38,11 +40,7 @@ struct Rig {
 
 impl Rig {
     fn start(text: String) -> Option<Self> {
-        if !ready() {
-            return None;
-        }
-        if !has_ipv6() {
-            skipped("this kernel has no IPv6");
+        if !ready() || lacks_ipv6() {
             return None;
         }
         let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
@@ -57,8 +55,7 @@ impl Rig {
     }
 
     fn shell(&self, host: &str, script: &str) -> String {
-        let host = self.cluster.lab().host(host).unwrap();
-        host.capture_stdout(["sh", "-ec", script]).unwrap()
+        exec(&self.cluster, host, &["sh", "-ec", script])
     }
 
     /// Returns how many of the two addresses, the route and the rule a host has.
@@ -75,7 +72,7 @@ impl Rig {
 
     /// Waits until the web server of the active ATM answers `from` at both addresses.
     fn wait_until_served(&self, from: &str) -> String {
-        let served = wait_until("the active host's web server", SETTLE_MAX, || {
+        retry("the active host's web server", || {
             let (active, _) = self.cluster.active().map_err(|error| error.to_string())?;
             for address in ADDRESSES {
                 let to = SocketAddr::new(address.parse().unwrap(), HTTP_PORT);
@@ -88,12 +85,11 @@ impl Rig {
                 }
             }
             Ok(active)
-        });
-        served.unwrap()
+        })
     }
 
     fn wait_until_only_the_active_holds(&self, count: usize) {
-        let settled = wait_until("everything on the active ATM alone", SETTLE_MAX, || {
+        retry("everything on the active ATM alone", || {
             let (active, _) = self.cluster.active().map_err(|error| error.to_string())?;
             for host in self.cluster.atms() {
                 let held = self.held_by(&host);
@@ -103,7 +99,6 @@ impl Rig {
             }
             Ok(())
         });
-        settled.unwrap();
     }
 }
 
@@ -116,13 +111,12 @@ fn addresses_routes_and_rules_move_with_the_lease() {
     let first = rig.wait_until_served("client");
     rig.wait_until_only_the_active_holds(4);
     let atms = cluster.atms();
-    let shown = cluster.wait_for("OK, and the holders", &atms, SETTLE_MAX, |status| {
+    wait_for_status(cluster, "OK, and the holders", &atms, |status| {
         let floating = status.virtual_hosts.iter().flat_map(|host| &host.floating);
         let held = floating.filter(|it| status.active.as_ref() == Some(&it.holder));
         let problems = status.assessment.as_ref().map(|it| it.problems.len());
         held.count() == ADDRESSES.len() && problems == Some(0)
     });
-    shown.unwrap();
     cluster.switchover(&cluster.others(&first)[0]).unwrap();
     rig.wait_until_served("client");
     let second = rig.wait_until_served(&first);
@@ -166,23 +160,21 @@ fn what_a_program_or_a_crash_takes_or_leaves_is_put_right() {
 
     let apply = |lines: &str| {
         let applied = cluster.apply(&killed.after, &configuration("", lines), &[]);
-        assert_eq!(applied.unwrap().code, Some(0));
+        assert_success(applied.unwrap());
     };
     apply(" Route 10.9.0.0/16 via 10.8.0.1\n");
     let atms = cluster.atms();
-    let fault = cluster.wait_for("a fault", &atms, SETTLE_MAX, |status| {
+    wait_for_status(cluster, "a fault", &atms, |status| {
         let mut atms = status.atms.iter();
         atms.any(|atm| atm.fault.contains("via 10.8.0.1"))
     });
-    fault.unwrap();
     rig.wait_until_served("client");
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn the_atms_balance_one_port_among_themselves_and_the_active_one_gets_the_others() {
-    if let Err(reason) = require_decapsulation() {
-        skipped(reason);
+    if lacks_decapsulation() {
         return;
     }
     let mut pool = format!("Services\n Service lines tcp:{LINES_PORT} connect\nEndServices\n");
@@ -225,7 +217,7 @@ fn the_atms_balance_one_port_among_themselves_and_the_active_one_gets_the_others
             rig.wait_until_served(from);
         }
         for client in &clients {
-            cluster.wait_until_all_flow(client, SETTLE_MAX).unwrap();
+            wait_for_flow(cluster, client);
         }
     }
 }

@@ -2,11 +2,11 @@
 
 use std::net::{IpAddr, TcpListener, TcpStream};
 
-use chaos_tests::cluster::{
-    Cluster, OPEN_MAX, SETTLE_MAX, on_every_address, steady_configuration_on, wait_until,
-};
-use chaos_tests::lab::{LINES_PORT, Lab, ready, skipped};
+use chaos_tests::cluster::{Cluster, OPEN_MAX, on_every_address, steady_configuration_on};
+use chaos_tests::lab::{LINES_PORT, Lab, skipped};
 use rustix::net::{Shutdown, shutdown};
+
+use crate::common::{assert_unbroken, flowing_lines, require_lab};
 
 /// One kind of foreign traffic: a connection to the port of a service, but not through the cluster.
 struct Traffic {
@@ -133,9 +133,7 @@ fn failing(lab: &Lab, mix: &[&Traffic]) -> Vec<&'static str> {
 
 #[test]
 fn foreign_traffic_works_as_it_did_before_atmd_started() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     for (networks, all) in [(1, BESIDE_TUNNELS), (2, BESIDE_NAT)] {
         let text = steady_configuration_on(networks, 1, 2).unwrap();
         let builder = Lab::builder().conf(text).networks(networks);
@@ -152,14 +150,9 @@ fn foreign_traffic_works_as_it_did_before_atmd_started() {
         })
         .unwrap();
         let lab = cluster.lab();
-        let lines = cluster.lines(10).unwrap();
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        let lines = flowing_lines(&cluster, 10);
         for server in ["serv1", "serv2"] {
-            wait_until("a server in its role", SETTLE_MAX, || {
-                let log = cluster.log(server).unwrap();
-                log.contains("in the server role").then_some(()).ok_or(log)
-            })
-            .unwrap();
+            cluster.wait_for_log(server, "in the server role").unwrap();
         }
         assert_eq!(failing(lab, &mix), [""; 0], "with atmd");
         // The administrator's own tools still work, too.
@@ -167,7 +160,6 @@ fn foreign_traffic_works_as_it_did_before_atmd_started() {
             let host = lab.host(host).unwrap();
             host.capture_stdout(["nft", "list", "ruleset"]).unwrap();
         }
-        let report = lines.finish(SETTLE_MAX);
-        assert!(report.is_unbroken(), "{report:#?}");
+        assert_unbroken(lines);
     }
 }

@@ -9,16 +9,14 @@ use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, LINES_INTERVAL, OPEN_MAX, SETTLE_MAX, on_every_address};
 use chaos_tests::demo::{MailServers, builder, mail_lacks};
-use chaos_tests::lab::{
-    Host, LINES_PORT, Lab, connector, has_ipv6, in_namespace, ready, require_decapsulation,
-    skipped, twin,
-};
+use chaos_tests::lab::{Host, LINES_PORT, Lab, connector, in_namespace, ready, skipped, twin};
 use chaos_tests::lines::{Client, Options};
 use chaos_tests::observer::Observer;
 use chaos_tests::services::{HttpServer, content, digest, get, put};
 use nix::sys::socket::{getsockopt, sockopt::TcpMaxSeg};
 
 use super::container::Container;
+use crate::common::{exec, lacks_decapsulation, lacks_ipv6, require_lab, slow_tests};
 
 /// One server per forwarding method, each with a port that only it serves. The first runs on an
 /// ATM.
@@ -115,14 +113,11 @@ fn uses_every_service(host: &Host<'_>, namespace: &str, vip: IpAddr) {
 }
 
 fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr, containers: Containers) {
-    if !ready() {
+    if !ready() || lacks_decapsulation() {
         return;
     }
-    if let Err(reason) = require_decapsulation() {
-        return skipped(reason);
-    }
-    if at(VIP).is_ipv6() && !has_ipv6() {
-        return skipped("this kernel has no IPv6");
+    if at(VIP).is_ipv6() && lacks_ipv6() {
+        return;
     }
     // The services start before the daemons, or the first health check could mark them down.
     let (mut http, mut boxes) = (Vec::new(), BTreeMap::new());
@@ -206,40 +201,19 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr, containers: Contain
     }
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn every_host_uses_every_service_by_ipv4() {
-    every_host_uses_every_service(IpAddr::V4, Containers::None);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn every_host_uses_every_service_by_ipv6() {
-    every_host_uses_every_service(|address| twin(address).into(), Containers::None);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn containers_use_every_service_by_ipv4() {
-    every_host_uses_every_service(IpAddr::V4, Containers::Clients);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn containers_use_every_service_by_ipv6() {
-    every_host_uses_every_service(|address| twin(address).into(), Containers::Clients);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn containers_serve_behind_published_ports_by_ipv4() {
-    every_host_uses_every_service(IpAddr::V4, Containers::Services);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn containers_serve_behind_published_ports_by_ipv6() {
-    every_host_uses_every_service(|address| twin(address).into(), Containers::Services);
+slow_tests! {
+    every_host_uses_every_service_by_ipv4:
+        every_host_uses_every_service(IpAddr::V4, Containers::None);
+    every_host_uses_every_service_by_ipv6:
+        every_host_uses_every_service(|address| twin(address).into(), Containers::None);
+    containers_use_every_service_by_ipv4:
+        every_host_uses_every_service(IpAddr::V4, Containers::Clients);
+    containers_use_every_service_by_ipv6:
+        every_host_uses_every_service(|address| twin(address).into(), Containers::Clients);
+    containers_serve_behind_published_ports_by_ipv4:
+        every_host_uses_every_service(IpAddr::V4, Containers::Services);
+    containers_serve_behind_published_ports_by_ipv6:
+        every_host_uses_every_service(|address| twin(address).into(), Containers::Services);
 }
 
 /// Makes postfix relay one user's mail by SMTP to mail.my.org, as if the mailbox were remote.
@@ -272,9 +246,7 @@ grep "to=<$user>.*status=" /var/log/postfix.log
 /// serv1 and serv2 accept mail for mail.my.org. serv3 only serves the mailboxes.
 #[test]
 fn mail_servers_send_mail_to_their_own_virtual_host() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     if let Some(lack) = mail_lacks() {
         return skipped(lack);
     }
@@ -285,11 +257,7 @@ fn mail_servers_send_mail_to_their_own_virtual_host() {
     let cluster = Cluster::start_with(builder(false).conf(text)).unwrap();
     let _servers = MailServers::start(cluster.lab(), false).unwrap();
     let servers = [("serv1", "u1"), ("serv2", "u2"), ("serv3", "u3")];
-    let run = |script, server, user| {
-        let host = cluster.lab().host(server).unwrap();
-        host.capture_stdout(["sh", "-c", script, "sh", user])
-            .unwrap()
-    };
+    let run = |script, server, user| exec(&cluster, server, &["sh", "-c", script, "sh", user]);
     for (server, user) in servers {
         run(SET_UP_SH, server, user);
     }

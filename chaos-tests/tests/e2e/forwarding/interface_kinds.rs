@@ -3,9 +3,11 @@
 
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration_on, wait_until};
-use chaos_tests::lab::{Lab, LabError, ready, skipped};
+use chaos_tests::cluster::{Cluster, steady_configuration_on};
+use chaos_tests::lab::{Lab, LabError, skipped};
 use dataplane::{firewall_table, nat_table};
+
+use crate::common::{assert_unbroken, ensure, require_lab, retry, wait_for_flow};
 
 const CONNECTIONS: usize = 40;
 
@@ -114,15 +116,13 @@ fn is_guarded(cluster: &Cluster, atm: &str, interface: &str) -> Result<(), Strin
     }
     let mut counts = rules.split("packets ").skip(1);
     let has_dropped = counts.any(|count| !count.starts_with("0 "));
-    has_dropped.then_some(()).ok_or(rules)
+    ensure(has_dropped, rules)
 }
 
 /// The lab never restarts atmd by itself, so the daemons must survive all of these changes.
 #[test]
 fn an_interface_of_any_kind_can_be_deleted_and_recreated() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let mut interfaces = Vec::new();
     let text = steady_configuration_on(2, KINDS.len(), 3).unwrap();
     let cluster = Cluster::start_prepared(Lab::builder().conf(text).networks(2), |lab| {
@@ -142,7 +142,7 @@ fn an_interface_of_any_kind_can_be_deleted_and_recreated() {
     .unwrap();
     let lab = cluster.lab();
     let lines = cluster.lines(CONNECTIONS).unwrap();
-    let flow = || cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let flow = || wait_for_flow(&cluster, &lines);
     for (atm, kind) in &interfaces {
         cluster.switchover(atm).unwrap();
         flow();
@@ -155,26 +155,24 @@ fn an_interface_of_any_kind_can_be_deleted_and_recreated() {
         let host = lab.host(atm).unwrap();
         host.capture_stdout(["ip", "link", "del", kind.name])
             .unwrap();
-        wait_until("another active ATM", SETTLE_MAX, || {
+        retry("another active ATM", || {
             let (active, _) = cluster.active().unwrap();
             let why = not_ready(&cluster, atm).unwrap_or_default();
             if active != *atm && why.contains(kind.name) {
                 return Ok(());
             }
             Err(format!("{active} is active; {atm} is not ready: {why:?}"))
-        })
-        .unwrap();
+        });
         flow();
         kind.make(lab, atm).unwrap();
     }
     for (atm, kind) in &interfaces {
         let fit = || not_ready(&cluster, atm).map_or(Ok(()), Err);
-        wait_until("a fit ATM", SETTLE_MAX, fit).unwrap();
+        retry("a fit ATM", fit);
         cluster.switchover(atm).unwrap();
         flow();
         let guarded = || is_guarded(&cluster, atm, kind.name);
-        wait_until("a host firewall on the new interface", SETTLE_MAX, guarded).unwrap();
+        retry("a host firewall on the new interface", guarded);
     }
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 }

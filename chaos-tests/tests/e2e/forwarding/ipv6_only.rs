@@ -2,20 +2,17 @@
 
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
+use chaos_tests::cluster::Cluster;
 use chaos_tests::forwarding::{
     Family, HTTP, Method, Path, Rig, Scenario, UDP, Vips, configuration, none_lost,
 };
-use chaos_tests::lab::{ATMD, Lab, LabError, format_mac, program, ready, skipped};
+use chaos_tests::lab::{ATMD, Lab, LabError, format_mac, program};
 use chaos_tests::nemesis::Fault;
 
+use crate::common::{assert_survived, can_run, host_file, retry_atmctl, wait_for_check};
+
 const EVERY_METHOD: Scenario = Scenario {
-    servers: &[
-        Method::Tunnel,
-        Method::Direct,
-        Method::Nat,
-        Method::NatSource,
-    ],
+    servers: super::pnet::EVERY_METHOD.servers,
     vips: Vips::V6,
     family: Family::V6Only,
     path: Path::Flat,
@@ -29,7 +26,7 @@ const TUNNEL: Scenario = Scenario {
 #[test]
 #[ignore = "slow: make test-full"]
 fn without_keys_every_method_survives_a_failover() {
-    if !can_run() {
+    if !can_run(&EVERY_METHOD) {
         return;
     }
     let rig =
@@ -39,7 +36,7 @@ fn without_keys_every_method_survives_a_failover() {
 
 #[test]
 fn with_keys_and_two_networks_every_method_survives_a_failover() {
-    if !can_run() {
+    if !can_run(&EVERY_METHOD) {
         return;
     }
     let scenario = Scenario {
@@ -50,19 +47,14 @@ fn with_keys_and_two_networks_every_method_survives_a_failover() {
     serves_and_survives(&rig);
     let cluster = rig.cluster();
     let endpoint = format!("[{}]", cluster.lab().host("atm2").unwrap().address6());
-    let key = cluster
-        .lab()
-        .host("atm1")
-        .unwrap()
-        .dir()
-        .join("cluster.key");
+    let key = host_file(cluster.lab(), "atm1", "cluster.key");
     let key = key.to_str().unwrap();
     wait_until_ok(cluster, "client", &["--endpoint", &endpoint, "--key", key]);
 }
 
 #[test]
 fn a_backup_relays_and_a_lost_address_is_a_fault() {
-    if !can_run() {
+    if !can_run(&EVERY_METHOD) {
         return;
     }
     let scenario = Scenario {
@@ -79,8 +71,7 @@ fn a_backup_relays_and_a_lost_address_is_a_fault() {
     let pin = format!("ip neigh replace {vip} lladdr {mac} nud permanent dev eth0");
     run(lab, "client", &pin);
     let lines = cluster.lines(4).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    assert!(lines.finish(SETTLE_MAX).is_unbroken());
+    assert_survived(cluster, lines);
     assert!(cluster.counter(backup, "relayed").unwrap() > 0);
 
     run(lab, backup, "ip -6 addr flush dev eth1 scope global");
@@ -89,7 +80,7 @@ fn a_backup_relays_and_a_lost_address_is_a_fault() {
 
 #[test]
 fn a_configuration_that_needs_ipv4_is_refused() {
-    if !can_run() {
+    if !can_run(&EVERY_METHOD) {
         return;
     }
     let text = configuration(&TUNNEL);
@@ -122,7 +113,7 @@ fn a_configuration_that_needs_ipv4_is_refused() {
 
 #[test]
 fn an_ipv4_address_that_comes_after_the_start_is_a_fault() {
-    if !can_run() {
+    if !can_run(&EVERY_METHOD) {
         return;
     }
     let scenario = Scenario {
@@ -147,7 +138,7 @@ fn an_ipv4_address_that_comes_after_the_start_is_a_fault() {
 
 #[test]
 fn the_default_peer_port_accepts_ipv4_despite_bindv6only() {
-    if !can_run() {
+    if !can_run(&EVERY_METHOD) {
         return;
     }
     let scenario = Scenario {
@@ -201,21 +192,14 @@ fn add_autoconfigured_addresses(lab: &Lab) -> Result<(), LabError> {
 
 /// Waits until `atmctl status --check` on `host` succeeds.
 fn wait_until_ok(cluster: &Cluster, host: &str, options: &[&str]) {
-    let args = [options, &["status", "--check"]].concat();
-    let is_ok = || match cluster.atmctl(host, &args).unwrap() {
-        output if output.code == Some(0) => Ok(()),
-        output => Err(output.stdout + &output.stderr),
-    };
-    wait_until("the cluster is OK", SETTLE_MAX, is_ok).unwrap();
+    retry_atmctl(cluster, host, &[options, &["status", "--check"]].concat());
 }
 
 /// Waits until `atmctl status --check` fails and mentions `what`.
 fn wait_for_problem(cluster: &Cluster, what: &str) {
-    let is_shown = || match cluster.atmctl("atm1", &["status", "--check"]).unwrap() {
-        output if output.code != Some(0) && output.stdout.contains(what) => Ok(()),
-        output => Err(output.stdout + &output.stderr),
-    };
-    wait_until(what, SETTLE_MAX, is_shown).unwrap();
+    wait_for_check(cluster, "atm1", what, |code, output| {
+        code != 0 && output.contains(what)
+    });
 }
 
 /// Returns the exit code and the error output of `atmd --check` on atm1.
@@ -231,15 +215,4 @@ fn check(lab: &Lab) -> (Option<i32>, String) {
 fn run(lab: &Lab, host: &str, command: &str) -> String {
     let host = lab.host(host).unwrap();
     host.capture_stdout(command.split(' ')).unwrap()
-}
-
-fn can_run() -> bool {
-    if !ready() {
-        return false;
-    }
-    let lack = Rig::lacks(&EVERY_METHOD);
-    if let Some(reason) = &lack {
-        skipped(reason);
-    }
-    lack.is_none()
 }

@@ -8,6 +8,8 @@ use chaos_tests::forwarding::{
 };
 use chaos_tests::lab::{kernel_has_ipip, ready, skipped};
 
+use crate::common::{require_lab, slow_tests};
+
 fn alone(method: Method) -> impl Fn(&Scenario) -> bool {
     move |row| row.path == Path::Flat && row.servers == [method, method]
 }
@@ -35,12 +37,6 @@ fn tunnel_serves_every_client() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
-fn tunnel_serves_every_client_with_each_ip_version_inside_each() {
-    holds(|row| alone(Method::Tunnel)(row) && row.vips != Vips::Both);
-}
-
-#[test]
 fn direct_serves_every_client() {
     holds(alone(Method::Direct));
 }
@@ -55,30 +51,20 @@ fn full_nat_serves_every_client() {
     holds(alone(Method::NatSource));
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn a_mixed_pool_serves_every_client() {
-    holds(|row| row.path == Path::Flat && row.servers[0] != row.servers[1]);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn servers_on_a_network_of_their_own_serve_every_client() {
-    holds(|row| row.path == Path::TwoNetworks);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn servers_behind_a_router_serve_every_client() {
-    holds(|row| row.path == Path::ServerRouter);
+slow_tests! {
+    tunnel_serves_every_client_with_each_ip_version_inside_each:
+        holds(|row| alone(Method::Tunnel)(row) && row.vips != Vips::Both);
+    a_mixed_pool_serves_every_client:
+        holds(|row| row.path == Path::Flat && row.servers[0] != row.servers[1]);
+    servers_on_a_network_of_their_own_serve_every_client:
+        holds(|row| row.path == Path::TwoNetworks);
+    servers_behind_a_router_serve_every_client: holds(|row| row.path == Path::ServerRouter);
 }
 
 /// Checks our encapsulation against Linux, for IPv4 and IPv6 inside IPv4 and IPv6.
 #[test]
 fn the_kernel_of_a_server_decapsulates_every_tunnel() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     if !kernel_has_ipip() {
         return skipped("this kernel has no ipip devices: make test-guest");
     }

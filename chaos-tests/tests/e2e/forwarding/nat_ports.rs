@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, on_every_address, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, on_every_address};
 use chaos_tests::lab::{Lab, has_ipv6, program, ready, skipped, twin};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::services::{EchoServer, Flow, HttpServer, content, get};
+
+use crate::common::{ensure, retry};
 
 const WEB: u16 = 80;
 const ECHO: u16 = 7;
@@ -49,12 +51,11 @@ fn reach<T>(
 ) -> BTreeMap<String, T> {
     let wanted: BTreeSet<String> = programs.iter().copied().map(name).collect();
     let mut found = BTreeMap::new();
-    wait_until(&format!("replies from {wanted:?}"), SETTLE_MAX, || {
+    retry(&format!("replies from {wanted:?}"), || {
         found.extend([attempt()?]);
         let missing = wanted.iter().find(|name| !found.contains_key(*name));
         missing.map_or(Ok(()), |name| Err(format!("none from {name}")))
-    })
-    .unwrap();
+    });
     found
 }
 
@@ -66,12 +67,12 @@ fn find_row(cluster: &Cluster, args: &[&str], words: &[&str]) -> Result<(), Stri
     let output = cluster.lab().host(&active).unwrap().exec(argv).unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let has_words = |row: &str| words.iter().all(|word| row.contains(word));
-    text.lines().any(has_words).then_some(()).ok_or(text)
+    ensure(text.lines().any(has_words), text)
 }
 
 fn wait_for_row(cluster: &Cluster, args: &[&str], words: &[&str]) {
     let what = format!("a row with {words:?}");
-    wait_until(&what, SETTLE_MAX, || find_row(cluster, args, words)).unwrap();
+    retry(&what, || find_row(cluster, args, words));
 }
 
 fn connections_survive_a_new_port_and_a_failover(address: fn(Ipv4Addr) -> IpAddr) {
@@ -106,22 +107,18 @@ fn connections_survive_a_new_port_and_a_failover(address: fn(Ipv4Addr) -> IpAddr
     });
     // Open connections until one goes to the port that will change.
     let mut streams: Vec<TcpStream> = Vec::new();
-    wait_until("an open connection to app2", SETTLE_MAX, || {
+    retry("an open connection to app2", || {
         let stream = connect()?;
         let client = stream.local_addr().unwrap().to_string();
         streams.push(stream);
         find_row(&cluster, &["connections"], &[&client, "app2:8081"])
-    })
-    .unwrap();
+    });
 
     let moved = text.replace("port=8081", "port=8082");
-    wait_until("the new port is applied", SETTLE_MAX, || {
+    retry("the new port is applied", || {
         let applied = cluster.apply(&active, &moved, &[]).unwrap();
-        (applied.code == Some(0))
-            .then_some(())
-            .ok_or(format!("{applied:?}"))
-    })
-    .unwrap();
+        ensure(applied.code == Some(0), format!("{applied:?}"))
+    });
     reach(&PROGRAMS[3..], ask);
     let explain = ["server", "explain", "app2"];
     wait_for_row(&cluster, &explain, &["port 8082"]);

@@ -2,59 +2,32 @@
 //! router and the ATM must let bulk transfers finish in both directions and update the client's
 //! route.
 
-use chaos_tests::forwarding::{Check, Method, Path, content_passes_path_mtu, run};
-use chaos_tests::lab::ready;
+use chaos_tests::forwarding::{Check, Method, Path, Scenario, content_passes_path_mtu, run};
+
+use crate::common::{require_lab, slow_tests};
 
 const CHECKS: [(&str, Check); 1] = [("bulk across a smaller path MTU", content_passes_path_mtu)];
 
-fn client_behind_router(method: Method) {
-    if ready() {
-        run(
-            |row| row.path == Path::ClientRouter && row.servers == [method, method],
-            &CHECKS,
-        );
-    }
+fn behind_router(path: Path, method: Method) {
+    require_lab!();
+    let is_wanted = |row: &Scenario| row.path == path && row.servers == [method, method];
+    run(is_wanted, &CHECKS);
 }
 
 #[test]
 fn tunnel_learns_the_path_mtu_of_clients() {
-    client_behind_router(Method::Tunnel);
+    behind_router(Path::ClientRouter, Method::Tunnel);
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn direct_learns_the_path_mtu_of_clients() {
-    client_behind_router(Method::Direct);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn nat_learns_the_path_mtu_of_clients() {
-    client_behind_router(Method::Nat);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn full_nat_learns_the_path_mtu_of_clients() {
-    client_behind_router(Method::NatSource);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn clients_learn_the_path_mtu_of_full_nat_servers_behind_a_router() {
-    servers_behind_router(Method::NatSource);
+slow_tests! {
+    direct_learns_the_path_mtu_of_clients: behind_router(Path::ClientRouter, Method::Direct);
+    nat_learns_the_path_mtu_of_clients: behind_router(Path::ClientRouter, Method::Nat);
+    full_nat_learns_the_path_mtu_of_clients: behind_router(Path::ClientRouter, Method::NatSource);
+    clients_learn_the_path_mtu_of_full_nat_servers_behind_a_router:
+        behind_router(Path::ServerRouter, Method::NatSource);
 }
 
 #[test]
 fn clients_learn_the_path_mtu_of_tunnel_servers_behind_a_router() {
-    servers_behind_router(Method::Tunnel);
-}
-
-fn servers_behind_router(method: Method) {
-    if ready() {
-        run(
-            |row| row.path == Path::ServerRouter && row.servers == [method, method],
-            &CHECKS,
-        );
-    }
+    behind_router(Path::ServerRouter, Method::Tunnel);
 }

@@ -1,10 +1,12 @@
 //! Whole clusters on the pnet port. `make test-pnet` runs the other forwarding tests on it, too.
 
 use chaos_tests::forwarding::{Family, HTTP, Method, Path, Rig, Scenario, UDP, Vips, none_lost};
-use chaos_tests::lab::{Lab, PortKind, ready, skipped};
+use chaos_tests::lab::{Lab, PortKind, skipped};
 use chaos_tests::nemesis::Fault;
 
-const EVERY_METHOD: Scenario = Scenario {
+use crate::common::{can_run, counter_total};
+
+pub(super) const EVERY_METHOD: Scenario = Scenario {
     servers: &[
         Method::Tunnel,
         Method::Direct,
@@ -35,21 +37,14 @@ fn the_fast_path_carries_most_packets() {
         assert_eq!(check(&rig), Ok(None), "{name}");
     }
     let cluster = rig.cluster();
-    let total = |name| -> u64 {
-        let atms = cluster.atms().into_iter();
-        atms.map(|atm| cluster.counter(&atm, name).unwrap()).sum()
-    };
+    let total = |name| counter_total(cluster, name);
     let (offloaded, all) = (total("offloaded"), total("transmit"));
     assert!(offloaded > all / 2, "{offloaded} of {all} were offloaded");
     assert_eq!(total("send-offload-lost"), 0);
 }
 
 fn start(offload: &str) -> Option<Rig> {
-    if !ready() {
-        return None;
-    }
-    if let Some(reason) = Rig::lacks(&EVERY_METHOD) {
-        skipped(reason);
+    if !can_run(&EVERY_METHOD) {
         return None;
     }
     let builder = Lab::builder().port(PortKind::Pnet);

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, eventually};
 use chaos_tests::forwarding::{Family, Method, Path, SCENARIOS, configuration};
-use chaos_tests::lab::{Lab, has_ipv6, ready, skipped};
+use chaos_tests::lab::Lab;
+
+use crate::common::{active_and_backup, exec, exec_line, lacks_ipv6, require_lab};
 
 /// A UDP service without a health check.
 const PORT: u16 = 53;
@@ -89,11 +91,8 @@ impl Stream {
 }
 
 fn follows_a_new_mac_address(family: Family, path: Path, next_hop: &str) {
-    if !ready() {
-        return;
-    }
-    if family == Family::V6 && !has_ipv6() {
-        skipped(format_args!("this kernel has no IPv6"));
+    require_lab!();
+    if family == Family::V6 && lacks_ipv6() {
         return;
     }
     let stream = Stream::start(family, path);
@@ -101,8 +100,7 @@ fn follows_a_new_mac_address(family: Family, path: Path, next_hop: &str) {
     let script = "cd /proc/sys/net; echo 1 >ipv4/conf/eth0/arp_notify; \
         [ ! -d ipv6 ] || echo 1 >ipv6/conf/eth0/ndisc_notify; \
         ip link set eth0 address 02:00:00:00:77:02";
-    let host = stream.cluster.lab().host(next_hop).unwrap();
-    host.capture_stdout(["sh", "-ec", script]).unwrap();
+    exec(&stream.cluster, next_hop, &["sh", "-ec", script]);
     // The limit is less than the 30 s after which the ATM would verify the entry anyway.
     let limit = Duration::from_secs(15);
     eventually("the stream goes on", limit, || stream.carries(2)).unwrap();
@@ -125,15 +123,10 @@ fn a_stream_follows_a_client_on_the_link_to_its_new_mac_address() {
 
 #[test]
 fn a_backup_without_a_route_to_the_clients_is_reported() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let Stream { cluster, .. } = Stream::start(Family::V4, Path::ClientRouter);
-    let (active, _) = cluster.active().unwrap();
-    let backup = cluster.others(&active).remove(0);
-    let host = cluster.lab().host(&backup).unwrap();
-    host.capture_stdout(["ip", "route", "del", "default"])
-        .unwrap();
+    let (active, backup) = active_and_backup(&cluster);
+    exec_line(&cluster, &backup, "ip route del default");
     let notice = format!(
         "{} has no route to some clients",
         cluster.name_of(&backup).unwrap()

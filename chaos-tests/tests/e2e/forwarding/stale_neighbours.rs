@@ -3,51 +3,43 @@
 
 use std::net::IpAddr;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, eventually, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, eventually};
 use chaos_tests::forwarding::{Family, Method, Path, SCENARIOS, Scenario, configuration};
-use chaos_tests::lab::{Lab, format_mac, has_ipv6, read_configuration, ready, skipped};
+use chaos_tests::lab::{Lab, format_mac, has_ipv6, read_configuration, skipped};
 use chaos_tests::observer::{Kind, Observer, RawPort, gratuitous_arp};
 use serde_json::Value;
+
+use crate::common::{
+    assert_success, assert_unbroken, atmctl_json, ensure, exec_line, flowing_lines, require_lab,
+    retry, wait_for_flow, wait_for_successor,
+};
 
 /// Adds a permanent neighbour entry on `host` that maps `address` to the MAC address of ATM `at`.
 fn pin_neighbour(cluster: &Cluster, host: &str, address: IpAddr, at: &str) {
     let mac = format_mac(cluster.lab().host(at).unwrap().mac());
     let pinned = format!("ip neigh replace {address} lladdr {mac} nud permanent dev eth0");
-    let host = cluster.lab().host(host).unwrap();
-    host.capture_stdout(pinned.split(' ')).unwrap();
+    exec_line(cluster, host, &pinned);
 }
 
 /// Switches over from `before` and checks that it relays both old and new connections. Returns the
 /// new active ATM.
 fn switchover_and_talk(cluster: &Cluster, before: &str) -> String {
-    let lines = cluster.lines(20).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let reply = cluster.atmctl(before, &["failover"]).unwrap();
-    assert_eq!(reply.code, Some(0), "{reply:?}");
-    let after = wait_until("another active ATM", SETTLE_MAX, || {
-        match cluster.active() {
-            Ok((now, _)) if now != before => Ok(now),
-            other => Err(format!("{other:?}")),
-        }
-    })
-    .unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let new = cluster.lines(20).unwrap();
-    cluster.wait_until_all_flow(&new, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(cluster, 20);
+    assert_success(cluster.atmctl(before, &["failover"]).unwrap());
+    let after = wait_for_successor(cluster, before);
+    wait_for_flow(cluster, &lines);
+    let new = flowing_lines(cluster, 20);
     let relays = || cluster.counter(before, "relayed").unwrap() > 100;
     eventually("100 relayed packets", SETTLE_MAX, relays).unwrap();
     assert_eq!(cluster.counter(&after, "relayed").unwrap(), 0);
-    for report in [lines.finish(SETTLE_MAX), new.finish(SETTLE_MAX)] {
-        assert!(report.is_unbroken(), "{report:#?}");
-    }
+    assert_unbroken(lines);
+    assert_unbroken(new);
     after
 }
 
 #[test]
 fn a_client_with_a_stale_entry_goes_on_talking_after_a_failover() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_patient().unwrap();
     let (before, _) = cluster.active().unwrap();
     pin_neighbour(&cluster, "client", cluster.vip().into(), &before);
@@ -71,9 +63,7 @@ fn a_client_with_a_stale_entry_goes_on_talking_after_a_failover() {
 
 #[test]
 fn a_nat_server_with_a_stale_entry_goes_on_answering_after_a_failover() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     for family in [Family::V4, Family::V6] {
         let row = |row: &&Scenario| {
             row.servers == [Method::Nat, Method::Nat]
@@ -101,15 +91,13 @@ fn a_nat_server_with_a_stale_entry_goes_on_answering_after_a_failover() {
 }
 
 fn conflicts(cluster: &Cluster, host: &str) -> Vec<Value> {
-    let status: Value = cluster.atmctl(host, &["status"]).unwrap().json().unwrap();
+    let status: Value = atmctl_json(cluster, host, &["status"]);
     status["conflicts"].as_array().unwrap().clone()
 }
 
 #[test]
 fn a_vip_conflict_is_reported_by_every_atm_and_the_vip_is_defended() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_patient().unwrap();
     let (active, _) = cluster.active().unwrap();
     // The active ATM's own announcements are not reported as conflicts.
@@ -124,7 +112,7 @@ fn a_vip_conflict_is_reported_by_every_atm_and_the_vip_is_defended() {
     port.send(&gratuitous_arp(foreign, cluster.vip(), true))
         .unwrap();
 
-    wait_until("every ATM tells of it", SETTLE_MAX, || {
+    retry("every ATM tells of it", || {
         let reported = conflicts(&cluster, &active);
         let of_it = reported.iter().filter(|conflict| {
             conflict["mac"] == format_mac(foreign)
@@ -132,20 +120,17 @@ fn a_vip_conflict_is_reported_by_every_atm_and_the_vip_is_defended() {
                 && conflict["claimant"] == "foreign"
                 && conflict["claims"] == 2
         });
-        if of_it.count() == cluster.atms().len() && reported.len() == cluster.atms().len() {
-            Ok(())
-        } else {
-            Err(format!("{reported:#?}"))
-        }
-    })
-    .unwrap();
+        ensure(
+            of_it.count() == cluster.atms().len() && reported.len() == cluster.atms().len(),
+            format!("{reported:#?}"),
+        )
+    });
     for atm in cluster.atms() {
-        wait_until(&format!("one warning on {atm}"), SETTLE_MAX, || {
+        retry(&format!("one warning on {atm}"), || {
             let log = cluster.log(&atm).unwrap();
             let warned = log.matches("another host claims a virtual address").count();
-            (warned == 1).then_some(()).ok_or(log)
-        })
-        .unwrap();
+            ensure(warned == 1, log)
+        });
     }
     // The active ATM defends the VIP at most once in ten seconds. Late failover announcements can
     // only raise the count.

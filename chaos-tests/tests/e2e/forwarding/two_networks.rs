@@ -5,11 +5,16 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration_on, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration_on};
 use chaos_tests::forwarding::{Family, Path, Rig, SCENARIOS, none_lost};
 use chaos_tests::lab::{Lab, has_ipv6, in_namespace, ready};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Observer, Prober, active_periods};
+
+use crate::common::{
+    assert_survived, assert_unbroken, exec_line, flowing_lines, has_notice, require_lab, retry,
+    wait_for_flow, wait_for_notice, wait_for_status, wait_for_successor,
+};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -31,19 +36,16 @@ fn patient_cluster(networks: usize) -> Cluster {
 /// Injects `fault` on the active ATM and heals it. Connections must survive, with no split brain on
 /// any network.
 fn single_owner_on_both_sides(networks: usize, fault: Fault) {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = cluster(networks);
     let observer = Observer::start(cluster.lab()).unwrap();
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
-    let lines = cluster.lines(CONNECTIONS).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, CONNECTIONS);
 
     let injected = cluster.fail_over(fault).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     cluster.heal(&injected).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
 
     drop(prober);
     let observation = observer.stop();
@@ -58,8 +60,7 @@ fn single_owner_on_both_sides(networks: usize, fault: Fault) {
     };
     let gateway = cluster.lab().record().gateway.unwrap();
     assert!(claimed(cluster.vip()) && claimed(gateway), "{periods:#?}");
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 }
 
 #[test]
@@ -80,9 +81,7 @@ fn atms_with_a_network_of_their_own_are_cut_off_from_one_another() {
 
 #[test]
 fn an_atm_that_loses_either_interface_switches_over() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     loses_either_interface(&cluster(2));
 }
 
@@ -112,14 +111,8 @@ fn loses_either_interface(cluster: &Cluster) {
             .lab()
             .set_carrier_of(&active, interface, false)
             .unwrap();
-        wait_until("another active ATM", SETTLE_MAX, || {
-            match cluster.active() {
-                Ok((now, _)) if now != active => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
-        })
-        .unwrap();
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        wait_for_successor(cluster, &active);
+        wait_for_flow(cluster, &lines);
         cluster
             .lab()
             .set_carrier_of(&active, interface, true)
@@ -130,17 +123,14 @@ fn loses_either_interface(cluster: &Cluster) {
     observation.assert_single_owner();
     // The VIP and the gateway address have each moved twice.
     assert!(periods.len() >= 4, "{periods:#?}");
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 }
 
 /// The ATMs still reach each other and the servers, so only the interface check can detect the
 /// fault.
 #[test]
 fn an_atm_switches_over_when_its_public_interface_fails_with_carrier_up() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = cluster(3);
     let lines = cluster.lines(CONNECTIONS).unwrap();
     let switch = cluster.lab().record().switch();
@@ -157,15 +147,13 @@ fn an_atm_switches_over_when_its_public_interface_fails_with_carrier_up() {
             &active,
             &command.replace("SWITCH", &switch).replace("HOST", &active),
         );
-        let moved = cluster.wait_for(reason, &cluster.atms(), SETTLE_MAX, |status| {
-            let is_reported = status.notices.iter().any(|notice| notice.contains(reason));
+        wait_for_status(&cluster, reason, &cluster.atms(), |status| {
+            let is_reported = has_notice(status, reason);
             is_reported && status.active.is_some() && status.active != before.active
         });
-        moved.unwrap();
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        wait_for_flow(&cluster, &lines);
     }
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 }
 
 /// Puts the public interfaces of `hosts` into another VLAN, where a host sends broadcasts.
@@ -192,63 +180,43 @@ fn move_to_another_vlan(cluster: &Cluster, hosts: &[String]) {
 
 #[test]
 fn an_atm_in_the_wrong_vlan_switches_over() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = cluster(3);
     let lines = cluster.lines(CONNECTIONS).unwrap();
     let (active, before) = cluster.active().unwrap();
     move_to_another_vlan(&cluster, &[active]);
-    let moved = cluster.wait_for("a switchover", &cluster.atms(), SETTLE_MAX, |status| {
+    wait_for_status(&cluster, "a switchover", &cluster.atms(), |status| {
         let faulty = status.atms.iter().filter(|atm| !atm.fault.is_empty());
         faulty.count() == 1 && status.active.is_some() && status.active != before.active
     });
-    moved.unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(&cluster, lines);
 }
 
 /// The backups still reach each other, so only the client's replies show which side is at fault.
 #[test]
 fn the_active_atm_stays_when_its_backups_are_in_the_wrong_vlan() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = patient_cluster(3);
     let lines = cluster.lines(CONNECTIONS).unwrap();
     let (active, before) = cluster.active().unwrap();
     move_to_another_vlan(&cluster, &cluster.others(&active));
     let warning = format!("{} gets no reply from", cluster.name_of(&active).unwrap());
-    let warned = cluster.wait_for("a warning", &cluster.atms(), SETTLE_MAX, |status| {
-        status.notices.iter().any(|it| it.contains(&warning))
-    });
-    assert_eq!(warned.unwrap().epoch, before.epoch);
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    let warned = wait_for_notice(&cluster, &cluster.atms(), &warning);
+    assert_eq!(warned.epoch, before.epoch);
+    assert_survived(&cluster, lines);
 }
 
 /// Runs ip(8) commands on a host, one per line.
 fn ip(cluster: &Cluster, host: &str, commands: &str) {
     for command in commands.lines() {
-        let words = std::iter::once("ip").chain(command.split_whitespace());
-        cluster
-            .lab()
-            .host(host)
-            .unwrap()
-            .capture_stdout(words)
-            .unwrap();
+        exec_line(cluster, host, &format!("ip {command}"));
     }
 }
 
 /// Returns the gateway's MAC address from the neighbour table of `server`.
 fn gateway_of(cluster: &Cluster, server: &str) -> String {
     let gateway = cluster.lab().record().gateway.unwrap();
-    let host = cluster.lab().host(server).unwrap();
-    let known = host
-        .capture_stdout(["ip", "neigh", "show", &gateway.to_string()])
-        .unwrap();
+    let known = exec_line(cluster, server, &format!("ip neigh show {gateway}"));
     let mut words = known
         .split_whitespace()
         .skip_while(|word| *word != "lladdr");
@@ -258,9 +226,7 @@ fn gateway_of(cluster: &Cluster, server: &str) -> String {
 /// A bond may change its MAC address, and a network manager may briefly remove IP addresses.
 #[test]
 fn an_interface_may_change_under_a_running_atm() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = cluster(2);
     let lines = cluster.lines(CONNECTIONS).unwrap();
     let (active, _) = cluster.active().unwrap();
@@ -271,23 +237,20 @@ fn an_interface_may_change_under_a_running_atm() {
         &active,
         &format!("link set dev eth1 address {mac}"),
     );
-    wait_until(
-        "the gateway at its new MAC address",
-        SETTLE_MAX,
-        || match gateway_of(&cluster, "serv1") {
+    retry("the gateway at its new MAC address", || {
+        match gateway_of(&cluster, "serv1") {
             known if known == mac => Ok(()),
             other => Err(other),
-        },
-    )
-    .unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        }
+    });
+    wait_for_flow(&cluster, &lines);
 
     let observer = Observer::start(cluster.lab()).unwrap();
     let foot = cluster.lab().record().host(&active).unwrap().place.others[0].1;
     ip(&cluster, &active, &format!("addr del {foot}/24 dev eth1"));
     std::thread::sleep(Duration::from_secs(1));
     ip(&cluster, &active, &format!("addr add {foot}/24 dev eth1"));
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
 
     // An ATM cannot forward on an interface that was removed or renamed.
     ip(
@@ -295,14 +258,8 @@ fn an_interface_may_change_under_a_running_atm() {
         &active,
         "link set eth1 down\nlink set eth1 name lan1\nlink set lan1 up",
     );
-    wait_until("another active ATM", SETTLE_MAX, || {
-        match cluster.active() {
-            Ok((now, _)) if now != active => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    })
-    .unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_successor(&cluster, &active);
+    wait_for_flow(&cluster, &lines);
     let periods = observer.stop();
     let own = cluster.lab().host(&active).unwrap().mac();
     let gateway = cluster.lab().record().gateway.unwrap();
@@ -316,8 +273,7 @@ fn an_interface_may_change_under_a_running_atm() {
         0,
         "the gateway was claimed on the other network"
     );
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 }
 
 /// Sends `what` over the connection in both directions and checks that it arrives.
@@ -336,9 +292,7 @@ fn talk(outside: &TcpStream, inside: &mut TcpStream, what: &str) {
 #[test]
 fn outbound_connections_of_servers_use_the_vip_as_source() {
     const PORT: u16 = 2525;
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let text = steady_configuration_on(2, 3, 4).unwrap();
     let line = "  Gateway 172.16.0.1\n";
     let text = text.replace(
@@ -350,8 +304,7 @@ fn outbound_connections_of_servers_use_the_vip_as_source() {
     assert_ne!(mixed, text);
     let cluster = Cluster::start_with(Lab::builder().conf(mixed).networks(2)).unwrap();
     // Replies to clients also pass through the gateway.
-    let lines = cluster.lines(12).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, 12);
     let lab = cluster.lab();
     let client = lab.host("client").unwrap();
     let outside = SocketAddr::from((client.address(), PORT));
@@ -378,9 +331,7 @@ fn outbound_connections_of_servers_use_the_vip_as_source() {
         talk(seen, inside, "after the loss of the active ATM");
     }
     cluster.heal(&injected).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(&cluster, lines);
     let nobody_lets_it_out = call("serv3", Duration::from_secs(1));
     assert!(nobody_lets_it_out.is_err(), "{nobody_lets_it_out:?}");
 }

@@ -2,9 +2,11 @@
 
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
-use chaos_tests::lab::{LINES_PORT, Lab, LabError, ready};
+use chaos_tests::cluster::Cluster;
+use chaos_tests::lab::{LINES_PORT, Lab, LabError};
 use chaos_tests::nemesis::Fault;
+
+use crate::common::{assert_unbroken, flowing_lines, require_lab, wait_for_check, wait_for_flow};
 
 const GATEWAY: &str = "10.1.0.99";
 
@@ -36,25 +38,15 @@ fn prepare(lab: &Lab) -> Result<(), LabError> {
 #[test]
 #[ignore = "slow: make test-full"]
 fn the_server_serves_and_its_vote_elects_the_backup() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let lab = Lab::builder()
         .client_behind_router(None)
         .conf(configuration());
     let cluster = Cluster::start_prepared(lab, prepare).unwrap();
-    let lines = cluster.lines(10).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, 10);
     let injected = cluster.fail_over(Fault::CUT).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     cluster.heal(&injected).unwrap();
-    wait_until("the status OK", SETTLE_MAX, || {
-        let checked = cluster.atmctl("atm3", &["status", "--check"]).unwrap();
-        (checked.code == Some(0))
-            .then_some(())
-            .ok_or_else(|| format!("{checked:?}"))
-    })
-    .unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    wait_for_check(&cluster, "atm3", "OK", |code, _| code == 0);
+    assert_unbroken(lines);
 }

@@ -9,7 +9,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use chaos_tests::cluster::eventually;
-use chaos_tests::lab::{Identity, Lab, Record, Signal, ready};
+use chaos_tests::lab::{Identity, Lab, Record, Signal};
+
+use crate::common::require_lab;
 
 /// How long a killed process or namespace may take to be gone on a loaded machine.
 const GONE_WAIT: Duration = Duration::from_secs(10);
@@ -20,9 +22,7 @@ const VICTIM: &str = "ATM_LAB_TEST_VICTIM";
 #[test]
 #[ignore = "slow: make test-full"]
 fn nothing_is_left_after_the_owner_is_killed() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     if let Some(report) = std::env::var_os(VICTIM) {
         become_the_victim(Path::new(&report));
     }

@@ -4,13 +4,15 @@ use std::net::UdpSocket;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, Status, only_lines, pair_configuration, wait_until,
-};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, only_lines, pair_configuration};
 use chaos_tests::lab::{Lab, heavy_load_lock, ready};
 use chaos_tests::nemesis::{Fault, Nemesis, Target};
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::problem::Kind;
+
+use crate::common::{
+    active_and_backup, assert_survived, ensure, require_lab, retry, wait_for_status,
+};
 
 struct Pair {
     cluster: Cluster,
@@ -32,8 +34,7 @@ impl Pair {
         let cluster = Cluster::start_with(Lab::builder().gateway().conf(text.clone())).unwrap();
         let (active, _) = cluster.active().unwrap();
         wait_for_level(&cluster, &active, Level::Ok);
-        let (active, _) = cluster.active().unwrap();
-        let backup = cluster.others(&active).remove(0);
+        let (active, backup) = active_and_backup(&cluster);
         Some(Self {
             cluster,
             text,
@@ -47,8 +48,7 @@ impl Pair {
     }
 
     fn wait_for(&self, what: &str, host: &str, holds: impl Fn(&Status) -> bool) -> Status {
-        let status = self.cluster.wait_for(what, &[host], SETTLE_MAX, holds);
-        status.unwrap()
+        wait_for_status(&self.cluster, what, &[host], holds)
     }
 
     fn wait_until_alone(&self) -> Status {
@@ -72,12 +72,11 @@ impl Pair {
 }
 
 fn wait_for_level(cluster: &Cluster, host: &str, level: Level) {
-    wait_until(level.word(), SETTLE_MAX, || {
+    retry(level.word(), || {
         let status = cluster.status(host).map_err(|error| error.to_string())?;
         let found = status.assessment.unwrap();
-        (found.level() == level).then_some(()).ok_or(found.line())
-    })
-    .unwrap();
+        ensure(found.level() == level, found.line())
+    });
 }
 
 fn has_problem(status: &Status, kind: Kind) -> bool {
@@ -128,9 +127,7 @@ fn a_lone_atm_takes_drains_but_no_configuration_and_its_peer_learns_everything()
         ("draining", 1)
     );
     for lines in [before, meanwhile] {
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-        let report = lines.finish(SETTLE_MAX);
-        assert!(report.is_unbroken(), "{report:#?}");
+        assert_survived(cluster, lines);
     }
 }
 
@@ -229,9 +226,7 @@ fn source_ports_and_sticky_clients_of_the_time_alone_survive() {
     let next = cluster.lines(1).unwrap();
     assert_eq!(next.snapshot().servers, last);
     for lines in open {
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-        let report = lines.finish(SETTLE_MAX);
-        assert!(report.is_unbroken(), "{report:#?}");
+        assert_survived(cluster, lines);
     }
 }
 
@@ -259,20 +254,14 @@ fn connections_survive_a_version_that_the_lone_atm_never_had() {
 
     pair.inject(Fault::RESTART, &pair.backup);
     assert_eq!(pair.switch_to_backup().config_version, 2);
-    pair.cluster
-        .wait_until_all_flow(&lines, SETTLE_MAX)
-        .unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(&pair.cluster, lines);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_large_table_is_merged_while_new_connections_come() {
     const FLOWS: u64 = 250_000;
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let _lock = heavy_load_lock();
     let Some(pair) = Pair::start_with(|text| {
         let text = text.replace(

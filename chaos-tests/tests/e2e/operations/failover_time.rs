@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use chaos_tests::clock::realtime_ns;
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, fast_configuration, wait_until, with_scheduler};
 use chaos_tests::lab::Lab;
-use chaos_tests::lab::ready;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Kind, Observer};
+
+use crate::common::{assert_unbroken, require_lab, wait_for_flow};
 
 const KILLS: usize = 10;
 
@@ -38,9 +39,7 @@ const PHASES: [&str; 6] = [
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster =
         Cluster::start_with(Lab::builder().conf(fast_configuration(3, 3).unwrap())).unwrap();
     let lines = cluster.lines(40).unwrap();
@@ -48,11 +47,11 @@ fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
     let mut totals = Vec::new();
     let mut phases = PHASES.map(|_| Vec::new());
     for _ in 0..KILLS {
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        wait_for_flow(&cluster, &lines);
         let observer = Observer::start(cluster.lab()).unwrap();
         let killed = realtime_ns();
         let injected = cluster.fail_over(Fault::KILL).unwrap();
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        wait_for_flow(&cluster, &lines);
         let mac = cluster.lab().host(&injected.after).unwrap().mac();
         let events = observer.stop().events;
         let first = events
@@ -81,8 +80,7 @@ fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
         cluster.heal(&injected).unwrap();
     }
     drop(churn);
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 
     println!(
         "failover after kill -9, {KILLS} times, ms: {}",
@@ -97,9 +95,7 @@ fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_connect_takes_at_most_5_ms_at_the_median() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     // With `wrr`, every connection waits for a commit.
     let text = with_scheduler(&fast_configuration(3, 3).unwrap(), conf::Scheduler::Wrr).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();

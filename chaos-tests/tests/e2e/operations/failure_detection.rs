@@ -4,11 +4,11 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, steady_configuration, wait_until, with_heartbeats,
-};
-use chaos_tests::lab::{Impairment, Lab, ready};
+use chaos_tests::cluster::{Cluster, steady_configuration, with_heartbeats};
+use chaos_tests::lab::{Impairment, Lab};
 use chaos_tests::nemesis::Fault;
+
+use crate::common::{ensure, require_lab, retry};
 
 const HEARTBEAT: Duration = Duration::from_secs(1);
 const LOST: u32 = 10;
@@ -21,9 +21,7 @@ const BY_REFUSAL_MAX: Duration = BY_SILENCE_MIN;
 
 #[test]
 fn a_killed_leader_is_replaced_at_once_and_a_stopped_one_after_the_timeout() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let conf = with_heartbeats(3, 1, HEARTBEAT, LOST).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(conf)).unwrap();
     let elected_after = |fault| {
@@ -47,9 +45,7 @@ fn a_killed_leader_is_replaced_at_once_and_a_stopped_one_after_the_timeout() {
 /// machine.
 #[test]
 fn a_pause_within_the_allowed_silence_is_no_failover() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let (heartbeat, lost) = (Duration::from_millis(200), 25);
     let conf = with_heartbeats(3, 1, heartbeat, lost).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(conf)).unwrap();
@@ -75,9 +71,7 @@ fn a_pause_within_the_allowed_silence_is_no_failover() {
 /// (openraft issue 2080). Each configuration read triggers an extra heartbeat.
 #[test]
 fn a_leader_that_reaches_only_one_of_four_backups_makes_way() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let conf = steady_configuration(5, 1).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(conf)).unwrap();
     let (leader, before) = cluster.active().unwrap();
@@ -91,13 +85,12 @@ fn a_leader_that_reaches_only_one_of_four_backups_makes_way() {
         let epoch = rest.split(' ').next().and_then(|it| it.parse::<u64>().ok());
         epoch.is_some_and(|epoch| epoch > before.epoch)
     };
-    wait_until("another one is active", SETTLE_MAX, || {
+    retry("another one is active", || {
         let read = ["--timeout", "0.1", "config", "show"];
         cluster.atmctl(&leader, &read).unwrap();
         let logs = backups.iter().map(|host| cluster.log(host).unwrap());
         let logs: String = logs.collect();
         let has_begun = logs.split("lease acquired epoch=").skip(1).any(is_later);
-        has_begun.then_some(()).ok_or(logs)
-    })
-    .unwrap();
+        ensure(has_begun, logs)
+    });
 }

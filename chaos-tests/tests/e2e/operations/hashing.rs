@@ -8,15 +8,18 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{
-    Cluster, OPEN_MAX, SETTLE_MAX, eventually, only_lines, steady_configuration_on, wait_until,
-    with_scheduler,
+    Cluster, OPEN_MAX, SETTLE_MAX, eventually, only_lines, steady_configuration_on, with_scheduler,
 };
-use chaos_tests::lab::{LINES_PORT, Lab, read_configuration, ready};
+use chaos_tests::lab::{LINES_PORT, Lab, read_configuration};
 use chaos_tests::lines::{Client, Options};
 use chaos_tests::nemesis::{Absence, Fault, Nemesis, OperationFault, Target};
 use chaos_tests::services::{EchoServer, towards};
 use conf::Scheduler;
 use rustix::net::{AddressFamily, SocketType, bind, connect, socket, sockopt};
+
+use crate::common::{
+    assert_survived, assert_unbroken, require_lab, retry, slow_tests, wait_for_flow,
+};
 
 const ECHO_PORT: u16 = 7007;
 const SERVERS: [&str; 3] = ["serv1", "serv2", "serv3"];
@@ -74,7 +77,7 @@ impl Rig {
                 other => Err(format!("{other:?}")),
             }
         };
-        wait_until(words, SETTLE_MAX, run).unwrap();
+        retry(words, run);
     }
 
     /// Makes one short connection from `port`, or from any if that is 0. Returns its server.
@@ -93,7 +96,7 @@ impl Rig {
             Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => Err(error.to_string()),
             opened => Ok(opened.unwrap()),
         };
-        let open = || wait_until("a free port", SETTLE_MAX, open).unwrap();
+        let open = || retry("a free port", open);
         let mut stream = self.cluster.lab().in_netns("client", open).unwrap();
         stream.set_read_timeout(Some(OPEN_MAX)).unwrap();
         stream.write_all(b"HELLO short 60000\n").unwrap();
@@ -189,7 +192,7 @@ impl Rig {
                 found if holds(&found) => Ok(()),
                 found => Err(format!("{found:?}")),
             };
-            wait_until(what, SETTLE_MAX, poll).unwrap();
+            retry(what, poll);
         };
         until("all servers", |it| it.len() == 3 && !it.contains(&None));
         let (nemesis, server, absence) = (Nemesis::new(&self.cluster), 3, Absence::Removed);
@@ -249,17 +252,12 @@ impl Rig {
         let (_, mut kill) = nemesis
             .inject(Target::Host(first.clone()), Fault::KILL)
             .unwrap();
-        self.cluster
-            .wait_until_all_flow(&talking, SETTLE_MAX)
-            .unwrap();
+        wait_for_flow(&self.cluster, &talking);
         let adopted = self.total(&self.cluster.others(&first), "connection-adopted");
         println!("{adopted} connections were adopted");
         kill.run(&nemesis).unwrap();
         self.cluster.switchover(&first).unwrap();
-        self.cluster
-            .wait_until_all_flow(&talking, SETTLE_MAX)
-            .unwrap();
-        assert_unbroken(talking);
+        assert_survived(&self.cluster, talking);
         assert_unbroken(idle);
     }
 }
@@ -276,15 +274,8 @@ fn echo(socket: &UdpSocket) -> Option<String> {
     reply.strip_suffix(" ?").map(str::to_owned)
 }
 
-fn assert_unbroken(client: Client) {
-    let report = client.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
-}
-
 fn play(method: &str, scheduler: Scheduler) {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let rig = Rig::start(method, scheduler);
     // The client's kernel chooses no port below 32768 by itself.
     let proxy = 10_000..10_045;
@@ -305,20 +296,8 @@ fn play(method: &str, scheduler: Scheduler) {
     rig.idle_connections_outlast_a_table_of_short_ones();
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn by_tunnel() {
-    play(" tunnel", Scheduler::Maglev);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn by_nat() {
-    play(" nat", Scheduler::Maglev);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn by_direct_with_the_default_scheduler() {
-    play(" direct", Scheduler::Auto);
+slow_tests! {
+    by_tunnel: play(" tunnel", Scheduler::Maglev);
+    by_nat: play(" nat", Scheduler::Maglev);
+    by_direct_with_the_default_scheduler: play(" direct", Scheduler::Auto);
 }

@@ -7,12 +7,16 @@ use std::time::Duration;
 
 use chaos_tests::cluster::{
     Cluster, SETTLE_MAX, eventually, only_lines, pair_configuration, steady_configuration,
-    steady_configuration_on, wait_for_text, wait_until,
+    steady_configuration_on, wait_for_text,
 };
 use chaos_tests::lab::{LINES_PORT, Lab, has_ipv6, read_configuration, ready, twin, write_program};
 use chaos_tests::lines::{Client, Server};
 use chaos_tests::nemesis::{Fault, Nemesis, Target};
 use chaos_tests::observer::{Kind, Observer, Prober, Sender};
+
+use crate::common::{
+    assert_unbroken, ensure, exec_line, retry, slow_tests, wait_for_check, wait_for_flow,
+};
 
 /// The balanced VIP of the virtual host `web`.
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
@@ -129,8 +133,7 @@ impl Rig {
     }
 
     fn run(&self, host: &str, command: &str) -> String {
-        let host = self.cluster.lab().host(host).unwrap();
-        host.capture_stdout(command.split(' ')).unwrap()
+        exec_line(&self.cluster, host, command)
     }
 
     /// Opens more connections to the balanced VIPs, and waits until lines flow on all of them.
@@ -140,7 +143,7 @@ impl Rig {
                 .push(self.cluster.lines_to(vip.into(), 3).unwrap());
         }
         for lines in &self.lines {
-            self.cluster.wait_until_all_flow(lines, SETTLE_MAX).unwrap();
+            wait_for_flow(&self.cluster, lines);
         }
     }
 
@@ -165,15 +168,11 @@ impl Rig {
         self.expect_replies(WEB, web);
         self.expect_replies(API, api);
         for address in floating() {
-            wait_until(&format!("the programs of {api}"), SETTLE_MAX, || {
+            retry(&format!("the programs of {api}"), || {
                 let lines = self.cluster.lines_to(address, 1);
                 let servers = lines.map_err(|error| error.to_string())?.snapshot().servers;
-                servers
-                    .contains_key(api)
-                    .then_some(())
-                    .ok_or(format!("{servers:?}"))
-            })
-            .unwrap();
+                ensure(servers.contains_key(api), format!("{servers:?}"))
+            });
         }
         let has_route = || self.run(api, "ip route").contains("192.0.2.0/24");
         eventually(&format!("the route on {api}"), SETTLE_MAX, has_route).unwrap();
@@ -183,14 +182,8 @@ impl Rig {
     /// Waits until the exit code of `atmctl status --check` is 0, or is not. Returns its output.
     #[track_caller]
     fn expect_ok(&self, is_ok: bool) -> String {
-        wait_until(&format!("OK to be {is_ok}"), SETTLE_MAX, || {
-            let output = self.cluster.atmctl("atm1", &["status", "--check"]).unwrap();
-            match (output.code == Some(0)) == is_ok {
-                true => Ok(output.stdout),
-                false => Err(output.stdout),
-            }
-        })
-        .unwrap()
+        let holds = |code, _: &str| (code == 0) == is_ok;
+        wait_for_check(&self.cluster, "atm1", &format!("OK is {is_ok}"), holds)
     }
 
     fn calls(&self) -> String {
@@ -214,8 +207,7 @@ impl Rig {
         }
         self.observer.stop().assert_single_owner();
         for lines in self.lines {
-            let report = lines.finish(SETTLE_MAX);
-            assert!(report.is_unbroken(), "{report:#?}");
+            let report = assert_unbroken(lines);
             println!("longest stall: {} ms", report.longest_stall_ms);
         }
     }
@@ -300,18 +292,6 @@ fn the_survivor_takes_over(atms: usize, fault: &Fault) {
     rig.finish();
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn the_addresses_of_a_killed_holder_move() {
-    the_survivor_takes_over(3, &Fault::KILL);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn the_addresses_of_a_paused_holder_move() {
-    the_survivor_takes_over(3, &Fault::STOP);
-}
-
 /// kube-vip#996: a holder that was cut off kept its address.
 #[test]
 #[ignore = "slow: make test-full"]
@@ -319,28 +299,14 @@ fn the_addresses_of_a_holder_that_loses_the_others_move() {
     the_survivor_takes_over(3, &Fault::CUT_PEERS);
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn the_addresses_of_a_holder_that_is_stopped_move() {
-    the_survivor_takes_over(3, &Fault::TERMINATE);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn in_a_pair_the_survivor_of_a_crash_takes_all() {
-    the_survivor_takes_over(2, &Fault::KILL);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn in_a_pair_the_survivor_of_a_pause_takes_all() {
-    the_survivor_takes_over(2, &Fault::STOP);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn in_a_pair_the_survivor_of_a_planned_stop_takes_all() {
-    the_survivor_takes_over(2, &Fault::TERMINATE);
+slow_tests! {
+    the_addresses_of_a_killed_holder_move: the_survivor_takes_over(3, &Fault::KILL);
+    the_addresses_of_a_paused_holder_move: the_survivor_takes_over(3, &Fault::STOP);
+    the_addresses_of_a_holder_that_is_stopped_move: the_survivor_takes_over(3, &Fault::TERMINATE);
+    in_a_pair_the_survivor_of_a_crash_takes_all: the_survivor_takes_over(2, &Fault::KILL);
+    in_a_pair_the_survivor_of_a_pause_takes_all: the_survivor_takes_over(2, &Fault::STOP);
+    in_a_pair_the_survivor_of_a_planned_stop_takes_all:
+        the_survivor_takes_over(2, &Fault::TERMINATE);
 }
 
 #[test]

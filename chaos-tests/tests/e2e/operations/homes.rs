@@ -1,13 +1,13 @@
 //! The operator's view of homes (ADR-0032): `status`, drains, and the plans of servers.
 
-use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, Status, only_lines, steady_configuration, wait_until, with_scheduler,
-};
-use chaos_tests::lab::{Lab, ready};
+use chaos_tests::cluster::{Cluster, Status, only_lines, steady_configuration, with_scheduler};
+use chaos_tests::lab::Lab;
 use chaos_tests::nemesis::Fault;
 use conf::Scheduler;
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::{HomesStatus, SetServerStateResponse};
+
+use crate::common::{assert_survived, require_lab, retry, wait_for_status};
 
 /// Returns a configuration whose only service always goes by hash.
 fn configuration() -> String {
@@ -22,8 +22,7 @@ fn homes(status: &Status) -> &HomesStatus {
 /// Waits until the active ATM's status satisfies `holds`.
 fn until(cluster: &Cluster, what: &str, holds: impl Fn(&Status) -> bool) -> Status {
     let holds = |status: &Status| status.active.is_some() && holds(status);
-    let status = cluster.wait_for(what, &cluster.atms(), SETTLE_MAX, holds);
-    status.unwrap()
+    wait_for_status(cluster, what, &cluster.atms(), holds)
 }
 
 fn is_ok(status: &Status) -> bool {
@@ -38,20 +37,17 @@ fn start() -> Cluster {
 }
 
 fn drain(cluster: &Cluster, server: &str) -> SetServerStateResponse {
-    wait_until("the drain", SETTLE_MAX, || {
+    retry("the drain", || {
         let (active, _) = cluster.active().map_err(|error| error.to_string())?;
         let output = cluster.atmctl(&active, &["server", "drain", server]);
         let response = output.and_then(|output| output.json());
         response.map_err(|error| error.to_string())
     })
-    .unwrap()
 }
 
 #[test]
 fn after_a_crash_homes_wait_for_orphans_and_the_cluster_is_ok() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = start();
     let injected = cluster.fail_over(Fault::KILL).unwrap();
     assert!(homes(&injected.status).orphans);
@@ -69,9 +65,7 @@ fn after_a_crash_homes_wait_for_orphans_and_the_cluster_is_ok() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn after_a_switchover_homes_settle_at_once() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = start();
     let is_settled = |status: &Status| *homes(status) == HomesStatus::default();
     until(&cluster, "settled homes", is_settled);
@@ -92,7 +86,5 @@ fn after_a_switchover_homes_settle_at_once() {
     cluster.switchover(&cluster.others(&active)[0]).unwrap();
     assert!(!drain(&cluster, "serv2").orphans);
     until(&cluster, "settled homes", is_settled);
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(&cluster, lines);
 }

@@ -3,12 +3,14 @@
 use std::fs;
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
-use chaos_tests::lab::{Lab, program, ready};
+use chaos_tests::cluster::{Cluster, steady_configuration};
+use chaos_tests::lab::{Lab, ready};
 use chaos_tests::nemesis::Fault;
 use proto::admin::JSON_METHODS;
 use serde_json::Value;
-use trust::{Authority, Identity, Role};
+use trust::{Authority, Role};
+
+use crate::common::{issue_key, run_script, wait_for_output};
 
 const API: &str = "https://10.1.0.1:910/api/v1";
 
@@ -24,16 +26,13 @@ impl Site {
         let authority = Authority::create().unwrap();
         let lab = Lab::builder().conf(steady_configuration(3, 2).unwrap());
         let site = Self(Cluster::start_prepared(lab, |lab| lab.give_keys(&authority)).unwrap());
-        let dir = site.0.lab().host("atm1").unwrap().dir();
         for (role, name) in [
             (Role::Operator, "alice"),
             (Role::Viewer, "eve"),
             (Role::Admin, "ada"),
             (Role::Server, "serv1"),
         ] {
-            let (path, who) = (dir.join(format!("{name}.key")), Identity::new(role, name));
-            let valid = Duration::from_hours(1);
-            authority.issue_to(&path, &who.unwrap(), valid).unwrap();
+            issue_key(&site.0, &authority, role, name);
         }
         site.expect(&curl("eve", "GetStatus", ""), r#""active":""#);
         Some(site)
@@ -41,24 +40,12 @@ impl Site {
 
     /// Runs a script in the directory of atm1, and returns its output and its errors.
     fn run(&self, script: &str) -> String {
-        let host = self.0.lab().host("atm1").unwrap();
-        let (atmctl, dir) = (program("atmctl").unwrap(), host.dir());
-        let [programs, dir] = [atmctl.parent().unwrap(), &dir].map(|path| path.display());
-        let script = format!("exec 2>&1; cd {dir}; export PATH={programs}:$PATH\n{script}\ntrue");
-        host.capture_stdout(["sh", "-c", &script]).unwrap()
+        run_script(&self.0, "atm1", &format!("exec 2>&1; {script}"))
     }
 
     /// Repeats a script until it prints `text`, and returns that output.
     fn expect(&self, script: &str, text: &str) -> String {
-        let poll = || {
-            let output = self.run(script);
-            if output.contains(text) {
-                Ok(output)
-            } else {
-                Err(output)
-            }
-        };
-        wait_until(text, SETTLE_MAX, poll).unwrap()
+        wait_for_output(text, || self.run(script))
     }
 }
 

@@ -3,21 +3,20 @@
 use std::thread;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, enlarged, steady_configuration};
-use chaos_tests::lab::{heavy_load_lock, ready};
+use chaos_tests::lab::heavy_load_lock;
+
+use crate::common::{assert_success, require_lab};
 
 /// Two such calls used to occupy both threads that send heartbeats, as in etcd-io/etcd#5870.
 #[test]
 #[ignore = "slow: make test-full"]
 fn concurrent_readers_of_a_large_cluster_cause_no_failover() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let _lock = heavy_load_lock();
     let cluster = Cluster::start().unwrap();
     let (active, before) = cluster.active().unwrap();
     let large = enlarged(&steady_configuration(3, 3).unwrap(), 997, 255);
-    let applied = cluster.apply(&active, &large, &[]).unwrap();
-    assert_eq!(applied.code, Some(0), "{applied:?}");
+    assert_success(cluster.apply(&active, &large, &[]).unwrap());
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
 
     let host = cluster.lab().host(&active).unwrap();

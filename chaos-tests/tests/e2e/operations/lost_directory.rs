@@ -3,37 +3,30 @@
 
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
-use chaos_tests::lab::ready;
+use chaos_tests::cluster::Cluster;
 use chaos_tests::nemesis::Fault;
+
+use crate::common::{assert_success, host_file, require_lab, wait_for_status};
 
 /// Kills an ATM and removes its data directory, without restarting it.
 fn lose(cluster: &Cluster, host: &str) {
     cluster.lab().inject(Fault::KILL, host).unwrap();
-    let dir = cluster.lab().host(host).unwrap().dir().join("data");
+    let dir = host_file(cluster.lab(), host, "data");
     fs::remove_dir_all(dir).unwrap();
 }
 
 #[test]
 fn a_directory_lost_soon_after_bootstrap_does_not_stop_the_leader() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_patient().unwrap();
     let (active, before) = cluster.active().unwrap();
     let lost = cluster.others(&active).remove(0);
     let name = cluster.name_of(&lost).unwrap();
     lose(&cluster, &lost);
     cluster.lab().inject(Fault::RESTART, &lost).unwrap();
-    wait_until("it waits", SETTLE_MAX, || {
-        let log = cluster.log(&lost).unwrap();
-        if log.contains("another data directory") {
-            Ok(())
-        } else {
-            Err(log)
-        }
-    })
-    .unwrap();
+    cluster
+        .wait_for_log(&lost, "another data directory")
+        .unwrap();
     let after = cluster.status(&active).unwrap();
     assert_eq!(
         (&after.active, after.epoch),
@@ -44,9 +37,7 @@ fn a_directory_lost_soon_after_bootstrap_does_not_stop_the_leader() {
 
 #[test]
 fn a_forgotten_directory_is_replaced_and_the_atm_votes_again() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_patient().unwrap();
     let (active, before) = cluster.active().unwrap();
     let lost = cluster.others(&active).remove(0);
@@ -56,14 +47,11 @@ fn a_forgotten_directory_is_replaced_and_the_atm_votes_again() {
     assert_eq!(refused.code, Some(1), "{name} takes part: {refused:?}");
 
     lose(&cluster, &lost);
-    let forgotten = cluster.atmctl(&active, &["atm", "forget", &name]).unwrap();
-    assert_eq!(forgotten.code, Some(0), "{forgotten:?}");
+    assert_success(cluster.atmctl(&active, &["atm", "forget", &name]).unwrap());
     cluster.lab().inject(Fault::RESTART, &lost).unwrap();
-    let joined = cluster
-        .wait_for("the group is whole", &[&active], SETTLE_MAX, |status| {
-            status.all_caught_up() && status.membership_change.is_empty()
-        })
-        .unwrap();
+    let joined = wait_for_status(&cluster, "the group is whole", &[&active], |status| {
+        status.all_caught_up() && status.membership_change.is_empty()
+    });
     assert_eq!((joined.active, joined.epoch), (before.active, before.epoch));
 
     // With the active ATM dead, an election needs the vote of the ATM that rejoined.
@@ -73,9 +61,7 @@ fn a_forgotten_directory_is_replaced_and_the_atm_votes_again() {
         .into_iter()
         .find(|host| *host != lost)
         .unwrap();
-    cluster
-        .wait_for("a successor", &[&third], SETTLE_MAX, |status| {
-            status.active.is_some() && status.epoch > before.epoch
-        })
-        .unwrap();
+    wait_for_status(&cluster, "a successor", &[&third], |status| {
+        status.active.is_some() && status.epoch > before.epoch
+    });
 }

@@ -3,13 +3,14 @@
 
 use std::fs;
 use std::net::TcpListener;
-use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, patient_configuration, wait_until};
-use chaos_tests::lab::{Lab, program, ready, write_program};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, patient_configuration};
+use chaos_tests::lab::{Lab, ready, write_program};
 use chaos_tests::nemesis::Fault;
 use serde_json::Value;
-use trust::{Authority, Identity, Role};
+use trust::{Authority, Role};
+
+use crate::common::{assert_success, issue_key, require_lab, run_script, wait_for_output};
 
 fn configuration() -> String {
     patient_configuration(3, 2).unwrap()
@@ -19,25 +20,9 @@ fn start() -> Option<Cluster> {
     ready().then(|| Cluster::start_with(Lab::builder().conf(configuration())).unwrap())
 }
 
-pub(super) fn run(cluster: &Cluster, host: &str, script: &str) -> String {
-    let host = cluster.lab().host(host).unwrap();
-    let (atmctl, dir) = (program("atmctl").unwrap(), host.dir());
-    let [programs, dir] = [atmctl.parent().unwrap(), &dir].map(|path| path.display());
-    let script = format!("cd {dir}; export PATH={programs}:$PATH; {script}; true");
-    host.capture_stdout(["sh", "-c", &script]).unwrap()
-}
-
 /// Waits until a script prints `text`.
 pub(super) fn expect(cluster: &Cluster, host: &str, script: &str, text: &str) {
-    let poll = || {
-        let output = run(cluster, host, script);
-        if output.contains(text) {
-            Ok(())
-        } else {
-            Err(output)
-        }
-    };
-    wait_until(text, SETTLE_MAX, poll).unwrap();
+    wait_for_output(text, || run_script(cluster, host, script));
 }
 
 #[test]
@@ -64,13 +49,9 @@ fn an_unconfirmed_version_is_reverted_although_its_atm_has_died() {
     );
     assert_eq!(apply("# mistake", "4s"), Some(0));
     let successor = cluster.fail_over(Fault::KILL).unwrap().after;
-    expect(&cluster, &successor, "atmctl config show", "# kept");
-    expect(
-        &cluster,
-        &successor,
-        "atmctl config confirm 3 2>&1",
-        "version 4 is current",
-    );
+    let sees = |script, text| expect(&cluster, &successor, script, text);
+    sees("atmctl config show", "# kept");
+    sees("atmctl config confirm 3 2>&1", "version 4 is current");
 }
 
 #[test]
@@ -89,12 +70,10 @@ fn a_notify_program_hears_of_roles_and_events_while_another_one_hangs() {
         hang.display(),
         notify_script.display()
     );
-    assert_eq!(
+    assert_success(
         cluster
             .apply(&active, &(lines + &configuration()), &[])
-            .unwrap()
-            .code,
-        Some(0)
+            .unwrap(),
     );
     let is_reported = |host: &str, state| {
         let line = format!(
@@ -104,7 +83,7 @@ fn a_notify_program_hears_of_roles_and_events_while_another_one_hangs() {
         expect(&cluster, "client", "cat ../tell.log", &line);
     };
     is_reported(&active, "MASTER");
-    run(&cluster, &active, "atmctl server disable serv1 --force");
+    run_script(&cluster, &active, "atmctl server disable serv1 --force");
     is_reported(&active, "EVENT");
     // A successor repeats an event that it had not applied as a backup.
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
@@ -128,7 +107,7 @@ fn metrics_probes_top_and_the_report_follow_the_cluster() {
     let (active, _) = cluster.active().unwrap();
     let sees = |script, text| expect(&cluster, &active, script, text);
     let small = configuration().replace("NumConnections", "NumConnections 100 #");
-    assert_eq!(cluster.apply(&active, &small, &[]).unwrap().code, Some(0));
+    assert_success(cluster.apply(&active, &small, &[]).unwrap());
     let _lines: Vec<_> = (0..6).map(|_| cluster.lines(15).unwrap()).collect();
     sees(
         "curl -s 127.0.0.1:9410/metrics",
@@ -156,9 +135,7 @@ fn metrics_probes_top_and_the_report_follow_the_cluster() {
 
 #[test]
 fn the_console_gives_the_role_of_a_key_until_it_is_revoked() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let (authority, mut squatter) = (Authority::create().unwrap(), None);
     let cluster = Cluster::start_prepared(Lab::builder().conf(configuration()), |lab| {
         squatter = lab.in_netns("atm1", || TcpListener::bind("0.0.0.0:910").ok())?;
@@ -170,22 +147,15 @@ fn the_console_gives_the_role_of_a_key_until_it_is_revoked() {
     drop(squatter);
     sees("atmctl console", "https://");
 
-    let key = cluster.lab().host("atm1").unwrap().dir().join("eve.key");
-    authority
-        .issue_to(
-            &key,
-            &Identity::new(Role::Viewer, "eve").unwrap(),
-            Duration::from_hours(1),
-        )
-        .unwrap();
-    let link = run(
+    issue_key(&cluster, &authority, Role::Viewer, "eve");
+    let link = run_script(
         &cluster,
         "atm1",
         "atmctl --endpoint 10.1.0.1:7410 --key eve.key console",
     );
     let (site, ticket) = link.trim().split_once("/#ticket=").unwrap();
     let log_in = format!(r#"curl -sk {site}/session -d '{{"ticket":"{ticket}"}}'"#);
-    let session: Value = serde_json::from_str(&run(&cluster, "atm1", &log_in)).unwrap();
+    let session: Value = serde_json::from_str(&run_script(&cluster, "atm1", &log_in)).unwrap();
     let token = format!(
         "-H 'Authorization: Bearer {}'",
         session["token"].as_str().unwrap()
@@ -193,7 +163,7 @@ fn the_console_gives_the_role_of_a_key_until_it_is_revoked() {
     let code = |path, further: &str| {
         let curl =
             format!("curl -sk -o /dev/null -w '%{{http_code}}' {site}/{path} -d {{}} {further}");
-        run(&cluster, "atm1", &curl)
+        run_script(&cluster, "atm1", &curl)
     };
     sees(&log_in, "each works once");
     assert_eq!(code("api/v1/GetStatus", &token), "200");
@@ -206,7 +176,7 @@ fn the_console_gives_the_role_of_a_key_until_it_is_revoked() {
         "403"
     );
     assert_eq!(code("session", "--cert eve.key -H Host:example.org"), "401");
-    run(&cluster, "atm1", "atmctl pki revoke eve.key");
+    run_script(&cluster, "atm1", "atmctl pki revoke eve.key");
     sees("atmctl events", "key-revoked");
     assert_eq!(code("api/v1/GetStatus", &token), "401");
     assert_eq!(code("session", "--cert eve.key"), "401");

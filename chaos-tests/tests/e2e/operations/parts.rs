@@ -3,13 +3,15 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, pair_configuration, steady_configuration, wait_until,
-};
-use chaos_tests::lab::{LINES_PORT, Lab, Signal, program, ready};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, pair_configuration, steady_configuration};
+use chaos_tests::lab::{LINES_PORT, Lab, Signal, ready};
 use chaos_tests::nemesis::Fault;
 use serde_json::{Value, json};
-use trust::{Authority, Identity, Role};
+use trust::{Authority, Role};
+
+use crate::common::{
+    assert_survived, assert_unbroken, issue_key, retry, run_script, wait_for_flow, wait_for_output,
+};
 
 const PARTS: &str = "
 Part web
@@ -41,9 +43,7 @@ impl Site {
         let lab = lab.conf(format!("{plain}{PARTS}"));
         let cluster = Cluster::start_prepared(lab, |lab| lab.give_keys(&authority)).unwrap();
         let dir = cluster.lab().host("atm1").unwrap().dir();
-        let (who, valid) = (Identity::new(Role::Part, "web"), Duration::from_hours(1));
-        let key = dir.join("web.key");
-        authority.issue_to(&key, &who.unwrap(), valid).unwrap();
+        issue_key(&cluster, &authority, Role::Part, "web");
         std::fs::write(dir.join("discover.py"), EXAMPLE).unwrap();
         Some(Self { cluster, plain })
     }
@@ -51,15 +51,8 @@ impl Site {
     /// Repeats a script in the directory of atm1 until it prints `text`, and returns that output.
     #[track_caller]
     fn expect(&self, script: &str, text: &str) -> String {
-        let host = self.cluster.lab().host("atm1").unwrap();
-        let (atmctl, dir) = (program("atmctl").unwrap(), host.dir());
-        let [programs, dir] = [atmctl.parent().unwrap(), &dir].map(|path| path.display());
-        let script = format!("exec 2>&1; cd {dir}; export PATH={programs}:$PATH\n{script}\ntrue");
-        let poll = || match host.capture_stdout(["sh", "-c", &script]).unwrap() {
-            output if output.contains(text) => Ok(output),
-            output => Err(output),
-        };
-        wait_until(text, SETTLE_MAX, poll).unwrap()
+        let script = format!("exec 2>&1; {script}");
+        wait_for_output(text, || run_script(&self.cluster, "atm1", &script))
     }
 
     /// Waits until the client can connect to a port of the part's VIP.
@@ -68,7 +61,12 @@ impl Site {
             let opened = self.cluster.connect(VIP, port, Duration::from_secs(1));
             opened.map_err(|error| error.to_string())
         };
-        wait_until("the part's service", SETTLE_MAX, connect).unwrap();
+        retry("the part's service", connect);
+    }
+
+    /// Applies [`shop`] through the ATM with this number.
+    fn put_shop(&self, atm: u8, allow: &str) {
+        self.expect(&curl(atm, "ChangePart", &shop(allow)), r#""unchanged""#);
     }
 }
 
@@ -126,7 +124,7 @@ fn the_example_program_keeps_a_service_through_changes_and_restarts() {
     site.await_service(LINES_PORT);
 
     let injected = cluster.fail_over(Fault::KILL).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(cluster, &lines);
     cluster.heal(&injected).unwrap();
     let saved = site.expect("atmctl -o json part show web | tee web.json", "10.1.0.12");
     for atm in cluster.atms() {
@@ -138,9 +136,7 @@ fn the_example_program_keeps_a_service_through_changes_and_restarts() {
     }
     site.expect("atmctl -o json part show web", &saved);
     site.await_service(LINES_PORT);
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(cluster, lines);
 
     site.expect("atmctl part clear web", "the part web");
     site.expect("atmctl part list | grep ^web", " 0/100 ");
@@ -155,10 +151,7 @@ fn a_key_is_confined_to_its_part_and_a_version_cannot_take_the_part_away() {
     let Some(site) = Site::start(3) else { return };
     // At least two of the ATMs relay the calls.
     for atm in 1..=3 {
-        site.expect(
-            &curl(atm, "ChangePart", &shop("10.1.0.0/24")),
-            r#""unchanged""#,
-        );
+        site.put_shop(atm, "10.1.0.0/24");
         site.expect(&curl(atm, "GetPart", &json!({})), r#""name":"shop""#);
         for method in ["GetPart", "ChangePart"] {
             let other = curl(atm, method, &json!({ "part": "mail" }));
@@ -191,18 +184,12 @@ fn a_key_is_confined_to_its_part_and_a_version_cannot_take_the_part_away() {
 fn narrower_ranges_keep_open_connections_and_admit_no_new_one() {
     let Some(site) = Site::start(3) else { return };
     let cluster = &site.cluster;
-    site.expect(
-        &curl(1, "ChangePart", &shop("10.1.0.200")),
-        r#""unchanged""#,
-    );
+    site.put_shop(1, "10.1.0.200");
     site.await_service(LINES_PORT);
     let lines = cluster.lines_to(VIP, 5).unwrap();
-    site.expect(
-        &curl(1, "ChangePart", &shop("192.0.2.0/24")),
-        r#""unchanged""#,
-    );
+    site.put_shop(1, "192.0.2.0/24");
     let injected = cluster.fail_over(Fault::KILL).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(cluster, &lines);
     site.await_service(80);
     assert!(
         cluster
@@ -212,8 +199,7 @@ fn narrower_ranges_keep_open_connections_and_admit_no_new_one() {
     let (active, _) = cluster.active().unwrap();
     assert!(cluster.counter(&active, "client-not-allowed").unwrap() > 0);
     cluster.heal(&injected).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 }
 
 #[test]
@@ -221,10 +207,7 @@ fn narrower_ranges_keep_open_connections_and_admit_no_new_one() {
 fn an_atm_that_serves_alone_keeps_a_part_and_refuses_to_change_it() {
     let Some(site) = Site::start(2) else { return };
     let cluster = &site.cluster;
-    site.expect(
-        &curl(1, "ChangePart", &shop("10.1.0.200")),
-        r#""unchanged""#,
-    );
+    site.put_shop(1, "10.1.0.200");
     site.await_service(LINES_PORT);
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
     cluster.lab().inject(Fault::KILL, "atm2").unwrap();
@@ -235,7 +218,5 @@ fn an_atm_that_serves_alone_keeps_a_part_and_refuses_to_change_it() {
     site.expect(&wider, "FAILED_PRECONDITION");
     cluster.lab().inject(Fault::RESTART, "atm2").unwrap();
     site.expect(&wider, r#""unchanged""#);
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(cluster, lines);
 }

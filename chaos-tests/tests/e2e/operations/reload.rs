@@ -3,17 +3,17 @@
 use std::{fs, thread};
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, patient_configuration};
-use chaos_tests::lab::{ATMD, Lab, program, ready};
+use chaos_tests::lab::{ATMD, Lab, program};
 use chaos_tests::nemesis::Fault;
+
+use crate::common::{assert_success, has_notice, host_file, require_lab, wait_for_status};
 
 const ATMS: [&str; 3] = ["atm1", "atm2", "atm3"];
 
 /// As in acassen/keepalived#1029, where a reload succeeded and changed nothing.
 #[test]
 fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_patient().unwrap();
     let copy = |hosts: &[&str], number| {
         for host in hosts {
@@ -25,14 +25,11 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
         }
     };
     let reload = |host: &str| atmd(cluster.lab(), host, "--reload");
-    let wait_for = |version, has_notice| {
-        let what = format!("version {version}, notice {has_notice}");
-        let found = cluster.wait_for(&what, &ATMS, SETTLE_MAX, |status| {
-            let mut notices = status.notices.iter();
-            status.config_version == version
-                && notices.any(|notice| notice.contains("clusterserver.conf")) == has_notice
+    let wait_for = |version, is_noted| {
+        let what = format!("version {version}, notice {is_noted}");
+        wait_for_status(&cluster, &what, &ATMS, |status| {
+            status.config_version == version && has_notice(status, "clusterserver.conf") == is_noted
         });
-        found.unwrap();
     };
     let restart = |host| {
         cluster.lab().inject(Fault::RESTART, host).unwrap();
@@ -55,8 +52,7 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
     wait_for(3, false);
 
     // `config apply` leaves no notice, and the outdated files do not come back.
-    let applied = cluster.apply("atm1", &file(4), &[]).unwrap();
-    assert_eq!(applied.code, Some(0), "{applied:?}");
+    assert_success(cluster.apply("atm1", &file(4), &[]).unwrap());
     restart("atm2");
     let refusal = reload("atm2").unwrap_err();
     assert!(refusal.contains("not based on the version"), "{refusal}");
@@ -73,7 +69,7 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
     assert!(reload("atm1").unwrap().contains("already in force"));
     reload("serv1").unwrap();
 
-    let settings = cluster.lab().host("atm1").unwrap().dir().join("atmd.toml");
+    let settings = host_file(cluster.lab(), "atm1", "atmd.toml");
     let changed = "lock_memory = true\n".to_owned() + &fs::read_to_string(&settings).unwrap();
     fs::write(settings, changed).unwrap();
     let refusal = reload("atm1").unwrap_err();
@@ -83,9 +79,7 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
 /// As in acassen/keepalived#955: an operator trusts the check before a restart.
 #[test]
 fn check_fails_where_the_daemon_would() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let lab = Lab::builder().conf(file(1)).without_daemons();
     let lab = lab.start().unwrap();
     let (toml, conf) = ("atmd.toml", "clusterserver.conf");

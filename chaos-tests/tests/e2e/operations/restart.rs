@@ -4,16 +4,18 @@ use std::fs;
 
 use chaos_tests::cluster::{
     Applied, Cluster, SETTLE_MAX, eventually, patient_configuration, steady_configuration,
-    wait_until,
 };
-use chaos_tests::lab::{Lab, OBSERVER_INTERFACE, Signal, ready};
+use chaos_tests::lab::{ATMD, Lab, OBSERVER_INTERFACE, Signal};
 use chaos_tests::nemesis::Fault;
+
+use crate::common::{
+    assert_survived, assert_unbroken, ensure, exec, require_lab, retry, retry_atmctl,
+    wait_for_flow, wait_for_status,
+};
 
 #[test]
 fn nothing_committed_is_lost_when_all_atms_are_killed_at_once() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_patient().unwrap();
     let lines = cluster.lines(40).unwrap();
     let (active, status) = cluster.active().unwrap();
@@ -26,12 +28,7 @@ fn nothing_committed_is_lost_when_all_atms_are_killed_at_once() {
 
     let atms = cluster.atms();
     for atm in &atms {
-        cluster
-            .lab()
-            .host(atm)
-            .unwrap()
-            .signal(Signal::KILL)
-            .unwrap();
+        cluster.lab().signal(atm, ATMD, Signal::KILL).unwrap();
     }
     // A member uses the replicated configuration even if its local file is damaged.
     let first = cluster.lab().host(&atms[0]).unwrap();
@@ -52,16 +49,12 @@ fn nothing_committed_is_lost_when_all_atms_are_killed_at_once() {
     for atm in &atms {
         assert_eq!(cluster.wait_for_records(atm, 40).unwrap(), before, "{atm}");
     }
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(&cluster, lines);
 }
 
 #[test]
 fn a_restarted_atm_catches_up_without_preempting() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_patient().unwrap();
     let (active, status) = cluster.active().unwrap();
     let absent = cluster.others(&active).remove(0);
@@ -69,11 +62,9 @@ fn a_restarted_atm_catches_up_without_preempting() {
     let lines = cluster.lines(40).unwrap();
     let known = cluster.wait_for_records(&active, 40).unwrap();
     cluster.lab().inject(Fault::RESTART, &absent).unwrap();
-    let after = cluster
-        .wait_for("the absent ATM is back", &[&active], SETTLE_MAX, |status| {
-            status.all_caught_up()
-        })
-        .unwrap();
+    let after = wait_for_status(&cluster, "the absent ATM is back", &[&active], |status| {
+        status.all_caught_up()
+    });
     assert_eq!(
         (after.active, after.epoch),
         (status.active, status.epoch),
@@ -84,21 +75,14 @@ fn a_restarted_atm_catches_up_without_preempting() {
     // The restarted ATM can take over connections that were opened while it was down.
     let name = cluster.name_of(&absent).unwrap();
     // A switchover is refused while the successor is not ready, or is slow to answer.
-    let response = wait_until("the switchover", SETTLE_MAX, || {
-        match cluster.atmctl(&active, &["failover", "--to", &name]) {
-            Ok(response) if response.code == Some(0) => Ok(response),
-            other => Err(format!("{other:?}")),
-        }
-    });
-    let response = response.unwrap();
+    let response = retry_atmctl(&cluster, &active, &["failover", "--to", &name]);
     let printed: serde_json::Value = response.json().unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     let (active, status) = cluster.active().unwrap();
     assert_eq!(active, absent);
     assert_eq!(printed["to"], name, "{response:?}");
     assert_eq!(printed["epoch"], status.epoch, "{response:?}");
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 }
 
 /// Prints the addresses, links and sysctls of a host.
@@ -110,31 +94,18 @@ const SETTINGS: &str = "ip -o -4 addr show | sed 's/^[0-9]*: //; s/ valid_lft.*/
 const RULES: &str = "nft list ruleset";
 
 fn state_of(cluster: &Cluster, host: &str, script: &str) -> String {
-    let output = cluster
-        .lab()
-        .host(host)
-        .unwrap()
-        .exec(["sh", "-c", script])
-        .unwrap();
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    String::from_utf8_lossy(&output.stdout).into_owned()
+    exec(cluster, host, &["sh", "-c", script])
 }
 
 /// Waits until `serv1` has these settings and rules.
 fn wait_for_state(cluster: &Cluster, what: &str, [settings, rules]: [&str; 2]) {
-    wait_until(what, SETTLE_MAX, || {
+    retry(what, || {
         let now = [SETTINGS, RULES].map(|script| state_of(cluster, "serv1", script));
-        if now == [settings, rules] {
-            Ok(())
-        } else {
-            Err(format!("{now:#?}\ninstead of\n{settings}\n{rules}"))
-        }
-    })
-    .unwrap();
+        ensure(
+            now == [settings, rules],
+            format!("{now:#?}\ninstead of\n{settings}\n{rules}"),
+        )
+    });
 }
 
 /// Waits for the new process to take the server role, because what the killed one left behind can
@@ -155,9 +126,7 @@ fn kill_and_restart(cluster: &Cluster, host: &str) {
 
 #[test]
 fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orderly_end() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_patient().unwrap();
     let vip = cluster.vip().to_string();
     // The cluster can be whole before its servers have applied their plans.
@@ -170,25 +139,19 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
     kill_and_restart(&cluster, "serv1");
     wait_for_state(&cluster, "the server role as it was", running);
     // The ATMs may have taken the server out of rotation while its daemon was gone.
-    let lines = wait_until("a third of the connections on serv1", SETTLE_MAX, || {
+    let lines = retry("a third of the connections on serv1", || {
         let lines = cluster.lines(30).unwrap();
         let servers = lines.snapshot().servers;
         let has_share = servers.get("serv1") == Some(&10);
         has_share.then_some(lines).ok_or(format!("{servers:?}"))
     });
-    let lines = lines.unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     drop(lines);
 
     // Kill it again, so that the graceful shutdown has to undo another process's changes.
     kill_and_restart(&cluster, "serv1");
     wait_for_state(&cluster, "the server role once more", running);
-    cluster
-        .lab()
-        .host("serv1")
-        .unwrap()
-        .signal(Signal::TERM)
-        .unwrap();
+    cluster.lab().signal("serv1", ATMD, Signal::TERM).unwrap();
     // Compare with the client host, which never had the server role. It differs only in its address
     // and the observer's interface.
     let client = cluster.lab().host("client").unwrap().address().to_string();
@@ -205,9 +168,7 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
 
 #[test]
 fn a_restarted_atm_installs_only_the_last_version() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let text = steady_configuration(1, 1).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(&text)).unwrap();
     for version in 2..=5 {
@@ -219,7 +180,7 @@ fn a_restarted_atm_installs_only_the_last_version() {
     let before = cluster.log("atm1").unwrap().len();
     cluster.lab().inject(Fault::RESTART, "atm1").unwrap();
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
-    assert!(cluster.lines(2).unwrap().finish(SETTLE_MAX).is_unbroken());
+    assert_unbroken(cluster.lines(2).unwrap());
     let log = cluster.log("atm1").unwrap();
     let was_compiled = |it: &u8| log[before..].contains(&format!("table compiled version={it} "));
     assert_eq!(Vec::from_iter((1..=5).filter(was_compiled)), [5], "{log}");

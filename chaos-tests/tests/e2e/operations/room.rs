@@ -1,18 +1,18 @@
 //! A part with 2,000 VIPs on 100 nodes (ADR-0042).
 
-use chaos_tests::cluster::{OPEN_MAX, SETTLE_MAX};
-use chaos_tests::lab::{heavy_load_lock, ready};
+use chaos_tests::cluster::OPEN_MAX;
+use chaos_tests::lab::heavy_load_lock;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::room::{NODES, OWN_CHECK_EVERY, Room};
+
+use crate::common::{require_lab, wait_for_flow};
 
 const VIPS: u16 = 2000;
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn two_thousand_vips_change_and_fail_over_beside_open_connections() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let _lock = heavy_load_lock();
     let mut room = Room::start().unwrap();
     room.grow_to(VIPS).unwrap();
@@ -60,7 +60,7 @@ fn two_thousand_vips_change_and_fail_over_beside_open_connections() {
     let injected = cluster.fail_over(Fault::KILL).unwrap();
     cluster.heal(&injected).unwrap();
     for client in clients {
-        cluster.wait_until_all_flow(&client, SETTLE_MAX).unwrap();
+        wait_for_flow(cluster, &client);
         let report = client.finish(OPEN_MAX);
         assert!(report.is_unbroken(), "{report:?}");
     }

@@ -9,9 +9,14 @@ use chaos_tests::cluster::{
     Applied, Cluster, SETTLE_MAX, ServerReport, Status, patient_configuration, wait_until,
     with_scheduler,
 };
-use chaos_tests::lab::{ATMD, LINES_PORT, Lab, program, read_configuration, ready, skipped};
+use chaos_tests::lab::{ATMD, LINES_PORT, Lab, program, read_configuration, skipped};
 use chaos_tests::nemesis::Fault;
 use conf::{Scheduler, print};
+
+use crate::common::{
+    assert_success, assert_survived, assert_unbroken, ensure, exec, exec_line, flowing_lines,
+    require_lab, retry, wait_for_flow, wait_for_status, without_lines,
+};
 
 /// The VIP of the second virtual host.
 const SECOND: &str = "10.1.0.101";
@@ -62,12 +67,6 @@ fn without_first(text: &str) -> String {
     format!("{before}{after}")
 }
 
-/// Removes every line that contains `word`.
-fn without(text: &str, word: &str) -> String {
-    let lines = text.lines().filter(|line| !line.contains(word));
-    lines.map(|line| format!("{line}\n")).collect()
-}
-
 /// Applies `text` as the configuration and returns the new version.
 fn apply(cluster: &Cluster, text: &str) -> u64 {
     let (active, _) = cluster.active().unwrap();
@@ -75,17 +74,8 @@ fn apply(cluster: &Cluster, text: &str) -> u64 {
     applied.version.unwrap()
 }
 
-fn show(cluster: &Cluster, host: &str, argv: &[&str]) -> String {
-    cluster
-        .lab()
-        .host(host)
-        .unwrap()
-        .capture_stdout(argv)
-        .unwrap()
-}
-
 fn has_vip(cluster: &Cluster, host: &str, vip: &str) -> bool {
-    let addresses = show(cluster, host, &["ip", "-o", "addr", "show", "dev", "lo"]);
+    let addresses = exec_line(cluster, host, "ip -o addr show dev lo");
     addresses.contains(&format!(" {vip}/32 "))
 }
 
@@ -97,11 +87,7 @@ fn until_vip(cluster: &Cluster, host: &str, vip: &str, stands: bool) {
         if has_vip(cluster, host, vip) == stands {
             return Ok(());
         }
-        Err(show(
-            cluster,
-            host,
-            &["ip", "-o", "addr", "show", "dev", "lo"],
-        ))
+        Err(exec_line(cluster, host, "ip -o addr show dev lo"))
     });
     if let Err(error) = polled {
         panic!("{error}\n{}", cluster.log(host).unwrap());
@@ -131,32 +117,28 @@ fn until_report(
     }
 }
 
+fn until_version(cluster: &Cluster, host: &str, version: u64) {
+    until_report(cluster, host, "the version in force", |report| {
+        report.is_some_and(|report| report.config_version == version)
+    });
+}
+
 /// Dumps the host state that the server role may change, except links and their counters.
 fn snapshot(cluster: &Cluster, host: &str) -> String {
     let settings = "for f in /proc/sys/net/ipv4/conf/*/*; do echo $f $(cat $f 2> /dev/null); done";
     [
-        show(cluster, host, &["ip", "-o", "addr"]),
-        show(
-            cluster,
-            host,
-            &["ip", "-4", "route", "show", "table", "all"],
-        ),
-        show(
-            cluster,
-            host,
-            &["ip", "-6", "route", "show", "table", "all"],
-        ),
-        show(cluster, host, &["nft", "list", "ruleset"]),
-        show(cluster, host, &["sh", "-c", settings]),
+        exec_line(cluster, host, "ip -o addr"),
+        exec_line(cluster, host, "ip -4 route show table all"),
+        exec_line(cluster, host, "ip -6 route show table all"),
+        exec_line(cluster, host, "nft list ruleset"),
+        exec(cluster, host, &["sh", "-c", settings]),
     ]
     .concat()
 }
 
 #[test]
 fn an_atm_gains_and_loses_the_server_role_without_an_edit_of_its_file() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let text = without_homes();
     let builder = Lab::builder().conf(text.clone());
     let cluster = Cluster::start_prepared(builder, Lab::give_new_keys).unwrap();
@@ -199,17 +181,14 @@ fn an_atm_gains_and_loses_the_server_role_without_an_edit_of_its_file() {
     cluster.put_in_force(&text).unwrap();
     // The role must outlast its line for as long as it has connections.
     std::thread::sleep(Duration::from_secs(1));
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    assert!(lines.finish(SETTLE_MAX).is_unbroken());
+    assert_survived(&cluster, lines);
     until_vip(&cluster, host, &vip, false);
     cluster.wait_for_log(host, "no longer a server").unwrap();
 }
 
 #[test]
 fn servers_follow_each_version_and_connections_go_on() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let text = without_homes();
     let cluster = Cluster::start_with(Lab::builder().conf(text.clone())).unwrap();
     let servers = ["serv1", "serv2", "serv3"];
@@ -239,27 +218,22 @@ fn servers_follow_each_version_and_connections_go_on() {
     let version = apply(&cluster, &with_second(&text));
     for host in servers {
         until_vip(&cluster, host, SECOND, true);
-        until_report(&cluster, host, "the version in force", |report| {
-            report.is_some_and(|report| report.config_version == version)
-        });
+        until_version(&cluster, host, version);
     }
     let second: IpAddr = SECOND.parse().unwrap();
     drop(cluster.connect(second, LINES_PORT, SETTLE_MAX).unwrap());
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
 
     // Change the method. Open connections keep the old one until they close.
     let direct = text.replace(" tunnel", " direct");
     let version = apply(&cluster, &with_second(&direct));
-    let tunnelled = |host: &str| show(&cluster, host, &["ip", "-o", "link"]).contains("atmtun0");
+    let tunnelled = |host: &str| exec_line(&cluster, host, "ip -o link").contains("atmtun0");
     for host in servers {
-        until_report(&cluster, host, "the other method in force", |report| {
-            report.is_some_and(|report| report.config_version == version)
-        });
+        until_version(&cluster, host, version);
         assert!(tunnelled(host), "{host} has no tunnel for what is open");
     }
-    let newer = cluster.lines(6).unwrap();
-    cluster.wait_until_all_flow(&newer, SETTLE_MAX).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let newer = flowing_lines(&cluster, 6);
+    wait_for_flow(&cluster, &lines);
 
     // Remove the second VIP, which has no connections left.
     apply(&cluster, &direct);
@@ -267,9 +241,7 @@ fn servers_follow_each_version_and_connections_go_on() {
         until_vip(&cluster, host, SECOND, false);
         assert!(has_vip(&cluster, host, &first), "{host}");
     }
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(&cluster, lines);
     for host in servers {
         wait_until("the end of the tunnel", GONE_MAX, || {
             if tunnelled(host) {
@@ -281,9 +253,7 @@ fn servers_follow_each_version_and_connections_go_on() {
         until_vip(&cluster, host, &first, true);
     }
     // The role was restarted without refusing any packet for the VIP.
-    cluster.wait_until_all_flow(&newer, SETTLE_MAX).unwrap();
-    let report = newer.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(&cluster, newer);
 }
 
 #[test]
@@ -298,36 +268,28 @@ fn a_removed_home_keeps_its_vip_until_its_connections_close() {
 }
 
 fn removed_server_keeps_its_vip(text: String) {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_with(Lab::builder().conf(text.clone())).unwrap();
     let first = cluster.vip().to_string();
-    let lines = wait_until("a connection to serv3", SETTLE_MAX, || {
+    let lines = retry("a connection to serv3", || {
         let lines = cluster.lines(9).unwrap();
         let servers = lines.snapshot().servers;
         let is_there = servers.contains_key("serv3");
         is_there.then_some(lines).ok_or(format!("{servers:?}"))
     });
-    let lines = lines.unwrap();
-    let version = apply(&cluster, &without(&text, "serv3"));
+    let version = apply(&cluster, &without_lines(&text, "serv3"));
     for host in ["serv1", "serv2"] {
-        until_report(&cluster, host, "the version in force", |report| {
-            report.is_some_and(|report| report.config_version == version)
-        });
+        until_version(&cluster, host, version);
     }
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     assert!(has_vip(&cluster, "serv3", &first));
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
     until_vip(&cluster, "serv3", &first, false);
 }
 
 #[test]
 fn a_vip_that_leaves_stays_on_its_servers_until_its_last_connection_ends() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let text = with_second(&configuration());
     let cluster = Cluster::start_with(Lab::builder().conf(text.clone())).unwrap();
     let servers = ["serv1", "serv2", "serv3"];
@@ -343,12 +305,11 @@ fn a_vip_that_leaves_stays_on_its_servers_until_its_last_connection_ends() {
             report.is_some_and(|report| report.config_version == version && report.error.is_empty())
         });
     }
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     for host in servers {
         assert!(has_vip(&cluster, host, &first), "{host}");
     }
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
     for host in servers {
         until_vip(&cluster, host, &first, false);
         assert!(has_vip(&cluster, host, SECOND), "{host}");
@@ -357,9 +318,7 @@ fn a_vip_that_leaves_stays_on_its_servers_until_its_last_connection_ends() {
 
 #[test]
 fn a_fallback_that_is_in_no_pool_serves_its_first_client() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let (host, text) = ("serv3", patient_configuration(3, 3).unwrap());
     let mut config = read_configuration("generated", &text).unwrap();
     for service in config.services.iter_mut().filter(|s| s.name == "lines") {
@@ -373,11 +332,9 @@ fn a_fallback_that_is_in_no_pool_serves_its_first_client() {
     let (active, _) = cluster.active().unwrap();
     for server in ["serv1", "serv2"] {
         let order = ["server", "disable", server, "--force"];
-        let response = cluster.atmctl(&active, &order).unwrap();
-        assert_eq!(response.code, Some(0), "{}", response.stderr);
+        assert_success(cluster.atmctl(&active, &order).unwrap());
     }
-    let report = cluster.lines(1).unwrap().finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    let report = assert_unbroken(cluster.lines(1).unwrap());
     assert_eq!(report.per_connection[0].server.as_deref(), Some(host));
     // If the first connection had changed its plan, the server would wait for the next version.
     until_report(&cluster, host, "the version in force", |report| {
@@ -387,22 +344,18 @@ fn a_fallback_that_is_in_no_pool_serves_its_first_client() {
 
 #[test]
 fn a_removed_server_releases_its_vips_and_can_be_added_again() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let text = without_homes();
     let cluster = Cluster::start_with(Lab::builder().conf(text.clone())).unwrap();
     let first = cluster.vip().to_string();
     until_vip(&cluster, "serv3", &first, true);
-    apply(&cluster, &without(&text, "serv3"));
+    apply(&cluster, &without_lines(&text, "serv3"));
     until_vip(&cluster, "serv3", &first, false);
     let removed = "this server is not in the configuration";
     cluster.wait_for_log("serv3", removed).unwrap();
     let version = apply(&cluster, &text);
     until_vip(&cluster, "serv3", &first, true);
-    until_report(&cluster, "serv3", "the version in force", |report| {
-        report.is_some_and(|report| report.config_version == version)
-    });
+    until_version(&cluster, "serv3", version);
 
     // An agent that shuts down gracefully deregisters, and the host then counts as a server without
     // a daemon.
@@ -413,9 +366,7 @@ fn a_removed_server_releases_its_vips_and_can_be_added_again() {
 
 #[test]
 fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answers() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let text = configuration();
     let cluster = Cluster::start_with(Lab::builder().conf(text.clone())).unwrap();
     let (lab, host) = (cluster.lab(), "serv1");
@@ -438,13 +389,13 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
         config.to_str().unwrap(),
         "--clean-up",
     ];
-    let output = show(&cluster, host, &clean_up);
+    let output = exec(&cluster, host, &clean_up);
     assert!(
         output.contains(&format!("VIP {SECOND} taken off lo")),
         "{output}"
     );
     assert_eq!(snapshot(&cluster, host), clean);
-    assert_eq!(show(&cluster, host, &clean_up), "nothing to clean up\n");
+    assert_eq!(exec(&cluster, host, &clean_up), "nothing to clean up\n");
 
     // Remove the file, so the server must use the cached version with two VIPs.
     fs::remove_file(lab.host(host).unwrap().dir().join("clusterserver.conf")).unwrap();
@@ -468,7 +419,7 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
     lab.inject(Fault::RESTART, host).unwrap();
     wait_until("a server that follows again", FOLLOW_MAX, || {
         let log = cluster.log(host).unwrap();
-        (started(&log) > before).then_some(()).ok_or(log)
+        ensure(started(&log) > before, log)
     })
     .unwrap();
     cluster.end(host).unwrap();
@@ -479,12 +430,9 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
 /// cannot serve clients.
 #[test]
 fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let host = "serv1";
-    let cluster = Cluster::start_with(Lab::builder().conf(patient_configuration(3, 3).unwrap()));
-    let cluster = cluster.unwrap();
+    let cluster = Cluster::start_patient().unwrap();
     let lab = cluster.lab();
     until_vip(&cluster, host, &cluster.vip().to_string(), true);
     let log = cluster.wait_for_log(host, "decapsulation=").unwrap();
@@ -496,7 +444,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     wait_until("a server that follows every ATM", FOLLOW_MAX, || {
         let log = cluster.log(host).unwrap();
         let follows = log.matches("server agent connected to ATM").count();
-        (follows >= cluster.atms().len()).then_some(()).ok_or(log)
+        ensure(follows >= cluster.atms().len(), log)
     })
     .unwrap();
     let served = |status: &Status| status.server(host).unwrap().service("lines").cloned();
@@ -513,15 +461,13 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
             status.active.is_some() && offer.healthy == up && (up || is_judged)
         })
     };
-    let lasting = cluster.lines(9).unwrap();
-    cluster.wait_until_all_flow(&lasting, SETTLE_MAX).unwrap();
+    let lasting = flowing_lines(&cluster, 9);
 
     lab.inject(Fault::KILL, host).unwrap();
     let status = is_up(false).unwrap();
     let reason = served(&status).unwrap().down.unwrap().reason;
     assert!(reason.contains("its atmd has disconnected"), "{reason}");
-    let report = cluster.lines(6).unwrap().finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    let report = assert_unbroken(cluster.lines(6).unwrap());
     let servers = report.per_connection.iter();
     assert!(
         servers
@@ -537,8 +483,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
         let status = cluster.status(&injected.after).unwrap();
         assert!(!served(&status).unwrap().healthy, "{status:#?}");
     }
-    let report = cluster.lines(6).unwrap().finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(cluster.lines(6).unwrap());
     cluster.heal(&injected).unwrap();
 
     // The stalled connections to that server resume.
@@ -547,8 +492,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     cluster
         .wait_until_all_flow(&lasting, REPEATED_WITHIN)
         .unwrap();
-    let report = lasting.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lasting);
 }
 
 /// Runs the output of `atmctl server setup` on the only server, which has no daemon, then undoes
@@ -580,7 +524,7 @@ fn by_printed_commands(method: &str) {
             "--conf",
             conf.to_str().unwrap(),
         ];
-        let commands = show(&cluster, host, &[&own, further].concat());
+        let commands = exec(&cluster, host, &[&own, further].concat());
         let moved = commands.replace("/run/atm-server.sysctl", saved.to_str().unwrap());
         let file = dir.join("commands.sh");
         fs::write(&file, moved).unwrap();
@@ -588,7 +532,7 @@ fn by_printed_commands(method: &str) {
     };
     let run = |further: &[&str]| {
         let file = printed(further);
-        show(&cluster, host, &["sh", "-e", file.to_str().unwrap()])
+        exec(&cluster, host, &["sh", "-e", file.to_str().unwrap()])
     };
     // Run it twice: the setup is idempotent and keeps the originally saved values.
     run(&[]);
@@ -602,13 +546,9 @@ fn by_printed_commands(method: &str) {
             .unwrap()
             .healthy
     };
-    cluster
-        .wait_for("the server in rotation", &cluster.atms(), SETTLE_MAX, is_up)
-        .unwrap();
+    wait_for_status(&cluster, "the server in rotation", &cluster.atms(), is_up);
     let lines = cluster.lines(3).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(&cluster, lines);
     run(&["--undo"]);
     assert_eq!(snapshot(&cluster, host), before);
     run(&["--undo"]);
@@ -617,17 +557,13 @@ fn by_printed_commands(method: &str) {
 
 #[test]
 fn the_printed_commands_make_a_server_without_a_daemon() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     by_printed_commands("direct");
 }
 
 #[test]
 fn the_printed_commands_open_the_kernels_tunnel() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let probe = ["-n", "ip", "link", "add", "probe", "type", "ipip"];
     let made = std::process::Command::new("unshare")
         .args(probe)

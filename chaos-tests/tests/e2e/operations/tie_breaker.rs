@@ -8,9 +8,13 @@ use chaos_tests::cluster::{
     Cluster, SETTLE_MAX, Status, only_lines, steady_configuration, wait_until,
 };
 use chaos_tests::injectors::Injectors;
-use chaos_tests::lab::{ATMD, Lab, program, ready, with_tie_breaker};
+use chaos_tests::lab::{Lab, ready, with_tie_breaker};
 use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, Target};
 use chaos_tests::observer::Observer;
+
+use crate::common::{
+    assert_success, assert_survived, flowing_lines, start_injectable, wait_for_status,
+};
 
 fn start(atms: usize) -> Option<Cluster> {
     if !ready() {
@@ -18,21 +22,18 @@ fn start(atms: usize) -> Option<Cluster> {
     }
     let text = with_tie_breaker(&steady_configuration(atms, 3).unwrap()).unwrap();
     let builder = Lab::builder().gateway().conf(only_lines(&text).unwrap());
-    let (atmd, injectors) = (program(ATMD).unwrap(), Injectors::for_disk_faults());
-    Some(Cluster::start_with_injectors(builder, &atmd, &[], &injectors).unwrap())
+    Some(start_injectable(builder, &Injectors::for_disk_faults()))
 }
 
 fn wait_until_alone(cluster: &Cluster, host: &str) -> Status {
-    let status = cluster.wait_for("alone", &[host], SETTLE_MAX, |status| status.alone);
-    status.unwrap()
+    wait_for_status(cluster, "alone", &[host], |status| status.alone)
 }
 
 fn wait_until_merged(cluster: &Cluster) -> Status {
     let is_merged = |status: &Status| status.active.is_some() && !status.alone;
     // A majority may have an active ATM while another one still serves alone.
     for host in cluster.atms() {
-        let merged = cluster.wait_for("the merge", &[host], SETTLE_MAX, is_merged);
-        merged.unwrap();
+        wait_for_status(cluster, "the merge", &[host], is_merged);
     }
     cluster.wait_until_whole(SETTLE_MAX).unwrap()
 }
@@ -48,8 +49,7 @@ fn latest_term(cluster: &Cluster) -> u64 {
 }
 
 fn assert_serves(cluster: &Cluster) {
-    let lines = cluster.lines(6).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    flowing_lines(cluster, 6);
 }
 
 #[test]
@@ -79,9 +79,7 @@ fn atms_that_serve_alone_in_turn_never_use_an_epoch_twice() {
     assert!(merged.epoch > third.max(fourth), "{merged:?}");
     assert_eq!(cluster.active().unwrap().0, a);
     cluster.switchover(&b).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(&cluster, lines);
     observer.stop().assert_single_owner();
 }
 
@@ -93,14 +91,11 @@ fn a_pair_serves_new_connections_while_either_disk_hangs() {
     for host in cluster.atms() {
         let hang = Fault::Disk(DiskFault::HangSync);
         let (_, mut undo) = nemesis.inject(Target::Host(host), hang).unwrap();
-        let lines = cluster.lines(6).unwrap();
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        let lines = flowing_lines(&cluster, 6);
         assert_serves(&cluster);
         undo.run(&nemesis).unwrap();
         wait_until_merged(&cluster);
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-        let report = lines.finish(SETTLE_MAX);
-        assert!(report.is_unbroken(), "{report:#?}");
+        assert_survived(&cluster, lines);
     }
 }
 
@@ -135,7 +130,7 @@ fn a_lone_atm_stops_when_it_learns_that_the_tie_breaker_is_off() {
     let inject = |fault, host: &str| cluster.lab().inject(fault, host).unwrap();
     inject(Fault::KILL, stale);
     let text = only_lines(&steady_configuration(3, 3).unwrap()).unwrap();
-    assert_eq!(cluster.apply(&first, &text, &[]).unwrap().code, Some(0));
+    assert_success(cluster.apply(&first, &text, &[]).unwrap());
     // The group's epoch must be above the one that the stale ATM will begin.
     let risen = wait_until("a later epoch", 3 * SETTLE_MAX, || {
         cluster.atmctl(&first, &["failover"]).unwrap();
@@ -151,8 +146,7 @@ fn a_lone_atm_stops_when_it_learns_that_the_tie_breaker_is_off() {
     let alone = wait_until_alone(&cluster, stale);
     group.iter().for_each(|host| inject(Fault::RESTART, host));
     let leads = |status: &Status| status.active.is_some() && status.epoch > alone.epoch;
-    let majority = cluster.wait_for("a majority", &group, SETTLE_MAX, leads);
-    majority.unwrap();
+    wait_for_status(&cluster, "a majority", &group, leads);
 
     undo.run(&nemesis).unwrap();
     assert_eq!(wait_until_merged(&cluster).config_version, 2);
@@ -180,8 +174,7 @@ fn one_of_three_serves_alone_and_yields_to_a_majority_that_it_cannot_reach() {
         cluster.lab().inject(Fault::RESTART, host).unwrap();
     }
     let has_taken_over = |status: &Status| status.active.is_some() && status.epoch > alone.epoch;
-    let majority = cluster.wait_for("a majority", &gone, SETTLE_MAX, has_taken_over);
-    majority.unwrap();
+    wait_for_status(&cluster, "a majority", &gone, has_taken_over);
     assert_serves(&cluster);
     assert!(!cluster.status(last).unwrap().alone);
     undo.run(&nemesis).unwrap();

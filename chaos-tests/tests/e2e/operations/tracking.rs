@@ -5,10 +5,12 @@ use std::path::PathBuf;
 use std::thread::{self, sleep};
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, eventually, wait_for_text, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, eventually, wait_for_text};
 use chaos_tests::lab::{ATMD, Lab, ready, write_program};
 use chaos_tests::nemesis::Fault;
 use proto::admin::v1::assessment::Level;
+
+use crate::common::{ensure, exec_line, retry, wait_for_status};
 
 const ADDRESS: &str = "10.1.0.100";
 
@@ -69,39 +71,29 @@ impl Rig {
     fn apply(&self, before: &str, lines: &str) {
         let script = self.path("script");
         let text = configuration(before, lines).replace("SCRIPT", script.to_str().unwrap());
-        wait_until("the new version", SETTLE_MAX, || {
+        retry("the new version", || {
             let applied = self.0.apply("atm1", &text, &[]).unwrap();
-            (applied.code == Some(0))
-                .then_some(())
-                .ok_or(format!("{applied:?}"))
-        })
-        .unwrap();
+            ensure(applied.code == Some(0), format!("{applied:?}"))
+        });
     }
 
     /// Waits for an active ATM, this level, and these states of the three ATMs' first checks.
     #[track_caller]
     fn expect(&self, level: Level, states: [&str; 3]) -> Status {
         let what = format!("{level:?} with {states:?}");
-        let found = self
-            .0
-            .wait_for(&what, &self.0.atms(), SETTLE_MAX, |status| {
-                let mut atms = status.atms.clone();
-                atms.sort_by_key(|atm| atm.name.clone());
-                let checks = atms.iter().filter_map(|atm| atm.tracked.first());
-                status.active.is_some()
-                    && status.assessment.as_ref().unwrap().level() == level
-                    && checks.map(|check| check.state.as_str()).eq(states)
-            });
-        found.unwrap()
+        wait_for_status(&self.0, &what, &self.0.atms(), |status| {
+            let mut atms = status.atms.clone();
+            atms.sort_by_key(|atm| atm.name.clone());
+            let checks = atms.iter().filter_map(|atm| atm.tracked.first());
+            status.active.is_some()
+                && status.assessment.as_ref().unwrap().level() == level
+                && checks.map(|check| check.state.as_str()).eq(states)
+        })
     }
 
     fn holders(&self) -> Vec<String> {
         let mut hosts = self.0.atms();
-        hosts.retain(|host| {
-            let host = self.0.lab().host(host).unwrap();
-            let addresses = host.capture_stdout(["ip", "-brief", "address"]).unwrap();
-            addresses.contains(ADDRESS)
-        });
+        hosts.retain(|host| exec_line(&self.0, host, "ip -brief address").contains(ADDRESS));
         hosts
     }
 

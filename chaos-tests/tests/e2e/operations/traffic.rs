@@ -10,9 +10,11 @@ use std::time::Duration;
 use chaos_tests::cluster::{
     Cluster, SETTLE_MAX, eventually, only_lines, steady_configuration_on, with_scheduler,
 };
-use chaos_tests::lab::{Lab, read_configuration, ready};
+use chaos_tests::lab::{Lab, read_configuration};
 use conf::Scheduler;
 use proto::admin::v1::{GetCountersResponse, Traffic};
+
+use crate::common::{atmctl_json, require_lab};
 
 const PORT: u16 = 9000;
 
@@ -87,8 +89,7 @@ fn tcp_counters<const N: usize>(cluster: &Cluster, host: &str, names: [&str; N])
 }
 
 fn counted(cluster: &Cluster) -> Traffic {
-    let response = cluster.atmctl("atm1", &["counters"]).unwrap();
-    let response: GetCountersResponse = response.json().unwrap();
+    let response: GetCountersResponse = atmctl_json(cluster, "atm1", &["counters"]);
     let path = response.by_path.first();
     path.and_then(|path| path.traffic).unwrap_or_default()
 }
@@ -135,9 +136,7 @@ fn check(cluster: &Cluster, count: u64, upload: u64, download: u64) -> u64 {
 #[test]
 #[ignore = "slow: make test-full"]
 fn transfers_of_known_size_are_counted_on_every_path() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     for (networks, offload) in [(1, "auto"), (1, "off"), (2, "auto"), (2, "off")] {
         println!("{networks} networks, offload {offload}");
         let cluster = start(networks, offload);

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use chaos_tests::checkers::{Checker, Outcome};
-use chaos_tests::lab::{RoutingDaemon, heavy_load_lock, ready, skipped};
+use chaos_tests::lab::{RoutingDaemon, heavy_load_lock, skipped};
 use chaos_tests::run::{Faults, Interrupt, Options, run};
+
+use crate::common::{require_lab, slow_tests};
 
 /// Duration of the fault phase.
 const TIME: Duration = Duration::from_secs(10);
 
 /// Runs `faults` drawn from `seed` against three ATMs. Every checker must have evidence and pass.
 fn survives(seed: u64, faults: &str) {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let _lock = heavy_load_lock();
     let faults: Faults = faults.parse().unwrap();
     let schedule = faults.schedule(seed, 3, false, TIME).unwrap();
@@ -47,25 +47,16 @@ fn survives(seed: u64, faults: &str) {
     assert!(checked(Checker::Versions) && checked(Checker::Connections));
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn ten_seconds_of_mixed_faults() {
-    survives(1, "mixed");
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn ten_seconds_of_kills_and_stops() {
-    survives(2, "process");
+slow_tests! {
+    ten_seconds_of_mixed_faults: survives(1, "mixed");
+    ten_seconds_of_kills_and_stops: survives(2, "process");
 }
 
 /// Forty seconds have a succession and a storm.
 #[test]
 #[ignore = "slow: make test-full"]
 fn faults_of_atms_rehashes_and_server_changes_behind_ecmp() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     if let Err(missing) = RoutingDaemon::Bird.require() {
         return skipped(missing);
     }

@@ -3,10 +3,12 @@
 
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration};
-use chaos_tests::lab::{Builder, Lab, PortKind, ready};
+use chaos_tests::cluster::{Cluster, steady_configuration};
+use chaos_tests::lab::{Builder, Lab, PortKind};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Kind, Observer, Prober, active_periods};
+
+use crate::common::{require_lab, slow_tests, wait_for_flow};
 
 /// Interval between ARP requests for the VIP.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
@@ -20,20 +22,18 @@ fn single_owner_under(fault: Fault) {
 }
 
 fn single_owner_in(builder: Builder, fault: Fault) {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_with(builder.conf(steady_configuration(3, 3).unwrap())).unwrap();
     let observer = Observer::start(cluster.lab()).unwrap();
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
     let lines = cluster.lines(CONNECTIONS).unwrap();
     let churn = cluster.churn(100, 2).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
 
     let injected = cluster.fail_over(fault).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     cluster.heal(&injected).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
 
     drop(churn);
     drop(prober);
@@ -77,20 +77,9 @@ fn single_owner_when_the_active_atm_is_cut_off_from_the_others_and_sees_the_clie
     single_owner_under(Fault::CUT_PEERS);
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn single_owner_when_the_active_atm_is_cut_off_from_everybody() {
-    single_owner_under(Fault::CUT);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn single_owner_at_a_planned_switchover() {
-    single_owner_under(Fault::SWITCHOVER);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn single_owner_on_pnet_when_the_active_atm_is_stopped_and_continued() {
-    single_owner_in(Lab::builder().port(PortKind::Pnet), Fault::STOP);
+slow_tests! {
+    single_owner_when_the_active_atm_is_cut_off_from_everybody: single_owner_under(Fault::CUT);
+    single_owner_at_a_planned_switchover: single_owner_under(Fault::SWITCHOVER);
+    single_owner_on_pnet_when_the_active_atm_is_stopped_and_continued:
+        single_owner_in(Lab::builder().port(PortKind::Pnet), Fault::STOP);
 }

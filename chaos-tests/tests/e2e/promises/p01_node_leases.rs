@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, Status, only_lines, pair_configuration, steady_configuration,
-};
+use chaos_tests::cluster::{Cluster, Status, only_lines, pair_configuration, steady_configuration};
 use chaos_tests::injectors::Injectors;
-use chaos_tests::lab::{ATMD, Lab, program, ready};
+use chaos_tests::lab::{Lab, ready};
 use chaos_tests::lines::Client;
 use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, Target, Undo};
 use chaos_tests::observer::{Observer, Prober};
+
+use crate::common::{exec_line, start_injectable, wait_for_flow, wait_for_status};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -78,9 +78,7 @@ fn hung_disks_of_a_majority_interrupt_no_lease() {
     // The ATMs write to their disks only if there is something to commit.
     let _timed_out = rig.cluster.atmctl("atm1", &["server", "drain", "serv1"]);
     std::thread::sleep(Duration::from_secs(4));
-    rig.cluster
-        .wait_until_all_flow(&rig.lines, SETTLE_MAX)
-        .unwrap();
+    wait_for_flow(&rig.cluster, &rig.lines);
     for mut undo in undos {
         undo.run(&Nemesis::new(&rig.cluster)).unwrap();
     }
@@ -117,10 +115,8 @@ fn a_cluster_gets_node_leases_and_becomes_plain_again() {
         cluster.put_in_force(&rig.plain).unwrap();
         let is_plain =
             |status: &Status| status.active.is_some() && status.placed_addresses().count() == 0;
-        cluster
-            .wait_for("a plain cluster", &[active], SETTLE_MAX, is_plain)
-            .unwrap();
-        cluster.wait_until_all_flow(&rig.lines, SETTLE_MAX).unwrap();
+        wait_for_status(cluster, "a plain cluster", &[active], is_plain);
+        wait_for_flow(cluster, &rig.lines);
         drop(cluster.lines(5).unwrap());
         assert_eq!(rig.lapses(active), 0);
     }
@@ -142,16 +138,12 @@ fn the_survivor_of_a_pair_takes_the_address_and_gives_it_back() {
         cluster.switchover(active).unwrap();
         let mut undo = rig.inject("atm2", fault);
         let is_alone = |status: &Status| status.alone && status.placed_addresses().count() == 0;
-        cluster
-            .wait_for("alone", &["atm1"], SETTLE_MAX, is_alone)
-            .unwrap();
-        cluster.wait_until_all_flow(&rig.lines, SETTLE_MAX).unwrap();
+        wait_for_status(cluster, "alone", &["atm1"], is_alone);
+        wait_for_flow(cluster, &rig.lines);
         let opened_alone = cluster.lines(5).unwrap();
         undo.run(&Nemesis::new(cluster)).unwrap();
         rig.wait_for(&cluster.atms(), "atm2");
-        cluster
-            .wait_until_all_flow(&opened_alone, SETTLE_MAX)
-            .unwrap();
+        wait_for_flow(cluster, &opened_alone);
     }
     rig.finish();
 }
@@ -167,9 +159,8 @@ impl Rig {
             (Lab::builder(), steady_configuration(atms, 2))
         };
         let plain = only_lines(&text.unwrap()).unwrap();
-        let (atmd, injectors) = (program(ATMD).unwrap(), Injectors::for_disk_faults());
         let builder = builder.conf(plain.clone());
-        let cluster = Cluster::start_with_injectors(builder, &atmd, &[], &injectors).unwrap();
+        let cluster = start_injectable(builder, &Injectors::for_disk_faults());
         Some(Self {
             observer: Observer::start(cluster.lab()).unwrap(),
             prober: Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap(),
@@ -210,10 +201,8 @@ impl Rig {
                 && (status.addresses.iter()).any(|it| it.address == vip && it.holder == holder)
         };
         let what = format!("leases of {hosts:?}, and the VIP on {holder}");
-        cluster.wait_for(&what, hosts, SETTLE_MAX, holds).unwrap();
-        cluster
-            .wait_until_all_flow(&self.lines, SETTLE_MAX)
-            .unwrap();
+        wait_for_status(cluster, &what, hosts, holds);
+        wait_for_flow(cluster, &self.lines);
         drop(cluster.lines(5).unwrap());
     }
 
@@ -224,18 +213,14 @@ impl Rig {
 
     /// Returns how often the ATM on `host` has lost its node lease since its start.
     fn lapses(&self, host: &str) -> u64 {
-        let host = self.cluster.lab().host(host).unwrap();
-        let metrics = host.capture_stdout(["curl", "-sf", "127.0.0.1:9410/metrics"]);
-        let metrics = metrics.unwrap();
+        let metrics = exec_line(&self.cluster, host, "curl -sf 127.0.0.1:9410/metrics");
         let mut lines = metrics.lines();
         let lapses = lines.find_map(|line| line.strip_prefix("atm_node_lease_lapses_total "));
         lapses.map_or(0, |lapses| lapses.parse().unwrap())
     }
 
     fn finish(self) {
-        self.cluster
-            .wait_until_all_flow(&self.lines, SETTLE_MAX)
-            .unwrap();
+        wait_for_flow(&self.cluster, &self.lines);
         drop(self.prober);
         self.observer.stop().assert_single_owner();
     }

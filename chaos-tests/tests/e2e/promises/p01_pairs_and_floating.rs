@@ -13,6 +13,11 @@ use chaos_tests::lines::{Client, Server};
 use chaos_tests::nemesis::{Fault, Nemesis, Target};
 use chaos_tests::observer::{Event, Kind, Observer, Prober, Sender};
 
+use crate::common::{
+    active_and_backup, assert_unbroken, retry, slow_tests, wait_for_check, wait_for_flow,
+    wait_for_status,
+};
+
 /// The floating IPv4 address, and the twin of the IPv6 one, under which the observer reports it.
 const FLOATING: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 1, 0, 80), Ipv4Addr::new(10, 1, 0, 81)];
 
@@ -59,18 +64,11 @@ impl Rig {
         Some(rig)
     }
 
-    /// Returns the hosts of the active ATM and of a backup.
-    fn roles(&self) -> (String, String) {
-        let (active, _) = self.cluster.active().unwrap();
-        let backup = self.cluster.others(&active).remove(0);
-        (active, backup)
-    }
-
     /// Opens more connections to the balanced VIP, and waits until lines flow on all of them.
     fn assert_serves(&mut self) {
         self.lines.push(self.cluster.lines(6).unwrap());
         for lines in &self.lines {
-            self.cluster.wait_until_all_flow(lines, SETTLE_MAX).unwrap();
+            wait_for_flow(&self.cluster, lines);
         }
     }
 
@@ -101,15 +99,14 @@ impl Rig {
     /// Waits until the kernel of `host` has no floating address.
     fn assert_bare(&self, host: &str) {
         let host = self.cluster.lab().host(host).unwrap();
-        wait_until("no floating address on a backup", SETTLE_MAX, || {
+        retry("no floating address on a backup", || {
             let listed = host.capture_stdout(["ip", "-brief", "address"]).unwrap();
             let is_listed = |address: &IpAddr| listed.contains(&format!("{address}/"));
             match floating().iter().any(is_listed) {
                 true => Err(listed),
                 false => Ok(()),
             }
-        })
-        .unwrap();
+        });
     }
 
     /// Waits until the ATM on `host` reports that it is active.
@@ -117,20 +114,13 @@ impl Rig {
         let name = self.cluster.name_of(host).unwrap();
         let is_active = |status: &Status| status.active.as_ref() == Some(&name);
         let what = format!("{host} active");
-        let status = self.cluster.wait_for(&what, &[host], SETTLE_MAX, is_active);
-        status.unwrap()
+        wait_for_status(&self.cluster, &what, &[host], is_active)
     }
 
     /// Waits until `atmctl status --check` on `host` reports OK, or anything else.
     fn wait_until_ok_is(&self, host: &str, is_ok: bool) {
-        wait_until(&format!("OK to be {is_ok}"), SETTLE_MAX, || {
-            let output = self.cluster.atmctl(host, &["status", "--check"]).unwrap();
-            match (output.code == Some(0)) == is_ok {
-                true => Ok(()),
-                false => Err(output.stdout),
-            }
-        })
-        .unwrap();
+        let holds = |code, _: &str| (code == 0) == is_ok;
+        wait_for_check(&self.cluster, host, &format!("OK is {is_ok}"), holds);
     }
 
     fn mac(&self, host: &str) -> [u8; 6] {
@@ -148,15 +138,14 @@ impl Rig {
     /// and all frames.
     fn finish(mut self) {
         self.cluster.wait_until_whole(SETTLE_MAX).unwrap();
-        let (active, backup) = self.roles();
+        let (active, backup) = active_and_backup(&self.cluster);
         self.cluster.switchover(&backup).unwrap();
         self.assert_serves();
         self.assert_floats_on(&backup);
         self.assert_bare(&active);
         self.observer.stop().assert_single_owner();
         for lines in self.lines {
-            let report = lines.finish(SETTLE_MAX);
-            assert!(report.is_unbroken(), "{report:#?}");
+            assert_unbroken(lines);
         }
     }
 }
@@ -171,7 +160,7 @@ fn a_backup_takes_over(atms: usize, fault: Fault) {
     let Some(mut rig) = Rig::start(atms) else {
         return;
     };
-    let _open = rig.assert_floats_on(&rig.roles().0);
+    let _open = rig.assert_floats_on(&active_and_backup(&rig.cluster).0);
     let injected = rig.cluster.fail_over(fault).unwrap();
     rig.assert_serves();
     rig.assert_floats_on(&injected.after);
@@ -185,7 +174,7 @@ fn the_active_atm_goes_on(fault: Fault, other: Option<&str>) {
     let Some(mut rig) = Rig::start(2) else {
         return;
     };
-    let (active, backup) = rig.roles();
+    let (active, backup) = active_and_backup(&rig.cluster);
     let open = rig.assert_floats_on(&active);
     rig.wait_until_ok_is(&active, true);
     let (epoch, first) = (rig.wait_until_active(&active).epoch, rig.observer.count());
@@ -207,8 +196,7 @@ fn the_active_atm_goes_on(fault: Fault, other: Option<&str>) {
     let longest = Duration::from_nanos(gaps.max().unwrap());
     assert!(longest < Duration::from_millis(500), "{longest:?}");
     for lines in open {
-        let report = lines.finish(SETTLE_MAX);
-        assert!(report.is_unbroken(), "{report:#?}");
+        assert_unbroken(lines);
     }
     rig.finish();
 }
@@ -221,17 +209,6 @@ fn a_pair_survives_kill_9() {
 #[test]
 fn three_atms_move_floating_addresses_after_sigstop() {
     a_backup_takes_over(3, Fault::STOP);
-}
-
-/// Defines slow tests, each of which is one call.
-macro_rules! slow_tests {
-    ($($name:ident: $call:expr;)*) => {$(
-        #[test]
-        #[ignore = "slow: make test-full"]
-        fn $name() {
-            $call;
-        }
-    )*};
 }
 
 slow_tests! {
@@ -261,7 +238,7 @@ fn an_atm_serves_alone_only_while_the_tie_breaker_answers() {
     let Some(mut rig) = Rig::start(2) else {
         return;
     };
-    let (active, backup) = rig.roles();
+    let (active, backup) = active_and_backup(&rig.cluster);
     let first = rig.observer.count();
     rig.cluster.lab().inject(Fault::CUT, GATEWAY_NAME).unwrap();
     rig.cluster.lab().inject(Fault::KILL, &active).unwrap();
@@ -290,7 +267,7 @@ fn one_atm_of_a_pair_serves_after_a_cold_start() {
     let Some(mut rig) = Rig::start(2) else {
         return;
     };
-    let (active, backup) = rig.roles();
+    let (active, backup) = active_and_backup(&rig.cluster);
     for host in [&backup, &active] {
         rig.cluster.lab().inject(Fault::KILL, host).unwrap();
     }
@@ -309,7 +286,7 @@ fn of_two_atms_that_both_serve_one_stops_when_they_hear_each_other() {
     let Some(mut rig) = Rig::start(2) else {
         return;
     };
-    let (active, backup) = rig.roles();
+    let (active, backup) = active_and_backup(&rig.cluster);
     rig.cluster.lab().inject(Fault::CUT_PEERS, &active).unwrap();
     rig.wait_until_active(&backup);
     rig.wait_until_active(&active);
@@ -317,6 +294,6 @@ fn of_two_atms_that_both_serve_one_stops_when_they_hear_each_other() {
     rig.cluster.wait_until_whole(SETTLE_MAX).unwrap();
     rig.observer = Observer::start(rig.cluster.lab()).unwrap();
     rig.assert_serves();
-    rig.assert_floats_on(&rig.roles().0);
+    rig.assert_floats_on(&active_and_backup(&rig.cluster).0);
     rig.finish();
 }

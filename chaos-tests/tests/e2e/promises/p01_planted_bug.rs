@@ -1,23 +1,22 @@
 //! Tests the observer: it must detect split brain when the daemon's lease check or the kernel's
 //! fence is disabled.
 
+use crate::common::{ensure, flowing_lines, require_lab, retry, slow_tests};
 use crate::planted;
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use chaos_tests::checkers::Outcome;
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
-use chaos_tests::lab::{Lab, has_ipv6, ready, with_floating};
+use chaos_tests::cluster::{Cluster, steady_configuration};
+use chaos_tests::lab::{Lab, has_ipv6, with_floating};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Evidence, Kind, Observer, Prober, Sender, split_brains};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
 fn split_brain_under(fault: Fault) {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let daemon = planted::daemon();
     let builder = Lab::builder().conf(steady_configuration(3, 3).unwrap());
     let cluster = Cluster::start_running(
@@ -28,21 +27,19 @@ fn split_brain_under(fault: Fault) {
     .unwrap();
     let observer = Observer::start(cluster.lab()).unwrap();
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
-    let lines = cluster.lines(20).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let _lines = flowing_lines(&cluster, 20);
     let injected = cluster.fail_over(fault.clone()).unwrap();
     if fault == Fault::STOP {
         cluster.end_fault(&injected).unwrap();
     }
     // Poll while the split brain lasts. On timeout the error shows how many frames were seen.
-    wait_until("a split brain", SETTLE_MAX, || {
+    retry("a split brain", || {
         let observed = observer.events_from(0);
         if split_brains(&observed).is_empty() {
             return Err(format!("a single owner in {} frames", observed.len()));
         }
         Ok(())
-    })
-    .unwrap();
+    });
     drop(prober);
     let observation = observer.stop();
     assert_eq!(observation.verdict().outcome, Outcome::Violated);
@@ -57,24 +54,15 @@ fn split_brain_under(fault: Fault) {
     );
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn without_the_lease_a_partition_causes_split_brain() {
-    split_brain_under(Fault::CUT_PEERS);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn without_the_lease_a_resumed_atm_causes_split_brain() {
-    split_brain_under(Fault::STOP);
+slow_tests! {
+    without_the_lease_a_partition_causes_split_brain: split_brain_under(Fault::CUT_PEERS);
+    without_the_lease_a_resumed_atm_causes_split_brain: split_brain_under(Fault::STOP);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn without_the_fence_the_kernel_of_a_stopped_atm_causes_split_brain() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let (daemon, env) = (
         planted::daemon(),
         [("ATM_PLANTED".into(), "no-fence".into())],
@@ -90,14 +78,13 @@ fn without_the_fence_the_kernel_of_a_stopped_atm_causes_split_brain() {
         let _sender = Sender::start(cluster.lab(), address, PROBE_INTERVAL).unwrap();
         let injected = cluster.fail_over(Fault::STOP).unwrap();
         let stopped = cluster.lab().host(&injected.before).unwrap().mac();
-        wait_until("a packet from the stopped ATM", SETTLE_MAX, || {
+        retry("a packet from the stopped ATM", || {
             let found = split_brains(&observer.events_from(0));
             let mut all = found.iter();
-            match all.any(|it| (it.other, it.kind) == (stopped, Evidence::Sent(Kind::Sourced))) {
-                true => Ok(()),
-                false => Err(format!("{found:?}")),
-            }
-        })
-        .unwrap();
+            ensure(
+                all.any(|it| (it.other, it.kind) == (stopped, Evidence::Sent(Kind::Sourced))),
+                format!("{found:?}"),
+            )
+        });
     }
 }

@@ -5,12 +5,13 @@ use std::fs;
 use std::thread;
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, wait_until};
-use chaos_tests::lab::{GATEWAY_NAME, ready};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status};
+use chaos_tests::lab::GATEWAY_NAME;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Kind, Observer, Prober};
 
 use super::p08_members::{become_these, with};
+use crate::common::{exec_line, require_lab, retry, wait_for_notice, wait_for_status};
 
 /// Starts `hosts` with empty data directories and a file that lists `atms`.
 fn start_anew(cluster: &Cluster, hosts: &[&str], atms: &[&str]) {
@@ -33,17 +34,14 @@ fn one_atm() -> Cluster {
     cluster
 }
 
-fn wait_for_notice(cluster: &Cluster, host: &str, text: &str) {
-    let has_it = |status: &Status| status.notices.iter().any(|notice| notice.contains(text));
-    cluster.wait_for(text, &[host], SETTLE_MAX, has_it).unwrap();
+fn wait_for_logged_notice(cluster: &Cluster, host: &str, text: &str) {
+    wait_for_notice(cluster, &[host], text);
     cluster.wait_for_log(host, text).unwrap();
 }
 
 #[test]
 fn new_hosts_wait_for_a_group_that_does_not_answer() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = one_atm();
     let (new, all) = (["atm2", "atm3"], ["1", "2", "3"]);
     let logged = new.map(|host| cluster.log(host).unwrap().len());
@@ -53,11 +51,10 @@ fn new_hosts_wait_for_a_group_that_does_not_answer() {
     };
     cluster.lab().inject(Fault::STOP, "atm1").unwrap();
     start_anew(&cluster, &new, &all);
-    wait_until("they see each other", SETTLE_MAX, || {
+    retry("they see each other", || {
         let seen = logs().all(|log| log.contains("have=2"));
         seen.then_some(()).ok_or_else(|| logs().collect())
-    })
-    .unwrap();
+    });
     // Either of them would have founded a group by now.
     thread::sleep(Duration::from_secs(4));
     for log in logs() {
@@ -69,42 +66,37 @@ fn new_hosts_wait_for_a_group_that_does_not_answer() {
 
 #[test]
 fn the_younger_of_two_groups_yields_the_vip_and_both_say_so() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = one_atm();
     let (lab, young) = (cluster.lab(), ["atm2", "atm3"]);
     lab.inject(Fault::CUT, "atm1").unwrap();
     start_anew(&cluster, &young, &["2", "3"]);
     let is_active = |status: &Status| status.active.is_some();
-    cluster
-        .wait_for("a second group", &young, SETTLE_MAX, is_active)
-        .unwrap();
+    wait_for_status(&cluster, "a second group", &young, is_active);
     lab.heal_link("atm1").unwrap();
-    wait_for_notice(&cluster, "atm1", "another group of ATMs also has");
+    wait_for_logged_notice(&cluster, "atm1", "another group of ATMs also has");
     for host in young {
-        wait_for_notice(&cluster, host, "to an older group of ATMs");
+        wait_for_logged_notice(&cluster, host, "to an older group of ATMs");
     }
     let is_yielded = |host: &&str| cluster.log(host).unwrap().contains("has yielded");
     assert!(young.iter().all(is_yielded) && !is_yielded(&"atm1"));
 
     let observer = Observer::start(lab).unwrap();
     let _prober = Prober::start(lab, cluster.vip(), Duration::from_millis(10)).unwrap();
-    let replies = wait_until("replies for the VIP", SETTLE_MAX, || {
+    let replies = retry("replies for the VIP", || {
         let mut events = observer.events_from(0);
         events.retain(|event| event.kind == Kind::ArpReply);
         (events.len() > 50)
             .then_some(events)
             .ok_or_else(String::new)
-    })
-    .unwrap();
+    });
     let senders: BTreeSet<_> = replies.iter().map(|event| event.source).collect();
     assert_eq!(senders, [lab.host("atm1").unwrap().mac()].into());
 
     // The older group cannot admit the others until the operator follows the advice.
     let all = ["1", "2", "3"];
     cluster.apply("atm1", &with(&all), &[]).unwrap();
-    wait_for_notice(&cluster, "atm1", "10.1.0.2 is a member of another group");
+    wait_for_logged_notice(&cluster, "atm1", "10.1.0.2 is a member of another group");
     for host in young {
         lab.inject(Fault::KILL, host).unwrap();
     }
@@ -116,15 +108,12 @@ fn the_younger_of_two_groups_yields_the_vip_and_both_say_so() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_first_start_founds_one_group_once_the_vip_is_free() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_pair().unwrap();
     let (lab, address) = (cluster.lab(), format!("{}/32", cluster.vip()));
     let change_address = |verb| {
-        let argv = ["ip", "address", verb, &address, "dev", "eth0"];
-        let gateway = lab.host(GATEWAY_NAME).unwrap();
-        gateway.capture_stdout(argv).unwrap();
+        let command = format!("ip address {verb} {address} dev eth0");
+        exec_line(&cluster, GATEWAY_NAME, &command);
     };
     for atm in cluster.atms() {
         lab.inject(Fault::KILL, &atm).unwrap();
@@ -135,11 +124,7 @@ fn a_first_start_founds_one_group_once_the_vip_is_free() {
         lab.inject(Fault::RESTART, &atm).unwrap();
     }
     for atm in cluster.atms() {
-        wait_until("the wait for the VIP", SETTLE_MAX, || {
-            let log = cluster.log(&atm).unwrap();
-            log.contains("answers for").then_some(()).ok_or(log)
-        })
-        .unwrap();
+        cluster.wait_for_log(&atm, "answers for").unwrap();
     }
     change_address("del");
     cluster.active().unwrap();

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
-use chaos_tests::lab::{heavy_load_lock, ready};
-use chaos_tests::lines::Churn;
+use chaos_tests::cluster::Cluster;
+use chaos_tests::lab::heavy_load_lock;
 use chaos_tests::nemesis::Fault;
+
+use crate::common::{assert_unbroken, require_lab, slow_tests, wait_for_flow, wait_for_openings};
 
 const CONNECTIONS: usize = 60;
 
@@ -19,9 +20,7 @@ const LINES: u64 = 15;
 const CHURNED: u64 = 100;
 
 fn nothing_is_lost_under(fault: Fault) {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let _lock = heavy_load_lock();
     let cluster = Cluster::start().unwrap();
     let lines = cluster.lines(CONNECTIONS).unwrap();
@@ -40,9 +39,9 @@ fn nothing_is_lost_under(fault: Fault) {
     let churn = cluster.churn(OPENINGS, LINES).unwrap();
     wait_for_openings(&churn, CHURNED);
     let injected = cluster.fail_over(fault.clone()).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     cluster.heal(&injected).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     wait_for_openings(&churn, churn.snapshot().opened + CHURNED);
 
     let churned = churn.finish();
@@ -58,21 +57,12 @@ fn nothing_is_lost_under(fault: Fault) {
     for (client, server) in &before {
         assert_eq!(after.get(client), Some(server), "{client}");
     }
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    let report = assert_unbroken(lines);
     assert_eq!((report.alive, report.unacknowledged), (CONNECTIONS, 0));
     println!(
         "{fault:?}: {} connections opened meanwhile, longest stall {} ms",
         churned.opened, report.longest_stall_ms
     );
-}
-
-fn wait_for_openings(churn: &Churn, number: u64) {
-    wait_until("short connections", SETTLE_MAX, || match churn.snapshot() {
-        report if report.opened >= number => Ok(()),
-        report => Err(format!("{report:?}")),
-    })
-    .unwrap();
 }
 
 #[test]
@@ -81,24 +71,14 @@ fn nothing_acknowledged_is_lost_when_the_active_atm_is_killed_and_returns() {
 }
 
 #[test]
-#[ignore = "slow: make test-full"]
-fn nothing_acknowledged_is_lost_when_the_active_atm_is_stopped_and_continued() {
-    nothing_is_lost_under(Fault::STOP);
-}
-
-#[test]
 fn nothing_acknowledged_is_lost_when_the_active_atm_is_cut_off_from_the_others() {
     nothing_is_lost_under(Fault::CUT_PEERS);
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn nothing_acknowledged_is_lost_when_the_active_atm_is_cut_off_from_everybody() {
-    nothing_is_lost_under(Fault::CUT);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn nothing_acknowledged_is_lost_at_a_planned_switchover() {
-    nothing_is_lost_under(Fault::SWITCHOVER);
+slow_tests! {
+    nothing_acknowledged_is_lost_when_the_active_atm_is_stopped_and_continued:
+        nothing_is_lost_under(Fault::STOP);
+    nothing_acknowledged_is_lost_when_the_active_atm_is_cut_off_from_everybody:
+        nothing_is_lost_under(Fault::CUT);
+    nothing_acknowledged_is_lost_at_a_planned_switchover: nothing_is_lost_under(Fault::SWITCHOVER);
 }

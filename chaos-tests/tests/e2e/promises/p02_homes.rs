@@ -1,16 +1,17 @@
 //! P2, P6 and P11 for connections that go to their homes without waiting for a record (ADR-0032).
 
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, sleep};
 use std::time::Duration;
 
 use chaos_tests::cluster::{
     Cluster, OPEN_MAX, SETTLE_MAX, Status, eventually, only_lines, steady_configuration,
-    steady_configuration_on, wait_until, with_scheduler,
+    steady_configuration_on, with_scheduler,
 };
 use chaos_tests::injectors::Injectors;
-use chaos_tests::lab::{ATMD, LINES_PORT, Lab, program, read_configuration, ready};
+use chaos_tests::lab::{LINES_PORT, Lab, read_configuration, ready};
 use chaos_tests::lines::{Client, Options};
 use chaos_tests::nemesis::{Absence, DiskFault, Fault, Nemesis, OperationFault, Target};
 use conf::Scheduler;
@@ -18,6 +19,11 @@ use dataplane_core::testing::{ACK, Packet, SYN};
 use proto::admin::v1::GetCountersResponse;
 use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
+};
+
+use crate::common::{
+    assert_survived, assert_unbroken, counter_total, ensure, flowing_lines, require_lab, retry,
+    slow_tests, start_injectable, wait_for_status,
 };
 
 /// The interval between the lines of an idle connection. No test lasts so long.
@@ -32,24 +38,10 @@ fn open_idle(cluster: &Cluster, count: usize) -> Client {
     client
 }
 
-fn assert_unbroken(client: Client) {
-    let report = client.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
-}
-
-/// Returns the sum of a counter over all ATMs.
-fn total(cluster: &Cluster, counter: &str) -> u64 {
-    let atms = cluster.atms().into_iter();
-    atms.map(|atm| cluster.counter(&atm, counter).unwrap())
-        .sum()
-}
-
 /// A successor that hashed with the servers of the moment would lose these connections:
 /// <https://github.com/metallb/metallb/issues/3>
 fn idle_connections_survive_two_crashes(networks: usize, method: &str) {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let text = only_lines(&steady_configuration_on(networks, 3, 4).unwrap()).unwrap();
     let text = with_scheduler(&text.replace(" tunnel", method), Scheduler::Maglev).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(text).networks(networks)).unwrap();
@@ -60,12 +52,11 @@ fn idle_connections_survive_two_crashes(networks: usize, method: &str) {
     };
     let until = |what, holds: fn(&Status) -> bool| {
         let holds = |status: &Status| status.active.is_some() && holds(status);
-        let status = cluster.wait_for(what, &cluster.atms(), SETTLE_MAX, holds);
-        status.unwrap();
+        wait_for_status(&cluster, what, &cluster.atms(), holds);
     };
     let mut removal = take_out(4, Absence::Removed);
     assert_unbroken(open_idle(&cluster, 40));
-    let went_home = || total(&cluster, "connection-at-home") > 0;
+    let went_home = || counter_total(&cluster, "connection-at-home") > 0;
     eventually("a connection at its home", SETTLE_MAX, went_home).unwrap();
 
     let first = open_idle(&cluster, 40);
@@ -94,16 +85,10 @@ fn idle_connections_survive_two_crashes_while_all_servers_change() {
     idle_connections_survive_two_crashes(1, " tunnel");
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn idle_connections_survive_two_crashes_by_direct() {
-    idle_connections_survive_two_crashes(1, " direct");
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn idle_connections_survive_two_crashes_by_nat() {
-    idle_connections_survive_two_crashes(2, " nat");
+slow_tests! {
+    idle_connections_survive_two_crashes_by_direct:
+        idle_connections_survive_two_crashes(1, " direct");
+    idle_connections_survive_two_crashes_by_nat: idle_connections_survive_two_crashes(2, " nat");
 }
 
 /// Runs `work` while the client opens and closes up to 200 connections a second to `port`, for at
@@ -134,17 +119,14 @@ pub(super) fn wait_for_kernel(cluster: &Cluster) {
             all["transmit"] - all["offloaded"],
         ]
     };
-    wait_until("short connections in the kernel", SETTLE_MAX, || {
+    retry("short connections in the kernel", || {
         let before = counts();
         sleep(Duration::from_secs(1));
         let after = counts();
         let [opened, by_engine] = [0, 1].map(|at| after[at] - before[at]);
         let seen = format!("{opened} connections, {by_engine} frames by the engine");
-        (opened >= 20 && by_engine < opened / 2)
-            .then_some(())
-            .ok_or(seen)
-    })
-    .unwrap();
+        ensure(opened >= 20 && by_engine < opened / 2, seen)
+    });
 }
 
 #[test]
@@ -172,18 +154,17 @@ fn connections_that_the_kernel_has_opened_survive_a_switchover_and_two_crashes()
             cluster.heal(&injected).unwrap();
         }
         wait_for_kernel(&cluster);
-        clients.into_iter().for_each(assert_unbroken);
+        for client in clients {
+            assert_unbroken(client);
+        }
     });
 }
 
 #[test]
 fn new_clients_are_served_while_all_disks_hang() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let lab = Lab::builder().conf(only_lines(&steady_configuration(3, 3).unwrap()).unwrap());
-    let (atmd, injectors) = (program(ATMD).unwrap(), Injectors::for_disk_faults());
-    let cluster = Cluster::start_with_injectors(lab, &atmd, &[], &injectors).unwrap();
+    let cluster = start_injectable(lab, &Injectors::for_disk_faults());
     let before = cluster.lines(3).unwrap();
     let nemesis = Nemesis::new(&cluster);
     let hang = Fault::Disk(DiskFault::HangSync);
@@ -194,8 +175,7 @@ fn new_clients_are_served_while_all_disks_hang() {
         cluster.connect(cluster.target(), LINES_PORT, limit).is_ok()
     })
     .unwrap();
-    let meanwhile = cluster.lines(10).unwrap();
-    cluster.wait_until_all_flow(&meanwhile, SETTLE_MAX).unwrap();
+    let meanwhile = flowing_lines(&cluster, 10);
 
     undo.run(&nemesis).unwrap();
     for atm in cluster.atms() {
@@ -225,6 +205,11 @@ impl Drop for Stop<'_> {
     }
 }
 
+pub(super) fn raw_socket() -> OwnedFd {
+    let (family, raw) = (AddressFamily::INET, Some(ipproto::RAW));
+    socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, raw).unwrap()
+}
+
 /// Runs `work` while 100 forged clients a second each send a segment for each of `flags`, with the
 /// sequence numbers of a handshake.
 fn during_flood(cluster: &Cluster, flags: &[u8], work: impl FnOnce()) {
@@ -233,8 +218,7 @@ fn during_flood(cluster: &Cluster, flags: &[u8], work: impl FnOnce()) {
         AtomicBool::new(false),
     );
     let flood = || {
-        let (family, raw) = (AddressFamily::INET, Some(ipproto::RAW));
-        let socket = socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, raw).unwrap();
+        let socket = raw_socket();
         for number in (0..FORGED_MAX).take_while(|_| !stop.load(Ordering::Relaxed)) {
             // Benchmarking addresses (RFC 2544) never reply.
             let [high, low] = number.to_be_bytes();
@@ -267,8 +251,8 @@ fn flood_and_switch_over(scheduler: Scheduler) -> usize {
                 cluster.switchover(&cluster.others(&active)[0]).unwrap();
             }
             // More SYNs than the quarter of the table that half-open connections may take.
-            let enough = total(&cluster, "connection-opened") + 200;
-            let has_flooded = || total(&cluster, "connection-opened") >= enough;
+            let enough = counter_total(&cluster, "connection-opened") + 200;
+            let has_flooded = || counter_total(&cluster, "connection-opened") >= enough;
             eventually("200 more SYNs", SETTLE_MAX, has_flooded).unwrap();
             assert_unbroken(cluster.lines(3).unwrap());
         }
@@ -297,17 +281,13 @@ fn the_default_serves_clients_through_a_flood_and_four_switchovers() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn clients_are_served_when_forged_handshakes_have_filled_the_table() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = small_table(200, Scheduler::Auto);
     during_flood(&cluster, &[SYN, ACK], || {
-        let is_full = || total(&cluster, "packet-untracked") > 0;
+        let is_full = || counter_total(&cluster, "packet-untracked") > 0;
         eventually("a full table", SETTLE_MAX, is_full).unwrap();
     });
-    let lines = cluster.lines(20).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, 20);
     cluster.fail_over(Fault::KILL).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    assert_unbroken(lines);
+    assert_survived(&cluster, lines);
 }

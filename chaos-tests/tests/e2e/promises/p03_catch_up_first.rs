@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX};
-use chaos_tests::lab::ready;
+use chaos_tests::cluster::Cluster;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Kind, Observer, Prober, active_periods};
+
+use crate::common::{flowing_lines, require_lab, slow_tests, wait_for_flow};
 
 const CONNECTIONS: usize = 80;
 
@@ -18,15 +19,12 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 const CLOCKS_AGREE_NS: u64 = 200_000;
 
 fn barrier_holds_under(fault: Fault) {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     // The checks compare exactly two active ATMs.
     let cluster = Cluster::start_patient().unwrap();
     let observer = Observer::start(cluster.lab()).unwrap();
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
-    let lines = cluster.lines(CONNECTIONS).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, CONNECTIONS);
     let (active, _) = cluster.active().unwrap();
     cluster.wait_for_records(&active, CONNECTIONS).unwrap();
     // After a crash, an unknown packet is sent to its home instead of being refused.
@@ -46,7 +44,7 @@ fn barrier_holds_under(fault: Fault) {
         timeline.claimed_at_ns,
     ];
     let [begun, table, waited, claimed] = timestamps.map(|at| timeline.unix_ns(at));
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     let unknown_after = unknown(&injected.after);
     assert!(lines.snapshot().is_unbroken(), "{:#?}", lines.snapshot());
     drop(prober);
@@ -103,22 +101,12 @@ fn the_catch_up_barrier_holds_when_the_active_atm_is_killed() {
     barrier_holds_under(Fault::KILL);
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn the_catch_up_barrier_holds_when_the_active_atm_is_stopped() {
-    barrier_holds_under(Fault::STOP);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn the_catch_up_barrier_holds_when_the_active_atm_is_cut_off_from_the_others() {
-    barrier_holds_under(Fault::CUT_PEERS);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn the_catch_up_barrier_holds_when_the_active_atm_is_cut_off_from_everybody() {
-    barrier_holds_under(Fault::CUT);
+slow_tests! {
+    the_catch_up_barrier_holds_when_the_active_atm_is_stopped: barrier_holds_under(Fault::STOP);
+    the_catch_up_barrier_holds_when_the_active_atm_is_cut_off_from_the_others:
+        barrier_holds_under(Fault::CUT_PEERS);
+    the_catch_up_barrier_holds_when_the_active_atm_is_cut_off_from_everybody:
+        barrier_holds_under(Fault::CUT);
 }
 
 #[test]

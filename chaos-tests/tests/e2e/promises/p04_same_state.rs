@@ -1,11 +1,12 @@
 //! P4: ATMs at the same log index have the same state, also during a rolling upgrade.
 
+use crate::common::{assert_unbroken, flowing_lines, require_lab, retry, wait_for_flow};
 use crate::planted;
 
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
-use chaos_tests::lab::{Signal, program, ready};
+use chaos_tests::cluster::{Cluster, steady_configuration};
+use chaos_tests::lab::{ATMD, Signal, program};
 use chaos_tests::nemesis::Fault;
 use serde_json::Value;
 
@@ -14,21 +15,15 @@ fn start(cluster: &Cluster, host: &str, daemon: &str, env: &[(String, String)]) 
     let host = cluster.lab().host(host).unwrap();
     let config = host.dir().join("atmd.toml");
     let argv = [daemon, "--config", config.to_str().unwrap()];
-    wait_until("the daemon before has ended", SETTLE_MAX, || {
+    retry("the daemon before has ended", || {
         host.spawn("atmd", argv, env)
             .map_err(|error| error.to_string())
-    })
-    .unwrap();
+    });
 }
 
 /// Stops the running daemon on `host` and starts `daemon` in its place.
 fn replace(cluster: &Cluster, host: &str, daemon: &str, env: &[(String, String)]) {
-    cluster
-        .lab()
-        .host(host)
-        .unwrap()
-        .signal(Signal::TERM)
-        .unwrap();
+    cluster.lab().signal(host, ATMD, Signal::TERM).unwrap();
     start(cluster, host, daemon, env);
 }
 
@@ -39,7 +34,7 @@ fn wait_for_json(
     args: &[&str],
     holds: impl Fn(&Value) -> bool,
 ) -> Value {
-    wait_until(&format!("{args:?} on {host}"), SETTLE_MAX, || {
+    retry(&format!("{args:?} on {host}"), || {
         let response = cluster
             .atmctl(host, args)
             .map_err(|error| error.to_string())?;
@@ -49,12 +44,11 @@ fn wait_for_json(
             Err(error) => Err(error.to_string()),
         }
     })
-    .unwrap()
 }
 
 /// Checks that all ATMs have the same state digest at the same index (P4).
 fn digests_agree(cluster: &Cluster) {
-    wait_until("one digest", SETTLE_MAX, || {
+    retry("one digest", || {
         let digest = |host: &String| {
             let response = cluster
                 .atmctl(host, &["digest"])
@@ -73,15 +67,12 @@ fn digests_agree(cluster: &Cluster) {
             return Ok(());
         }
         Err(format!("{all:?}"))
-    })
-    .unwrap();
+    });
 }
 
 #[test]
 fn all_atms_have_the_same_state_after_traffic_a_failover_and_a_new_version() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start().unwrap();
     let lines = cluster.lines(20).unwrap();
     let churn = cluster.churn(50, 2).unwrap();
@@ -90,7 +81,7 @@ fn all_atms_have_the_same_state_after_traffic_a_failover_and_a_new_version() {
     assert_eq!(cluster.put_in_force(&second).unwrap(), 2);
     cluster.heal(&injected).unwrap();
     drop(churn);
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     digests_agree(&cluster);
 }
 
@@ -98,16 +89,13 @@ fn all_atms_have_the_same_state_after_traffic_a_failover_and_a_new_version() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let next = planted::daemon();
     let next = next.to_str().unwrap();
     let env = [("ATM_PLANTED".to_owned(), "next-version".to_owned())];
     let cluster = Cluster::start().unwrap();
     let (active, _) = cluster.active().unwrap();
-    let lines = cluster.lines(20).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, 20);
 
     let backups = cluster.others(&active);
     for backup in &backups {
@@ -140,18 +128,13 @@ fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
         applied["version"] == 2
     });
     digests_agree(&cluster);
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 
     // The old version refuses a data directory that it cannot read.
     let sound = program("atmd").unwrap();
     replace(&cluster, &backups[0], sound.to_str().unwrap(), &[]);
-    wait_until("the old version refuses", SETTLE_MAX, || {
-        let log = cluster.log(&backups[0]).unwrap();
-        let refusal = "it has format level 2, and this version of atmd reads up to level 1";
-        log.contains(refusal).then_some(()).ok_or(log)
-    })
-    .unwrap();
+    let refusal = "it has format level 2, and this version of atmd reads up to level 1";
+    cluster.wait_for_log(&backups[0], refusal).unwrap();
     start(&cluster, &backups[0], next, &env);
     wait_for_json(&cluster, &backups[0], &["status"], |status| {
         status["config_version"] == 2

@@ -2,22 +2,20 @@
 
 use std::net::UdpSocket;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
-use chaos_tests::lab::ready;
+use chaos_tests::cluster::Cluster;
 use dataplane_core::Verdict;
 use proto::admin::v1::GetCountersResponse;
+
+use crate::common::{assert_unbroken, atmctl_json, ensure, flowing_lines, require_lab, retry};
 
 /// Datagrams to a port on which the VIP has no service.
 const STRAYS: u64 = 50;
 
 #[test]
 fn the_verdicts_of_each_atm_add_up_to_its_received_frames() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_patient().unwrap();
-    let lines = cluster.lines(10).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, 10);
     let send = || {
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         for _ in 0..STRAYS {
@@ -25,14 +23,13 @@ fn the_verdicts_of_each_atm_add_up_to_its_received_frames() {
         }
     };
     cluster.lab().in_netns("client", send).unwrap();
-    assert!(lines.finish(SETTLE_MAX).is_unbroken());
+    assert_unbroken(lines);
 
     // The kernel's counters are read a moment apart, so the sums agree once the traffic has ended.
-    wait_until("one verdict for each frame", SETTLE_MAX, || {
+    retry("one verdict for each frame", || {
         let mut strays = 0;
         for host in cluster.atms() {
-            let response = cluster.atmctl(&host, &["counters", "--local"]).unwrap();
-            let all: GetCountersResponse = response.json().unwrap();
+            let all: GetCountersResponse = atmctl_json(&cluster, &host, &["counters", "--local"]);
             let received: u64 = all.by_interface.iter().map(|iface| iface.received).sum();
             let verdicts = Verdict::ALL.map(|verdict| all.counters[verdict.name()]);
             if verdicts.iter().sum::<u64>() != received {
@@ -40,9 +37,6 @@ fn the_verdicts_of_each_atm_add_up_to_its_received_frames() {
             }
             strays += all.counters["no-service"] + all.counters["stale"];
         }
-        (strays >= STRAYS)
-            .then_some(())
-            .ok_or(format!("{strays} strays"))
-    })
-    .unwrap();
+        ensure(strays >= STRAYS, format!("{strays} strays"))
+    });
 }

@@ -14,14 +14,15 @@ use std::time::{Duration, Instant};
 use chaos_tests::cluster::{
     Cluster, OPEN_MAX, SETTLE_MAX, on_every_address, steady_configuration, with_scheduler,
 };
-use chaos_tests::lab::{LINES_PORT, Lab, connector, heavy_load_lock, read_configuration, ready};
+use chaos_tests::lab::{LINES_PORT, Lab, connector, heavy_load_lock, read_configuration};
 use chaos_tests::lines::{Client, Options};
 use chaos_tests::nemesis::Fault;
 use conf::Scheduler;
 use dataplane_core::testing::{Packet, SYN};
-use rustix::net::{
-    AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
-};
+use rustix::net::{SendFlags, sendto};
+
+use super::p02_homes::raw_socket;
+use crate::common::{assert_survived, assert_unbroken, require_lab, slow_tests};
 
 /// Port of the first service of the example.
 const GREETING_PORT: u16 = 25;
@@ -106,9 +107,7 @@ fn come_and_go(cluster: &Cluster, count: u64, rate: u32) -> u64 {
 /// entries. Then kills the active ATM, connects `new` clients, and opens `count / 10` more short
 /// connections.
 fn crowd(scheduler: Scheduler, places: u32, waiting: usize, count: u64, rate: u32, new: usize) {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let text = with_scheduler(&configuration(places), scheduler).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
     for server in ["serv1", "serv2"] {
@@ -131,16 +130,13 @@ fn crowd(scheduler: Scheduler, places: u32, waiting: usize, count: u64, rate: u3
     assert_eq!(come_and_go(&cluster, count / 10, rate), 0);
     cluster.heal(&injected).unwrap();
     for clients in [idle, arrivals] {
-        let report = clients.finish(SETTLE_MAX);
-        assert!(report.is_unbroken(), "{report:#?}");
+        assert_unbroken(clients);
     }
 }
 
 #[test]
 fn the_table_follows_its_limit_without_a_restart() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = cluster(4);
     let apply = |places| {
         // With this timeout, no pause of the machine makes a connection evictable.
@@ -152,9 +148,7 @@ fn the_table_follows_its_limit_without_a_restart() {
     let lines = cluster.lines(50).unwrap();
     apply(4);
     cluster.fail_over(Fault::KILL).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(&cluster, lines);
 }
 
 #[test]
@@ -170,23 +164,12 @@ fn idle_connections_survive_a_table_full_of_records() {
     crowd(Scheduler::Wrr, 1_000, 100, 4_000, 200, 100);
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn idle_connections_survive_a_million_short_ones() {
-    crowd(Scheduler::Auto, 10_000, 1_000, 1_000_000, 2_000, 1_000);
-}
-
 /// Sends `rate` spoofed SYNs per second until `stop` is set, counting them in `sent`.
 fn flood(to: SocketAddr, rate: u32, stop: &AtomicBool, sent: &AtomicU64) -> io::Result<()> {
     let SocketAddr::V4(to) = to else {
         return Err(io::ErrorKind::Unsupported.into());
     };
-    let socket = socket_with(
-        AddressFamily::INET,
-        SocketType::RAW,
-        SocketFlags::CLOEXEC,
-        Some(ipproto::RAW),
-    )?;
+    let socket = raw_socket();
     let begun = Instant::now();
     while !stop.load(Ordering::Relaxed) {
         let due = begun.elapsed().as_secs_f64() * f64::from(rate);
@@ -203,24 +186,18 @@ fn flood(to: SocketAddr, rate: u32, stop: &AtomicBool, sent: &AtomicU64) -> io::
     Ok(())
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn new_clients_connect_during_a_flood_of_syns() {
-    connect_during_a_flood(1_000);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn new_clients_connect_during_a_flood_that_needs_most_of_the_machine() {
-    connect_during_a_flood(20_000);
+slow_tests! {
+    idle_connections_survive_a_million_short_ones:
+        crowd(Scheduler::Auto, 10_000, 1_000, 1_000_000, 2_000, 1_000);
+    new_clients_connect_during_a_flood_of_syns: connect_during_a_flood(1_000);
+    new_clients_connect_during_a_flood_that_needs_most_of_the_machine:
+        connect_during_a_flood(20_000);
 }
 
 /// A flood of `rate` SYNs a second must not evict a real handshake before its round trip completes.
 fn connect_during_a_flood(rate: u32) {
     const CLIENTS: usize = 100;
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let _lock = heavy_load_lock();
     let cluster = cluster(5 * rate);
     let to = SocketAddr::from((cluster.target(), LINES_PORT));

@@ -2,14 +2,19 @@
 //! connections stay untouched.
 
 use chaos_tests::cluster::{
-    Applied, Cluster, CommandOutput, SETTLE_MAX, patient_configuration, wait_until, with_scheduler,
+    Applied, Cluster, CommandOutput, patient_configuration, with_scheduler,
 };
-use chaos_tests::lab::{Lab, ready};
+use chaos_tests::lab::Lab;
 use conf::Scheduler;
 use proto::admin::v1;
 use proto::admin::v1::admin_service_client::AdminServiceClient;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
+
+use crate::bare_lab::block_on;
+use crate::common::{
+    assert_unbroken, atmctl_json, require_lab, retry, wait_for_flow, wait_for_status, without_lines,
+};
 
 fn apply(cluster: &Cluster, host: &str, text: &str, further: &[&str]) -> CommandOutput {
     cluster.apply(host, text, further).unwrap()
@@ -17,15 +22,8 @@ fn apply(cluster: &Cluster, host: &str, text: &str, further: &[&str]) -> Command
 
 /// Returns the current configuration version and text on `host`.
 fn shown(cluster: &Cluster, host: &str) -> (u64, String) {
-    let shown: serde_json::Value = cluster
-        .atmctl(host, &["config", "show"])
-        .unwrap()
-        .json()
-        .unwrap();
-    (
-        shown["version"].as_u64().unwrap(),
-        shown["source"].as_str().unwrap().to_owned(),
-    )
+    let shown: v1::GetConfigResponse = atmctl_json(cluster, host, &["config", "show"]);
+    (shown.version, shown.source)
 }
 
 /// Sends `text` directly over gRPC, bypassing the checks of `atmctl`, and returns the error.
@@ -41,29 +39,18 @@ fn refusal(cluster: &Cluster, host: &str, text: &str) -> Status {
         let mut admin = AdminServiceClient::connect(address).await.unwrap();
         admin.apply_config(request).await.unwrap_err()
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    runtime.unwrap().block_on(call)
-}
-
-/// Removes every line that contains `word`.
-fn without(text: &str, word: &str) -> String {
-    let lines = text.lines().filter(|line| !line.contains(word));
-    lines.map(|line| format!("{line}\n")).collect()
+    block_on(call)
 }
 
 #[test]
 fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     // Four servers exist; the first version knows three of them.
     // The test counts turns, and the default scheduler goes by hash while the log is slow.
     let four = with_scheduler(&patient_configuration(3, 4).unwrap(), Scheduler::Wrr).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(four.clone())).unwrap();
     let (active, status) = cluster.active().unwrap();
-    let three = without(&four, "serv4");
+    let three = without_lines(&four, "serv4");
     let applied: Applied = apply(&cluster, &active, &three, &[]).json().unwrap();
     assert_eq!(
         (applied.version, applied.unchanged),
@@ -76,21 +63,18 @@ fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
 
     // Replace one server with another, sending the change through a backup.
     let backup = cluster.others(&active).remove(0);
-    let changed = without(&four, "serv1");
+    let changed = without_lines(&four, "serv1");
     let applied: Applied = apply(&cluster, &backup, &changed, &[]).json().unwrap();
     let version = status.config_version + 2;
     assert_eq!(applied.version, Some(version));
     assert!(applied.index.is_some());
     for atm in cluster.atms() {
-        wait_until("the version on every ATM", SETTLE_MAX, || {
-            match shown(&cluster, &atm) {
-                (number, text) if number == version && text == changed => Ok(()),
-                (number, _) => Err(format!("version {number} on {atm}")),
-            }
-        })
-        .unwrap();
+        retry("the version on every ATM", || match shown(&cluster, &atm) {
+            (number, text) if number == version && text == changed => Ok(()),
+            (number, _) => Err(format!("version {number} on {atm}")),
+        });
     }
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     assert_eq!(
         cluster.connections(&active).unwrap(),
         before,
@@ -98,26 +82,22 @@ fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
     );
 
     // A server that joins a service gets no clients until its first checks have passed.
-    let checked = cluster.wait_for("the checks of serv4", &[&active], SETTLE_MAX, |status| {
+    wait_for_status(&cluster, "the checks of serv4", &[&active], |status| {
         let lines = status.server("serv4").and_then(|it| it.service("lines"));
         lines.is_some_and(|it| it.healthy && !it.unchecked)
     });
-    checked.unwrap();
     let newer = cluster.lines(30).unwrap();
     let servers = newer.snapshot().servers;
     assert_eq!(servers.get("serv1"), None, "{servers:?}");
     assert_eq!(servers.get("serv4"), Some(&10), "{servers:?}");
     for client in [lines, newer] {
-        let report = client.finish(SETTLE_MAX);
-        assert!(report.is_unbroken(), "{report:#?}");
+        assert_unbroken(client);
     }
 }
 
 #[test]
 fn a_rejected_configuration_changes_nothing() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_patient().unwrap();
     let (active, status) = cluster.active().unwrap();
     let backup = cluster.others(&active).remove(0);

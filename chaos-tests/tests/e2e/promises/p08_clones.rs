@@ -2,10 +2,12 @@
 
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
-use chaos_tests::lab::{Lab, ROGUE_NAME, ready, with_note};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration};
+use chaos_tests::lab::{Lab, ROGUE_NAME, with_note};
 use chaos_tests::nemesis::{CLONE, Fault, Nemesis, OperationFault, Target};
 use trust::Authority;
+
+use crate::common::{assert_success, host_file, require_lab, retry, wait_for_output};
 
 const WAITS: &str = "this host does not have the address of its ATM";
 const REFUSED: &str = "this host is a clone";
@@ -22,14 +24,9 @@ fn start(atms: usize) -> Cluster {
     let keys = |lab: &Lab| lab.give_keys(&Authority::create().unwrap());
     let cluster = Cluster::start_prepared(builder, keys).unwrap();
     for host in cluster.atms() {
-        let version = cluster
-            .lab()
-            .host(&host)
-            .unwrap()
-            .dir()
-            .join("data/version");
+        let version = host_file(cluster.lab(), &host, "data/version");
         let is_saved = || version.exists().then_some(()).ok_or_else(String::new);
-        wait_until("a saved version", SETTLE_MAX, is_saved).unwrap();
+        retry("a saved version", is_saved);
     }
     cluster
 }
@@ -44,22 +41,12 @@ fn clone(cluster: &Cluster, host: &str) {
 /// Waits until the clone has logged `text`, and returns its log.
 fn wait_for_clone(cluster: &Cluster, text: &str) -> String {
     let path = cluster.lab().host(ROGUE_NAME).unwrap().log(CLONE);
-    wait_until(text, SETTLE_MAX, || {
-        let log = fs::read_to_string(&path).unwrap();
-        if log.contains(text) {
-            Ok(log)
-        } else {
-            Err(log)
-        }
-    })
-    .unwrap()
+    wait_for_output(text, || fs::read_to_string(&path).unwrap())
 }
 
 #[test]
 fn a_clone_is_refused_even_if_it_starts_before_the_original() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = start(3);
     cluster.switchover("atm1").unwrap();
     cluster.lab().inject(Fault::KILL, "atm3").unwrap();
@@ -75,9 +62,7 @@ fn a_clone_is_refused_even_if_it_starts_before_the_original() {
 
 #[test]
 fn the_clone_of_a_single_atm_yields_the_vip_to_the_original() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = start(1);
     cluster.lab().inject(Fault::KILL, "atm1").unwrap();
     clone(&cluster, "atm1");
@@ -90,9 +75,7 @@ fn the_clone_of_a_single_atm_yields_the_vip_to_the_original() {
 
 #[test]
 fn an_atm_that_has_moved_takes_part_once_its_new_address_is_applied() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = start(3);
     let lab = cluster.lab();
     cluster.switchover("atm1").unwrap();
@@ -106,8 +89,7 @@ fn an_atm_that_has_moved_takes_part_once_its_new_address_is_applied() {
     let text = fs::read_to_string(&hosts).unwrap();
     fs::write(&hosts, text.replace(&line("atm3"), &line(ROGUE_NAME))).unwrap();
     let moved = with_note(&named(3), "moved", "atm3");
-    let response = cluster.apply("atm1", &moved, &[]).unwrap();
-    assert_eq!(response.code, Some(0), "{response:?}");
+    assert_success(cluster.apply("atm1", &moved, &[]).unwrap());
     wait_for_clone(&cluster, "Raft started");
     let after = cluster.wait_until_whole(SETTLE_MAX).unwrap();
     assert_eq!(

@@ -6,10 +6,15 @@ use std::fs;
 use std::thread;
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, Role, SETTLE_MAX, Status, steady_configuration, wait_until};
-use chaos_tests::lab::{ATMD, Lab, program, ready};
+use chaos_tests::cluster::{Cluster, Role, SETTLE_MAX, Status, steady_configuration};
+use chaos_tests::lab::{ATMD, Lab, program};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Observer, Prober};
+
+use crate::common::{
+    assert_success, assert_survived, assert_unbroken, ensure, flowing_lines, host_file,
+    require_lab, retry, retry_atmctl, wait_for_flow, wait_for_status,
+};
 
 const CONNECTIONS: usize = 300;
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
@@ -45,34 +50,29 @@ pub(super) fn become_these(cluster: &Cluster, atms: &[&str]) -> Status {
         .iter()
         .map(|name| cluster.host_of(name).unwrap())
         .collect();
-    cluster
-        .wait_for(
-            &format!("the group is {atms:?}"),
-            &hosts,
-            SETTLE_MAX,
-            |status| {
-                let members = status.atms.iter().filter(|atm| atm.role() != Role::Joining);
-                let members: BTreeSet<String> = members.map(|atm| atm.name.clone()).collect();
-                status.active.is_some() && members == wanted && status.membership_change.is_empty()
-            },
-        )
-        .unwrap()
+    wait_for_status(
+        cluster,
+        &format!("the group is {atms:?}"),
+        &hosts,
+        |status| {
+            let members = status.atms.iter().filter(|atm| atm.role() != Role::Joining);
+            let members: BTreeSet<String> = members.map(|atm| atm.name.clone()).collect();
+            status.active.is_some() && members == wanted && status.membership_change.is_empty()
+        },
+    )
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn the_group_grows_shrinks_and_is_replaced_without_a_lost_line() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     // Every host's file lists all ATMs, so a non-member waits to be admitted.
     let text = steady_configuration(7, 3).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
     become_these(&cluster, &["1"]);
     let observer = Observer::start(cluster.lab()).unwrap();
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
-    let lines = cluster.lines(CONNECTIONS).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, CONNECTIONS);
     for atms in [
         &["1", "2", "3"][..],
         &["1", "2", "3", "4", "5"],
@@ -83,59 +83,40 @@ fn the_group_grows_shrinks_and_is_replaced_without_a_lost_line() {
         &["4", "5", "6"],
     ] {
         become_these(&cluster, atms);
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        wait_for_flow(&cluster, &lines);
     }
     drop(prober);
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
     let observation = observer.stop();
     observation.assert_single_owner();
 }
 
 #[test]
 fn an_atm_that_was_away_follows_a_leader_that_joined_meanwhile() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let all = ["1", "2", "3", "4"];
     let cluster = Cluster::start_with(Lab::builder().conf(with(&all))).unwrap();
     become_these(&cluster, &all[..3]);
     cluster.switchover("atm1").unwrap();
     cluster.lab().inject(Fault::CUT, "atm3").unwrap();
     become_these(&cluster, &all);
-    wait_until("atm4 active", SETTLE_MAX, || {
-        let response = cluster
-            .atmctl("atm1", &["failover", "--to", "10.1.0.4"])
-            .unwrap();
-        (response.code == Some(0))
-            .then_some(())
-            .ok_or(response.stderr)
-    })
-    .unwrap();
+    retry_atmctl(&cluster, "atm1", &["failover", "--to", "10.1.0.4"]);
     cluster.lab().heal_link("atm3").unwrap();
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
 }
 
 #[test]
 fn an_atm_that_was_away_while_all_others_were_replaced_finds_them_in_its_file() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let all = ["1", "2", "3", "4", "5"];
     let cluster = Cluster::start_with(Lab::builder().conf(with(&all))).unwrap();
     become_these(&cluster, &all[..3]);
     cluster.switchover("atm1").unwrap();
-    let saved = cluster
-        .lab()
-        .host("atm3")
-        .unwrap()
-        .dir()
-        .join("data/clusterserver.conf");
-    wait_until("atm3 has saved the version", SETTLE_MAX, || {
+    let saved = host_file(cluster.lab(), "atm3", "data/clusterserver.conf");
+    retry("atm3 has saved the version", || {
         let text = fs::read_to_string(&saved).unwrap_or_default();
-        (text == with(&all[..3])).then_some(()).ok_or(text)
-    })
-    .unwrap();
+        ensure(text == with(&all[..3]), text)
+    });
     cluster.lab().inject(Fault::KILL, "atm3").unwrap();
     become_these(&cluster, &all[2..]);
     for host in ["atm1", "atm2"] {
@@ -147,20 +128,12 @@ fn an_atm_that_was_away_while_all_others_were_replaced_finds_them_in_its_file() 
 
 #[test]
 fn two_atms_and_a_witness_survive_the_loss_of_either_and_the_witness_is_never_active() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_with(Lab::builder().conf(with(&["1", "2", "3w"]))).unwrap();
-    let lines = cluster.lines(20).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, 20);
     let witness = cluster.host_of("10.1.0.3").unwrap();
     // A witness needs no client-facing interface.
-    let settings = cluster
-        .lab()
-        .host(&witness)
-        .unwrap()
-        .dir()
-        .join("atmd.toml");
+    let settings = host_file(cluster.lab(), &witness, "atmd.toml");
     let text = fs::read_to_string(&settings).unwrap();
     fs::write(&settings, text.replace("interface = \"eth0\"\n", "")).unwrap();
     cluster.lab().inject(Fault::KILL, &witness).unwrap();
@@ -172,37 +145,27 @@ fn two_atms_and_a_witness_survive_the_loss_of_either_and_the_witness_is_never_ac
             let third = status.atm("10.1.0.3");
             status.active.is_some() && third.is_some_and(|atm| atm.role() == Role::Witness)
         };
-        let before = cluster.wait_for("a witness", &cluster.atms(), SETTLE_MAX, has_witness);
-        let before = before.unwrap();
+        let before = wait_for_status(&cluster, "a witness", &cluster.atms(), has_witness);
         let active = cluster.host_of(before.active.as_deref().unwrap()).unwrap();
         cluster.lab().inject(Fault::KILL, &active).unwrap();
-        cluster
-            .wait_for(
-                "the other ATM is active",
-                &[&witness],
-                SETTLE_MAX,
-                |status| status.active.is_some() && status.epoch > before.epoch,
-            )
-            .unwrap();
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        wait_for_status(&cluster, "the other ATM is active", &[&witness], |status| {
+            status.active.is_some() && status.epoch > before.epoch
+        });
+        wait_for_flow(&cluster, &lines);
         cluster.lab().inject(Fault::RESTART, &active).unwrap();
         cluster.wait_until_whole(SETTLE_MAX).unwrap();
     }
     // The witness may become the Raft leader, but must never acquire the lease.
     let log = cluster.log(&witness).unwrap();
     assert!(!log.contains("lease acquired"), "{log}");
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 }
 
 #[test]
 fn the_last_atm_of_three_makes_a_new_group_that_the_others_join() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_patient().unwrap();
-    let lines = cluster.lines(20).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, 20);
     let (active, before) = cluster.active().unwrap();
     let last = cluster.others(&active).remove(0);
     // The other two are a majority, so this ATM may lag.
@@ -237,7 +200,7 @@ fn the_last_atm_of_three_makes_a_new_group_that_the_others_join() {
     let (code, printed) = recover();
     assert_eq!(code, Some(0), "{printed}");
     cluster.lab().inject(Fault::RESTART, &last).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     let events = cluster.atmctl(&last, &["events"]).unwrap().stdout;
     assert!(
         events.contains("`atmd --recover` made a new group"),
@@ -246,59 +209,45 @@ fn the_last_atm_of_three_makes_a_new_group_that_the_others_join() {
     for other in &others {
         cluster.lab().inject(Fault::RESTART, other).unwrap();
     }
-    cluster
-        .wait_for("all are back", &[&last], SETTLE_MAX, |status| {
-            let is_whole = status.all_caught_up() && status.membership_change.is_empty();
-            is_whole && status.atms.len() == 3 && status.epoch > before.epoch
-        })
-        .unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    wait_for_status(&cluster, "all are back", &[&last], |status| {
+        let is_whole = status.all_caught_up() && status.membership_change.is_empty();
+        is_whole && status.atms.len() == 3 && status.epoch > before.epoch
+    });
+    assert_unbroken(lines);
 }
 
 #[test]
 fn removed_atms_serve_until_replaced_and_never_bootstrap_a_second_cluster() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start().unwrap();
-    let lines = cluster.lines(20).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, 20);
     // Another ATM founds the group if the first one is slow.
     let has_founded = |host: &String| cluster.log(host).unwrap().contains("group founded");
-    let founder = wait_until("the founder", SETTLE_MAX, || {
+    let founder = retry("the founder", || {
         cluster
             .atms()
             .into_iter()
             .find(has_founded)
             .ok_or_else(String::new)
     });
-    let founder = founder.unwrap();
 
     // None of the newly configured ATMs exists.
     let (active, before) = cluster.active().unwrap();
     let nobody = with(&["4", "5"]);
-    let response = cluster.apply(&active, &nobody, &[]).unwrap();
-    assert_eq!(response.code, Some(0), "{response:?}");
+    assert_success(cluster.apply(&active, &nobody, &[]).unwrap());
     for _ in 0..3 {
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        wait_for_flow(&cluster, &lines);
     }
     assert_eq!(cluster.active().unwrap().1.epoch, before.epoch);
 
     become_these(&cluster, &["1"]);
     let first = cluster.host_of("10.1.0.1").unwrap();
     let others = cluster.others(&first);
-    wait_until("they wait", SETTLE_MAX, || {
-        let logs: Vec<String> = others
-            .iter()
-            .map(|host| cluster.log(host).unwrap())
-            .collect();
-        let wait = logs
-            .iter()
-            .all(|log| log.contains("waiting to join the group"));
-        wait.then_some(()).ok_or(logs.concat())
-    })
-    .unwrap();
+    for host in &others {
+        cluster
+            .wait_for_log(host, "waiting to join the group")
+            .unwrap();
+    }
     cluster.lab().inject(Fault::KILL, &first).unwrap();
     // Wait longer than any of the others would before bootstrapping in place of the first ATM.
     thread::sleep(Duration::from_secs(6));
@@ -313,33 +262,21 @@ fn removed_atms_serve_until_replaced_and_never_bootstrap_a_second_cluster() {
         assert_eq!(name.as_deref(), Some(ATMD));
     }
     cluster.lab().inject(Fault::RESTART, &first).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(&cluster, lines);
 }
 
 #[test]
 fn a_disabled_atm_switches_over_and_stays_a_backup_until_it_is_enabled() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_patient().unwrap();
     let (active, before) = cluster.active().unwrap();
     let name = before.active.clone().unwrap();
     let order = |order: &str, name: &str| {
-        let response = cluster.atmctl(&active, &["atm", order, name]).unwrap();
-        assert_eq!(response.code, Some(0), "{response:?}");
+        assert_success(cluster.atmctl(&active, &["atm", order, name]).unwrap());
     };
     order("disable", &name);
     let is_other = |status: &Status| status.active.as_ref().is_some_and(|now| *now != name);
-    let after = cluster
-        .wait_for(
-            "another one is active",
-            &cluster.atms(),
-            SETTLE_MAX,
-            is_other,
-        )
-        .unwrap();
+    let after = wait_for_status(&cluster, "another one is active", &cluster.atms(), is_other);
     let log = cluster.log(&active).unwrap();
     assert!(
         !log.contains("switchover failed"),
@@ -352,9 +289,7 @@ fn a_disabled_atm_switches_over_and_stays_a_backup_until_it_is_enabled() {
     assert!(response.stderr.contains("disabled"), "{response:?}");
     order("enable", &name);
     order("disable", &second);
-    cluster
-        .wait_for("it may be again", &cluster.atms(), SETTLE_MAX, |status| {
-            status.active.as_ref().is_some_and(|now| *now != second)
-        })
-        .unwrap();
+    wait_for_status(&cluster, "it may be again", &cluster.atms(), |status| {
+        status.active.as_ref().is_some_and(|now| *now != second)
+    });
 }

@@ -3,11 +3,16 @@
 
 use std::{fs, thread};
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, steady_configuration};
-use chaos_tests::lab::{Lab, read_configuration, ready};
+use chaos_tests::cluster::{Cluster, Status, steady_configuration};
+use chaos_tests::lab::{Lab, read_configuration};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::Observer;
 use conf::TieBreaker;
+
+use crate::common::{
+    active_and_backup, assert_success, assert_survived, assert_unbroken, flowing_lines, host_file,
+    require_lab, wait_for_flow, wait_for_status,
+};
 
 const CONNECTIONS: usize = 20;
 const ATMS: [&str; 2] = ["atm1", "atm2"];
@@ -31,37 +36,31 @@ fn wait_for_voters(cluster: &Cluster, hosts: &[&str], count: usize) -> Status {
         status.active.is_some() && voters.filter(|atm| atm.reachable).count() == count
     };
     let what = format!("an active ATM and {count} votes");
-    cluster.wait_for(&what, hosts, SETTLE_MAX, holds).unwrap()
+    wait_for_status(cluster, &what, hosts, holds)
 }
 
 fn apply(cluster: &Cluster, host: &str, number: u32) {
-    let applied = cluster.apply(host, &file(number), &[]).unwrap();
-    assert_eq!(applied.code, Some(0), "{applied:?}");
+    assert_success(cluster.apply(host, &file(number), &[]).unwrap());
 }
 
 /// As in k0sproject/k0s#7371, where the stop of one of two members cost the other its quorum.
 #[test]
 fn either_atm_stops_and_returns_under_open_connections() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = start();
     let observer = Observer::start(cluster.lab()).unwrap();
-    let lines = cluster.lines(CONNECTIONS).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let (first, _) = cluster.active().unwrap();
-    let second = cluster.others(&first).remove(0);
+    let lines = flowing_lines(&cluster, CONNECTIONS);
+    let (first, second) = active_and_backup(&cluster);
     // The active ATM stops, and then the same one as a backup.
     for number in 1..=2 {
         cluster.end(&first).unwrap();
         wait_for_voters(&cluster, &[&second], 1);
         apply(&cluster, &second, number);
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        wait_for_flow(&cluster, &lines);
         cluster.lab().inject(Fault::RESTART, &first).unwrap();
         wait_for_voters(&cluster, &[&second], 2);
     }
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
     observer.stop().assert_single_owner();
 }
 
@@ -69,32 +68,24 @@ fn either_atm_stops_and_returns_under_open_connections() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn one_stops_as_soon_as_the_other_is_back() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = start();
-    let lines = cluster.lines(CONNECTIONS).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, CONNECTIONS);
     for [stops, stays] in [ATMS, [ATMS[1], ATMS[0]]].repeat(4) {
         cluster.end(stops).unwrap();
         wait_for_voters(&cluster, &[stays], 1);
         cluster.lab().inject(Fault::RESTART, stops).unwrap();
         let is_back = |status: &Status| status.atms.iter().all(|atm| atm.reachable);
-        let back = cluster.wait_for("both ATMs", &[stays], SETTLE_MAX, is_back);
-        back.unwrap();
+        wait_for_status(&cluster, "both ATMs", &[stays], is_back);
     }
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(&cluster, lines);
 }
 
 /// As in canonical/dqlite#323, where members that stopped together did not start again.
 #[test]
 #[ignore = "slow: make test-full"]
 fn both_stop_at_once_and_start_in_either_order() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = start();
     for (number, order) in (1..).zip([ATMS, [ATMS[1], ATMS[0]]].repeat(3)) {
         thread::scope(|scope| {
@@ -114,9 +105,7 @@ fn both_stop_at_once_and_start_in_either_order() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn the_only_voter_restarts_and_admits_a_new_directory_of_the_other() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = start();
     cluster.end("atm2").unwrap();
     for fault in [Fault::TERMINATE, Fault::KILL] {
@@ -124,7 +113,7 @@ fn the_only_voter_restarts_and_admits_a_new_directory_of_the_other() {
         cluster.lab().inject(Fault::RESTART, "atm1").unwrap();
         wait_for_voters(&cluster, &["atm1"], 1);
     }
-    fs::remove_dir_all(cluster.lab().host("atm2").unwrap().dir().join("data")).unwrap();
+    fs::remove_dir_all(host_file(cluster.lab(), "atm2", "data")).unwrap();
     cluster.lab().inject(Fault::RESTART, "atm2").unwrap();
     wait_for_voters(&cluster, &["atm1"], 2);
 }

@@ -6,9 +6,11 @@ use std::net::TcpListener;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration};
 use chaos_tests::lab::{ATMD, Condition, Lab, PEER_PORT, program, ready};
 use chaos_tests::nemesis::Fault;
+
+use crate::common::{ensure, require_lab, retry, wait_for_output, wait_for_status};
 
 /// Exit codes from sysexits.h.
 const UNAVAILABLE: i32 = 69;
@@ -101,32 +103,15 @@ impl Bench {
         let leases = || self.log(host).matches("lease acquired").count();
         let before = leases();
         self.spawn(host);
-        wait_until("a lease", SETTLE_MAX, || {
-            if leases() > before {
-                Ok(())
-            } else {
-                Err(self.log(host))
-            }
-        })
-        .unwrap();
+        retry("a lease", || ensure(leases() > before, self.log(host)));
         self.lab.inject(Fault::KILL, host).unwrap();
     }
 
     /// Dumps the addresses, links and packet filter rules of a host.
     fn state(&self, host: &str) -> String {
         let script = "ip -o addr | sed 's/valid_lft.*//'; ip -o link; nft --stateless list ruleset";
-        let output = self
-            .lab
-            .host(host)
-            .unwrap()
-            .exec(["sh", "-c", script])
-            .unwrap();
-        assert!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        String::from_utf8_lossy(&output.stdout).into_owned()
+        let host = self.lab.host(host).unwrap();
+        host.capture_stdout(["sh", "-c", script]).unwrap()
     }
 
     /// Asserts that no VIP, packet filter rule or listening socket remains.
@@ -143,6 +128,19 @@ impl Bench {
         let own = place.address();
         let bind = || TcpListener::bind((own, PEER_PORT)).map(release);
         place.in_netns(bind).unwrap().unwrap();
+    }
+
+    fn check(&self, host: &str) -> End {
+        self.run_through(host, &[], &["--check"])
+    }
+
+    /// Checks that `atmctl status` finds the daemon unavailable, and returns its error message.
+    fn failed_status(&self, host: &str) -> String {
+        let (atmctl, host) = (program("atmctl").unwrap(), self.lab.host(host).unwrap());
+        let output = host.exec([atmctl.to_str().unwrap(), "status"]).unwrap();
+        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(UNAVAILABLE), "{printed}");
+        printed
     }
 }
 
@@ -185,9 +183,7 @@ fn a_wrong_clusterserver_conf_is_shown_at_its_place() {
         .run("atm1")
         .is(CONFIG, &["Nonsense", "soon", &places[0], &places[1]]);
     bench.assert_nothing_left("atm1");
-    bench
-        .run_through("atm1", &[], &["--check"])
-        .is(CONFIG, &["Nonsense", &places[0]]);
+    bench.check("atm1").is(CONFIG, &["Nonsense", &places[0]]);
 
     fs::remove_file(bench.file("atm1", "clusterserver.conf")).unwrap();
     bench.run("atm1").is(
@@ -225,9 +221,7 @@ fn a_wrong_atmd_toml_is_shown_at_its_place() {
         assert_ne!(changed, toml);
         write(&changed);
         bench.run("atm1").is(CONFIG, &words);
-        bench
-            .run_through("atm1", &[], &["--check"])
-            .is(CONFIG, &words);
+        bench.check("atm1").is(CONFIG, &words);
     }
     fs::remove_file(bench.file("atm1", "atmd.toml")).unwrap();
     bench
@@ -258,7 +252,7 @@ fn a_host_without_a_role_is_rejected() {
         .run("atm1")
         .is(CONFIG, &["neither an ATM nor a server", "name"]);
     bench
-        .run_through("atm1", &[], &["--check"])
+        .check("atm1")
         .is(CONFIG, &["neither an ATM nor a server"]);
     bench.assert_nothing_left("atm1");
 }
@@ -406,11 +400,7 @@ fn overwrite(dir: &Path) {
 fn a_data_directory_in_use_is_refused() {
     let Some(bench) = Bench::new(1) else { return };
     bench.spawn("atm1");
-    wait_until("a lease", SETTLE_MAX, || match bench.log("atm1") {
-        log if log.contains("lease acquired") => Ok(()),
-        log => Err(log),
-    })
-    .unwrap();
+    wait_for_output("lease acquired", || bench.log("atm1"));
     let elsewhere =
         |text: &str| text.replace(":7410", ":7510") + "admin_socket = \"/run/atmd/other\"\n";
     bench.change("atm1", "atmd.toml", elsewhere);
@@ -429,37 +419,26 @@ const KNOWN_INDEX: u64 = 6;
 
 #[test]
 fn a_known_member_that_lost_its_data_directory_waits_and_says_why() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_patient().unwrap();
     // Wait until every member's data directory is recorded in the log.
     let hosts = cluster.atms();
-    cluster
-        .wait_for("three directories known", &hosts, SETTLE_MAX, |s| {
-            s.applied_index >= KNOWN_INDEX && s.all_caught_up()
-        })
-        .unwrap();
+    wait_for_status(&cluster, "three directories known", &hosts, |s| {
+        s.applied_index >= KNOWN_INDEX && s.all_caught_up()
+    });
     let (active, status) = cluster.active().unwrap();
     let lost = cluster.others(&active).remove(0);
     cluster.lab().inject(Fault::KILL, &lost).unwrap();
     let dir = cluster.lab().host(&lost).unwrap().dir();
     fs::remove_dir_all(dir.join("data")).unwrap();
     cluster.lab().inject(Fault::RESTART, &lost).unwrap();
-    wait_until("it says why it waits", SETTLE_MAX, || {
-        let log = cluster.log(&lost).unwrap();
-        let words = [
-            "another data directory",
-            "move that back",
-            "atmctl atm forget",
-        ];
-        words
-            .iter()
-            .all(|word| log.contains(word))
-            .then_some(())
-            .ok_or(log)
-    })
-    .unwrap();
+    for words in [
+        "another data directory",
+        "move that back",
+        "atmctl atm forget",
+    ] {
+        cluster.wait_for_log(&lost, words).unwrap();
+    }
     let after = cluster.status(&active).unwrap();
     assert_eq!((after.active, after.epoch), (status.active, status.epoch));
 }
@@ -474,21 +453,10 @@ fn an_atm_with_another_configuration_waits_and_names_the_other() {
         bench.spawn(atm);
     }
     for (atm, other) in [("atm1", "10.1.0.2"), ("atm2", "10.1.0.1")] {
-        wait_until("the other is named", SETTLE_MAX, || match bench.log(atm) {
-            log if log.contains(&format!("{other} has a different clusterserver.conf")) => Ok(()),
-            log => Err(log),
-        })
-        .unwrap();
+        let warning = format!("{other} has a different clusterserver.conf");
+        wait_for_output(&warning, || bench.log(atm));
         assert_eq!(bench.lab.condition(atm, ATMD).unwrap(), Condition::Running);
-        let atmctl = program("atmctl").unwrap();
-        let output = bench
-            .lab
-            .host(atm)
-            .unwrap()
-            .exec([atmctl.to_str().unwrap(), "status"])
-            .unwrap();
-        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(UNAVAILABLE), "{printed}");
+        let printed = bench.failed_status(atm);
         assert!(printed.contains("same configuration"), "{printed}");
     }
     fs::copy(
@@ -497,15 +465,7 @@ fn an_atm_with_another_configuration_waits_and_names_the_other() {
     )
     .unwrap();
     bench.lab.inject(Fault::RESTART, "atm2").unwrap();
-    wait_until("a lease once the files are equal", SETTLE_MAX, || {
-        let logs = [bench.log("atm1"), bench.log("atm2")].concat();
-        if logs.contains("lease acquired") {
-            Ok(())
-        } else {
-            Err(logs)
-        }
-    })
-    .unwrap();
+    wait_for_output("lease acquired", || bench.log("atm1") + &bench.log("atm2"));
 }
 
 #[test]
@@ -516,7 +476,7 @@ fn checking_valid_files_prints_the_hosts_role_and_changes_nothing() {
         ("serv1", "this host is server serv1"),
     ] {
         bench
-            .run_through(host, &[], &["--check"])
+            .check(host)
             .is(0, &["clusterserver.conf is valid", part]);
         bench.assert_nothing_left(host);
         assert!(!bench.file(host, "data").exists());
@@ -526,15 +486,7 @@ fn checking_valid_files_prints_the_hosts_role_and_changes_nothing() {
 #[test]
 fn atmctl_reports_that_atmd_is_not_running() {
     let Some(bench) = Bench::new(1) else { return };
-    let atmctl = program("atmctl").unwrap();
-    let output = bench
-        .lab
-        .host("atm1")
-        .unwrap()
-        .exec([atmctl.to_str().unwrap(), "status"])
-        .unwrap();
-    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(UNAVAILABLE), "{printed}");
+    let printed = bench.failed_status("atm1");
     for word in [
         "/run/atmd/admin.sock",
         "is atmd running there?",

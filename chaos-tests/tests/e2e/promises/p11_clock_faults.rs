@@ -1,22 +1,21 @@
 //! P11: wrong clocks and CPU starvation on the active ATM break no connection.
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration};
+use chaos_tests::cluster::steady_configuration;
 use chaos_tests::injectors::{Injectors, clock_page};
-use chaos_tests::lab::{ATMD, Lab, program, ready, skipped};
+use chaos_tests::lab::{Lab, skipped};
 use chaos_tests::nemesis::{ClockFault, Fault, Nemesis, ResourceFault, Target};
+
+use crate::common::{assert_unbroken, require_lab, start_injectable, wait_for_flow};
 
 #[test]
 fn wrong_clocks_and_pauses_break_no_connection() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let injectors = Injectors {
         faulty_clock: true,
         ..Injectors::default()
     };
     let builder = Lab::builder().conf(steady_configuration(3, 3).unwrap());
-    let cluster =
-        Cluster::start_with_injectors(builder, &program(ATMD).unwrap(), &[], &injectors).unwrap();
+    let cluster = start_injectable(builder, &injectors);
     let (active, _) = cluster.active().unwrap();
     let page = clock_page(cluster.lab(), &active).unwrap();
     if page.replaces_all().unwrap() != Some(true) {
@@ -27,9 +26,9 @@ fn wrong_clocks_and_pauses_break_no_connection() {
     let lines = cluster.lines(20).unwrap();
     let under = |fault| {
         let (_, mut undo) = nemesis.inject(Target::Active, fault).unwrap();
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        wait_for_flow(&cluster, &lines);
         undo.run(&nemesis).unwrap();
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        wait_for_flow(&cluster, &lines);
     };
     let (before, status) = cluster.active().unwrap();
     for ms in [3_600_000, -3_600_000] {
@@ -46,6 +45,5 @@ fn wrong_clocks_and_pauses_break_no_connection() {
     }
     under(Fault::Clock(ClockFault::Suspend { ms: 5_000 }));
     under(Fault::Resource(ResourceFault::Starve));
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 }

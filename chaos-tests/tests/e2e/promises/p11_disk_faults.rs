@@ -5,12 +5,15 @@ use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 
-use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, patient_configuration, steady_configuration, wait_until,
-};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, patient_configuration, steady_configuration};
 use chaos_tests::injectors::{Class, Count, Disk, DiskKind, Injectors, disk_page};
-use chaos_tests::lab::{ATMD, Condition, Lab, program, ready};
+use chaos_tests::lab::{ATMD, Condition, Lab};
 use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, PowerFault, Target, heal_all};
+
+use crate::common::{
+    assert_unbroken, ensure, require_lab, retry, start_injectable, wait_for_flow, wait_for_output,
+    wait_for_status,
+};
 
 /// Starts a cluster whose ATMs have disks that can fail.
 fn cluster(injectors: &Injectors) -> Cluster {
@@ -19,7 +22,7 @@ fn cluster(injectors: &Injectors) -> Cluster {
 
 fn cluster_of(text: String, injectors: &Injectors) -> Cluster {
     let builder = Lab::builder().conf(text);
-    Cluster::start_with_injectors(builder, &program(ATMD).unwrap(), &[], injectors).unwrap()
+    start_injectable(builder, injectors)
 }
 
 /// Applies one more version of the configuration and returns its number.
@@ -32,9 +35,7 @@ fn apply(cluster: &Cluster, host: &str, note: &str) -> u64 {
 
 #[test]
 fn an_active_atm_whose_disk_hangs_is_fenced_and_another_takes_over() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = cluster(&Injectors::for_disk_faults());
     let nemesis = Nemesis::new(&cluster);
     let lines = cluster.lines(20).unwrap();
@@ -53,7 +54,7 @@ fn an_active_atm_whose_disk_hangs_is_fenced_and_another_takes_over() {
     injected
         .wait(Class::Log, "its log hangs", SETTLE_MAX, hangs)
         .unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     undo.run(&nemesis).unwrap();
 
     // A moderately slow disk does not cause a failover.
@@ -83,11 +84,9 @@ fn an_active_atm_whose_disk_hangs_is_fenced_and_another_takes_over() {
     let churn = cluster.churn(20, 3).unwrap();
     let name = cluster.name_of(&active).unwrap();
     let survivors = cluster.others(&active);
-    cluster
-        .wait_for("another active ATM", &survivors, SETTLE_MAX, |status| {
-            status.epoch > before && status.active.as_ref().is_some_and(|now| *now != name)
-        })
-        .unwrap();
+    wait_for_status(&cluster, "another active ATM", &survivors, |status| {
+        status.epoch > before && status.active.as_ref().is_some_and(|now| *now != name)
+    });
     let hanging = disk_page(cluster.lab(), &active)
         .unwrap()
         .count(Class::Sync)
@@ -96,27 +95,22 @@ fn an_active_atm_whose_disk_hangs_is_fenced_and_another_takes_over() {
     // The stalled ATM still responds as a backup, but the status must show that it cannot take
     // over.
     let notice = format!("{name} cannot serve clients: the disk of its data_dir hangs");
-    cluster
-        .wait_for(&notice, &survivors, SETTLE_MAX, |status| {
-            status.notices.contains(&notice)
-        })
-        .unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_status(&cluster, &notice, &survivors, |status| {
+        status.notices.contains(&notice)
+    });
+    wait_for_flow(&cluster, &lines);
 
     undo.run(&nemesis).unwrap();
     let whole = cluster.wait_until_whole(SETTLE_MAX).unwrap();
     assert_eq!(whole.config_version, version);
     cluster.wait_for_log(&active, "disk stalled").unwrap();
     drop(churn);
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 }
 
 #[test]
 fn open_connections_go_on_while_all_disks_hang() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = cluster(&Injectors::for_disk_faults());
     let nemesis = Nemesis::new(&cluster);
     let lines = cluster.lines(20).unwrap();
@@ -131,26 +125,21 @@ fn open_connections_go_on_while_all_disks_hang() {
         let name = cluster.name_of(&host).unwrap();
         let notice = format!("{name} cannot serve clients: the disk of its data_dir hangs");
         let asked = std::slice::from_ref(&active);
-        cluster
-            .wait_for(&notice, asked, SETTLE_MAX, |status| {
-                status.notices.contains(&notice)
-            })
-            .unwrap();
+        wait_for_status(&cluster, &notice, asked, |status| {
+            status.notices.contains(&notice)
+        });
     }
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
 
     undo.run(&nemesis).unwrap();
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 }
 
 /// Each sync takes four times the lease duration.
 #[test]
 fn slow_disks_at_all_backups_cause_no_failover() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = cluster(&Injectors {
         disk: DiskKind::Memory { mib: 80 },
         ..Injectors::for_disk_faults()
@@ -162,7 +151,7 @@ fn slow_disks_at_all_backups_cause_no_failover() {
     });
     // A busy machine can also cause a failover, so retry until one attempt has none.
     let mut numbers = 1..;
-    wait_until("a slow commit within one ownership", SETTLE_MAX, || {
+    retry("a slow commit within one ownership", || {
         let before = cluster.wait_until_whole(SETTLE_MAX).unwrap();
         let active = cluster.active().unwrap().0;
         let number = numbers.next().unwrap();
@@ -174,18 +163,13 @@ fn slow_disks_at_all_backups_cause_no_failover() {
         undo.run(&nemesis).unwrap();
         let after = cluster.wait_until_whole(SETTLE_MAX).unwrap();
         let has_stayed = response.code == Some(0) && after.epoch == before.epoch;
-        has_stayed
-            .then_some(())
-            .ok_or(format!("epoch {}", after.epoch))
-    })
-    .unwrap();
+        ensure(has_stayed, format!("epoch {}", after.epoch))
+    });
 }
 
 #[test]
 fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let injectors = Injectors {
         disk: DiskKind::Memory { mib: 80 },
         faulty_disk: true,
@@ -210,13 +194,8 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
         let injected = &injected[0];
         // The other ATMs form a majority, so the change is still committed.
         let version = apply(&cluster, &active, &format!("version of fault {number}"));
-        wait_until("it says what is wrong with its disk", SETTLE_MAX, || {
-            let log = cluster.log(injected).unwrap();
-            let written = log.contains(output);
-            written.then_some(()).ok_or(log)
-        })
-        .unwrap();
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        cluster.wait_for_log(injected, output).unwrap();
+        wait_for_flow(&cluster, &lines);
         undo.run(&nemesis).unwrap();
         let whole = cluster.wait_until_whole(SETTLE_MAX).or_else(|_| {
             // The daemon may have exited just as its disk was healed. Restart it.
@@ -231,16 +210,13 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
             "a backup's disk deposed nobody"
         );
     }
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let injectors = Injectors::for_disk_faults();
     let _ = writeln!(std::io::stderr(), "power cuts of {:?}", injectors.disk);
     let cluster = cluster(&injectors);
@@ -269,13 +245,10 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
         assert!(whole.epoch > epoch, "{whole:?}");
         epoch = whole.epoch;
         // An ATM that has restarted is elected before it has applied its log again.
-        let events = wait_until("the event of the new epoch", SETTLE_MAX, || {
-            let events = cluster.atmctl(&active, &["events"]).unwrap().stdout;
-            let is_there = events.contains(&format!("epoch {epoch}:"));
-            is_there.then(|| events.clone()).ok_or(events)
-        });
+        let read = || cluster.atmctl(&active, &["events"]).unwrap().stdout;
+        let events = wait_for_output(&format!("epoch {epoch}:"), read);
         let wrong = format!("epoch {epoch}: the first of this group");
-        assert!(!events.unwrap().contains(&wrong), "{wrong}");
+        assert!(!events.contains(&wrong), "{wrong}");
         for atm in cluster.atms() {
             let now = cluster.connections(&atm).unwrap();
             for (client, server) in &known {
@@ -285,17 +258,14 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
                 }
             }
         }
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        wait_for_flow(&cluster, &lines);
     }
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 }
 
 #[test]
 fn what_was_not_synced_is_gone_after_a_power_cut_and_what_was_is_there() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     for injectors in [
         Injectors::for_disk_faults(),
         Injectors {

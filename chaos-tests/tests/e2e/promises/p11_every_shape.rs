@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use chaos_tests::checkers::Checker;
 use chaos_tests::cluster::SETTLE_MAX;
-use chaos_tests::lab::{ready, skipped};
+use chaos_tests::lab::skipped;
 use chaos_tests::matrix;
 use chaos_tests::run::Interrupt;
 use chaos_tests::trial::{self, Deployment, On, Options, Product, Row, Setup, Shape};
+
+use crate::common::require_lab;
 
 fn survives_a_crash(shape: &Shape, on: On) {
     if let Some(package) = Product::Atm.missing_package(shape) {
         return skipped(format_args!("the package {package} is not installed"));
     }
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let options = Options {
         bound: SETTLE_MAX,
         hold: Duration::from_secs(2),

@@ -5,20 +5,22 @@ use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{
     Cluster, SETTLE_MAX, ServerService, only_lines, patient_configuration, steady_configuration,
-    wait_until,
 };
-use chaos_tests::lab::{Lab, Signal, read_configuration, ready};
+use chaos_tests::lab::{Lab, Signal, read_configuration};
 use chaos_tests::nemesis::Fault;
 use conf::ForwardingMethod;
 use serde_json::Value;
+
+use crate::common::{
+    active_and_backup, assert_survived, atmctl_json, ensure, exec, flowing_lines, require_lab,
+    retry, wait_for_flow, wait_for_status,
+};
 
 const SOON: Duration = Duration::from_millis(500);
 
 #[test]
 fn an_atm_that_cannot_reach_clients_switches_over() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     // Speed up the health checks, which take half a minute by default.
     let text = steady_configuration(3, 3).unwrap();
     let mut config = read_configuration("generated", &text).unwrap();
@@ -30,35 +32,29 @@ fn an_atm_that_cannot_reach_clients_switches_over() {
     }
     let text = conf::print(&config);
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
-    let lines = cluster.lines(20).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, 20);
     let (before, _) = cluster.active().unwrap();
     let (name, others) = (cluster.name_of(&before).unwrap(), cluster.others(&before));
     cluster.lab().inject(Fault::CUT_CLIENTS, &before).unwrap();
-    cluster
-        .wait_for("another one is active", &others, SETTLE_MAX, |status| {
-            let active = status.active.as_ref();
-            active.is_some_and(|active| *active != name)
-                && !status.atm(&name).unwrap().fault.is_empty()
-        })
-        .unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_status(&cluster, "another one is active", &others, |status| {
+        let active = status.active.as_ref();
+        active.is_some_and(|active| *active != name) && !status.atm(&name).unwrap().fault.is_empty()
+    });
+    wait_for_flow(&cluster, &lines);
 
     // An ATM that reaches the servers is trusted, even if the majority does not reach them.
     let (active, _) = cluster.active().unwrap();
     let second = others.iter().find(|other| **other != active).unwrap();
     cluster.lab().inject(Fault::CUT_CLIENTS, second).unwrap();
-    cluster
-        .wait_for("two are not ready", &others, SETTLE_MAX, |status| {
-            status
-                .atms
-                .iter()
-                .filter(|atm| !atm.fault.is_empty())
-                .count()
-                == 2
-        })
-        .unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_status(&cluster, "two are not ready", &others, |status| {
+        status
+            .atms
+            .iter()
+            .filter(|atm| !atm.fault.is_empty())
+            .count()
+            == 2
+    });
+    wait_for_flow(&cluster, &lines);
     for atm in cluster.atms() {
         let log = cluster.log(&atm).unwrap();
         assert!(!log.contains(r#"service="" healthy=false"#), "{log}");
@@ -79,29 +75,21 @@ fn an_atm_that_cannot_reach_clients_switches_over() {
         assert_eq!(none_is_ready().unwrap().epoch, epoch);
     }
     cluster.lab().heal_network().unwrap();
-    cluster
-        .wait_for("all are fit", &others, SETTLE_MAX, |status| {
-            status.atms.iter().all(|atm| atm.fault.is_empty())
-        })
-        .unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    wait_for_status(&cluster, "all are fit", &others, |status| {
+        status.atms.iter().all(|atm| atm.fault.is_empty())
+    });
+    assert_survived(&cluster, lines);
 }
 
 /// After a switchover, `atmctl` reports connections and scheduling decisions correctly.
 #[test]
 fn a_successor_counts_no_connection_that_has_ended() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_patient().unwrap();
-    let lines = cluster.lines(20).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, 20);
     let (active, before) = cluster.active().unwrap();
     let states = |host: &str| {
-        let list = cluster.atmctl(host, &["connections"]).unwrap();
-        let list: Value = list.json().unwrap();
+        let list: Value = atmctl_json(&cluster, host, &["connections"]);
         let all = list["connections"].as_array().unwrap().iter();
         let mut found: Vec<_> = all.map(|one| one["state"].clone()).collect();
         found.dedup();
@@ -109,11 +97,10 @@ fn a_successor_counts_no_connection_that_has_ended() {
     };
     assert_eq!(states(&active), ["established"]);
     lines.finish(SETTLE_MAX);
-    wait_until("all have ended", SETTLE_MAX, || {
+    retry("all have ended", || {
         let live = cluster.status(&active).unwrap().connections;
-        (live == 0).then_some(()).ok_or(format!("{live} live"))
-    })
-    .unwrap();
+        ensure(live == 0, format!("{live} live"))
+    });
     cluster.switchover(&cluster.others(&active)[0]).unwrap();
     let (successor, after) = cluster.active().unwrap();
     assert!(successor != active && after.epoch > before.epoch);
@@ -146,9 +133,7 @@ fn a_successor_counts_no_connection_that_has_ended() {
 /// A server may respond at its own address while the path through the VIP is broken.
 #[test]
 fn a_server_that_is_unreachable_through_the_vip_is_down() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let text = steady_configuration(3, 4).unwrap();
     let mut config = read_configuration("generated", &text).unwrap();
     for pool in &mut config.server_pools {
@@ -166,8 +151,7 @@ fn a_server_that_is_unreachable_through_the_vip_is_down() {
     }
     let text = conf::print(&config);
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
-    let lines = cluster.lines(4).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, 4);
     lines.finish(SETTLE_MAX);
     let vip = cluster.vip();
     for (server, method) in [("serv1", "tunnel"), ("serv2", "direct")] {
@@ -177,14 +161,12 @@ fn a_server_that_is_unreachable_through_the_vip_is_down() {
         );
         host.capture_stdout(["nft", &filter]).unwrap();
         let wait_for = |what: &str, holds: &dyn Fn(&ServerService) -> bool| {
-            cluster
-                .wait_for(what, &cluster.atms(), SETTLE_MAX, |status| {
-                    let mut servers = status.servers.iter();
-                    let found = servers.find(|found| found.name == server);
-                    let lines = found.and_then(|found| found.service("lines"));
-                    lines.is_some_and(holds)
-                })
-                .unwrap();
+            wait_for_status(&cluster, what, &cluster.atms(), |status| {
+                let mut servers = status.servers.iter();
+                let found = servers.find(|found| found.name == server);
+                let lines = found.and_then(|found| found.service("lines"));
+                lines.is_some_and(holds)
+            });
         };
         let reason = format!("answers at its own address, not at {vip} by {method}: ");
         wait_for("it is down", &|service| {
@@ -199,9 +181,7 @@ fn a_server_that_is_unreachable_through_the_vip_is_down() {
 
 #[test]
 fn host_settings_are_restored_and_files_are_reloaded() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     // A failover, or the verdicts on services that no server runs, would grow the log.
     let text = only_lines(&patient_configuration(3, 3).unwrap()).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
@@ -215,11 +195,10 @@ fn a_server_keeps_its_vip_and_its_tunnel(cluster: &Cluster) {
     let vip = format!("{}/32", cluster.vip());
     // The cluster can be whole before the server has set up its host.
     let is_set_up = format!("ip addr show dev lo | grep -F {vip} && ip link show atmtun0");
-    wait_until("the VIP and the tunnel", SETTLE_MAX, || {
+    retry("the VIP and the tunnel", || {
         let found = server.capture_stdout(["sh", "-c", &is_set_up]);
         found.map_err(|error| error.to_string())
-    })
-    .unwrap();
+    });
     let strict = "echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter";
     for (change, query, expected) in [
         (
@@ -254,22 +233,15 @@ fn a_server_keeps_its_vip_and_its_tunnel(cluster: &Cluster) {
         ),
     ] {
         server.capture_stdout(change.iter().copied()).unwrap();
-        wait_until(&format!("{expected} after {change:?}"), SETTLE_MAX, || {
+        retry(&format!("{expected} after {change:?}"), || {
             let found = server
                 .capture_stdout(query.split(' '))
                 .map_err(|error| error.to_string())?;
-            if found.contains(expected) {
-                Ok(())
-            } else {
-                Err(found)
-            }
-        })
-        .unwrap();
+            ensure(found.contains(expected), found)
+        });
     }
     let lines = cluster.lines(20).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_survived(cluster, lines);
 }
 
 fn a_changed_file_is_taken_in_once(cluster: &Cluster) {
@@ -282,17 +254,7 @@ fn a_changed_file_is_taken_in_once(cluster: &Cluster) {
         fs::write(&path, text.replace(from, to)).unwrap();
         host.signal(Signal::HUP).unwrap();
     };
-    let logs = |host: &str, output: &str| {
-        wait_until(&format!("{output:?} on {host}"), SETTLE_MAX, || {
-            let log = cluster.log(host).map_err(|error| error.to_string())?;
-            if log.contains(output) {
-                Ok(())
-            } else {
-                Err(log)
-            }
-        })
-        .unwrap();
-    };
+    let logs = |host: &str, output: &str| cluster.wait_for_log(host, output).unwrap();
     assert_eq!(version(), 1);
     let setting = "ConnectionTimeout ";
     edit("atm1", setting, "ConnectionTimeout 1");
@@ -301,48 +263,40 @@ fn a_changed_file_is_taken_in_once(cluster: &Cluster) {
     // This edit is based on the outdated version 1, so every reload is refused.
     for times in 1..=2 {
         edit("atm2", setting, "ConnectionTimeout 2");
-        wait_until("atm2 refuses", SETTLE_MAX, || {
+        retry("atm2 refuses", || {
             let log = cluster.log("atm2").map_err(|error| error.to_string())?;
             let refused = log.matches("not based on the version in force").count();
-            if refused == times { Ok(()) } else { Err(log) }
-        })
-        .unwrap();
+            ensure(refused == times, log)
+        });
     }
     edit("atm3", setting, "Nonsense ");
     logs("atm3", "not reloaded: the file has errors");
     edit("atm3", "Nonsense ", setting);
     logs("atm3", "not based on the version in force");
     edit("atm3", setting, "Nonsense ");
-    cluster
-        .wait_for("a notice", &cluster.atms(), SETTLE_MAX, |status| {
-            let notices = status.notices.join("\n");
-            notices.contains("has errors") && notices.contains("version 2 stays in force")
-        })
-        .unwrap();
+    wait_for_status(cluster, "a notice", &cluster.atms(), |status| {
+        let notices = status.notices.join("\n");
+        notices.contains("has errors") && notices.contains("version 2 stays in force")
+    });
     assert_eq!(version(), 2);
 }
 
 fn the_log_stands_still_while_an_atm_hears_nothing(cluster: &Cluster) {
     const WHILE: Duration = Duration::from_secs(3);
-    let (active, _) = cluster.active().unwrap();
-    let deaf = cluster.others(&active).remove(0);
-    let host = cluster.lab().host(&deaf).unwrap();
+    let (active, deaf) = active_and_backup(cluster);
     cluster.lab().inject(Fault::KILL, &deaf).unwrap();
     let filter =
         "table inet fw { chain in { type filter hook input priority 0; tcp dport 7410 drop; }; }";
-    host.capture_stdout(["nft", filter]).unwrap();
+    exec(cluster, &deaf, &["nft", filter]);
     cluster.lab().inject(Fault::RESTART, &deaf).unwrap();
-    wait_until("it takes part", SETTLE_MAX, || {
+    retry("it takes part", || {
         let log = cluster.log(&deaf).map_err(|error| error.to_string())?;
         let starts = log.matches("Raft started").count();
-        if starts == 2 { Ok(()) } else { Err(log) }
-    })
-    .unwrap();
+        ensure(starts == 2, log)
+    });
     let index = || cluster.status(&active).unwrap().applied_index;
-    let (before, until) = (index(), Instant::now() + WHILE);
-    while Instant::now() < until {
-        std::thread::sleep(WHILE / 10);
-    }
+    let before = index();
+    std::thread::sleep(WHILE);
     // The ATM asks to be registered four times a second, which must not grow the log.
     let written = index() - before;
     assert!(written < 8, "{written} entries in {WHILE:?}");

@@ -1,15 +1,15 @@
 //! A hanging `nft` stops neither the log nor the clients (ADR-0044).
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, patient_configuration, with_scheduler};
+use chaos_tests::cluster::{Cluster, patient_configuration, with_scheduler};
 use chaos_tests::injectors::{Injectors, StandIn};
-use chaos_tests::lab::{ATMD, Lab, program, ready};
+use chaos_tests::lab::{ATMD, Lab, program};
 use conf::Scheduler;
+
+use crate::common::{assert_survived, require_lab, wait_for_status};
 
 #[test]
 fn clients_are_served_while_nft_hangs_on_every_atm() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     // With `wrr`, each new connection waits for the log.
     let text = with_scheduler(&patient_configuration(3, 1).unwrap(), Scheduler::Wrr).unwrap();
     let dir = tempfile::tempdir().unwrap();
@@ -28,11 +28,10 @@ fn clients_are_served_while_nft_hangs_on_every_atm() {
         }
     };
     let wait_for_faults = |count| {
-        let found = cluster.wait_for("the faults of nft", &atms, SETTLE_MAX, |status| {
+        wait_for_status(&cluster, "the faults of nft", &atms, |status| {
             let faulty = status.atms.iter().filter(|atm| atm.fault.contains("nft"));
             faulty.count() == count
         });
-        found.unwrap();
     };
     set_hanging(true);
     let pool = text.lines().find(|it| it.contains("AddServerPool"));
@@ -47,8 +46,6 @@ fn clients_are_served_while_nft_hangs_on_every_atm() {
     set_hanging(false);
     wait_for_faults(0);
     for lines in [old, new] {
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-        let report = lines.finish(SETTLE_MAX);
-        assert!(report.is_unbroken(), "{report:#?}");
+        assert_survived(&cluster, lines);
     }
 }

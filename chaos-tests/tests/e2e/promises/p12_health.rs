@@ -18,6 +18,11 @@ use chaos_tests::nemesis::Fault;
 use conf::{Agent, OnDown, Program, Scheduler, UserCheck, print};
 use proto::admin::v1::Event;
 
+use crate::common::{
+    active_and_backup, assert_success, assert_unbroken, ensure, exec, has_notice, retry,
+    wait_for_flow, wait_for_status,
+};
+
 /// Interval between two health checks.
 const FREQUENCY: Duration = Duration::from_millis(300);
 /// A busy machine must not make a check time out. Only pings are meant to, so they get less time.
@@ -114,9 +119,13 @@ impl Scene {
         })
     }
 
-    fn ran(&self) -> Vec<String> {
-        let text = fs::read_to_string(self.dir.path().join("ran")).unwrap_or_default();
-        text.lines().map(str::to_owned).collect()
+    /// Waits until `count` scripts have run, and returns their lines.
+    fn wait_for_scripts(&self, count: usize) -> Vec<String> {
+        retry("scripts ran", || {
+            let text = fs::read_to_string(self.dir.path().join("ran")).unwrap_or_default();
+            let ran = Vec::from_iter(text.lines().map(str::to_owned));
+            (ran.len() >= count).then_some(ran).ok_or(text)
+        })
     }
 
     /// Returns the marker file that makes the check fail for `server`.
@@ -137,26 +146,19 @@ impl Scene {
     /// Waits until the status of the active ATM satisfies `holds`.
     fn until(&self, what: &str, holds: impl Fn(&Status) -> bool) -> Status {
         let atms = self.cluster.atms();
-        let waited = self.cluster.wait_for(what, &atms, SETTLE_MAX, |status| {
+        wait_for_status(&self.cluster, what, &atms, |status| {
             status.active.as_ref() == Some(&status.answered_by) && holds(status)
-        });
-        waited.unwrap()
+        })
     }
 
     /// Opens `count` connections and returns the servers that they reach.
     fn servers_of_new(&self, count: usize) -> BTreeSet<String> {
         let lines = self.cluster.lines(count).unwrap();
-        let report = lines.finish(SETTLE_MAX);
-        assert!(report.is_unbroken(), "{report:#?}");
+        let report = assert_unbroken(lines);
         let reported = report.per_connection.into_iter();
         reported
             .filter_map(|connection| connection.server)
             .collect()
-    }
-
-    fn nft(&self, host: &str, rules: &str) {
-        let host = self.cluster.lab().host(host).unwrap();
-        host.capture_stdout(["nft", rules]).unwrap();
     }
 
     fn order(&self, arguments: &[&str]) {
@@ -165,8 +167,23 @@ impl Scene {
 
     fn atmctl(&self, arguments: &[&str]) {
         let (active, _) = self.cluster.active().unwrap();
-        let response = self.cluster.atmctl(&active, arguments).unwrap();
-        assert_eq!(response.code, Some(0), "{}", response.stderr);
+        assert_success(self.cluster.atmctl(&active, arguments).unwrap());
+    }
+
+    /// Makes the check fail for `server`, and waits until its service is down.
+    fn fail_check(&self, server: u8) -> Status {
+        fs::write(self.mark(server), "").unwrap();
+        let name = format!("serv{server}");
+        self.until(&format!("lines of {name} is down"), |status| {
+            !lines_of(status, &name).healthy
+        })
+    }
+
+    fn change_services(&self, change: impl Fn(&mut conf::Service)) {
+        let mut config = read_configuration("generated", &self.source).unwrap();
+        config.services.iter_mut().for_each(change);
+        let (active, _) = self.cluster.active().unwrap();
+        assert_success(self.cluster.apply(&active, &print(&config), &[]).unwrap());
     }
 }
 
@@ -189,10 +206,7 @@ fn a_service_that_fails_gets_no_new_connections_and_comes_back() {
     let lasting = scene.cluster.lines(6).unwrap();
     assert_eq!(scene.servers_of_new(6), names(&["serv1", "serv2"]));
 
-    fs::write(scene.mark(1), "").unwrap();
-    let status = scene.until("lines of serv1 is down", |status| {
-        !lines_of(status, "serv1").healthy
-    });
+    let status = scene.fail_check(1);
     let reason = &lines_of(&status, "serv1").down.as_ref().unwrap().reason;
     assert!(
         reason.contains("exit status 1") && reason.contains("ATMs"),
@@ -200,10 +214,7 @@ fn a_service_that_fails_gets_no_new_connections_and_comes_back() {
     );
     assert_eq!(scene.servers_of_new(6), names(&["serv2"]));
 
-    fs::write(scene.mark(2), "").unwrap();
-    scene.until("lines of serv2 is down", |status| {
-        !lines_of(status, "serv2").healthy
-    });
+    scene.fail_check(2);
     assert_eq!(
         scene.servers_of_new(3),
         names(&["serv3"]),
@@ -227,26 +238,14 @@ fn a_service_that_fails_gets_no_new_connections_and_comes_back() {
     .iter()
     .map(|what| format!("{what} {LINES_PORT} 1"))
     .collect();
-    let ran = wait_until("four scripts ran", SETTLE_MAX, || {
-        let mut ran = scene.ran();
-        ran.sort();
-        if ran.len() < 4 {
-            Err(format!("{ran:?}"))
-        } else {
-            Ok(ran)
-        }
-    });
-    assert_eq!(ran.unwrap(), expected);
-    wait_until("the log knows that they ended", SETTLE_MAX, || {
+    let mut ran = scene.wait_for_scripts(4);
+    ran.sort();
+    assert_eq!(ran, expected);
+    retry("the log knows that they ended", || {
         let events = scene.events();
         let ended = events.iter().filter(|event| event.kind == "script-ended");
-        if ended.count() == 4 {
-            Ok(())
-        } else {
-            Err(format!("{events:#?}"))
-        }
-    })
-    .unwrap();
+        ensure(ended.count() == 4, format!("{events:#?}"))
+    });
     let events = scene.events();
     let down = events.iter().find(|event| event.kind == "service-down");
     let down = down.unwrap();
@@ -264,10 +263,7 @@ fn a_check_that_others_can_change_is_not_run_and_status_says_what_to_do() {
     let check = scene.dir.path().join("check");
     let allow = |mode| fs::set_permissions(&check, fs::Permissions::from_mode(mode)).unwrap();
     let way_out = format!("chmod go-w {}", check.display());
-    let is_reported = |status: &Status| {
-        let mut notices = status.notices.iter();
-        notices.any(|notice| notice.contains(&way_out))
-    };
+    let is_reported = |status: &Status| has_notice(status, &way_out);
     allow(0o777);
     scene.until("status names the way out", is_reported);
     scene.until("the check has failed", |status| {
@@ -295,10 +291,7 @@ fn admin_states_take_servers_out_of_rotation_and_survive_a_failover() {
     );
     assert_eq!(scene.servers_of_new(4), names(&["serv2"]));
     let injected = scene.cluster.fail_over(Fault::KILL).unwrap();
-    scene
-        .cluster
-        .wait_until_all_flow(&lasting, SETTLE_MAX)
-        .unwrap();
+    wait_for_flow(&scene.cluster, &lasting);
     assert_eq!(
         scene.servers_of_new(4),
         names(&["serv2"]),
@@ -320,7 +313,7 @@ fn admin_states_take_servers_out_of_rotation_and_survive_a_failover() {
         "{kinds:?}"
     );
     assert!(kinds.iter().any(|kind| kind == "active"), "{kinds:?}");
-    assert!(lasting.finish(SETTLE_MAX).is_unbroken());
+    assert_unbroken(lasting);
 }
 
 #[test]
@@ -354,10 +347,7 @@ fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
     eventually("the other block expires", SETTLE_MAX, expired).unwrap();
     let began = Instant::now();
     scene.atmctl(&["client", "block", "10.1.0.200", "--for", "2s"]);
-    scene
-        .cluster
-        .wait_until_all_flow(&lasting, SETTLE_MAX)
-        .unwrap();
+    wait_for_flow(&scene.cluster, &lasting);
     assert!(began.elapsed() >= TIME, "{:?}", began.elapsed());
     let kinds: Vec<String> = scene.events().into_iter().map(|event| event.kind).collect();
     for kind in ["clients-blocked", "clients-unblocked"] {
@@ -367,20 +357,14 @@ fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
         );
     }
     scene.cluster.heal(&injected).unwrap();
-    assert!(lasting.finish(SETTLE_MAX).is_unbroken());
+    assert_unbroken(lasting);
 }
 
 /// A recovered server gets its sticky clients back only after `atmctl client forget`.
 #[test]
 fn a_forgotten_sticky_client_is_rescheduled() {
     let Some(scene) = Scene::start() else { return };
-    let mut config = read_configuration("generated", &scene.source).unwrap();
-    for service in &mut config.services {
-        service.sticky = true;
-    }
-    let (active, _) = scene.cluster.active().unwrap();
-    let applied = scene.cluster.apply(&active, &print(&config), &[]);
-    assert_eq!(applied.unwrap().code, Some(0));
+    scene.change_services(|service| service.sticky = true);
     let first = scene.servers_of_new(3);
     assert_eq!(first.len(), 1);
     let mark = scene.mark(if first.contains("serv1") { 1 } else { 2 });
@@ -405,13 +389,8 @@ fn a_forgotten_sticky_client_is_rescheduled() {
 #[test]
 fn on_down_reset_sends_clients_to_a_server_that_works() {
     let Some(scene) = Scene::start() else { return };
-    let mut config = read_configuration("generated", &scene.source).unwrap();
-    for service in &mut config.services {
-        service.on_down = OnDown::Reset;
-    }
+    scene.change_services(|service| service.on_down = OnDown::Reset);
     let (active, _) = scene.cluster.active().unwrap();
-    let applied = scene.cluster.apply(&active, &print(&config), &[]);
-    assert_eq!(applied.unwrap().code, Some(0));
 
     let open = || {
         let stream = scene
@@ -431,10 +410,7 @@ fn on_down_reset_sends_clients_to_a_server_that_works() {
         servers.values().cloned().collect::<BTreeSet<_>>(),
         names(&["serv1", "serv2"])
     );
-    fs::write(scene.mark(1), "").unwrap();
-    scene.until("lines of serv1 is down", |status| {
-        !lines_of(status, "serv1").healthy
-    });
+    scene.fail_check(1);
     for (mut stream, (_, server)) in streams.into_iter().zip(servers) {
         let output = stream.write_all(b"x").and_then(|()| {
             let mut byte = [0];
@@ -452,7 +428,7 @@ fn a_server_that_answers_no_ping_is_down_and_an_atm_alone_is_not_believed() {
     let Some(scene) = Scene::start() else { return };
     // Drop only the server's ping replies. Its services keep working.
     let mute = "table ip mute { chain out { type filter hook output priority 0; icmp type echo-reply drop; }; }";
-    scene.nft("serv2", mute);
+    exec(&scene.cluster, "serv2", &["nft", mute]);
     let status = scene.until("serv2 answers no ping", |status| {
         status.server("serv2").unwrap().down.is_some()
     });
@@ -461,15 +437,14 @@ fn a_server_that_answers_no_ping_is_down_and_an_atm_alone_is_not_believed() {
     assert!(reason.contains("ping"), "{reason}");
     assert!(!lines_of(&status, "serv2").healthy);
     assert_eq!(scene.servers_of_new(4), names(&["serv1"]));
-    scene.nft("serv2", "delete table ip mute");
+    exec(&scene.cluster, "serv2", &["nft", "delete table ip mute"]);
     scene.until("serv2 is up", |status| lines_of(status, "serv2").healthy);
 
     // One backup can no longer reach the servers.
-    let (active, _) = scene.cluster.active().unwrap();
-    let blind = scene.cluster.others(&active).remove(0);
+    let (_, blind) = active_and_backup(&scene.cluster);
     let name = scene.cluster.name_of(&blind).unwrap();
     let cut = "table ip cut { chain out { type filter hook output priority 0; icmp type echo-request drop; }; }";
-    scene.nft(&blind, cut);
+    exec(&scene.cluster, &blind, &["nft", cut]);
     // An empty file would make every ATM blind.
     let new = scene.dir.path().join("blind.new");
     fs::write(&new, &name).unwrap();
@@ -486,10 +461,7 @@ fn a_server_that_answers_no_ping_is_down_and_an_atm_alone_is_not_believed() {
     assert_eq!(scene.servers_of_new(4), names(&["serv1", "serv2"]));
 
     // One ATM of three is always outvoted, so check that its vote is excluded when all three agree.
-    fs::write(scene.mark(1), "").unwrap();
-    let status = scene.until("lines of serv1 is down", |status| {
-        !lines_of(status, "serv1").healthy
-    });
+    let status = scene.fail_check(1);
     let reason = &lines_of(&status, "serv1").down.as_ref().unwrap().reason;
     assert!(
         reason.contains("exit status 1")
@@ -504,21 +476,10 @@ fn a_script_whose_atm_died_is_restarted_with_an_event() {
     let Some(scene) = Scene::start() else { return };
     fs::write(scene.dir.path().join("linger"), "").unwrap();
     fs::write(scene.mark(1), "").unwrap();
-    let ran = |count: usize| {
-        wait_until("scripts ran", SETTLE_MAX, || {
-            let ran = scene.ran();
-            if ran.len() < count {
-                Err(format!("{ran:?}"))
-            } else {
-                Ok(ran)
-            }
-        })
-        .unwrap()
-    };
-    assert_eq!(ran(1).len(), 1);
+    assert_eq!(scene.wait_for_scripts(1).len(), 1);
     fs::remove_file(scene.dir.path().join("linger")).unwrap();
     let injected = scene.cluster.fail_over(Fault::KILL).unwrap();
-    assert_eq!(ran(2).len(), 2);
+    assert_eq!(scene.wait_for_scripts(2).len(), 2);
     let again = wait_until("the events say so", SETTLE_MAX, || {
         let events = scene.events();
         let mut again = events

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use chaos_tests::cluster::{SETTLE_MAX, wait_until};
 use chaos_tests::forwarding::{Family, Method, Path, Rig, Scenario, Vips};
-use chaos_tests::lab::{ready, skipped};
 
 use super::p02_homes::{wait_for_kernel, while_busy};
+use crate::common::{can_run, slow_tests};
 
 /// Long enough for one retransmission of the SYN.
 const CONNECT_MAX: Duration = Duration::from_millis(1_800);
@@ -14,20 +14,15 @@ const CONNECT_MAX: Duration = Duration::from_millis(1_800);
 const WARNING: &str = "clients cannot complete handshakes with http on serv1";
 
 #[test]
-#[ignore = "slow: make test-full"]
-fn a_nat_server_without_a_way_back_is_taken_out_and_returns() {
-    is_taken_out_and_returns(&[Method::Nat, Method::Nat], true);
-}
-
-#[test]
 fn a_tunnel_server_without_a_way_back_is_taken_out() {
     is_taken_out_and_returns(&[Method::Tunnel, Method::Direct], false);
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn a_direct_server_without_a_way_back_is_taken_out_and_returns() {
-    is_taken_out_and_returns(&[Method::Direct, Method::Tunnel], true);
+slow_tests! {
+    a_nat_server_without_a_way_back_is_taken_out_and_returns:
+        is_taken_out_and_returns(&[Method::Nat, Method::Nat], true);
+    a_direct_server_without_a_way_back_is_taken_out_and_returns:
+        is_taken_out_and_returns(&[Method::Direct, Method::Tunnel], true);
 }
 
 /// The kernel forwards the SYNs of a busy service, but must leave those to be moved (ADR-0034).
@@ -56,11 +51,7 @@ fn start(servers: &'static [Method]) -> Option<Rig> {
         family: Family::V4,
         path: Path::Flat,
     };
-    if !ready() {
-        return None;
-    }
-    if let Some(reason) = Rig::lacks(&scenario) {
-        skipped(reason);
+    if !can_run(&scenario) {
         return None;
     }
     Some(Rig::start(&scenario).unwrap())

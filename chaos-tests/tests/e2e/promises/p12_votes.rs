@@ -3,9 +3,11 @@
 use std::net::SocketAddr;
 
 use chaos_tests::cluster::{Cluster, OPEN_MAX, SETTLE_MAX, Status, eventually};
-use chaos_tests::lab::{LINES_PORT, Lab, ready, require_decapsulation, skipped};
+use chaos_tests::lab::{LINES_PORT, Lab, ready};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::services::{HttpServer, get};
+
+use crate::common::{lacks_decapsulation, wait_for_status};
 
 const HTTP_PORT: u16 = 80;
 const PAIR: [&str; 2] = ["atm1", "atm2"];
@@ -24,11 +26,7 @@ fn configuration() -> String {
 
 /// Prints the reason and returns `None` if this machine cannot run the test.
 fn start(text: String) -> Option<Cluster> {
-    if !ready() {
-        return None;
-    }
-    if let Err(reason) = require_decapsulation() {
-        skipped(reason);
+    if !ready() || lacks_decapsulation() {
         return None;
     }
     Some(Cluster::start_with(Lab::builder().conf(text)).unwrap())
@@ -51,8 +49,7 @@ fn until_up(cluster: &Cluster, atms: &[&str], up: &[&str]) {
                 .iter()
                 .all(|name| web(name).healthy == up.contains(name))
     };
-    let waited = cluster.wait_for(&format!("{up:?} are up"), atms, SETTLE_MAX, holds);
-    waited.unwrap();
+    wait_for_status(cluster, &format!("{up:?} are up"), atms, holds);
 }
 
 /// Returns the server of a new connection.
@@ -86,12 +83,11 @@ fn a_server_that_joins_a_service_gets_clients_only_after_a_good_check() {
     let Some(cluster) = start(first) else { return };
     let until = |name: &str, healthy: bool| {
         let what = format!("web on {name} is healthy: {healthy}");
-        let waited = cluster.wait_for(&what, &cluster.atms(), SETTLE_MAX, |status| {
+        wait_for_status(&cluster, &what, &cluster.atms(), |status| {
             // An ATM that cannot ask the leader may answer from an older version.
             let web = status.server(name).and_then(|it| it.service("web"));
             web.is_some_and(|web| web.healthy == healthy && !web.unchecked)
         });
-        waited.unwrap();
     };
     until("atm1", false);
     let _old = serve(&cluster, "atm1");

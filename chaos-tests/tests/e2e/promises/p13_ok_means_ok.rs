@@ -3,12 +3,14 @@
 
 use std::thread;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, only_lines, patient_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, only_lines, patient_configuration};
 use chaos_tests::injectors::Injectors;
-use chaos_tests::lab::{ATMD, Lab, program, read_configuration, ready};
+use chaos_tests::lab::{Lab, read_configuration, ready};
 use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, NetworkFault, Target};
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::problem::Kind;
+
+use crate::common::{ensure, retry, start_injectable};
 
 /// Starts two ATMs, the witness atm3 and two servers, and waits until they report OK.
 fn start() -> Option<Cluster> {
@@ -19,35 +21,32 @@ fn start() -> Option<Cluster> {
     let mut config = read_configuration("generated", &text).unwrap();
     config.atm_pool.atms[2].witness = true;
     let builder = Lab::builder().conf(conf::print(&config));
-    let (daemon, injectors) = (program(ATMD).unwrap(), Injectors::for_disk_faults());
-    let cluster = Cluster::start_with_injectors(builder, &daemon, &[], &injectors).unwrap();
+    let cluster = start_injectable(builder, &Injectors::for_disk_faults());
     expect(&cluster, Level::Ok, &[]);
     Some(cluster)
 }
 
 /// Waits until the cluster has exactly these kinds of problems.
 fn expect(cluster: &Cluster, level: Level, kinds: &[Kind]) {
-    wait_until(&format!("{kinds:?}"), SETTLE_MAX, || {
+    retry(&format!("{kinds:?}"), || {
         let status = cluster.status("atm1").map_err(|error| error.to_string())?;
         let found = status.assessment.unwrap();
         let mut found_kinds: Vec<Kind> = found.problems.iter().map(|it| it.kind()).collect();
         found_kinds.dedup();
         let is_so = found.level() == level && found_kinds == kinds;
         is_so.then_some(()).ok_or_else(|| found.line())
-    })
-    .unwrap();
+    });
 }
 
 /// Waits until a path of the metrics port of `host` contains `text`.
 fn expect_http(cluster: &Cluster, host: &str, path: &str, text: &str) {
     let url = format!("127.0.0.1:9410/{path}");
-    wait_until(text, SETTLE_MAX, || {
+    retry(text, || {
         let curl = ["curl", "-s", "-w", "HTTP %{http_code}", &url];
         let response = cluster.lab().host(host).unwrap().capture_stdout(curl);
         let response = response.map_err(|error| error.to_string())?;
-        response.contains(text).then_some(()).ok_or(response)
-    })
-    .unwrap();
+        ensure(response.contains(text), response)
+    });
 }
 
 fn exit_code(cluster: &Cluster, arguments: &[&str]) -> i32 {

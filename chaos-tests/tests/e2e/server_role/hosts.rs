@@ -4,9 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Deref;
 use std::path::PathBuf;
 
-use chaos_tests::lab::{has_ipv6, skipped};
-
 use crate::bare_lab::{self, BareLab, block_on};
+use crate::common::lacks_ipv6;
 
 pub(super) const CLIENT: IpAddr = IpAddr::V4(bare_lab::CLIENT);
 pub(super) const SERVER: IpAddr = IpAddr::V4(bare_lab::SERVER);
@@ -45,8 +44,7 @@ impl Deref for Hosts {
 impl Hosts {
     /// Returns `None` if the test cannot run here.
     pub(super) fn start() -> Option<Self> {
-        if !has_ipv6() {
-            skipped("this kernel has no IPv6");
+        if lacks_ipv6() {
             return None;
         }
         let lab = Self(BareLab::start()?);

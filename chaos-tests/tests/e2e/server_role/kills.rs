@@ -4,13 +4,13 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use chaos_tests::cluster::{SETTLE_MAX, wait_until};
 use chaos_tests::lab::skipped;
 use node::real_server::role::{ServerRoleError, clean_up, start};
 
 use super::hosts::{Hosts, VIP, VIP6};
 use super::{plan, plan_in};
 use crate::bare_lab::block_on;
+use crate::common::retry;
 
 #[test]
 fn without_tun_the_start_fails_half_way_and_leaves_nothing() {
@@ -93,7 +93,7 @@ fn clean_up_after_kill(lab: &Hosts) -> Vec<String> {
         Err(busy @ ServerRoleError::Busy(_)) => Err(busy.to_string()),
         done => Ok(done.unwrap()),
     };
-    wait_until("the journal's lock", SETTLE_MAX, attempt).unwrap()
+    retry("the journal's lock", attempt)
 }
 
 const STATE: &str = "SERVER_ROLE_TEST_STATE";

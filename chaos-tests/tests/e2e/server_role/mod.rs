@@ -177,6 +177,7 @@ fn what_start_refuses_it_leaves_untouched() {
     let Some(lab) = Hosts::start() else { return };
     let before = lab.snapshot();
     let refusal = |plan: Plan| lab.on_server(async || start(plan).await.unwrap_err());
+    let with_vips = |vips| Plan { vips, ..plan(&lab) };
     let cases = [
         (
             Plan {
@@ -187,45 +188,26 @@ fn what_start_refuses_it_leaves_untouched() {
             69,
         ),
         (
-            Plan {
-                vips: vec![VIP, SERVER],
-                ..plan(&lab)
-            },
+            with_vips(vec![VIP, SERVER]),
             "10.1.0.11 is an address of this host's interface eth0",
             78,
         ),
         (
-            Plan {
-                vips: vec![VIP6, SERVER6],
-                ..plan(&lab)
-            },
+            with_vips(vec![VIP6, SERVER6]),
             "fd00:10:1::11 is an address of this host's interface eth0",
             78,
         ),
         (
-            Plan {
-                vips: vec!["fe80::100".parse().unwrap()],
-                ..plan(&lab)
-            },
+            with_vips(vec!["fe80::100".parse().unwrap()]),
             "fe80::100 cannot be a VIP",
             78,
         ),
         (
-            Plan {
-                vips: vec![IpAddr::V4(Ipv4Addr::BROADCAST)],
-                ..plan(&lab)
-            },
+            with_vips(vec![IpAddr::V4(Ipv4Addr::BROADCAST)]),
             "255.255.255.255 cannot be a VIP",
             78,
         ),
-        (
-            Plan {
-                vips: vec![VIP; 8193],
-                ..plan(&lab)
-            },
-            "8193 VIPs",
-            78,
-        ),
+        (with_vips(vec![VIP; 8193]), "8193 VIPs", 78),
     ];
     for (plan, words, code) in cases {
         let error = refusal(plan);
@@ -257,10 +239,7 @@ fn what_start_refuses_it_leaves_untouched() {
     lab.assert_unchanged(&before, "without IPv6");
     lab.server("ip link set eth0 mtu 100");
     let before = lab.snapshot();
-    let error = refusal(Plan {
-        vips: vec![VIP],
-        ..plan(&lab)
-    });
+    let error = refusal(with_vips(vec![VIP]));
     assert!(error.to_string().contains("the MTU 100 of eth0"), "{error}");
     lab.assert_unchanged(&before, "with a small MTU");
 }

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use chaos_tests::cluster::{SETTLE_MAX, wait_until};
+use chaos_tests::cluster::SETTLE_MAX;
 use chaos_tests::lab::skipped;
 use dataplane_core::testing::{Packet, Packet6};
 use node::real_server::role::{Decapsulation, Method, Plan, ServerRole};
@@ -18,6 +18,7 @@ use super::hosts::{
     CLIENT, CLIENT6, EXISTING_VIP, Hosts, SERVER, SERVER6, VIP, VIP2, VIP6, client,
 };
 use super::{plan, start_or_skip};
+use crate::common::retry;
 
 /// The outer address, the VIP, and the MSS that fits an MTU of 1500 (ADR-0009).
 const COMBINATIONS: [(IpAddr, IpAddr, u16); 4] = [
@@ -459,7 +460,7 @@ fn an_ipv6_vip_that_comes_later_serves_connections() {
 /// runs its program, so a closed socket may keep its port for a moment.
 fn bound<T>(bind: impl Fn() -> std::io::Result<T>) -> T {
     let bind = || bind().map_err(|error| error.to_string());
-    wait_until("a free port", SETTLE_MAX, bind).unwrap()
+    retry("a free port", bind)
 }
 
 fn connect(vip: IpAddr, patience: Duration) -> std::io::Result<TcpStream> {
@@ -471,5 +472,5 @@ fn connect(vip: IpAddr, patience: Duration) -> std::io::Result<TcpStream> {
 
 pub(super) fn until(holds: impl Fn() -> bool, state: impl Fn() -> String) {
     let check = || holds().then_some(()).ok_or_else(&state);
-    wait_until("a condition", SETTLE_MAX, check).unwrap();
+    retry("a condition", check);
 }

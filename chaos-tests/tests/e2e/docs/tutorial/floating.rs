@@ -3,10 +3,11 @@
 
 use std::net::Ipv4Addr;
 
-use chaos_tests::lab::{Lab, LabError, has_ipv6, skipped, tool_path, twin};
+use chaos_tests::lab::{Lab, LabError, skipped, tool_path, twin};
 
 use super::document::{Block, blocks};
 use super::{can_play, machines, pages, play};
+use crate::common::lacks_ipv6;
 
 /// The page that precedes each of the others.
 const PREPARATION: &str = "address";
@@ -100,8 +101,8 @@ impl Shape {
                 "{program} is missing; make test-slow installs it"
             ));
         }
-        if self.ipv6 && !has_ipv6() {
-            return skipped("this kernel has no IPv6");
+        if self.ipv6 && lacks_ipv6() {
+            return;
         }
         let lab = match page {
             "gateway" => self.start_as_gateways(),

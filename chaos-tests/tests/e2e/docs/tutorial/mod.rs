@@ -13,8 +13,10 @@ use std::process::Command;
 use std::time::Instant;
 
 use chaos_tests::demo::mail_lacks;
-use chaos_tests::lab::{Lab, RoutingDaemon, has_ipv6, program, ready, skipped};
+use chaos_tests::lab::{Lab, RoutingDaemon, program, ready, skipped};
 use document::{Block, blocks};
+
+use crate::common::lacks_ipv6;
 
 const MAIL: &str = include_str!("../../../../../docs/tutorial/clustered-mail-server.md");
 
@@ -141,8 +143,8 @@ fn a_vip_is_announced_by_bgp() {
     if let Err(missing) = RoutingDaemon::Bird.require() {
         return skipped(missing);
     }
-    if !has_ipv6() {
-        return skipped("this kernel has no IPv6");
+    if lacks_ipv6() {
+        return;
     }
     let all = blocks(&pages::read("docs/tutorial/bgp.md")).unwrap();
     play(&machines::start_routed(&all).unwrap(), &all, None);

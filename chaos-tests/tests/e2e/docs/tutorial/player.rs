@@ -6,11 +6,12 @@ use std::path::Path;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use chaos_tests::cluster::{SETTLE_MAX, wait_until};
+use chaos_tests::cluster::SETTLE_MAX;
 use chaos_tests::lab::{Lab, tool_path};
 
 use super::document::{Block, Kind, check_output};
 use super::machines::{hosts, install_command};
+use crate::common::retry;
 
 /// The pause between two attempts of a block with `retry=`.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -127,15 +128,14 @@ impl<'a> Player<'a> {
 
     /// Returns the host of the active ATM.
     fn active(&self) -> String {
-        let active = wait_until("an active ATM", SETTLE_MAX, || {
+        retry("an active ATM", || {
             let output = self.shell("atm1", "atmctl --output json status");
             let status: serde_json::Value =
                 serde_json::from_slice(&output.stdout).unwrap_or_default();
             let name = status["active"].as_str().filter(|name| !name.is_empty());
             let name = name.ok_or_else(|| format!("{output:?}"))?;
             Ok(name.split('.').next().unwrap().to_owned())
-        });
-        active.unwrap()
+        })
     }
 
     fn put(&self, block: &Block, host: &str, path: &str) {

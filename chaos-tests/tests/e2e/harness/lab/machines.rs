@@ -2,11 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::common::{require_lab, retry};
 use crate::harness::lab::probing::lab;
-use chaos_tests::cluster::{SETTLE_MAX, wait_until};
-use chaos_tests::lab::{
-    Host, Identity, LabError, MachineSpec, Privileges, available, ready, skipped,
-};
+use chaos_tests::lab::{Host, Identity, LabError, MachineSpec, Privileges, available, skipped};
 
 fn script_output(host: &Host<'_>, script: &str) -> String {
     let script_output = host.capture_stdout(["sh", "-c", script]).unwrap();
@@ -15,9 +13,7 @@ fn script_output(host: &Host<'_>, script: &str) -> String {
 
 #[test]
 fn a_machine_is_isolated_and_only_its_disk_survives_a_power_cut() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     if available().unwrap() != Privileges::Root {
         skipped("a machine of its own needs root");
         return;
@@ -84,7 +80,7 @@ fn a_machine_is_isolated_and_only_its_disk_survives_a_power_cut() {
 /// Waits for exactly one `sleep 600` process in a network namespace. The shell may exit before its
 /// child has called exec.
 fn sleeper(namespace: &str) -> Identity {
-    let one = wait_until("one sleep", SETTLE_MAX, || {
+    retry("one sleep", || {
         let pids = std::process::Command::new("ip")
             .args(["netns", "pids", namespace])
             .output()
@@ -100,6 +96,5 @@ fn sleeper(namespace: &str) -> Identity {
             [one] => Ok(one),
             _ => Err(format!("{found:?}")),
         }
-    });
-    one.unwrap()
+    })
 }

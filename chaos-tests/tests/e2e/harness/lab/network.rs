@@ -1,15 +1,14 @@
 //! Hosts reach each other over the bridge and the userspace switch. A link fault blocks only the
 //! intended directions.
 
+use crate::common::require_lab;
 use crate::harness::lab::probing::{assert_reachability, passes, pin_neighbours};
-use chaos_tests::lab::{Lab, Link, ready};
+use chaos_tests::lab::{Lab, Link};
 use chaos_tests::nemesis::{Fault, HostFault};
 
 #[test]
 fn faults_of_a_link_cut_what_they_name_and_nothing_else() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     for switched in [false, true] {
         let builder = Lab::builder().atms(3).servers(1).client().without_daemons();
         let builder = if switched {

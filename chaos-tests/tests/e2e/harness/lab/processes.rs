@@ -6,10 +6,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::common::require_lab;
 use crate::harness::lab::probing::lab;
 use chaos_tests::cluster::eventually;
 use chaos_tests::lab::{
-    ATMD, Condition, Identity, Lab, LabError, end_stale_labs, ready, registered, write_program,
+    ATMD, Condition, Identity, Lab, LabError, end_stale_labs, registered, write_program,
 };
 
 /// How long a killed process or namespace may take to be gone on a loaded machine.
@@ -77,9 +78,7 @@ fn run(dir: &Path, programs: &Path, args: &[&str]) -> (i32, String) {
 
 #[test]
 fn a_lab_that_is_up_runs_and_is_steered_from_outside_until_it_is_taken_down() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let (dir, programs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let daemon = programs.path().join(ATMD);
     write_program(&daemon, b"#!/bin/sh\necho \"$@\"; exec sleep 1000\n").unwrap();
@@ -123,9 +122,7 @@ fn a_lab_that_is_up_runs_and_is_steered_from_outside_until_it_is_taken_down() {
 
 #[test]
 fn a_start_that_fails_says_why_and_leaves_nothing() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let (dir, programs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let daemon = programs.path().join(ATMD);
     write_program(

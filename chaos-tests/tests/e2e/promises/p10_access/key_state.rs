@@ -3,43 +3,28 @@
 use std::fs;
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, steady_configuration, wait_until};
-use chaos_tests::lab::{ATMD, Condition, Lab, ready};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, steady_configuration};
+use chaos_tests::lab::{ATMD, Condition, Lab};
 use chaos_tests::nemesis::{Fault, Nemesis, ProcessFault, Target};
 use trust::{Authority, Issued, Role};
 
 use super::with_key;
+use crate::common::{
+    assert_success, ensure, require_lab, retry, wait_for_notice, wait_for_output, wait_for_status,
+};
 
 fn start() -> Option<(Cluster, Authority)> {
-    let authority = ready().then(Authority::create)?.unwrap();
-    let builder = Lab::builder().conf(steady_configuration(3, 1).unwrap());
-    let cluster = Cluster::start_prepared(builder, |lab| lab.give_keys(&authority));
-    Some((cluster.unwrap(), authority))
-}
-
-fn wait_for_notice(cluster: &Cluster, words: &str) {
-    let has_it = |status: &Status| status.notices.iter().any(|it| it.contains(words));
-    let seen = cluster.wait_for(words, &cluster.atms(), SETTLE_MAX, has_it);
-    seen.unwrap();
-}
-
-fn wait_for_log(cluster: &Cluster, host: &str, words: &str) {
-    let is_logged = || {
-        let log = cluster.log(host).unwrap();
-        log.contains(words).then_some(()).ok_or(log)
-    };
-    wait_until(words, SETTLE_MAX, is_logged).unwrap();
+    super::keys::start_with(&steady_configuration(3, 1).unwrap())
 }
 
 /// Waits until the daemon on `host` has exited with an error that contains `words`.
 fn wait_for_exit(cluster: &Cluster, host: &str, words: &str) {
-    wait_for_log(cluster, host, words);
-    wait_until("its exit", SETTLE_MAX, || {
+    cluster.wait_for_log(host, words).unwrap();
+    retry("its exit", || {
         let condition = cluster.lab().condition(host, ATMD).unwrap();
         let is_dead = condition == Condition::Dead;
-        is_dead.then_some(()).ok_or(format!("{condition:?}"))
-    })
-    .unwrap();
+        ensure(is_dead, format!("{condition:?}"))
+    });
 }
 
 #[test]
@@ -53,16 +38,15 @@ fn a_key_stays_revoked_without_a_leader_and_in_a_new_group() {
         ["eve", "ada"].map(|it| lab.key_of(&authority, Role::Admin, it).unwrap());
     // Each ATM lists the events itself, so no leader can refuse the call in its place.
     let wait_for_refusal = |atm: &str, words: &str| {
-        wait_until(words, SETTLE_MAX, || {
+        retry(words, || {
             let (code, printed) = with_key(&cluster, atm, &revoked, &["events"]);
             assert_ne!(code, Some(0), "{atm} accepts the revoked key");
-            printed.contains(words).then_some(()).ok_or(printed)
-        })
-        .unwrap();
+            ensure(printed.contains(words), printed)
+        });
     };
     lab.kill(&absent, ATMD).unwrap();
     let output = cluster.atmctl(&active, &["pki", "revoke", revoked.to_str().unwrap()]);
-    assert_eq!(output.unwrap().code, Some(0));
+    assert_success(output.unwrap());
     lab.kill(&backup, ATMD).unwrap();
     lab.kill(&active, ATMD).unwrap();
 
@@ -80,18 +64,14 @@ fn a_key_stays_revoked_without_a_leader_and_in_a_new_group() {
         wait_for_refusal(atm, "is revoked");
     }
     // This ATM can learn of the revocation only from the new group.
-    wait_until("the restored revocation", SETTLE_MAX, || {
-        let events = cluster.atmctl(&absent, &["events"]).unwrap().stdout;
-        events.contains("earlier group").then_some(()).ok_or(events)
-    })
-    .unwrap();
+    let events = || cluster.atmctl(&absent, &["events"]).unwrap().stdout;
+    wait_for_output("earlier group", events);
     wait_for_refusal(&absent, "is revoked");
-    wait_until("a valid key to work", SETTLE_MAX, || {
+    retry("a valid key to work", || {
         let (code, printed) =
             with_key(&cluster, &absent, &valid, &["client", "block", "192.0.2.1"]);
-        (code == Some(0)).then_some(()).ok_or(printed)
-    })
-    .unwrap();
+        ensure(code == Some(0), printed)
+    });
 }
 
 #[test]
@@ -101,9 +81,11 @@ fn hosts_that_lose_their_key_files_do_not_run_without_them() {
     };
     let (lab, nemesis) = (cluster.lab(), Nemesis::new(&cluster));
     // The cluster can be whole before the server has read its key.
-    wait_for_log(&cluster, "serv1", "server agent connected to ATM");
+    cluster
+        .wait_for_log("serv1", "server agent connected to ATM")
+        .unwrap();
     lab.hide_key("serv1").unwrap();
-    wait_for_notice(&cluster, "cannot restart without its keys");
+    wait_for_notice(&cluster, &cluster.atms(), "cannot restart without its keys");
     lab.restart("serv1", ATMD).unwrap();
     wait_for_exit(&cluster, "serv1", "this host has had keys");
     lab.restore_key("serv1").unwrap();
@@ -129,7 +111,7 @@ fn an_atm_does_not_use_a_key_of_another_authority() {
     let give = |authority| lab.give_key(&wrong, authority, valid).unwrap();
     let foreign = Authority::create().unwrap();
     give(&foreign);
-    wait_for_notice(&cluster, "does not use the new keys");
+    wait_for_notice(&cluster, &cluster.atms(), "does not use the new keys");
     // The restart replaces the connection between the backups, which the failover then needs.
     lab.restart(&other, ATMD).unwrap();
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
@@ -145,9 +127,7 @@ fn an_atm_does_not_use_a_key_of_another_authority() {
 
 #[test]
 fn a_witness_needs_no_authority_and_its_key_can_be_revoked() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let text = steady_configuration(3, 1).unwrap();
     let builder = Lab::builder().conf(text.replace("AddAtm 10.1.0.3", "AddAtm 10.1.0.3 witness"));
     let authority = Authority::create().unwrap();
@@ -165,18 +145,16 @@ fn a_witness_needs_no_authority_and_its_key_can_be_revoked() {
 
     let key = lab.host("atm3").unwrap().dir().join("cluster.key");
     let output = cluster.atmctl("atm1", &["pki", "revoke", key.to_str().unwrap()]);
-    assert_eq!(output.unwrap().code, Some(0));
+    assert_success(output.unwrap());
     let is_cut_off = |status: &Status| status.atms.iter().any(|atm| !atm.reachable);
-    let cut_off = cluster.wait_for("an unreachable witness", &["atm1"], SETTLE_MAX, is_cut_off);
-    cut_off.unwrap();
+    wait_for_status(&cluster, "an unreachable witness", &["atm1"], is_cut_off);
     let serial = &Issued::all_in(&key).unwrap()[0].serial;
     let known = lab.host("serv1").unwrap().dir();
     let known = known.join("data-keys/server-revoked.json");
-    wait_until("the server to learn of it", SETTLE_MAX, || {
+    retry("the server to learn of it", || {
         let known = fs::read_to_string(&known).map_err(|error| error.to_string())?;
-        known.contains(serial).then_some(()).ok_or(known)
-    })
-    .unwrap();
+        ensure(known.contains(serial), known)
+    });
 
     let renewed = lab.key_of(&authority, Role::Peer, "10.1.0.3").unwrap();
     fs::rename(renewed, key).unwrap();

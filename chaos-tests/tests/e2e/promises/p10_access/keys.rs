@@ -21,6 +21,12 @@ use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 use trust::{Authority, Identity, Keys, Role};
 
+use crate::bare_lab::block_on;
+use crate::common::{
+    assert_success, assert_survived, assert_unbroken, atmctl_json, ensure, require_lab, retry,
+    wait_for_flow, wait_for_notice, wait_for_status,
+};
+
 /// Has no health checks and slow heartbeats, so that only the test's calls change the state.
 const CONF: &str = "
 Services
@@ -64,7 +70,7 @@ fn every_call_is_made_with_every_kind_of_key() {
     for role in Role::ALL {
         let revoked = key(&authority, role, "revoked", YEAR);
         let response = cluster.atmctl(&active, &["pki", "revoke", &revoked.own.serial]);
-        assert_eq!(response.unwrap().code, Some(0));
+        assert_success(response.unwrap());
         void.push((Some(revoked), AccessOutcome::Invalid));
         void.push((
             Some(key(&other, role, "eve", YEAR)),
@@ -79,11 +85,7 @@ fn every_call_is_made_with_every_kind_of_key() {
     }
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
     let digest = || {
-        let digest: Value = cluster
-            .atmctl(&active, &["digest"])
-            .unwrap()
-            .json()
-            .unwrap();
+        let digest: Value = atmctl_json(&cluster, &active, &["digest"]);
         digest["sha256"].as_str().unwrap().to_owned()
     };
     let (before, calls) = (digest(), calls());
@@ -102,17 +104,16 @@ fn every_call_is_made_with_every_kind_of_key() {
                 Ok(())
             })
         };
-        wait_until("a refusal of every call", SETTLE_MAX, tried).unwrap();
+        retry("a refusal of every call", tried);
     }
     // Rejected connections occupy the few slots for unauthenticated clients until they time out.
     let valid = key(&authority, Role::Viewer, "vic", YEAR);
-    wait_until("a place for a valid key", SETTLE_MAX, || {
+    retry("a place for a valid key", || {
         let ask = async |channel| call(&channel, &calls[0].0, false).await;
         let response = with_channel(&cluster, backup, Some(&valid), ask);
         let is_connected = response != AccessOutcome::NoConnection;
-        is_connected.then_some(()).ok_or(format!("{response:?}"))
-    })
-    .unwrap();
+        ensure(is_connected, format!("{response:?}"))
+    });
     for role in [
         Role::Viewer,
         Role::Server,
@@ -221,7 +222,7 @@ fn the_atm_that_carries_out_a_relayed_call_checks_the_caller() {
     };
     let (active, _) = cluster.active().unwrap();
     let revoked = cluster.atmctl(&active, &["pki", "revoke", "bad"]);
-    assert_eq!(revoked.unwrap().code, Some(0));
+    assert_success(revoked.unwrap());
     let relay = cluster.name_of(&cluster.others(&active)[0]).unwrap();
     let relay = key(&authority, Role::Peer, &relay, YEAR);
     for (caller, expected) in [
@@ -250,9 +251,7 @@ fn the_atm_that_carries_out_a_relayed_call_checks_the_caller() {
 
 #[test]
 fn without_tls_knowing_the_cluster_id_grants_no_access() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_with(Lab::builder().conf(CONF)).unwrap();
     let (active, _) = cluster.active().unwrap();
     let victim = &cluster.others(&active)[0];
@@ -301,32 +300,21 @@ fn a_cluster_gets_a_new_authority_and_outlives_the_key_of_its_server() {
         }
         for (host, before) in hosts.iter().zip(before) {
             let read = || (count(host) > before).then_some(()).ok_or(host.clone());
-            wait_until("new keys", SETTLE_MAX, read).unwrap();
+            retry("new keys", read);
         }
     };
     let (atms, servers) = (cluster.atms(), ["serv1".to_owned()]);
-    let wait_for_notice = |words: &str| {
-        let has_notice = |status: &Status| {
-            status
-                .notices
-                .iter()
-                .any(|has_notice| has_notice.contains(words))
-        };
-        cluster
-            .wait_for(words, &atms, SETTLE_MAX, has_notice)
-            .unwrap();
-    };
     let is_served = || cluster.lines(1).unwrap().finish(SETTLE_MAX).is_unbroken();
 
     give(&servers, &old, Duration::from_secs(3600));
-    wait_for_notice("the key of server serv1 expires");
+    wait_for_notice(&cluster, &atms, "the key of server serv1 expires");
     give(&servers, &old, Duration::ZERO);
-    wait_for_notice("expired at");
+    wait_for_notice(&cluster, &atms, "expired at");
     let missed_at = SystemTime::now() + AWAY_MAX + Duration::from_secs(2);
     while SystemTime::now() < missed_at {
         assert!(is_served());
         assert!(cluster.active().unwrap().1.servers[0].down.is_none());
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        wait_for_flow(&cluster, &lines);
     }
 
     // Follow the steps of "A new authority" in docs/operations/keys.md.
@@ -352,25 +340,19 @@ fn a_cluster_gets_a_new_authority_and_outlives_the_key_of_its_server() {
         cluster.wait_until_whole(SETTLE_MAX).unwrap();
     }
     let follows = |status: &Status| status.servers[0].report.is_some();
-    cluster
-        .wait_for("the server's report", &atms, SETTLE_MAX, follows)
-        .unwrap();
+    wait_for_status(&cluster, "the server's report", &atms, follows);
 
     let misnamed = cluster.lab().key_of(&new(), Role::Server, "serv9").unwrap();
     let dir = cluster.lab().host("serv1").unwrap().dir();
     std::fs::rename(misnamed, dir.join("cluster.key")).unwrap();
-    wait_for_notice("shows the key of serv9");
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    wait_for_notice(&cluster, &atms, "shows the key of serv9");
+    assert_survived(&cluster, lines);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn floods_stop_neither_clients_nor_a_failover() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let _lock = heavy_load_lock();
     let Some((cluster, authority)) = start() else {
         return;
@@ -387,13 +369,13 @@ fn floods_stop_neither_clients_nor_a_failover() {
     let flood = Flood::start(cluster.lab(), Some(keys)).unwrap();
     wait_until("10,000 connections", 4 * SETTLE_MAX, || {
         let made = flood.connections();
-        (made >= 10_000).then_some(()).ok_or(made.to_string())
+        ensure(made >= 10_000, made.to_string())
     })
     .unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     let injected = cluster.fail_over(Fault::STOP).unwrap();
     cluster.heal(&injected).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    wait_for_flow(&cluster, &lines);
     drop(flood);
 
     // A single flooding connection announces 300 MB of messages.
@@ -408,8 +390,7 @@ fn floods_stop_neither_clients_nor_a_failover() {
         assert!(cluster.counter(&atm, "connections-refused").unwrap() > 0);
         assert!(cluster.counter(&atm, "calls-refused").unwrap() > 0);
     }
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 }
 
 fn start() -> Option<(Cluster, Authority)> {
@@ -421,7 +402,7 @@ fn start_patient() -> Option<(Cluster, Authority)> {
     start_with(&CONF.replace("MaxLostHeartbeats 5", "MaxLostHeartbeats 25"))
 }
 
-fn start_with(text: &str) -> Option<(Cluster, Authority)> {
+pub(super) fn start_with(text: &str) -> Option<(Cluster, Authority)> {
     let authority = ready().then(Authority::create)?.unwrap();
     let cluster =
         Cluster::start_prepared(Lab::builder().conf(text), |lab| lab.give_keys(&authority));
@@ -548,13 +529,6 @@ fn with_channel_from<T: Send>(
             }
         })),
     };
-    let run = || {
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        runtime
-            .enable_all()
-            .build()
-            .unwrap()
-            .block_on(async { work(connect()).await })
-    };
+    let run = || block_on(async { work(connect()).await });
     cluster.lab().in_netns(from, run).unwrap()
 }

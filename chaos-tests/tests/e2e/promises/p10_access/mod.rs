@@ -8,9 +8,9 @@ use std::fs;
 use std::path::Path;
 
 use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, eventually, patient_configuration, steady_configuration, wait_until,
+    Cluster, SETTLE_MAX, eventually, patient_configuration, steady_configuration,
 };
-use chaos_tests::lab::{Host, Lab, PEER_PORT, program, ready};
+use chaos_tests::lab::{Host, Lab, PEER_PORT, program};
 use chaos_tests::nemesis::Fault;
 use futures_util::stream;
 use proto::admin::v1 as admin;
@@ -24,8 +24,18 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Request, Status};
 use trust::{Authority, Role};
 
+use crate::bare_lab::block_on;
+use crate::common::{
+    assert_success, assert_unbroken, atmctl_json, ensure, flowing_lines, require_lab, retry,
+    wait_for_flow, wait_for_status,
+};
+
 /// Makes every dangerous call from `from` to `atm` and returns the errors.
-fn attack(from: &Host<'_>, atm: &Host<'_>, text: &str) -> Vec<(&'static str, Status)> {
+fn assert_attack_denied(
+    from: &Host<'_>,
+    atm: &Host<'_>,
+    text: &str,
+) -> Vec<(&'static str, Status)> {
     let address = format!("http://{}:{PEER_PORT}", atm.address());
     let text = text.to_owned();
     let calls = async move {
@@ -78,29 +88,22 @@ fn attack(from: &Host<'_>, atm: &Host<'_>, text: &str) -> Vec<(&'static str, Sta
             ),
         ]
     };
-    let runtime = || {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        builder.enable_all().build().unwrap().block_on(calls)
-    };
-    from.in_netns(runtime).unwrap()
+    let errors = from.in_netns(|| block_on(calls)).unwrap();
+    for (call, error) in &errors {
+        assert_eq!(error.code(), Code::PermissionDenied, "{call}: {error}");
+    }
+    errors
 }
 
 #[test]
 fn unknown_hosts_and_unprivileged_users_are_refused() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let cluster = Cluster::start_patient().unwrap();
     let (active, before) = cluster.active().unwrap();
     let atm = cluster.lab().host(&active).unwrap();
     let client = cluster.lab().host("client").unwrap();
     let evil = "Services\n  UserCheck evil\n    /bin/sh\n  EndUserCheck\nEndServices\n";
-    for (call, response) in attack(&client, &atm, evil) {
-        assert_eq!(
-            response.code(),
-            Code::PermissionDenied,
-            "{call}: {response}"
-        );
+    for (call, response) in assert_attack_denied(&client, &atm, evil) {
         let who = client.address().to_string();
         assert!(response.message().contains(&who), "{call}: {response}");
     }
@@ -119,14 +122,7 @@ fn unknown_hosts_and_unprivileged_users_are_refused() {
     // The address of an ATM or a server is not enough: any user there can call from a high port.
     for from in [cluster.others(&active)[0].as_str(), "serv1"] {
         let from = cluster.lab().host(from).unwrap();
-        let responses = attack(&from, &atm, evil);
-        for (call, response) in &responses {
-            assert_eq!(
-                response.code(),
-                Code::PermissionDenied,
-                "{call}: {response}"
-            );
-        }
+        let responses = assert_attack_denied(&from, &atm, evil);
         let (_, follow) = responses.last().unwrap();
         assert!(follow.message().contains("port above 1023"), "{follow}");
     }
@@ -154,9 +150,7 @@ fn unknown_hosts_and_unprivileged_users_are_refused() {
 
 #[test]
 fn atmd_toml_allows_and_denies_hosts() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let settings = "trust = [\"10.1.0.200\"]\naccess = [\"deny 10.1.0.13\"]\n";
     let cluster = Cluster::start_with(Lab::builder().settings(settings)).unwrap();
     let (active, _) = cluster.active().unwrap();
@@ -175,11 +169,10 @@ fn atmd_toml_allows_and_denies_hosts() {
     let printed = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert_eq!(refused.status.code(), Some(1), "{printed}");
     assert!(printed.contains("trust = "), "{printed}");
-    wait_until("its connections are counted", SETTLE_MAX, || {
+    retry("its connections are counted", || {
         let refused = cluster.counter(&active, "connections-refused").unwrap();
-        (refused > 0).then_some(()).ok_or(refused.to_string())
-    })
-    .unwrap();
+        ensure(refused > 0, refused.to_string())
+    });
 }
 
 /// Runs `atmctl` on the client with the given key. Returns the exit code and stderr.
@@ -196,16 +189,13 @@ fn with_key(cluster: &Cluster, atm: &str, key: &Path, args: &[&str]) -> (Option<
 
 #[test]
 fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     // Disable health checks, whose results would change the digest.
     let text = patient_configuration(3, 3)
         .unwrap()
         .replace(" connect", " none");
     let cluster = Cluster::start_with(Lab::builder().conf(&text)).unwrap();
-    let lines = cluster.lines(20).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, 20);
     let authority = Authority::create().unwrap();
     cluster.lab().give_keys(&authority).unwrap();
     let hosts = cluster.lab().hosts();
@@ -213,33 +203,21 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         .iter()
         .filter(|host| host.is_atm() || host.is_server());
     let daemons: Vec<String> = daemons.map(|host| host.name().to_owned()).collect();
-    wait_until("all have their keys", SETTLE_MAX, || {
-        let has_keys = |host: &&String| cluster.log(host).unwrap().contains("new keys");
-        let without: Vec<&String> = daemons.iter().filter(|host| !has_keys(host)).collect();
-        without
-            .is_empty()
-            .then_some(())
-            .ok_or(format!("{without:?}"))
-    })
-    .unwrap();
+    for host in &daemons {
+        cluster.wait_for_log(host, "new keys").unwrap();
+    }
     for host in &daemons {
         cluster.lab().inject(Fault::RESTART, host).unwrap();
         cluster.wait_until_whole(SETTLE_MAX).unwrap();
-        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        wait_for_flow(&cluster, &lines);
     }
 
     // A source address no longer grants access, not even that of another ATM.
     let (active, _) = cluster.active().unwrap();
     let atm = cluster.lab().host(&active).unwrap();
     let other = cluster.lab().host(&cluster.others(&active)[0]).unwrap();
-    for (call, response) in attack(&other, &atm, "") {
-        assert_eq!(
-            response.code(),
-            Code::PermissionDenied,
-            "{call}: {response}"
-        );
-    }
-    let reported = cluster.wait_for("reports with keys", &[&active], SETTLE_MAX, |status| {
+    assert_attack_denied(&other, &atm, "");
+    wait_for_status(&cluster, "reports with keys", &[&active], |status| {
         status
             .servers
             .iter()
@@ -247,7 +225,6 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
             .count()
             == 3
     });
-    reported.unwrap();
 
     // Every ATM enforces the role in a user's certificate.
     let key = |role, name| cluster.lab().key_of(&authority, role, name).unwrap();
@@ -263,7 +240,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
     fs::write(&conf, text + "# changed\n").unwrap();
     let apply = ["config", "apply", conf.to_str().unwrap()];
     let digest = |host: &str| {
-        let digest: Value = cluster.atmctl(host, &["digest"]).unwrap().json().unwrap();
+        let digest: Value = atmctl_json(&cluster, host, &["digest"]);
         digest["sha256"].clone()
     };
     let before = digest(&active);
@@ -305,18 +282,17 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         let is_open = || fs::read(&followed).is_ok_and(|events| !events.is_empty());
         eventually("the first events", SETTLE_MAX, is_open).unwrap();
         let revoked = cluster.atmctl(&active, &["pki", "revoke", viewer.to_str().unwrap()]);
-        assert_eq!(revoked.unwrap().code, Some(0));
+        assert_success(revoked.unwrap());
         watching.join().unwrap()
     });
     assert_eq!(watching.status.code(), Some(69), "{watching:?}");
     for atm in cluster.atms() {
-        wait_until("the key is of no use", SETTLE_MAX, || {
+        retry("the key is of no use", || {
             match with_key(&cluster, &atm, &viewer, &["status"]) {
                 (Some(1), printed) if printed.contains("is revoked") => Ok(()),
                 (_, printed) => Err(printed),
             }
-        })
-        .unwrap();
+        });
     }
 
     // The history and the audit log record the user and the address, even for a relayed call.
@@ -339,15 +315,12 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         let has_all = |line: &str| words.iter().all(|word| line.contains(word));
         assert!(log.lines().any(has_all), "{words:?}: {log}");
     }
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 }
 
 #[test]
 fn a_server_whose_routes_choose_another_address_is_heard() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let script =
         "ip address add 10.1.0.77/32 dev eth0; ip route add 10.1.0.0/29 dev eth0 src 10.1.0.77";
     let lab = Lab::builder().conf(steady_configuration(1, 1).unwrap());

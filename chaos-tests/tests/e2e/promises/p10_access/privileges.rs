@@ -6,9 +6,13 @@ use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::thread;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX};
 use chaos_tests::lab::{Lab, ready, skipped, write_program};
 use trust::Authority;
+
+use crate::common::{
+    assert_unbroken, ensure, flowing_lines, retry, wait_for_notice, wait_for_output,
+};
 
 /// A user that every Debian host has, and that is not `nobody`.
 const USER: &str = "daemon";
@@ -64,40 +68,25 @@ fn start() -> Option<Cluster> {
 /// Waits until the output of a shell command on the ATM contains `text`, and returns the output.
 fn expect(cluster: &Cluster, command: &str, text: &str) -> String {
     let atm = cluster.lab().host("atm1").unwrap();
-    let found = wait_until(text, SETTLE_MAX, || {
+    wait_for_output(text, || {
         let output = atm.exec(["sh", "-c", command]).unwrap();
-        let output = String::from_utf8_lossy(&output.stdout).into_owned();
-        if output.contains(text) {
-            Ok(output)
-        } else {
-            Err(output)
-        }
-    });
-    found.unwrap()
-}
-
-fn wait_for_notice(cluster: &Cluster, text: &str) {
-    let found = cluster.wait_for(text, &["atm1"], SETTLE_MAX, |status| {
-        status.notices.iter().any(|notice| notice.contains(text))
-    });
-    found.unwrap();
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    })
 }
 
 #[test]
 fn an_unprivileged_daemon_serves_and_runs_only_listed_programs_as_root() {
     let Some(cluster) = start() else { return };
-    let lines = cluster.lines(5).unwrap();
-    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lines = flowing_lines(&cluster, 5);
     let daemon = "for p in $(pgrep --exact --ns $$ --nslist net atmd); do \
                   echo $(ps -o user= $p; grep -E '^(CapPrm|NoNewPrivs)' /proc/$p/status); done";
     // The capabilities are NET_BIND_SERVICE, NET_ADMIN, NET_RAW and BPF.
     let rights = format!("{USER} CapPrm: 0000008000003400 NoNewPrivs: 1\n");
     // A child has the daemon's name between its fork and its exec.
-    wait_until("one daemon with these rights", SETTLE_MAX, || {
+    retry("one daemon with these rights", || {
         let found = expect(&cluster, daemon, USER);
-        (found == rights).then_some(()).ok_or(found)
-    })
-    .unwrap();
+        ensure(found == rights, found)
+    });
 
     // The lab lists its own directory, but not those of its hosts.
     let dir = cluster.lab().dir().display().to_string();
@@ -114,7 +103,7 @@ fn an_unprivileged_daemon_serves_and_runs_only_listed_programs_as_root() {
     let applied = cluster.apply("atm1", &conf, &[]).unwrap();
     let refusal = format!("will not use {other}: it may run only with user=nobody");
     assert!(format!("{applied:?}").contains(&refusal), "{applied:?}");
-    wait_for_notice(&cluster, &refusal);
+    wait_for_notice(&cluster, &["atm1"], &refusal);
     let log = format!("cat {dir}/atm1/atmd.log");
     expect(&cluster, &log, &format!("{listed} by root"));
     expect(&cluster, &log, &format!("{harmless} by nobody"));
@@ -127,8 +116,7 @@ fn an_unprivileged_daemon_serves_and_runs_only_listed_programs_as_root() {
         .give_keys(&Authority::create().unwrap())
         .unwrap();
     expect(&cluster, &log, "this process has new keys");
-    let report = lines.finish(SETTLE_MAX);
-    assert!(report.is_unbroken(), "{report:#?}");
+    assert_unbroken(lines);
 
     cluster.end("atm1").unwrap();
     let helpers = "echo helpers: $(pgrep --count --runstates R,S --ns $$ --nslist net atmd-helper)";
@@ -171,8 +159,8 @@ fn a_password_goes_only_to_the_server_and_only_from_a_listed_file() {
     });
 
     apply("atm1/pgpass", "database:rose-0815\n");
-    wait_for_notice(&cluster, "pgpass: it may not be sent to servers");
-    wait_for_notice(&cluster, "cannot check lines on serv1");
+    wait_for_notice(&cluster, &["atm1"], "pgpass: it may not be sent to servers");
+    wait_for_notice(&cluster, &["atm1"], "cannot check lines on serv1");
     apply("login", "monitor:tulip-4711\n");
     let atmctl = chaos_tests::lab::program("atmctl").unwrap();
     let atmctl = atmctl.display();
