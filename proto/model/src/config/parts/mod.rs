@@ -175,6 +175,7 @@ impl State {
             config: parts.effective(&current.file, Some((&self.catalog.parts, &current.config))),
             ..current.clone()
         };
+        debug_assert_eq!(current.config, parts.effective(&current.file, None));
         self.set_current(current, None)?;
         self.catalog.parts = parts;
         Ok(Response::PartChanged(self.catalog.parts.last_version))
@@ -262,11 +263,11 @@ impl Catalog {
             config: &current.file,
             hosts: &current.hosts,
         };
-        rules::check_change(&parts, name, file).map_err(Refusal::BadPart)?;
+        rules::check_change(&parts, change, file).map_err(Refusal::BadPart)?;
         if let Some(trial) = &self.confirmed_commit {
             let (version, config) = &trial.before;
             let hosts = &version.hosts;
-            rules::check_change(&parts, name, Resolved { config, hosts }).map_err(|why| {
+            rules::check_change(&parts, change, Resolved { config, hosts }).map_err(|why| {
                 let (number, earlier) = (current.number, trial.reverts_to);
                 Refusal::BadPart(format!(
                     "version {number} of the configuration is not confirmed yet, and in version \

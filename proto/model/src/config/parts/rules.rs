@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use conf::{
     ALLOWED_NETWORKS_MAX, Active, ForwardingMethod, HostAddr, Nat, PERSIST_MAX, PERSIST_MIN,
@@ -18,6 +19,7 @@ const TEXT_BYTES_MAX: usize = 256;
 /// Maximum number of `allow` networks in a part, so that the whole part fits into one response.
 const NETWORKS_MAX: usize = 65_536;
 
+type Hosts = BTreeMap<String, Arc<PartHost>>;
 type Checked = Result<(), String>;
 
 fn require(holds: bool, why: impl FnOnce() -> String) -> Checked {
@@ -127,7 +129,8 @@ fn check_service(service: &PartService) -> Checked {
 /// Checks all parts against a file.
 pub(super) fn check_all(parts: &Parts, file: Resolved<'_>) -> Checked {
     for (name, part) in &parts.by_name {
-        check_part(name, part, file).map_err(|why| format!("in part {name}, {why}"))?;
+        check_part(name, part, &part.hosts, file)
+            .map_err(|why| format!("in part {name}, {why}"))?;
     }
     check_totals(parts, file)
 }
@@ -152,14 +155,17 @@ pub(super) fn check_agents(parts: &Parts, before: Resolved<'_>, after: Resolved<
     Ok(())
 }
 
-/// Checks the parts against a file, given that only the part `name` has changed.
-pub(super) fn check_change(parts: &Parts, name: &str, file: Resolved<'_>) -> Checked {
-    let part = parts.by_name.get(name);
-    part.map_or(Ok(()), |part| check_part(name, part, file))?;
+/// Checks the parts against a file, given that they fitted it before `change`.
+pub(super) fn check_change(parts: &Parts, change: &PartChange, file: Resolved<'_>) -> Checked {
+    if let Some((name, part)) = parts.by_name.get_key_value(&change.part) {
+        let checked = check_part(name, part, &change.put_hosts, file);
+        debug_assert_eq!(checked, check_part(name, part, &part.hosts, file));
+        checked?;
+    }
     check_totals(parts, file)
 }
 
-fn check_part(name: &str, part: &PartState, file: Resolved<'_>) -> Checked {
+fn check_part(name: &str, part: &PartState, new: &Hosts, file: Resolved<'_>) -> Checked {
     let Some(block) = file.config.part(name) else {
         let (hosts, pools) = (part.hosts.len(), part.pools.len());
         return require(hosts + pools == 0, || {
@@ -184,17 +190,19 @@ fn check_part(name: &str, part: &PartState, file: Resolved<'_>) -> Checked {
             format!("there are too many {what}: {setting} is {limit}")
         })?;
     }
-    check_hosts(block, part)?;
+    check_hosts(block, part, new)?;
     let taken = addresses_of_atms(file);
     part.pools.iter().try_for_each(|(name, pool)| {
         check_pool(block, pool, file, &taken).map_err(|why| format!("pool {name}: {why}"))
     })
 }
 
-fn check_hosts(block: &conf::Part, part: &PartState) -> Checked {
+/// Of the VIPs, only those of the `new` virtual hosts are checked.
+fn check_hosts(block: &conf::Part, part: &PartState, new: &Hosts) -> Checked {
+    let new = BTreeSet::from_iter(new.values().flat_map(|host| &host.addresses));
     let mut users = BTreeMap::new();
     for (name, host) in &part.hosts {
-        for vip in &host.addresses {
+        for vip in host.addresses.iter().filter(|vip| new.contains(vip)) {
             require(block.range_of(*vip).is_some(), || {
                 format!("virtual host {name} has {vip}, which is outside the part's Addresses")
             })?;
@@ -296,7 +304,9 @@ fn check_totals(parts: &Parts, file: Resolved<'_>) -> Checked {
             let port = check.port.or(service.server_port).unwrap_or(service.port);
             Some((&service.pool, port, &check.http_path))
         });
-        let distinct: BTreeSet<_> = distinct.collect();
+        let mut distinct = Vec::from_iter(distinct);
+        distinct.dedup();
+        let distinct = BTreeSet::from_iter(distinct);
         let pools = distinct
             .iter()
             .filter_map(|(pool, ..)| part.pools.get(*pool));
