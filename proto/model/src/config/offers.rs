@@ -20,9 +20,10 @@ use crate::state::{ServerEntry, ServiceEntry};
 pub(crate) struct Offers {
     /// Sorted by name.
     groups: Vec<ServerGroup>,
-    /// The position in `groups` of each configured virtual service.
-    group_of: BTreeMap<VirtualServiceId, usize>,
-    settings: BTreeMap<VirtualServiceId, Settings>,
+    /// The position in `groups` of each configured virtual service. Each pass over the services
+    /// reads this and `settings`, so both are indexed by ID.
+    group_of: Vec<Option<usize>>,
+    settings: Vec<Option<Settings>>,
     by_server: BTreeMap<ServerId, ServerOffers>,
 }
 
@@ -104,6 +105,9 @@ impl Offers {
         services: &BTreeMap<VirtualServiceId, ServiceEntry>,
     ) -> Self {
         let mut offers = Self::default();
+        let last = services.iter().rfind(|(_, entry)| entry.configured);
+        let len = last.map_or(0, |(id, _)| usize::from(id.0) + 1);
+        (offers.group_of, offers.settings) = (vec![None; len], vec![None; len]);
         let configured = servers.iter().filter(|(_, entry)| entry.configured);
         let ids: BTreeMap<&str, ServerId> = configured
             .map(|(id, entry)| (entry.name.as_str(), *id))
@@ -128,9 +132,9 @@ impl Offers {
             let fallback = fallback.and_then(|name| ids.get(name).copied());
             let all: BTreeSet<ServerId> = weights.iter().map(|it| it.0).chain(fallback).collect();
             let entries = members.iter().filter_map(|id| services.get(id));
-            let is_selective = members.iter().all(|id| match offers.settings.get(id) {
+            let is_selective = members.iter().all(|id| match offers.settings(*id) {
                 Some(Settings::Pooled { host, service }) => {
-                    config.virtual_hosts[*host].services[*service].is_selective
+                    config.virtual_hosts[host].services[service].is_selective
                 }
                 Some(Settings::Named(_)) | None => false,
             });
@@ -183,8 +187,8 @@ impl Offers {
         let mut members = BTreeMap::<_, Vec<_>>::new();
         for (id, entry) in services.iter().filter(|(_, entry)| entry.configured) {
             let named = positions.get(entry.name.as_str());
-            self.settings
-                .extend(named.map(|at| (*id, Settings::Named(*at))));
+            let settings = &mut self.settings[usize::from(id.0)];
+            *settings = named.map(|at| Settings::Named(*at));
             // Several blocks may have the same name.
             let has_service = |at: &&usize| {
                 let host = &config.virtual_hosts[**at];
@@ -205,8 +209,7 @@ impl Offers {
             let mut pooled = own.services.iter().enumerate();
             let key = match pooled.find(|(_, it)| it.service.name == entry.name) {
                 Some((service, pooled)) => {
-                    self.settings
-                        .insert(*id, Settings::Pooled { host, service });
+                    *settings = Some(Settings::Pooled { host, service });
                     GroupKey {
                         name: &pooled.offered_as,
                         pools: std::slice::from_ref(&pooled.pool),
@@ -230,14 +233,19 @@ impl Offers {
             let server = self.by_server.entry(*server).or_default();
             server.groups.push(position);
         }
-        let services = group.services.iter();
-        self.group_of.extend(services.map(|id| (*id, position)));
+        for id in &group.services {
+            self.group_of[usize::from(id.0)] = Some(position);
+        }
         self.groups.push(group);
     }
 
     /// Returns the position of a configured service's group among all groups.
     pub(crate) fn position(&self, service: VirtualServiceId) -> Option<usize> {
-        self.group_of.get(&service).copied()
+        *self.group_of.get(usize::from(service.0))?
+    }
+
+    fn settings(&self, service: VirtualServiceId) -> Option<Settings> {
+        *self.settings.get(usize::from(service.0))?
     }
 
     fn group(&self, service: VirtualServiceId) -> Option<&ServerGroup> {
@@ -320,11 +328,11 @@ impl Catalog {
     /// with its name, if there still is one.
     pub fn settings(&self, service: VirtualServiceId) -> Option<&Service> {
         let config = &self.current.as_ref()?.config;
-        let Some(settings) = self.offers.settings.get(&service) else {
+        let Some(settings) = self.offers.settings(service) else {
             let name = &self.services.get(&service)?.name;
             return config.services.iter().find(|it| it.name == *name);
         };
-        match *settings {
+        match settings {
             Settings::Named(at) => config.services.get(at),
             Settings::Pooled { host, service } => {
                 let pooled = config.virtual_hosts.get(host)?.services.get(service);

@@ -167,11 +167,12 @@ impl HomeTable {
             homes.current = sets.intern(&homes.current);
             homes.next = sets.intern(&homes.next);
         }
-        for id in wanted.keys() {
+        for (id, _) in &wanted {
             services.entry(*id).or_default();
         }
+        let mut wanted = wanted.iter().peekable();
         services.retain(|id, homes| {
-            let next = sets.intern(wanted.get(id).unwrap_or(&empty));
+            let next = sets.intern(wanted.next_if(|it| it.0 == *id).map_or(&empty, |it| &it.1));
             if homes.next != next {
                 homes.next = next;
                 homes.version = advance(last_version);
@@ -209,12 +210,12 @@ impl HomeTable {
         });
     }
 
-    /// Returns the `next` sets that are not empty.
+    /// Returns the `next` sets that are not empty, sorted by service.
     fn wanted_homes(
         &self,
         availability: Availability<'_>,
         ignores_current: bool,
-    ) -> BTreeMap<VirtualServiceId, SharedList<HomeServer>> {
+    ) -> Vec<ServiceSet> {
         let catalog = availability.catalog;
         let mut endpoints = match ignores_current {
             true => NatEndpoints::default(),
@@ -252,7 +253,7 @@ impl HomeTable {
                 wanted.push((id, set));
             }
         }
-        wanted.into_iter().collect()
+        wanted
     }
 
     /// Returns the ports that the `current` sets have taken.
