@@ -22,6 +22,7 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage};
 
+use super::change::unless;
 use super::guests::Guests;
 use super::message::RouteAttributes;
 use super::mixed_rules::{MixedRule, TO_ENGINE, TO_NETWORK};
@@ -53,6 +54,25 @@ struct VipRoute {
     router: Option<IpAddr>,
     /// The source address for new connections.
     source: IpAddr,
+}
+
+/// The result of the last [`HairpinRoutes::keep`]. It saves the next call from reading the routes.
+#[derive(Debug, Default)]
+pub struct WrittenRoutes {
+    tables: BTreeMap<u32, BTreeSet<VipRoute>>,
+    /// The number of routes that were added or deleted. The kernel has reported each of them once.
+    changes: usize,
+}
+
+impl WrittenRoutes {
+    /// Takes the number of notifications about the network since the last call, if it is known.
+    /// Forgets the routes and returns false unless our own changes explain them all.
+    pub fn confirm(&mut self, notifications: Option<usize>) -> bool {
+        if notifications != Some(std::mem::take(&mut self.changes)) {
+            self.tables.clear();
+        }
+        !self.tables.is_empty()
+    }
 }
 
 /// A policy rule that this module manages.
@@ -98,6 +118,7 @@ impl HairpinRoutes {
         interfaces: &[String],
         vips: &[IpAddr],
         mixed: &BTreeMap<IpAddr, ServicePorts>,
+        written: &mut WrittenRoutes,
     ) -> io::Result<Option<String>> {
         let mut network = Network::read()?;
         let links = interfaces.iter().filter_map(|name| network.link(name));
@@ -127,7 +148,7 @@ impl HairpinRoutes {
             .map(|towards| mixed.keys().filter_map(|vip| route(towards, vip)).collect());
         let sources = vip_routes.iter().map(|route| (route.vip, route.source));
         let guests = Guests::find(interfaces, sources)?;
-        self.update_routes(&vip_routes, &guests, mixed, &mixed_routes)?;
+        self.update_routes(&vip_routes, &guests, mixed, &mixed_routes, written)?;
         Ok(guests.ruleset(self))
     }
 
@@ -135,7 +156,8 @@ impl HairpinRoutes {
     /// Returns whether there were any.
     pub fn remove(self) -> io::Result<bool> {
         let (guests, mixed) = (Guests::default(), BTreeMap::new());
-        self.update_routes(&BTreeSet::new(), &guests, &mixed, &Default::default())
+        let (none, mixed_routes, mut written) = Default::default();
+        self.update_routes(&none, &guests, &mixed, &mixed_routes, &mut written)
     }
 
     /// `mixed_routes` are the routes to `mixed` through the engine, and those through the network.
@@ -145,12 +167,13 @@ impl HairpinRoutes {
         guests: &Guests,
         mixed: &BTreeMap<IpAddr, ServicePorts>,
         mixed_routes: &[BTreeSet<VipRoute>; 2],
+        written: &mut WrittenRoutes,
     ) -> io::Result<bool> {
         let _lock = UPDATE_LOCK.lock();
-        let mut changed = update_table(self.table(), wanted)?;
+        let mut changed = update_table(self.table(), wanted, written)?;
         if self == Self::Engine {
-            changed |= update_table(TO_ENGINE, &mixed_routes[0])?;
-            changed |= update_table(TO_NETWORK, &mixed_routes[1])?;
+            changed |= update_table(TO_ENGINE, &mixed_routes[0], written)?;
+            changed |= update_table(TO_NETWORK, &mixed_routes[1], written)?;
         }
         for ipv6 in [false, true] {
             let is_wanted = wanted.iter().any(|route| route.vip.is_ipv6() == ipv6);
@@ -278,26 +301,32 @@ impl HairpinRoutes {
 }
 
 /// Gives a table exactly these routes. Returns whether it had any before.
-fn update_table(table: u32, wanted: &BTreeSet<VipRoute>) -> io::Result<bool> {
-    let found = dump(routes_in(table), |found: &mut Vec<_>, message| {
+fn update_table(
+    table: u32,
+    wanted: &BTreeSet<VipRoute>,
+    written: &mut WrittenRoutes,
+) -> io::Result<bool> {
+    let take = |found: &mut Vec<_>, message| {
         if let RouteNetlinkMessage::NewRoute(message) = message {
             found.extend(VipRoute::from_message(&message, table));
         }
         Ok(())
-    })?;
-    let found = BTreeSet::from_iter(found);
+    };
+    let found = match written.tables.remove(&table) {
+        Some(known) => known,
+        None => BTreeSet::from_iter(dump(routes_in(table), take)?),
+    };
     for gone in found.difference(wanted) {
         let message = RouteNetlinkMessage::DelRoute(gone.message(table));
-        match apply(message, 0) {
-            // The kernel has already deleted the route together with its link or address.
-            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
-            other => other?,
-        }
+        // The kernel may have deleted the route already, together with its link or address.
+        written.changes += usize::from(unless(libc::ESRCH, apply(message, 0))?);
     }
     for new in wanted.difference(&found) {
         let message = RouteNetlinkMessage::NewRoute(new.message(table));
         apply(message, NLM_F_CREATE | NLM_F_EXCL)?;
+        written.changes += 1;
     }
+    written.tables.insert(table, wanted.clone());
     Ok(!found.is_empty())
 }
 

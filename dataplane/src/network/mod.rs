@@ -44,7 +44,7 @@ pub use change::{
     KernelTunnel, add_tunnel, add_vip, ensure_address, remove_link, remove_vip, set_down, set_mtu,
     set_up,
 };
-pub use hairpin_routes::{HairpinRoutes, has_policies};
+pub use hairpin_routes::{HairpinRoutes, WrittenRoutes, has_policies};
 pub use table::RouteTable;
 use table::{ROUTES_MAX, RouteAction, TableFull};
 

@@ -6,10 +6,11 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use dataplane::network::HairpinRoutes;
+use dataplane::network::{HairpinRoutes, WrittenRoutes};
 use model::server::ServicePorts;
 use parking_lot::Mutex;
 use rtnetlink::MulticastGroup;
+use rustix::io::Errno;
 use tokio::net::UnixDatagram;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -57,7 +58,7 @@ pub(crate) struct KeptHairpinRoutes {
     /// The nftables rules for guests.
     table: NftTable,
     /// Receives netlink notifications. Subscribed before the first route is installed.
-    changes: OnceLock<io::Result<UnixDatagram>>,
+    changes: OnceLock<Option<Arc<UnixDatagram>>>,
 }
 
 /// The first two fields of [`Wanted`].
@@ -68,6 +69,7 @@ struct Wanted {
     vips: Vec<IpAddr>,
     /// The floating addresses that have balanced ports.
     mixed: BTreeMap<IpAddr, ServicePorts>,
+    written: WrittenRoutes,
     /// Set after a failed attempt, so that the failure is logged only once.
     failing: bool,
     /// Set while the nftables table is known to be absent. A killed process may have left one.
@@ -106,7 +108,7 @@ impl KeptHairpinRoutes {
     }
 
     async fn keep_routes(&self) {
-        let Ok(changes) = self.changes() else {
+        let Some(changes) = self.changes() else {
             return std::future::pending().await;
         };
         let mut pause = SETTLE;
@@ -114,31 +116,40 @@ impl KeptHairpinRoutes {
             // Ignore socket errors, since an unnecessary repair is harmless.
             let _ready = changes.readable().await;
             tokio::time::sleep(pause).await;
-            while changes.try_recv(&mut [0]).is_ok() {}
             let begun = Instant::now();
             let done = self.run().await;
             pause = if done { SETTLE } else { RETRY }.max(begun.elapsed() * REST);
         }
     }
 
-    fn changes(&self) -> &io::Result<UnixDatagram> {
-        self.changes.get_or_init(subscribe_to_network)
+    fn changes(&self) -> &Option<Arc<UnixDatagram>> {
+        self.changes
+            .get_or_init(|| subscribe_to_network().ok().map(Arc::new))
     }
 
     /// Updates the desired state and applies it. Returns true on success. The work finishes even if
     /// the caller is cancelled.
     async fn run(&self) -> bool {
-        let _from_now_on = self.changes();
+        let changes = self.changes().clone();
         let (hairpin_routes, interfaces) = (self.hairpin_routes, self.interfaces.clone());
         let (wanted, table) = (Arc::clone(&self.wanted), self.table.clone());
         let next = Arc::clone(&self.next);
         let done = tokio::task::spawn_blocking(move || {
-            let mut wanted = wanted.lock();
+            let wanted = &mut *wanted.lock();
+            let count = changes.as_deref().and_then(take_notifications);
+            let is_intact = wanted.written.confirm(count.filter(|_| !wanted.failing));
             let next = next.lock().take();
             if let Some(next) = next {
                 (wanted.vips, wanted.mixed) = next;
+            } else if is_intact {
+                return true;
             }
-            let done = hairpin_routes.keep(&interfaces, &wanted.vips, &wanted.mixed);
+            let done = hairpin_routes.keep(
+                &interfaces,
+                &wanted.vips,
+                &wanted.mixed,
+                &mut wanted.written,
+            );
             let done = done.map(|rules| Handle::current().block_on(wanted.install(&table, rules)));
             let failed_before = std::mem::replace(&mut wanted.failing, done.is_err());
             match &done {
@@ -154,6 +165,18 @@ impl KeptHairpinRoutes {
         });
         // The task is cancelled only during runtime shutdown.
         done.await.unwrap_or(false)
+    }
+}
+
+/// Discards the pending notifications. Returns their number, or `None` if some were lost.
+fn take_notifications(changes: &UnixDatagram) -> Option<usize> {
+    let mut count = Some(0);
+    loop {
+        match changes.try_recv(&mut [0]) {
+            Ok(_) => count = count.map(|it| it + 1),
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NOBUFS) => count = None,
+            Err(error) => return count.filter(|_| error.kind() == io::ErrorKind::WouldBlock),
+        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! Routing of the packets that a cluster host itself sends to a VIP (ADR-0017).
 
+use std::net::IpAddr;
+
 use chaos_tests::cluster::eventually;
 use conf::ForwardingMethod;
 use dataplane::PortKind;
@@ -92,18 +94,19 @@ fn a_server_reaches_its_vip_over_the_network_after_a_link_flap() {
     let route = lab.run("serv1", "ip route show table 7411");
     let expected = format!("{VIP} dev eth0 proto static scope link src {SERVER}");
     assert_eq!(route.trim(), expected);
-    lab.on("serv1", || {
-        HairpinRoutes::Network
-            .keep(&["eth0".to_owned()], &[], &Default::default())
-            .unwrap()
-    });
+    lab.on("serv1", || keep(HairpinRoutes::Network, &[]));
     assert!(routes_via(&lab, "serv1", "lo"));
 }
 
 fn install(routes: HairpinRoutes) {
-    let vips = [VIP.into(), "fd00:9::100".parse().unwrap()];
+    keep(routes, &[VIP.into(), "fd00:9::100".parse().unwrap()]);
+}
+
+fn keep(routes: HairpinRoutes, vips: &[IpAddr]) {
+    let (mixed, mut written) = Default::default();
+    let interfaces = ["eth0".to_owned()];
     routes
-        .keep(&["eth0".to_owned()], &vips, &Default::default())
+        .keep(&interfaces, vips, &mixed, &mut written)
         .unwrap();
 }
 
