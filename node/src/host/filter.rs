@@ -16,6 +16,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use model::server::nft::element_changes;
 use parking_lot::Mutex;
 use rtnetlink::packet_core::{NetlinkBuffer, NlasIterator};
 use rustix::net::netlink::NETFILTER;
@@ -98,12 +99,16 @@ impl NftTable {
 
     /// Installs the table in this thread's network namespace. `transaction` must replace the whole
     /// table. A failure is also logged, and [`keep`](Self::keep) retries it.
+    ///
+    /// If the table is intact and only elements of its named sets differ, only those are written.
     pub(crate) async fn put(&self, transaction: String) -> Result<(), FilterError> {
         self.run(|table, state| {
-            if state.wanted.as_ref() == Some(&transaction) && table.is_intact(state) {
+            let written = state.wanted.take().filter(|_| table.is_intact(state));
+            let changes = written.and_then(|old| element_changes(&table.name, &old, &transaction));
+            state.wanted = Some(transaction);
+            if changes.is_some_and(|it| table.amend(&it, &mut state.reports).is_ok()) {
                 return Ok(());
             }
-            state.wanted = Some(transaction);
             table.write(state)
         })
         .await
@@ -202,6 +207,19 @@ impl TableInner {
         Ok(())
     }
 
+    /// Applies `changes` to a table that is intact.
+    fn amend(&self, changes: &str, reports: &mut Reports) -> Result<(), FilterError> {
+        if !changes.is_empty() {
+            *reports = Reports {
+                expected: Some(self.change(changes)?),
+                is_partial: true,
+                ours_is_last: false,
+                ..*reports
+            };
+        }
+        Ok(())
+    }
+
     /// Returns true if the table is unchanged since we last wrote it.
     fn is_intact(&self, state: &mut TableState) -> bool {
         self.read_reports(&mut state.reports);
@@ -259,6 +277,8 @@ impl TableInner {
 struct Reports {
     /// The PID of our `nft` process, until its transaction has been reported.
     expected: Option<u32>,
+    /// Whether our transaction changes only some elements, and so undoes no other's change.
+    is_partial: bool,
     /// Whether the latest transaction that changed the table was ours.
     ours_is_last: bool,
     /// Whether the transaction currently being reported changes the table.
@@ -281,6 +301,7 @@ impl Reports {
                 // process's and the table is rewritten.
                 let by = message.port_number();
                 self.ours_is_last = self.expected.take_if(|expected| *expected == by).is_some();
+                self.expected.take_if(|_| self.is_partial);
             }
             let length = usize::try_from(message.length()).unwrap_or(usize::MAX);
             rest = rest
@@ -339,7 +360,7 @@ mod tests {
     use std::time::Instant;
 
     use model::server::Mss;
-    use model::server::nft::{Devices, ServerRules, TunnelFilter, ruleset};
+    use model::server::nft::{ARP_TABLE, Devices, ServerRules, TunnelFilter, arp_ruleset, ruleset};
 
     use super::*;
     use crate::host::routing::tests::{Host, block_on, run};
@@ -463,6 +484,31 @@ mod tests {
             table.put(with("10.9.0.101")).await.unwrap();
             assert_eq!(listed(), whole);
         });
+    }
+
+    #[test]
+    fn a_change_of_elements_keeps_the_table_and_hides_no_other_change() {
+        let test = "a_change_of_elements_keeps_the_table_and_hides_no_other_change";
+        let Some(host) = Host::new(test) else { return };
+        let work = async {
+            let table = NftTable::new(ARP_TABLE, None);
+            let put = |last| table.put(arp_ruleset(&[[10, 9, 0, last].into()]));
+            let is_intact = || table.0.is_intact(&mut table.0.state.lock());
+            put(1).await.unwrap();
+            let whole = listed();
+            until("our first report", is_intact).await;
+            put(2).await.unwrap();
+            assert_eq!(listed(), whole.replace("10.9.0.1", "10.9.0.2"));
+            until("our second report", is_intact).await;
+
+            nft(&format!("flush chain {ARP_TABLE} out"));
+            let add = format!("add element {ARP_TABLE} vips {{ 10.9.0.3 }}");
+            let inner = &table.0;
+            inner.amend(&add, &mut inner.state.lock().reports).unwrap();
+            let is_noticed = || !is_intact() && inner.state.lock().reports.expected.is_none();
+            until("the other's report", is_noticed).await;
+        };
+        host.on(|| block_on(work));
     }
 
     /// Overflows the socket's buffer, so that the notification about our table is lost.

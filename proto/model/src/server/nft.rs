@@ -121,6 +121,32 @@ pub fn arp_ruleset(vips: &[IpAddr]) -> String {
     )
 }
 
+/// Returns the commands that turn `table` from the result of the script `old` into that of `new`.
+/// Returns `None` if the scripts differ in more than the elements of named sets.
+#[must_use]
+pub fn element_changes(table: &str, old: &str, new: &str) -> Option<String> {
+    fn elements(line: &str) -> Option<BTreeSet<&str>> {
+        let list = line.strip_prefix("    elements = { ")?.strip_suffix(" }")?;
+        Some(list.split(", ").collect())
+    }
+    let (mut commands, mut set) = (String::new(), None);
+    for (old, new) in old.lines().zip(new.lines()) {
+        if old == new {
+            let header = new.strip_prefix("  set ");
+            set = header.map_or(set, |it| it.strip_suffix(" {"));
+            continue;
+        }
+        let (set, old, new) = (set?, elements(old)?, elements(new)?);
+        for (verb, changed) in [("delete", &old - &new), ("add", &new - &old)] {
+            if !changed.is_empty() {
+                let changed = Vec::from_iter(changed).join(", ");
+                commands += &format!("{verb} element {table} {set} {{ {changed} }}\n");
+            }
+        }
+    }
+    (old.lines().count() == new.lines().count()).then_some(commands)
+}
+
 /// Returns the chain that steers the ATMs' packets for a VIP to our IPv4 tunnel devices, which
 /// listen on [`TUNNEL_LOCAL`]. At the host's real address, they would take the packets of any
 /// tunnel without a fixed remote end, such as Calico's `tunl0`.
@@ -275,6 +301,20 @@ mod tests {
                 devices,
             }),
         })
+    }
+
+    #[test]
+    fn only_a_change_of_elements_needs_no_new_table() {
+        let old = arp_ruleset(&vips());
+        let changes = |new: &str| element_changes("t", &old, new);
+        assert_eq!(changes(&old).unwrap(), "");
+        assert_eq!(
+            changes(&arp_ruleset(&addresses(&["10.1.0.100", "10.1.0.7"]))).unwrap(),
+            "delete element t vips { 10.1.0.101 }\nadd element t vips { 10.1.0.7 }\n"
+        );
+        for new in [arp_ruleset(&[]), old.replace("drop", ""), old.repeat(2)] {
+            assert_eq!(changes(&new), None, "{new}");
+        }
     }
 
     #[test]
