@@ -261,16 +261,14 @@ impl ServerRole {
         }
         self.tunnel.update(&next, &host)?;
         let wanted = BTreeSet::from_iter(vips);
-        let (kept, removed): (Vec<_>, Vec<_>) = self
-            .journal
-            .addresses
-            .iter()
-            .copied()
-            .partition(|address| wanted.contains(address));
-        self.journal.addresses.extend(&added);
-        self.journal.addresses.sort_unstable();
-        self.journal.addresses.dedup();
-        self.journal_file.store(&self.journal).await?;
+        let mut removed = self.journal.addresses.clone();
+        removed.retain(|address| !wanted.contains(address));
+        if !added.is_empty() {
+            self.journal.addresses.extend(&added);
+            self.journal.addresses.sort_unstable();
+            self.journal.addresses.dedup();
+            self.journal_file.store(&self.journal).await?;
+        }
         self.plan = next;
         if let TunnelEndpoint::Process(decapsulation) = &self.tunnel {
             decapsulation
@@ -291,12 +289,10 @@ impl ServerRole {
                 .map_err(refused(format!("take the VIP {vip} off lo")))?;
         }
         host.filter_arp(&self.tables.arp, &self.plan.vips).await;
-        let mut addresses = kept;
-        addresses.extend(&added);
-        addresses.sort_unstable();
-        addresses.dedup();
-        self.journal.addresses = addresses;
-        self.journal_file.store(&self.journal).await?;
+        if !removed.is_empty() {
+            self.journal.addresses.retain(|it| wanted.contains(it));
+            self.journal_file.store(&self.journal).await?;
+        }
         self.update_hairpin_routes().await;
         info!(?added, ?removed, "VIPs of the server role changed");
         Ok(())
