@@ -108,6 +108,7 @@ pub struct ServerRole {
     local: Option<IpAddr>,
     tables: Tables,
     hairpin_routes: KeptHairpinRoutes,
+    schedule: watch::Schedule,
 }
 
 /// The role's nftables tables.
@@ -151,6 +152,7 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
                     HairpinRoutes::Network,
                     std::slice::from_ref(&plan.interface),
                 ),
+                schedule: watch::Schedule::new(),
                 local: host.local(plan.address),
                 plan,
                 journal_file,
@@ -270,6 +272,7 @@ impl ServerRole {
             self.journal_file.store(&self.journal).await?;
         }
         self.plan = next;
+        self.schedule.note_change();
         if let TunnelEndpoint::Process(decapsulation) = &self.tunnel {
             decapsulation
                 .set_filter(Filter::new(&self.plan.vips, &self.plan.atms))

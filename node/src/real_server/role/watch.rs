@@ -5,8 +5,10 @@
 use std::time::Duration;
 
 use dataplane::network;
+use parking_lot::Mutex;
 use rtnetlink::MulticastGroup;
 use tokio::net::UnixDatagram;
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::warn;
 
 use super::error::refused;
@@ -31,6 +33,40 @@ const GROUPS: [MulticastGroup; 3] = [
     MulticastGroup::Ipv6Ifaddr,
 ];
 
+/// Says when the next check is due. It outlives [`watch`], which every message from an ATM cancels.
+#[derive(Debug)]
+pub(super) struct Schedule {
+    changes: Option<UnixDatagram>,
+    due: Mutex<Instant>,
+}
+
+impl Schedule {
+    pub(super) fn new() -> Self {
+        let groups = GROUPS.map(|group| 1 << (group as u32 - 1));
+        Self {
+            // If subscribing fails, fall back to polling.
+            changes: subscribe(None, groups.into_iter().sum()).ok(),
+            due: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Brings the next check forward after a change, and returns its time.
+    pub(super) fn note_change(&self) -> Instant {
+        let mut due = self.due.lock();
+        *due = (Instant::now() + SETTLE).min(*due);
+        *due
+    }
+
+    /// Waits until a check is due. Cancel-safe.
+    async fn wait(&self) {
+        let (due, changes) = (*self.due.lock(), self.changes.as_ref());
+        if timeout_at(due, changed(changes)).await.is_ok() {
+            sleep_until(self.note_change()).await;
+        }
+        discard(changes);
+    }
+}
+
 /// Watches the server setup and restores anything that goes missing. Returns the name of the first
 /// item that cannot be restored in place.
 pub(super) async fn watch(role: &ServerRole) -> String {
@@ -38,11 +74,9 @@ pub(super) async fn watch(role: &ServerRole) -> String {
         // The role makes no changes for NAT.
         return std::future::pending().await;
     }
-    let groups = GROUPS.map(|group| 1 << (group as u32 - 1));
-    // If subscribing fails, fall back to polling.
-    let changes = subscribe(None, groups.into_iter().sum()).ok();
     let mut failing = false;
     loop {
+        role.schedule.wait().await;
         let outcome = repair(role).await;
         match &outcome {
             Ok(None) => {}
@@ -53,11 +87,7 @@ pub(super) async fn watch(role: &ServerRole) -> String {
             Err(_) => {}
         }
         failing = outcome.is_err();
-        tokio::select! {
-            () = tokio::time::sleep(POLL_EVERY) => {}
-            () = changed(changes.as_ref()) => tokio::time::sleep(SETTLE).await,
-        }
-        discard(changes.as_ref());
+        *role.schedule.due.lock() = Instant::now() + POLL_EVERY;
     }
 }
 
