@@ -244,7 +244,7 @@ impl AgentTask {
                 () = &mut keys => {}
                 () = &mut renewal => {}
                 () = stop.cancelled() => break,
-                Some(event) = self.incoming.recv() => if self.handle_event(event) {
+                Some(event) = self.incoming.recv() => if self.handle_events(event) {
                     self.apply_plan().await;
                     retry_at = tokio::time::Instant::now() + jittered(RETRY_AFTER);
                 },
@@ -264,6 +264,16 @@ impl AgentTask {
             }
         }
         self.leave().await
+    }
+
+    /// Handles `first` and the events that wait behind it, so that no outdated plan is applied.
+    fn handle_events(&mut self, first: AtmEvent) -> bool {
+        let mut changed = self.handle_event(first);
+        for _ in 0..self.incoming.len() {
+            let event = self.incoming.try_recv();
+            changed |= event.is_ok_and(|event| self.handle_event(event));
+        }
+        changed
     }
 
     /// Handles an event from an ATM connection. Returns whether the plan must be applied again.
