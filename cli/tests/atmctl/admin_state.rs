@@ -4,7 +4,7 @@ use serde_json::json;
 use tonic::Code;
 
 use crate::double::{Call, Double, Script};
-use crate::run::atmctl_against;
+use crate::run::{atmctl_against, json_from};
 
 fn double(changed: bool) -> Double {
     Double::start(Script {
@@ -120,14 +120,9 @@ fn force_is_sent_along() {
 fn reports_an_unchanged_state() {
     let double = double(false);
     let outcome = atmctl_against(&double, &["server", "drain", "serv1"]).done();
-    assert!(
-        outcome.stdout.contains(" (unchanged);"),
-        "{}",
-        outcome.stdout
-    );
-    let json = atmctl_against(&double, &["server", "drain", "serv1", "--output", "json"]).done();
+    outcome.assert_stdout_has(" (unchanged);");
     assert_eq!(
-        json.json(),
+        json_from(&double, &["server", "drain", "serv1"]),
         json!({"changed": false, "connections": 3, "idle_connections": 2, "index": 77,
                "orphans": false, "server": "serv1", "silent_atms": []})
     );
@@ -145,16 +140,12 @@ fn rejects_bad_arguments() {
     ] {
         let outcome = atmctl_against(&double(true), arguments);
         assert_eq!(outcome.code, 2, "{arguments:?}");
-        assert!(outcome.stderr.contains(part), "{}", outcome.stderr);
+        outcome.assert_stderr_has(part);
     }
     let refused = Double::start(Script::refusing(Code::NotFound, "no server banana"));
     let outcome = atmctl_against(&refused, &["server", "drain", "banana"]);
     assert_eq!(outcome.code, 1);
-    assert!(
-        outcome.stderr.contains("no server banana"),
-        "{}",
-        outcome.stderr
-    );
+    outcome.assert_stderr_has("no server banana");
 }
 
 #[test]
@@ -267,7 +258,7 @@ fn a_wait_ends_only_when_the_count_of_zero_can_be_trusted() {
         let arguments = ["server", "drain", "10.0.0.11", "--wait", "--for", "0s"];
         let outcome = atmctl_against(&double, &arguments);
         assert_eq!(outcome.code, code, "{outcome:?}");
-        assert!(outcome.stderr.contains(message), "{outcome:?}");
+        outcome.assert_stderr_has(message);
         assert_eq!(outcome.stdout.ends_with("drained: serv1\n"), code == 0);
     }
 }

@@ -5,9 +5,9 @@ use serde_json::json;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, FieldViolation, StatusExt};
 
-use crate::config::{Files, GOOD, bad};
+use crate::config::{Files, GOOD, bad, good_file, has_problem};
 use crate::double::{Call, Double, Script};
-use crate::run::{atmctl, atmctl_against};
+use crate::run::{atmctl, atmctl_against, json_from};
 
 fn applying(applied: v1::ApplyConfigResponse) -> Double {
     Double::start(Script {
@@ -33,8 +33,7 @@ fn refusing(errors: &[[&str; 3]]) -> Double {
 
 #[test]
 fn applying_a_good_file() {
-    let files = Files::new();
-    let file = files.write("good.conf", GOOD);
+    let (_files, file) = good_file();
     let double = applying(v1::ApplyConfigResponse {
         version: 4,
         index: 123,
@@ -43,17 +42,9 @@ fn applying_a_good_file() {
     let outcome = atmctl_against(&double, &["config", "apply", &file]).done();
     assert_eq!(outcome.stdout, "version 4 committed at index 123\n");
     assert_eq!(outcome.stderr, "");
-    let arguments = [
-        "config",
-        "apply",
-        &file,
-        "--expect-version",
-        "3",
-        "--output",
-        "json",
-    ];
+    let arguments = ["config", "apply", &file, "--expect-version", "3"];
     assert_eq!(
-        atmctl_against(&double, &arguments).done().json(),
+        json_from(&double, &arguments),
         json!({"version": 4, "index": 123, "unchanged": false, "members": [], "problems": []})
     );
     let call = |expected_version| {
@@ -72,8 +63,7 @@ fn applying_a_good_file() {
 
 #[test]
 fn applying_what_is_current() {
-    let files = Files::new();
-    let file = files.write("good.conf", GOOD);
+    let (_files, file) = good_file();
     let double = applying(v1::ApplyConfigResponse {
         version: 3,
         unchanged: true,
@@ -85,9 +75,7 @@ fn applying_what_is_current() {
         "unchanged: version 3 has the same content\n"
     );
     assert_eq!(
-        atmctl_against(&double, &["config", "apply", &file, "--output", "json"])
-            .done()
-            .json(),
+        json_from(&double, &["config", "apply", &file]),
         json!({"version": 3, "index": null, "unchanged": true, "members": [], "problems": []})
     );
 }
@@ -103,7 +91,7 @@ fn an_invalid_file_is_not_sent() {
         format!("{file}:9:19"),
         "the configuration is invalid".to_owned(),
     ] {
-        assert!(outcome.stderr.contains(&part), "{part}: {}", outcome.stderr);
+        outcome.assert_stderr_has(&part);
     }
     let outcome = atmctl_against(&double, &["config", "apply", &file, "--output", "json"]);
     assert_eq!(outcome.code, 1);
@@ -112,19 +100,13 @@ fn an_invalid_file_is_not_sent() {
         (&json["version"], &json["index"]),
         (&json!(null), &json!(null))
     );
-    let problems = json["problems"].as_array().unwrap();
-    assert!(
-        problems
-            .iter()
-            .any(|problem| problem["code"] == "unknown-method")
-    );
+    assert!(has_problem(&json["problems"], "unknown-method"));
     assert_eq!(double.calls(), []);
 }
 
 #[test]
 fn the_cluster_may_know_more_problems() {
-    let files = Files::new();
-    let file = files.write("good.conf", GOOD);
+    let (_files, file) = good_file();
     let double = refusing(&[
         [
             "source:6:16",
@@ -142,7 +124,7 @@ fn the_cluster_may_know_more_problems() {
         format!("{file}: error[too-many-problems]: 3 more errors\n"),
         format!("error: refused: the cluster rejected {file}\n"),
     ] {
-        assert!(outcome.stderr.contains(&part), "{part}: {}", outcome.stderr);
+        outcome.assert_stderr_has(&part);
     }
     let outcome = atmctl_against(&double, &["config", "apply", &file, "--output", "json"]);
     assert_eq!(outcome.code, 1);
@@ -160,15 +142,14 @@ fn the_cluster_may_know_more_problems() {
 
 #[test]
 fn a_foreign_problem_cannot_steer_the_terminal() {
-    let files = Files::new();
-    let file = files.write("good.conf", GOOD);
+    let (_files, file) = good_file();
     let hostile = "\x1b[2Jgone\n\x1b[2Jdo";
     let double = refusing(&[
         ["source:6:16", "UNRESOLVED_HOST", hostile],
         ["source:6:16", "\x1b[2J", hostile],
     ]);
     let outcome = atmctl_against(&double, &["config", "apply", &file]).failed(1);
-    assert!(outcome.stderr.contains("gone"), "{outcome:?}");
+    outcome.assert_stderr_has("gone");
     assert!(!outcome.stderr.contains('\x1b'), "{outcome:?}");
 }
 
@@ -205,8 +186,7 @@ fn applying_shows_a_warning_once() {
 
 #[test]
 fn another_version_than_expected() {
-    let files = Files::new();
-    let file = files.write("good.conf", GOOD);
+    let (_files, file) = good_file();
     let message = "version 4 is current, not 3";
     let double = Double::start(Script::refusing(Code::Aborted, message));
     let outcome = atmctl_against(
@@ -219,15 +199,8 @@ fn another_version_than_expected() {
 
 #[test]
 fn an_apply_without_an_answer_may_have_been_done() {
-    let files = Files::new();
-    let file = files.write("good.conf", GOOD);
-    let double = Double::start(Script {
-        silent: true,
-        ..Script::default()
-    });
+    let (_files, file) = good_file();
+    let double = Double::start(Script::silent());
     let outcome = atmctl_against(&double, &["config", "apply", &file, "--timeout", "3"]).failed(69);
-    assert!(
-        outcome.stderr.contains("may still have been made"),
-        "{outcome:?}"
-    );
+    outcome.assert_stderr_has("may still have been made");
 }

@@ -3,7 +3,7 @@ use serde_json::json;
 use tonic::Code;
 
 use crate::double::{Call, Double, Script};
-use crate::run::atmctl_against;
+use crate::run::{atmctl_against, json_from};
 
 fn example(incarnation: &str) -> Double {
     Double::start(Script {
@@ -36,9 +36,10 @@ fn prints_a_summary() {
 
 #[test]
 fn prints_the_json() {
-    let outcome =
-        atmctl_against(&example(""), &["atm", "forget", "atm2", "--output", "json"]).done();
-    assert_eq!(outcome.json(), json!({"name": "atm2", "incarnation": ""}));
+    assert_eq!(
+        json_from(&example(""), &["atm", "forget", "atm2"]),
+        json!({"name": "atm2", "incarnation": ""})
+    );
 }
 
 #[test]
@@ -48,11 +49,7 @@ fn reports_a_refusal() {
         "atm2 takes part",
     ));
     let outcome = atmctl_against(&double, &["atm", "forget", "atm2"]).failed(1);
-    assert!(
-        outcome.stderr.contains("refused: atm2 takes part"),
-        "{}",
-        outcome.stderr
-    );
+    outcome.assert_stderr_has("refused: atm2 takes part");
 }
 
 #[test]

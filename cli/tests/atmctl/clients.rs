@@ -3,7 +3,7 @@ use serde_json::json;
 use tonic::Code;
 
 use crate::double::{Call, Double, Script};
-use crate::run::atmctl_against;
+use crate::run::{atmctl_against, json_from};
 
 fn double(changed: bool, until_unix_ms: u64) -> Double {
     Double::start(Script {
@@ -82,9 +82,8 @@ fn prints_the_json() {
         atmctl_against(&double, &unblock).done().json(),
         json!({"clients": "203.0.113.0/24", "changed": true, "until_unix_ms": 0, "index": 77})
     );
-    let list = atmctl_against(&double, &["client", "blocked", "--output", "json"]).done();
     assert_eq!(
-        list.json(),
+        json_from(&double, &["client", "blocked"]),
         json!([{
             "clients": "203.0.113.0/24", "until_unix_ms": 1_700_000_000_000_u64, "by": "atm2",
             "at_unix_ms": 1_699_999_999_000_u64,
@@ -149,10 +148,10 @@ fn rejects_bad_arguments() {
     ] {
         let outcome = atmctl_against(&double(true, 0), arguments);
         assert_eq!(outcome.code, 2, "{arguments:?}");
-        assert!(outcome.stderr.contains(part), "{}", outcome.stderr);
+        outcome.assert_stderr_has(part);
     }
     let refused = Double::start(Script::refusing(Code::FailedPrecondition, "say so"));
     let outcome = atmctl_against(&refused, &["client", "block", "0.0.0.0/0"]);
     assert_eq!(outcome.code, 1);
-    assert!(outcome.stderr.contains("say so"), "{}", outcome.stderr);
+    outcome.assert_stderr_has("say so");
 }

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use tonic::Code;
 
 use crate::double::{Call, Double, Script};
-use crate::run::{atmctl, atmctl_against, command, outcome};
+use crate::run::{atmctl, atmctl_against, command, json_from, outcome};
 
 pub(crate) const GOOD: &str = "\
 # our mail
@@ -52,16 +52,27 @@ impl Files {
     }
 }
 
+/// Returns the path of a file with [`GOOD`], after the directory that keeps it.
+pub(crate) fn good_file() -> (Files, String) {
+    let files = Files::new();
+    let path = files.write("good.conf", GOOD);
+    (files, path)
+}
+
 /// Returns a file with an unknown method at 6:26, an undefined service at 9:19, and a resulting
 /// warning.
 pub(crate) fn bad() -> String {
     GOOD.replace("tunnel", "tunel").replace("smtp/1", "smpt/1")
 }
 
+pub(crate) fn has_problem(problems: &serde_json::Value, code: &str) -> bool {
+    let mut problems = problems.as_array().unwrap().iter();
+    problems.any(|problem| problem["code"] == code)
+}
+
 #[test]
 fn checking_a_good_file() {
-    let files = Files::new();
-    let file = files.write("good.conf", GOOD);
+    let (_files, file) = good_file();
     assert_eq!(
         atmctl(&["config", "check", &file]).done().stdout,
         format!("{file}: no problems\n")
@@ -86,8 +97,8 @@ fn checking_a_file_with_a_warning() {
         ),
     );
     let outcome = atmctl(&["config", "check", &file]).done();
-    assert!(outcome.stdout.contains("warning"), "{outcome:?}");
-    assert!(outcome.stdout.contains("telnet"), "{outcome:?}");
+    outcome.assert_stdout_has("warning");
+    outcome.assert_stdout_has("telnet");
     let json = atmctl(&["config", "check", &file, "--output", "json"])
         .done()
         .json();
@@ -112,7 +123,7 @@ fn checking_a_bad_file_shows_every_problem_at_its_place() {
         "did you mean `tunnel`?".to_owned(),
         "did you mean `smtp`?".to_owned(),
     ] {
-        assert!(outcome.stdout.contains(&part), "{part}: {}", outcome.stdout);
+        outcome.assert_stdout_has(&part);
     }
     assert_eq!(
         outcome.stderr,
@@ -153,33 +164,21 @@ fn checking_what_is_no_text() {
     let file = files.write("binary.conf", bytes);
     let outcome = atmctl(&["config", "check", &file]);
     assert_eq!(outcome.code, 1);
-    assert!(outcome.stdout.contains("not UTF-8"), "{outcome:?}");
+    outcome.assert_stdout_has("not UTF-8");
     assert!(
         !outcome.stdout.contains('\x1b'),
         "no escape of the file reaches the terminal"
     );
     let outcome = atmctl(&["config", "check", &file, "--output", "json"]);
     assert_eq!(outcome.code, 1);
-    let json = outcome.json();
-    assert!(
-        json.as_array()
-            .unwrap()
-            .iter()
-            .any(|problem| problem["code"] == "invalid-utf8")
-    );
+    assert!(has_problem(&outcome.json(), "invalid-utf8"));
 }
 
 #[test]
 fn checking_a_file_without_end() {
     let outcome = atmctl(&["config", "check", "/dev/zero", "--output", "json"]);
     assert_eq!(outcome.code, 1);
-    let json = outcome.json();
-    assert!(
-        json.as_array()
-            .unwrap()
-            .iter()
-            .any(|problem| problem["code"] == "file-too-large")
-    );
+    assert!(has_problem(&outcome.json(), "file-too-large"));
 }
 
 #[test]
@@ -191,7 +190,7 @@ fn files_that_cannot_be_read() {
         for file in [&*missing, directory] {
             let outcome = atmctl(&["config", command, file]).failed(2);
             let start = format!("error: cannot read {file}: ");
-            assert!(outcome.stderr.starts_with(&start), "{outcome:?}");
+            outcome.assert_stderr_starts(&start);
         }
     }
 }
@@ -264,9 +263,8 @@ fn what_is_shown_can_be_checked() {
 
 #[test]
 fn showing_as_json() {
-    let outcome = atmctl_against(&showing(GOOD), &["config", "show", "--output", "json"]).done();
     assert_eq!(
-        outcome.json(),
+        json_from(&showing(GOOD), &["config", "show"]),
         json!({
             "version": 3,
             "applied_by": "atm1",
@@ -325,7 +323,7 @@ fn a_file_is_compared_with_the_version_in_force() {
             outcome.stdout.starts_with("--- version 3\n+++ "),
             "{outcome:?}"
         );
-        assert!(outcome.stdout.contains("\n+# more\n"), "{outcome:?}");
+        outcome.assert_stdout_has("\n+# more\n");
     }
     // The test double returns the same text for every version.
     assert_eq!(

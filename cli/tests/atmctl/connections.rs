@@ -4,7 +4,7 @@ use proto::admin::v1;
 use serde_json::json;
 
 use crate::double::{Call, Double, Script};
-use crate::run::atmctl_against;
+use crate::run::{atmctl_against, spawn_against, words};
 
 fn connection(client: &str, service: &str) -> v1::Connection {
     v1::Connection {
@@ -92,18 +92,8 @@ fn filters_are_passed_on_and_the_limit_holds_whatever_comes() {
         endless: true,
         ..example()
     });
-    let arguments = [
-        "connections",
-        "--service",
-        "smtp",
-        "--server",
-        "serv1",
-        "--client",
-        "192.0.2.0/24",
-        "--limit",
-        "1",
-        "--local",
-    ];
+    let arguments =
+        words("connections --service smtp --server serv1 --client 192.0.2.0/24 --limit 1 --local");
     let outcome = atmctl_against(&double, &arguments).done();
     assert_eq!(outcome.stdout.lines().count(), 2);
     assert_eq!(outcome.stderr, "1 shown, 5 in total\n");
@@ -178,28 +168,18 @@ fn a_list_that_never_ends_meets_the_deadline() {
     let start = Instant::now();
     let outcome = atmctl_against(&double, &["connections", "--timeout", "2"]).failed(69);
     assert!(start.elapsed().as_secs() < 10);
-    assert!(
-        outcome.stderr.contains("no answer within 2s"),
-        "{outcome:?}"
-    );
+    outcome.assert_stderr_has("no answer within 2s");
 }
 
 #[test]
 fn a_closed_stdout_is_no_error() {
-    use std::process::Stdio;
     let many = vec![connection("192.0.2.1:40000", "smtp"); 10_000];
     let double = Double::start(Script {
         connections: vec![list(many)],
         ..Script::default()
     });
     for format in ["table", "json"] {
-        let endpoint = double.address.to_string();
-        let mut child = crate::run::command(&["--endpoint", &endpoint, "connections"])
-            .args(["--output", format])
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
+        let mut child = spawn_against(&double, &["connections", "--output", format]);
         drop(child.stdout.take());
         let outcome = crate::run::outcome(child.wait_with_output().unwrap()).done();
         assert!(!outcome.stderr.contains("panicked"), "{outcome:?}");
@@ -233,10 +213,5 @@ fn a_full_disk_is_an_error() {
         .output()
         .unwrap();
     let outcome = crate::run::outcome(output).failed(74);
-    assert!(
-        outcome
-            .stderr
-            .starts_with("error: cannot write the output: "),
-        "{outcome:?}"
-    );
+    outcome.assert_stderr_starts("error: cannot write the output: ");
 }

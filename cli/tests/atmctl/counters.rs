@@ -3,7 +3,7 @@ use serde_json::json;
 use tonic::Code;
 
 use crate::double::{Call, Double, Script};
-use crate::run::atmctl_against;
+use crate::run::{atmctl_against, json_from};
 
 fn by_service(vip: &str, server: &str, verdict: &str, value: u64) -> v1::ServiceCounter {
     v1::ServiceCounter {
@@ -122,9 +122,8 @@ fn an_unknown_name_is_refused() {
 
 #[test]
 fn prints_the_json() {
-    let outcome = atmctl_against(&example(rows()), &["counters", "--output", "json"]).done();
     assert_eq!(
-        outcome.json(),
+        json_from(&example(rows()), &["counters"]),
         json!({
             "atm": "atm1",
             "by_path": [],
@@ -149,7 +148,7 @@ fn prints_the_json() {
 #[test]
 fn zeros_are_shown_on_demand() {
     let outcome = atmctl_against(&example(Vec::new()), &["counters", "--all"]).done();
-    assert!(outcome.stdout.contains("never  "), "{outcome:?}");
+    outcome.assert_stdout_has("never  ");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use proto::admin::v1;
 use serde_json::json;
 
 use crate::double::{Call, Double, Script};
-use crate::run::atmctl_against;
+use crate::run::{atmctl_against, json_from};
 
 fn example() -> Double {
     Double::start(Script {
@@ -27,9 +27,8 @@ fn as_a_line() {
 
 #[test]
 fn as_json() {
-    let outcome = atmctl_against(&example(), &["digest", "--output", "json"]).done();
     assert_eq!(
-        outcome.json(),
+        json_from(&example(), &["digest"]),
         json!({"atm": "atm2", "applied_index": 17, "sha256": "0aff"})
     );
 }

@@ -10,8 +10,9 @@ use proto::admin::v1::admin_service_server::{AdminService, AdminServiceServer};
 use proto::admin::v1::trace_response::Event;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
+use tokio_stream::StreamExt;
 use tokio_stream::wrappers::TcpListenerStream;
-use tokio_stream::{Stream, StreamExt};
+use tonic::codegen::BoxStream;
 use tonic::transport::Server;
 use tonic::{Code, Request, Response, Status};
 
@@ -26,7 +27,7 @@ pub(crate) struct Script {
     pub(crate) connections: Vec<v1::ListConnectionsResponse>,
     pub(crate) sticky: Vec<v1::ListStickyClientsResponse>,
     pub(crate) explained: v1::ExplainServerResponse,
-    /// If set, the streams of connections and events stay open after their last page.
+    /// If set, the streams of lists stay open after their last page.
     pub(crate) endless: bool,
     pub(crate) failover: v1::FailoverResponse,
     pub(crate) forgotten: v1::ForgetAtmResponse,
@@ -52,6 +53,13 @@ impl Script {
     pub(crate) fn refusing(code: Code, message: &str) -> Self {
         Self {
             refusal: Some(Status::new(code, message)),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn silent() -> Self {
+        Self {
+            silent: true,
             ..Self::default()
         }
     }
@@ -169,63 +177,91 @@ impl Service {
             None => Ok(Response::new(answer.clone())),
         }
     }
-}
 
-#[tonic::async_trait]
-impl AdminService for Service {
-    type ListConnectionsStream =
-        Pin<Box<dyn Stream<Item = Result<v1::ListConnectionsResponse, Status>> + Send>>;
-    type ListStickyClientsStream =
-        Pin<Box<dyn Stream<Item = Result<v1::ListStickyClientsResponse, Status>> + Send>>;
-    type TraceStream = Pin<Box<dyn Stream<Item = Result<v1::TraceResponse, Status>> + Send>>;
-    type ListEventsStream =
-        Pin<Box<dyn Stream<Item = Result<v1::ListEventsResponse, Status>> + Send>>;
-
-    async fn list_events(
+    async fn answer_pages<Q, A: Clone + Send + Sync + 'static>(
         &self,
-        request: Request<v1::ListEventsRequest>,
-    ) -> Result<Response<Self::ListEventsStream>, Status> {
-        let pages = self
-            .answer(request, Call::Events, &self.script.events)
-            .await?
-            .into_inner();
-        let pages = tokio_stream::iter(pages.into_iter().map(Ok));
+        request: Request<Q>,
+        call: impl FnOnce(Q) -> Call,
+        pages: &[A],
+    ) -> Result<Response<BoxStream<A>>, Status> {
+        let pages = self.answer(request, call, &pages.to_vec()).await?;
+        let pages = tokio_stream::iter(pages.into_inner().into_iter().map(Ok));
         Ok(Response::new(if self.script.endless {
             Box::pin(pages.chain(tokio_stream::pending()))
         } else {
             Box::pin(pages)
         }))
     }
+}
 
-    async fn set_server_state(
-        &self,
-        request: Request<v1::SetServerStateRequest>,
-    ) -> Result<Response<v1::SetServerStateResponse>, Status> {
-        self.answer(request, Call::AdminState, &self.script.server_state)
-            .await
+/// The return type that `async_trait` gives to a method. It does not look into macro calls.
+type Reply<'a, A> = Pin<Box<dyn Future<Output = Result<Response<A>, Status>> + Send + 'a>>;
+
+/// Defines methods that record a [`Call`] and return a field of the [`Script`].
+macro_rules! scripted {
+    ($($name:ident($request:ident) -> $response:ident: $call:expr, $field:ident;)*) => {$(
+        fn $name<'s: 'a, 'a>(&'s self, request: Request<v1::$request>) -> Reply<'a, v1::$response>
+        where
+            Self: 'a,
+        {
+            Box::pin(self.answer(request, $call, &self.script.$field))
+        }
+    )*};
+}
+
+/// Defines methods that no test here calls, each with the reason.
+macro_rules! unused {
+    ($($name:ident($request:ident) -> $response:ident: $reason:literal;)*) => {$(
+        fn $name<'s: 'a, 'a>(&'s self, _: Request<v1::$request>) -> Reply<'a, v1::$response>
+        where
+            Self: 'a,
+        {
+            Box::pin(async { Err(Status::unimplemented($reason)) })
+        }
+    )*};
+}
+
+#[tonic::async_trait]
+impl AdminService for Service {
+    type ListConnectionsStream = BoxStream<v1::ListConnectionsResponse>;
+    type ListStickyClientsStream = BoxStream<v1::ListStickyClientsResponse>;
+    type TraceStream = BoxStream<v1::TraceResponse>;
+    type ListEventsStream = BoxStream<v1::ListEventsResponse>;
+
+    scripted! {
+        set_server_state(SetServerStateRequest) -> SetServerStateResponse:
+            Call::AdminState, server_state;
+        block_clients(BlockClientsRequest) -> BlockClientsResponse: Call::Block, blocked;
+        forget_clients(ForgetClientsRequest) -> ForgetClientsResponse:
+            Call::ForgetClients, forgotten_clients;
+        get_status(GetStatusRequest) -> GetStatusResponse: |_| Call::Status, status;
+        explain_server(ExplainServerRequest) -> ExplainServerResponse: Call::Explain, explained;
+        failover(FailoverRequest) -> FailoverResponse: Call::Failover, failover;
+        forget_atm(ForgetAtmRequest) -> ForgetAtmResponse: Call::Forget, forgotten;
+        revoke_key(RevokeKeyRequest) -> RevokeKeyResponse: Call::Revoke, revoked;
+        set_atm_state(SetAtmStateRequest) -> SetAtmStateResponse: Call::SetAtmState, atm_state;
+        get_counters(GetCountersRequest) -> GetCountersResponse: Call::Counters, counters;
+        get_digest(GetDigestRequest) -> GetDigestResponse: |_| Call::Digest, digest;
     }
 
-    async fn block_clients(
-        &self,
-        request: Request<v1::BlockClientsRequest>,
-    ) -> Result<Response<v1::BlockClientsResponse>, Status> {
-        self.answer(request, Call::Block, &self.script.blocked)
-            .await
+    unused! {
+        reload_config(ReloadConfigRequest) -> ReloadConfigResponse: "only atmd calls this";
+        get_part(GetPartRequest) -> GetPartResponse: "a lab tests this";
+        change_part(ChangePartRequest) -> ChangePartResponse: "a lab tests this";
+        confirm_config(ConfirmConfigRequest) -> ConfirmConfigResponse: "a lab tests this";
+        get_report(GetReportRequest) -> GetReportResponse: "a lab tests this";
+        open_console(OpenConsoleRequest) -> OpenConsoleResponse: "a lab tests this";
+        create_token(CreateTokenRequest) -> CreateTokenResponse: "a lab tests this";
+        list_tokens(ListTokensRequest) -> ListTokensResponse: "a lab tests this";
+        revoke_token(RevokeTokenRequest) -> RevokeTokenResponse: "a lab tests this";
+        admit_host(AdmitHostRequest) -> AdmitHostResponse: "a lab tests this";
     }
 
-    async fn forget_clients(
+    async fn list_events(
         &self,
-        request: Request<v1::ForgetClientsRequest>,
-    ) -> Result<Response<v1::ForgetClientsResponse>, Status> {
-        self.answer(request, Call::ForgetClients, &self.script.forgotten_clients)
-            .await
-    }
-
-    async fn get_status(
-        &self,
-        request: Request<v1::GetStatusRequest>,
-    ) -> Result<Response<v1::GetStatusResponse>, Status> {
-        self.answer(request, |_| Call::Status, &self.script.status)
+        request: Request<v1::ListEventsRequest>,
+    ) -> Result<Response<Self::ListEventsStream>, Status> {
+        self.answer_pages(request, Call::Events, &self.script.events)
             .await
     }
 
@@ -233,43 +269,15 @@ impl AdminService for Service {
         &self,
         request: Request<v1::ListConnectionsRequest>,
     ) -> Result<Response<Self::ListConnectionsStream>, Status> {
-        let lists = self
-            .answer(request, Call::Connections, &self.script.connections)
-            .await?
-            .into_inner();
-        let lists = tokio_stream::iter(lists.into_iter().map(Ok));
-        Ok(Response::new(if self.script.endless {
-            Box::pin(lists.chain(tokio_stream::pending()))
-        } else {
-            Box::pin(lists)
-        }))
+        self.answer_pages(request, Call::Connections, &self.script.connections)
+            .await
     }
 
     async fn list_sticky_clients(
         &self,
         request: Request<v1::ListStickyClientsRequest>,
     ) -> Result<Response<Self::ListStickyClientsStream>, Status> {
-        let lists = self
-            .answer(request, Call::Sticky, &self.script.sticky)
-            .await?
-            .into_inner();
-        let lists = tokio_stream::iter(lists.into_iter().map(Ok));
-        Ok(Response::new(Box::pin(lists)))
-    }
-
-    async fn explain_server(
-        &self,
-        request: Request<v1::ExplainServerRequest>,
-    ) -> Result<Response<v1::ExplainServerResponse>, Status> {
-        self.answer(request, Call::Explain, &self.script.explained)
-            .await
-    }
-
-    async fn failover(
-        &self,
-        request: Request<v1::FailoverRequest>,
-    ) -> Result<Response<v1::FailoverResponse>, Status> {
-        self.answer(request, Call::Failover, &self.script.failover)
+        self.answer_pages(request, Call::Sticky, &self.script.sticky)
             .await
     }
 
@@ -298,42 +306,6 @@ impl AdminService for Service {
         }
     }
 
-    async fn forget_atm(
-        &self,
-        request: Request<v1::ForgetAtmRequest>,
-    ) -> Result<Response<v1::ForgetAtmResponse>, Status> {
-        self.answer(request, Call::Forget, &self.script.forgotten)
-            .await
-    }
-
-    async fn reload_config(
-        &self,
-        _: Request<v1::ReloadConfigRequest>,
-    ) -> Result<Response<v1::ReloadConfigResponse>, Status> {
-        Err(Status::unimplemented("only atmd calls this"))
-    }
-
-    async fn get_part(
-        &self,
-        _: Request<v1::GetPartRequest>,
-    ) -> Result<Response<v1::GetPartResponse>, Status> {
-        Err(Status::unimplemented("a lab tests this"))
-    }
-
-    async fn change_part(
-        &self,
-        _: Request<v1::ChangePartRequest>,
-    ) -> Result<Response<v1::ChangePartResponse>, Status> {
-        Err(Status::unimplemented("a lab tests this"))
-    }
-
-    async fn confirm_config(
-        &self,
-        _: Request<v1::ConfirmConfigRequest>,
-    ) -> Result<Response<v1::ConfirmConfigResponse>, Status> {
-        Err(Status::unimplemented("a lab tests this"))
-    }
-
     async fn get_traffic(
         &self,
         _: Request<v1::GetTrafficRequest>,
@@ -342,80 +314,6 @@ impl AdminService for Service {
             paths: self.script.paths.clone(),
             ..Default::default()
         }))
-    }
-
-    async fn get_report(
-        &self,
-        _: Request<v1::GetReportRequest>,
-    ) -> Result<Response<v1::GetReportResponse>, Status> {
-        Err(Status::unimplemented("a lab tests this"))
-    }
-
-    async fn open_console(
-        &self,
-        _: Request<v1::OpenConsoleRequest>,
-    ) -> Result<Response<v1::OpenConsoleResponse>, Status> {
-        Err(Status::unimplemented("a lab tests this"))
-    }
-
-    async fn revoke_key(
-        &self,
-        request: Request<v1::RevokeKeyRequest>,
-    ) -> Result<Response<v1::RevokeKeyResponse>, Status> {
-        self.answer(request, Call::Revoke, &self.script.revoked)
-            .await
-    }
-
-    async fn create_token(
-        &self,
-        _: Request<v1::CreateTokenRequest>,
-    ) -> Result<Response<v1::CreateTokenResponse>, Status> {
-        Err(Status::unimplemented("a lab tests this"))
-    }
-
-    async fn list_tokens(
-        &self,
-        _: Request<v1::ListTokensRequest>,
-    ) -> Result<Response<v1::ListTokensResponse>, Status> {
-        Err(Status::unimplemented("a lab tests this"))
-    }
-
-    async fn revoke_token(
-        &self,
-        _: Request<v1::RevokeTokenRequest>,
-    ) -> Result<Response<v1::RevokeTokenResponse>, Status> {
-        Err(Status::unimplemented("a lab tests this"))
-    }
-
-    async fn admit_host(
-        &self,
-        _: Request<v1::AdmitHostRequest>,
-    ) -> Result<Response<v1::AdmitHostResponse>, Status> {
-        Err(Status::unimplemented("a lab tests this"))
-    }
-
-    async fn set_atm_state(
-        &self,
-        request: Request<v1::SetAtmStateRequest>,
-    ) -> Result<Response<v1::SetAtmStateResponse>, Status> {
-        self.answer(request, Call::SetAtmState, &self.script.atm_state)
-            .await
-    }
-
-    async fn get_counters(
-        &self,
-        request: Request<v1::GetCountersRequest>,
-    ) -> Result<Response<v1::GetCountersResponse>, Status> {
-        self.answer(request, Call::Counters, &self.script.counters)
-            .await
-    }
-
-    async fn get_digest(
-        &self,
-        request: Request<v1::GetDigestRequest>,
-    ) -> Result<Response<v1::GetDigestResponse>, Status> {
-        self.answer(request, |_| Call::Digest, &self.script.digest)
-            .await
     }
 
     async fn trace(

@@ -59,10 +59,7 @@ NUMBER  TIME                      EVENT                SERVER      SERVICE     T
 fn a_json_object_for_each() {
     let double = double();
     let outcome = atmctl_against(&double, &["events", "--output", "json"]).done();
-    let lines = outcome.stdout.lines();
-    let lines: Vec<Value> = lines
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect();
+    let lines: Vec<Value> = outcome.json_lines();
     assert_eq!(lines[0], json!({"missed": 2}));
     assert_eq!(
         lines[2],
@@ -75,11 +72,7 @@ fn a_json_object_for_each() {
 fn follow_fails_when_the_stream_ends() {
     let outcome = atmctl_against(&double(), &["events", "--follow"]);
     assert_eq!(outcome.code, 69);
-    assert!(
-        outcome.stderr.contains("shutting down"),
-        "{}",
-        outcome.stderr
-    );
+    outcome.assert_stderr_has("shutting down");
 }
 
 #[test]
@@ -91,10 +84,7 @@ fn events_that_never_end_meet_the_deadline() {
     let start = Instant::now();
     let outcome = atmctl_against(&double, &["events", "--timeout", "2"]).failed(69);
     assert!(start.elapsed() < Duration::from_secs(10));
-    assert!(
-        outcome.stderr.contains("no answer within 2s"),
-        "{outcome:?}"
-    );
+    outcome.assert_stderr_has("no answer within 2s");
 }
 
 #[test]

@@ -81,11 +81,7 @@ fn explain(conf: &str, capture: &[u8], options: &[&str]) -> Run {
     let outcome = atmctl(&arguments).done();
     assert_eq!(outcome.stderr, "");
     Run {
-        lines: outcome
-            .stdout
-            .lines()
-            .map(|line| serde_json::from_str(line).unwrap())
-            .collect(),
+        lines: outcome.json_lines(),
         sent: fs::read(out).unwrap(),
     }
 }
@@ -105,6 +101,12 @@ fn lines(run: &Run) -> Vec<(u64, &str, Option<&str>, u64)> {
             )
         })
         .collect()
+}
+
+/// Like [`lines`], without the indexes.
+fn decisions(run: &Run) -> Vec<(&str, Option<&str>, u64)> {
+    let lines = lines(run).into_iter();
+    lines.map(|line| (line.1, line.2, line.3)).collect()
 }
 
 #[test]
@@ -211,12 +213,7 @@ fn local_delivery_is_reported_and_not_transmitted() {
     let capture = pcap(&at_once(packets.each_ref().map(to_atm)));
     let run = explain(&conf, &capture, &[]);
     let delivered = ("deliver", Some("serv1"), 0);
-    let printed = lines(&run);
-    let printed: Vec<_> = printed
-        .iter()
-        .map(|line| (line.1, line.2, line.3))
-        .collect();
-    assert_eq!(printed, [delivered; 2]);
+    assert_eq!(decisions(&run), [delivered; 2]);
     assert_eq!(
         run.lines[0]["reason"],
         "first packet, connection recorded; given to this host's own stack"
@@ -226,12 +223,7 @@ fn local_delivery_is_reported_and_not_transmitted() {
     let to_other = |packet: &Packet| packet.frame(ROUTER_MAC, mac(Ipv4Addr::new(10, 0, 0, 2)));
     let capture = pcap(&at_once(packets.each_ref().map(to_other)));
     let run = explain(&conf, &capture, &["--own", "10.0.0.2"]);
-    let printed = lines(&run);
-    let printed: Vec<_> = printed
-        .iter()
-        .map(|line| (line.1, line.2, line.3))
-        .collect();
-    assert_eq!(printed, [("transmit", Some("serv1"), 1); 2]);
+    assert_eq!(decisions(&run), [("transmit", Some("serv1"), 1); 2]);
 }
 
 #[test]
@@ -431,13 +423,8 @@ FRAMES  VERDICT
 fn a_capture_of_another_mac_address_is_noticed() {
     let syn = tcp(40_000, 25, SYN, &[]).frame(ROUTER_MAC, MacAddr([0x52, 0x54, 0, 0, 0, 0x99]));
     let outcome = run_files(CONF, &pcap(&at_once([syn])), &[]).done();
-    assert!(outcome.stdout.contains(" host "), "{outcome:?}");
-    assert!(
-        outcome
-            .stderr
-            .contains("--neigh 10.0.0.1=52:54:00:00:00:99"),
-        "{outcome:?}"
-    );
+    outcome.assert_stdout_has(" host ");
+    outcome.assert_stderr_has("--neigh 10.0.0.1=52:54:00:00:00:99");
 }
 
 #[test]
@@ -485,14 +472,11 @@ fn a_damaged_capture_is_explained_up_to_there() {
         "{outcome:?}"
     );
     let outcome = run_files(CONF, b"no capture", &[]).failed(2);
-    assert!(outcome.stderr.contains("not a capture"), "{outcome:?}");
+    outcome.assert_stderr_has("not a capture");
     let mut cooked = capture;
     cooked[20] = 113;
     let outcome = run_files(CONF, &cooked, &[]).failed(2);
-    assert!(
-        outcome.stderr.contains("link type 113 (Linux cooked)"),
-        "{outcome:?}"
-    );
+    outcome.assert_stderr_has("link type 113 (Linux cooked)");
 }
 
 #[test]
@@ -586,14 +570,9 @@ fn rejects_contradictory_options() {
         assert!(outcome.stderr.contains(part), "{part}: {outcome:?}");
     }
     let outcome = run_files(&CONF.replace("tunnel", "tunel"), &capture, &[]).failed(1);
-    assert!(outcome.stderr.contains("tunel"), "{outcome:?}");
+    outcome.assert_stderr_has("tunel");
     let outcome = atmctl(&["explain", "--conf", "-", "--pcap", "-"]).failed(2);
-    assert!(
-        outcome
-            .stderr
-            .contains("only one of --conf and --pcap can be stdin"),
-        "{outcome:?}"
-    );
+    outcome.assert_stderr_has("only one of --conf and --pcap can be stdin");
 }
 
 #[test]
@@ -606,7 +585,7 @@ fn the_capture_that_is_read_is_not_overwritten() {
         "explain", "--conf", &conf, "--pcap", &capture, "--write", &capture,
     ]);
     let outcome = outcome.failed(2);
-    assert!(outcome.stderr.contains("would overwrite"), "{outcome:?}");
+    outcome.assert_stderr_has("would overwrite");
     assert_eq!(fs::read(capture).unwrap(), content);
 }
 
@@ -744,12 +723,7 @@ fn an_unknown_mac_address_is_noticed_on_each_interface() {
     let private = pcap(&at_once([response]));
     let (outcome, _) = explain_both(&pcap(&[]), &private, &["--own", "eth1=172.16.0.1"]);
     let outcome = outcome.done();
-    assert!(
-        outcome
-            .stderr
-            .contains("--neigh 172.16.0.1=52:54:00:00:00:99"),
-        "{outcome:?}"
-    );
+    outcome.assert_stderr_has("--neigh 172.16.0.1=52:54:00:00:00:99");
 }
 
 #[test]

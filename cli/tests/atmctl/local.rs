@@ -62,11 +62,7 @@ fn wrong_usage() {
     ];
     for (arguments, word) in cases {
         let outcome = atmctl(arguments).failed(2);
-        assert!(
-            outcome.stderr.contains(word),
-            "{arguments:?}: {}",
-            outcome.stderr
-        );
+        outcome.assert_stderr_has(word);
     }
 }
 
@@ -76,5 +72,5 @@ fn a_bad_endpoint_in_the_environment_is_wrong_usage() {
         .env("ATMCTL_ENDPOINT", "no where")
         .output();
     let outcome = outcome(output.unwrap()).failed(2);
-    assert!(outcome.stderr.contains("no where"), "{outcome:?}");
+    outcome.assert_stderr_has("no where");
 }

@@ -16,7 +16,7 @@ fn keys_are_made_shown_and_revoked() {
     let (authority, alice) = (path("cluster.key"), path("alice.key"));
     atmctl(&["pki", "init", &authority]).done();
     let again = atmctl(&["pki", "init", &authority]).failed(2);
-    assert!(again.stderr.contains("already exists"), "{again:?}");
+    again.assert_stderr_has("already exists");
     let issue = ["pki", "issue", "alice", "--role", "operator"];
     let files = ["--authority", &authority, "--out", &alice];
     atmctl(&[&issue[..], &files].concat()).done();
@@ -30,7 +30,7 @@ fn keys_are_made_shown_and_revoked() {
         let out = path("other.key");
         let files = ["--authority", &authority, "--out", &out];
         let refused = atmctl(&[arguments, files.to_vec()].concat()).failed(2);
-        assert!(refused.stderr.contains(named), "{refused:?}");
+        refused.assert_stderr_has(named);
     }
 
     let shown = atmctl(&["pki", "show", &alice, "--output", "json"]).done();
@@ -60,14 +60,11 @@ fn keys_are_made_shown_and_revoked() {
     });
     assert_eq!(calls.collect::<Vec<_>>(), [serial.clone(), serial]);
     let whole = atmctl_against(&double, &["pki", "revoke", &authority]).failed(2);
-    assert!(
-        whole.stderr.contains("is a certificate authority"),
-        "{whole:?}"
-    );
+    whole.assert_stderr_has("is a certificate authority");
 
     fs::set_permissions(&alice, PermissionsExt::from_mode(0o644)).unwrap();
     let open = atmctl_against(&double, &["status", "--key", &alice]).failed(2);
-    assert!(open.stderr.contains("chmod 600"), "{open:?}");
+    open.assert_stderr_has("chmod 600");
 }
 
 #[test]
@@ -86,7 +83,7 @@ fn only_the_authority_of_a_key_renews_it() {
     let old = show();
 
     let refused = atmctl(&["pki", "renew", &key, "--authority", &theirs]).failed(2);
-    assert!(refused.stderr.contains("another authority"), "{refused:?}");
+    refused.assert_stderr_has("another authority");
     atmctl(&["pki", "renew", &ours, "--authority", &ours]).failed(2);
     assert_eq!(show(), old);
 

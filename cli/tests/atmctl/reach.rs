@@ -45,20 +45,13 @@ fn reports_a_refused_connection() {
 fn a_host_that_does_not_exist() {
     let start = Instant::now();
     let outcome = atmctl(&["status", "--endpoint", "no-such-host.invalid:7411"]).failed(69);
-    assert!(
-        outcome
-            .stderr
-            .starts_with("error: cannot reach no-such-host.invalid:7411: ")
-    );
+    outcome.assert_stderr_starts("error: cannot reach no-such-host.invalid:7411: ");
     assert!(start.elapsed() < Duration::from_secs(4));
 }
 
 #[test]
 fn an_atm_that_never_answers_meets_the_deadline() {
-    let double = Double::start(Script {
-        silent: true,
-        ..Script::default()
-    });
+    let double = Double::start(Script::silent());
     for arguments in ASKING {
         let start = Instant::now();
         let outcome =
@@ -66,10 +59,7 @@ fn an_atm_that_never_answers_meets_the_deadline() {
         let elapsed = start.elapsed();
         assert!(elapsed >= Duration::from_millis(1990), "{elapsed:?}");
         assert!(elapsed < Duration::from_secs(10), "{elapsed:?}");
-        assert!(
-            outcome.stderr.contains("no answer within 2s"),
-            "{outcome:?}"
-        );
+        outcome.assert_stderr_has("no answer within 2s");
         let may_have_been_done = outcome.stderr.contains("may still have been made");
         assert_eq!(
             may_have_been_done,
@@ -86,7 +76,7 @@ fn a_port_that_accepts_and_says_nothing_meets_the_deadline() {
     let start = Instant::now();
     let outcome = atmctl(&["status", "--endpoint", &endpoint, "--timeout", "0.4"]).failed(69);
     assert!(start.elapsed() < Duration::from_secs(4));
-    assert!(outcome.stderr.contains("cannot reach"), "{outcome:?}");
+    outcome.assert_stderr_has("cannot reach");
 }
 
 #[test]
@@ -106,12 +96,7 @@ fn a_port_that_speaks_something_else_is_no_atm() {
             stream.write_all(response).unwrap();
         });
         let outcome = atmctl(&["status", "--endpoint", &endpoint]).failed(69);
-        assert!(
-            outcome
-                .stderr
-                .starts_with(&format!("error: cannot reach {endpoint}: ")),
-            "{outcome:?}"
-        );
+        outcome.assert_stderr_starts(&format!("error: cannot reach {endpoint}: "));
         thread.join().unwrap();
     }
 }
@@ -140,10 +125,7 @@ fn a_web_server_is_no_atm() {
         stream.read_to_end(&mut Vec::new()).unwrap();
     });
     let outcome = atmctl(&["status", "--endpoint", &endpoint]).failed(69);
-    assert!(
-        outcome.stderr.contains("it does not speak gRPC"),
-        "{outcome:?}"
-    );
+    outcome.assert_stderr_has("it does not speak gRPC");
     thread.join().unwrap();
 }
 
@@ -216,10 +198,7 @@ fn a_change_tries_the_next_endpoint_only_if_it_was_not_sent() {
         [Call::Failover(v1::FailoverRequest::default())]
     );
 
-    let silent = Double::start(Script {
-        silent: true,
-        ..Script::default()
-    });
+    let silent = Double::start(Script::silent());
     let endpoints = format!("{},{}", silent.address, answering.address);
     atmctl(&["failover", "--timeout", "3", "--endpoint", &endpoints]).failed(69);
     assert_eq!(silent.calls().len(), 1);
@@ -278,9 +257,5 @@ fn a_foreign_message_cannot_steer_the_terminal() {
 fn an_atm_that_does_not_know_the_command() {
     let double = Double::start(Script::refusing(Code::Unimplemented, ""));
     let outcome = atmctl_against(&double, &["status"]).failed(1);
-    assert!(
-        outcome
-            .stderr
-            .starts_with("error: refused: that ATM does not support this command")
-    );
+    outcome.assert_stderr_starts("error: refused: that ATM does not support this command");
 }

@@ -29,6 +29,27 @@ impl Outcome {
         assert_eq!((self.code, &*self.stdout), (code, ""), "{self:?}");
         self
     }
+
+    /// Parses each line of stdout.
+    pub(crate) fn json_lines(&self) -> Vec<serde_json::Value> {
+        let parse = |line| serde_json::from_str(line).unwrap();
+        self.stdout.lines().map(parse).collect()
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_stdout_has(&self, text: &str) {
+        assert!(self.stdout.contains(text), "{text}: {self:?}");
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_stderr_has(&self, text: &str) {
+        assert!(self.stderr.contains(text), "{text}: {self:?}");
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_stderr_starts(&self, text: &str) {
+        assert!(self.stderr.starts_with(text), "{text}: {self:?}");
+    }
 }
 
 /// Builds an `atmctl` command that does not depend on the caller's environment variables.
@@ -50,6 +71,27 @@ pub(crate) fn atmctl(arguments: &[&str]) -> Outcome {
 pub(crate) fn atmctl_against(double: &Double, arguments: &[&str]) -> Outcome {
     let endpoint = double.address.to_string();
     atmctl(&[&["--endpoint", &endpoint], arguments].concat())
+}
+
+/// Runs with JSON output against the double, asserts success, and parses the output.
+pub(crate) fn json_from(double: &Double, arguments: &[&str]) -> serde_json::Value {
+    let arguments = [arguments, &["--output", "json"]].concat();
+    atmctl_against(double, &arguments).done().json()
+}
+
+/// Starts a command against the double, with pipes for its output.
+pub(crate) fn spawn_against(double: &Double, arguments: &[&str]) -> std::process::Child {
+    let endpoint = double.address.to_string();
+    command(&[&["--endpoint", &endpoint], arguments].concat())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap()
+}
+
+/// Splits a command line whose arguments contain no spaces.
+pub(crate) fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
 }
 
 pub(crate) fn outcome(output: Output) -> Outcome {

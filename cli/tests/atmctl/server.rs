@@ -123,26 +123,15 @@ fn a_smaller_network_has_smaller_segments() {
         "{printed}"
     );
     let outcome = setup(&["--name", "web1", "--mtu", "1279"]).failed(2);
-    assert!(
-        outcome.stderr.contains("1280 or more is needed"),
-        "{outcome:?}"
-    );
+    outcome.assert_stderr_has("1280 or more is needed");
 }
 
 #[test]
 fn errors_suggest_a_remedy() {
     let outcome = setup(&["--name", "web9"]).failed(2);
-    assert!(
-        outcome
-            .stderr
-            .contains("choose one with --name: web1, web2, mail3"),
-        "{outcome:?}"
-    );
+    outcome.assert_stderr_has("choose one with --name: web1, web2, mail3");
     let outcome = setup(&["--name", "web1", "--interface", "eth0; reboot"]).failed(2);
-    assert!(
-        outcome.stderr.contains("is not a valid interface name"),
-        "{outcome:?}"
-    );
+    outcome.assert_stderr_has("is not a valid interface name");
     // `--print` is required.
     let files = Files::new();
     let conf = files.write("clusterserver.conf", CONF);

@@ -6,7 +6,7 @@ use proto::admin::v1::problem::Kind;
 use serde_json::{Value, json};
 
 use crate::double::{Call, Double, Script};
-use crate::run::atmctl_against;
+use crate::run::{atmctl_against, json_from};
 
 fn iface(interface: &str, addresses: &[&str], virtual_addresses: &[&str]) -> v1::InterfaceStatus {
     let owned = |all: &[&str]| all.iter().map(|&one| one.to_owned()).collect();
@@ -321,11 +321,7 @@ fn verbose_shows_the_mode_of_the_scheduler_auto() {
     let service = &mut status.virtual_hosts[0].services[0];
     (service.scheduler, service.auto_mode) = ("auto".into(), "maglev".into());
     let shown = atmctl_against(&double(status), &["status", "-v"]).done();
-    assert!(
-        shown.stdout.contains("  auto:maglev  quorum"),
-        "{}",
-        shown.stdout
-    );
+    shown.assert_stdout_has("  auto:maglev  quorum");
 }
 
 #[test]
@@ -407,7 +403,7 @@ fn homes_are_listed_while_they_wait_to_move() {
 MOVING HOMES  ADDRESS     LEAVING      WAITING FOR
 smtp          10.0.0.100  serv1,serv2  orphans
 ";
-    assert!(output.stdout.contains(table), "{}", output.stdout);
+    output.assert_stdout_has(table);
 }
 
 #[test]
@@ -421,14 +417,12 @@ fn tracked_checks_are_listed_with_their_reason() {
     }];
     let output = atmctl_against(&double(status), &["status"]).done();
     let row = "process haproxy  down   it is not running\n";
-    assert!(output.stdout.contains(row), "{}", output.stdout);
+    output.assert_stdout_has(row);
 }
 
 #[test]
 fn the_json_is_the_api_message_with_enums_by_name() {
-    let json = atmctl_against(&double(example()), &["status", "--output", "json"])
-        .done()
-        .json();
+    let json = json_from(&double(example()), &["status"]);
     let column = |list: &str, field: &str| -> Value {
         let rows = json[list].as_array().unwrap().iter();
         rows.map(|row| row[field].clone()).collect()

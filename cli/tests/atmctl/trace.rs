@@ -1,5 +1,5 @@
 use std::io::{BufRead, BufReader};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::double::{Call, Double, Script};
-use crate::run::{atmctl, atmctl_against, command};
+use crate::run::{atmctl, atmctl_against, spawn_against, words};
 
 const AT: u64 = 1_700_000_000_123_456_789;
 
@@ -83,21 +83,9 @@ TIME             SUMMARY                                                   VERDI
 #[test]
 fn one_object_for_each_decision() {
     let double = Double::start(example());
-    let arguments = [
-        "trace",
-        "--vip",
-        "10.0.0.100",
-        "--count",
-        "2",
-        "--output",
-        "json",
-    ];
+    let arguments = words("trace --vip 10.0.0.100 --count 2 --output json");
     let outcome = atmctl_against(&double, &arguments).done();
-    let lines: Vec<Value> = outcome
-        .stdout
-        .lines()
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect();
+    let lines: Vec<Value> = outcome.json_lines();
     assert_eq!(
         lines,
         [
@@ -121,18 +109,8 @@ fn one_object_for_each_decision() {
 #[test]
 fn filters_are_passed_on() {
     let double = Double::start(example());
-    let arguments = [
-        "trace",
-        "--vip",
-        "2001:db8::100",
-        "--client",
-        "2001:db8:1::/48",
-        "--service",
-        "web",
-        "--local",
-        "--count",
-        "1",
-    ];
+    let arguments =
+        words("trace --vip 2001:db8::100 --client 2001:db8:1::/48 --service web --local --count 1");
     atmctl_against(&double, &arguments).done();
     let request = v1::TraceRequest {
         vip: "2001:db8::100".into(),
@@ -161,10 +139,10 @@ fn what_is_no_address_or_prefix_is_wrong_usage() {
             _ => &["trace", "--vip", "10.0.0.100"],
         };
         let outcome = atmctl(&[vip, &[option, text]].concat()).failed(2);
-        assert!(outcome.stderr.contains(why), "{outcome:?}");
+        outcome.assert_stderr_has(why);
     }
     let outcome = atmctl(&["trace"]).failed(2);
-    assert!(outcome.stderr.contains("--vip"), "{outcome:?}");
+    outcome.assert_stderr_has("--vip");
 }
 
 #[test]
@@ -177,19 +155,13 @@ fn one_trace_too_many_is_refused() {
 
 #[test]
 fn only_the_beginning_has_a_deadline() {
-    let silent = Double::start(Script {
-        silent: true,
-        ..Script::default()
-    });
+    let silent = Double::start(Script::silent());
     let arguments = ["trace", "--vip", "10.0.0.100", "--timeout", "2"];
     let outcome = atmctl_against(&silent, &arguments).failed(69);
-    assert!(
-        outcome.stderr.contains("no answer within 2s"),
-        "{outcome:?}"
-    );
+    outcome.assert_stderr_has("no answer within 2s");
 
     let endless = Double::start(example());
-    let mut child = following(&endless, &arguments);
+    let mut child = spawn_against(&endless, &arguments);
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     for _ in 0..4 {
         lines.next().unwrap().unwrap();
@@ -211,7 +183,7 @@ fn an_atm_that_stops_ends_the_trace_with_an_error() {
     let outcome = atmctl_against(&double, &["trace", "--vip", "10.0.0.100"]);
     assert_eq!(outcome.code, 69, "{outcome:?}");
     assert_eq!(outcome.stdout.lines().count(), 4, "{outcome:?}");
-    assert!(outcome.stderr.contains(why), "{outcome:?}");
+    outcome.assert_stderr_has(why);
 }
 
 #[test]
@@ -228,19 +200,10 @@ fn a_reader_that_goes_away_ends_it() {
     });
     for format in ["table", "json"] {
         let arguments = ["trace", "--vip", "10.0.0.100", "--output", format];
-        let mut child = following(&double, &arguments);
+        let mut child = spawn_against(&double, &arguments);
         drop(child.stdout.take());
         assert_eq!(child.wait().unwrap().code(), Some(0), "{format}");
     }
-}
-
-fn following(double: &Double, arguments: &[&str]) -> std::process::Child {
-    let endpoint = double.address.to_string();
-    command(&[&["--endpoint", &endpoint], arguments].concat())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap()
 }
 
 /// Sends SIGINT, as Ctrl-C does.
