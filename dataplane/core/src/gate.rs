@@ -88,13 +88,14 @@ impl Gate {
     }
 
     /// Succeeds if this ATM may send for `address` at `now`, and otherwise returns why not.
+    #[inline]
     pub(crate) fn check_role(
         &self,
         table: &ServiceTable,
         address: IpAddr,
         now: Instant,
     ) -> Result<(), DropReason> {
-        if table.roles.is_some() && (self.is_loading || table.role(address) == AddressRole::None) {
+        if !table.roles.has_all() && (self.is_loading || table.role(address) == AddressRole::None) {
             return Err(DropReason::NotActive);
         }
         self.check_lease(now)
@@ -108,7 +109,7 @@ impl Gate {
         service: VirtualServiceId,
         now: Instant,
     ) -> Result<(), DropReason> {
-        if table.roles.is_none() {
+        if table.roles.has_all() {
             return self.check_lease(now);
         }
         self.check_role(table, table.service_of(service)?.vip, now)

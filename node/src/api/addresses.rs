@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use model::ha::assignment::Owner;
 use model::ids::{Epoch, VirtualServiceId};
-use model::state::{Ineligibility, State};
+use model::state::State;
 use parking_lot::{Mutex, MutexGuard};
 use proto::admin::v1;
 use tokio::time::{Instant, sleep};
@@ -80,15 +80,11 @@ fn unconfirmed_homes(state: &State, service: VirtualServiceId) -> Option<Wait> {
 
 /// Returns the `node_lease` of an ATM's status.
 pub(super) fn lease_state(state: &State, atm: &str) -> &'static str {
-    let is_wanted = state
-        .current()
-        .is_some_and(|it| it.config.needs_node_leases())
-        && state.ineligibility(atm) != Some(Ineligibility::Witness);
     let own = state.node_leases().filter(|lease| lease.name == atm);
     match own.map(|lease| lease.is_revoked).min() {
         Some(false) => "open",
         Some(true) => "revoked",
-        None if is_wanted => "none",
+        None if state.is_lease_expected(atm) => "none",
         None => "",
     }
 }

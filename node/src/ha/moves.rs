@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use model::ha::address_groups::AddressGroup;
+use model::ha::assignment::Owner;
 use model::state::State;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{sleep, timeout};
@@ -21,7 +22,7 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) async fn leave(node: &Node) {
     // After Raft has failed, this ATM would never see its addresses move or its lease close.
     let has_raft = node.raft.metrics().borrow_watched().running_state.is_ok();
-    if !has_raft || !node.read(State::has_node_leases) {
+    if !has_raft {
         return;
     }
     if node.is_forwarding() && !await_vacated(node, &node.local.name).await {
@@ -57,14 +58,17 @@ pub(crate) async fn await_default_group(node: &Node, name: &str) {
         let mut addresses = groups
             .filter(AddressGroup::is_default)
             .flat_map(|it| it.addresses);
-        addresses.all(|it| state.holder_of(it).is_some_and(|it| it.name == name))
+        addresses.all(|it| {
+            state.leases().owner(it) == Owner::Leader
+                || state.holder_of(it).is_some_and(|it| it.name == name)
+        })
     })
     .await;
 }
 
 async fn await_state(node: &Node, is_done: impl Fn(&State) -> bool) -> bool {
     let done = async {
-        while node.read(|state| state.has_node_leases() && !is_done(state)) {
+        while !node.read(&is_done) {
             sleep(POLL_INTERVAL).await;
         }
     };

@@ -118,7 +118,12 @@ impl Addresses {
 
     fn follow_mode(&mut self, cluster: &Cluster) {
         let view = cluster.active().and_then(|atm| cluster.view(atm));
-        let mode = |state: &State| (state.has_node_leases(), state.needs_node_leases());
+        let mode = |state: &State| {
+            let needs = state
+                .current()
+                .is_some_and(|it| it.config.needs_node_leases());
+            (state.node_leases().count() > 0, needs)
+        };
         if let Some((has, needs)) = view.and_then(|view| view.state_in_use(mode)) {
             // The first lease comes a moment after the first epoch.
             let has_changed =

@@ -70,7 +70,7 @@ impl Tables {
         state: &State,
         connections: impl Iterator<Item = Acknowledged>,
     ) -> Option<String> {
-        let mut connections = connections.take_while(|_| !state.has_node_leases());
+        let mut connections = connections.take_while(|_| state.node_leases().count() == 0);
         connections.find_map(|connection| {
             let Acknowledged { client, server, .. } = connection;
             let address = self.route(state, connection);

@@ -206,6 +206,6 @@ fn table(method: ForwardingMethod) -> ForwardingTable {
         longest_silence: None,
         awaiting_firewall: Default::default(),
         send_arp_delay: Duration::from_secs(20),
-        roles: None,
+        roles: Default::default(),
     }
 }

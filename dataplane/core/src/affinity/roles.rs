@@ -25,9 +25,6 @@ impl Affinity {
         now: Instant,
     ) -> Vec<IpAddr> {
         let new = &cx.routing.table;
-        if new.roles.is_none() && old.roles.is_none() {
-            return Vec::new();
-        }
         let before = std::mem::replace(&mut cx.flows.connections.owners, owners(new));
         let (mut changed, mut moved) = (Vec::new(), BTreeSet::new());
         for service in new.services() {
@@ -119,9 +116,10 @@ pub(crate) fn is_same_ownership(old: AddressRole, new: AddressRole) -> bool {
 }
 
 fn owners(table: &ServiceTable) -> ExpiryOwners {
-    let Some(roles) = &table.roles else {
+    let roles = &table.roles;
+    if roles.has_all() {
         return ExpiryOwners::default();
-    };
+    }
     let owner = |role| match role {
         AddressRole::None => ExpiryOwner::Other,
         AddressRole::Holder { .. } => ExpiryOwner::Local,

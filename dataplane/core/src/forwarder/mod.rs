@@ -282,12 +282,8 @@ impl Forwarder {
                 .routing
                 .solicit_sender(&mut pipeline.counters, source, frame, now, out);
         }
-        let role = match destination {
-            Some(vip) if pipeline.routing.table.roles.is_some() => {
-                pipeline.gate.check_role(&pipeline.routing.table, vip, now)
-            }
-            Some(_) | None => Ok(()),
-        };
+        let table = &pipeline.routing.table;
+        let role = destination.map_or(Ok(()), |vip| pipeline.gate.check_role(table, vip, now));
         let decided = match role.and_then(|()| pipeline.gate.permit(now, out)) {
             Ok(mut permit) => pipeline.handle_vip_packet(frame, packet, now, &mut permit),
             Err(fenced) => {

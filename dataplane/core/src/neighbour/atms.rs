@@ -23,15 +23,15 @@ pub struct OtherAtms {
     pub elsewhere: bool,
     /// The address of the active ATM, if it is listed in `here`.
     pub active: Option<IpAddr>,
-    /// `None` in a cluster without node leases, where the active ATM holds every address.
-    pub holders: Option<Holders>,
+    pub holders: Holders,
 }
 
 /// The ATMs that hold the cluster's addresses. Each is `None` unless it is in [`OtherAtms::here`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Holders {
     pub by_address: BTreeMap<IpAddr, Option<IpAddr>>,
-    /// The holder of the gateways, which gets the servers' packets to any other address.
+    /// The holder of the gateways, which gets the packets to any address that is not listed. By
+    /// default, the active ATM gets them.
     pub of_gateway: Option<IpAddr>,
 }
 
@@ -98,18 +98,13 @@ impl OtherAtms {
                 others.elsewhere |= !atm.witness || is_active;
             }
         }
-        others.holders = state.has_node_leases().then(|| {
-            let holder = |address| by_name.get(&state.holder_of(address)?.name).copied();
-            let addresses = state
-                .address_groups()
-                .into_iter()
-                .flat_map(|it| it.addresses);
-            let mut gateways = current.config.nat.iter().flat_map(conf::Nat::gateways);
-            Holders {
-                by_address: addresses.map(|it| (it, holder(it))).collect(),
-                of_gateway: gateways.find_map(holder),
-            }
-        });
+        let holder = |address| by_name.get(&state.holder_of(address)?.name).copied();
+        let mut gateways = current.config.nat.iter().flat_map(conf::Nat::gateways);
+        let owned = state.leases().ownerships();
+        others.holders = Holders {
+            by_address: owned.map(|(it, _)| (it, holder(it))).collect(),
+            of_gateway: gateways.find_map(holder),
+        };
         others
     }
 }
@@ -189,10 +184,8 @@ impl AtmNeighbours {
     /// `from`. Returns `None` if that ATM is unresolved, or if `from` may itself be an ATM.
     pub(crate) fn relay_to(&self, from: MacAddr, to: IpAddr) -> Option<MacAddr> {
         let config = self.config.as_ref()?;
-        let holder = match &config.holders {
-            Some(holders) => *holders.by_address.get(&to).unwrap_or(&holders.of_gateway),
-            None => config.active,
-        };
+        let listed = config.holders.by_address.get(&to).copied();
+        let holder = listed.unwrap_or(config.holders.of_gateway.or(config.active));
         let mac = self.neighbours.mac(self.neighbours.position(holder?)?)?;
         (self.owner(from) == Claimant::Foreign).then_some(mac)
     }
@@ -248,7 +241,7 @@ mod tests {
         let mut atms = AtmNeighbours::default();
         let here = vec![A, B];
         let others = OtherAtms {
-            holders: None,
+            holders: Default::default(),
             here,
             elsewhere,
             active,
@@ -325,7 +318,7 @@ mod tests {
         atms.learn(A, mac(1), Instant::BOOT);
         atms.learn(B, mac(2), Instant::BOOT);
         let others = OtherAtms {
-            holders: None,
+            holders: Default::default(),
             here: vec![B],
             elsewhere: false,
             active: Some(B),
@@ -353,7 +346,7 @@ mod tests {
         let ours = |address| address == IpAddr::from([10, 0, 0, 3]);
         let others = |state: &State| OtherAtms::from_state(state, ours, |_| true);
         let mut expected = OtherAtms {
-            holders: None,
+            holders: Default::default(),
             here: vec![A, B],
             elsewhere: false,
             active: None,

@@ -444,10 +444,8 @@ impl Pipeline {
     ) -> Result<TxPermit<'a, S>, DropReason> {
         self.labels.service = Some(flow.service());
         self.labels.server = Some(server);
-        if self.routing.table.roles.is_some() {
-            self.gate
-                .check_service(&self.routing.table, flow.service(), now)?;
-        }
+        self.gate
+            .check_service(&self.routing.table, flow.service(), now)?;
         let permit = self.gate.permit(now, out)?;
         if is_stale(frame.waited) {
             return Err(DropReason::Stale);

@@ -143,19 +143,20 @@ impl ForwardingTable {
         let atms: BTreeSet<IpAddr> = configured
             .chain(ifaces.flat_map(|iface| iface.addresses.iter().copied()))
             .collect();
-        let roles = state.has_node_leases().then(|| {
-            let role = |vip: &IpAddr| (*vip, state.leases().address_role(*vip, lease));
-            let spreading = services
-                .iter()
-                .filter(|it| !state.leases().is_known(it.homes.version));
-            Roles {
-                addresses: vips.iter().map(role).collect(),
-                open_slots: state.leases().open_slots(),
-                last_epoch: state.leases().last_epoch_bits(),
-                homes_version: state.homes_version(),
-                spreading: spreading.map(|service| service.id).collect(),
-            }
-        });
+        let leases = state.leases();
+        let owned = leases.ownerships().filter(|(it, _)| vips.contains(it));
+        let owned = owned.map(|(it, _)| (it, leases.address_role(it, lease)));
+        let spreading = services
+            .iter()
+            .filter(|it| !leases.is_known(it.homes.version));
+        let roles = Roles {
+            addresses: owned.collect(),
+            default: leases.default_role(),
+            open_slots: leases.open_slots(),
+            last_epoch: leases.last_epoch_bits(),
+            homes_version: state.homes_version(),
+            spreading: spreading.map(|service| service.id).collect(),
+        };
         Self {
             roles,
             applied_index: index,

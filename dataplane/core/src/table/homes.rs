@@ -83,8 +83,7 @@ impl ServiceHomes {
     ) -> Self {
         let agreed = service.homes.clone();
         let (connection_timeout, role) = (table.connection_timeout, table.role(service.vip));
-        let mut roles = table.roles.iter();
-        let is_known = roles.any(|roles| roles.spreading.binary_search(&service.id).is_err());
+        let is_known = table.roles.spreading.binary_search(&service.id).is_err();
         let known_before =
             old.filter(|old| old.agreed.version == agreed.version && old.role == role);
         let known_before = known_before.and_then(|old| old.known_since);

@@ -127,8 +127,7 @@ pub struct ForwardingTable {
     /// The interval of gratuitous ARP and neighbour advertisements after the initial burst
     /// (`SendArpDelay`).
     pub send_arp_delay: Duration,
-    /// This ATM's part in a cluster with node leases. `None` if the active ATM has all addresses.
-    pub roles: Option<Roles>,
+    pub roles: Roles,
     pub awaiting_firewall: AwaitingFirewall,
 }
 
@@ -144,15 +143,16 @@ pub struct AwaitingFirewall {
 impl ForwardingTable {
     /// Returns what this ATM may do for an address while its lease is valid.
     pub fn role(&self, address: IpAddr) -> AddressRole {
-        role(self.roles.as_ref(), address)
+        self.roles.get(address)
     }
 }
 
-/// The addresses that one node lease serves (ADR-0036), and the progress of the homes (ADR-0037).
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// This ATM's role for each address (ADR-0036), and the progress of the homes (ADR-0037).
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roles {
-    /// An address that is not listed has [`AddressRole::None`].
     pub addresses: BTreeMap<IpAddr, AddressRole>,
+    /// The role for any address that is not listed.
+    pub default: AddressRole,
     /// The slots of the open node leases.
     pub open_slots: RefSet,
     /// The low bits of the last epoch, which changes whenever a lease is opened.
@@ -163,11 +163,28 @@ pub struct Roles {
     pub spreading: Vec<VirtualServiceId>,
 }
 
-fn role(roles: Option<&Roles>, address: IpAddr) -> AddressRole {
-    roles.map_or(AddressRole::Holder { since: None }, |roles| {
-        let role = roles.addresses.get(&address);
-        role.copied().unwrap_or(AddressRole::None)
-    })
+impl Default for Roles {
+    fn default() -> Self {
+        Self {
+            addresses: BTreeMap::new(),
+            default: AddressRole::LEADER,
+            open_slots: RefSet::NONE,
+            last_epoch: 0,
+            homes_version: 0,
+            spreading: Vec::new(),
+        }
+    }
+}
+
+impl Roles {
+    fn get(&self, address: IpAddr) -> AddressRole {
+        *self.addresses.get(&address).unwrap_or(&self.default)
+    }
+
+    /// Returns true if this ATM's lease covers every address, so that packets need no lookup.
+    pub(crate) const fn has_all(&self) -> bool {
+        !matches!(self.default, AddressRole::None)
+    }
 }
 
 /// A routing table, as a function from a destination to its next hop.

@@ -35,7 +35,7 @@ pub(crate) struct ServiceTable {
     pub(crate) next_hop: NextHop,
     pub(crate) blocked: NetworkSet,
     pub(crate) reply_sources: ReplySources,
-    pub(crate) roles: Option<Roles>,
+    pub(crate) roles: Roles,
     /// Set if this ATM forwards an address together with others.
     pub(crate) has_shared: bool,
     /// Set if some service has `allow=`.
@@ -355,7 +355,7 @@ impl ServiceTable {
 
     /// See [`ForwardingTable::role`].
     pub(crate) fn role(&self, address: IpAddr) -> AddressRole {
-        super::role(self.roles.as_ref(), address)
+        self.roles.get(address)
     }
 
     /// Returns whether this ATM has a role for `address`.

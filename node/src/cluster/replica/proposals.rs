@@ -9,7 +9,6 @@ use std::time::Duration;
 use model::command::{Command, Control, Response};
 use model::ha::node_leases::supervisor::LAG_MAX;
 use model::ids::{Epoch, NodeId};
-use model::state::State;
 use openraft::async_runtime::WatchReceiver;
 use proto::peer::v1;
 use tokio::time::sleep;
@@ -35,7 +34,8 @@ impl Node {
         command: &Command,
         timeout: Duration,
     ) -> Result<(Response, u64), ProposeError> {
-        if !self.read(State::has_node_leases) {
+        let is_open = |lease| self.read(|state| state.leases().node_lease(lease).is_some());
+        if !member_epoch(command).is_some_and(is_open) {
             return self.propose(command, timeout).await;
         }
         let stored = self.state_machine.stored(command);

@@ -67,7 +67,7 @@ impl RecordEditor<'_> {
         seen: u32,
         changes: Vec<ConnectionChange>,
     ) -> Response {
-        let checks_roles = batch > 0 && self.leases.has_node_leases();
+        let checks_roles = batch > 0 && self.leases.node_lease(epoch).is_some();
         let mut accepted = Vec::with_capacity(changes.len());
         let mut refused = Vec::new();
         let mut not_stuck = 0_u32;

@@ -106,9 +106,7 @@ impl HomeTable {
         epoch: Epoch,
         services: Vec<(VirtualServiceId, u32)>,
     ) -> Result<Vec<ServiceSet>, Refusal> {
-        if !leases.has_node_leases() {
-            leases.current_ownership(epoch)?;
-        }
+        leases.check_writer(epoch)?;
         let mut released = Vec::new();
         for (id, version) in services {
             let is_shared = match leases.writer_role(catalog, epoch, id) {
@@ -142,9 +140,7 @@ impl HomeTable {
         epoch: Epoch,
         services: &[VirtualServiceId],
     ) -> Result<Response, Refusal> {
-        if !leases.has_node_leases() {
-            leases.current_ownership(epoch)?;
-        }
+        leases.check_writer(epoch)?;
         let mut is_changed = false;
         for id in services {
             if let Ok(AddressRole::Holder { .. }) = leases.writer_role(catalog, epoch, *id)

@@ -250,7 +250,7 @@ impl Leases {
     }
 
     /// Returns true if the state in use has or needs node leases.
-    pub(crate) const fn uses_node_leases(&self) -> bool {
+    pub(super) const fn uses_node_leases(&self) -> bool {
         self.is_needed || self.forwarding.has_node_leases()
     }
 

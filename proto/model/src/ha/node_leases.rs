@@ -6,7 +6,7 @@
 pub mod rules;
 pub mod supervisor;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ use crate::connections::homes::HomeTable;
 use crate::ha::ownership::Ownership;
 use crate::ha::roster::Roster;
 use crate::ids::{Epoch, NodeId};
-use crate::state::{LeaderEpoch, State};
+use crate::state::invariants::Violation;
+use crate::state::{Ineligibility, LeaderEpoch, State};
 
 /// The most leases that can be open. A connection's record has one bit for each.
 pub const SLOTS: u8 = 7;
@@ -90,6 +91,20 @@ pub(crate) struct LeaseEditor<'a> {
 }
 
 impl State {
+    /// Returns true if the configuration gives the ATM `name` a node lease.
+    pub fn is_lease_expected(&self, name: &str) -> bool {
+        self.needs_node_leases() && self.ineligibility(name) != Some(Ineligibility::Witness)
+    }
+
+    pub(super) fn has_node_leases(&self) -> bool {
+        self.leases.has_node_leases()
+    }
+
+    pub(super) fn needs_node_leases(&self) -> bool {
+        self.current()
+            .is_some_and(|it| it.config.needs_node_leases())
+    }
+
     /// Applies a change. Fails unless `epoch` is the current ownership.
     pub(crate) fn change_leases(
         &mut self,
@@ -134,7 +149,7 @@ impl State {
 
 impl LeaseTable {
     /// Returns false in a plain cluster, whose active ATM has all addresses.
-    pub fn has_node_leases(&self) -> bool {
+    pub(super) fn has_node_leases(&self) -> bool {
         !self.open.is_empty()
     }
 
@@ -244,6 +259,30 @@ impl LeaseTable {
     #[expect(clippy::cast_possible_truncation, reason = "it is only compared")]
     pub fn last_epoch_bits(&self) -> u32 {
         self.last_epoch().0 as u32
+    }
+
+    pub(crate) fn check_leases(&self, found: &mut Vec<Violation>) {
+        let (mut nodes, mut slots) = (BTreeSet::new(), BTreeSet::new());
+        for lease in self.node_leases() {
+            let is_unique = nodes.insert(lease.node) && slots.insert(lease.slot);
+            if !is_unique || lease.slot >= SLOTS || lease.epoch > self.last_epoch() {
+                found.push(Violation::NodeLease(lease.epoch));
+            }
+        }
+        let is_open = |lease: &Epoch| self.node_lease(*lease).is_some();
+        for (address, ownership) in self.ownerships() {
+            let is_valid = self.has_node_leases()
+                && ownership.holder.iter().all(is_open)
+                && ownership.epoch <= self.last_epoch()
+                && ownership.moving.as_ref().is_none_or(|moving| {
+                    !moving.waits_for.is_empty()
+                        && moving.waits_for.iter().chain(&moving.to).all(is_open)
+                        && (ownership.is_shared || ownership.holder.is_none())
+                });
+            if !is_valid {
+                found.push(Violation::Ownership(address));
+            }
+        }
     }
 }
 

@@ -56,6 +56,11 @@ pub enum AddressRole {
     },
 }
 
+impl AddressRole {
+    /// The role for an address that belongs to whichever ATM has the leader lease.
+    pub const LEADER: Self = Self::Holder { since: None };
+}
+
 impl Ownership {
     /// Returns the holder and the sharing that the address has once no move is under way.
     #[must_use]
@@ -83,12 +88,9 @@ impl LeaseTable {
     /// Returns the role of the process whose node lease has the epoch `lease`. In a plain cluster,
     /// every process is the holder of every address, and only the lease tells them apart.
     pub fn address_role(&self, address: IpAddr, lease: Option<Epoch>) -> AddressRole {
-        if !self.has_node_leases() {
-            return AddressRole::Holder { since: None };
-        }
         let lease = lease.and_then(|epoch| self.usable_lease(epoch).ok());
         let (Some(lease), Some(ownership)) = (lease, self.ownership(address)) else {
-            return AddressRole::None;
+            return self.default_role();
         };
         let is_holder = ownership.holder == Some(lease.epoch);
         if ownership.is_shared && (is_holder || ownership.moving.is_none()) {
@@ -102,6 +104,22 @@ impl LeaseTable {
         }
     }
 
+    /// Returns every ATM's role for an address that has no [`Ownership`].
+    pub fn default_role(&self) -> AddressRole {
+        match self.has_node_leases() {
+            true => AddressRole::None,
+            false => AddressRole::LEADER,
+        }
+    }
+
+    /// Fails if all addresses belong to the leader, and `epoch` is not the current leader's.
+    pub(crate) fn check_writer(&self, epoch: Epoch) -> Result<(), Refusal> {
+        if !self.has_node_leases() {
+            self.current_ownership(epoch)?;
+        }
+        Ok(())
+    }
+
     /// Returns the role of the proposer with `epoch` for a service. Fails unless that is the
     /// current ownership of a plain cluster, or an unrevoked lease that has a role.
     pub(crate) fn writer_role(
@@ -112,7 +130,7 @@ impl LeaseTable {
     ) -> Result<AddressRole, Refusal> {
         if !self.has_node_leases() {
             self.current_ownership(epoch)?;
-            return Ok(AddressRole::Holder { since: None });
+            return Ok(AddressRole::LEADER);
         }
         self.usable_lease(epoch)?;
         let vip = catalog.services.get(&service).ok_or(Refusal::Unknown)?.vip;

@@ -1,11 +1,10 @@
 //! Invariants of the replicated state. Debug builds check them after each `apply`, as do tests and
 //! simulations.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::PerList;
-use crate::ha::node_leases::{LeaseTable, SLOTS};
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::planted::{self, Bug};
 use crate::state::State;
@@ -99,32 +98,6 @@ impl State {
         found.extend(without_block.cloned().map(Violation::PartWithoutBlock));
         self.leases.check_leases(&mut found);
         found
-    }
-}
-
-impl LeaseTable {
-    fn check_leases(&self, found: &mut Vec<Violation>) {
-        let (mut nodes, mut slots) = (BTreeSet::new(), BTreeSet::new());
-        for lease in self.node_leases() {
-            let is_unique = nodes.insert(lease.node) && slots.insert(lease.slot);
-            if !is_unique || lease.slot >= SLOTS || lease.epoch > self.last_epoch() {
-                found.push(Violation::NodeLease(lease.epoch));
-            }
-        }
-        let is_open = |lease: &Epoch| self.node_lease(*lease).is_some();
-        for (address, ownership) in self.ownerships() {
-            let is_valid = self.has_node_leases()
-                && ownership.holder.iter().all(is_open)
-                && ownership.epoch <= self.last_epoch()
-                && ownership.moving.as_ref().is_none_or(|moving| {
-                    !moving.waits_for.is_empty()
-                        && moving.waits_for.iter().chain(&moving.to).all(is_open)
-                        && (ownership.is_shared || ownership.holder.is_none())
-                });
-            if !is_valid {
-                found.push(Violation::Ownership(address));
-            }
-        }
     }
 }
 

@@ -424,11 +424,6 @@ impl State {
         self.roster.ineligibility(&self.catalog, name)
     }
 
-    /// See [`LeaseTable::has_node_leases`].
-    pub fn has_node_leases(&self) -> bool {
-        self.leases.has_node_leases()
-    }
-
     /// See [`LeaseTable::node_leases`].
     pub fn node_leases(&self) -> impl Iterator<Item = &NodeLease> {
         self.leases.node_leases()
@@ -573,12 +568,6 @@ impl State {
     /// Returns the tokens that have not been revoked, keyed by ID. Some may have expired.
     pub fn tokens(&self) -> &BTreeMap<String, JoinToken> {
         &self.access.tokens
-    }
-
-    /// Returns true if the current configuration needs node leases.
-    pub fn needs_node_leases(&self) -> bool {
-        self.current()
-            .is_some_and(|current| current.config.needs_node_leases())
     }
 
     /// Returns the revoked certificates, keyed by hexadecimal serial number.

@@ -19,10 +19,11 @@ fn hold(rig: &mut Rig, held: &[Ipv4Addr]) {
         .map(|it| (IpAddr::from(*it), AddressRole::Holder { since }));
     let mut table = table();
     table.vips.push(OWN_VIP.into());
-    table.roles = Some(Roles {
+    table.roles = Roles {
+        default: AddressRole::None,
         addresses: roles.collect(),
         ..Roles::default()
-    });
+    };
     rig.out.frames.clear();
     rig.install(table);
     rig.sleep(SECOND);
@@ -37,7 +38,7 @@ fn holder() -> Rig {
         of_gateway: None,
     };
     let others = OtherAtms {
-        holders: Some(holders),
+        holders,
         ..others(Some(ACTIVE_ADDRESS))
     };
     rig.set_other_atms(others);

@@ -284,7 +284,7 @@ impl ForwardingRules {
 
     /// Returns true if the state in use has node leases.
     #[must_use]
-    pub const fn has_node_leases(&self) -> bool {
+    pub(in crate::ha) const fn has_node_leases(&self) -> bool {
         self.has_node_leases
     }
 

@@ -230,7 +230,7 @@ impl World {
             self.toggle(me, target);
             self.campaign_soon(target);
         } else if fault == Fault::Configure {
-            let needs_leases = !self.checker.truth.needs_node_leases() || self.rng.random_bool(0.6);
+            let needs_leases = !self.checker.needs_node_leases() || self.rng.random_bool(0.6);
             let version = self.configuration(needs_leases);
             self.submit(me, version);
         } else if self.group == Group::ChangingPair {

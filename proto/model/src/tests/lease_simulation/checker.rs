@@ -70,6 +70,12 @@ impl Checker {
         *self.stats.entry(what).or_default() += 1;
     }
 
+    pub(crate) fn needs_node_leases(&self) -> bool {
+        self.truth
+            .current()
+            .is_some_and(|it| it.config.needs_node_leases())
+    }
+
     pub(crate) fn is_disabled(&self, process: usize) -> bool {
         self.truth.ineligibility(&name(process)).is_some()
     }
@@ -89,7 +95,7 @@ impl Checker {
         for (address, last) in ADDRESSES.map(IpAddr::V4).iter().zip(&mut self.tokens) {
             let token = match truth.ownership(*address) {
                 Some(ownership) => ownership.holder.map(|_| ownership.epoch),
-                None => (!truth.has_node_leases()).then(|| truth.last_epoch()),
+                None => (truth.node_leases().count() == 0).then(|| truth.last_epoch()),
             };
             if token.is_some_and(|token| token < std::mem::replace(last, token)) {
                 self.found = Some(Violation::OldToken(*address));
@@ -120,7 +126,7 @@ impl Checker {
         for (me, process) in atms.processes.iter().enumerate() {
             let forwards = atms.valid(me, process.cell).is_some();
             let did = std::mem::replace(&mut self.was_forwarding[me], forwards);
-            let is_needed = atms.active(me).is_some() || self.truth.needs_node_leases();
+            let is_needed = atms.active(me).is_some() || self.needs_node_leases();
             if did && !forwards && is_needed && atms.hosts[me].is_up && !process.is_stopping {
                 return Err(Violation::Interrupted(node_id(me)));
             }
@@ -131,7 +137,7 @@ impl Checker {
     /// Returns true if every address is served, and every ATM is back with any lease that it needs.
     pub(crate) fn is_whole(&self, atms: Atms<'_>) -> bool {
         let (truth, all) = (&self.truth, || 0..atms.hosts.len());
-        let is_needed = truth.needs_node_leases();
+        let is_needed = self.needs_node_leases();
         let is_back = |(me, it): (usize, &Process)| {
             let runs = atms.hosts[me].is_up && it.is_registered && !it.is_stopping;
             runs && it.fork.is_none() && (!is_needed || atms.valid(me, it.cell).is_some())
