@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 use crate::cluster::Node;
-use crate::cluster::raft::StateWatch;
+use crate::cluster::replica::StateWatch;
 
 /// The maximum number of clients that may follow the event log. Each uses a connection and a task
 /// that wakes on every event.

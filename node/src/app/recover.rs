@@ -20,7 +20,7 @@ use super::failure::ExitReason;
 use super::{interfaces, storage};
 use crate::cluster::peer::bootstrap::new_group_id;
 use crate::cluster::peer::identity::{self, DataDirError, Member};
-use crate::cluster::raft::{NoopApplied, StateMachine};
+use crate::cluster::replica::{NoopApplied, StateMachine};
 use crate::cluster_file::{ClusterFile, Part};
 use crate::host::{self, Host};
 use crate::settings::Settings;

@@ -74,7 +74,8 @@ mod tests {
 
     use super::*;
     use crate::cluster::peer::identity::{self, Member};
-    use crate::cluster::raft::{Entry, LogId, NoopApplied, StateMachine, Vote};
+    use crate::cluster::raft::{Entry, LogId, Vote};
+    use crate::cluster::replica::{NoopApplied, StateMachine};
     use crate::host::Linux;
     use crate::host::damage::{self, Files};
 

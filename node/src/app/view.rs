@@ -15,7 +15,8 @@ use openraft::raft::TransferLeaderRequest;
 
 use crate::cluster::Node;
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::raft::{Atm, Raft, StateMachine};
+use crate::cluster::raft::{Atm, Raft};
+use crate::cluster::replica::StateMachine;
 
 /// A handle for inspecting a running ATM. Clones refer to the same ATM.
 #[derive(Clone)]

@@ -9,7 +9,7 @@ pub(crate) mod peer_table;
 pub(crate) mod planned_stop;
 pub(crate) mod raft;
 pub(crate) mod readiness;
-mod replica;
+pub(crate) mod replica;
 pub(crate) mod rpc;
 pub(crate) mod survey;
 

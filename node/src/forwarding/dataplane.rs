@@ -25,7 +25,7 @@ use tracing::{info, warn};
 
 use super::firewall::{Firewall, nat_servers, snat_sources};
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::raft::Applied;
+use crate::cluster::replica::Applied;
 use crate::host::{Host, HostFloating, Routes, View};
 
 /// The packet engine, together with the firewall that keeps the kernel from answering for VIPs.

@@ -20,8 +20,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::cluster::raft::StateWatch;
 use crate::cluster::readiness::Need;
+use crate::cluster::replica::StateWatch;
 use crate::cluster::{FloatingReached, Node};
 use crate::forwarding::firewall::Coverage;
 use crate::host::{BgpStream, Host};

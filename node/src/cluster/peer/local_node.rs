@@ -24,8 +24,9 @@ use crate::cluster::peer::identity::Member;
 use crate::cluster::peer::peers::HELLO_TIMEOUT;
 use crate::cluster::peer_table::{self, PeerTable};
 use crate::cluster::planned_stop::PlannedStops;
-use crate::cluster::raft::{Atm, Raft, StateMachine};
+use crate::cluster::raft::{Atm, Raft};
 use crate::cluster::readiness::Readiness;
+use crate::cluster::replica::StateMachine;
 use crate::cluster::rpc::access::{PeerHint, Unauthorized};
 use crate::cluster::survey::Survey;
 

@@ -31,8 +31,9 @@ use crate::cluster::peer::local_node::HelloHandler;
 use crate::cluster::raft::codec::{self, MalformedMessage};
 use crate::cluster::raft::plausible::{self, Appends, Implausible, Known};
 use crate::cluster::raft::{
-    APPEND_TIMEOUT, LogStore, Raft, StateMachine, Suspicion, Vote, reset_election_timer, seeded,
+    APPEND_TIMEOUT, LogStore, Raft, Suspicion, Vote, reset_election_timer, seeded,
 };
+use crate::cluster::replica::StateMachine;
 use crate::cluster::rpc::access::Unauthorized;
 use crate::host::{Caller, ConnectionInfo};
 

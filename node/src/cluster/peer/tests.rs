@@ -28,9 +28,8 @@ use tonic::{Code, Status};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::service::{Consensus, PeerService};
-use crate::cluster::raft::{
-    Atm, LogStore, NoopApplied, PeerNetwork, Raft, StateMachine, Vote, seeded,
-};
+use crate::cluster::raft::{Atm, LogStore, PeerNetwork, Raft, Vote, seeded};
+use crate::cluster::replica::{NoopApplied, StateMachine};
 use crate::cluster::rpc::channels::{self, Channels};
 use crate::host::{Caller, Keyring};
 use crate::host::{Host, Linux, RpcConnection};

@@ -1,16 +1,15 @@
-//! The openraft integration: log storage, state machine and network. It isolates the rest of the
-//! code from the openraft API, which changes between releases.
+//! The openraft integration: log storage and network. It isolates the rest of the code
+//! from the openraft API, which changes between releases.
 //!
-//! Invariant: only this module names openraft's storage and network traits, entries and votes.
+//! Invariant: only this module and the state machine name openraft's traits, entries and votes.
 //! Elsewhere, `timing` builds the openraft configuration, and other modules read metrics and
 //! propose commands.
 
 pub(crate) mod codec;
 mod log_store;
-mod machine;
 mod network;
 pub(crate) mod plausible;
-mod snapshot_file;
+pub(super) mod snapshot_file;
 mod suspicion;
 mod unanswered;
 
@@ -21,8 +20,8 @@ use model::ha::members::PeerAddr;
 use model::ids::NodeId;
 use openraft_rt::deterministic_rng::DeterministicRng;
 
+use crate::cluster::replica::{SnapshotImage, StateMachine};
 pub(crate) use log_store::{LogStore, QUEUE_MAX, StoreError};
-pub(crate) use machine::{Applied, NoopApplied, SnapshotImage, StateMachine, StateWatch};
 pub(crate) use network::{APPEND_TIMEOUT, PeerNetwork, SNAPSHOT_TIMEOUT};
 pub(crate) use snapshot_file::{SnapshotError, snapshot_index};
 pub(crate) use suspicion::{LeaderMonitor, SUSPICIONS_MAX, Suspicion, WhyElected};

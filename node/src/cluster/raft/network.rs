@@ -34,8 +34,9 @@ use tonic::transport::Channel;
 use super::codec::{self, Recipient};
 use super::plausible::{self, Implausible};
 use super::unanswered::HeartbeatPause;
-use super::{Atm, LogId, Snapshot, SnapshotImage, TypeConfig, Vote};
+use super::{Atm, LogId, Snapshot, TypeConfig, Vote};
 use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::replica::SnapshotImage;
 use crate::cluster::rpc::channels::{self, Channels};
 use crate::host::Host;
 

@@ -173,7 +173,7 @@ pub(crate) fn snapshot(known: &Known, vote: &Vote, meta: &SnapshotMeta) -> Resul
 
 /// Checks that the VIP ownership in a snapshot did not begin in a later term than the snapshot's
 /// last entry.
-pub(super) fn state(meta: &SnapshotMeta, state: &State) -> Result<(), Implausible> {
+pub(crate) fn state(meta: &SnapshotMeta, state: &State) -> Result<(), Implausible> {
     let begun = state
         .leader_epoch()
         .map_or(0, |leader_epoch| leader_epoch.term);

@@ -18,7 +18,7 @@ use super::SnapshotMeta;
 use super::codec;
 
 /// The name of the file in the data directory.
-pub(super) const NAME: &str = "snapshot";
+pub(crate) const NAME: &str = "snapshot";
 
 const MAGIC: &[u8; 8] = b"ATMSNAP1";
 const DIGEST_LEN: usize = 32;

@@ -3,6 +3,7 @@
 //!
 //! Invariant: Raft gets only ordinary commands from its leader, so P4 and P7 hold throughout.
 
+mod machine;
 mod proposals;
 
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout_at};
 use tracing::{info, warn};
 
-use super::raft::StateMachine;
 use super::{Node, ProposeError};
+pub(crate) use machine::{Applied, NoopApplied, SnapshotImage, StateMachine, StateWatch};
 
 /// The timeout for each entry of a merge. New connections wait this long at most if the group is
 /// lost again during the last step.

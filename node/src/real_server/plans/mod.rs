@@ -32,8 +32,8 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::debug;
 use trust::Identity;
 
-use crate::cluster::raft::StateMachine;
 use crate::cluster::readiness::{Readiness, Warning};
+use crate::cluster::replica::StateMachine;
 use crate::cluster::rpc::access::Unauthorized;
 use crate::host::{Caller, ConnectionInfo};
 use crate::real_server::wire;

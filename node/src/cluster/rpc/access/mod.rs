@@ -32,8 +32,8 @@ use tracing::info;
 use trust::Role;
 
 use crate::cluster::peer::local_node::LocalNode;
-use crate::cluster::raft::StateMachine;
 use crate::cluster::readiness::Readiness;
+use crate::cluster::replica::StateMachine;
 use crate::cluster_file::ClusterFile;
 use crate::host::{ApiThread, Caller, ConnectionInfo, Keyring};
 pub(crate) use budget::Budgets;

@@ -261,7 +261,8 @@ mod tests {
     use openraft::vote::leader_id_std::CommittedLeaderId;
 
     use super::*;
-    use crate::cluster::raft::{Applied, Entry, LogId};
+    use crate::cluster::raft::{Entry, LogId};
+    use crate::cluster::replica::Applied;
     use crate::host::Linux;
 
     const FILE: &str = "\

@@ -37,11 +37,11 @@ use prost::bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use tracing::{trace, warn};
 
-use super::plausible::{self, Implausible};
-use super::snapshot_file::{self, SnapshotError};
-use super::{
-    LogId, LogStore, Membership, Snapshot, SnapshotMeta, StoredCommand, StoredMembership,
-    TypeConfig,
+use crate::cluster::raft::plausible::{self, Implausible};
+use crate::cluster::raft::snapshot_file::{self, SnapshotError};
+use crate::cluster::raft::{
+    Atm, LogId, LogStore, Membership, Snapshot, SnapshotMeta, StoredCommand, StoredMembership,
+    TypeConfig, voters,
 };
 use crate::host::{self, Host};
 
@@ -231,7 +231,7 @@ impl StateMachine {
         read: impl FnOnce(&State, u64, Option<Voters>) -> T,
     ) -> T {
         let core = self.core();
-        let voters = core.fork.is_none().then(|| super::voters(&core.membership));
+        let voters = core.fork.is_none().then(|| voters(&core.membership));
         read(&core.state, index(core.applied), voters)
     }
 
@@ -250,7 +250,7 @@ impl StateMachine {
     }
 
     /// Returns all members of the group, both voters and learners.
-    pub(crate) fn members(&self) -> BTreeMap<u64, super::Atm> {
+    pub(crate) fn members(&self) -> BTreeMap<u64, Atm> {
         let core = self.core();
         let members = core.membership.nodes();
         members.map(|(id, atm)| (*id, atm.clone())).collect()
@@ -387,7 +387,7 @@ impl StateMachine {
     async fn apply_one(
         &self,
         id: LogId,
-        payload: EntryPayload<StoredCommand, u64, super::Atm>,
+        payload: EntryPayload<StoredCommand, u64, Atm>,
     ) -> io::Result<Response> {
         let _delivering = self.shared.delivering.lock().await;
         let stored = match &payload {
@@ -419,7 +419,7 @@ impl StateMachine {
     fn change_state(
         &self,
         id: LogId,
-        payload: EntryPayload<StoredCommand, u64, super::Atm>,
+        payload: EntryPayload<StoredCommand, u64, Atm>,
     ) -> io::Result<Response> {
         let stored = match payload {
             EntryPayload::Blank => {
