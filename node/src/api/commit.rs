@@ -31,7 +31,7 @@ pub(super) async fn commit_command(
     command: &Command,
     late: &'static str,
 ) -> Result<(Outcome, u64), Status> {
-    refuse_unused_fork(node)?;
+    node.check_writable().map_err(errors::try_again)?;
     let outcome = node.propose(command, CHANGE_TIMEOUT).await;
     outcome.map_err(|error| match error {
         ProposeError::NotLeader(why) => errors::try_again(why),
@@ -45,15 +45,6 @@ pub(super) async fn commit_command(
 pub(super) fn require_group(node: &Node) -> Result<(), Status> {
     if node.serves_alone() {
         return Err(refused_alone());
-    }
-    Ok(())
-}
-
-/// Fails if this ATM has a fork but no lease. The fork may be outdated, and a change would be lost.
-fn refuse_unused_fork(node: &Node) -> Result<(), Status> {
-    if node.is_alone() && !node.has_leader_lease() {
-        let why = "this ATM has no majority, and does not serve alone either; see `atmctl status`";
-        return Err(errors::try_again(why));
     }
     Ok(())
 }
@@ -77,9 +68,10 @@ pub(super) async fn check_revision(node: &Node, expected: u64) -> Result<(), Sta
 /// confirms that there is no newer leader (ReadIndex; Raft dissertation, section 6.4). An ATM that
 /// serves alone has applied its whole log, and has nobody to ask.
 pub(super) async fn await_linearizable(node: &Node) -> Result<(), Status> {
-    if node.is_alone() {
-        return refuse_unused_fork(node);
+    if node.serves_alone() {
+        return Ok(());
     }
+    node.check_writable().map_err(errors::try_again)?;
     let confirmed = node.raft.ensure_linearizable(ReadPolicy::ReadIndex);
     match tokio::time::timeout(READ_TIMEOUT, confirmed).await {
         Ok(Ok(_)) => Ok(()),

@@ -155,7 +155,7 @@ impl Reloader {
                 });
                 at_start = edited.as_ref().map(|(file, _)| file.digest);
                 if let Some((file, _)) = edited
-                    && !api.node.is_alone()
+                    && !api.node.serves_alone()
                     && is_on_all_atms(&api.node, file.digest).await
                 {
                     let outcome = self.apply(admin, &file, number, "restart").await;

@@ -77,7 +77,7 @@ impl StatusSources {
         let (state, is_active) = (&view.state, view.is_active());
         let mut conflicts = self.conflicts.report(&self.node.local.name);
         conflicts.extend(view.hellos().flat_map(|it| it.conflicts.iter().cloned()));
-        let is_alone = is_active && self.node.is_alone();
+        let is_alone = is_active && self.node.serves_alone();
         let announced = self.dataplane.announced().await;
         let atms = view.atms(&announced, &self.health.suspected());
         let mut notices = view.notices(&atms, asked_leader);

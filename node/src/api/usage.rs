@@ -58,7 +58,7 @@ impl AtmUsage {
             entry.is_some_and(|it| state.leases().address_role(it.vip, lease) != AddressRole::None)
         });
         let recorded = state.connections().counts();
-        let is_alone = node.is_alone();
+        let is_alone = node.serves_alone();
         let at_risk = at_risk(&loads, |service| {
             let entry = state.services().get(&service);
             let role = entry.map(|it| state.leases().address_role(it.vip, lease));

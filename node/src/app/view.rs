@@ -85,7 +85,7 @@ impl AtmView {
         let name = &node.local.name;
         let (bar, version) = node.read(|state| (state.ineligibility(name), state.config_number()));
         let role = match bar {
-            _ if node.has_leader_lease() && node.is_alone() => "active, alone",
+            _ if node.serves_alone() => "active, alone",
             _ if node.has_leader_lease() => "active",
             _ if node.is_forwarding() => "forwarding",
             _ if !node.has_caught_up() => "joining",
@@ -184,7 +184,7 @@ impl AtmView {
     /// Returns true while this ATM works on a fork of the replicated state.
     pub fn is_alone(&self) -> bool {
         let consensus = self.consensus.get();
-        consensus.is_some_and(|(_, state_machine)| state_machine.is_forked())
+        consensus.is_some_and(|(_, machine)| machine.read_replicated(|_, _| ()).is_none())
     }
 
     /// Transfers Raft leadership to the ATM named `to` without giving up the lease. Does nothing on

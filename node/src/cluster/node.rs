@@ -125,11 +125,9 @@ impl Node {
         !self.lease.left().is_zero()
     }
 
-    /// Returns true once the local replica contains this ATM's registration for the current run.
-    /// Until then, the replica may be arbitrarily stale. An ATM that serves alone has nobody to
-    /// catch up with.
+    /// See [`StateMachine::has_caught_up`].
     pub(crate) fn has_caught_up(&self) -> bool {
-        self.is_alone() || self.local.is_registered()
+        self.state_machine.has_caught_up(&self.local)
     }
 
     /// Returns why this ATM cannot serve clients or, if it is a witness or disabled, why it cannot

@@ -234,7 +234,7 @@ pub(crate) async fn run(
             task.scripts_are_due = true;
         }
         // A stale version may name a program that must no longer run.
-        let is_stale = node.state_machine.is_replaying() && !node.is_alone();
+        let is_stale = node.state_machine.is_history();
         if task.generation != Some(generation) && !is_stale {
             task.follow_config();
         }

@@ -56,7 +56,7 @@ impl Inputs {
         let is_overdue = deadline.is_some_and(|until_ms| until_ms <= node.unix_ms());
         Self {
             is_current: self.is_current || serving.lease.is_some() || node.has_caught_up(),
-            is_routing_reverted: is_overdue && (node.is_alone() || self.is_routing_reverted),
+            is_routing_reverted: is_overdue && (node.serves_alone() || self.is_routing_reverted),
             yielded: rivals.filter(|it| it.is_yielded).map(|it| it.vip).collect(),
             serving,
         }

@@ -68,8 +68,8 @@ impl Node {
         self.lease.sent_table.send_modify(|_| {});
         let mut states = self.state_machine.watch();
         let closed = async {
-            while self.read(|state| state.leases().lease_of(self.id).is_some())
-                && !self.is_alone()
+            let is_open = |state: &State, _| state.leases().lease_of(self.id).is_some();
+            while self.state_machine.read_replicated(is_open) == Some(true)
                 && states.changed().await.is_ok()
             {}
         };

@@ -73,17 +73,20 @@ pub(super) async fn follow_engine(node: &Node, engine: &Handle) {
     let leases = &node.lease;
     let (mut tables, mut cell) = (leases.sent_table.subscribe(), leases.cell.changes());
     let mut floating = node.floating.subscribe();
+    let progress = || {
+        node.state_machine
+            .read_replicated(|state, _| Progress::from_state(state))
+    };
     loop {
-        let was_alone = node.is_alone();
+        let was_replicated = progress().is_some();
         let sent = *tables.borrow_and_update();
         let released = leases.read(Leases::released);
-        if sent.is_some() && !was_alone && engine.barrier().await.is_err() {
+        if sent.is_some() && was_replicated && engine.barrier().await.is_err() {
             return;
         }
         // The numbers of a fork mean nothing to the group.
         let is_of_group = sent.is_some_and(|table| {
-            let group = node.read_group(Progress::from_state);
-            !was_alone && !node.is_alone() && group.covers(table.progress)
+            was_replicated && progress().is_some_and(|it| it.covers(table.progress))
         });
         let renewal = sent.filter(|_| is_of_group).map(|mut table| {
             // A fork may have come and gone during the barrier, and its table has all addresses.
@@ -141,8 +144,9 @@ async fn send_to(node: &Node, member: NodeId, name: &str) {
         let next = Instant::now() + node.timing.heartbeat / 2;
         let renewal = renewals.borrow_and_update().clone();
         let is_used = renewal.is_some();
-        if let Some(mut renewal) = renewal.filter(|_| !node.is_alone()) {
-            renewal.applied = node.state_machine.read_at(|_, applied| applied);
+        let applied = node.state_machine.read_replicated(|_, applied| applied);
+        if let Some((mut renewal, applied)) = renewal.zip(applied) {
+            renewal.applied = applied;
             let round = (renewal.lease, node.clock.now());
             let reply = if member == node.id {
                 Some(node.reply(renewal))

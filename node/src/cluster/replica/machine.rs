@@ -37,6 +37,7 @@ use prost::bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use tracing::{trace, warn};
 
+use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::raft::plausible::{self, Implausible};
 use crate::cluster::raft::snapshot_file::{self, SnapshotError};
 use crate::cluster::raft::{
@@ -192,6 +193,22 @@ impl StateMachine {
     /// Returns true while Raft's own state may be older than it was before this process started.
     pub(crate) fn is_replaying(&self) -> bool {
         self.core().replay_end.is_some()
+    }
+
+    /// Returns true while the state in use comes from the replay of an old part of the log.
+    pub(crate) fn is_history(&self) -> bool {
+        self.is_replaying() && !self.is_forked()
+    }
+
+    /// Returns true once the state contains the registration of this run of `local`. Until then, it
+    /// may be arbitrarily stale. An ATM that serves alone has nobody to catch up with.
+    pub(crate) fn has_caught_up(&self, local: &LocalNode) -> bool {
+        self.is_forked() || local.is_registered()
+    }
+
+    /// Like [`Self::read_at`], but returns `None` unless the state in use is the replicated one.
+    pub(crate) fn read_replicated<T>(&self, read: impl FnOnce(&State, u64) -> T) -> Option<T> {
+        self.read_with_fork(|state, applied, fork| fork.is_none().then(|| read(state, applied)))
     }
 
     /// Runs `read` on the state in use, which is the fork while there is one. It must be quick,

@@ -34,15 +34,20 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUNDS_MAX: usize = 8;
 
 impl Node {
-    /// Returns true while this ATM works on a fork.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.state_machine.is_forked()
-    }
-
     /// Returns true if this ATM works on a fork and holds a lease. Without the lease, another ATM
     /// may be active, and the fork may be dropped at any time.
     pub(crate) fn serves_alone(&self) -> bool {
-        self.is_alone() && self.has_leader_lease()
+        self.state_machine.is_forked() && self.has_leader_lease()
+    }
+
+    /// Fails if this ATM has a fork but no lease, so that an operator's change would be lost.
+    pub(crate) fn check_writable(&self) -> Result<(), &'static str> {
+        if self.state_machine.is_forked() && !self.has_leader_lease() {
+            return Err(
+                "this ATM has no majority, and does not serve alone either; see `atmctl status`",
+            );
+        }
+        Ok(())
     }
 
     /// Commits a command, and returns the state machine's response and the entry's log index. This

@@ -91,7 +91,7 @@ impl Node {
         let mut metrics = self.raft.server_metrics();
         loop {
             let leader = metrics.borrow_watched().current_leader;
-            if self.is_alone() || leader == Some(self.id.0) {
+            if self.state_machine.is_forked() || leader == Some(self.id.0) {
                 let outcome = self.propose(command, timeout).await;
                 if !matches!(outcome, Err(ProposeError::NotLeader(_))) {
                     return outcome;

@@ -469,7 +469,7 @@ impl Servers {
     /// Wakes the sessions if the version, the draining connections or the leaving ATMs have
     /// changed.
     fn refresh(&self) {
-        if self.machine.is_replaying() && !self.machine.is_forked() {
+        if self.machine.is_history() {
             return;
         }
         let (state, _) = self.machine.state();

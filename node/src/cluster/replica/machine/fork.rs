@@ -56,12 +56,12 @@ impl Forking {
 }
 
 impl StateMachine {
-    pub(crate) fn is_forked(&self) -> bool {
+    pub(in crate::cluster::replica) fn is_forked(&self) -> bool {
         *self.shared.forking.exists.borrow()
     }
 
     /// Waits until there is a fork.
-    pub(crate) async fn forked(&self) {
+    pub(in crate::cluster::replica) async fn forked(&self) {
         let mut exists = self.shared.forking.exists.subscribe();
         // The sender lives as long as `self`.
         let _never_closed = exists.wait_for(|exists| *exists).await;
@@ -125,7 +125,7 @@ impl StateMachine {
     }
 
     /// Waits for the right to change the fork.
-    pub(crate) async fn fork_turn(&self) -> Turn {
+    pub(in crate::cluster::replica) async fn fork_turn(&self) -> Turn {
         Arc::clone(&self.shared.forking.turn).lock_owned().await
     }
 
@@ -153,7 +153,7 @@ impl StateMachine {
     }
 
     /// Saves the admin states of the fork, so that they survive a restart.
-    pub(crate) async fn save_fork(&self) {
+    pub(in crate::cluster::replica) async fn save_fork(&self) {
         let this = self.clone();
         let save = async move {
             let forking = &this.shared.forking;
@@ -201,13 +201,13 @@ impl StateMachine {
     }
 
     /// Returns copies of the fork and of Raft's own state, or `None` if there is no fork.
-    pub(crate) fn fork_and_group(&self) -> Option<(Fork, State)> {
+    pub(in crate::cluster::replica) fn fork_and_group(&self) -> Option<(Fork, State)> {
         let core = self.core();
         Some((core.fork.clone()?, core.state.clone()))
     }
 
     /// Runs a computation that takes too long for the async runtime.
-    pub(crate) async fn compute<T: Send + 'static>(
+    pub(in crate::cluster::replica) async fn compute<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
@@ -217,7 +217,11 @@ impl StateMachine {
     /// Drops the fork, and gives Raft's own state to the data plane. Set `has_same_connections` if
     /// both states have the same connections under the same IDs. The data plane then keeps its
     /// connection table, with the packets that wait in it.
-    pub(crate) async fn drop_fork(&self, turn: Option<Turn>, has_same_connections: bool) {
+    pub(in crate::cluster::replica) async fn drop_fork(
+        &self,
+        turn: Option<Turn>,
+        has_same_connections: bool,
+    ) {
         let this = self.clone();
         let switch = async move {
             let (_turn, _delivering) = (turn, this.shared.delivering.lock().await);

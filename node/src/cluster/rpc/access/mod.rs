@@ -249,7 +249,7 @@ impl Access {
                 };
                 // The key may have been revoked while this ATM was down. An ATM that serves alone
                 // has nobody to learn that from, and must stay operable.
-                let is_stale = || !self.local.is_registered() && !self.state_machine.is_forked();
+                let is_stale = || !self.state_machine.has_caught_up(&self.local);
                 if is_allowed && who.role >= Role::Part && is_stale() {
                     return Err(self.not_caught_up());
                 }
