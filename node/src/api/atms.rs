@@ -14,7 +14,6 @@ use super::commit::{author, check_revision, commit, refusal_status, require_grou
 use super::relay::CHANGE_TIMEOUT;
 use super::{convert, errors};
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::HelloPurpose;
 use crate::ha::driver::{SwitchoverError, SwitchoverRequest};
 use crate::ha::moves;
 
@@ -121,7 +120,7 @@ pub(super) async fn forget_atm(
     // An ATM that responds still has its data directory, so it must keep its vote.
     let other = node.peers.named(&name);
     let hello = match &other {
-        Some(other) => other.hello(&node.local, HelloPurpose::Query).await.ok(),
+        Some(other) => node.query_peer(other).await.ok(),
         None => None,
     };
     if name == node.local.name || hello.is_some_and(|hello| hello.node == member) {

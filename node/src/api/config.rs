@@ -15,8 +15,6 @@ use tonic::Status;
 use super::commit::{author, commit, refusal_status, require_group};
 use super::{convert, errors, parts};
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::HelloPurpose;
-use crate::cluster::peer::peers::Peers;
 use crate::cluster::peer::service::missing_programs as missing_here;
 use crate::cluster_file::{ClusterFile, ClusterFileError, peer_addrs_of};
 use crate::forwarding::dataplane::Dataplane;
@@ -194,7 +192,7 @@ async fn risks(node: &Node, before: &[PeerAddr], after: &[PeerAddr]) -> Vec<v1::
             "the last change of the members is not over ({under_way}); this one takes its place"
         )));
     }
-    let responses = node.peers.hello(&node.local, HelloPurpose::Query).await;
+    let responses = node.query_peers().await;
     let silent = responses.iter().filter(|(_, response)| response.is_err());
     let silent: BTreeSet<&str> = silent.map(|(other, _)| other.name.as_str()).collect();
     let stay: Vec<&PeerAddr> = before
@@ -228,18 +226,9 @@ async fn risks(node: &Node, before: &[PeerAddr], after: &[PeerAddr]) -> Vec<v1::
              let another ATM join before that, or keep the name"
         )));
     }
-    let coming = Peers::new(node.channels.clone());
-    coming.set(
-        after
-            .iter()
-            .filter(|peer_addr| !before.contains(peer_addr))
-            .cloned(),
-    );
-    let responses = coming.hello(&node.local, HelloPurpose::Query).await;
-    let silent = responses
-        .into_iter()
-        .filter(|(_, response)| response.is_err());
-    found.extend(silent.map(|(other, _)| {
+    let coming = after.iter().filter(|it| !before.contains(it)).cloned();
+    let silent = node.peers.find_silent(&node.local, coming).await;
+    found.extend(silent.iter().map(|other| {
         warning(format!(
             "{} does not answer at {}: is that its name and address? It joins once its atmd runs",
             other.name, other.address

@@ -14,7 +14,6 @@ use tonic_types::StatusExt;
 
 use super::{errors, keys};
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::rpc::access::relayed_key::{self, RELAYED_KEY};
 use crate::cluster::rpc::access::{self, RELAYED};
 use crate::cluster::rpc::channels;
@@ -110,7 +109,7 @@ async fn explain_no_quorum(node: &Node, status: Status) -> Status {
     if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
         return status;
     }
-    let responses = node.peers.hello(&node.local, HelloPurpose::Query).await;
+    let responses = node.query_peers().await;
     let silent = responses.iter().filter(|(_, response)| response.is_err());
     let Some(why) = no_majority(node, silent.map(|(other, _)| other.name.as_str())) else {
         return status;

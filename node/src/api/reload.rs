@@ -20,7 +20,7 @@ use tracing::{info, warn};
 
 use super::{AdminService, errors};
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::{HelloPurpose, LocalNode};
+use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster_file::{ConfigDigest, digest_of};
 use crate::host::{self, Host};
 use crate::settings::Settings;
@@ -386,7 +386,7 @@ fn parse(name: &str, bytes: &[u8]) -> Result<ValidFile, FileError> {
 /// Returns true if a majority of the ATMs responds, and all that do have this file waiting to be
 /// applied.
 async fn is_on_all_atms(node: &Node, file: ConfigDigest) -> bool {
-    let responses = node.peers.hello(&node.local, HelloPurpose::Query).await;
+    let responses = node.query_peers().await;
     let mut hellos = responses.iter().filter_map(|(_, it)| it.as_ref().ok());
     (hellos.clone().count() + 1) * 2 > responses.len() + 1
         && hellos.all(|hello| *hello.unapplied_file == file)

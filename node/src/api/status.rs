@@ -17,7 +17,6 @@ use super::limits::LimitUsage;
 use super::usage::{self, AtmUsage};
 use super::{clients, convert, members};
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::HelloPurpose;
 use crate::forwarding::dataplane::Dataplane;
 use crate::ha::driver::Timeline;
 use crate::health::HealthView;
@@ -62,7 +61,7 @@ impl StatusSources {
         &self,
         asked_leader: Option<String>,
     ) -> (v1::GetStatusResponse, State, convert::Loads) {
-        let responses = self.node.peers.hello(&self.node.local, HelloPurpose::Query);
+        let responses = self.node.query_peers();
         // A follower that is not standing in for the leader reports only what it has itself.
         let is_leader = self.node.raft.metrics().borrow_watched().state.is_leader();
         let asks_others = is_leader || self.node.has_leader_lease() || asked_leader.is_some();

@@ -19,7 +19,6 @@ use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::raft::{Atm, LogId, Metrics};
 use crate::cluster::readiness::Need;
 use crate::cluster_file::peer_addrs;
@@ -322,7 +321,7 @@ impl Members {
         let Some(other) = self.node.peers.named(name) else {
             return false;
         };
-        let response = other.hello(&self.node.local, HelloPurpose::Query).await;
+        let response = self.node.query_peer(&other).await;
         // Check the node ID, because an ATM with a new data directory may respond under the same
         // name. A leader that has restarted may not have heard of a stop in any other way.
         response.is_ok_and(|response| {

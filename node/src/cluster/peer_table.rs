@@ -1,21 +1,24 @@
 //! The latest status of every other ATM (ADR-0045).
 //!
 //! Each peer is queried once a second, and at once when its `Watch` stream reports a change. An
-//! entry can be stale, so no safety property may depend on it.
+//! entry can be stale, so a caller that needs a current status uses [`Node::query_peers`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use model::ha::fitness::Need;
 use proto::peer::v1;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tonic::Status;
 
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::HelloPurpose;
+use crate::cluster::peer::peers::{HelloResults, PeerClient};
 
 /// The interval between two queries of a peer that reports no change.
 pub(crate) const QUERY_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,6 +56,8 @@ pub(crate) struct PeerTable {
 pub(crate) struct Entry {
     reply: Arc<v1::HelloResponse>,
     at: Instant,
+    /// The time at which the latest recorded query was sent.
+    sent: Instant,
     /// True if a later query has failed.
     is_silent: bool,
 }
@@ -84,23 +89,52 @@ impl PeerTable {
         self.is_due.notify_one();
     }
 
-    fn record(&self, name: &str, reply: Option<v1::HelloResponse>) {
+    /// Records the result of a query, unless that of a later query has overtaken it.
+    fn record(&self, name: &str, sent: Instant, reply: Option<v1::HelloResponse>) {
         self.entries.send_modify(|entries| {
             entries.retain(|_, entry| entry.is_reached());
-            if let Some(reply) = reply.map(Arc::new) {
-                let (at, is_silent) = (Instant::now(), false);
-                entries.insert(
-                    name.to_owned(),
-                    Entry {
-                        reply,
-                        at,
-                        is_silent,
-                    },
-                );
-            } else if let Some(entry) = entries.get_mut(name) {
-                entry.is_silent = true;
+            match (entries.get_mut(name), reply) {
+                (Some(entry), _) if entry.sent > sent => {}
+                (_, Some(reply)) => {
+                    let entry = Entry {
+                        reply: Arc::new(reply),
+                        at: Instant::now(),
+                        sent,
+                        is_silent: false,
+                    };
+                    entries.insert(name.to_owned(), entry);
+                }
+                (Some(entry), None) => (entry.sent, entry.is_silent) = (sent, true),
+                (None, None) => {}
             }
         });
+    }
+}
+
+impl Node {
+    /// Queries all peers now, and returns their replies after recording them in the table.
+    pub(crate) async fn query_peers(&self) -> HelloResults {
+        let query = |peer: PeerClient| async move {
+            let reply = self.query_peer(&peer).await;
+            (peer, reply)
+        };
+        join_all(self.peers.now().iter().cloned().map(query)).await
+    }
+
+    /// Queries one peer now. The reply may come from an ATM that is not a member of this cluster.
+    pub(crate) async fn query_peer(&self, peer: &PeerClient) -> Result<v1::HelloResponse, Status> {
+        let (sent, request) = (
+            Instant::now(),
+            self.local.hello_request(HelloPurpose::Query),
+        );
+        let (_, reply) = self.peers.ask_one(peer, &request).await;
+        // A failure is not recorded here, because its cause may be the caller's busy thread.
+        if let Some(reply) = reply.as_ref().ok().filter(|it| it.group == self.group) {
+            self.local
+                .peer_table
+                .record(&peer.name, sent, Some(reply.clone()));
+        }
+        reply
     }
 }
 
@@ -129,10 +163,12 @@ pub(crate) async fn run(node: Arc<Node>) {
                 continue;
             }
             queried.insert(peer.name.clone());
-            let (peer, request) = (peer.clone(), node.local.hello_request(HelloPurpose::Query));
+            let peer = peer.clone();
             queries.push(async move {
-                let (_, reply) = node.peers.ask_one(&peer, &request).await;
-                table.record(&peer.name, reply.ok().filter(|it| it.group == node.group));
+                let (sent, reply) = (Instant::now(), node.query_peer(&peer).await);
+                if !reply.is_ok_and(|it| it.group == node.group) {
+                    table.record(&peer.name, sent, None);
+                }
                 sleep(PAUSE_MIN).await;
                 peer.name
             });
@@ -162,11 +198,19 @@ pub(crate) fn faults_from(faults: &[v1::Fault]) -> BTreeMap<Need, String> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn the_late_result_of_an_earlier_query_is_ignored() {
+        let (table, sent) = (PeerTable::default(), Instant::now());
+        table.record("atm2", sent + PAUSE_MIN, Some(Default::default()));
+        table.record("atm2", sent, None);
+        assert_eq!(table.statuses().len(), 1);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_member_loses_its_status_with_one_reply_but_is_reached_until_it_has_missed_two() {
         let table = PeerTable::default();
         for (replies, statuses, reached) in [(true, 1, 1), (false, 0, 1), (false, 0, 0)] {
-            table.record("atm2", replies.then(Default::default));
+            table.record("atm2", Instant::now(), replies.then(Default::default));
             sleep(QUERY_INTERVAL).await;
             assert_eq!(
                 (table.statuses().len(), table.reached().len()),

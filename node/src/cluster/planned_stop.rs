@@ -19,7 +19,6 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::raft::voters;
 
 /// The time allowed for one change of the voters. It takes two commits.
@@ -152,7 +151,7 @@ fn has_no_spare_voter(node: &Node) -> bool {
 /// `None` if none of them keeps running.
 async fn ask(node: &Node) -> Option<bool> {
     for _ in 0..ATTEMPTS_MAX {
-        let replies = node.peers.hello(&node.local, HelloPurpose::Query).await;
+        let replies = node.query_peers().await;
         let replies = replies.into_iter().filter_map(|(_, reply)| reply.ok());
         let staying: Vec<v1::HelloResponse> = replies
             .filter(|reply| reply.group == node.group && !reply.is_stopping)

@@ -9,7 +9,6 @@ use dataplane_core::Silence;
 use model::ids::NodeId;
 
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::HelloPurpose;
 use crate::forwarding::dataplane::Dataplane;
 
 /// The number of consecutive self-checks after which a finding is reported, or a backup's fault is
@@ -40,7 +39,7 @@ impl SilenceCheck {
         };
         if dataplane.silences().iter().any(is_suspect) {
             // The table still lists an ATM that has just died, so ask again.
-            let responses = node.peers.hello(&node.local, HelloPurpose::Query).await;
+            let responses = node.query_peers().await;
             let running = responses
                 .iter()
                 .filter_map(|(_, reply)| reply.as_ref().ok());

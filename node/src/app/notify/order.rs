@@ -11,7 +11,6 @@ use tracing::{info, warn};
 
 use super::scope::ScopeName;
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::peer::peers::PeerClient;
 
 /// The pause between two questions. On average, half of it is added to the promotion.
@@ -42,7 +41,7 @@ async fn await_demotion(
         None => reply.promoted,
     };
     loop {
-        let hello = peer.hello(&node.local, HelloPurpose::Query);
+        let hello = node.query_peer(peer);
         let reply = match timeout(wait.reply_timeout(), hello).await {
             Ok(Ok(reply)) if is_promoted(&reply) && reply.group == node.group => Reply::Promoted,
             Ok(Ok(_)) => Reply::Demoted,

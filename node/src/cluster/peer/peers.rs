@@ -84,8 +84,23 @@ impl Peers {
         *self.list.lock() = peers.into();
     }
 
+    /// Returns those of the future members `atms` that do not reply. The list stays as it is.
+    pub(crate) async fn find_silent(
+        &self,
+        local_node: &LocalNode,
+        atms: impl IntoIterator<Item = PeerAddr>,
+    ) -> Vec<PeerClient> {
+        let peers = Self::new(self.channels.clone());
+        peers.set(atms);
+        let replies = peers
+            .hello(local_node, HelloPurpose::Query)
+            .await
+            .into_iter();
+        replies.filter(|it| it.1.is_err()).map(|it| it.0).collect()
+    }
+
     /// Sends this ATM's Hello request to all peers concurrently.
-    pub(crate) async fn hello(
+    pub(super) async fn hello(
         &self,
         local_node: &LocalNode,
         purpose: HelloPurpose,
@@ -94,12 +109,12 @@ impl Peers {
     }
 
     /// Sends `request` to all peers concurrently.
-    pub(crate) async fn ask(&self, request: &v1::HelloRequest) -> HelloResults {
+    pub(super) async fn ask(&self, request: &v1::HelloRequest) -> HelloResults {
         join_all(self.now().iter().map(|other| self.ask_one(other, request))).await
     }
 
     /// Sends `request` to one peer. If that fails, tries the peer's other address.
-    pub(crate) async fn ask_one(
+    pub(in crate::cluster) async fn ask_one(
         &self,
         other: &PeerClient,
         request: &v1::HelloRequest,
@@ -116,7 +131,7 @@ impl Peers {
     }
 
     /// Sends `request` to an ATM that is not in the list, over a connection of its own.
-    pub(crate) async fn ask_at(
+    pub(super) async fn ask_at(
         &self,
         PeerAddr { name, address }: PeerAddr,
         request: v1::HelloRequest,
@@ -159,15 +174,6 @@ impl Peers {
 }
 
 impl PeerClient {
-    /// Sends this ATM's Hello request to the peer.
-    pub(crate) async fn hello(
-        &self,
-        local_node: &LocalNode,
-        purpose: HelloPurpose,
-    ) -> Result<v1::HelloResponse, Status> {
-        self.ask(local_node.hello_request(purpose)).await
-    }
-
     async fn ask(&self, mut request: v1::HelloRequest) -> Result<v1::HelloResponse, Status> {
         request.callee.clone_from(&self.name);
         let mut client = self.client.clone();
