@@ -39,7 +39,6 @@ mod usage;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use proto::admin::v1::{GetCountersRequest, GetCountersResponse};
 use tokio::sync::{Mutex, mpsc};
@@ -52,6 +51,7 @@ use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::replicator::ReplicatorCounters;
 use crate::ha::driver::SwitchoverRequest;
 use crate::host::Host;
+use crate::reconcile::notify::NotifyCounters;
 use events::EventFollowers;
 pub(crate) use events::event;
 pub(crate) use join::JoinService;
@@ -75,14 +75,6 @@ pub(crate) struct Api {
     admission_turn: Mutex<()>,
     pub(crate) replicator: Arc<ReplicatorCounters>,
     pub(crate) notified: Arc<NotifyCounters>,
-}
-
-/// Counts the runs of `Notify` programs since the process started.
-#[derive(Default)]
-pub(crate) struct NotifyCounters {
-    pub(crate) ok: AtomicU64,
-    pub(crate) failed: AtomicU64,
-    pub(crate) dropped: AtomicU64,
 }
 
 impl Api {

@@ -16,7 +16,6 @@ use tracing::{info, warn};
 use trust::Role;
 
 use crate::app::failure::ExitReason;
-use crate::app::notify::StopPhase;
 use crate::app::startup::{Commands, run_atm};
 use crate::app::storage;
 use crate::app::view::AtmView;
@@ -33,6 +32,7 @@ use crate::host::witness::WitnessHost;
 use crate::host::{ApiThread, Host, Listener};
 use crate::reconcile::bgp;
 use crate::reconcile::conflicts::Conflicts;
+use crate::reconcile::notify::StopPhase;
 use crate::settings::{PortSetting, Settings};
 
 /// The maximum number of connections that may wait for their sync record to commit. Each buffers

@@ -9,7 +9,6 @@ mod failure;
 mod housekeeping;
 mod init;
 mod interfaces;
-mod notify;
 mod process;
 mod recover;
 mod server_role;

@@ -26,7 +26,6 @@ use crate::api::{self, AdminService, Api, JoinService, Reloader, StatusSources};
 use crate::app::atm_role::{Prepared, Resources};
 use crate::app::failure::ExitReason;
 use crate::app::housekeeping::run_housekeeping;
-use crate::app::notify::{StopPhase, notify};
 use crate::app::recover::find_vip_owner;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::node_lease;
@@ -51,6 +50,7 @@ use crate::health::tracked::Tracker;
 use crate::health::{self, HealthView, REPORTS_MAX};
 use crate::host::{Host, Listener, NO_KEYS, Programs};
 use crate::real_server::plans::{PlanService, Servers};
+use crate::reconcile::notify::{StopPhase, notify};
 use crate::reconcile::{bgp, floating, rivals};
 use crate::timing::{Timing, unix_ms};
 
@@ -128,6 +128,7 @@ pub(super) async fn run_atm(
     notifier.spawn(notify(
         Arc::clone(&node),
         notified,
+        api::event,
         config,
         commands.stop_phase.subscribe(),
         stop_notifier.clone(),

@@ -4,4 +4,5 @@
 pub(crate) mod bgp;
 pub(crate) mod conflicts;
 pub(crate) mod floating;
+pub(crate) mod notify;
 pub(crate) mod rivals;

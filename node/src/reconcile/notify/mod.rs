@@ -11,7 +11,7 @@ mod scope;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use agents::program::{Call, Privileges, ProgramExit, ProgramLimits};
@@ -19,6 +19,7 @@ use conf::{Config, NotifyState};
 use model::ha::demotion::RUN_MAX;
 use model::health::ClusterEvent;
 use model::ids::Epoch;
+use proto::admin::v1::Event;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -26,7 +27,6 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::api::{self, NotifyCounters};
 use crate::cluster::Node;
 use crate::cluster::readiness::Need;
 use crate::host::Run;
@@ -46,7 +46,7 @@ const RECENT_MS: u64 = 5000;
 
 /// The progress of a planned stop.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum StopPhase {
+pub(crate) enum StopPhase {
     #[default]
     Running,
     SwitchingOver,
@@ -54,7 +54,17 @@ pub(super) enum StopPhase {
     Notifying,
 }
 
+/// Counts the runs of `Notify` programs since the process started.
+#[derive(Default)]
+pub(crate) struct NotifyCounters {
+    pub(crate) ok: AtomicU64,
+    pub(crate) failed: AtomicU64,
+    pub(crate) dropped: AtomicU64,
+}
+
 struct Notifier {
+    /// Converts an event to the form that the API and the programs have in common.
+    convert: fn(&ClusterEvent) -> Event,
     node: Arc<Node>,
     notified: Arc<NotifyCounters>,
     /// The startup configuration, replaced by the replicated one once the state has caught up.
@@ -78,9 +88,10 @@ struct Notifier {
 }
 
 /// Reports roles and events until a planned stop or `stop`, then calls each program with `STOP`.
-pub(super) async fn notify(
+pub(crate) async fn notify(
     node: Arc<Node>,
     notified: Arc<NotifyCounters>,
+    convert: fn(&ClusterEvent) -> Event,
     config: Config,
     mut phase: watch::Receiver<StopPhase>,
     stop: CancellationToken,
@@ -92,6 +103,7 @@ pub(super) async fn notify(
         started_ms: node.unix_ms(),
         node,
         notified,
+        convert,
         config: Arc::new(config),
         scopes: BTreeMap::new(),
         running: JoinSet::new(),
@@ -142,7 +154,7 @@ impl Notifier {
             for event in &events {
                 let label = format!("{} {} {}", event.kind, event.server, event.service);
                 let text = format!("{}: {}", label.trim_end(), event.text);
-                let call = caller.call(scope, "EVENT", &text, Some(event));
+                let call = caller.call(scope, "EVENT", &text, Some((self.convert)(event)));
                 let dropped = scope.queues.push_event(event.kind, || call.clone());
                 self.notified.dropped.fetch_add(dropped, Ordering::Relaxed);
             }
@@ -335,8 +347,8 @@ impl<'a> Caller<'a> {
     }
 
     /// Builds keepalived's arguments, and the JSON for standard input.
-    fn call(&self, scope: &Scope, state: &str, text: &str, event: Option<&ClusterEvent>) -> Call {
-        let (atm, event) = (self.atm, event.map(api::event));
+    fn call(&self, scope: &Scope, state: &str, text: &str, event: Option<Event>) -> Call {
+        let atm = self.atm;
         let epoch = self.epoch.max(scope.own_epoch).0;
         let input =
             json!({ "atm": atm, "state": state, "epoch": epoch, "text": text, "event": event });
