@@ -78,6 +78,8 @@ pub(crate) enum Fault {
     FailingChecks { atm: usize },
     /// An ATM's `Track` and `Notify` programs hang.
     HungPrograms { atm: usize },
+    /// The kernel does not reply to an ATM's requests for floating addresses.
+    HungNetlink { atm: usize },
     /// Raft leadership moves to an ATM while the old owner keeps its lease.
     Transfer { to: usize },
     /// A follower starts an election while its leader keeps sending heartbeats.
@@ -181,6 +183,7 @@ impl Fault {
             | Self::SlowFirewall { .. }
             | Self::FailingChecks { .. }
             | Self::HungPrograms { .. }
+            | Self::HungNetlink { .. }
             | Self::Transfer { .. }
             | Self::Election { .. }
             | Self::Leaves { .. }

@@ -14,7 +14,7 @@ pub(crate) const PINS: &str = "scheduler=auto,pings=yes,busy=no";
 
 const SHAPES: [&str; 6] = ["pair", "two-networks", "two-owners", "nat", "bgp", "ecmp"];
 
-const KINDS: [Kind; 26] = [
+const KINDS: [Kind; 27] = [
     Kind::Crash,
     Kind::Pause,
     Kind::StalledEngine,
@@ -40,6 +40,7 @@ const KINDS: [Kind; 26] = [
     Kind::BrokenDisk,
     Kind::HungFirewall,
     Kind::HungPrograms,
+    Kind::HungNetlink,
     Kind::DeadServers,
 ];
 

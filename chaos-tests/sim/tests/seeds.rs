@@ -125,6 +125,11 @@ fn only_the_known_checks_fail_while_a_fault_stays() {
     succeed("matrix");
 }
 
+#[test]
+fn an_atm_whose_netlink_hangs_gives_up_its_floating_address() {
+    succeed("matrix --shape pair --stays hung-netlink");
+}
+
 /// Runs the first `seeds` seeds of a shape with faults for `ms`. They must pass, and their sums
 /// must reach `counts`, which shows that the faults have had an effect.
 fn check(shape: &str, seeds: usize, ms: u64, counts: &[(&str, u64)]) {

@@ -3,6 +3,6 @@
 pub(crate) mod dataplane;
 pub(crate) mod firewall;
 pub(crate) mod off_link;
-mod reconciler;
+pub(crate) mod reconciler;
 pub(crate) mod replicator;
 pub(crate) mod unroutable;

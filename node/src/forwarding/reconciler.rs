@@ -7,13 +7,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 /// A pass that takes longer is late. `nft` needs well under a second for the largest
 /// configuration, and a busy host must not look faulty.
-pub(super) const DEADLINE: Duration = Duration::from_secs(5);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(5);
 
 /// The longest pause between two passes.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -71,16 +72,9 @@ impl<T: Clone + Default + Send + Sync + 'static> Reconciler<T> {
         let task = tokio::spawn(async move {
             while goals.changed().await.is_ok() {
                 let (goal, begun) = (goals.borrow_and_update().clone(), Instant::now());
-                let mut pass = pin!(apply(Arc::clone(&goal.value)));
-                let was_late = timeout(DEADLINE, &mut pass).await.is_err();
-                if was_late {
-                    tokio::select! {
-                        biased;
-                        () = pass => {}
-                        () = release_overdue(goals.clone(), &reports) => return,
-                    }
-                }
-                let is_late = was_late && goals.has_changed().unwrap_or(false);
+                let pass = apply(Arc::clone(&goal.value));
+                run_pass(pass, release_overdue(goals.clone(), &reports)).await;
+                let is_late = begun.elapsed() >= DEADLINE && goals.has_changed().unwrap_or(false);
                 reports.send_modify(|progress| {
                     (progress.reached, progress.is_late) = (goal.clone(), is_late);
                     progress.release(goal);
@@ -119,6 +113,16 @@ impl<T: Clone + Default + Send + Sync + 'static> Reconciler<T> {
         let _never_closed = progress
             .wait_for(|it| it.reached.generation >= generation)
             .await;
+    }
+}
+
+/// Runs `pass` to its end. If that takes longer than [`DEADLINE`], `overdue` runs beside the rest.
+pub(crate) async fn run_pass<T>(pass: impl Future<Output = T>, overdue: impl Future) -> T {
+    let mut pass = pin!(pass);
+    tokio::select! {
+        biased;
+        reached = &mut pass => reached,
+        _ = sleep(DEADLINE).then(|()| overdue) => pass.await,
     }
 }
 

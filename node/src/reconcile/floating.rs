@@ -21,6 +21,7 @@ use crate::cluster::readiness::Need;
 use crate::cluster::{FloatingReached, Node};
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::firewall::Coverage;
+use crate::forwarding::reconciler::{DEADLINE, run_pass};
 use crate::reconcile::conflicts::Conflicts;
 
 /// The interval at which the inputs that wake no task are read.
@@ -73,20 +74,23 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, conflicts: C
     let (mut inputs, mut unfit) = (Inputs::default().next(&node, &conflicts), Unfit::default());
     loop {
         let mut awaiting = BTreeSet::new();
-        let report = if inputs.is_current {
-            let spec = node.read(|state| {
-                awaiting = find_awaiting(state, &firewall);
-                spec(state, &inputs, &awaiting)
-            });
-            let mut serving = Arc::clone(&inputs.serving);
-            for address in &awaiting {
-                Arc::make_mut(&mut serving).await_firewall(*address);
+        let pass = async {
+            if inputs.is_current {
+                let spec = node.read(|state| {
+                    awaiting = find_awaiting(state, &firewall);
+                    spec(state, &inputs, &awaiting)
+                });
+                let mut serving = Arc::clone(&inputs.serving);
+                for address in &awaiting {
+                    Arc::make_mut(&mut serving).await_firewall(*address);
+                }
+                reconcile(&node, &dataplane, spec, serving).await
+            } else {
+                // The fence of the last process stays until the addresses are known.
+                dataplane.floating().withdraw().await
             }
-            reconcile(&node, &dataplane, spec, serving).await
-        } else {
-            // The fence of the last process stays until the addresses are known.
-            dataplane.floating().withdraw().await
         };
+        let report = run_pass(pass, report_overdue(&node)).await;
         publish(&node, &dataplane, report, &inputs, &mut unfit);
         loop {
             let is_due = tokio::select! {
@@ -103,6 +107,15 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, conflicts: C
             }
         }
     }
+}
+
+/// Sets a fault, because floating addresses expire unless they are renewed.
+async fn report_overdue(node: &Node) {
+    while node.read(|state| model::ha::floating::addresses(state).is_empty()) {
+        sleep(POLL_INTERVAL).await;
+    }
+    let why = format!("its kernel takes more than {DEADLINE:?} to change addresses: see `dmesg`");
+    node.local.readiness.set_fault(Need::Floating, Some(why));
 }
 
 /// Makes one pass over the kernel, and publishes the state that it has reached.

@@ -72,6 +72,7 @@ pub(crate) enum Kind {
     HungFirewall,
     FailingChecks,
     HungPrograms,
+    HungNetlink,
     Transfer,
     Election,
     Switchover,
@@ -123,7 +124,7 @@ impl Kind {
         let uses_inside = shape.peer_iface == 1 || hosts().any(|it| it.uses(Method::Nat));
         let has_checks = shape.has_programs || hosts().any(|it| it.placement == Placement::Track);
         let is_probed = shape.has_tie_breaker && !shape.redraws && !shape.hosts[0].is_routed();
-        let needs: [(&[Self], bool); 11] = [
+        let needs: [(&[Self], bool); 12] = [
             (&of_peers, shape.atms > 1),
             (&[Bridge], shape.atms > 2),
             // The checkers do not know what a tie-breaker promises while the members change.
@@ -137,6 +138,7 @@ impl Kind {
             (&[NoTunnels], hosts().any(|it| it.uses(Method::Tunnel))),
             (&[NoUplink], hosts().any(|it| it.is_routed())),
             (&[FailingChecks, HungPrograms], has_checks),
+            (&[HungNetlink], hosts().any(|it| it.is_floating)),
             (&[Redraw], shape.redraws),
             (
                 &[DeadServers],
@@ -252,6 +254,7 @@ impl Kind {
             }
             Self::FailingChecks => Fault::FailingChecks { atm },
             Self::HungPrograms => Fault::HungPrograms { atm },
+            Self::HungNetlink => Fault::HungNetlink { atm },
             Self::Transfer => Fault::Transfer { to: atm },
             Self::Election => Fault::Election { atm },
             Self::Switchover => Fault::Switchover { to: atm },

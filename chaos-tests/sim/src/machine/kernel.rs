@@ -38,6 +38,7 @@ struct KernelState {
     addresses: BTreeSet<IpAddr>,
     /// The end of the lifetime of `addresses`, if there are any.
     address_until: Option<Instant>,
+    next_pass: Option<Instant>,
 }
 
 impl Kernel {
@@ -81,7 +82,9 @@ impl Kernel {
         tokio::time::sleep(REQUEST).await;
         let mut conditions = self.conditions.clone();
         // The machine keeps the sender.
-        let _never_closed = conditions.wait_for(|it| !it.is_paused).await;
+        let _never_closed = conditions
+            .wait_for(|it| !it.is_paused && !it.netlink_hangs)
+            .await;
     }
 }
 
@@ -95,6 +98,7 @@ impl HostFloating for Kernel {
             let is_held = !state.addresses.is_empty();
             state.fence = state.lease.clone().filter(|_| !spec.addresses.is_empty());
             state.address_until = is_held.then(|| self.clock.now() + LIFETIME);
+            state.next_pass = (!spec.addresses.is_empty()).then(|| self.clock.now() + LIFETIME / 2);
             let absent = spec.addresses.iter().filter(|address| !address.is_held);
             FloatingReport {
                 absent: absent.map(|it| it.address).collect(),
@@ -106,18 +110,18 @@ impl HostFloating for Kernel {
     fn withdraw(&self) -> BoxFuture<'_, FloatingReport> {
         Box::pin(async move {
             self.request().await;
-            lock(&self.state).address_until = None;
+            let mut state = lock(&self.state);
+            (state.address_until, state.next_pass) = (None, None);
             FloatingReport::default()
         })
     }
 
     fn due(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let Some(until) = lock(&self.state).address_until else {
+            let Some(next) = lock(&self.state).next_pass else {
                 return std::future::pending().await;
             };
-            let left = until.saturating_since(self.clock.now());
-            tokio::time::sleep(left.saturating_sub(LIFETIME / 2)).await;
+            tokio::time::sleep(next.saturating_since(self.clock.now())).await;
         })
     }
 }

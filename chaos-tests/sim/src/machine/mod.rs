@@ -64,6 +64,7 @@ pub(crate) struct Conditions {
     pub(crate) firewall_delay_ms: u64,
     pub(crate) checks_fail: bool,
     pub(crate) programs_hang: bool,
+    pub(crate) netlink_hangs: bool,
 }
 
 /// A simulated machine. Its disk, clock and ports survive restarts of the ATM.

@@ -168,6 +168,7 @@ impl InjectedFaults {
                 (own == atm).then_some(delay_ms)
             }),
             checks_fail: self.has(Fault::FailingChecks { atm }),
+            netlink_hangs: self.has(Fault::HungNetlink { atm }),
             programs_hang: self.has(Fault::HungPrograms { atm }),
         }
     }
